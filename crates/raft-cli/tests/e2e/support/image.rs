@@ -8,6 +8,7 @@ use std::env;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 use super::{PATIENCE, Scene};
@@ -159,6 +160,9 @@ fn format(file: &Path, mebibytes: u64) -> Result<(), String> {
 /// Mounts a file. In a container, the new loop device may have no node in `/dev`. Then the node is
 /// created, and the next attempt succeeds.
 fn mount(file: &Path, at: &Path) -> Result<(), String> {
+    // Otherwise another test may create the missing node, and this one finds no reason for its failure.
+    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+    let _turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
     loop {
         let mounted = run(Command::new("mount").args(["-o", OPTIONS]).arg(file).arg(at));
         if mounted.is_ok() || !make_loop_nodes() {
