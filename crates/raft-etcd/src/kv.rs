@@ -1,11 +1,14 @@
 //! Reads, writes and compaction.
 
 use std::cmp::Ordering;
+use std::mem;
 
 use bytes::Bytes;
 use raft_node::users::Access;
 use raft_protocol::Consistency;
-use raft_store::{Answer, Command, Found, Keys, Only, Query, Range, Record, Refusal, Store, Txn};
+use raft_store::{
+    Answer, Command, Done, Found, Keys, Only, Query, Range, Record, Refusal, Store, Txn,
+};
 
 use crate::messages::range_request::{SortOrder, SortTarget};
 use crate::messages::{
@@ -133,11 +136,23 @@ impl Etcd {
     pub(crate) async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
         let consistency =
             if request.serializable { Consistency::Local } else { Consistency::Linearizable };
-        let mut range = range_of(&request)?;
+        let range = range_of(&request)?;
         let read = self.node.read(consistency, |store| read_range(store, &range)).await?;
         self.check_access(Access::Read, &range.keys)?;
-        let (revision, mut found) = read?;
-        // A large answer is read in pages, so that no read delays commands for long.
+        let (revision, found) = read?;
+        let found = self.read_rest(range, revision, found).await?;
+        let header = self.header(revision).await?;
+        Ok(RangeResponse { header, ..range_response(&request, &found) })
+    }
+
+    /// Completes the first page of a range. A large answer is read in pages, so that no read delays commands for
+    /// long.
+    async fn read_rest(
+        &self,
+        mut range: Range,
+        revision: u64,
+        mut found: Found,
+    ) -> Result<Found, Status> {
         while let Some(rest) = range.rest(revision, &found) {
             range = rest;
             let read =
@@ -146,8 +161,7 @@ impl Etcd {
             found.records.extend(page.records);
             found.more = page.more;
         }
-        let header = self.header(revision).await?;
-        Ok(RangeResponse { header, ..range_response(&request, &found) })
+        Ok(found)
     }
 
     pub(crate) async fn put(&self, request: PutRequest) -> Result<PutResponse, Status> {
@@ -167,8 +181,16 @@ impl Etcd {
         &self,
         request: DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, Status> {
+        let keys = keys_of(&request.key, &request.range_end)?;
         let operation = TxnOperation::DeleteRange(request);
         let (revision, mut results) = self.run_operation(&operation).await?;
+        // The answer to a command has only the first of many deleted values.
+        if let [Done::Got(old), ..] = results.0.as_mut_slice()
+            && old.more
+        {
+            self.node.ready().await?;
+            *old = self.read_rest(Range::of(keys), revision - 1, mem::take(old)).await?;
+        }
         let response = results.delete_range(&operation);
         Ok(DeleteRangeResponse { header: self.header(revision).await?, ..response })
     }

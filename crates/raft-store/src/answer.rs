@@ -32,6 +32,15 @@ pub enum Query {
     },
     /// Reads the number of messages in the text log.
     Count,
+    /// Continues [`Query::Events`] after an [`Answer::SomeEvents`].
+    MoreEvents {
+        /// Keys whose changes are returned.
+        keys: Keys,
+        /// Last revision of which the client has all changes.
+        after: u64,
+        /// Number of later changes that the client has.
+        skip: u64,
+    },
 }
 
 /// Answer to a transaction or a query.
@@ -78,6 +87,9 @@ pub enum Answer {
         /// Time of each lease in milliseconds; 0 if it does not exist.
         ttls_ms: Vec<u64>,
     },
+    /// A part of the changes of one revision, which are too many for one answer. [`Query::MoreEvents`] reads
+    /// the next part. The last one is an [`Answer::Events`].
+    SomeEvents(Vec<Record>),
 }
 
 /// Result of one operation in a transaction.
@@ -125,6 +137,12 @@ impl Query {
                 bytes.put_u64_le(*after);
             }
             Self::Count => bytes.put_u8(2),
+            Self::MoreEvents { keys, after, skip } => {
+                bytes.put_u8(3);
+                keys.encode(&mut bytes);
+                bytes.put_u64_le(*after);
+                bytes.put_u64_le(*skip);
+            }
         }
         bytes.into()
     }
@@ -139,6 +157,11 @@ impl Query {
             0 => Self::Range(Range::decode(&mut reader)?),
             1 => Self::Events { keys: Keys::decode(&mut reader)?, after: reader.u64()? },
             2 => Self::Count,
+            3 => Self::MoreEvents {
+                keys: Keys::decode(&mut reader)?,
+                after: reader.u64()?,
+                skip: reader.u64()?,
+            },
             _ => return Err(Refusal::Malformed),
         };
         reader.end().map(|()| query)
@@ -183,6 +206,10 @@ impl Answer {
                 to.put_u64_le(*revision);
                 put_list(to, ttls_ms, |ttl, to| to.put_u64_le(*ttl));
             }
+            Self::SomeEvents(events) => {
+                to.put_u8(7);
+                put_list(to, events, put_record);
+            }
         }
         bytes.into()
     }
@@ -213,6 +240,7 @@ impl Answer {
                 revision: from.u64()?,
                 ttls_ms: from.list(RENEWED_MAX, Reader::u64)?,
             },
+            7 => Self::SomeEvents(from.list(usize::MAX, take_record)?),
             _ => return Err(Refusal::Malformed),
         };
         reader.end().map(|()| answer)

@@ -169,7 +169,7 @@ impl Store {
     }
 
     /// Returns the changes of some keys after a revision, and the revision up to which they are complete.
-    /// There are only whole revisions, as many as fit into [`ANSWER_BYTES_MAX`].
+    /// There are only whole revisions, as many as fit into [`ANSWER_BYTES_MAX`], and at least one.
     ///
     /// # Errors
     /// [`Refusal::Compacted`] if the history begins later.
@@ -194,7 +194,8 @@ impl Store {
     pub fn ask(&self, query: &Query) -> Answer {
         match query {
             Query::Range(range) => self.map.range(range),
-            Query::Events { keys, after } => self.map.events(keys, *after),
+            Query::Events { keys, after } => self.map.events(keys, *after, 0),
+            Query::MoreEvents { keys, after, skip } => self.map.events(keys, *after, *skip),
             Query::Count => Answer::Count(self.messages.count()),
         }
     }

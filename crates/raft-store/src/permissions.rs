@@ -44,7 +44,7 @@ fn permits_txn(permissions: &Permissions, txn: &Txn) -> bool {
 pub(crate) fn permits_query(permissions: &Permissions, query: &Query) -> bool {
     let scope = match query {
         Query::Range(range) => scope_of(&range.keys),
-        Query::Events { keys, .. } => scope_of(keys),
+        Query::Events { keys, .. } | Query::MoreEvents { keys, .. } => scope_of(keys),
         Query::Count => Scope::Log,
     };
     permissions.allow(Access::Read, &scope)

@@ -24,11 +24,11 @@ pub const FULL_OPS_MAX: usize = 2 * OPS_MAX;
 pub const NESTING_MAX: usize = 16;
 /// Maximum bytes of a key.
 pub const KEY_BYTES_MAX: usize = 4096;
-/// Maximum number of keys that a [`Command::Txn`](crate::Command) may change. For others, only
-/// [`CHANGE_BYTES_MAX`] limits it.
+/// Maximum number of keys that a [`Command::Txn`](crate::Command) may change. A
+/// [`Command::FullTxn`](crate::Command) has no such limit.
 pub const CHANGES_MAX: usize = 10_000;
-/// Maximum bytes that one transaction may put or delete, with [`crate::RECORD_BYTES`] for each key,
-/// because its events must fit into one answer.
+/// Maximum bytes that one transaction may put, with [`crate::RECORD_BYTES`] for each key. In a
+/// [`Command::Txn`](crate::Command), the deleted keys count too.
 pub const CHANGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// A selection of keys.

@@ -13,6 +13,8 @@ pub struct Watch {
     keys: Keys,
     after: u64,
     version: u64,
+    /// First changes of a revision that takes several answers.
+    incomplete: Vec<Record>,
 }
 
 impl Watch {
@@ -20,13 +22,17 @@ impl Watch {
     /// version above `version`; 0 requests an answer at once.
     #[must_use]
     pub const fn new(keys: Keys, after: u64, version: u64) -> Self {
-        Self { keys, after, version }
+        Self { keys, after, version, incomplete: Vec::new() }
     }
 
     /// Returns the query for the changes after those already reported.
     #[must_use]
     pub fn query(&self) -> Bytes {
-        Query::Events { keys: self.keys.clone(), after: self.after }.encode()
+        let (keys, after) = (self.keys.clone(), self.after);
+        match self.incomplete.len() as u64 {
+            0 => Query::Events { keys, after }.encode(),
+            skip => Query::MoreEvents { keys, after, skip }.encode(),
+        }
     }
 
     /// Returns the revision up to which all changes were reported.
@@ -41,16 +47,27 @@ impl Watch {
         self.version
     }
 
-    /// Processes the answer to the last query, from a store of this version. Returns the changes.
+    /// Processes the answer to the last query, from a store of this version. Returns the changes, only
+    /// those of whole revisions.
     ///
     /// # Errors
     /// Returns the answer if it is not about changes. The watch is then unchanged.
     pub fn take(&mut self, answer: Answer, version: u64) -> Result<Vec<Record>, Answer> {
-        let Answer::Events { revision, through, events } = answer else { return Err(answer) };
+        let (revision, through, events) = match answer {
+            Answer::Events { revision, through, events } => (revision, through, events),
+            Answer::SomeEvents(events) => {
+                self.incomplete.extend(events);
+                self.version = 0;
+                return Ok(Vec::new());
+            }
+            answer => return Err(answer),
+        };
         // A server that is behind may return a lower revision than was already reported.
         self.after = self.after.max(through);
         self.version = if through < revision { 0 } else { version };
-        Ok(events)
+        // Without events, the server does not have the incomplete revision yet. It is read anew.
+        let incomplete = std::mem::take(&mut self.incomplete);
+        Ok(if events.is_empty() { events } else { [incomplete, events].concat() })
     }
 }
 

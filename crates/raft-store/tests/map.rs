@@ -8,7 +8,7 @@ use bytes::Bytes;
 use raft_server::{Index, StateMachine};
 use raft_store::{
     Answer, CHANGES_MAX, Command, Compare, Done, HistoryLimits, Is, KEY_BYTES_MAX, Keys, Limits,
-    OPS_MAX, Only, Op, Query, Range, Record, Refusal, Store, Test, Txn,
+    OPS_MAX, Only, Op, Query, Range, Record, Refusal, Store, Test, Txn, Watch,
 };
 
 use support::chance::Chance;
@@ -381,6 +381,33 @@ fn the_changes_of_a_transaction_are_limited() {
     let before = store.revision();
     assert_eq!(run(&mut store, puts(&["a", "b"])), Answer::Refused(Refusal::TooLarge));
     assert_eq!(outcome(run(&mut store, puts(&["a"]))).0, before + 1);
+}
+
+#[test]
+fn a_full_transaction_deletes_any_number_of_keys() {
+    let mut store = Store::default();
+    // The events of the deletion take three answers.
+    let keys: Vec<Bytes> = (0..=CHANGES_MAX).map(|n| format!("{n:04000}").into()).collect();
+    for key in &keys {
+        run(&mut store, Txn::put(key.clone(), ""));
+    }
+    let mut watch = Watch::new(Keys::prefix(""), store.revision(), 0);
+    let all = Command::FullTxn(Txn::delete(Keys::prefix("")));
+    apply(&mut store, &all.encode());
+    run(&mut store, Txn::put("later", ""));
+    let mut next = |store: &Store| {
+        let answer = store.query(&watch.query());
+        assert!(answer.len() < 17 << 20);
+        watch.take(Answer::decode(&answer).expect("an answer"), 0).expect("events")
+    };
+    assert_eq!(next(&store), []);
+    // A server that is behind has none of the events.
+    assert_eq!(next(&Store::default()), []);
+    assert_eq!([next(&store), next(&store)], [[], []]);
+    let deletions = next(&store);
+    assert!(deletions.iter().all(Record::is_deleted));
+    assert!(deletions.iter().map(Record::key).eq(&keys));
+    assert_eq!(next(&store)[0].key(), b"later");
 }
 
 #[test]

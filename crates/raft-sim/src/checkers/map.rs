@@ -215,7 +215,7 @@ impl MapModel {
         let oldest = newest.saturating_sub(self.history).max(EMPTY);
         let compacted = Answer::Refused(Refusal::Compacted { oldest });
         Some(match query {
-            Query::Count => return None,
+            Query::Count | Query::MoreEvents { .. } => return None,
             Query::Range(range) => match range.revision {
                 revision if revision > newest => {
                     Answer::Refused(Refusal::Future { revision: newest })

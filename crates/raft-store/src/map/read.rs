@@ -2,9 +2,13 @@
 
 use crate::answer::{ANSWER_BYTES_MAX, Answer, Found};
 use crate::refusal::Refusal;
-use crate::txn::{Keys, Only, Range};
+use crate::txn::{CHANGE_BYTES_MAX, CHANGES_MAX, Keys, Only, Range};
 
 use super::{KeyChange, Record, VersionedMap};
+
+/// Maximum bytes of events in an answer, with the length of each. The events of a
+/// [`Command::Txn`](crate::Command) always fit, because older clients cannot ask for more.
+const EVENT_BYTES_MAX: u64 = (CHANGE_BYTES_MAX + 4 * CHANGES_MAX) as u64;
 
 /// Number of bytes that may still be added to an answer.
 pub(crate) struct Budget {
@@ -172,8 +176,7 @@ impl VersionedMap {
                     let through = changes.last().map_or(after, revision_of);
                     return Ok((changes, through));
                 }
-                // The events of one revision always fit into an answer, but possibly nothing else
-                // does.
+                // The first revision is returned whole, however large it is.
                 budget.exhaust();
             }
             changes.push(change.clone());
@@ -181,14 +184,22 @@ impl VersionedMap {
         Ok((changes, self.revision.max(after)))
     }
 
-    /// Answers a query for the changes of some keys after a revision.
-    pub(crate) fn events(&self, keys: &Keys, after: u64) -> Answer {
-        match self.changes(keys, after) {
-            Ok((changes, through)) => {
-                let events = changes.into_iter().map(|change| change.record).collect();
-                Answer::Events { revision: self.revision, through, events }
+    /// Answers a query for the changes of some keys after a revision, without the first `skip` of them.
+    pub(crate) fn events(&self, keys: &Keys, after: u64, skip: u64) -> Answer {
+        let (changes, through) = match self.changes(keys, after) {
+            Ok(changes) => changes,
+            Err(refusal) => return Answer::Refused(refusal),
+        };
+        let skip = usize::try_from(skip).unwrap_or(usize::MAX);
+        let mut events: Vec<Record> =
+            changes.into_iter().skip(skip).map(|change| change.record).collect();
+        let mut budget = Budget::new(EVENT_BYTES_MAX);
+        match events.iter().position(|event| !budget.take(event.size() + 4)) {
+            None => Answer::Events { revision: self.revision, through, events },
+            Some(fitting) => {
+                events.truncate(fitting);
+                Answer::SomeEvents(events)
             }
-            Err(refusal) => Answer::Refused(refusal),
         }
     }
 }

@@ -12,18 +12,19 @@ use super::{RECORD_BYTES, Record, TXN_ANSWER_BYTES_MAX, VersionedMap};
 /// Rules for a kind of transaction. They are part of the replicated behaviour.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TxnRules {
-    changes_max: usize,
+    /// Deleted keys count towards [`CHANGES_MAX`] and [`CHANGE_BYTES_MAX`].
+    limits_deletions: bool,
     answer_bytes_max: u64,
 }
 
 impl TxnRules {
     /// Rules for [`Command::Txn`](crate::Command).
     pub(crate) const BASIC: Self =
-        Self { changes_max: CHANGES_MAX, answer_bytes_max: TXN_ANSWER_BYTES_MAX };
+        Self { limits_deletions: true, answer_bytes_max: TXN_ANSWER_BYTES_MAX };
 
     /// Rules for [`Command::FullTxn`](crate::Command).
     pub(crate) const FULL: Self =
-        Self { changes_max: usize::MAX, answer_bytes_max: ANSWER_BYTES_MAX };
+        Self { limits_deletions: false, answer_bytes_max: ANSWER_BYTES_MAX };
 }
 
 /// A transaction whose conditions were evaluated.
@@ -42,11 +43,10 @@ struct ChangeSize {
 }
 
 impl ChangeSize {
-    /// The events of a transaction must fit into one answer.
     fn add(&mut self, bytes: usize, rules: TxnRules) -> Result<(), Refusal> {
         self.changes += 1;
         self.bytes += bytes + RECORD_BYTES;
-        if self.changes > rules.changes_max {
+        if rules.limits_deletions && self.changes > CHANGES_MAX {
             return Err(Refusal::TooManyChanges);
         }
         if self.bytes > CHANGE_BYTES_MAX { Err(Refusal::TooLarge) } else { Ok(()) }
@@ -99,7 +99,7 @@ impl VersionedMap {
         for op in plan.ops {
             match op {
                 Op::Put(key, value) => size.add(key.len() + value.len(), rules)?,
-                Op::Delete(keys) => {
+                Op::Delete(keys) if rules.limits_deletions => {
                     let mut gone = self.current_records(keys);
                     gone.try_for_each(|record| size.add(record.key().len(), rules))?;
                 }
@@ -115,7 +115,7 @@ impl VersionedMap {
                     let kept = record.map_or(0, |record| record.value().len());
                     size.add(key.len() + value.as_ref().map_or(kept, bytes::Bytes::len), rules)?;
                 }
-                Op::Txn(_) => {}
+                Op::Delete(_) | Op::Txn(_) => {}
             }
         }
         plan.inner.iter().try_for_each(|plan| self.check_plan(plan, rules, size))

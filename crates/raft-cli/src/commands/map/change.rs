@@ -4,7 +4,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use raft_node::client::Written;
-use raft_store::{Answer, Command, Done, Found, Keys, Op, Range, Txn};
+use raft_store::{Answer, Command, Done, Found, Keys, Op, Range, Refusal, Txn};
 use serde_json::{Value, json};
 
 use super::get::no_such_key_problem;
@@ -141,8 +141,16 @@ fn submit_transaction(
 ) -> Result<TxnOutcome, Problem> {
     let client = ask.client(output)?;
     ask::exit_on_interrupt("interrupted: the change may have been applied", output)?;
-    let written = client.write(Command::from(txn).encode()).wait();
-    let written = written.map_err(|error| ask.problem(&error, action))?;
+    let write = |command: Command| {
+        client.write(command.encode()).wait().map_err(|error| ask.problem(&error, action))
+    };
+    // Older servers know only this command, which deletes a limited number of keys.
+    let mut written = write(Command::Txn(txn.clone()))?;
+    if let Ok(Answer::Refused(Refusal::TooManyChanges | Refusal::TooLarge)) =
+        Answer::decode(&written.response)
+    {
+        written = write(Command::FullTxn(txn))?;
+    }
     ask::note_forwarded(&written.served, output);
     decode_transaction_outcome(written)
 }
@@ -216,7 +224,6 @@ fn describe_key_count(count: u64) -> String {
 mod tests {
     use raft_node::client::Served;
     use raft_protocol::LogId;
-    use raft_store::Refusal;
 
     use super::*;
 
