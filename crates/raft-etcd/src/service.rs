@@ -23,6 +23,9 @@ use crate::status::{Code, Status};
 /// Pause after an error of the node, before the next question.
 const RETRY: Duration = Duration::from_millis(100);
 
+/// Interval at which the counts in the status are updated.
+const COUNTS_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Time limit of a request to the cluster, as in etcd.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 
@@ -92,6 +95,7 @@ impl Etcd {
         });
         tokio::spawn(Arc::clone(&service).follow_terms());
         tokio::spawn(Arc::clone(&service).follow_changes());
+        tokio::spawn(Arc::clone(&service).report_counts());
         service
     }
 
@@ -182,12 +186,24 @@ impl Etcd {
     pub async fn counts(&self) -> Option<Counts> {
         let keys = Keys::From(Bytes::from_static(&[0]));
         let range = Query::Range(Range { keys, revision: 0, limit: 0, only: Only::Count });
-        let read = |store: &Store| (store.ask(&range), store.lease_ids().len());
+        let read = |store: &Store| (store.ask(&range), store.lease_count());
         match self.node.read(Consistency::Local, read).await {
             Ok((Answer::Range { found, .. }, leases)) => {
                 Some(Counts { keys: found.count, leases, watchers: self.feed().watchers() })
             }
             _ => None,
+        }
+    }
+
+    /// Copies the counts to the status of the node, from which the live page gets them.
+    async fn report_counts(self: Arc<Self>) {
+        while !self.node.has_ended() {
+            if let Some(Counts { keys, leases, watchers }) = self.counts().await {
+                self.node.set_gauge("keys", keys);
+                self.node.set_gauge("leases", leases as u64);
+                self.node.set_gauge("watchers", watchers as u64);
+            }
+            sleep(COUNTS_INTERVAL).await;
         }
     }
 

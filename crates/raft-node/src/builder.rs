@@ -210,7 +210,7 @@ impl Builder {
         let events = channel.0.clone();
         let observed = Observed::new(self.http);
         let security = Arc::new(Security { key: Some(key), ..self.security });
-        let own = (Arc::clone(&security), settings.address.clone());
+        let own = (Arc::clone(&security), settings.address.clone(), Arc::clone(&observed));
         let handshakes = HandshakeThreads::start(security, &settings.address.to_string());
         let handshakes = handshakes.map_err(|error| thread_failure(&error))?;
         let context = NodeContext::new(settings, handshakes, observed, channel);

@@ -20,6 +20,7 @@ use crate::driver::Submission;
 use crate::incoming::{NodeRequest, ReactorEvent};
 use crate::local_client::DEFAULT_TIMEOUT;
 use crate::node_threads::End;
+use crate::observe::Observed;
 use crate::pending::Pending;
 use crate::security::Security;
 
@@ -42,6 +43,7 @@ struct SharedHandle {
     end: watch::Receiver<End>,
     security: Arc<Security>,
     address: Address,
+    observed: Arc<Observed>,
 }
 
 /// Role of a node, and the leader that it knows.
@@ -79,10 +81,10 @@ impl<M: StateMachine> Node<M> {
     pub(super) fn new(
         events: mpsc::UnboundedSender<ReactorEvent>,
         end: watch::Receiver<End>,
-        (security, address): (Arc<Security>, Address),
+        (security, address, observed): (Arc<Security>, Address, Arc<Observed>),
         state: StateView<M>,
     ) -> Self {
-        let shared = Arc::new(SharedHandle { events, end, security, address });
+        let shared = Arc::new(SharedHandle { events, end, security, address, observed });
         Self { shared, state, timeout: None, user: UserId::ROOT }
     }
 
@@ -197,6 +199,12 @@ impl<M: StateMachine> Node<M> {
             Answer::Status(status) => Some(*status),
             _ => None,
         })
+    }
+
+    /// Sets a number that the status of this node contains from now on, such as the length of a queue. It is not
+    /// replicated. Use a few short names, because the whole status has to fit into a message of 64 KiB.
+    pub fn set_gauge(&self, name: &'static str, value: u64) {
+        self.shared.observed.set_gauge(name, value);
     }
 
     /// Returns a ticket with which this many other machines or people can get the secret of the cluster,

@@ -1,6 +1,6 @@
 //! Counters and recent events of a node. Counting costs an addition, and never waits for a reader.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -42,6 +42,8 @@ pub(super) struct Observed {
     events: Mutex<Events>,
     /// Address at which this program serves HTTP; empty if it does not.
     http: String,
+    /// Numbers that the program reports, by name.
+    gauges: Mutex<BTreeMap<String, u64>>,
 }
 
 /// Counters since the start of the node, and the disk space in bytes at the last check.
@@ -160,6 +162,7 @@ impl Observed {
             log_write_since_us: AtomicU64::new(0),
             events: Mutex::default(),
             http,
+            gauges: Mutex::default(),
         })
     }
 
@@ -229,6 +232,10 @@ impl Observed {
         events.kept.iter().filter(|event| event.number > number).take_while(fits).cloned().collect()
     }
 
+    pub(super) fn set_gauge(&self, name: &str, value: u64) {
+        self.gauges.lock().unwrap_or_else(PoisonError::into_inner).insert(name.into(), value);
+    }
+
     /// Returns the node's counters and durations, for its status.
     pub(super) fn vitals(&self) -> Vitals {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -271,6 +278,7 @@ impl Observed {
             http: self.http.clone(),
             insecure: false,
             certificate_seconds: None,
+            gauges: self.gauges.lock().unwrap_or_else(PoisonError::into_inner).clone(),
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Operational data of a node: counters, latencies, disk usage and recent events. Plain data.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use raft_core::{Index, Term};
 use serde::Serialize;
@@ -81,6 +83,8 @@ pub struct Vitals {
     pub insecure: bool,
     /// Seconds until the certificate for clients expires, negative afterwards; `None` without one.
     pub certificate_seconds: Option<i64>,
+    /// Numbers that the program reports by name, such as the number of keys.
+    pub gauges: BTreeMap<String, u64>,
 }
 
 /// Name of a problem: the member knows no leader.

@@ -183,6 +183,12 @@ impl Store {
         self.map.leases().get(id)
     }
 
+    /// Returns the number of leases.
+    #[must_use]
+    pub fn lease_count(&self) -> usize {
+        self.map.leases().iter().len()
+    }
+
     /// Returns the ids of all leases.
     #[must_use]
     pub fn lease_ids(&self) -> Vec<u64> {

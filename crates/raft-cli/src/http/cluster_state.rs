@@ -258,6 +258,7 @@ fn status_object(status: &NodeStatus) -> Value {
         "disk_free": vitals.disk_free,
         "problems": vitals.problems,
         "http": vitals.http,
+        "gauges": vitals.gauges,
     })
 }
 

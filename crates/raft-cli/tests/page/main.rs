@@ -104,6 +104,11 @@ fn the_live_page_shows_an_election() {
         "[...document.querySelectorAll('#logs .entry[data-state=applied] b')]
              .filter((entry) => entry.textContent === 'I like beer.').length === 3",
     );
+    let put = "POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\n";
+    assert_eq!(http::send(cluster.page(own), put, r#"{"key":"YQ=="}"#).status, 200);
+    let counts =
+        "[...document.querySelectorAll('.counts div')].map((count) => count.textContent).join()";
+    browser.until(&format!("{counts} === 'keys1,leases0,watchers0'"));
     assert_eq!(browser.complaints(), Vec::<String>::new());
 
     cluster.kill(leader);

@@ -1,5 +1,7 @@
 //! Answers for monitoring: `Vitals` and `Recent`.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use raft_core::{Index, Term};
 
@@ -72,6 +74,8 @@ pub(super) struct VitalsBody {
     insecure: bool,
     #[prost(sint64, optional, tag = "31")]
     certificate_seconds: Option<i64>,
+    #[prost(btree_map = "string, uint64", tag = "32")]
+    gauges: BTreeMap<String, u64>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -180,7 +184,8 @@ same_fields!(
     log_write_ms,
     data_dir,
     insecure,
-    certificate_seconds;
+    certificate_seconds,
+    gauges;
     fills
 );
 same_fields!(Fill, FillBody, what, bytes, bytes_max);

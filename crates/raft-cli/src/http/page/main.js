@@ -4,7 +4,7 @@ import { startAppending } from "./append.js";
 import { byId, setText } from "./dom.js";
 import { showEvents } from "./events.js";
 import { Logs } from "./logs.js";
-import { showMembers, showSummary } from "./members.js";
+import { showMembers, showStore, showSummary } from "./members.js";
 import { latencyPlot, ratePlot } from "./plot.js";
 import { Ring } from "./ring.js";
 import { follow } from "./source.js";
@@ -26,6 +26,7 @@ function draw() {
   isDrawn = true;
   showSummary(state);
   showMembers(state);
+  showStore(state);
   ring.show(state);
   logs.show(state);
   for (const plot of plots) plot.show(state);

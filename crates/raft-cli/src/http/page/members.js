@@ -1,4 +1,4 @@
-// The table of members, and the sentence at the top.
+// The table of members, the counts of the store, and the sentence at the top.
 
 import { age, byId, bytes, make, micros, setTerm, setText } from "./dom.js";
 import { State } from "./state.js";
@@ -72,6 +72,18 @@ function fill({ line, cells, problem }, member, state) {
 /** A role for people. */
 export function wordOf(role) {
   return { silent: "no answer", unknown: "asking" }[role] ?? role;
+}
+
+/** Keys and leases are replicated, so they come from the newest state. Each member has its own watchers. */
+export function showStore(state) {
+  const statuses = state.answering.map((member) => member.status).filter((status) => "keys" in status.gauges);
+  byId("store").hidden = !statuses.length;
+  if (!statuses.length) return;
+  const { keys, leases } = statuses.sort((a, b) => b.applied_index - a.applied_index)[0].gauges;
+  const watchers = statuses.reduce((sum, status) => sum + (status.gauges.watchers ?? 0), 0);
+  for (const [name, count] of Object.entries({ keys, leases, watchers })) {
+    setText(byId(name), (count ?? 0).toLocaleString("en"));
+  }
 }
 
 export function showSummary(state) {
