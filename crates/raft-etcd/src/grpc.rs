@@ -21,7 +21,8 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::call_limits::limit_call;
-use crate::messages::{LeaderResponse, LeaseKeepAliveResponse, SnapshotRequest, SnapshotResponse};
+use crate::messages::{LeaderResponse, SnapshotRequest, SnapshotResponse};
+use crate::renewals::REQUEST_IDS_MAX;
 use crate::service::{Etcd, REQUEST_TIMEOUT, decode, encode};
 use crate::status::{Code, Status};
 use crate::{LongStream, auth, json, lock, login, snapshot, watch};
@@ -169,6 +170,14 @@ impl MessageReader {
         Some(Ok(message.split_off(HEAD_BYTES).freeze()))
     }
 
+    /// Returns the decoded messages.
+    fn into_stream<M: Message + Default>(self) -> impl Stream<Item = Result<M, Status>> {
+        stream::unfold(self, async |mut messages| {
+            let message = messages.next().await?;
+            Some((message.and_then(decode), messages))
+        })
+    }
+
     async fn only_one(&mut self) -> Result<Bytes, Status> {
         let message = timeout(REQUEST_TIMEOUT, self.next()).await;
         message.ok().flatten().unwrap_or_else(|| Err(Status::incomplete()))
@@ -203,10 +212,7 @@ pub(crate) fn error_response(status: &Status) -> Response {
 }
 
 async fn serve_watches(Extension(etcd): Extension<Arc<Etcd>>, body: Body) -> Response {
-    let requests = stream::unfold(MessageReader::new(body), async |mut messages| {
-        let message = messages.next().await?;
-        Some((message.and_then(decode), messages))
-    });
+    let requests = MessageReader::new(body).into_stream();
     let frames = watch::serve(etcd, requests).flat_map(|responses| {
         stream::iter(match responses {
             Ok(responses) => frame_events(responses).into_iter().map(Frame::data).collect(),
@@ -247,21 +253,26 @@ async fn observe_leader(Extension(etcd): Extension<Arc<Etcd>>, body: Body) -> Re
 }
 
 async fn keep_leases_alive(Extension(etcd): Extension<Arc<Etcd>>, body: Body) -> Response {
-    let (sender, receiver) = mpsc::channel(RESPONSES_AHEAD);
-    tokio::spawn(async move {
-        let mut messages = MessageReader::new(body);
-        while let Some(message) = messages.next().await {
-            let answer = match message.and_then(decode) {
-                Ok(request) => etcd.renew_lease(request).await,
-                Err(status) => Err(status),
-            };
-            let is_last = answer.is_err();
-            if sender.send(answer).await.is_err() || is_last {
-                return;
+    // A client with many leases sends their renewals at once.
+    let groups = Box::pin(MessageReader::new(body).into_stream().ready_chunks(REQUEST_IDS_MAX));
+    let frames = stream::unfold(Some((etcd, groups)), async |state| {
+        let (etcd, mut groups) = state?;
+        let Some(requests) = groups.next().await else {
+            return Some((Frame::trailers(status_headers(None)), None));
+        };
+        let responses = match requests.into_iter().collect::<Result<Vec<_>, _>>() {
+            Ok(requests) => etcd.renew_leases(&requests).await,
+            Err(status) => Err(status),
+        };
+        Some(match responses {
+            Ok(responses) => {
+                let frames = responses.iter().flat_map(|response| frame(&encode(response)));
+                (Frame::data(frames.collect()), Some((etcd, groups)))
             }
-        }
+            Err(status) => (Frame::trailers(status_headers(Some(&status))), None),
+        })
     });
-    stream_response::<LeaseKeepAliveResponse>(receiver)
+    long_response(frames)
 }
 
 async fn serve_snapshot(Extension(etcd): Extension<Arc<Etcd>>, body: Body) -> Response {

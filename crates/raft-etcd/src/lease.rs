@@ -75,19 +75,23 @@ impl Etcd {
         Ok(self.as_user(UserId::ROOT))
     }
 
-    /// Renews a lease. An unknown one is no error, but has no time left.
-    pub(crate) async fn renew_lease(
+    /// Renews leases. An unknown one is no error, but has no time left.
+    pub(crate) async fn renew_leases(
         &self,
-        request: LeaseKeepAliveRequest,
-    ) -> Result<LeaseKeepAliveResponse, Status> {
-        let id = request.id;
-        match self.write(Command::RenewLeases(vec![id.cast_unsigned()])).await? {
-            Answer::Renewed { revision, ttls_ms } => {
-                let ttl = seconds(ttls_ms.first().copied().unwrap_or_default());
-                Ok(LeaseKeepAliveResponse { header: self.header(revision).await?, id, ttl })
-            }
-            _ => Err(Refusal::Malformed.into()),
-        }
+        requests: &[LeaseKeepAliveRequest],
+    ) -> Result<Vec<LeaseKeepAliveResponse>, Status> {
+        // Every user may renew leases, but the user may have been removed since the stream began.
+        let is_user = self.node.users().check(self.node.user(), |_| true);
+        is_user.map_err(|_| Status::permission_denied())?;
+        let ids = requests.iter().map(|request| request.id.cast_unsigned()).collect();
+        let (revision, ttls_ms) = self.renewals.renew(ids).await?;
+        let header = self.header(revision).await?;
+        let response = |(request, ttl_ms): (&LeaseKeepAliveRequest, u64)| LeaseKeepAliveResponse {
+            header,
+            id: request.id,
+            ttl: seconds(ttl_ms),
+        };
+        Ok(requests.iter().zip(ttls_ms).map(response).collect())
     }
 
     pub(crate) async fn lease_time(

@@ -5,7 +5,7 @@
 //!
 //! - `kv.rs`, `txn.rs`: reads, writes and transactions
 //! - `watch.rs`, `feed.rs`: watches
-//! - `lease.rs`: leases
+//! - `lease.rs`, `renewals.rs`: leases
 //! - `queue.rs`, `lock.rs`: locks and elections
 //! - `cluster.rs`: members and status
 //! - `snapshot.rs`, `bolt.rs`: snapshots, and the files of etcd's database
@@ -33,6 +33,7 @@ mod login;
 mod members;
 mod password;
 mod queue;
+mod renewals;
 mod service;
 mod snapshot;
 mod status;

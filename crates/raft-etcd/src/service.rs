@@ -18,6 +18,7 @@ use tokio::time::sleep;
 use crate::feed::Feed;
 use crate::messages::{DefragmentRequest, DefragmentResponse, ResponseHeader};
 use crate::password::PasswordHashes;
+use crate::renewals::Renewals;
 use crate::status::{Code, Status};
 
 /// Pause after an error of the node, before the next question.
@@ -50,6 +51,7 @@ pub struct Etcd {
     feed: Arc<Mutex<Feed>>,
     /// Revision up to which the feed has all changes.
     through: watch::Sender<u64>,
+    pub(crate) renewals: Renewals,
     pub(crate) passwords: Arc<PasswordHashes>,
     /// This node has applied everything that was committed before its start.
     pub(crate) is_current: Arc<AtomicBool>,
@@ -89,6 +91,7 @@ impl Etcd {
             has_leader: watch::Sender::new(false),
             feed: Arc::default(),
             through: watch::Sender::new(0),
+            renewals: Renewals::start(node.with_timeout(REQUEST_TIMEOUT)),
             passwords: Arc::default(),
             is_current: Arc::default(),
             member_questions: Arc::new(Semaphore::new(QUESTIONS_MAX)),
@@ -246,7 +249,10 @@ impl Etcd {
             "KV/Compact" => encode(&self.compact(decode(request)?).await?),
             "Lease/LeaseGrant" => encode(&self.grant_lease(decode(request)?).await?),
             "Lease/LeaseRevoke" => encode(&self.revoke_lease(decode(request)?).await?),
-            "Lease/LeaseKeepAlive" => encode(&self.renew_lease(decode(request)?).await?),
+            "Lease/LeaseKeepAlive" => {
+                let responses = self.renew_leases(&[decode(request)?]).await?;
+                responses.first().map(encode).unwrap_or_default()
+            }
             "Lease/LeaseTimeToLive" => encode(&self.lease_time(decode(request)?).await?),
             "Lease/LeaseLeases" => encode(&self.list_leases(decode(request)?).await?),
             "Cluster/MemberAdd" => encode(&self.add_member(decode(request)?).await?),

@@ -51,6 +51,11 @@ impl Status {
         Self { code: Code::Internal, text: "the request is incomplete".into() }
     }
 
+    /// Creates the error for an unknown outcome. Clients know it, and do not send a write again.
+    pub(crate) fn timed_out() -> Self {
+        Self::new(Code::DeadlineExceeded, "request timed out")
+    }
+
     pub(crate) fn no_leader() -> Self {
         Self::new(Code::Unavailable, "no leader")
     }
@@ -100,8 +105,7 @@ impl From<Refusal> for Status {
 impl From<ClientError> for Status {
     fn from(error: ClientError) -> Self {
         if error.outcome == Outcome::Unknown {
-            // Clients know this error, and do not send a write again.
-            return Self::new(Code::DeadlineExceeded, "request timed out");
+            return Self::timed_out();
         }
         match error.reason {
             Some(Reason::Busy { .. }) => Self::new(Code::ResourceExhausted, "too many requests"),
