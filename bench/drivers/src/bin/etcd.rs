@@ -5,60 +5,25 @@
 //! client sends its next request after the previous answer. With `--rate`, requests are due at
 //! fixed times instead, and latency counts from these times. The first request that fails ends the
 //! program.
-//!
-//! The requests are unary gRPC calls of etcd's version 3 API, with the few fields that are needed.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use bench_drivers::grpc::Etcd;
 use bench_drivers::{Outcome, flag, quantile, worked};
-use bytes::{BufMut, Bytes, BytesMut};
-use h2::client::{self, SendRequest};
-use http::Request;
-use prost::Message;
 use raft_core::Random;
-use tokio::net::TcpStream;
 use tokio::runtime::Builder;
 use tokio::sync::Mutex;
 use tokio::sync::mpsc::{self, UnboundedReceiver};
-use tokio::task::{self, JoinSet, LocalSet};
-use tokio::time;
-
-const TIMEOUT: Duration = Duration::from_secs(20);
+use tokio::task::{JoinSet, LocalSet};
 
 /// Number of puts in flight while keys are written before gets.
 const PREPARE_AT_ONCE: u64 = 256;
 
 /// Minimum sleep between requests at fixed times, as in `raft bench`.
 const PACE: Duration = Duration::from_micros(250);
-
-/// HTTP/2 flow-control window in bytes, large enough for many answers at once.
-const WINDOW_BYTES: u32 = 16 << 20;
-
-/// Length of the gRPC prefix of each message: a compression flag and the message's length.
-const PREFIX_BYTES: usize = 5;
-
-#[derive(Clone, PartialEq, Message)]
-struct PutRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    key: Bytes,
-    #[prost(bytes = "bytes", tag = "2")]
-    value: Bytes,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct RangeRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    key: Bytes,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct RangeResponse {
-    #[prost(int64, tag = "4")]
-    count: i64,
-}
 
 /// When a request was due, and when it was answered.
 type Times = (Instant, Instant);
@@ -233,80 +198,6 @@ impl Load {
         let number = self.values.replace(self.values.get() + 1);
         let mut value = format!("{number:016x}").into_bytes();
         value.resize(self.value_size, b'.');
-        etcd.put(key, value.into()).await
+        etcd.put(key, value.into()).await.map(drop)
     }
-}
-
-/// Connection to one server.
-struct Etcd {
-    requests: SendRequest<Bytes>,
-    server: String,
-}
-
-impl Etcd {
-    async fn connect(server: &str) -> Outcome<Self> {
-        let socket = TcpStream::connect(server).await?;
-        socket.set_nodelay(true)?;
-        let mut builder = client::Builder::new();
-        builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES);
-        let (requests, connection) = builder.handshake(socket).await?;
-        task::spawn_local(async move {
-            // Pending requests receive the error.
-            let _ended = connection.await;
-        });
-        Ok(Self { requests, server: server.into() })
-    }
-
-    async fn put(&self, key: u64, value: Bytes) -> Outcome<()> {
-        // The content of the answer is not needed.
-        self.call("/etcdserverpb.KV/Put", &PutRequest { key: name(key), value }).await
-    }
-
-    async fn get(&self, key: u64) -> Outcome<()> {
-        let request = RangeRequest { key: name(key) };
-        let found: RangeResponse = self.call("/etcdserverpb.KV/Range", &request).await?;
-        if found.count == 1 { Ok(()) } else { Err("a key is missing".into()) }
-    }
-
-    async fn call<A: Message + Default>(&self, path: &str, message: &impl Message) -> Outcome<A> {
-        let answer = time::timeout(TIMEOUT, self.exchange(path, message)).await??;
-        Ok(A::decode(answer.get(PREFIX_BYTES..).unwrap_or_default())?)
-    }
-
-    async fn exchange(&self, path: &str, message: &impl Message) -> Outcome<Bytes> {
-        let request = Request::post(format!("http://{}{path}", self.server))
-            .header("content-type", "application/grpc")
-            .header("te", "trailers")
-            .body(())?;
-        let mut requests = self.requests.clone().ready().await?;
-        let (answer, mut stream) = requests.send_request(request, false)?;
-        stream.send_data(framed(message)?, true)?;
-        let (head, mut body) = answer.await?.into_parts();
-        let mut bytes = BytesMut::new();
-        while let Some(piece) = body.data().await {
-            let piece = piece?;
-            body.flow_control().release_capacity(piece.len())?;
-            bytes.extend_from_slice(&piece);
-        }
-        let trailers = body.trailers().await?;
-        // Without a body, the status is in the headers.
-        let status = trailers.as_ref().unwrap_or(&head.headers);
-        match status.get("grpc-status") {
-            Some(code) if code == "0" => Ok(bytes.freeze()),
-            _ => Err(format!("etcd refused a request: {status:?}").into()),
-        }
-    }
-}
-
-fn name(key: u64) -> Bytes {
-    format!("bench/{key:08}").into()
-}
-
-fn framed(message: &impl Message) -> Outcome<Bytes> {
-    let length = message.encoded_len();
-    let mut bytes = BytesMut::with_capacity(PREFIX_BYTES + length);
-    bytes.put_u8(0);
-    bytes.put_u32(length as u32);
-    message.encode(&mut bytes)?;
-    Ok(bytes.freeze())
 }
