@@ -4,14 +4,14 @@
 //! changes after its own revision: from the feed, or from the store if it is further behind. So nothing is
 //! queued for a watcher, however slow its client is.
 
-use std::borrow::Borrow;
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound::{Excluded, Unbounded};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use prost::Message;
-use raft_store::{KeyChange, Keys};
+use raft_store::watcher::{EventBatch, EventFormat, RecentChanges, Selection};
+use raft_store::{KeyChange, Keys, Record};
 use tokio::sync::Notify;
 
 use crate::kv::key_value;
@@ -24,8 +24,9 @@ pub(crate) const EVENT_BYTES: usize = if cfg!(test) { 1024 } else { 64 * 1024 };
 /// Maximum memory for the recent changes in bytes.
 const RECENT_BYTES_MAX: usize = if cfg!(test) { 16 * 1024 } else { 32 * 1024 * 1024 };
 
-/// Memory that a recent change takes in addition to its records.
-const CHANGE_BYTES: usize = 256;
+/// Format of the events in responses.
+pub(crate) const EVENTS: EventFormat =
+    EventFormat { encode: encode_event, batch_bytes: EVENT_BYTES };
 
 /// Maximum memory for all watchers in bytes.
 const WATCHER_BYTES_MAX: usize = 256 * 1024 * 1024;
@@ -37,14 +38,9 @@ const STREAMS_MAX: usize = 20_000;
 type Watchers = BTreeMap<(u64, i64), Arc<Marks>>;
 
 /// The recent changes, and the keys of all watchers.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Feed {
-    /// Revision up to which all changes were read; 0 before the first read.
-    through: u64,
-    recent: VecDeque<Arc<Change>>,
-    /// Revision after which `recent` has all changes.
-    recent_after: u64,
-    recent_bytes: usize,
+    recent: RecentChanges,
     streams: usize,
     /// Number of the last stream.
     last_stream: u64,
@@ -55,29 +51,11 @@ pub(crate) struct Feed {
     ranges: BTreeMap<(Bytes, Option<Bytes>), Watchers>,
 }
 
-/// A change with its event for watchers.
-#[derive(Debug)]
-pub(crate) struct Change {
-    change: KeyChange,
-    event: OnceLock<Bytes>,
-    event_with_previous: OnceLock<Bytes>,
-}
-
 /// Watchers of one stream with unread changes. The number is a revision; all unread changes are after it.
 #[derive(Debug, Default)]
 pub(crate) struct Marks {
     unread: Mutex<BTreeMap<i64, u64>>,
     news: Notify,
-}
-
-/// Changes that a watcher wants.
-#[derive(Debug)]
-pub(crate) struct Selection {
-    pub(crate) keys: Keys,
-    pub(crate) has_puts: bool,
-    pub(crate) has_deletions: bool,
-    /// The events contain the replaced value.
-    pub(crate) has_previous: bool,
 }
 
 /// Returns the memory that a watcher of these keys takes.
@@ -124,10 +102,23 @@ impl Marks {
     }
 }
 
+impl Default for Feed {
+    fn default() -> Self {
+        Self {
+            recent: RecentChanges::new(EVENTS, RECENT_BYTES_MAX),
+            streams: 0,
+            last_stream: 0,
+            watcher_bytes: 0,
+            single: HashMap::new(),
+            ranges: BTreeMap::new(),
+        }
+    }
+}
+
 impl Feed {
     /// Returns the revision up to which all changes were read; 0 before the first read.
     pub(crate) const fn through(&self) -> u64 {
-        self.through
+        self.recent.through()
     }
 
     pub(crate) fn has_watchers(&self) -> bool {
@@ -191,124 +182,43 @@ impl Feed {
 
     /// Adds the next changes, which are complete up to a revision, and marks their watchers.
     pub(crate) fn push(&mut self, changes: Vec<KeyChange>, through: u64) {
-        for change in changes {
+        for change in &changes {
             let (key, after) = (change.record.key(), change.record.mod_revision() - 1);
             let ranges = self.ranges.iter().take_while(|((from, _), _)| **from <= *key);
             let ranges = ranges.filter(|((_, end), _)| end.as_ref().is_none_or(|end| *key < **end));
             for watchers in self.single.get(key).into_iter().chain(ranges.map(|(_, all)| all)) {
                 watchers.iter().for_each(|((_, id), marks)| marks.mark(*id, after));
             }
-            let change = Change::from(change);
-            self.recent_bytes += change.bytes();
-            self.recent.push_back(Arc::new(change));
         }
-        self.through = through;
-        while self.recent_bytes > RECENT_BYTES_MAX {
-            self.remove_oldest();
-        }
-    }
-
-    /// Removes the oldest revision from the recent changes.
-    fn remove_oldest(&mut self) {
-        self.recent_after = self.recent.front().map_or(self.through, |change| change.revision());
-        while let Some(change) =
-            self.recent.pop_front_if(|change| change.revision() == self.recent_after)
-        {
-            self.recent_bytes -= change.bytes();
-        }
+        self.recent.push(changes, through);
     }
 
     /// Continues after a revision without the changes before it. All watchers are marked, and read from the store
     /// what they have missed.
     pub(crate) fn restart(&mut self, after: u64) {
         for ((_, id), marks) in self.single.values().chain(self.ranges.values()).flatten() {
-            marks.mark(*id, self.through);
+            marks.mark(*id, self.through());
         }
-        self.recent.clear();
-        (self.through, self.recent_after, self.recent_bytes) = (after, after, 0);
+        self.recent.restart(after);
     }
 
-    /// Returns the events after a revision and the revision up to which they are complete, as [`select_events`]
-    /// does. Returns `None` if the recent changes begin later.
-    pub(crate) fn read(&self, selection: &Selection, after: u64) -> Option<(Vec<Bytes>, u64)> {
-        if after < self.recent_after {
-            return None;
-        }
-        let first = self.recent.partition_point(|change| change.revision() <= after);
-        Some(select_events(
-            selection,
-            self.recent.range(first..).map(|change| &**change),
-            self.through,
-        ))
+    /// Returns the first batch of events after a revision, or `None` if the recent changes begin later.
+    pub(crate) fn read(&self, selection: &Selection, after: u64) -> Option<EventBatch> {
+        self.recent.read(selection, after)
     }
 }
 
-/// Returns the events that a watcher wants, and the revision up to which they are complete: only whole
-/// revisions, and no more of them once there are [`EVENT_BYTES`]. The changes are complete up to `through`.
-pub(crate) fn select_events(
-    selection: &Selection,
-    changes: impl Iterator<Item = impl Borrow<Change>>,
-    through: u64,
-) -> (Vec<Bytes>, u64) {
-    let (mut events, mut bytes, mut last) = (Vec::new(), 0, 0);
-    for change in changes {
-        let change = change.borrow();
-        if bytes >= EVENT_BYTES && change.revision() > last {
-            return (events, last);
-        }
-        if selection.has(change) {
-            let event = change.event(selection.has_previous);
-            bytes += event.len();
-            last = change.revision();
-            events.push(event.clone());
-        }
-    }
-    (events, through)
-}
-
-impl Selection {
-    fn has(&self, change: &Change) -> bool {
-        let record = &change.change.record;
-        let is_wanted = if record.is_deleted() { self.has_deletions } else { self.has_puts };
-        is_wanted && self.keys.contains(record.key())
-    }
-}
-
-impl From<KeyChange> for Change {
-    fn from(change: KeyChange) -> Self {
-        Self { change, event: OnceLock::new(), event_with_previous: OnceLock::new() }
-    }
-}
-
-impl Change {
-    fn revision(&self) -> u64 {
-        self.change.record.mod_revision()
-    }
-
-    /// Returns the memory that the change may take, with its encoded events.
-    fn bytes(&self) -> usize {
-        let KeyChange { record, before } = &self.change;
-        let before = before.as_ref().map_or(0, |before| before.as_bytes().len());
-        CHANGE_BYTES + 3 * record.as_bytes().len() + 2 * before
-    }
-
-    /// Returns the event, encoded as a response without any other field. Encoded messages can be joined: the
-    /// result has the events of all of them.
-    fn event(&self, has_previous: bool) -> &Bytes {
-        let KeyChange { record, before } = &self.change;
-        let previous = before.as_ref().filter(|_| has_previous);
-        let encoded = if previous.is_some() { &self.event_with_previous } else { &self.event };
-        encoded.get_or_init(|| {
-            let (kind, kv) = if record.is_deleted() {
-                let key = Bytes::copy_from_slice(record.key());
-                let mod_revision = record.mod_revision().cast_signed();
-                (EventType::Delete, KeyValue { key, mod_revision, ..Default::default() })
-            } else {
-                (EventType::Put, key_value(record))
-            };
-            let prev_kv = previous.map(key_value);
-            let events = vec![Event { r#type: kind.into(), kv: Some(kv), prev_kv }];
-            WatchResponse { events, ..Default::default() }.encode_to_vec().into()
-        })
-    }
+/// Encodes an event as a response without any other field. Encoded messages can be joined: the result has the
+/// events of all of them.
+fn encode_event(record: &Record, previous: Option<&Record>) -> Bytes {
+    let (kind, kv) = if record.is_deleted() {
+        let key = Bytes::copy_from_slice(record.key());
+        let mod_revision = record.mod_revision().cast_signed();
+        (EventType::Delete, KeyValue { key, mod_revision, ..Default::default() })
+    } else {
+        (EventType::Put, key_value(record))
+    };
+    let prev_kv = previous.map(key_value);
+    let events = vec![Event { r#type: kind.into(), kv: Some(kv), prev_kv }];
+    WatchResponse { events, ..Default::default() }.encode_to_vec().into()
 }

@@ -1,10 +1,11 @@
 //! Hash of the keys, with which operators compare members.
 
 use raft_protocol::Consistency;
+use raft_store::watcher::compacted_revision;
 use raft_store::{Keys, Range};
 use tokio::task::yield_now;
 
-use crate::kv::{compacted_revision, read_range};
+use crate::kv::read_range;
 use crate::messages::{HashKvRequest, HashKvResponse};
 use crate::service::Etcd;
 use crate::status::Status;

@@ -6,6 +6,7 @@ use std::mem;
 use bytes::Bytes;
 use raft_node::users::Access;
 use raft_protocol::Consistency;
+use raft_store::watcher::compacted_revision;
 use raft_store::{
     Answer, Command, Done, Found, Keys, Only, Query, Range, Record, Refusal, Store, Txn,
 };
@@ -109,14 +110,6 @@ fn compare(target: SortTarget, left: &Record, right: &Record) -> Ordering {
         SortTarget::Create => by(Record::create_revision),
         SortTarget::Mod => by(Record::mod_revision),
         SortTarget::Value => left.value().cmp(right.value()),
-    }
-}
-
-/// Returns the compacted revision, as etcd counts it: the oldest one whose changes can be watched.
-pub(crate) const fn compacted_revision(store: &Store) -> u64 {
-    match store.oldest_revision() {
-        1 => 0,
-        oldest => oldest + 1,
     }
 }
 

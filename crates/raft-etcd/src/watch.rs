@@ -12,11 +12,11 @@ use futures_util::{Stream, StreamExt, stream};
 use prost::Message;
 use raft_node::users::Access;
 use raft_protocol::Consistency;
+use raft_store::watcher::{Cursor, Selection, allows_progress, compacted_revision};
 use raft_store::{Keys, Refusal, Store};
 use tokio::time::{Interval, interval, timeout};
 
-use crate::feed::{Change, EVENT_BYTES, Marks, Selection, select_events, watcher_bytes};
-use crate::kv::compacted_revision;
+use crate::feed::{EVENT_BYTES, EVENTS, Marks, watcher_bytes};
 use crate::messages::watch_create_request::FilterType;
 use crate::messages::watch_request::RequestUnion;
 use crate::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
@@ -51,8 +51,7 @@ pub(crate) struct Response {
 #[derive(Debug)]
 struct Watcher {
     selection: Selection,
-    /// Revision up to which all changes were sent, or before which none are wanted.
-    after: u64,
+    cursor: Cursor,
     has_progress: bool,
     accepts_fragments: bool,
     /// Nothing was sent since the last [`PROGRESS_INTERVAL`].
@@ -165,7 +164,7 @@ impl WatchStream {
 
     /// Returns the newest revision that the client knows. It must not get an older one as progress.
     fn newest_known(&self) -> u64 {
-        self.watchers.values().map(|watcher| watcher.after).fold(self.newest, u64::max)
+        self.watchers.values().map(|watcher| watcher.cursor.after()).fold(self.newest, u64::max)
     }
 
     async fn handle(&mut self, request: WatchRequest) -> Result<(), Status> {
@@ -195,16 +194,12 @@ impl WatchStream {
         let read =
             |store: &Store| (store.revision(), store.oldest_revision(), compacted_revision(store));
         let (revision, oldest, compacted) = self.etcd.node.read(Consistency::Local, read).await?;
-        let after = match request.start_revision {
-            ..=0 => revision,
-            // Revision 1 is the empty store. It has no changes.
-            start => (start.cast_unsigned() - 1).max(1),
-        };
+        let cursor = Cursor::new(request.start_revision.max(0).cast_unsigned(), revision);
         let watch_id = match request.watch_id {
             0 => (self.next_id..).find(|id| !self.watchers.contains_key(id)).unwrap_or_default(),
             id => id,
         };
-        if let Err(reason) = self.add(watch_id, &request, after) {
+        if let Err(reason) = self.add(watch_id, &request, cursor) {
             let response = WatchResponse {
                 watch_id: NO_WATCHER,
                 created: true,
@@ -219,10 +214,10 @@ impl WatchStream {
         }
         let response = WatchResponse { watch_id, created: true, ..Default::default() };
         self.respond(revision, response, Vec::new()).await?;
-        if after < oldest {
+        if cursor.after() < oldest {
             return self.cancel_compacted(watch_id, compacted).await;
         }
-        self.marks.mark(watch_id, after);
+        self.marks.mark(watch_id, cursor.after());
         Ok(())
     }
 
@@ -231,7 +226,7 @@ impl WatchStream {
         &mut self,
         watch_id: i64,
         request: &WatchCreateRequest,
-        after: u64,
+        cursor: Cursor,
     ) -> Result<(), &'static str> {
         let selection = Selection::from(request);
         if self.watchers.contains_key(&watch_id) {
@@ -256,7 +251,8 @@ impl WatchStream {
         }
         self.watcher_bytes = bytes;
         let (has_progress, accepts_fragments) = (request.progress_notify, request.fragment);
-        let watcher = Watcher { selection, after, has_progress, accepts_fragments, is_idle: false };
+        let watcher =
+            Watcher { selection, cursor, has_progress, accepts_fragments, is_idle: false };
         self.watchers.insert(watch_id, watcher);
         Ok(())
     }
@@ -305,7 +301,8 @@ impl WatchStream {
     /// size in bytes.
     async fn send_changes_of(&mut self, watch_id: i64, mark: u64) -> Result<usize, Status> {
         let Some(watcher) = self.watchers.get_mut(&watch_id) else { return Ok(0) };
-        let after = mark.max(watcher.after);
+        watcher.cursor.advance(mark);
+        let after = watcher.cursor.after();
         let recent = self.etcd.feed().read(&watcher.selection, after);
         let (events, through) = match recent {
             Some(read) => read,
@@ -320,7 +317,7 @@ impl WatchStream {
         if self.etcd.check_access(Access::Read, &watcher.selection.keys).is_err() {
             return self.cancel_denied(watch_id).await.map(|()| 0);
         }
-        watcher.after = through.max(after);
+        watcher.cursor.advance(through);
         if through < self.etcd.feed().through() {
             self.marks.mark(watch_id, through);
         }
@@ -344,7 +341,8 @@ impl WatchStream {
         let wanted = self.newest_known();
         let revision = {
             let feed = self.etcd.feed();
-            Some(feed.through()).filter(|through| *through >= wanted && self.marks.is_empty())
+            Some(feed.through())
+                .filter(|through| allows_progress(*through, wanted, !self.marks.is_empty()))
         };
         let Some(revision) = revision else { return Ok(()) };
         self.wants_progress = false;
@@ -359,7 +357,11 @@ impl WatchStream {
             let feed = self.etcd.feed();
             for (id, watcher) in &mut self.watchers {
                 let is_idle = mem::replace(&mut watcher.is_idle, true);
-                let has_all = watcher.after <= feed.through() && !self.marks.contains(*id);
+                let has_all = allows_progress(
+                    feed.through(),
+                    watcher.cursor.after(),
+                    self.marks.contains(*id),
+                );
                 if is_idle && watcher.has_progress && has_all {
                     idle.push(*id);
                 }
@@ -414,10 +416,7 @@ async fn read_store(
     let read = |store: &Store| (store.changes(&selection.keys, after), compacted_revision(store));
     let (changes, compacted) = etcd.node.read(Consistency::Local, read).await?;
     match changes {
-        Ok((changes, through)) => {
-            let changes = changes.into_iter().map(Change::from);
-            Ok(Ok(select_events(selection, changes, through)))
-        }
+        Ok((changes, through)) => Ok(Ok(selection.events(changes, through, EVENTS))),
         Err(Refusal::Compacted { .. }) => Ok(Err(compacted)),
         Err(refusal) => Err(refusal.into()),
     }

@@ -43,6 +43,7 @@ mod refusal;
 mod snapshot;
 mod txn;
 mod watch;
+pub mod watcher;
 
 use std::io::{self, Read};
 use std::sync::Arc;
