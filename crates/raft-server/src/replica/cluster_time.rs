@@ -1,14 +1,18 @@
 //! Cluster time: milliseconds that only the leader's monotonic clock advances.
 //!
 //! The leader writes the time into each command, and sends it with its heartbeats. A new leader goes
-//! on from the highest time that it has seen. So the time of the log never goes back, and no wall clock
-//! can push it. The leader's date is written beside it, for display.
+//! on from there. The time of the applied entries never goes back, and no wall clock can push it. The
+//! leader's date is written beside it, for display.
+//!
+//! A member takes the time only from the leader that wrote its last log entry. The time stands still
+//! during an election, so a deposed leader may be ahead of its successor. Its time would make the
+//! cluster time jump, and leases would end early.
 //!
 //! A state machine may ask to be woken at a time. The leader then appends an entry that has only a
 //! time, so that all members wake their state machines at the same place in the log.
 
 use bytes::Bytes;
-use raft_core::Time;
+use raft_core::{Term, Time};
 use raft_log::Kind;
 use raft_protocol::format::FORMAT_CLUSTER_TIME;
 use raft_protocol::payload::EntryTime;
@@ -31,6 +35,8 @@ pub(super) struct ClusterClock {
     /// Cluster time at `now`, in milliseconds.
     time: u64,
     now: Time,
+    /// Term of the last log entry. The time comes from its leader, or from an applied entry.
+    term: Term,
     /// This member leads, so its clock advances the time.
     leads: bool,
     /// Date at `now` in milliseconds since 1970, for display.
@@ -49,9 +55,25 @@ impl ClusterClock {
         self.now = now;
     }
 
-    /// Records a time that another leader has written or sent.
+    /// Records the time of an applied entry.
     pub(super) fn observe(&mut self, time: u64) {
         self.time = self.time.max(time);
+    }
+
+    /// Records the time that the leader of a term has sent.
+    pub(super) fn observe_leader(&mut self, term: Term, time: u64) {
+        if term == self.term {
+            self.observe(time);
+        }
+    }
+
+    /// Records the term of the last log entry. If another leader wrote that entry, the time of the one
+    /// before no longer counts. `applied` is the cluster time of the last applied entry.
+    pub(super) fn follow_log(&mut self, term: Term, applied: u64) {
+        if term != self.term && !self.leads {
+            self.time = applied;
+        }
+        self.term = term;
     }
 
     /// Begins or ends to advance the time, because this member won or lost leadership.
@@ -154,6 +176,21 @@ mod tests {
         clock.set_leading(false);
         clock.advance(Time(90));
         assert_eq!(clock.time(), 710);
+    }
+
+    #[test]
+    fn the_time_of_a_deposed_leader_does_not_count() {
+        let mut clock = ClusterClock::default();
+        clock.follow_log(Term(1), 0);
+        clock.observe_leader(Term(1), 5000);
+        // The next leader was cut off from the first one, and went on from an earlier time.
+        clock.follow_log(Term(2), 900);
+        clock.observe_leader(Term(2), 1000);
+        clock.observe_leader(Term(1), 5100);
+        assert_eq!(clock.time(), 1000);
+        clock.set_leading(true);
+        clock.follow_log(Term(3), 900);
+        assert_eq!(clock.time(), 1000, "a new leader keeps its time");
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Digests of the applied log. A leader sends its digest with `AppendEntries`. A member with
 //! another digest at the same index has a different history, and stops serving.
 
-use raft_core::{Index, Time};
+use raft_core::{Index, Term, Time};
 use raft_log::Entry;
 use raft_protocol::Reason;
 use raft_protocol::format::FORMAT_CLUSTER_TIME;
@@ -31,13 +31,13 @@ impl Replica {
         Some(LogDigest { time, ..digest })
     }
 
-    /// Receives the digest of a leader's log. It is compared with this member's digest once the
+    /// Receives the digest from the leader of a term. It is compared with this member's digest once the
     /// same entries are applied here.
-    pub fn receive_digest(&mut self, now: Time, digest: LogDigest) {
+    pub fn receive_digest(&mut self, now: Time, term: Term, digest: LogDigest) {
         if !self.begin_call(now) {
             return;
         }
-        self.clock.observe(digest.time);
+        self.clock.observe_leader(term, digest.time);
         let waits = self.expected.is_some_and(|before| before.through > self.machine.applied());
         if digest.through >= self.machine.applied() && !waits {
             self.expected = Some(digest);

@@ -393,6 +393,7 @@ impl Replica {
             self.handle_core_output(output, context);
         }
         self.outputs = outputs;
+        self.clock.follow_log(self.raft.last_log_id().term, self.machine.time());
     }
 
     /// Handles one output of the Raft core.

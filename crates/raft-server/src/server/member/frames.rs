@@ -184,9 +184,10 @@ impl Member {
                 (message, chunk)
             }
         };
+        let term = message.term();
         self.replica.receive_message(now, from, message, chunk, free_log_bytes);
         if let Some(digest) = digest {
-            self.replica.receive_digest(now, digest);
+            self.replica.receive_digest(now, term, digest);
         }
         Ok(())
     }

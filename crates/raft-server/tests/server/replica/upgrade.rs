@@ -1,7 +1,7 @@
 //! Tests of format upgrades, owners of sessions, and digests of the log.
 
 use bytes::Bytes;
-use raft_core::{Index, LogId};
+use raft_core::{Index, LogId, Term};
 use raft_log::Kind;
 use raft_protocol::format::{FORMAT_NEWEST, FORMAT_OLDEST, FormatChange};
 use raft_protocol::wire::LogDigest;
@@ -124,12 +124,12 @@ fn a_member_with_a_different_log_stops_serving() {
     bench.persisted();
     let own = bench.replica.digest().expect("a digest");
     assert_eq!(own.through, Index(1));
-    bench.step(vec![call(move |replica, now| replica.receive_digest(now, own))]);
+    bench.step(vec![call(move |replica, now| replica.receive_digest(now, Term(2), own))]);
     assert_eq!(bench.replica.status().diverged_at, None);
 
     // The digest of the leader covers more entries. It is compared once they are applied here.
     let ahead = LogDigest { through: Index(2), value: 7, time: 0 };
-    bench.step(vec![call(move |replica, now| replica.receive_digest(now, ahead))]);
+    bench.step(vec![call(move |replica, now| replica.receive_digest(now, Term(2), ahead))]);
     assert_eq!(bench.replica.status().diverged_at, None);
     bench.follow(LogId::new(1, 2), &[(Kind::NOOP, b"")], 2);
     bench.persisted();
