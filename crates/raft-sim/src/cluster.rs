@@ -13,6 +13,7 @@ use crate::network::{Participant, WireEnd, WireId};
 use crate::plan::Plan;
 use crate::random::random_stream;
 use crate::schedule::LeadershipWatch;
+use crate::watchers::Watchers;
 use crate::world::World;
 
 /// Maximum number of events at one point in time.
@@ -27,6 +28,8 @@ pub struct Cluster {
     pub hosts: Vec<Host>,
     /// The clients.
     pub clients: Vec<VirtualClient>,
+    /// The watchers of etcd's API.
+    pub(crate) watchers: Watchers,
     /// Hosts that stay down, unless the others have no majority without them.
     pub dead: BTreeSet<usize>,
     /// Connections of strangers that may be accepted, because only their claims are false.
@@ -36,6 +39,8 @@ pub struct Cluster {
     pub(crate) messages: u64,
     /// Number of leases that clients have created.
     pub(crate) leases: u64,
+    /// Revision of the last compaction that a client has requested.
+    pub(crate) compacted: u64,
     /// Last value that a client tried to write to each key.
     pub(crate) values: [u64; 3],
     pub(crate) resting: bool,
@@ -81,11 +86,13 @@ impl Cluster {
             world,
             hosts,
             clients: Vec::new(),
+            watchers: Watchers::new(plan.seed),
             dead: BTreeSet::new(),
             claims: BTreeSet::new(),
             lost: BTreeSet::new(),
             messages: 0,
             leases: 0,
+            compacted: 0,
             values: [0; 3],
             resting: false,
             watch: LeadershipWatch::default(),
@@ -130,6 +137,7 @@ impl Cluster {
                     Participant::Stranger(_) => {}
                 }
             }
+            self.watchers.take_turn(&mut self.world, &self.hosts);
         }
     }
 

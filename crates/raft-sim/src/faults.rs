@@ -30,6 +30,9 @@ const EXCEEDED_ONE_IN: u64 = 16;
 /// One run in this many has leases.
 const LEASES_ONE_IN: u64 = 4;
 
+/// One run in this many has clients that compact the history.
+const COMPACTIONS_ONE_IN: u64 = 8;
+
 /// One run in this many has a user with limited rights.
 const USERS_ONE_IN: u64 = 6;
 
@@ -293,6 +296,8 @@ pub struct RunSettings {
     pub has_users: bool,
     /// `true` if clients use leases.
     pub has_leases: bool,
+    /// `true` if clients compact the history of the map.
+    pub has_compactions: bool,
 }
 
 /// Servers that the injected faults hit.
@@ -352,9 +357,11 @@ impl RunSettings {
         // In the other runs, the end of the log may be forgotten, or a session.
         let is_whole = settings.storage == Storage::Tolerated && !settings.few_sessions;
         settings.has_users = has_users && is_whole && settings.clients > 1;
-        // Older programs have no leases.
+        // Older programs have no leases and no compactions.
         let has_leases = random_stream(plan.seed, "leases", 0).below(LEASES_ONE_IN) == 0;
         settings.has_leases = has_leases && !settings.mixed_versions;
+        let compacts = random_stream(plan.seed, "compactions", 0).below(COMPACTIONS_ONE_IN) == 0;
+        settings.has_compactions = compacts && !settings.mixed_versions;
         if settings.storage == Storage::Exceeded {
             // Every other fault is damage. A missing or replaced file is certain to be noticed only on a
             // disk without other damage.
@@ -432,6 +439,7 @@ impl RunSettings {
             mixed_versions: false,
             has_users: false,
             has_leases: false,
+            has_compactions: false,
         }
     }
 

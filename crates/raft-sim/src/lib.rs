@@ -37,6 +37,7 @@ pub mod schedule;
 mod shrink;
 mod stranger;
 pub mod trace;
+mod watchers;
 mod workload;
 pub mod world;
 

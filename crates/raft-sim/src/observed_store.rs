@@ -62,6 +62,16 @@ pub struct MachineActivity {
     pub seen: Vec<AppliedCommand>,
 }
 
+/// The store of a server at one moment.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StoreState<'a> {
+    pub(crate) store: &'a Store,
+    /// Index of the last command that it has applied.
+    pub(crate) applied: Index,
+    /// Revision of the snapshot from which it was restored; 0 if there was none.
+    pub(crate) restored_revision: u64,
+}
+
 /// Gives the checkers access to the state machine that a server uses now.
 #[derive(Clone, Debug)]
 pub struct StoreObserver(StateView<ObservedStore>);
@@ -124,6 +134,8 @@ struct ObservedState {
     alarm: u64,
     /// Checksum of the times at which it was woken.
     wakes: u32,
+    /// Revision of the snapshot from which the store was restored; 0 if there was none.
+    restored_revision: u64,
     activity: MachineActivity,
 }
 
@@ -156,6 +168,15 @@ impl StoreObserver {
         let taken = self.0.try_read(|store| std::mem::take(&mut store.state.borrow_mut().activity));
         // After a panic, the state machine cannot be read. Its server halts and reports why.
         taken.unwrap_or_default()
+    }
+
+    /// Reads the store, as a program does in the process of its server.
+    pub(crate) fn read_store(&self, read: impl FnOnce(StoreState<'_>)) {
+        self.read(|state| {
+            let applied = state.trail.last().map_or(Index(0), |last| last.at.index);
+            let restored_revision = state.restored_revision;
+            read(StoreState { store: &state.store, applied, restored_revision });
+        });
     }
 
     /// Returns the whole text log.
@@ -197,6 +218,7 @@ impl ObservedStore {
             trail: Arc::default(),
             alarm: 0,
             wakes: 0,
+            restored_revision: 0,
             activity: MachineActivity::default(),
         };
         Self { state: RefCell::new(state), limits }
@@ -299,6 +321,7 @@ impl StateMachine for ObservedStore {
         }
         let state = self.state.get_mut();
         state.store.restore(from)?;
+        state.restored_revision = state.store.revision();
         let messages = state.store.messages().clone();
         let values = state.store.ask(&query_all_keys());
         let restored = RestoredState { trail: trail.clone(), messages, values };

@@ -230,6 +230,27 @@ probes! {
     NotApplied "not applied" "a client knows that its write was not applied",
     NotSent "nothing sent" "the client reached no server in time",
     Greedy "greedy client" "a client had many requests in progress at once",
+    // Watchers of etcd's API, compactions and leases.
+    WatcherLostMember "watcher lost its member" "the server ended, and the watch resumes elsewhere",
+    WatcherWithoutLeader "watcher leaves a member without a leader" "the watch resumes elsewhere",
+    WatcherReconnects "watcher reconnects" "its connection broke, and the watch resumes",
+    WatchFromFuture "watch from a future revision" "the member had not reached the start revision",
+    WatchBehind "watch behind the feed" "it read changes from the history of the store",
+    WatchReadsSnapshot "watch reads a snapshot" "it read changes that came in a snapshot",
+    WatchCompacted "watch compacted" "it was cancelled because the history begins later",
+    WatchProgress "watch progress" "a watcher was told that it has all changes up to a revision",
+    WatchOrderOfOperations "watch in the order of operations"
+        "the events of a revision were not in the order of their keys",
+    WatchEndOfLease "watch sees the end of a lease" "it received the deletion of the lease's keys",
+    FeedAfterSnapshot "snapshot installed under a watcher"
+        "a snapshot replaced the store of a member with watchers",
+    FeedCompacted "feed compacted" "changes were removed before the feed of a member read them",
+    ListAtOlderRevision "list at an older revision" "keys changed between two pages of a list",
+    ListCompacted "list compacted" "its revision was removed between two pages",
+    HistoryCompacted "history compacted" "a client removed the history before a revision",
+    LeaseRevoked "lease revoked" "a client ended a lease",
+    LeaseExpired "lease expired" "its time passed without a renewal",
+    LeaseIdle "lease ends in an idle cluster" "no command of a client advanced the cluster time",
     // State machine.
     MachineBusy "state machine busy" "it worked while its server took part in consensus",
     MachineReplaced "busy state machine replaced"

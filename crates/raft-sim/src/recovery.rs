@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use raft_core::{Index, NodeId, Time};
+use raft_core::{Index, NodeId, Term, Time};
 use raft_protocol::client_core::{ClientError, Op};
 use raft_protocol::{Address, Answer, Consistency, Reason};
 use raft_server::server::Member;
@@ -352,9 +352,42 @@ impl Cluster {
             Ok(members) => {
                 self.world.checkers.check_final_state(self.world.clock.now(), &members);
                 self.compare_member_states(&members);
+                if let Some((host, _)) = members.first() {
+                    self.watchers.finish(&mut self.world.checkers, &self.hosts[*host]);
+                }
             }
             Err(why) => self.world.checkers.fail("liveness", why),
         }
+    }
+
+    /// Checks that each remaining lease ends soon after its time, although no client writes any more. A
+    /// connection may still break and end a leadership; then the wait begins again.
+    pub(crate) fn wait_for_end_of_leases(&mut self) {
+        while let Some((id, left)) = self.world.checkers.next_lease_end()
+            && self.world.checkers.violation().is_none()
+        {
+            self.world.checkers.probe("lease ends in an idle cluster");
+            // The clock of the leader may be slow.
+            let patience = left * 1000 / (1000 - self.world.settings.skew) + self.world.settings.t;
+            let (give_up, term) = (self.world.time() + patience, self.newest_term());
+            while self.world.checkers.has_lease(id)
+                && self.world.time() < give_up
+                && self.world.checkers.violation().is_none()
+            {
+                self.run_until(self.world.time() + 10);
+            }
+            self.wait_for_agreement(self.recovery_time_max());
+            if self.world.checkers.has_lease(id) && self.newest_term() == term {
+                let what = format!("lease {id} had {left} ms left, and exists {patience} ms later");
+                self.world.checkers.fail("lease ends", what);
+            }
+        }
+    }
+
+    /// Returns the newest term in which a running member leads.
+    fn newest_term(&self) -> Option<Term> {
+        let members = self.running_members().map(|(_, member)| member.replica().raft());
+        members.filter(|raft| raft.is_leader()).map(|raft| raft.last_log_id().term).max()
     }
 
     /// Checks that members that have applied the same entries have the same state: every byte of

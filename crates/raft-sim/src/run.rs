@@ -151,6 +151,7 @@ fn run_cluster(cluster: &mut Cluster) -> u64 {
     if cluster.world.settings.last_blackout {
         cluster.test_last_power_cut();
     }
+    cluster.wait_for_end_of_leases();
     cluster.inspect_disks();
     healed_after
 }

@@ -192,7 +192,8 @@ impl Cluster {
         let op = if let Some(command) = command {
             Op::Administer(command)
         } else if pending <= 4
-            && let Some(command) = self.random_lease_command(index)
+            && let Some(command) =
+                self.random_compaction(index).or_else(|| self.random_lease_command(index))
         {
             Op::Write(command.encode())
         } else if admin {
@@ -281,6 +282,24 @@ impl Cluster {
             }
             _ => return None,
         })
+    }
+
+    /// Returns a compaction of the history, now and then. It is drawn from random numbers of its own, so that
+    /// the other runs stay as they are.
+    fn random_compaction(&mut self, index: usize) -> Option<Command> {
+        if !self.world.settings.has_compactions || index >= self.world.settings.clients {
+            return None;
+        }
+        let number = self.world.time().0 * 64 + index as u64;
+        let random = &mut random_stream(self.world.plan.seed, "compaction", number);
+        // Sometimes a revision that does not exist yet.
+        let revision = (self.world.checkers.map_revision() + 1).saturating_sub(random.below(5));
+        // Each command is different, so that the checkers can tell them apart.
+        if random.below(6) > 0 || revision <= self.compacted {
+            return None;
+        }
+        self.compacted = revision;
+        Some(Command::Compact(revision))
     }
 
     /// Submits an operation of a client.
@@ -410,7 +429,7 @@ fn random_key(random: &mut Random) -> Bytes {
 }
 
 /// Returns a random selection of the keys that transactions change.
-fn random_keys(random: &mut Random) -> Keys {
+pub(crate) fn random_keys(random: &mut Random) -> Keys {
     match random.below(4) {
         0 => Keys::One(random_key(random)),
         1 => Keys::Between(random_key(random), random_key(random)),

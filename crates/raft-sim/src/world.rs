@@ -90,6 +90,7 @@ impl World {
         }
         checkers.set_initial_sessions(settings.empty_session_table());
         checkers.set_election_timeout(settings.t);
+        checkers.set_clock_skew(settings.skew);
         let history = pick(
             &mut random_stream(plan.seed, "history", 0),
             [3, 20, HistoryLimits::DEFAULT.revisions_max],
@@ -204,6 +205,7 @@ impl World {
         self.mark_wake_time_changed(Participant::Host(host));
         if let Some(clock) = self.clocks.get_mut(host) {
             clock.jump_ahead(now, by);
+            self.checkers.clock_jumped(by);
         }
     }
 

@@ -79,14 +79,14 @@ impl AppliedCommandChecker {
     pub(super) fn check_applied_command(
         &mut self,
         host: usize,
-        seen: AppliedCommand,
+        seen: &AppliedCommand,
     ) -> NamedCheckResult {
         let safety = |what| Err(("state machine safety", what));
         let count = self.machines.entry(host).or_default();
         let known = self.commands.get(*count);
         *count += 1;
         if let Some(known) = known {
-            if *known != seen {
+            if known != seen {
                 return safety(format!("host {host} applies {seen:?}, others applied {known:?}"));
             }
             return Ok(());
@@ -112,8 +112,8 @@ impl AppliedCommandChecker {
         if seen.command == COUNT && seen.response != self.texts.to_string() {
             return safety(format!("{seen:?} is message number {}", self.texts));
         }
-        let checked = self.map.check_applied_command(&seen).map_err(|what| ("transactions", what));
-        self.commands.push(seen);
+        let checked = self.map.check_applied_command(seen).map_err(|what| ("transactions", what));
+        self.commands.push(seen.clone());
         checked
     }
 

@@ -6,6 +6,7 @@ use raft_protocol::{Consistency, Outcome, ReadAnswer, Reason};
 use raft_store::{Answer, Keys, Query, Record, Refusal};
 
 use super::{Checkers, applied, values};
+use crate::observed_store::StoreLimits;
 
 /// A client's write that has begun, with the log index after which it must be applied.
 #[derive(Clone, Debug)]
@@ -52,6 +53,7 @@ impl Checkers {
     /// [`Checkers::check_failed_write`].
     #[must_use]
     pub fn write_started(&mut self, client: usize, now: Time, command: &Bytes) -> StartedWrite {
+        self.leases.command_sent(command, now);
         let operation = match values::parse_key_write(command) {
             Some(wish) => HistoryPlace::Value(self.values.operation_called(client, now, wish)),
             None if applied::is_text_message(command) => {
@@ -102,6 +104,9 @@ impl Checkers {
             HistoryPlace::Value(operation) => {
                 let checked = self.values.operation_answered(operation, now, response);
                 self.record_result("linearizability", checked);
+            }
+            HistoryPlace::Txn if self.applied.map.is_compaction(at.index) => {
+                self.probe("history compacted");
             }
             HistoryPlace::Txn => {}
         }
@@ -170,13 +175,21 @@ impl Checkers {
             let checked = self.values.operation_answered(value, now, response);
             self.record_result("linearizability", checked);
         }
-        let (due, answer) =
-            (self.applied.map.expected_answer(query, *applied), Answer::decode(response));
-        if let Some(probe) = answer.as_ref().ok().and_then(|answer| probe_for_answer(query, answer))
-        {
+        self.check_answer(query, *applied, Answer::decode(response).as_ref());
+    }
+
+    /// Checks the answer to a query from a member that has applied everything up to an index.
+    pub fn check_answer(
+        &mut self,
+        query: &Query,
+        applied: Index,
+        answer: Result<&Answer, &Refusal>,
+    ) {
+        let due = self.applied.map.expected_answer(query, applied);
+        if let Some(probe) = answer.ok().and_then(|answer| probe_for_answer(query, answer)) {
             self.probe(probe);
         }
-        if due.is_some() && answer.as_ref().ok() != due.as_ref() {
+        if due.is_some() && answer.ok() != due.as_ref() {
             let checker = if matches!(query, Query::Events { .. }) { "watches" } else { "reads" };
             let what = format!("{query:?} at entry {applied} -> {answer:?}, and not {due:?}");
             self.fail(checker, what);
@@ -207,8 +220,9 @@ impl Checkers {
     }
 
     /// Sets the number of old revisions of the key-value map that stay readable.
-    pub const fn set_history_limit(&mut self, revisions: u64) {
+    pub fn set_history_limit(&mut self, revisions: u64) {
         self.applied.map.history = revisions;
+        self.snapshots.store_limits = StoreLimits::default().with_history(revisions);
     }
 }
 

@@ -5,11 +5,11 @@
 //! - A transaction takes effect as a whole: its conditions are judged on the state right before it,
 //!   and all its changes make one revision, the next one.
 //! - A range is the state after one entry of the log.
-//! - An older revision is read as it was, or reported as compacted.
+//! - An older revision is read as it was, or reported as compacted: by a client, or by the limit.
 //! - A lease ends at the first entry whose cluster time has reached its end, with all its keys.
 //! - A client that asks for changes gets each one, once and in order.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use raft_core::Index;
@@ -39,6 +39,12 @@ pub(super) struct MapModel {
     changes: Vec<Record>,
     /// Duration and end of each lease, in cluster time.
     leases: BTreeMap<u64, (u64, u64)>,
+    /// Revisions that deleted the keys of a lease.
+    lease_revisions: BTreeSet<u64>,
+    /// Revision of each compaction, by its place in the log.
+    compactions: BTreeMap<Index, u64>,
+    /// Cluster time of the last command.
+    time_ms: u64,
 }
 
 impl MapModel {
@@ -47,10 +53,48 @@ impl MapModel {
         EMPTY + self.made.len() as u64
     }
 
+    /// Returns the newest revision after a log entry.
+    fn revision_at(&self, applied: Index) -> u64 {
+        EMPTY + self.made.partition_point(|at| *at <= applied) as u64
+    }
+
+    /// Returns the oldest revision that can be read after a log entry.
+    pub(super) fn oldest_revision(&self, applied: Index) -> u64 {
+        let compacted = self.compactions.range(..=applied).next_back();
+        let compacted = compacted.map_or(EMPTY, |(_, revision)| *revision);
+        self.revision_at(applied).saturating_sub(self.history).max(compacted)
+    }
+
+    /// Returns `true` if the command at this index removed history.
+    pub(super) fn is_compaction(&self, at: Index) -> bool {
+        self.compactions.contains_key(&at)
+    }
+
+    /// Returns `true` if a revision deleted the keys of a lease.
+    pub(super) fn is_end_of_lease(&self, revision: u64) -> bool {
+        self.lease_revisions.contains(&revision)
+    }
+
+    pub(super) fn has_lease(&self, id: u64) -> bool {
+        self.leases.contains_key(&id)
+    }
+
+    /// Returns the id of the lease that ends next, and the cluster time from the last command until its end.
+    pub(super) fn next_lease_end(&self) -> Option<(u64, u64)> {
+        let left = self.leases.iter().map(|(id, (_, end))| (*id, end - self.time_ms));
+        left.min_by_key(|(_, left)| *left)
+    }
+
+    /// Returns the record that a key had right before a revision, if it existed.
+    pub(super) fn record_before(&self, key: &Bytes, revision: u64) -> Option<Record> {
+        self.records_at(&Keys::One(key.clone()), revision - 1).pop()
+    }
+
     /// Applies the next command of the log to the modelled map, and compares the result with the
     /// answer of the store.
     pub(super) fn check_applied_command(&mut self, seen: &AppliedCommand) -> CheckResult {
         let (at, now) = (seen.at.index, seen.time_ms);
+        self.time_ms = now;
         self.end_leases(at, now);
         if is_text_message(&seen.command) || seen.command == LEASES_ENDED {
             return Ok(());
@@ -73,13 +117,26 @@ impl MapModel {
                 }
                 None => Answer::Refused(Refusal::LeaseNotFound),
             },
-            Ok(other) => return Err(format!("the workload has no such command: {other}")),
+            Ok(Command::Compact(revision)) => self.compact(at, revision),
             Err(refusal) => Answer::Refused(refusal),
         };
         match Answer::decode(&seen.response) {
             Ok(answer) if answer == due => Ok(()),
             answer => Err(format!("{seen:?} is answered {answer:?}, and not {due:?}")),
         }
+    }
+
+    /// Removes the history before a revision. Returns the expected answer.
+    fn compact(&mut self, at: Index, revision: u64) -> Answer {
+        let (oldest, newest) = (self.oldest_revision(at), self.revision());
+        if revision > newest {
+            return Answer::Refused(Refusal::Future { revision: newest });
+        }
+        if revision <= oldest {
+            return Answer::Refused(Refusal::Compacted { oldest });
+        }
+        self.compactions.insert(at, revision);
+        Answer::Changed { revision: newest }
     }
 
     /// Ends all leases whose time has passed, in the order of their ends.
@@ -110,6 +167,7 @@ impl MapModel {
         }
         if !gone.is_empty() {
             self.made.push(at);
+            self.lease_revisions.insert(next);
         }
     }
 
@@ -211,8 +269,7 @@ impl MapModel {
     /// Returns the answer to a query that is expected of a member that has applied everything up to
     /// this index; `None` if the query is not about the map.
     pub(super) fn expected_answer(&self, query: &Query, applied: Index) -> Option<Answer> {
-        let newest = EMPTY + self.made.partition_point(|at| *at <= applied) as u64;
-        let oldest = newest.saturating_sub(self.history).max(EMPTY);
+        let (oldest, newest) = (self.oldest_revision(applied), self.revision_at(applied));
         let compacted = Answer::Refused(Refusal::Compacted { oldest });
         Some(match query {
             Query::Count | Query::MoreEvents { .. } => return None,
@@ -246,11 +303,11 @@ impl MapModel {
 }
 
 /// Returns `true` if the selection contains the key.
-fn selects_key(keys: &Keys, key: &Bytes) -> bool {
+pub(super) fn selects_key(keys: &Keys, key: &[u8]) -> bool {
     match keys {
-        Keys::One(one) => key == one,
-        Keys::Between(first, end) => first <= key && key < end,
-        Keys::From(first) => first <= key,
+        Keys::One(one) => key == &one[..],
+        Keys::Between(first, end) => &first[..] <= key && key < &end[..],
+        Keys::From(first) => &first[..] <= key,
     }
 }
 

@@ -14,6 +14,7 @@ mod elections;
 mod final_checks;
 mod history;
 mod leadership;
+mod leases;
 mod log_matching;
 mod map;
 mod memberships;
@@ -25,6 +26,7 @@ mod snapshots;
 mod values;
 mod votes;
 mod waiting_requests;
+mod watches;
 
 use std::fmt;
 
@@ -44,6 +46,7 @@ use crate::trace::TraceEvent;
 pub use clients::{StartedRead, StartedWrite, WatchProgress};
 pub(crate) use commits::is_quorum;
 pub(crate) use disks::open_error_from;
+pub use watches::{WatchEvent, WatchHistory};
 
 /// All checkers of a simulated run, and the first violation that they found.
 #[derive(Debug, Default)]
@@ -64,6 +67,7 @@ pub struct Checkers {
     monotone: monotone::MonotoneChecker,
     applied: applied::AppliedCommandChecker,
     authority: authority::AuthorityChecker,
+    leases: leases::LeaseChecker,
     printed_lines: printed_lines::PrintedLineChecker,
     snapshots: snapshots::SnapshotChecker,
     history: history::AnswerChecker,
@@ -478,8 +482,9 @@ impl Checkers {
             self.record_result("authority", checked);
             let checked = self.history.check_applied_command(&seen);
             self.record_result("certainly not applied", checked);
-            let checked = self.applied.check_applied_command(host, seen);
+            let checked = self.applied.check_applied_command(host, &seen);
             self.record_named_result(checked);
+            self.check_leases(&seen);
         }
     }
 

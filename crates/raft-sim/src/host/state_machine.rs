@@ -6,9 +6,23 @@ use raft_server::server::Member;
 
 use super::{Host, Process};
 use crate::clock::ScheduledEvent;
+use crate::observed_store::StoreState;
 use crate::world::World;
 
 impl Host {
+    /// Returns the index of this host and the life of its server, if that runs as a member. Each life has
+    /// its own state machine.
+    pub(crate) fn member_life(&self) -> Option<(usize, u64)> {
+        self.member().and(self.process.as_ref()).map(|process| (self.index, process.life))
+    }
+
+    /// Reads the store of the server, if it runs.
+    pub(crate) fn read_store(&self, read: impl FnOnce(StoreState<'_>)) {
+        if let Some(process) = &self.process {
+            process.resources.store_observer.read_store(read);
+        }
+    }
+
     /// Ends the work of the server's state machine at once.
     pub(crate) fn complete_machine_job(&mut self, world: &mut World) {
         if let Some(process) = &mut self.process {

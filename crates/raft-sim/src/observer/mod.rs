@@ -73,6 +73,12 @@ impl Observer {
         self.now = now;
     }
 
+    /// Returns the true time of the current event.
+    #[must_use]
+    pub const fn time(&self) -> Time {
+        self.now
+    }
+
     /// Adds an event to the trace, if it is being recorded.
     pub fn record_event(&mut self, what: impl FnOnce() -> TraceEvent) {
         if let Some(trace) = &mut self.trace {

@@ -6,6 +6,8 @@ use super::{Edit, Planting};
 const CHANGE: &str = "raft-core/src/change.rs";
 const MAP: &str = "raft-store/src/map/mod.rs";
 const READ: &str = "raft-store/src/map/read.rs";
+const WATCHER: &str = "raft-store/src/watcher.rs";
+const CLUSTER_TIME: &str = "raft-server/src/replica/cluster_time.rs";
 
 pub(super) const ALL: &[Planting] = &[
     Planting {
@@ -96,6 +98,149 @@ pub(super) const ALL: &[Planting] = &[
             find: "self.after = self.after.max(through);",
             plant: "self.after = if PLANTED { revision } else { self.after.max(through) };",
         }],
+    },
+    Planting {
+        name: "events-sorted-by-key",
+        what: "the events of a revision are in the order of their keys, not of the operations",
+        escaped: "an earlier version of this project",
+        caught_by: "watch ordered",
+        edits: &[Edit {
+            file: WATCHER,
+            find: "for change in changes.into_iter().map(Change::from) {",
+            plant: "let mut changes = changes;
+        if PLANTED {
+            changes.sort_by_key(|one| (one.record.mod_revision(), one.record.key().to_vec()));
+        }
+        for change in changes.into_iter().map(Change::from) {",
+        }],
+    },
+    Planting {
+        name: "last-revision-sent-again",
+        what: "a watcher reads on at its last revision, not after it",
+        escaped: "invented for this project",
+        caught_by: "watch unique",
+        edits: &[Edit {
+            file: WATCHER,
+            find: "change.revision() <= after",
+            plant: "change.revision() + u64::from(PLANTED) <= after",
+        }],
+    },
+    Planting {
+        name: "batch-ends-within-a-revision",
+        what: "a full batch of events ends in the middle of a revision",
+        escaped: "invented for this project",
+        caught_by: "watch atomic",
+        edits: &[Edit {
+            file: WATCHER,
+            find: "change.revision() > last",
+            plant: "(PLANTED || change.revision() > last)",
+        }],
+    },
+    Planting {
+        name: "slow-watcher-skips-changes",
+        what: "a slow watcher continues with the recent changes, although it has not read older ones",
+        escaped: "etcd 17529, the class: a slow watcher loses events",
+        caught_by: "watch reliable",
+        edits: &[Edit {
+            file: WATCHER,
+            find: "if after < self.after {",
+            plant: "if after < self.after && !PLANTED {",
+        }],
+    },
+    Planting {
+        name: "start-revision-left-out",
+        what: "a watch begins after its start revision, not at it",
+        escaped: "etcd 18089, the class: the first event is lost",
+        caught_by: "watch resumable",
+        edits: &[Edit {
+            file: WATCHER,
+            find: "(start - 1).max(1)",
+            plant: "(start - u64::from(!PLANTED)).max(1)",
+        }],
+    },
+    Planting {
+        name: "future-start-forgotten",
+        what: "a watch from a future revision gets older events",
+        escaped: "etcd 20221",
+        caught_by: "watch resumable",
+        edits: &[Edit {
+            file: WATCHER,
+            find: "self.0 = self.0.max(through);",
+            plant: "self.0 = if PLANTED { through } else { self.0.max(through) };",
+        }],
+    },
+    Planting {
+        name: "progress-ahead-of-events",
+        what: "a progress notification is sent before the events that it covers",
+        escaped: "etcd 15220",
+        caught_by: "watch bookmarkable",
+        edits: &[Edit {
+            file: WATCHER,
+            find: "&& !has_unread",
+            plant: "&& (PLANTED || !has_unread)",
+        }],
+    },
+    Planting {
+        name: "deletions-not-filtered",
+        what: "a watcher that wants only puts gets deletions too",
+        escaped: "invented for this project",
+        caught_by: "watch filter",
+        edits: &[Edit {
+            file: WATCHER,
+            find: "{ self.has_deletions }",
+            plant: "{ PLANTED || self.has_deletions }",
+        }],
+    },
+    Planting {
+        name: "one-encoding-for-all",
+        what: "watchers with and without the previous value share one encoded event",
+        escaped: "invented for this project",
+        caught_by: "watch prev_kv",
+        edits: &[Edit {
+            file: WATCHER,
+            find: "if previous.is_some() {",
+            plant: "if previous.is_some() && !PLANTED {",
+        }],
+    },
+    Planting {
+        name: "every-put-creates",
+        what: "a put of an existing key looks like its creation",
+        escaped: "invented for this project",
+        caught_by: "watch is_create",
+        edits: &[Edit {
+            file: "raft-store/src/map/transaction.rs",
+            find: "(old.created, old.version + 1)",
+            plant: "if PLANTED { (revision, 1) } else { (old.created, old.version + 1) }",
+        }],
+    },
+    Planting {
+        name: "no-entry-for-the-time",
+        what: "a leader appends no entry when a lease is due, so it ends only with the next command",
+        escaped: "invented for this project",
+        caught_by: "lease ends",
+        edits: &[Edit {
+            file: CLUSTER_TIME,
+            find: "wanted.filter(|_| self.leads)?;",
+            plant: "wanted.filter(|_| self.leads && !PLANTED)?;",
+        }],
+    },
+    Planting {
+        name: "time-of-a-deposed-leader",
+        what: "members take the cluster time from a deposed leader, so it jumps ahead",
+        escaped: "found by the simulator in this project",
+        caught_by: "lease lasts",
+        edits: &[
+            Edit {
+                file: CLUSTER_TIME,
+                find: "if term == self.term {",
+                plant: "if PLANTED || term == self.term {",
+            },
+            Edit {
+                file: CLUSTER_TIME,
+                find: "if term != self.term && !self.leads {",
+                plant: "if term != self.term && !self.leads && !PLANTED {",
+            },
+        ],
     },
     Planting {
         name: "session-forgotten",
