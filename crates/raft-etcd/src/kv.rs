@@ -85,9 +85,10 @@ pub(crate) fn range_response(request: &RangeRequest, found: &Found) -> RangeResp
                 && is_between(created, request.min_create_revision, request.max_create_revision)
         });
         let target = request.sort_target();
-        records.sort_by(|left, right| compare(target, left, right));
-        if request.sort_order() == SortOrder::Descend {
-            records.reverse();
+        // In both directions, equal records stay in the order of their keys.
+        match request.sort_order() {
+            SortOrder::Descend => records.sort_by(|left, right| compare(target, right, left)),
+            _ => records.sort_by(|left, right| compare(target, left, right)),
         }
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
         if let Some(limit) = limit.filter(|limit| *limit < records.len()) {

@@ -39,6 +39,7 @@ const CALLS: &[(&str, &str)] = &[
     ("kv/range", r#"{"key":"a","range_end":"z","sort_order":"DESCEND","sort_target":"VALUE"}"#),
     ("kv/range", r#"{"key":"a","range_end":"z","sort_target":"MOD"}"#),
     ("kv/range", r#"{"key":"a","range_end":"z","sort_target":"VERSION","sort_order":2,"limit":1}"#),
+    ("kv/range", r#"{"key":"a","range_end":"z","sort_target":"VERSION","sort_order":2}"#),
     ("kv/range", r#"{"key":"a","range_end":"z","min_mod_revision":"4"}"#),
     ("kv/range", r#"{"key":"a","range_end":"z","max_create_revision":"2"}"#),
     ("kv/range", r#"{}"#),
