@@ -94,21 +94,26 @@ fn compare_of(compare: &CompareMessage) -> Result<Compare, Status> {
     if compare.key.is_empty() {
         return Err(Status::key_not_provided());
     }
-    let is = match compare.result() {
-        CompareResult::Equal => Is::Equal,
-        CompareResult::Greater => Is::Greater,
-        CompareResult::Less => Is::Less,
-        CompareResult::NotEqual => Is::NotEqual,
-    };
     let number = match &compare.target_union {
         Some(
             TargetUnion::Version(number)
             | TargetUnion::CreateRevision(number)
             | TargetUnion::ModRevision(number)
             | TargetUnion::Lease(number),
-        ) => number.cast_unsigned(),
+        ) => *number,
         _ => 0,
     };
+    // The store compares unsigned numbers. Each of them is greater than a negative one, and differs from its cast.
+    let is_negative = number < 0 && compare.target() != CompareTarget::Value;
+    let is = match compare.result() {
+        CompareResult::Greater if is_negative => Is::NotEqual,
+        CompareResult::Less if is_negative => Is::Equal,
+        CompareResult::Equal => Is::Equal,
+        CompareResult::Greater => Is::Greater,
+        CompareResult::Less => Is::Less,
+        CompareResult::NotEqual => Is::NotEqual,
+    };
+    let number = number.cast_unsigned();
     let test = match compare.target() {
         CompareTarget::Version => Test::Version(is, number),
         CompareTarget::Create => Test::Created(is, number),

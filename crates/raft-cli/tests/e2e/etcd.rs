@@ -93,6 +93,8 @@ const CALLS: &[(&str, &str)] = &[
     ("kv/txn", r#"{"success":[{"request_range":{"key":"a","revision":"999"}}]}"#),
     ("kv/txn", r#"{"success":[{"request_range":{}}]}"#),
     ("kv/txn", r#"{}"#),
+    ("kv/txn", r#"{"compare":[{"key":"none","target":"MOD","result":1,"mod_revision":-1}]}"#),
+    ("kv/txn", r#"{"compare":[{"key":"c","target":"VERSION","result":"LESS","version":-1}]}"#),
     // Leases.
     ("lease/grant", r#"{"ID":"7","TTL":"100"}"#),
     ("lease/grant", r#"{"ID":"7","TTL":"100"}"#),
