@@ -27,6 +27,34 @@ pub(crate) enum TxnOperation {
 /// Results of the operations of a transaction, in order.
 pub(crate) struct Results(pub(crate) vec::IntoIter<Done>);
 
+/// Revisions for the headers of the operations in a transaction.
+struct Revisions {
+    /// Revision that the next read sees. It is the old one until an operation changes a key.
+    current: u64,
+    /// Revision after the transaction.
+    last: u64,
+}
+
+/// Returns `true` if the operation has changed a key.
+fn has_changed(done: &Done) -> bool {
+    match done {
+        Done::Put => true,
+        Done::Deleted(count) => *count > 0,
+        Done::Got(_) => false,
+        Done::Txn { done, .. } => done.iter().any(has_changed),
+    }
+}
+
+impl Revisions {
+    /// Returns the header for the next operation.
+    fn header(&mut self, has_changed: bool) -> ResponseHeader {
+        if has_changed {
+            self.current = self.last;
+        }
+        ResponseHeader { revision: self.current.cast_signed(), ..Default::default() }
+    }
+}
+
 fn invalid(text: &str) -> Status {
     Status::new(Code::InvalidArgument, text)
 }
@@ -160,10 +188,14 @@ impl Results {
         DeleteRangeResponse { header: None, deleted, prev_kvs }
     }
 
-    fn txn(&mut self, request: &TxnRequest, revision: u64) -> Result<TxnResponse, Status> {
+    fn txn(
+        &mut self,
+        request: &TxnRequest,
+        revisions: &mut Revisions,
+    ) -> Result<TxnResponse, Status> {
         match self.0.next() {
             Some(Done::Txn { succeeded, done }) => {
-                Self(done.into_iter()).responses(request, (succeeded, revision))
+                Self(done.into_iter()).responses(request, succeeded, revisions)
             }
             _ => Err(Refusal::Malformed.into()),
         }
@@ -173,30 +205,31 @@ impl Results {
     fn responses(
         &mut self,
         request: &TxnRequest,
-        (succeeded, revision): (bool, u64),
+        succeeded: bool,
+        revisions: &mut Revisions,
     ) -> Result<TxnResponse, Status> {
-        let revision_header =
-            ResponseHeader { revision: revision.cast_signed(), ..Default::default() };
         let branch = if succeeded { &request.success } else { &request.failure };
         let mut responses = Vec::with_capacity(branch.len());
         for operation in branch {
             let operation = TxnOperation::of(operation)?;
-            let header = Some(revision_header);
             let response = match &operation {
                 TxnOperation::Range(request) => {
                     let response = range_response(request, &self.found());
+                    let header = Some(revisions.header(false));
                     Response::ResponseRange(RangeResponse { header, ..response })
                 }
                 TxnOperation::Put(_) => {
+                    let header = Some(revisions.header(true));
                     Response::ResponsePut(PutResponse { header, ..self.put(&operation) })
                 }
                 TxnOperation::DeleteRange(_) => {
                     let response = self.delete_range(&operation);
+                    let header = Some(revisions.header(response.deleted > 0));
                     Response::ResponseDeleteRange(DeleteRangeResponse { header, ..response })
                 }
                 TxnOperation::Txn(request) => {
                     let header = Some(ResponseHeader::default());
-                    let response = self.txn(request, revision)?;
+                    let response = self.txn(request, revisions)?;
                     Response::ResponseTxn(TxnResponse { header, ..response })
                 }
             };
@@ -210,7 +243,9 @@ impl Etcd {
     pub(crate) async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
         let command = Command::FullTxn(txn_of(&request)?);
         let (revision, succeeded, mut results) = self.run(command).await?;
-        let mut response = results.responses(&request, (succeeded, revision))?;
+        let is_new = results.0.as_slice().iter().any(has_changed);
+        let mut revisions = Revisions { current: revision - u64::from(is_new), last: revision };
+        let mut response = results.responses(&request, succeeded, &mut revisions)?;
         response.header = self.header(revision).await?;
         Ok(response)
     }

@@ -92,6 +92,10 @@ const CALLS: &[(&str, &str)] = &[
     ("kv/txn", r#"{"success":[{"request_range":{"key":"a","revision":"2"}}]}"#),
     ("kv/txn", r#"{"success":[{"request_range":{"key":"a","revision":"999"}}]}"#),
     ("kv/txn", r#"{"success":[{"request_range":{}}]}"#),
+    (
+        "kv/txn",
+        r#"{"success":[{"request_range":{"key":"i"}},{"request_delete_range":{"key":"none"}},{"request_txn":{"success":[{"request_delete_range":{"key":"i"}}]}},{"request_range":{"key":"i"}}]}"#,
+    ),
     ("kv/txn", r#"{}"#),
     ("kv/txn", r#"{"compare":[{"key":"none","target":"MOD","result":1,"mod_revision":-1}]}"#),
     ("kv/txn", r#"{"compare":[{"key":"c","target":"VERSION","result":"LESS","version":-1}]}"#),
