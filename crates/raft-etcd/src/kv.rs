@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 use std::mem;
 
 use bytes::Bytes;
+use prost::Message;
 use raft_node::users::Access;
 use raft_protocol::Consistency;
 use raft_store::watcher::compacted_revision;
@@ -19,6 +20,13 @@ use crate::messages::{
 use crate::service::Etcd;
 use crate::status::{Code, Status};
 use crate::txn::{Results, TxnOperation};
+
+/// Maximum bytes of a request that writes, as in etcd. Kubernetes limits the size of its objects by this error.
+const WRITE_BYTES_MAX: usize = 1536 * 1024;
+
+pub(crate) fn check_size(request: &impl Message) -> Result<(), Status> {
+    if request.encoded_len() > WRITE_BYTES_MAX { Err(Status::too_large()) } else { Ok(()) }
+}
 
 /// Returns the keys that a request names by a key and the end of a range.
 pub(crate) fn keys_of(key: &Bytes, range_end: &Bytes) -> Result<Keys, Status> {
@@ -159,6 +167,7 @@ impl Etcd {
     }
 
     pub(crate) async fn put(&self, request: PutRequest) -> Result<PutResponse, Status> {
+        check_size(&request)?;
         let keeps = request.ignore_value || request.ignore_lease;
         if request.lease == 0 && !request.prev_kv && !keeps && !request.key.is_empty() {
             let put = Txn::put(request.key, request.value);

@@ -5,7 +5,7 @@ use std::vec;
 use bytes::Bytes;
 use raft_store::{Command, Compare, Done, Found, Is, OPS_MAX, Op, Range, Refusal, Test, Txn};
 
-use crate::kv::{key_value, keys_of, range_of, range_response};
+use crate::kv::{check_size, key_value, keys_of, range_of, range_response};
 use crate::messages::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::messages::request_op::Request;
 use crate::messages::response_op::Response;
@@ -241,6 +241,7 @@ impl Results {
 
 impl Etcd {
     pub(crate) async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
+        check_size(&request)?;
         let command = Command::FullTxn(txn_of(&request)?);
         let (revision, succeeded, mut results) = self.run(command).await?;
         let is_new = results.0.as_slice().iter().any(has_changed);

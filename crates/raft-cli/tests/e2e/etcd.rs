@@ -303,10 +303,13 @@ fn answers_are_those_of_etcd() {
     let scene = Scene::new();
     let ((_etcd, theirs), (_raft, ours)) = (start_etcd(&scene), start_raft(&scene));
     let mut different = Vec::new();
-    for (path, request) in CALLS {
+    let put = json!({ "key": "large", "value": "v".repeat(1600 * 1024) });
+    let (txn, put) = (json!({ "success": [{ "request_put": put }] }).to_string(), put.to_string());
+    for (path, request) in CALLS.iter().chain(&[("kv/put", &*put), ("kv/txn", &*txn)]) {
         let [expected, answer] = [theirs, ours].map(|port| ask_with_names(port, path, request));
         if answer != expected {
-            different.push(format!("{path} {request}\n  etcd: {expected:?}\n  raft: {answer:?}"));
+            different
+                .push(format!("{path} {request:.300}\n  etcd: {expected:?}\n  raft: {answer:?}"));
         }
     }
     for (request, count) in WATCHES {
