@@ -28,7 +28,7 @@ use crate::status::{Code, Status};
 use crate::{LongStream, auth, json, lock, login, snapshot, watch};
 
 /// Calls with one request and one response.
-const CALLS: [&str; 26] = [
+const CALLS: [&str; 27] = [
     "KV/Range",
     "KV/Put",
     "KV/DeleteRange",
@@ -46,6 +46,7 @@ const CALLS: [&str; 26] = [
     "Maintenance/Alarm",
     "Maintenance/Status",
     "Maintenance/Defragment",
+    "Maintenance/Hash",
     "Maintenance/HashKV",
     "Maintenance/MoveLeader",
     "Lock/Lock",

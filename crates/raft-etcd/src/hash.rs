@@ -6,11 +6,17 @@ use raft_store::{Keys, Range};
 use tokio::task::yield_now;
 
 use crate::kv::read_range;
-use crate::messages::{HashKvRequest, HashKvResponse};
+use crate::messages::{HashKvRequest, HashKvResponse, HashRequest, HashResponse};
 use crate::service::Etcd;
 use crate::status::Status;
 
 impl Etcd {
+    /// Returns the hash of all keys at the newest revision.
+    pub(crate) async fn hash_newest(&self, _: HashRequest) -> Result<HashResponse, Status> {
+        let HashKvResponse { header, hash, .. } = self.hash(HashKvRequest::default()).await?;
+        Ok(HashResponse { header, hash })
+    }
+
     /// Returns the hash of all keys at a revision. Members with the same data have the same hash.
     pub(crate) async fn hash(&self, request: HashKvRequest) -> Result<HashKvResponse, Status> {
         let revision = request.revision.max(0).cast_unsigned();
@@ -32,7 +38,8 @@ impl Etcd {
                     return Ok(HashKvResponse {
                         header: self.header(newest).await?,
                         hash,
-                        compact_revision: compacted.cast_signed(),
+                        // etcd reports -1 before the first compaction.
+                        compact_revision: if compacted == 0 { -1 } else { compacted.cast_signed() },
                         hash_revision: revision.cast_signed(),
                     });
                 }

@@ -34,7 +34,7 @@ const REQUEST_BYTES_MAX: usize = 3 * 1024 * 1024;
 const RESPONSES_AHEAD: usize = 4;
 
 /// Paths below `/v3/`, and the calls behind them.
-const CALLS: [(&str, &str); 29] = [
+const CALLS: [(&str, &str); 30] = [
     ("kv/range", "KV/Range"),
     ("kv/put", "KV/Put"),
     ("kv/deleterange", "KV/DeleteRange"),
@@ -56,6 +56,7 @@ const CALLS: [(&str, &str); 29] = [
     ("maintenance/alarm", "Maintenance/Alarm"),
     ("maintenance/status", "Maintenance/Status"),
     ("maintenance/defragment", "Maintenance/Defragment"),
+    ("maintenance/hash", "Maintenance/Hash"),
     ("maintenance/hashkv", "Maintenance/HashKV"),
     ("maintenance/transfer-leadership", "Maintenance/MoveLeader"),
     ("lock/lock", "Lock/Lock"),

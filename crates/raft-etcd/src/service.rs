@@ -267,6 +267,7 @@ impl Etcd {
                 let DefragmentRequest {} = decode(request)?;
                 encode(&DefragmentResponse { header: None })
             }
+            "Maintenance/Hash" => encode(&self.hash_newest(decode(request)?).await?),
             "Maintenance/HashKV" => encode(&self.hash(decode(request)?).await?),
             "Maintenance/MoveLeader" => encode(&self.move_leader(decode(request)?).await?),
             "Health/Check" => encode(&self.check_health(&decode(request)?)?),

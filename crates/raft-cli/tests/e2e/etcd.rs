@@ -358,6 +358,16 @@ fn etcdctl_works_with_every_member() {
 }
 
 #[test]
+fn both_calls_for_a_hash_agree() {
+    let scene = Scene::new();
+    let (_raft, port) = start_raft(&scene);
+    ask(port, "kv/put", r#"{"key":"a","value":"1"}"#);
+    let of_keys = ask(port, "maintenance/hashkv", "{}");
+    assert!(of_keys["hash"].is_u64() && of_keys["compact_revision"] == "-1", "{of_keys}");
+    assert_eq!(ask(port, "maintenance/hash", "{}")["hash"], of_keys["hash"]);
+}
+
+#[test]
 fn a_python_program_works() {
     if !are_installed(&[PYTHON_LIBRARY]) {
         return;
