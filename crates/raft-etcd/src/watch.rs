@@ -251,8 +251,7 @@ impl WatchStream {
         }
         self.watcher_bytes = bytes;
         let (has_progress, accepts_fragments) = (request.progress_notify, request.fragment);
-        let watcher =
-            Watcher { selection, cursor, has_progress, accepts_fragments, is_idle: false };
+        let watcher = Watcher { selection, cursor, has_progress, accepts_fragments, is_idle: true };
         self.watchers.insert(watch_id, watcher);
         Ok(())
     }

@@ -254,3 +254,20 @@ async fn ids_and_future_revisions() {
     drop(client);
     assert_eq!(etcd.feed().watchers(), 0);
 }
+
+#[tokio::test]
+async fn an_idle_watcher_gets_progress_after_the_first_interval() {
+    let (_dir, etcd) = start().await;
+    let mut stream = WatchStream::new(etcd, stream::empty());
+    for progress_notify in [false, true] {
+        let request = WatchCreateRequest { progress_notify, ..all_keys(0) };
+        stream.create(request).await.expect("it is created");
+    }
+    stream.send_changes().await.expect("there are none");
+    stream.responses.clear();
+    stream.notify_idle().await.expect("it is sent");
+    let decode = |response: Response| WatchResponse::decode(response.into_bytes());
+    let responses = stream.responses.drain(..).flat_map(decode);
+    let progress = responses.map(|response| (response.watch_id, revision(&response)));
+    assert_eq!(progress.collect::<Vec<_>>(), [(1, 1)]);
+}
