@@ -10,19 +10,20 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Router};
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use futures_util::{Stream, StreamExt, stream};
 use prost::Message;
 use prost_reflect::{
     DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions,
 };
 use raft_protocol::Consistency;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::sync::mpsc;
+use tokio::task::yield_now;
 use tokio::time::timeout;
 
 use crate::cluster::ETCD_VERSION;
-use crate::messages::SnapshotRequest;
+use crate::messages::{SnapshotRequest, WatchRequest};
 use crate::service::{Etcd, REQUEST_TIMEOUT, decode, encode};
 use crate::status::{Code, Status};
 use crate::{LongStream, auth, lock, snapshot, watch};
@@ -170,12 +171,8 @@ fn to_json(message: Bytes, kind: MessageDescriptor) -> Result<String, Status> {
     String::from_utf8(json).map_err(|error| invalid(&error))
 }
 
-/// Reads a request, unless a page of another site may have sent it.
-async fn read_request(
-    headers: &HeaderMap,
-    body: Body,
-    kind: MessageDescriptor,
-) -> Result<Bytes, Status> {
+/// Reads the body of a request, unless a page of another site may have sent it.
+async fn read_body(headers: &HeaderMap, body: Body) -> Result<Bytes, Status> {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let host = text("host").unwrap_or_default();
     let is_own = |origin: &str| origin.split_once("://").is_some_and(|(_, own)| own == host);
@@ -186,8 +183,7 @@ async fn read_request(
         return Err(Status { code: Code::PermissionDenied, text });
     }
     let json = timeout(REQUEST_TIMEOUT, to_bytes(body, REQUEST_BYTES_MAX)).await;
-    let json = json.map_err(|_| Status::incomplete())?.map_err(|_| Status::too_large())?;
-    from_json(&json, kind)
+    json.map_err(|_| Status::incomplete())?.map_err(|_| Status::too_large())
 }
 
 /// Returns the JSON of a message in a stream.
@@ -202,7 +198,7 @@ async fn call(
     body: Body,
 ) -> Result<String, Status> {
     let (request, response) = types_of(method)?;
-    let request = read_request(headers, body, request).await?;
+    let request = from_json(&read_body(headers, body).await?, request)?;
     let json = to_json(etcd.call(method, request).await?, response)?;
     // The call is a stream in gRPC.
     let is_stream = method == "Lease/LeaseKeepAlive";
@@ -216,7 +212,28 @@ async fn read_stream_request<M: Message + Default>(
     body: Body,
 ) -> Result<(M, MessageDescriptor), Status> {
     let (request, response) = types_of(method)?;
-    Ok((decode(read_request(headers, body, request).await?)?, response))
+    Ok((decode(from_json(&read_body(headers, body).await?, request)?)?, response))
+}
+
+/// Reads the requests of a watch, which follow each other in the body. Returns them with the type of the responses.
+async fn read_watch_requests(
+    headers: &HeaderMap,
+    body: Body,
+) -> Result<(impl Stream<Item = Result<WatchRequest, Status>> + use<>, MessageDescriptor), Status> {
+    let (kind, response) = types_of("Watch/Watch")?;
+    let values = serde_json::Deserializer::from_reader(read_body(headers, body).await?.reader());
+    let mut requests = values.into_iter::<Value>().map(move |value| {
+        let json = value.map_err(|error| invalid(&error))?.to_string();
+        decode(from_json(json.as_bytes(), kind.clone())?)
+    });
+    // An error in the first request is the status of the response.
+    let first = requests.next().transpose()?;
+    // A body may have many requests, which must not delay other calls.
+    let rest = stream::iter(requests).then(async |request| {
+        yield_now().await;
+        request
+    });
+    Ok((stream::iter(first.map(Ok)).chain(rest), response))
 }
 
 /// Serves a watch until the client ends the connection.
@@ -225,11 +242,11 @@ async fn serve_watch(
     headers: HeaderMap,
     body: Body,
 ) -> Response {
-    let (request, kind) = match read_stream_request("Watch/Watch", &headers, body).await {
+    let (requests, kind) = match read_watch_requests(&headers, body).await {
         Ok(watch) => watch,
         Err(status) => return answer(Err(status)),
     };
-    let responses = watch::serve(etcd, stream::iter([Ok(request)]));
+    let responses = watch::serve(etcd, requests);
     let messages = responses
         .map(|responses| Ok(responses?.into_iter().map(watch::Response::into_bytes).collect()));
     stream_response(messages, kind)
@@ -279,23 +296,22 @@ fn stream_response(
     messages: impl Stream<Item = Result<Vec<Bytes>, Status>> + Send + 'static,
     kind: MessageDescriptor,
 ) -> Response {
-    let lines = messages.map(move |messages| {
+    let lines = messages.flat_map(move |messages| {
         let to_json = |message| to_json(message, kind.clone());
         let values = messages.and_then(|messages| messages.into_iter().map(to_json).collect());
-        let text = match values {
-            Ok::<Vec<String>, _>(values) => {
-                values.iter().map(|json| format!("{}\n", result_of(json))).collect()
-            }
-            Err(status) => format!(
-                "{}\n",
-                json!({ "error": {
+        let lines = match values {
+            Ok::<Vec<String>, _>(values) => values.iter().map(|json| result_of(json)).collect(),
+            Err(status) => {
+                let error = json!({ "error": {
                     "grpc_code": status.code as u16,
                     "http_code": status.http_status(),
                     "message": status.text,
-                } })
-            ),
+                } });
+                vec![error.to_string()]
+            }
         };
-        Ok::<String, Infallible>(text)
+        // Some clients parse each chunk of the response as one object.
+        stream::iter(lines).map(|line| Ok::<String, Infallible>(line + "\n"))
     });
     let kind = [(header::CONTENT_TYPE, "application/json")];
     (kind, Extension(LongStream), Body::from_stream(lines)).into_response()

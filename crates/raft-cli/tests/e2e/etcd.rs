@@ -220,10 +220,13 @@ pub(crate) fn normalize(value: &mut Value) {
 }
 
 pub(crate) fn open(port: u16, path: &str, request: &str) -> BufReader<TcpStream> {
-    let mut request: Value = serde_json::from_str(request).expect("JSON");
-    encode_bytes(&mut request, &BYTES);
-    let (body, mut stream) =
-        (request.to_string(), TcpStream::connect(("127.0.0.1", port)).expect("an open port"));
+    let mut body = String::new();
+    for request in serde_json::Deserializer::from_str(request).into_iter() {
+        let mut request = request.expect("JSON");
+        encode_bytes(&mut request, &BYTES);
+        body += &request.to_string();
+    }
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("an open port");
     stream.set_read_timeout(Some(PATIENCE)).expect("a limit");
     let head = format!(
         "POST /v3/{path} HTTP/1.1\r\nhost: localhost:{port}\r\nconnection: close\r\ncontent-length: {}",

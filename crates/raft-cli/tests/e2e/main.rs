@@ -23,6 +23,7 @@ mod etcd;
 mod etcd_logins;
 mod etcd_members;
 mod etcd_snapshot;
+mod etcd_watches;
 mod full_disk;
 mod health;
 mod input;
