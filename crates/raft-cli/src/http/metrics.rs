@@ -78,6 +78,13 @@ pub(super) fn render_counts(counts: Counts) -> String {
     page.0
 }
 
+/// Returns the metric of the process's memory. It has the usual name without the prefix, which `etcdctl check
+/// datascale` reads.
+pub(super) fn render_memory(bytes: u64) -> String {
+    let name = "process_resident_memory_bytes";
+    format!("# HELP {name} Memory of the server in RAM.\n# TYPE {name} gauge\n{name} {bytes}\n")
+}
+
 fn add_consensus_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     let last = status.last_log_id.index.0;
     let own = status.id.is_some() && status.leader.as_ref().map(|(id, _)| *id) == status.id;
@@ -379,6 +386,12 @@ mod tests {
         let age = |newest| parse_metrics(&render_backup_age(newest))["raft_backup_age_seconds"].1;
         assert!(age(None) > 1e300);
         assert_eq!(age(Some(Duration::from_secs(7_200))) as u64, 7_200);
+    }
+
+    #[test]
+    fn the_memory_has_its_usual_name() {
+        let bytes = crate::machine::resident_memory().expect("Linux reports it");
+        assert!(parse_metrics(&render_memory(bytes))["process_resident_memory_bytes"].1 > 1e6);
     }
 
     #[test]

@@ -139,6 +139,7 @@ async fn get_metrics(State(app): State<Arc<App>>) -> Response {
     match own_status(&app.node).await {
         Ok(status) => {
             let mut page = metrics::render_metrics(&status);
+            page.extend(crate::machine::resident_memory().map(metrics::render_memory));
             if let Some(etcd) = &app.etcd
                 && let Some(counts) = etcd.counts().await
             {
