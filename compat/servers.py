@@ -1,0 +1,178 @@
+"""Shared by the checks that are written in Python: installation, isolation, and clusters of etcd and of raft."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parent.parent
+TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
+WORK = TARGET / "compat"
+RAFT = Path(sys.argv[1] if len(sys.argv) > 1 else TARGET / "debug/raft").resolve()
+
+# Seconds after which a check stops waiting for an event.
+PATIENCE = 120
+
+os.environ["ETCDCTL_API"] = "3"
+
+
+def run(*command, **options):
+    """Runs a command that must succeed. Returns its standard output."""
+    done = subprocess.run(command, capture_output=True, text=True, **options)
+    if done.returncode != 0:
+        sys.exit(f"error: {' '.join(map(str, command))} failed:\n{done.stdout}{done.stderr}")
+    return done.stdout
+
+
+def install_debian(*packages):
+    """Installs the Debian packages that are missing."""
+    def is_installed(package):
+        status = ["dpkg-query", "-W", "-f", "${db:Status-Status}", package]
+        return subprocess.run(status, capture_output=True).stdout == b"installed"
+
+    missing = [package for package in packages if not is_installed(package)]
+    if missing and os.geteuid() != 0:
+        sys.exit(f"missing: run as root: apt-get install {' '.join(missing)}")
+    if missing:
+        apt = ["apt-get", "-qy", "-o", "DPkg::Lock::Timeout=600"]
+        run(*apt, "update")
+        run(*apt, "install", "--no-install-recommends", *missing,
+            env=os.environ | {"DEBIAN_FRONTEND": "noninteractive"})
+
+
+def install_once(name, versions, install):
+    """Calls `install` with an empty folder, unless the folder has these versions already."""
+    folder = WORK / name
+    stamp = folder / "installed-versions"
+    if not stamp.exists() or stamp.read_text() != versions:
+        print(f"installing {versions}", flush=True)
+        shutil.rmtree(folder, ignore_errors=True)
+        folder.mkdir(parents=True)
+        install(folder)
+        stamp.write_text(versions)
+
+
+def install_conda(name, *packages):
+    """Installs packages of conda-forge. Their programs are then in WORK/name/env/bin."""
+    if not shutil.which("micromamba"):
+        sys.exit("missing: micromamba, which installs packages of conda-forge")
+    create = ["micromamba", "create", "-qy", "-c", "conda-forge", *packages]
+    install_once(name, " ".join(packages), lambda folder: run(*create, "-p", folder / "env"))
+
+
+def isolate(install):
+    """Calls `install`, and then starts this program again with its own network and process ids.
+
+    All ports are free there, a test can signal no other process, and all processes end with this one.
+    """
+    if os.environ.get("RAFT_COMPAT_ISOLATED"):
+        run("ip", "link", "set", "lo", "up")
+        return
+    if not RAFT.is_file():
+        sys.exit(f"error: {RAFT} does not exist; the first argument is the path of the program raft")
+    install_debian("iproute2")
+    install()
+    os.environ["RAFT_COMPAT_ISOLATED"] = "1"
+    user = [] if os.geteuid() == 0 else ["--map-root-user"]
+    unshare = ["unshare", *user, "--net", "--pid", "--mount-proc", "--kill-child"]
+    os.execvp("unshare", [*unshare, sys.executable, *sys.argv])
+
+
+def wait_for(what, condition):
+    """Waits until `condition` returns a true value, and returns that value."""
+    until = time.monotonic() + PATIENCE
+    while not (value := condition()):
+        if time.monotonic() > until:
+            raise TimeoutError(f"waited {PATIENCE} s for {what}")
+        time.sleep(0.1)
+    return value
+
+
+def example(heading):
+    """Returns the first code block below a heading of docs/etcd.md."""
+    section = (ROOT / "docs/etcd.md").read_text().split(f"\n## {heading}\n")[1]
+    return re.search(r"```\w*\n(.*?)```", section, re.S)[1]
+
+
+class Cluster:
+    """A new cluster of "etcd" or of "raft". Clients use every second port from `port` on, members the others."""
+
+    def __init__(self, kind, log, size=3, port=2379):
+        self.kind = kind
+        self.ports = [port + 2 * member for member in range(size)]
+        self.urls = [f"http://127.0.0.1:{port}" for port in self.ports]
+        self.data = tempfile.TemporaryDirectory()
+        log.parent.mkdir(parents=True, exist_ok=True)
+        self.log = log.open("w")
+        self.processes = [self.start(member) for member in range(size)]
+
+    def __enter__(self):
+        for member in range(len(self.ports)):
+            wait_for(f"{self.kind}, see {self.log.name}", lambda: self.is_healthy(member))
+        return self
+
+    def __exit__(self, *_):
+        for process in self.processes:
+            process.kill()
+            process.wait()
+        self.data.cleanup()
+        self.log.close()
+
+    def start(self, member):
+        # The Python suites find the members that they pause by "--name pifpaf1" in the command line. So the names
+        # of the other members must not be there.
+        name, url, peer = f"pifpaf{member}", self.urls[member], self.ports[member] + 1
+        variables = dict(os.environ)
+        if self.kind == "etcd":
+            peers = [f"pifpaf{at}=http://127.0.0.1:{port + 1}" for at, port in enumerate(self.ports)]
+            variables["ETCD_INITIAL_CLUSTER"] = ",".join(peers)
+            command = ["etcd", "--name", name,
+                       "--listen-client-urls", url, "--advertise-client-urls", url,
+                       "--listen-peer-urls", f"http://127.0.0.1:{peer}",
+                       "--initial-advertise-peer-urls", f"http://127.0.0.1:{peer}"]
+        else:
+            peers = [f":{port + 1}" for port in self.ports]
+            command = [f"raft --name {name}", "-c", ",".join(peers), "-p", f":{peer}",
+                       "--http", f":{self.ports[member]}", "--election-timeout", "1s"]
+        return subprocess.Popen([*command, "--data-dir", f"{self.data.name}/{member}"],
+                                executable="etcd" if self.kind == "etcd" else RAFT, env=variables,
+                                stdin=subprocess.DEVNULL, stdout=self.log, stderr=self.log)
+
+    def ask(self, member, path, request=None):
+        """Returns the JSON response of a member to a GET, or to a POST if there is a request."""
+        body = None if request is None else json.dumps(request).encode()
+        with urllib.request.urlopen(self.urls[member] + path, body, PATIENCE) as response:
+            return json.load(response)
+
+    def is_healthy(self, member):
+        try:
+            return self.ask(member, "/health")["health"] == "true"
+        except OSError:
+            return False
+
+    def leader(self):
+        """Returns the number of the member that is the leader."""
+        def find():
+            members = [at for at, process in enumerate(self.processes) if process.poll() is None]
+            statuses = {at: self.ask(at, "/v3/maintenance/status", {}) for at in members}
+            return [at for at, status in statuses.items() if status.get("leader") == status["header"]["member_id"]]
+
+        return wait_for("a leader", find)[0]
+
+
+class Steps:
+    """Prints the steps of a check, and ends the check at the first wrong result."""
+
+    def __init__(self, logs):
+        self.logs = logs
+
+    def expect(self, step, result, expected):
+        print(f"{'ok' if result == expected else 'FAILED':7}{step}", flush=True)
+        if result != expected:
+            sys.exit(f"expected: {expected!r}\nresult:   {result!r}\nlogs:     {self.logs}")
