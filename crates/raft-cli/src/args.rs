@@ -29,7 +29,8 @@ pub(crate) use recovery::{RecoverArgs, RestoreArgs, SnapshotVerb};
 pub(crate) use sim::{Seeds, SimArgs};
 pub(crate) use users::{AuditArgs, RoleVerb, UserVerb};
 pub(crate) use values::{
-    address, addresses, duration, election_timeout, parse_byte_size, parse_interval,
+    address, addresses, duration, election_timeout, parse_byte_size, parse_client_url,
+    parse_interval, parse_member_name,
 };
 
 const USAGE: &str = "raft <COMMAND> [OPTIONS]
@@ -131,6 +132,13 @@ pub(crate) struct Tuning {
     /// Serve the live page, metrics and health checks over HTTP on this address [env: RAFT_HTTP=]
     #[arg(long, value_name = "ADDRESS", value_parser = address)]
     pub(crate) http: Option<Address>,
+    /// URL of --http in etcd's list of members, if clients connect to a different one (0.0.0.0, NAT,
+    /// containers) [env: RAFT_CLIENT_URL=]
+    #[arg(long, value_name = "URL", value_parser = parse_client_url)]
+    pub(crate) client_url: Option<String>,
+    /// Name of this server in etcd's list of members [default: its address] [env: RAFT_NAME=]
+    #[arg(long, value_name = "NAME", value_parser = parse_member_name)]
+    pub(crate) name: Option<String>,
     /// Serve only /livez, /readyz and /metrics over HTTP on this address; other machines may use it
     /// without --insecure [env: RAFT_HEALTH=]
     #[arg(long, value_name = "ADDRESS", value_parser = address)]

@@ -11,7 +11,10 @@ use clap::ValueEnum;
 use raft_node::LocalUsers;
 use raft_protocol::Address;
 
-use crate::args::{Tuning, address, addresses, duration, election_timeout, parse_byte_size};
+use crate::args::{
+    Tuning, address, addresses, duration, election_timeout, parse_byte_size, parse_client_url,
+    parse_member_name,
+};
 use crate::errors::Problem;
 use crate::output::Format;
 
@@ -37,6 +40,12 @@ pub(crate) fn options_from_environment(mut tuning: Tuning) -> Result<Tuning, Pro
     }
     if tuning.http.is_none() {
         tuning.http = parse_variable("RAFT_HTTP", address)?;
+    }
+    if tuning.client_url.is_none() {
+        tuning.client_url = parse_variable("RAFT_CLIENT_URL", parse_client_url)?;
+    }
+    if tuning.name.is_none() {
+        tuning.name = parse_variable("RAFT_NAME", parse_member_name)?;
     }
     if tuning.health.is_none() {
         tuning.health = parse_variable("RAFT_HEALTH", address)?;

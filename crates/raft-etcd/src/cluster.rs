@@ -1,8 +1,9 @@
 //! Members of the cluster, and the status of this one.
 
+use std::sync::PoisonError;
 use std::time::Duration;
 
-use raft_protocol::{Address, Consistency, NodeStatus};
+use raft_protocol::{Address, Consistency, KnownMember, NodeStatus};
 use raft_store::Store;
 use tokio::time::timeout;
 
@@ -23,10 +24,18 @@ const REQUEST_BYTES_MAX: u64 = 2 * 1024 * 1024;
 /// Time for another member to tell its HTTP address.
 const MEMBER_PATIENCE: Duration = Duration::from_secs(1);
 
+/// Name and client URL of a member. Each member knows only its own.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Description {
+    name: String,
+    client_url: Option<String>,
+}
+
 /// Returns the URL at which clients reach the HTTP address of a server.
 fn client_url(status: &NodeStatus) -> Option<String> {
     let address: Address = status.vitals.http.parse().ok()?;
     Some(match address.host() {
+        _ if !status.vitals.client_url.is_empty() => status.vitals.client_url.clone(),
         None => format!("http://127.0.0.1:{}", address.port()),
         Some(_) if address.is_loopback() || status.vitals.insecure => format!("http://{address}"),
         Some(_) => format!("https://{address}"),
@@ -38,16 +47,33 @@ impl Etcd {
         Ok(self.node.read(Consistency::Local, Store::revision).await?)
     }
 
-    /// Returns the HTTP address of a member. Each member knows only its own.
-    async fn client_urls(&self, own: &NodeStatus, address: &str) -> Vec<String> {
-        if own.address == address {
-            return client_url(own).into_iter().collect();
-        }
-        let asked = async {
-            let client = (self.connect)(address.parse().ok()?).ok()?;
-            client_url(&client.status().await.ok()?)
+    /// Returns the status of the server at an address, if it answers.
+    pub(crate) async fn status_at(&self, address: &str) -> Option<NodeStatus> {
+        let client = (self.connect)(address.parse().ok()?).ok()?;
+        timeout(MEMBER_PATIENCE, client.status()).await.ok()?.ok()
+    }
+
+    /// Asks a member for its name and client URL. If it does not answer, its last answer counts.
+    async fn describe(&self, own: &NodeStatus, member: &KnownMember) -> Member {
+        let status = match own.address == member.address {
+            true => Some(own.clone()),
+            false => self.status_at(&member.address).await,
         };
-        timeout(MEMBER_PATIENCE, asked).await.ok().flatten().into_iter().collect()
+        let id = member.id.map_or(0, |id| id.0);
+        let mut known = self.descriptions.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(status) = status {
+            let client_url = client_url(&status);
+            known.insert(id, Description { name: status.vitals.name, client_url });
+        }
+        let Description { name, client_url } = known.get(&id).cloned().unwrap_or_default();
+        Member {
+            id,
+            // Clients take a member without a name for one that has never started.
+            name: if name.is_empty() { member.address.clone() } else { name },
+            peer_ur_ls: vec![peer_url(&member.address)],
+            client_ur_ls: client_url.into_iter().collect(),
+            is_learner: !member.voter,
+        }
     }
 
     pub(crate) async fn list_members(
@@ -65,17 +91,8 @@ impl Etcd {
         // Each question needs a thread.
         let _turn = self.member_questions.acquire().await.map_err(|_| Status::no_leader())?;
         let own = self.node.status().await?;
-        let asked = own.members.iter().map(|member| self.client_urls(&own, &member.address));
-        let urls = futures_util::future::join_all(asked).await;
-        let members = own.members.iter().zip(urls).map(|(member, client_urls)| Member {
-            id: member.id.map_or(0, |id| id.0),
-            // As in etcd, a member that has not started yet has no name and no client URLs.
-            name: if client_urls.is_empty() { String::new() } else { member.address.clone() },
-            peer_ur_ls: vec![peer_url(&member.address)],
-            client_ur_ls: client_urls,
-            is_learner: !member.voter,
-        });
-        Ok(members.collect())
+        let asked = own.members.iter().map(|member| self.describe(&own, member));
+        Ok(futures_util::future::join_all(asked).await)
     }
 
     pub(crate) async fn alarm(&self, _: AlarmRequest) -> Result<AlarmResponse, Status> {

@@ -1,5 +1,6 @@
 //! Etcd: the state that all handlers share, and the choice of the handler for a call.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,6 +16,7 @@ use raft_store::{Answer, Command, Keys, Only, Query, Range, Store};
 use tokio::sync::{OnceCell, Semaphore, watch};
 use tokio::time::sleep;
 
+use crate::cluster::Description;
 use crate::feed::Feed;
 use crate::messages::{DefragmentRequest, DefragmentResponse, ResponseHeader};
 use crate::password::PasswordHashes;
@@ -57,6 +59,8 @@ pub struct Etcd {
     pub(crate) is_current: Arc<AtomicBool>,
     /// Limits how many calls ask the other members for their addresses.
     pub(crate) member_questions: Arc<Semaphore>,
+    /// Last answer of each member, by its id.
+    pub(crate) descriptions: Arc<Mutex<BTreeMap<u64, Description>>>,
 }
 
 /// Numbers for metrics.
@@ -95,6 +99,7 @@ impl Etcd {
             passwords: Arc::default(),
             is_current: Arc::default(),
             member_questions: Arc::new(Semaphore::new(QUESTIONS_MAX)),
+            descriptions: Arc::default(),
         });
         tokio::spawn(Arc::clone(&service).follow_terms());
         tokio::spawn(Arc::clone(&service).follow_changes());

@@ -21,7 +21,7 @@ use crate::handshake_threads::HandshakeThreads;
 use crate::life::{self, NodeResources};
 use crate::listen::ListenAddress;
 use crate::local_users::LocalUsers;
-use crate::observe::Observed;
+use crate::observe::{Labels, Observed};
 use crate::output::Lines;
 use crate::secret::Secret;
 use crate::security::Security;
@@ -41,7 +41,7 @@ pub struct Builder {
     snapshots: SnapshotLimits,
     security: Security,
     moved: bool,
-    http: String,
+    labels: Labels,
     lines: Lines,
     commands_version: u32,
 }
@@ -63,7 +63,7 @@ pub fn node(dir: impl Into<PathBuf>) -> Builder {
         snapshots: SnapshotLimits::default(),
         security: Security::default(),
         moved: false,
-        http: String::new(),
+        labels: Labels::default(),
         lines: Box::new(|_| Ok(())),
         commands_version: 0,
     }
@@ -163,7 +163,21 @@ impl Builder {
     /// The node itself does not use it.
     #[must_use]
     pub fn http(mut self, address: &Address) -> Self {
-        self.http = address.to_string();
+        self.labels.http = address.to_string();
+        self
+    }
+
+    /// Sets the URL at which clients reach that address, which is then part of the node's status.
+    #[must_use]
+    pub fn client_url(mut self, url: impl Into<String>) -> Self {
+        self.labels.client_url = url.into();
+        self
+    }
+
+    /// Sets a name for people, which is then part of the node's status. It identifies nothing.
+    #[must_use]
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.labels.name = name.into();
         self
     }
 
@@ -208,7 +222,7 @@ impl Builder {
         };
         let channel = mpsc::unbounded_channel();
         let events = channel.0.clone();
-        let observed = Observed::new(self.http);
+        let observed = Observed::new(self.labels);
         let security = Arc::new(Security { key: Some(key), ..self.security });
         let own = (Arc::clone(&security), settings.address.clone(), Arc::clone(&observed));
         let handshakes = HandshakeThreads::start(security, &settings.address.to_string());

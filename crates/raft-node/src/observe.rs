@@ -40,10 +40,19 @@ pub(super) struct Observed {
     /// is none.
     log_write_since_us: AtomicU64,
     events: Mutex<Events>,
-    /// Address at which this program serves HTTP; empty if it does not.
-    http: String,
+    labels: Labels,
     /// Numbers that the program reports, by name.
     gauges: Mutex<BTreeMap<String, u64>>,
+}
+
+/// Texts that the program gives for the node's status. Each may be empty.
+#[derive(Debug, Default)]
+pub(super) struct Labels {
+    pub(super) name: String,
+    /// Address at which this program serves HTTP.
+    pub(super) http: String,
+    /// URL at which clients reach that address.
+    pub(super) client_url: String,
 }
 
 /// Counters since the start of the node, and the disk space in bytes at the last check.
@@ -148,7 +157,7 @@ fn histogram() -> Histogram<u64> {
 }
 
 impl Observed {
-    pub(super) fn new(http: String) -> Arc<Self> {
+    pub(super) fn new(labels: Labels) -> Arc<Self> {
         // Until the first check of the disk, no shortage is assumed.
         let counters =
             AtomicCounters { disk_free: AtomicU64::new(u64::MAX), ..AtomicCounters::default() };
@@ -161,7 +170,7 @@ impl Observed {
             sync_buckets: Default::default(),
             log_write_since_us: AtomicU64::new(0),
             events: Mutex::default(),
-            http,
+            labels,
             gauges: Mutex::default(),
         })
     }
@@ -275,7 +284,9 @@ impl Observed {
             free_log_bytes: 0,
             fills: Vec::new(),
             problems: Vec::new(),
-            http: self.http.clone(),
+            http: self.labels.http.clone(),
+            name: self.labels.name.clone(),
+            client_url: self.labels.client_url.clone(),
             insecure: false,
             certificate_seconds: None,
             gauges: self.gauges.lock().unwrap_or_else(PoisonError::into_inner).clone(),
@@ -297,7 +308,7 @@ mod tests {
     /// end.
     #[test]
     fn long_events_are_told_one_answer_after_the_other() {
-        let observed = Observed::new(String::new());
+        let observed = Observed::new(Labels::default());
         (0..EVENTS_MAX).for_each(|_| observed.event("link", "ä".repeat(10_000)));
         let (mut last, mut told) = (0, 0);
         loop {
@@ -313,7 +324,7 @@ mod tests {
 
     #[test]
     fn fewer_than_100_syncs_have_no_99th_percentile() {
-        let observed = Observed::new(String::new());
+        let observed = Observed::new(Labels::default());
         (1..100).for_each(|_| observed.synced(Duration::from_millis(70)));
         let vitals = observed.vitals();
         assert_eq!((vitals.syncs, vitals.sync_p99_us), (99, 0));

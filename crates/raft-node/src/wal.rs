@@ -213,7 +213,8 @@ mod tests {
         data.set_identity(NodeState::Member(identity)).unwrap();
         let log = data.open_log(raft_log::Options::default()).unwrap();
         let wake = Arc::new(Notify::new());
-        let wal = Wal::start(log.writer, Arc::clone(&wake), Observed::new(String::new())).unwrap();
+        let wal =
+            Wal::start(log.writer, Arc::clone(&wake), Observed::new(Default::default())).unwrap();
         // An entry that cannot follow the empty log.
         let entry = encode_entry(Index(5), Term(1), Kind::NOOP, &[]);
         let write = Write { first: Index(5), count: 1, entries: vec![entry], ..Write::default() };

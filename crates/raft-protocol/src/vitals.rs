@@ -79,6 +79,10 @@ pub struct Vitals {
     pub problems: Vec<String>,
     /// Address at which this server serves HTTP; empty if it does not.
     pub http: String,
+    /// Name of this server for people; empty if it has none.
+    pub name: String,
+    /// URL at which clients reach this server's HTTP address; empty if it follows from that address.
+    pub client_url: String,
     /// `true` if everybody who reaches the server may use it, without encryption.
     pub insecure: bool,
     /// Seconds until the certificate for clients expires, negative afterwards; `None` without one.

@@ -79,3 +79,21 @@ pub(crate) fn addresses(text: &str) -> Result<Vec<Address>, String> {
     }
     Ok(list)
 }
+
+/// Parses a URL that has a scheme, a host and a port, and nothing else.
+pub(crate) fn parse_client_url(text: &str) -> Result<String, String> {
+    let rest = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));
+    match rest.map(str::parse::<Address>) {
+        Some(Ok(address)) if !address.is_hostless() => Ok(text.to_owned()),
+        _ => Err("write it as http://HOST:PORT or https://HOST:PORT".into()),
+    }
+}
+
+/// Parses the name of a member. Programs for etcd write lists such as `a=URL,b=URL`.
+pub(crate) fn parse_member_name(text: &str) -> Result<String, String> {
+    let is_allowed = |c: char| c.is_ascii_graphic() && c != ',' && c != '=';
+    match (1..=255).contains(&text.len()) && text.chars().all(is_allowed) {
+        true => Ok(text.to_owned()),
+        false => Err("a name has 1 to 255 ASCII characters, and no space, comma or =".into()),
+    }
+}

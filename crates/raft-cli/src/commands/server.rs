@@ -204,6 +204,8 @@ fn node_builder(
         .secret(secret::cluster_secret())
         .local_users(options.tuning.local_users.clone().unwrap_or_default())
         .insecure(options.tuning.insecure)
+        .name(options.tuning.name.clone().unwrap_or_default())
+        .client_url(options.tuning.client_url.clone().unwrap_or_default())
         .moved(options.tuning.moved)
         .commands_version(COMMANDS_VERSION)
         .lines(Box::new(move |line| show::show_line(&line, &output)));

@@ -187,3 +187,23 @@ fn a_call_can_require_a_leader_and_has_a_time_limit() {
     let (headers, _) = call(leases, "grpc-timeout: 100m");
     assert!(headers.contains("grpc-message: context deadline exceeded"), "{headers}");
 }
+
+#[test]
+fn a_member_keeps_its_name_and_client_url_while_it_is_down() {
+    let mut cluster = Cluster::new(3);
+    let http = cluster.add_http_addresses();
+    cluster.servers[1].add_arguments(&["--name", "two", "--client-url", "https://two:2379"]);
+    cluster.start_all();
+    cluster.leader();
+    let named = || {
+        let list = ask(http[0], "cluster/member/list", "{}");
+        let members = list["members"].as_array().cloned().unwrap_or_default();
+        members.into_iter().find(|member| member["name"] == "two")
+    };
+    let until = Instant::now() + PATIENCE;
+    while named().is_none() {
+        assert!(Instant::now() < until, "no member has the name");
+    }
+    cluster.servers[1].kill();
+    assert_eq!(named().expect("listed")["clientURLs"], json!(["https://two:2379"]));
+}

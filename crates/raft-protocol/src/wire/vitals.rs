@@ -74,8 +74,12 @@ pub(super) struct VitalsBody {
     insecure: bool,
     #[prost(sint64, optional, tag = "31")]
     certificate_seconds: Option<i64>,
-    #[prost(btree_map = "string, uint64", tag = "32")]
+    #[prost(btree_map = "string, uint64", tag = "34")]
     gauges: BTreeMap<String, u64>,
+    #[prost(string, tag = "32")]
+    name: String,
+    #[prost(string, tag = "33")]
+    client_url: String,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -181,6 +185,8 @@ same_fields!(
     problems,
     processor_us,
     http,
+    name,
+    client_url,
     log_write_ms,
     data_dir,
     insecure,

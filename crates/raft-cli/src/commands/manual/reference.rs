@@ -25,6 +25,7 @@ const VARIABLES: &str = "\
 | `RAFT_CLUSTER`, `RAFT_LISTEN`, `RAFT_JOIN` | `--cluster`, `--listen`, `--join` of `raft server` |
 | `RAFT_DATA_DIR`, `RAFT_BIND` | `--data-dir`, `--bind` |
 | `RAFT_HTTP`, `RAFT_HEALTH` | `--http`, `--health` |
+| `RAFT_NAME`, `RAFT_CLIENT_URL` | `--name`, `--client-url` of a server |
 | `RAFT_CERT`, `RAFT_KEY`, `RAFT_CLIENT_CA` | `--cert`, `--key`, `--client-ca` of a server |
 | `RAFT_BACKUP_DIR` | `--backup-dir` of a server |
 | `RAFT_ELECTION_TIMEOUT` | `--election-timeout` of a server |

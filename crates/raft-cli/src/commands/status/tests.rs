@@ -415,8 +415,9 @@ fn one_document_with_all_of_it() {
     );
     assert_eq!(
         keys(&members[0]["vitals"]).join(" "),
-        "appends_received appends_sent certificate_seconds data_dir disk_free disk_used entries_sent fills free_log_bytes \
-         gauges http insecure leader_changes log_bytes log_write_ms log_writes problems processor_us refused request_p50_us \
+        "appends_received appends_sent certificate_seconds client_url data_dir disk_free disk_used entries_sent \
+         fills free_log_bytes gauges http insecure leader_changes log_bytes log_write_ms log_writes name problems \
+         processor_us refused request_p50_us \
          request_p99_us requests socket_reads socket_writes sync_buckets sync_max_us sync_p50_us \
          sync_p99_us sync_total_us syncs uptime_ms wakeups"
     );
