@@ -86,13 +86,23 @@ impl Etcd {
         Ok(MemberListResponse { header: self.header(0).await?, members: self.members().await? })
     }
 
-    /// Returns the members that this one knows.
+    /// Returns the members that this one knows, and the invited servers.
     pub(crate) async fn members(&self) -> Result<Vec<Member>, Status> {
         // Each question needs a thread.
         let _turn = self.member_questions.acquire().await.map_err(|_| Status::no_leader())?;
+        // An invitation ends after its server is a member. In this order, the server is in one of the two.
+        let users = self.node.users();
         let own = self.node.status().await?;
         let asked = own.members.iter().map(|member| self.describe(&own, member));
-        Ok(futures_util::future::join_all(asked).await)
+        let mut members = futures_util::future::join_all(asked).await;
+        for (address, is_learner) in &users.whole_view().invitations {
+            let invited = invited_member(address, *is_learner);
+            match members.iter_mut().find(|member| member.peer_ur_ls == invited.peer_ur_ls) {
+                Some(member) => member.is_learner |= is_learner,
+                None => members.push(invited),
+            }
+        }
+        Ok(members)
     }
 
     pub(crate) async fn alarm(&self, _: AlarmRequest) -> Result<AlarmResponse, Status> {
@@ -145,6 +155,17 @@ impl Etcd {
         let status = if has_leader { ServingStatus::Serving } else { ServingStatus::NotServing };
         Ok(HealthCheckResponse { status: status.into() })
     }
+}
+
+/// Returns the id that an invited server has until it is a member. The ids of members are much lower.
+pub(crate) fn invitation_id(address: &str) -> u64 {
+    (1 << 62) | u64::from(crc32c::crc32c(address.as_bytes()))
+}
+
+/// Returns an invited server as a member. As in etcd, it has no name and no client URL before it starts.
+fn invited_member(address: &str, is_learner: bool) -> Member {
+    let (id, peer_ur_ls) = (invitation_id(address), vec![peer_url(address)]);
+    Member { id, peer_ur_ls, is_learner, ..Member::default() }
 }
 
 /// Returns the URL for the address of a member. A URL needs a host.

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use raft_node::ClientError;
+use raft_node::users::AdminCommand;
 use raft_protocol::{Address, Changed, KnownMember, MemberChange, MemberName, Outcome, Reason};
 use tokio::time::timeout;
 
-use crate::cluster::peer_url;
+use crate::cluster::{invitation_id, peer_url};
 use crate::messages::{
     Member, MemberAddRequest, MemberAddResponse, MemberPromoteRequest, MemberPromoteResponse,
     MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
@@ -18,6 +19,14 @@ use crate::status::{Code, Status};
 /// Time that a new member has to get its vote before the call returns. With much data it takes longer,
 /// and continues without the call.
 const VOTE_PATIENCE: Duration = Duration::from_secs(3);
+
+/// A member, an invited server, or a member whose invitation has not ended yet.
+struct Server {
+    address: String,
+    member: Option<KnownMember>,
+    /// `None` without an invitation.
+    invited_as_learner: Option<bool>,
+}
 
 fn precondition(text: &str) -> Status {
     Status::new(Code::FailedPrecondition, text)
@@ -66,12 +75,36 @@ impl Etcd {
         self.members().await
     }
 
-    /// Finds a member by its id.
-    async fn member(&self, id: u64) -> Result<KnownMember, Status> {
+    /// Finds a member or an invited server by its id. The id of an invitation also names the member that has
+    /// accepted it, because clients keep the id that they got when they added it.
+    async fn find_server(&self, id: u64) -> Result<Server, Status> {
         self.node.ready().await?;
-        let mut members = self.node.status().await?.members.into_iter();
-        let member = members.find(|member| member.id.is_some_and(|known| known.0 == id));
-        member.ok_or_else(|| Status::new(Code::NotFound, "member not found"))
+        let users = self.node.users();
+        let invitations = &users.whole_view().invitations;
+        let has_id = |member: &KnownMember| {
+            member.id.is_some_and(|known| known.0 == id) || invitation_id(&member.address) == id
+        };
+        let member = self.node.status().await?.members.into_iter().find(has_id);
+        let invited = || invitations.keys().find(|address| invitation_id(address) == id);
+        let address = member.as_ref().map(|member| &member.address).or_else(invited).cloned();
+        let address = address.ok_or_else(|| Status::new(Code::NotFound, "member not found"))?;
+        Ok(Server { invited_as_learner: invitations.get(&address).copied(), address, member })
+    }
+
+    /// Refuses the address of a member or of an invited server.
+    async fn check_free(&self, address: &str) -> Result<(), Status> {
+        self.node.ready().await?;
+        let is_invited = self.node.users().whole_view().invitations.contains_key(address);
+        let members = self.node.status().await?.members;
+        match is_invited || members.iter().any(|member| member.address == address) {
+            true => Err(precondition("Peer URLs already exists")),
+            false => Ok(()),
+        }
+    }
+
+    /// Begins or ends an invitation.
+    async fn change_invitations(&self, command: AdminCommand) -> Result<(), Status> {
+        self.node.administer(command).await?.map_err(|text| precondition(&text))
     }
 
     /// Returns the address in a peer URL, written like the addresses of the members.
@@ -81,8 +114,11 @@ impl Etcd {
         let address: Option<Address> = address.and_then(|address| address.parse().ok());
         let address = address.filter(|address| !address.is_hostless()).ok_or_else(invalid_urls)?;
         let is_hostless = self.node.status().await?.address.starts_with(':');
-        let is_local = is_hostless && address.is_loopback();
-        Ok(if is_local { Address::local(address.port()) } else { address })
+        match (is_hostless, address.is_loopback()) {
+            (true, true) => Ok(Address::local(address.port())),
+            (true, false) => Err(invalid_urls()),
+            (false, _) => Ok(address),
+        }
     }
 
     /// Changes the members, within the time limit of a request.
@@ -103,20 +139,20 @@ impl Etcd {
         }
     }
 
-    /// Adds a server, which must be running. It is a learner until it has the log, and then gets a vote.
+    /// Adds a server that runs. Any other one is invited, and so is a learner: such a server adds itself.
     pub(crate) async fn add_member(
         &self,
         request: MemberAddRequest,
     ) -> Result<MemberAddResponse, Status> {
         let address = self.peer_address(&request.peer_ur_ls).await?.to_string();
-        self.node.ready().await?;
-        let members = self.node.status().await?.members;
-        if members.iter().any(|member| member.address == address) {
-            return Err(precondition("Peer URLs already exists"));
+        self.check_free(&address).await?;
+        let (urls, is_learner) = ([peer_url(&address)], request.is_learner);
+        if is_learner || self.status_at(&address).await.is_none() {
+            self.change_invitations(AdminCommand::Invite { address, is_learner }).await?;
+        } else {
+            self.give_vote(&address).await?;
         }
-        self.give_vote(&address).await?;
         let members = self.current_members().await?;
-        let urls = [peer_url(&address)];
         let member = members.iter().find(|member| member.peer_ur_ls == urls).cloned();
         if member.is_none() {
             return Err(timed_out());
@@ -128,11 +164,17 @@ impl Etcd {
         &self,
         request: MemberRemoveRequest,
     ) -> Result<MemberRemoveResponse, Status> {
-        let name = name_of(&self.member(request.id).await?);
+        let server = self.find_server(request.id).await?;
+        let id = server.member.as_ref().and_then(|member| member.id).map_or(request.id, |id| id.0);
         // Afterwards, this member may be the removed one.
         let mut members = self.members().await?;
-        members.retain(|member| member.id != request.id);
-        self.change_members(MemberChange::Remove(name)).await?;
+        members.retain(|member| member.id != id);
+        if server.invited_as_learner.is_some() {
+            self.change_invitations(AdminCommand::EndInvitation(server.address)).await?;
+        }
+        if let Some(member) = &server.member {
+            self.change_members(MemberChange::Remove(name_of(member))).await?;
+        }
         Ok(MemberRemoveResponse { header: self.header(0).await?, members })
     }
 
@@ -140,9 +182,19 @@ impl Etcd {
         &self,
         request: MemberUpdateRequest,
     ) -> Result<MemberUpdateResponse, Status> {
-        let member = name_of(&self.member(request.id).await?);
+        let server = self.find_server(request.id).await?;
         let address = self.peer_address(&request.peer_ur_ls).await?.to_string();
-        self.change_members(MemberChange::Update { member, address }).await?;
+        if address != server.address {
+            self.check_free(&address).await?;
+            if let Some(member) = server.member.as_ref().map(name_of) {
+                let address = address.clone();
+                self.change_members(MemberChange::Update { member, address }).await?;
+            }
+            if let Some(is_learner) = server.invited_as_learner {
+                self.change_invitations(AdminCommand::Invite { address, is_learner }).await?;
+                self.change_invitations(AdminCommand::EndInvitation(server.address)).await?;
+            }
+        }
         let members = self.current_members().await?;
         Ok(MemberUpdateResponse { header: self.header(0).await?, members })
     }
@@ -151,11 +203,13 @@ impl Etcd {
         &self,
         request: MemberPromoteRequest,
     ) -> Result<MemberPromoteResponse, Status> {
-        let member = self.member(request.id).await?;
-        if member.voter {
+        let server = self.find_server(request.id).await?;
+        let is_learner = server.member.is_some_and(|member| !member.voter);
+        if !server.invited_as_learner.unwrap_or(is_learner) {
             return Err(precondition("can only promote a learner member"));
         }
-        if !self.give_vote(&member.address).await? {
+        // An invitation ends when its server has caught up.
+        if server.invited_as_learner.is_some() || !self.give_vote(&server.address).await? {
             let text = "can only promote a learner member which is in sync with leader";
             return Err(precondition(text));
         }

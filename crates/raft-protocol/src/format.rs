@@ -7,6 +7,7 @@
 //! | 3 | raft 0.2.0 | cluster time in log entries and heartbeats |
 //! | 4 | raft 0.2.0 | users and roles |
 //! | 5 | raft 0.2.0 | passwords |
+//! | 6 | raft 0.2.0 | invitations of servers |
 //!
 //! A program that embeds the library has versions of its own commands. They are part of the same number:
 //! each adds [`COMMANDS_STEP`]. So a release with newer commands must not use an older library.
@@ -19,7 +20,7 @@
 /// The oldest version that this program reads and writes.
 pub const FORMAT_OLDEST: u32 = 1;
 /// The newest version that this program reads and writes.
-pub const FORMAT_NEWEST: u32 = 5;
+pub const FORMAT_NEWEST: u32 = 6;
 
 /// From this version on, a session belongs to the client that registered it.
 pub const FORMAT_SESSION_OWNERS: u32 = 2;
@@ -31,6 +32,8 @@ pub const FORMAT_CLUSTER_TIME: u32 = 3;
 pub const FORMAT_USERS: u32 = 4;
 /// From this version on, users can have passwords, and etcd's API can require logins.
 pub const FORMAT_PASSWORDS: u32 = 5;
+/// From this version on, a server can be invited before it runs.
+pub const FORMAT_INVITATIONS: u32 = 6;
 
 /// Step of the format version from one version of an embedding program's commands to the next.
 pub const COMMANDS_STEP: u32 = 1000;

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use raft_core::Index;
 use sha2::{Digest, Sha256};
 
-use crate::format::{FORMAT_PASSWORDS, FORMAT_USERS};
+use crate::format::{FORMAT_INVITATIONS, FORMAT_PASSWORDS, FORMAT_USERS};
 
 /// Role that allows everything, including the administration of the cluster. It always exists.
 pub const ROOT_ROLE: &str = "root";
@@ -182,6 +182,15 @@ pub enum AdminCommand {
         /// the list of acts.
         token_key: Option<Bytes>,
     },
+    /// Invites a server, which then asks to be added when it starts.
+    Invite {
+        /// Address of the server.
+        address: String,
+        /// The server is to be a learner.
+        is_learner: bool,
+    },
+    /// Ends the invitation of the server at this address, if there is one.
+    EndInvitation(String),
 }
 
 /// An act of an administrator.
@@ -220,6 +229,8 @@ pub struct UsersView {
     /// Key for the tokens of clients that have logged in, which clients never get. `None` if etcd's API needs no
     /// login.
     pub token_key: Option<Bytes>,
+    /// Addresses of the invited servers, with `true` for those that are to be learners.
+    pub invitations: BTreeMap<String, bool>,
 }
 
 impl User {
@@ -345,11 +356,13 @@ impl fmt::Display for Scope {
 impl AdminCommand {
     /// Returns the format version that all members must know before this command may be in the log.
     #[must_use]
-    pub const fn needed_format(&self) -> u32 {
+    pub fn needed_format(&self) -> u32 {
         match self {
-            Self::IfUnchanged { .. } | Self::SetPassword { .. } | Self::RequireLogins { .. } => {
-                FORMAT_PASSWORDS
+            Self::IfUnchanged { commands, .. } => {
+                commands.iter().map(Self::needed_format).fold(FORMAT_PASSWORDS, u32::max)
             }
+            Self::SetPassword { .. } | Self::RequireLogins { .. } => FORMAT_PASSWORDS,
+            Self::Invite { .. } | Self::EndInvitation(_) => FORMAT_INVITATIONS,
             _ => FORMAT_USERS,
         }
     }
@@ -381,6 +394,9 @@ impl fmt::Display for AdminCommand {
             Self::RequireLogins { token_key: None } => {
                 f.write_str("require no logins for etcd's API")
             }
+            Self::Invite { address, is_learner: false } => write!(f, "invite {address}"),
+            Self::Invite { address, .. } => write!(f, "invite {address} as a learner"),
+            Self::EndInvitation(address) => write!(f, "end the invitation of {address}"),
         }
     }
 }

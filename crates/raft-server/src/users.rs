@@ -19,6 +19,9 @@ const USERS_MAX: usize = 10_000;
 /// Maximum number of permissions of a role, and of roles of a user.
 const PERMISSIONS_MAX: usize = 1000;
 
+/// Maximum number of invited servers.
+const INVITATIONS_MAX: usize = 16;
+
 /// The users and roles of a cluster, and the last acts of its administrators.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Users {
@@ -58,11 +61,17 @@ impl Users {
     /// Returns the users, the roles, and the last `acts` acts, for clients: without hashes and keys.
     #[must_use]
     pub fn view(&self, acts: usize) -> UsersView {
-        let UsersView { users, roles, acts: all, token_key: _ } = &self.view;
+        let UsersView { users, roles, acts: all, token_key: _, invitations } = &self.view;
         let acts = all[all.len().saturating_sub(acts)..].to_vec();
         let mut users = users.clone();
         users.values_mut().for_each(|user| user.password_hash.clear());
-        UsersView { users, roles: roles.clone(), acts, token_key: None }
+        UsersView {
+            users,
+            roles: roles.clone(),
+            acts,
+            token_key: None,
+            invitations: invitations.clone(),
+        }
     }
 
     /// Returns the acts of administrators after the entry with this index.
@@ -187,11 +196,24 @@ impl Users {
             AdminCommand::RequireLogins { token_key } => {
                 self.view.token_key = token_key.as_mut().map(mem::take);
             }
+            AdminCommand::Invite { address, is_learner } => self.invite(address, *is_learner)?,
+            AdminCommand::EndInvitation(address) => _ = self.view.invitations.remove(address),
             AdminCommand::IfUnchanged { .. } => return Err("a condition inside another".into()),
         }
         let acts = &mut self.view.acts;
         acts.push(Act { at, date_ms, user: name, command });
         acts.drain(..acts.len().saturating_sub(ACTS_MAX));
+        Ok(())
+    }
+
+    fn invite(&mut self, address: &str, is_learner: bool) -> Result<(), String> {
+        if self.view.invitations.contains_key(address) {
+            return Err(format!("{address} is invited already"));
+        }
+        if self.view.invitations.len() >= INVITATIONS_MAX {
+            return Err(format!("{INVITATIONS_MAX} servers are invited already"));
+        }
+        self.view.invitations.insert(address.to_owned(), is_learner);
         Ok(())
     }
 

@@ -1,5 +1,6 @@
 //! `raft server`, and `-c ... -p ...`.
 
+mod invitation;
 mod joining;
 mod notices;
 mod show;
@@ -122,6 +123,13 @@ fn run_node(options: ServerOptions, output: &Printer, notices: &Notices) -> Resu
     if let Some(ticket) = options.join.clone() {
         let own = selection.address().clone();
         joining::ask_to_be_added(node.clone(), ticket.server, own, notices.clone())?;
+    } else if let Selection::Joiner(own) = &selection {
+        invitation::accept_when_invited(
+            node.clone(),
+            others.clone(),
+            own.clone(),
+            notices.clone(),
+        )?;
     }
     if let Some(systemd) = systemd {
         systemd.report_role(node.clone()).map_err(|error| thread_problem(&error))?;

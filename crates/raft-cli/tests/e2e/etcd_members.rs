@@ -31,8 +31,7 @@ fn etcdctl_changes_members_and_the_leader() {
     // A server is added when it runs.
     let url = format!("--peer-urls=http://127.0.0.1:{}", cluster.port(newcomer));
     let add = format!("member add n4 {url}");
-    fails(&cluster, &add, "not enough started members");
-    cluster.servers[newcomer].start(&cluster.scene);
+    cluster.servers[newcomer].start(&cluster.scene).wait_err(" to be added");
     assert!(done(&cluster, &add).contains("added to cluster"));
     fails(&cluster, &add, "Peer URLs already exists");
     let id = format!("{:x}", cluster.id_of(cluster.port(newcomer)).expect("a member"));
@@ -81,6 +80,58 @@ fn etcdctl_changes_members_and_the_leader() {
     let before = hash(&cluster);
     done(&cluster, "put beer warm");
     assert_ne!(hash(&cluster), before);
+}
+
+#[test]
+fn a_server_that_was_added_before_its_start_joins_by_itself() {
+    let mut cluster = Cluster::new(1);
+    let (voter, learner) = (cluster.newcomer(), cluster.newcomer());
+    let port = cluster.add_http_addresses()[0];
+    cluster.servers[0].start(&cluster.scene).wait_err("this server leads");
+    let call = |verb: &str, request: Value| {
+        ask(port, &format!("cluster/member/{verb}"), &request.to_string())
+    };
+    let urls = |port: u16| json!([format!("http://127.0.0.1:{port}")]);
+    let add = |port, is_learner: bool| {
+        call("add", json!({ "peerURLs": urls(port), "isLearner": is_learner }))
+    };
+    let listed = |port: u16| {
+        let list = call("list", json!({ "linearizable": true }));
+        let members = list["members"].as_array().cloned().unwrap_or_default();
+        members.into_iter().find(|member| member["peerURLs"] == urls(port)).unwrap_or_default()
+    };
+
+    // An invitation can be moved and withdrawn.
+    let id = add(8, false)["member"]["ID"].clone();
+    assert_eq!(add(8, true)["error"], "etcdserver: Peer URLs already exists");
+    call("update", json!({ "ID": id, "peerURLs": urls(9) }));
+    assert!(listed(8).is_null() && listed(9).is_object());
+    call("remove", json!({ "ID": listed(9)["ID"] }));
+    assert!(listed(9).is_null());
+
+    // Invited servers do not count for the majority, and stay invited after a restart.
+    let (voter_port, learner_port) = (cluster.port(voter), cluster.port(learner));
+    add(voter_port, false);
+    let promotion = json!({ "ID": add(learner_port, true)["member"]["ID"] });
+    cluster.servers[0].kill();
+    cluster.servers[0].start(&cluster.scene).wait_err("this server leads");
+    assert!(listed(voter_port).is_object() && listed(voter_port)["name"].is_null());
+    let behind = "etcdserver: can only promote a learner member which is in sync with leader";
+    assert_eq!(call("promote", promotion.clone())["error"], behind);
+
+    cluster.start_all();
+    let until = Instant::now() + PATIENCE;
+    let audit = || run(&cluster.scene, raft(["audit", "--endpoints", &cluster.list])).out;
+    while audit().matches("end the invitation").count() < 4 {
+        assert!(Instant::now() < until, "the servers did not join: {}", audit());
+    }
+    assert!(listed(voter_port)["name"].is_string() && listed(voter_port)["isLearner"].is_null());
+    assert_eq!(listed(learner_port)["isLearner"], true);
+    assert!(call("promote", promotion)["error"].is_null());
+    let until = Instant::now() + PATIENCE;
+    while listed(learner_port)["isLearner"] == true {
+        assert!(Instant::now() < until, "the learner has no vote");
+    }
 }
 
 /// Waits until a queue has this many keys.

@@ -8,7 +8,7 @@ use crate::users::{Act, AdminCommand, Permission, Permissions, Scope, User, User
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct AdminCommandBody {
-    #[prost(oneof = "AdminCommandVariant", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "AdminCommandVariant", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
     command: Option<AdminCommandVariant>,
 }
 
@@ -30,6 +30,18 @@ enum AdminCommandVariant {
     SetPassword(SetPasswordBody),
     #[prost(message, tag = "8")]
     RequireLogins(RequireLoginsBody),
+    #[prost(message, tag = "9")]
+    Invite(InvitationBody),
+    #[prost(string, tag = "10")]
+    EndInvitation(String),
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct InvitationBody {
+    #[prost(string, tag = "1")]
+    address: String,
+    #[prost(bool, tag = "2")]
+    is_learner: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -111,6 +123,8 @@ struct UsersBody {
     acts: Vec<ActBody>,
     #[prost(bytes = "bytes", optional, tag = "4")]
     token_key: Option<Bytes>,
+    #[prost(message, repeated, tag = "5")]
+    invitations: Vec<InvitationBody>,
 }
 
 /// Encodes a change of the users and roles.
@@ -162,6 +176,12 @@ impl From<&AdminCommand> for AdminCommandBody {
                 let token_key = token_key.clone();
                 AdminCommandVariant::RequireLogins(RequireLoginsBody { token_key })
             }
+            AdminCommand::Invite { address, is_learner } => {
+                AdminCommandVariant::Invite(InvitationBody::of((address, is_learner)))
+            }
+            AdminCommand::EndInvitation(address) => {
+                AdminCommandVariant::EndInvitation(address.clone())
+            }
         };
         Self { command: Some(command) }
     }
@@ -191,7 +211,17 @@ impl AdminCommandBody {
             AdminCommandVariant::RequireLogins(RequireLoginsBody { token_key }) => {
                 AdminCommand::RequireLogins { token_key }
             }
+            AdminCommandVariant::Invite(InvitationBody { address, is_learner }) => {
+                AdminCommand::Invite { address, is_learner }
+            }
+            AdminCommandVariant::EndInvitation(address) => AdminCommand::EndInvitation(address),
         })
+    }
+}
+
+impl InvitationBody {
+    fn of((address, is_learner): (&String, &bool)) -> Self {
+        Self { address: address.clone(), is_learner: *is_learner }
     }
 }
 
@@ -235,6 +265,7 @@ impl From<&UsersView> for UsersBody {
             roles: view.roles.iter().map(|(name, role)| RoleBody::of(name, &role.0)).collect(),
             acts: view.acts.iter().map(act).collect(),
             token_key: view.token_key.clone(),
+            invitations: view.invitations.iter().map(InvitationBody::of).collect(),
         }
     }
 }
@@ -247,11 +278,13 @@ impl UsersBody {
         let act = |ActBody { at, date_ms, user, command }| {
             Some(Act { at: Index(at), date_ms, user, command: command?.into_command()? })
         };
+        let invitation = |InvitationBody { address, is_learner }| (address, is_learner);
         Some(UsersView {
             users: self.users.into_iter().map(user).collect(),
             roles: self.roles.into_iter().map(RoleBody::into_role).collect(),
             acts: self.acts.into_iter().map(act).collect::<Option<_>>()?,
             token_key: self.token_key,
+            invitations: self.invitations.into_iter().map(invitation).collect(),
         })
     }
 }
@@ -259,6 +292,20 @@ impl UsersBody {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn invitations_keep_their_encoding() {
+        let invite = AdminCommand::Invite { address: ":9".into(), is_learner: true };
+        let end = AdminCommand::EndInvitation(":9".into());
+        for (command, bytes) in [(invite, &b"\x4a\x06\x0a\x02:9\x10\x01"[..]), (end, b"\x52\x02:9")]
+        {
+            assert_eq!(encode_admin_command(&command), bytes);
+            assert_eq!(decode_admin_command(&Bytes::from_static(bytes)), Some(command));
+        }
+        let view = UsersView { invitations: [(":9".into(), true)].into(), ..UsersView::default() };
+        assert_eq!(&encode_users(&view)[..], b"\x2a\x06\x0a\x02:9\x10\x01");
+        assert_eq!(decode_users(&encode_users(&view)), Some(view));
+    }
 
     #[test]
     fn users_of_an_older_snapshot_have_no_passwords() {

@@ -260,7 +260,7 @@ fn users() -> UsersView {
         users: BTreeMap::from([(alice, User { number: 9, roles, password_hash: String::new() })]),
         roles: BTreeMap::from([(reader, Permissions(permissions))]),
         acts: commands.map(act).to_vec(),
-        token_key: None,
+        ..UsersView::default()
     }
 }
 

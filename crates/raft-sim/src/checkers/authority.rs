@@ -51,6 +51,8 @@ impl AuthorityChecker {
             AdminCommand::Note(_)
             | AdminCommand::SetPassword { .. }
             | AdminCommand::RequireLogins { .. }
+            | AdminCommand::Invite { .. }
+            | AdminCommand::EndInvitation(_)
             | AdminCommand::IfUnchanged { .. } => {}
         }
         self.changes.insert(*at, self.role == Some(true) && self.user == Some(true));

@@ -18,10 +18,10 @@ use crate::secret;
 use crate::select::Selection;
 
 /// Pause between two attempts to use a ticket, or to be added.
-const RETRY: Duration = Duration::from_secs(1);
+pub(super) const RETRY: Duration = Duration::from_secs(1);
 
 /// Time limit for one attempt to be added.
-const ADD_MAX: Duration = Duration::from_secs(30);
+pub(super) const ADD_MAX: Duration = Duration::from_secs(30);
 
 /// Returns the address of a server that joins the cluster of a ticket.
 pub(super) fn select_address(ticket: &Ticket, listen: &Address) -> Result<Selection, Problem> {
