@@ -166,7 +166,7 @@ pub(crate) struct Tuning {
     /// everybody [default: only root and the user of the server] [env: RAFT_LOCAL_USERS=]
     #[arg(long, value_name = "USERS", value_parser = LocalUsers::parse)]
     pub(crate) local_users: Option<LocalUsers>,
-    /// Certificate of this server for clients that have one, too (PEM) [env: RAFT_CERT=]
+    /// Certificate of this server for https, and for clients that have one, too (PEM) [env: RAFT_CERT=]
     #[arg(long, value_name = "FILE")]
     pub(crate) cert: Option<PathBuf>,
     /// Private key of --cert [env: RAFT_KEY=]

@@ -46,7 +46,7 @@ mod messages {
     include!(concat!(env!("OUT_DIR"), "/etcdserverpb.rs"));
 }
 
-pub use login::CertificateName;
+pub use login::{CertificateName, LoginRequired};
 pub use password::hash_password;
 pub use service::{Counts, Etcd};
 

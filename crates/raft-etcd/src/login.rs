@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use aws_lc_rs::hmac;
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, Method, StatusCode, header};
+use axum::http::{Extensions, HeaderMap, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
@@ -53,6 +53,11 @@ const FOR_USERS: [&str; 8] = [
 /// Name in the certificate of a client, in the extensions of its request.
 #[derive(Clone, Debug)]
 pub struct CertificateName(pub String);
+
+/// Marks a request that was let in only because logins were required, in its extensions. It gets no rights if they
+/// are no longer required a moment later.
+#[derive(Clone, Copy, Debug)]
+pub struct LoginRequired;
 
 /// Returns the key for signatures, and the text that is signed.
 fn signed_text(users: &UsersView, name: &str, end: u64) -> Option<(hmac::Key, String)> {
@@ -113,8 +118,7 @@ pub(crate) async fn identify(
         Some(call) => (call, false),
         None => (json::call_of(path).unwrap_or_default(), path.starts_with("/v3")),
     };
-    let certificate = request.extensions().get::<CertificateName>();
-    match etcd.find_user(call, request.headers(), certificate).await {
+    match etcd.find_user(call, request.headers(), request.extensions()).await {
         Ok(user) => {
             request.extensions_mut().insert(Arc::new(etcd.as_user(user)));
             next.run(request).await
@@ -150,7 +154,7 @@ impl Etcd {
         &self,
         call: &str,
         headers: &HeaderMap,
-        certificate: Option<&CertificateName>,
+        extensions: &Extensions,
     ) -> Result<UserId, Status> {
         if OPEN.contains(&call) {
             return Ok(UserId::ROOT);
@@ -158,10 +162,10 @@ impl Etcd {
         if !self.wait_for_users().await {
             return Err(Status::no_leader());
         }
-        if !self.requires_logins() {
+        if !self.requires_logins() && extensions.get::<LoginRequired>().is_none() {
             return Ok(UserId::ANONYMOUS);
         }
-        let user = match (token_of(headers), certificate) {
+        let user = match (token_of(headers), extensions.get()) {
             (Some(token), _) => self.log_in_with_token(token).await?,
             (None, Some(CertificateName(name))) => UserId::of_certificate(name),
             (None, None) => return Err(Status::new(Code::InvalidArgument, "user name is empty")),

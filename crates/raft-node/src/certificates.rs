@@ -15,6 +15,7 @@ use raft_server::notice::Notice;
 use rustls::client::Resumption;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::version::TLS13;
 use rustls::{ClientConfig, ClientConnection, Connection, RootCertStore, ServerConfig};
@@ -45,8 +46,9 @@ pub struct CertificateFiles {
     pub certificate: PathBuf,
     /// Private key of that certificate.
     pub key: PathBuf,
-    /// Certificates of the issuers whose clients are accepted.
-    pub client_ca: PathBuf,
+    /// Certificates of the issuers whose clients are accepted. Without them, no client is asked for a
+    /// certificate, and none can log in with one.
+    pub client_ca: Option<PathBuf>,
 }
 
 /// Certificates of a server for its clients. A running node reads them again when their files change.
@@ -78,20 +80,27 @@ impl CertificateFiles {
             let found = fs::metadata(file).ok()?;
             Some((found.mtime(), found.mtime_nsec(), found.ino(), found.size()))
         };
-        [&self.certificate, &self.key, &self.client_ca].map(stamp).to_vec()
+        [&self.certificate, &self.key].into_iter().chain(&self.client_ca).map(stamp).collect()
+    }
+
+    /// Returns the check for the certificates of clients.
+    fn client_verifier(&self) -> Result<Arc<dyn ClientCertVerifier>, String> {
+        let Some(client_ca) = &self.client_ca else {
+            return Ok(WebPkiClientVerifier::no_client_auth());
+        };
+        let issuers = Arc::new(root_store(read_certificates(client_ca)?));
+        WebPkiClientVerifier::builder_with_provider(issuers, Arc::new(provider()))
+            .build()
+            .map_err(|error| format!("{}: {error}", client_ca.display()))
     }
 
     fn load(&self) -> Result<Loaded, String> {
         let chain = read_certificates(&self.certificate)?;
         let key = PrivateKeyDer::from_pem_file(&self.key)
             .map_err(|error| format!("{}: {error}", self.key.display()))?;
-        let issuers = Arc::new(root_store(read_certificates(&self.client_ca)?));
-        let provider = Arc::new(provider());
-        let verifier = WebPkiClientVerifier::builder_with_provider(issuers, Arc::clone(&provider))
-            .build()
-            .map_err(|error| format!("{}: {error}", self.client_ca.display()))?;
+        let verifier = self.client_verifier()?;
         let expires = chain.first().and_then(expiry_of).ok_or("the certificate has no end")?;
-        let mut config = ServerConfig::builder_with_provider(provider)
+        let mut config = ServerConfig::builder_with_provider(Arc::new(provider()))
             .with_protocol_versions(&[&TLS13])
             .map(|builder| builder.with_client_cert_verifier(verifier))
             .and_then(|builder| builder.with_single_cert(chain, key))

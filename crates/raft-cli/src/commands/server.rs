@@ -153,12 +153,12 @@ fn run_node(options: ServerOptions, output: &Printer, notices: &Notices) -> Resu
 fn load_certificates(tuning: &Tuning) -> Result<Option<Arc<ServerCertificates>>, Problem> {
     let files = match (tuning.cert.clone(), tuning.key.clone(), tuning.client_ca.clone()) {
         (None, None, None) => return Ok(None),
-        (Some(certificate), Some(key), Some(client_ca)) => {
+        (Some(certificate), Some(key), client_ca) => {
             CertificateFiles { certificate, key, client_ca }
         }
         _ => {
-            return Err(Problem::usage("--cert, --key and --client-ca belong together")
-                .hint("give all three of them, or none"));
+            return Err(Problem::usage("--cert and --key belong together")
+                .hint("give both of them; --client-ca needs them, too"));
         }
     };
     let loaded = ServerCertificates::load(files);

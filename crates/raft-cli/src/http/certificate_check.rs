@@ -34,8 +34,8 @@ pub(super) async fn require_administrator(
         _ if HEALTH.contains(&path) => return closed(next.run(request).await),
         Some(name) => name,
         None => {
-            let what =
-                "other machines need https and a certificate for the user of an administrator";
+            let what = "other machines need https and a certificate for the user of an administrator; after etcdctl \
+                 auth enable, programs for etcd can use https and a password";
             return closed(text_response(StatusCode::UNAUTHORIZED, what));
         }
     };

@@ -18,6 +18,7 @@ use raft_etcd::LongStream;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::http_stream::TlsClient;
 use super::listen::{LimitedListener, REQUEST_PATIENCE, SILENCE_MAX};
 
 /// Maximum number of connections that can use everything. It is lower if the process may open few files,
@@ -75,13 +76,17 @@ pub(super) struct ConnectionSlot {
 #[derive(Clone, Debug)]
 pub(super) struct RequestConnection {
     slot: Arc<ConnectionSlot>,
-    user: Arc<OnceLock<String>>,
+    tls_client: Arc<OnceLock<TlsClient>>,
 }
 
 impl RequestConnection {
     /// Returns the name in the certificate of the client, if it has one.
     pub(super) fn user(&self) -> Option<String> {
-        self.user.get().cloned()
+        self.tls_client.get()?.user.clone()
+    }
+
+    pub(super) fn is_encrypted(&self) -> bool {
+        self.tls_client.get().is_some()
     }
 }
 
@@ -188,7 +193,7 @@ impl ConnectionSlot {
 
 impl Connected<IncomingStream<'_, LimitedListener>> for RequestConnection {
     fn connect_info(stream: IncomingStream<'_, LimitedListener>) -> Self {
-        Self { slot: Arc::clone(&stream.io().slot), user: stream.io().user() }
+        Self { slot: Arc::clone(&stream.io().slot), tls_client: stream.io().tls_client() }
     }
 }
 

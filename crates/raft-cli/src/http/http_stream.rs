@@ -21,9 +21,15 @@ const TLS_START: u8 = 0x16;
 pub(super) struct HttpStream {
     state: StreamState,
     certificates: Option<Arc<ServerCertificates>>,
-    /// Name in the certificate of the client, once the TLS handshake is complete.
-    user: Arc<OnceLock<String>>,
+    tls_client: Arc<OnceLock<TlsClient>>,
     start: ConnectionStart,
+}
+
+/// A client whose TLS handshake is complete.
+#[derive(Debug)]
+pub(super) struct TlsClient {
+    /// Name in its certificate, if it has one.
+    pub(super) user: Option<String>,
 }
 
 enum StreamState {
@@ -43,12 +49,12 @@ impl Stream for TlsStream<TcpStream> {}
 impl HttpStream {
     pub(super) fn new(stream: TcpStream, certificates: Option<Arc<ServerCertificates>>) -> Self {
         let (state, start) = (StreamState::New(stream), ConnectionStart::new());
-        Self { state, certificates, user: Arc::default(), start }
+        Self { state, certificates, tls_client: Arc::default(), start }
     }
 
-    /// Returns the name in the client's certificate. It is set when the TLS handshake is complete.
-    pub(super) fn user(&self) -> Arc<OnceLock<String>> {
-        Arc::clone(&self.user)
+    /// Returns the client. It is set when the TLS handshake is complete.
+    pub(super) fn tls_client(&self) -> Arc<OnceLock<TlsClient>> {
+        Arc::clone(&self.tls_client)
     }
 
     /// Looks at the first byte, and does the TLS handshake if there is one. Returns the stream after it.
@@ -78,10 +84,9 @@ impl HttpStream {
                     self.state = StreamState::Failed;
                     let stream = accepted?;
                     let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-                    if let Some(name) = shown.and_then(name_in_certificate) {
-                        // Nobody else sets it.
-                        let _set = self.user.set(name);
-                    }
+                    let user = shown.and_then(name_in_certificate);
+                    // Nobody else sets it.
+                    let _set = self.tls_client.set(TlsClient { user });
                     self.state = StreamState::Ready(Box::new(stream));
                 }
                 StreamState::Ready(_) => break,

@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::connection_limit::{ConnectionSlot, ConnectionSlots};
-use super::http_stream::HttpStream;
+use super::http_stream::{HttpStream, TlsClient};
 use crate::errors::Problem;
 use crate::exit::Exit;
 
@@ -35,7 +35,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub(crate) struct HttpListeners {
     address: Address,
     content: Content,
-    /// Other machines can reach the address, and need a certificate.
+    /// Other machines can reach the address, and need TLS and a login.
     needs_certificate: bool,
     listeners: Vec<TcpListener>,
 }
@@ -61,7 +61,7 @@ pub(crate) fn bind(
             "--http {address} can be reached from other machines, and there are no certificates for it"
         ))
         .hint(format!(
-            "use --http :{} for this machine only, or give --cert, --key and --client-ca",
+            "use --http :{} for this machine only, or give --cert and --key",
             address.port()
         )));
     }
@@ -198,9 +198,9 @@ pub(super) struct TimedConnection {
 }
 
 impl TimedConnection {
-    /// Returns the name in the client's certificate, once it is known.
-    pub(super) fn user(&self) -> Arc<OnceLock<String>> {
-        self.stream.user()
+    /// Returns the client, once its TLS handshake is complete.
+    pub(super) fn tls_client(&self) -> Arc<OnceLock<TlsClient>> {
+        self.stream.tls_client()
     }
 
     /// Passes on the result of a read or write, and ends the HTTP connection when its timer

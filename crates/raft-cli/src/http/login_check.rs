@@ -11,7 +11,7 @@ use axum::middleware::Next;
 use axum::response::Response;
 use futures_util::StreamExt;
 use http_body_util::{BodyStream, StreamBody};
-use raft_etcd::{CertificateName, Etcd};
+use raft_etcd::{CertificateName, Etcd, LoginRequired};
 use tokio::time::sleep;
 
 use super::answers::text_response;
@@ -23,18 +23,18 @@ use super::routes::App;
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Passes the name in the client's certificate to etcd's API. On an address for other machines there is an `App`:
-/// clients need a certificate there, and while no logins are required, that of an administrator.
+/// clients need TLS there, and while no logins are required, the certificate of an administrator.
 pub(super) async fn check_api_client(
     State((etcd, administrators)): State<(Arc<Etcd>, Option<Arc<App>>)>,
     ConnectInfo(connection): ConnectInfo<RequestConnection>,
     mut request: Request,
     next: Next,
 ) -> Response {
-    let has_certificate = connection.user().is_some();
-    if let Some(app) = administrators
-        && (!has_certificate || !etcd.wait_for_users().await || !etcd.requires_logins())
-    {
-        return require_administrator(State(app), ConnectInfo(connection), request, next).await;
+    if let Some(app) = administrators {
+        if !connection.is_encrypted() || !etcd.wait_for_users().await || !etcd.requires_logins() {
+            return require_administrator(State(app), ConnectInfo(connection), request, next).await;
+        }
+        request.extensions_mut().insert(LoginRequired);
     }
     if let Some(name) = connection.user() {
         request.extensions_mut().insert(CertificateName(name));

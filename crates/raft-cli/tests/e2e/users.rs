@@ -181,6 +181,52 @@ fn clients_log_in_with_certificates_of_their_company() {
 }
 
 #[test]
+fn other_machines_log_in_with_https_and_a_password() {
+    if !is_root() || !are_installed(&["openssl", "curl", "etcdctl"]) {
+        return;
+    }
+    let scene = Scene::new();
+    Company::create(&scene).issue("server", "IP:10.99.0.1", 9);
+    let machines = Machines::new(2);
+    let command = |machine, program: &str, args: &str| {
+        let mut command = machines.command(machine, program);
+        command.args(args.split(' ')).current_dir(scene.path()).env("HOME", scene.path());
+        command
+    };
+    let serve = |http: &str| {
+        let args =
+            format!("server --data-dir data --cert server.pem --key server.key --http {http}");
+        let server = Process::spawn(command(1, RAFT, &args), "the server", &scene.record("server"));
+        server.wait_err("this server leads");
+        server
+    };
+    let server = serve(":2379");
+    for args in ["user add root:pw", "user grant-role root root", "auth enable"] {
+        run(&scene, command(1, "etcdctl", args)).exits(0);
+    }
+    drop(server);
+    let _server = serve("10.99.0.1:2379");
+
+    let as_root = |args: &str| {
+        let options = "--endpoints https://10.99.0.1:2379 --cacert ca.pem --user root:pw";
+        run(&scene, command(2, "etcdctl", &format!("{options} {args}")))
+    };
+    let post = |scheme: &str, path: &str, body: &str| {
+        let args = format!("-sS --cacert ca.pem -d {body} {scheme}://10.99.0.1:2379{path}");
+        run(&scene, command(2, "curl", &args)).exits(0).out
+    };
+    let (read, login) = (r#"{"key":"YQ=="}"#, r#"{"name":"root","password":"pw"}"#);
+    let refusal = "other machines need https";
+    as_root("put a b").exits(0);
+    assert!(post("https", "/v3/kv/range", read).contains("user name is empty"));
+    assert!(post("https", "/v3/auth/authenticate", login).contains("token"));
+    assert!(post("http", "/v3/auth/authenticate", login).contains(refusal));
+    assert!(post("https", "/v1/log", "x").contains(refusal));
+    as_root("auth disable").exits(0);
+    assert!(post("https", "/v3/kv/range", read).contains(refusal));
+}
+
+#[test]
 fn certificates_that_cannot_be_used_are_named() {
     let scene = Scene::new();
     let serve = |args: &[&str]| {
@@ -189,7 +235,7 @@ fn certificates_that_cannot_be_used_are_named() {
         let process = Process::spawn(server, "the server", &scene.record("server"));
         Ended::new(String::new(), &process.ends_within(PATIENCE).expect("it ends"))
     };
-    serve(&["--cert", "a.pem"]).exits(2).says(["--cert, --key and --client-ca belong together"]);
+    serve(&["--cert", "a.pem"]).exits(2).says(["--cert and --key belong together"]);
     let all = ["--cert", "a.pem", "--key", "a.key", "--client-ca", "ca.pem"];
     serve(&all).exits(2).says(["a.pem", "No such file"]);
 }
