@@ -176,6 +176,9 @@ pub(crate) struct Tuning {
     /// DNS name in its certificate [env: RAFT_CLIENT_CA=]
     #[arg(long, value_name = "FILE")]
     pub(crate) client_ca: Option<PathBuf>,
+    /// List of the client certificates that are revoked (CRL, as PEM or DER) [env: RAFT_CLIENT_CRL=]
+    #[arg(long, value_name = "FILE")]
+    pub(crate) client_crl: Option<PathBuf>,
     /// Let everybody who reaches the server use it, without encryption and without a secret
     /// [env: RAFT_INSECURE=]
     #[arg(long)]

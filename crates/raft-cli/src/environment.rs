@@ -26,6 +26,7 @@ pub(crate) fn options_from_environment(mut tuning: Tuning) -> Result<Tuning, Pro
     tuning.cert = tuning.cert.or_else(|| path("RAFT_CERT"));
     tuning.key = tuning.key.or_else(|| path("RAFT_KEY"));
     tuning.client_ca = tuning.client_ca.or_else(|| path("RAFT_CLIENT_CA"));
+    tuning.client_crl = tuning.client_crl.or_else(|| path("RAFT_CLIENT_CRL"));
     if tuning.election_timeout.is_none() {
         tuning.election_timeout = parse_variable("RAFT_ELECTION_TIMEOUT", election_timeout)?;
     }

@@ -14,9 +14,11 @@ use raft_protocol::{Address, UserId};
 use raft_server::notice::Notice;
 use rustls::client::Resumption;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::pki_types::{
+    CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime,
+};
 use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::server::{NoServerSessionStorage, VerifierBuilderError, WebPkiClientVerifier};
 use rustls::version::TLS13;
 use rustls::{ClientConfig, ClientConnection, Connection, RootCertStore, ServerConfig};
 use tokio::net::TcpStream;
@@ -49,6 +51,8 @@ pub struct CertificateFiles {
     /// Certificates of the issuers whose clients are accepted. Without them, no client is asked for a
     /// certificate, and none can log in with one.
     pub client_ca: Option<PathBuf>,
+    /// Lists of the client certificates that these issuers have revoked. One list may also be in the format DER.
+    pub client_crl: Option<PathBuf>,
 }
 
 /// Certificates of a server for its clients. A running node reads them again when their files change.
@@ -80,7 +84,8 @@ impl CertificateFiles {
             let found = fs::metadata(file).ok()?;
             Some((found.mtime(), found.mtime_nsec(), found.ino(), found.size()))
         };
-        [&self.certificate, &self.key].into_iter().chain(&self.client_ca).map(stamp).collect()
+        let optional = self.client_ca.iter().chain(&self.client_crl);
+        [&self.certificate, &self.key].into_iter().chain(optional).map(stamp).collect()
     }
 
     /// Returns the check for the certificates of clients.
@@ -89,9 +94,18 @@ impl CertificateFiles {
             return Ok(WebPkiClientVerifier::no_client_auth());
         };
         let issuers = Arc::new(root_store(read_certificates(client_ca)?));
+        let revoked = self.client_crl.as_deref().map(read_revocation_lists).transpose()?;
         WebPkiClientVerifier::builder_with_provider(issuers, Arc::new(provider()))
+            .with_crls(revoked.unwrap_or_default())
+            // An issuer without a list has revoked nothing.
+            .allow_unknown_revocation_status()
             .build()
-            .map_err(|error| format!("{}: {error}", client_ca.display()))
+            .map_err(|error| match (&error, &self.client_crl) {
+                (VerifierBuilderError::InvalidCrl(_), Some(file)) => {
+                    format!("{}: {error}", file.display())
+                }
+                _ => format!("{}: {error}", client_ca.display()),
+            })
     }
 
     fn load(&self) -> Result<Loaded, String> {
@@ -218,6 +232,16 @@ fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String
     let found = CertificateDer::pem_file_iter(file).map_err(|error| problem(&error))?;
     let found = found.collect::<Result<Vec<_>, _>>().map_err(|error| problem(&error))?;
     if found.is_empty() { Err(problem(&"there is no certificate in it")) } else { Ok(found) }
+}
+
+fn read_revocation_lists(
+    file: &Path,
+) -> Result<Vec<CertificateRevocationListDer<'static>>, String> {
+    let problem = |error: &dyn std::fmt::Display| format!("{}: {error}", file.display());
+    let bytes = fs::read(file).map_err(|error| problem(&error))?;
+    let lists = CertificateRevocationListDer::pem_slice_iter(&bytes).collect::<Result<Vec<_>, _>>();
+    let lists = lists.map_err(|error| problem(&error))?;
+    Ok(if lists.is_empty() { vec![bytes.into()] } else { lists })
 }
 
 /// Returns the issuers that can be used.

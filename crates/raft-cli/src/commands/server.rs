@@ -151,10 +151,13 @@ fn run_node(options: ServerOptions, output: &Printer, notices: &Notices) -> Resu
 
 /// Loads the certificates for clients, if there are any.
 fn load_certificates(tuning: &Tuning) -> Result<Option<Arc<ServerCertificates>>, Problem> {
+    if tuning.client_crl.is_some() && tuning.client_ca.is_none() {
+        return Err(Problem::usage("--client-crl needs --client-ca"));
+    }
     let files = match (tuning.cert.clone(), tuning.key.clone(), tuning.client_ca.clone()) {
         (None, None, None) => return Ok(None),
         (Some(certificate), Some(key), client_ca) => {
-            CertificateFiles { certificate, key, client_ca }
+            CertificateFiles { certificate, key, client_ca, client_crl: tuning.client_crl.clone() }
         }
         _ => {
             return Err(Problem::usage("--cert and --key belong together")

@@ -9,7 +9,8 @@ use std::time::Instant;
 use serde_json::Value;
 
 use crate::support::{
-    Cluster, Ended, Machines, PATIENCE, Process, RAFT, Scene, are_installed, is_root, raft, run,
+    Cluster, Ended, Machines, PATIENCE, Process, RAFT, Scene, are_installed, clean, free_ports,
+    is_root, raft, run,
 };
 
 #[test]
@@ -224,6 +225,51 @@ fn other_machines_log_in_with_https_and_a_password() {
     assert!(post("https", "/v1/log", "x").contains(refusal));
     as_root("auth disable").exits(0);
     assert!(post("https", "/v3/kv/range", read).contains(refusal));
+}
+
+/// Starts a server for certificates of the company, and returns it with its HTTP port.
+fn serve_company(scene: &Scene, options: &str) -> (Process, u16) {
+    let [port, http] = free_ports();
+    let files = "--data-dir data --cert server.pem --key server.key --client-ca ca.pem";
+    let args = format!("server --listen :{port} --http :{http} {files} {options}");
+    let mut server = raft(args.split(' '));
+    server.current_dir(scene.path());
+    let server = Process::spawn(server, "the server", &scene.record("server"));
+    server.wait_err("this server leads");
+    (server, http)
+}
+
+/// Makes a call of etcd's API with the certificate that has this name.
+fn call_as(scene: &Scene, port: u16, name: &str, path: &str, body: &str) -> Ended {
+    let files = format!("-sS --cacert ca.pem --cert {name}.pem --key {name}.key");
+    let mut curl = clean("curl");
+    curl.args(files.split(' ')).args(["-d", body, &format!("https://localhost:{port}/v3/{path}")]);
+    curl.current_dir(scene.path());
+    run(scene, curl)
+}
+
+#[test]
+fn a_revoked_certificate_is_refused() {
+    if !are_installed(&["openssl", "curl"]) {
+        return;
+    }
+    let scene = Scene::new();
+    let company = Company::create(&scene);
+    for name in ["server", "alice", "bob"] {
+        company.issue(name, "DNS:localhost", 9);
+    }
+    let settings =
+        "[ca]\ndefault_ca=own\n[own]\ndatabase=index\ncrlnumber=number\ndefault_md=sha256\n";
+    for (file, text) in [("ca.conf", settings), ("index", ""), ("number", "01\n")] {
+        fs::write(scene.join(file), text).expect("written");
+    }
+    let issuer = "ca -config ca.conf -cert ca.pem -keyfile ca.key";
+    company.openssl(&format!("{issuer} -revoke bob.pem"));
+    company.openssl(&format!("{issuer} -gencrl -crldays 9 -out revoked.pem"));
+    let (_server, port) = serve_company(&scene, "--client-crl revoked.pem");
+    let status = |name| call_as(&scene, port, name, "maintenance/status", "{}").out;
+    assert!(status("alice").contains("version"));
+    assert_eq!(status("bob"), "");
 }
 
 #[test]
