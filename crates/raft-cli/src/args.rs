@@ -179,6 +179,10 @@ pub(crate) struct Tuning {
     /// List of the client certificates that are revoked (CRL, as PEM or DER) [env: RAFT_CLIENT_CRL=]
     #[arg(long, value_name = "FILE")]
     pub(crate) client_crl: Option<PathBuf>,
+    /// Over HTTP, a client is the user with the common name (CN) in its certificate, as in etcd
+    /// [env: RAFT_COMMON_NAME_USERS=]
+    #[arg(long)]
+    pub(crate) common_name_users: bool,
     /// Let everybody who reaches the server use it, without encryption and without a secret
     /// [env: RAFT_INSECURE=]
     #[arg(long)]

@@ -54,6 +54,8 @@ pub(crate) fn options_from_environment(mut tuning: Tuning) -> Result<Tuning, Pro
     if tuning.local_users.is_none() {
         tuning.local_users = parse_variable("RAFT_LOCAL_USERS", LocalUsers::parse)?;
     }
+    tuning.common_name_users = tuning.common_name_users
+        || parse_variable("RAFT_COMMON_NAME_USERS", parse_boolean_variable)?.unwrap_or(false);
     tuning.insecure = tuning.insecure || is_insecure_from_environment()?;
     Ok(tuning)
 }

@@ -50,7 +50,7 @@ const FOR_USERS: [&str; 8] = [
     "Auth/RoleGet",
 ];
 
-/// Name in the certificate of a client, in the extensions of its request.
+/// Name of the user whom the certificate of a client names, in the extensions of its request.
 #[derive(Clone, Debug)]
 pub struct CertificateName(pub String);
 
@@ -167,7 +167,10 @@ impl Etcd {
         }
         let user = match (token_of(headers), extensions.get()) {
             (Some(token), _) => self.log_in_with_token(token).await?,
-            (None, Some(CertificateName(name))) => UserId::of_certificate(name),
+            (None, Some(CertificateName(name))) => {
+                let user = self.node.users().whole_view().users.get(name).map(|user| user.id(name));
+                user.ok_or_else(Status::permission_denied)?
+            }
             (None, None) => return Err(Status::new(Code::InvalidArgument, "user name is empty")),
         };
         let is_for_users = FOR_USERS.iter().any(|calls| call.starts_with(calls));

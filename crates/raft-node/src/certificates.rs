@@ -41,6 +41,12 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 /// Text in every file with certificates.
 const PEM_BEGIN: &str = "-----BEGIN ";
 
+/// Type of the common name in DER: the object identifier 2.5.4.3.
+const COMMON_NAME: &[u8] = &[6, 3, 0x55, 4, 3];
+
+/// Tags of the DER strings that are UTF-8 or ASCII.
+const TEXT_TAGS: [u8; 3] = [0x0c, 0x13, 0x16];
+
 /// Files with certificates, in the format PEM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateFiles {
@@ -271,6 +277,34 @@ pub fn name_in_certificate(certificate: &CertificateDer<'_>) -> Option<String> {
     let parsed = EndEntityCert::try_from(certificate).ok()?;
     let name = parsed.valid_uri_names().next().or_else(|| parsed.valid_dns_names().next());
     name.map(str::to_owned)
+}
+
+/// Returns the common name (CN) of a certificate's subject; the last one if there are several.
+#[must_use]
+pub fn common_name_in_certificate(certificate: &CertificateDer<'_>) -> Option<String> {
+    let parsed = EndEntityCert::try_from(certificate).ok()?;
+    // The subject is a list of sets, whose elements have a type and a value.
+    let attributes = der_contents(parsed.subject()).flat_map(der_contents);
+    let value = attributes.filter_map(|attribute| attribute.strip_prefix(COMMON_NAME)).last()?;
+    let is_text = value.first().is_some_and(|tag| TEXT_TAGS.contains(tag));
+    let text = der_contents(value).next().filter(|_| is_text)?;
+    str::from_utf8(text).ok().map(str::to_owned)
+}
+
+/// Returns the contents of consecutive DER values, without their tags and lengths.
+fn der_contents(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let (length, rest) = match bytes {
+            [_, length @ 0..=0x7f, rest @ ..] | [_, 0x81, length, rest @ ..] => {
+                (u16::from(*length), rest)
+            }
+            [_, 0x82, high, low, rest @ ..] => (u16::from_be_bytes([*high, *low]), rest),
+            _ => return None,
+        };
+        let (content, rest) = rest.split_at_checked(length.into())?;
+        bytes = rest;
+        Some(content)
+    })
 }
 
 /// Returns the user of a connection with this certificate.

@@ -86,7 +86,9 @@ use std::{fmt, io};
 
 pub use builder::{Builder, node};
 pub use bytes::Bytes;
-pub use certificates::{CertificateFiles, ServerCertificates, name_in_certificate};
+pub use certificates::{
+    CertificateFiles, ServerCertificates, common_name_in_certificate, name_in_certificate,
+};
 pub use handle::{Leadership, LeadershipChanges, Node};
 pub use local_users::LocalUsers;
 pub use pending::{Pending, block_on};

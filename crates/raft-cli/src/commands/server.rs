@@ -137,12 +137,13 @@ fn run_node(options: ServerOptions, output: &Printer, notices: &Notices) -> Resu
     if !listeners.is_empty() {
         let bind = options.tuning.bind.as_ref();
         let endpoint = bind.map_or_else(|| selection.address().clone(), local_address);
+        let common_name_users = options.tuning.common_name_users;
         let source = http::HttpSource {
             own: Some((selection.address(), &endpoint)),
             node: Some(node.clone()),
             known,
             backup_dir: options.tuning.backup_dir.clone(),
-            certificates,
+            tls: certificates.map(|certificates| http::Tls { certificates, common_name_users }),
         };
         http::start_http_server(listeners, source, output)?;
     }
@@ -151,8 +152,8 @@ fn run_node(options: ServerOptions, output: &Printer, notices: &Notices) -> Resu
 
 /// Loads the certificates for clients, if there are any.
 fn load_certificates(tuning: &Tuning) -> Result<Option<Arc<ServerCertificates>>, Problem> {
-    if tuning.client_crl.is_some() && tuning.client_ca.is_none() {
-        return Err(Problem::usage("--client-crl needs --client-ca"));
+    if (tuning.client_crl.is_some() || tuning.common_name_users) && tuning.client_ca.is_none() {
+        return Err(Problem::usage("--client-crl and --common-name-users need --client-ca"));
     }
     let files = match (tuning.cert.clone(), tuning.key.clone(), tuning.client_ca.clone()) {
         (None, None, None) => return Ok(None),

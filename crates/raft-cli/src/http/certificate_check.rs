@@ -11,7 +11,7 @@ use axum::middleware::Next;
 use axum::response::Response;
 use futures_util::StreamExt;
 use http_body_util::{BodyStream, StreamBody};
-use raft_node::users::{CERTIFICATE_PREFIX, ROOT_ROLE};
+use raft_node::users::ROOT_ROLE;
 use tokio::time::sleep;
 
 use super::answers::text_response;
@@ -65,10 +65,9 @@ fn closed(mut response: Response) -> Response {
     response
 }
 
-async fn check_administrator(app: &App, name: &str) -> Result<(), Response> {
-    let user = format!("{CERTIFICATE_PREFIX}{name}");
+async fn check_administrator(app: &App, user: &str) -> Result<(), Response> {
     match app.node.users(0).await {
-        Ok(view) if view.users.get(&user).is_some_and(|user| user.roles.contains(ROOT_ROLE)) => {
+        Ok(view) if view.users.get(user).is_some_and(|user| user.roles.contains(ROOT_ROLE)) => {
             Ok(())
         }
         Ok(_) => {

@@ -80,7 +80,7 @@ pub(super) struct RequestConnection {
 }
 
 impl RequestConnection {
-    /// Returns the name in the certificate of the client, if it has one.
+    /// Returns the name of the user whom the certificate of the client names.
     pub(super) fn user(&self) -> Option<String> {
         self.tls_client.get()?.user.clone()
     }

@@ -6,9 +6,11 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
-use raft_node::{ServerCertificates, name_in_certificate};
+use raft_node::users::CERTIFICATE_PREFIX;
+use raft_node::{ServerCertificates, common_name_in_certificate, name_in_certificate};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
+use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{Accept, TlsAcceptor};
 
@@ -17,10 +19,30 @@ use super::server_name::ConnectionStart;
 /// First byte of a TLS connection, with which no HTTP request begins.
 const TLS_START: u8 = 0x16;
 
+/// Settings for clients that use TLS.
+#[derive(Clone, Debug)]
+pub(crate) struct Tls {
+    pub(crate) certificates: Arc<ServerCertificates>,
+    /// The common name in a client's certificate is the name of its user.
+    pub(crate) common_name_users: bool,
+}
+
+impl Tls {
+    /// Returns the name of the user whom a certificate names.
+    fn user_of(&self, certificate: &CertificateDer<'_>) -> Option<String> {
+        if self.common_name_users {
+            // Users with the prefix stand for other fields of a certificate.
+            return common_name_in_certificate(certificate)
+                .filter(|name| !name.starts_with(CERTIFICATE_PREFIX));
+        }
+        name_in_certificate(certificate).map(|name| format!("{CERTIFICATE_PREFIX}{name}"))
+    }
+}
+
 /// An HTTP connection.
 pub(super) struct HttpStream {
     state: StreamState,
-    certificates: Option<Arc<ServerCertificates>>,
+    tls: Option<Tls>,
     tls_client: Arc<OnceLock<TlsClient>>,
     start: ConnectionStart,
 }
@@ -28,7 +50,7 @@ pub(super) struct HttpStream {
 /// A client whose TLS handshake is complete.
 #[derive(Debug)]
 pub(super) struct TlsClient {
-    /// Name in its certificate, if it has one.
+    /// Name of the user whom its certificate names, if it has one.
     pub(super) user: Option<String>,
 }
 
@@ -47,9 +69,9 @@ impl Stream for TcpStream {}
 impl Stream for TlsStream<TcpStream> {}
 
 impl HttpStream {
-    pub(super) fn new(stream: TcpStream, certificates: Option<Arc<ServerCertificates>>) -> Self {
+    pub(super) fn new(stream: TcpStream, tls: Option<Tls>) -> Self {
         let (state, start) = (StreamState::New(stream), ConnectionStart::new());
-        Self { state, certificates, tls_client: Arc::default(), start }
+        Self { state, tls, tls_client: Arc::default(), start }
     }
 
     /// Returns the client. It is set when the TLS handshake is complete.
@@ -71,9 +93,9 @@ impl HttpStream {
                     else {
                         continue;
                     };
-                    self.state = match &self.certificates {
-                        Some(certificates) if is_encrypted => {
-                            let acceptor = TlsAcceptor::from(certificates.config());
+                    self.state = match &self.tls {
+                        Some(tls) if is_encrypted => {
+                            let acceptor = TlsAcceptor::from(tls.certificates.config());
                             StreamState::Handshake(Box::new(acceptor.accept(stream)))
                         }
                         _ => StreamState::Ready(Box::new(stream)),
@@ -84,7 +106,7 @@ impl HttpStream {
                     self.state = StreamState::Failed;
                     let stream = accepted?;
                     let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-                    let user = shown.and_then(name_in_certificate);
+                    let user = self.tls.as_ref().and_then(|tls| tls.user_of(shown?));
                     // Nobody else sets it.
                     let _set = self.tls_client.set(TlsClient { user });
                     self.state = StreamState::Ready(Box::new(stream));

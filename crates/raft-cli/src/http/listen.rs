@@ -9,14 +9,13 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::serve::Listener;
-use raft_node::ServerCertificates;
 use raft_protocol::Address;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::connection_limit::{ConnectionSlot, ConnectionSlots};
-use super::http_stream::{HttpStream, TlsClient};
+use super::http_stream::{HttpStream, Tls, TlsClient};
 use crate::errors::Problem;
 use crate::exit::Exit;
 
@@ -138,7 +137,7 @@ pub(super) struct LimitedListener {
     listener: tokio::net::TcpListener,
     slots: Arc<ConnectionSlots>,
     request_patience: Duration,
-    certificates: Option<Arc<ServerCertificates>>,
+    tls: Option<Tls>,
 }
 
 impl LimitedListener {
@@ -148,12 +147,12 @@ impl LimitedListener {
         request_patience: Duration,
     ) -> io::Result<Self> {
         let listener = tokio::net::TcpListener::from_std(listener)?;
-        Ok(Self { listener, slots, request_patience, certificates: None })
+        Ok(Self { listener, slots, request_patience, tls: None })
     }
 
     /// Lets clients use TLS, if there are certificates.
-    pub(super) fn with_certificates(self, certificates: Option<Arc<ServerCertificates>>) -> Self {
-        Self { certificates, ..self }
+    pub(super) fn with_tls(self, tls: Option<Tls>) -> Self {
+        Self { tls, ..self }
     }
 }
 
@@ -174,7 +173,7 @@ impl Listener for LimitedListener {
                     let slot = self.slots.wait_for_slot().await;
                     let silence = Box::pin(sleep(self.request_patience));
                     let has_asked = false;
-                    let stream = HttpStream::new(stream, self.certificates.clone());
+                    let stream = HttpStream::new(stream, self.tls.clone());
                     return (TimedConnection { stream, silence, has_asked, slot }, address);
                 }
                 Err(_) => sleep(PAUSE).await,

@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::{io, thread};
 
 use raft_etcd::Etcd;
-use raft_node::{Node, ServerCertificates};
+use raft_node::Node;
 use raft_protocol::Address;
 use raft_store::Store;
 use tokio::runtime::Builder;
@@ -40,6 +40,7 @@ use health::{PATIENCE, create_client};
 use listen::{LimitedListener, REQUEST_PATIENCE};
 use routes::App;
 
+pub(crate) use http_stream::Tls;
 pub(crate) use listen::{HttpListeners, bind, bind_health};
 
 /// Server or cluster that HTTP requests are about.
@@ -54,8 +55,8 @@ pub(crate) struct HttpSource<'a> {
     pub(crate) known: &'a [Address],
     /// Directory of the backups whose age is a metric.
     pub(crate) backup_dir: Option<PathBuf>,
-    /// Certificates for clients that use TLS.
-    pub(crate) certificates: Option<Arc<ServerCertificates>>,
+    /// Settings for clients that use TLS.
+    pub(crate) tls: Option<Tls>,
 }
 
 /// Serves HTTP on these listeners until the process ends.
@@ -65,13 +66,13 @@ pub(crate) fn start_http_server(
     output: &Printer,
 ) -> Result<(), Problem> {
     let failed = |error: io::Error| Problem::new(Exit::Io, format!("cannot start HTTP: {error}"));
-    let HttpSource { own, node, known, backup_dir, certificates } = source;
+    let HttpSource { own, node, known, backup_dir, tls } = source;
     let app = App::new(own, known, backup_dir).map_err(failed)?;
     let runtime =
         Builder::new_current_thread().enable_io().enable_time().build().map_err(failed)?;
     let notes = *output;
     let serve = move || {
-        if let Err(error) = runtime.block_on(serve_listeners(listeners, app, node, certificates)) {
+        if let Err(error) = runtime.block_on(serve_listeners(listeners, app, node, tls)) {
             notes.write_note(&format!("no more HTTP: {error}"));
         }
     };
@@ -83,7 +84,7 @@ async fn serve_listeners(
     listeners: Vec<HttpListeners>,
     mut app: App,
     node: Option<Node<Store>>,
-    certificates: Option<Arc<ServerCertificates>>,
+    tls: Option<Tls>,
 ) -> io::Result<()> {
     app.etcd = node.map(|node| Etcd::start(node, |member| create_client(vec![member], PATIENCE)));
     let app = Arc::new(app);
@@ -93,7 +94,7 @@ async fn serve_listeners(
         let router = routes::router(Arc::clone(&app), &address);
         for listener in address.into_listeners() {
             let listener = LimitedListener::new(listener, Arc::clone(&slots), REQUEST_PATIENCE)?
-                .with_certificates(certificates.clone());
+                .with_tls(tls.clone());
             let router = router.clone().into_make_service_with_connect_info::<RequestConnection>();
             servers.spawn(async move { axum::serve(listener, router).await });
         }

@@ -273,6 +273,28 @@ fn a_revoked_certificate_is_refused() {
 }
 
 #[test]
+fn a_common_name_is_a_user_only_if_that_is_asked_for() {
+    if !are_installed(&["openssl", "curl"]) {
+        return;
+    }
+    let scene = Scene::new();
+    let company = Company::create(&scene);
+    for name in ["server", "root", "bob"] {
+        company.issue(name, "DNS:localhost", 9);
+    }
+    let (server, port) = serve_company(&scene, "--common-name-users");
+    let call = |port, name, path, body| call_as(&scene, port, name, path, body).exits(0).out;
+    call(port, "root", "auth/user/add", r#"{"name":"root"}"#);
+    call(port, "root", "auth/user/grant", r#"{"user":"root","role":"root"}"#);
+    call(port, "root", "auth/enable", "{}");
+    assert!(call(port, "root", "auth/user/list", "{}").contains(r#""users":["root"]"#));
+    assert!(call(port, "bob", "auth/user/list", "{}").contains("permission denied"));
+    drop(server);
+    let (_server, port) = serve_company(&scene, "--moved");
+    assert!(call(port, "root", "auth/user/list", "{}").contains("permission denied"));
+}
+
+#[test]
 fn certificates_that_cannot_be_used_are_named() {
     let scene = Scene::new();
     let serve = |args: &[&str]| {

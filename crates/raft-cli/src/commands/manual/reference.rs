@@ -28,6 +28,7 @@ const VARIABLES: &str = "\
 | `RAFT_NAME`, `RAFT_CLIENT_URL` | `--name`, `--client-url` of a server |
 | `RAFT_CERT`, `RAFT_KEY`, `RAFT_CLIENT_CA` | `--cert`, `--key`, `--client-ca` of a server |
 | `RAFT_CLIENT_CRL` | `--client-crl` of a server |
+| `RAFT_COMMON_NAME_USERS` | `--common-name-users` of a server: `true` or `false` |
 | `RAFT_BACKUP_DIR` | `--backup-dir` of a server |
 | `RAFT_ELECTION_TIMEOUT` | `--election-timeout` of a server |
 | `RAFT_SNAPSHOT_BYTES` | `--snapshot-bytes` of a server |
