@@ -35,6 +35,10 @@ pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 /// Number of calls that ask the other members at the same time.
 const QUESTIONS_MAX: usize = 8;
 
+/// Bit that gives the id of a cluster all 16 hexadecimal digits. `etcdctl` prints a shorter one with spaces before it,
+/// which scripts do not expect.
+const FIRST_DIGIT: u64 = 1 << 60;
+
 /// Creates a client for the server at an address.
 type Connect = Arc<dyn Fn(Address) -> io::Result<Client> + Send + Sync>;
 
@@ -220,7 +224,7 @@ impl Etcd {
         let ids = self.ids.get_or_try_init(|| async {
             let status = self.node.status().await?;
             match (status.cluster, status.id) {
-                (Some(cluster), Some(member)) => Ok((cluster as u64, member.0)),
+                (Some(cluster), Some(member)) => Ok((cluster as u64 | FIRST_DIGIT, member.0)),
                 _ => Err(Status::no_leader()),
             }
         });

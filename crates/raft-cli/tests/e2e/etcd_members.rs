@@ -101,6 +101,10 @@ fn a_server_that_was_added_before_its_start_joins_by_itself() {
         members.into_iter().find(|member| member["peerURLs"] == urls(port)).unwrap_or_default()
     };
 
+    let list = next_json(&mut open(port, "cluster/member/list", "{}"));
+    let cluster_id = list["header"]["cluster_id"].as_str().map(str::parse::<u64>);
+    assert!(matches!(cluster_id, Some(Ok(id)) if format!("{id:x}").len() == 16), "{cluster_id:?}");
+
     // An invitation can be moved and withdrawn.
     let id = add(8, false)["member"]["ID"].clone();
     assert_eq!(add(8, true)["error"], "etcdserver: Peer URLs already exists");
