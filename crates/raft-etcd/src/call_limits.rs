@@ -4,9 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::{Request, State};
 use axum::http::HeaderMap;
-use axum::middleware::Next;
 use axum::response::Response;
 use futures_util::{StreamExt, stream};
 use http_body::Frame;
@@ -40,26 +38,25 @@ fn time_limit(headers: &HeaderMap) -> Option<Duration> {
 }
 
 /// Answers a call within the limits that its client sets.
-pub(crate) async fn limit_call(
-    State(etcd): State<Arc<Etcd>>,
-    request: Request,
-    next: Next,
+pub(crate) async fn limit_call<F: Future<Output = Response>>(
+    etcd: &Arc<Etcd>,
+    headers: &HeaderMap,
+    body: Body,
+    answer: impl FnOnce(Body) -> F,
 ) -> Response {
-    let needs_leader = request.headers().get("hasleader").is_some_and(|value| value == "true");
+    let needs_leader = headers.get("hasleader").is_some_and(|value| value == "true");
     if needs_leader && !*etcd.has_leader.borrow() {
-        return refuse_call(request, &Status::no_leader()).await;
+        return refuse_call(body, &Status::no_leader()).await;
     }
-    let limit = time_limit(request.headers());
-    let answer = next.run(request);
-    let response = match limit {
-        Some(limit) => timeout(limit, answer).await.unwrap_or_else(|_| {
+    let response = match time_limit(headers) {
+        Some(limit) => timeout(limit, answer(body)).await.unwrap_or_else(|_| {
             let text = "context deadline exceeded".into();
             error_response(&Status { code: Code::DeadlineExceeded, text })
         }),
-        None => answer.await,
+        None => answer(body).await,
     };
     if needs_leader && response.extensions().get::<LongStream>().is_some() {
-        response.map(|body| end_without_leader(etcd, body))
+        response.map(|body| end_without_leader(Arc::clone(etcd), body))
     } else {
         response
     }

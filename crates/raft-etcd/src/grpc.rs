@@ -5,66 +5,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, BodyDataStream, to_bytes};
-use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, header};
-use axum::middleware::from_fn_with_state;
 use axum::response::Response;
-use axum::routing::post;
-use axum::{Extension, Router};
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::{Stream, StreamExt, stream};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use prost::Message;
-use raft_protocol::UserId;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::call_limits::limit_call;
 use crate::messages::{LeaderResponse, SnapshotRequest, SnapshotResponse};
 use crate::renewals::REQUEST_IDS_MAX;
 use crate::service::{Etcd, REQUEST_TIMEOUT, decode, encode};
 use crate::status::{Code, Status};
-use crate::{LongStream, auth, json, lock, login, snapshot, watch};
-
-/// Calls with one request and one response.
-const CALLS: [&str; 27] = [
-    "KV/Range",
-    "KV/Put",
-    "KV/DeleteRange",
-    "KV/Txn",
-    "KV/Compact",
-    "Lease/LeaseGrant",
-    "Lease/LeaseRevoke",
-    "Lease/LeaseTimeToLive",
-    "Lease/LeaseLeases",
-    "Cluster/MemberAdd",
-    "Cluster/MemberRemove",
-    "Cluster/MemberUpdate",
-    "Cluster/MemberList",
-    "Cluster/MemberPromote",
-    "Maintenance/Alarm",
-    "Maintenance/Status",
-    "Maintenance/Defragment",
-    "Maintenance/Hash",
-    "Maintenance/HashKV",
-    "Maintenance/MoveLeader",
-    "Lock/Lock",
-    "Lock/Unlock",
-    "Election/Campaign",
-    "Election/Proclaim",
-    "Election/Leader",
-    "Election/Resign",
-    "Health/Check",
-];
-
-/// Calls with a stream of requests and of responses.
-const WATCH: &str = "Watch/Watch";
-const KEEP_ALIVE: &str = "Lease/LeaseKeepAlive";
-
-/// Calls with one request and a stream of responses.
-const OBSERVE: &str = "Election/Observe";
-const SNAPSHOT: &str = "Maintenance/Snapshot";
+use crate::{LongStream, lock, snapshot, watch};
 
 /// Maximum bytes of a request, as in etcd.
 const REQUEST_BYTES_MAX: usize = 2 * 1024 * 1024;
@@ -81,26 +36,14 @@ const REFUSAL_PATIENCE: Duration = Duration::from_secs(1);
 /// Responses that a stream prepares before its client has read them.
 const RESPONSES_AHEAD: usize = 4;
 
-impl Etcd {
-    /// Returns the routes of the API: gRPC, JSON, `/version` and `/health`.
-    pub fn router<S: Clone + Send + Sync + 'static>(self: &Arc<Self>) -> Router<S> {
-        let mut router = Router::new();
-        for method in CALLS.into_iter().chain(auth::CALLS.map(|(_, method)| method)) {
-            let call = async move |Extension(etcd): Extension<Arc<Self>>, body: Body| {
-                answer_call(&etcd, method, body).await
-            };
-            router = router.route(&path_of(method), post(call));
-        }
-        router = router
-            .route(&path_of(WATCH), post(serve_watches))
-            .route(&path_of(KEEP_ALIVE), post(keep_leases_alive))
-            .route(&path_of(OBSERVE), post(observe_leader))
-            .route(&path_of(SNAPSHOT), post(serve_snapshot))
-            .layer(from_fn_with_state(Arc::clone(self), limit_call));
-        // Only `/health` uses this state. The handlers of calls get the service with the rights of their user.
-        let anonymous = Arc::new(self.as_user(UserId::ANONYMOUS));
-        let identify = from_fn_with_state(Arc::clone(self), login::identify);
-        json::add_routes(router).route_layer(identify).with_state(anonymous)
+/// Answers a call for the user of `etcd`.
+pub(crate) async fn answer(etcd: &Arc<Etcd>, call: &str, body: Body) -> Response {
+    match call {
+        "Watch/Watch" => serve_watches(Arc::clone(etcd), body),
+        "Lease/LeaseKeepAlive" => keep_leases_alive(Arc::clone(etcd), body),
+        "Election/Observe" => observe_leader(Arc::clone(etcd), body).await,
+        "Maintenance/Snapshot" => serve_snapshot(Arc::clone(etcd), body).await,
+        _ => answer_call(etcd, call, body).await,
     }
 }
 
@@ -108,17 +51,6 @@ impl Etcd {
 pub(crate) fn call_of(path: &str) -> Option<&str> {
     let packages = ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb.", "/grpc.health.v1."];
     packages.iter().find_map(|package| path.strip_prefix(package))
-}
-
-/// Returns the path of a call. Some services have a package of their own.
-fn path_of(method: &str) -> String {
-    let package = match method.split_once('/') {
-        Some(("Lock", _)) => "v3lockpb",
-        Some(("Election", _)) => "v3electionpb",
-        Some(("Health", _)) => "grpc.health.v1",
-        _ => "etcdserverpb",
-    };
-    format!("/{package}.{method}")
 }
 
 /// Reads the messages of a request.
@@ -201,10 +133,9 @@ async fn answer_call(etcd: &Arc<Etcd>, method: &str, body: Body) -> Response {
 }
 
 /// Refuses a call. Reads a short request before, because some clients fail if the response comes first.
-pub(crate) async fn refuse_call(request: Request, status: &Status) -> Response {
+pub(crate) async fn refuse_call(body: Body, status: &Status) -> Response {
     // Whatever arrives, the call is refused.
-    let _request =
-        timeout(REFUSAL_PATIENCE, to_bytes(request.into_body(), REQUEST_BYTES_MAX)).await;
+    let _request = timeout(REFUSAL_PATIENCE, to_bytes(body, REQUEST_BYTES_MAX)).await;
     error_response(status)
 }
 
@@ -212,7 +143,7 @@ pub(crate) fn error_response(status: &Status) -> Response {
     response(Body::empty(), status_headers(Some(status)))
 }
 
-async fn serve_watches(Extension(etcd): Extension<Arc<Etcd>>, body: Body) -> Response {
+fn serve_watches(etcd: Arc<Etcd>, body: Body) -> Response {
     let requests = MessageReader::new(body).into_stream();
     let frames = watch::serve(etcd, requests).flat_map(|responses| {
         stream::iter(match responses {
@@ -242,7 +173,7 @@ fn frame_events(responses: Vec<watch::Response>) -> Vec<Bytes> {
     chunks
 }
 
-async fn observe_leader(Extension(etcd): Extension<Arc<Etcd>>, body: Body) -> Response {
+async fn observe_leader(etcd: Arc<Etcd>, body: Body) -> Response {
     match MessageReader::new(body).only_one().await.and_then(decode) {
         Ok(request) => {
             let (sender, receiver) = mpsc::channel(RESPONSES_AHEAD);
@@ -253,7 +184,7 @@ async fn observe_leader(Extension(etcd): Extension<Arc<Etcd>>, body: Body) -> Re
     }
 }
 
-async fn keep_leases_alive(Extension(etcd): Extension<Arc<Etcd>>, body: Body) -> Response {
+fn keep_leases_alive(etcd: Arc<Etcd>, body: Body) -> Response {
     // A client with many leases sends their renewals at once.
     let groups = Box::pin(MessageReader::new(body).into_stream().ready_chunks(REQUEST_IDS_MAX));
     let frames = stream::unfold(Some((etcd, groups)), async |state| {
@@ -276,7 +207,7 @@ async fn keep_leases_alive(Extension(etcd): Extension<Arc<Etcd>>, body: Body) ->
     long_response(frames)
 }
 
-async fn serve_snapshot(Extension(etcd): Extension<Arc<Etcd>>, body: Body) -> Response {
+async fn serve_snapshot(etcd: Arc<Etcd>, body: Body) -> Response {
     let request = MessageReader::new(body).only_one().await;
     if let Err(status) = request.and_then(decode::<SnapshotRequest>) {
         return error_response(&status);

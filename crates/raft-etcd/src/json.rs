@@ -79,7 +79,9 @@ static MESSAGES: LazyLock<Option<DescriptorPool>> = LazyLock::new(|| {
     DescriptorPool::decode(&include_bytes!(concat!(env!("OUT_DIR"), "/etcd.bin"))[..]).ok()
 });
 
-pub(crate) fn add_routes(mut router: Router<Arc<Etcd>>) -> Router<Arc<Etcd>> {
+/// Returns the routes. Their state is only for `/health`: a call has the service for its user as an extension.
+pub(crate) fn routes() -> Router<Arc<Etcd>> {
+    let mut router = Router::new();
     for version in ["/v3", "/v3beta"] {
         for (path, method) in CALLS.into_iter().chain(auth::CALLS) {
             let call = async move |Extension(etcd): Extension<Arc<Etcd>>,

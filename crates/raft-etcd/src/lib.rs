@@ -3,6 +3,7 @@
 //! Both use the handlers of [`Etcd`], which read the state of the server's own [`Node`] and send commands to
 //! it. The JSON gateway converts requests and responses between JSON and protobuf, so no handler knows JSON.
 //!
+//! - `api.rs`: the entry of all requests
 //! - `kv.rs`, `txn.rs`: reads, writes and transactions
 //! - `watch.rs`, `feed.rs`: watches
 //! - `lease.rs`, `renewals.rs`: leases
@@ -18,6 +19,7 @@
 //!
 //! [`Node`]: raft_node::Node
 
+mod api;
 mod auth;
 mod bolt;
 mod call_limits;
@@ -46,6 +48,7 @@ mod messages {
     include!(concat!(env!("OUT_DIR"), "/etcdserverpb.rs"));
 }
 
+pub use api::Api;
 pub use login::{CertificateName, LoginRequired};
 pub use password::hash_password;
 pub use service::{Counts, Etcd};

@@ -4,24 +4,19 @@
 //! signature of both and of the user's state. Every member has the key for the signatures, because it is part of
 //! the replicated state. So a token is valid at all members, also after a restart, until the user changes.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use aws_lc_rs::hmac;
-use axum::extract::{Request, State};
-use axum::http::{Extensions, HeaderMap, Method, StatusCode, header};
-use axum::middleware::Next;
-use axum::response::{IntoResponse, Response};
+use axum::http::{Extensions, HeaderMap};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use raft_node::users::{Access, Scope, UsersView};
+use raft_node::users::{Access, ROOT_ROLE, Scope, UsersView};
 use raft_protocol::UserId;
 use raft_store::Keys;
 
 use crate::service::Etcd;
 use crate::status::{Code, Status};
-use crate::{grpc, json};
 
 /// Validity of a token. Some clients get a new one every five minutes.
 const TOKEN_VALID: Duration = Duration::from_secs(600);
@@ -99,35 +94,6 @@ fn token_of(headers: &HeaderMap) -> Option<&str> {
     Some(token.strip_prefix("Bearer ").unwrap_or(token))
 }
 
-/// Finds the user of a call, and lets the service act for this user.
-pub(crate) async fn identify(
-    State(etcd): State<Arc<Etcd>>,
-    mut request: Request,
-    next: Next,
-) -> Response {
-    // The other requests ask for the version and the health.
-    if request.method() != Method::POST {
-        return next.run(request).await;
-    }
-    let kind = request.headers().get(header::CONTENT_TYPE);
-    let is_grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
-    let path = request.uri().path();
-    let (call, is_json) = match grpc::call_of(path) {
-        // A web page of another site can send other types without permission.
-        Some(_) if !is_grpc => return StatusCode::UNSUPPORTED_MEDIA_TYPE.into_response(),
-        Some(call) => (call, false),
-        None => (json::call_of(path).unwrap_or_default(), path.starts_with("/v3")),
-    };
-    match etcd.find_user(call, request.headers(), request.extensions()).await {
-        Ok(user) => {
-            request.extensions_mut().insert(Arc::new(etcd.as_user(user)));
-            next.run(request).await
-        }
-        Err(status) if is_json => json::answer(Err(status)),
-        Err(status) => grpc::refuse_call(request, &status).await,
-    }
-}
-
 impl Etcd {
     /// Returns `true` if clients have to log in.
     #[must_use]
@@ -150,7 +116,15 @@ impl Etcd {
         *self.has_leader.borrow()
     }
 
-    async fn find_user(
+    /// Returns `true` if this node knows a user of this name with the role `root`.
+    #[must_use]
+    pub fn is_administrator(&self, name: &str) -> bool {
+        let users = self.node.users();
+        users.whole_view().users.get(name).is_some_and(|user| user.roles.contains(ROOT_ROLE))
+    }
+
+    /// Returns the user of a call, if that user may make it.
+    pub(crate) async fn find_user(
         &self,
         call: &str,
         headers: &HeaderMap,

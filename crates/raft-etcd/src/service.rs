@@ -255,6 +255,13 @@ impl Etcd {
             "KV/Put" => encode(&self.put(decode(request)?).await?),
             "KV/DeleteRange" => encode(&self.delete_range(decode(request)?).await?),
             "KV/Txn" => encode(&self.txn(decode(request)?).await?),
+            // The state of these calls is large, and would be copied for each of the frequent ones.
+            _ => Box::pin(self.call_rare(method, request)).await?,
+        })
+    }
+
+    async fn call_rare(self: &Arc<Self>, method: &str, request: Bytes) -> Result<Bytes, Status> {
+        Ok(match method {
             "KV/Compact" => encode(&self.compact(decode(request)?).await?),
             "Lease/LeaseGrant" => encode(&self.grant_lease(decode(request)?).await?),
             "Lease/LeaseRevoke" => encode(&self.revoke_lease(decode(request)?).await?),

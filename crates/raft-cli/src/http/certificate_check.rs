@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::{ConnectInfo, Request, State};
+use axum::extract::Request;
 use axum::http::StatusCode;
-use axum::middleware::Next;
 use axum::response::Response;
 use futures_util::StreamExt;
 use http_body_util::{BodyStream, StreamBody};
@@ -23,15 +22,15 @@ use super::routes::App;
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Refuses a request whose sender is no administrator, except health checks.
-pub(super) async fn require_administrator(
-    State(app): State<Arc<App>>,
-    ConnectInfo(connection): ConnectInfo<RequestConnection>,
+pub(super) async fn require_administrator<F: Future<Output = Response>>(
+    app: &Arc<App>,
+    connection: &RequestConnection,
     request: Request,
-    next: Next,
+    next: impl FnOnce(Request) -> F,
 ) -> Response {
     let path = request.uri().path();
     let name = match connection.user() {
-        _ if HEALTH.contains(&path) => return closed(next.run(request).await),
+        _ if HEALTH.contains(&path) => return closed(next(request).await),
         Some(name) => name,
         None => {
             let what = "other machines need https and a certificate for the user of an administrator; after etcdctl \
@@ -39,13 +38,16 @@ pub(super) async fn require_administrator(
             return closed(text_response(StatusCode::UNAUTHORIZED, what));
         }
     };
-    match check_administrator(&app, &name).await {
-        Ok(()) => next.run(request).await.map(|body| {
-            let frames = BodyStream::new(body).take_until(wait_until_denied(app, name));
-            Body::new(StreamBody::new(frames))
-        }),
+    match check_administrator(app, &name).await {
+        Ok(()) => end_when_denied(next(request).await, app, name),
         Err(refusal) => closed(refusal),
     }
+}
+
+/// Ends a long response when its user is no administrator any more.
+pub(super) fn end_when_denied(response: Response, app: &Arc<App>, name: String) -> Response {
+    let denied = wait_until_denied(Arc::clone(app), name);
+    response.map(|body| Body::new(StreamBody::new(BodyStream::new(body).take_until(denied))))
 }
 
 /// Waits until the user is no administrator any more.

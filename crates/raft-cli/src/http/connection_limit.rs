@@ -7,10 +7,9 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::task::Context;
 use std::time::Duration;
 
+use axum::extract::Request;
 use axum::extract::connect_info::Connected;
-use axum::extract::{ConnectInfo, Request};
 use axum::http::{HeaderValue, StatusCode, header};
-use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use axum::serve::IncomingStream;
 use futures_util::task::AtomicWaker;
@@ -199,17 +198,17 @@ impl Connected<IncomingStream<'_, LimitedListener>> for RequestConnection {
 
 /// Handles an HTTP request. A connection in a place for health checks can only request these, and closes after
 /// each.
-pub(super) async fn admit_request(
-    ConnectInfo(RequestConnection { slot, .. }): ConnectInfo<RequestConnection>,
+pub(super) async fn admit_request<F: Future<Output = Response>>(
+    RequestConnection { slot, .. }: &RequestConnection,
     request: Request,
-    next: Next,
+    next: impl FnOnce(Request) -> F,
 ) -> Response {
     slot.record_request();
     let is_reserved = slot.allowed == Use::Health;
     let mut response = if is_reserved && !HEALTH.contains(&request.uri().path()) {
         refuse_request()
     } else {
-        next.run(request).await
+        next(request).await
     };
     if is_reserved {
         close_after(&mut response);
@@ -219,17 +218,17 @@ pub(super) async fn admit_request(
 }
 
 /// Handles a request of etcd's API, unless the connection is in a reserved place.
-pub(super) async fn admit_etcd_request(
-    ConnectInfo(RequestConnection { slot, .. }): ConnectInfo<RequestConnection>,
+pub(super) async fn admit_etcd_request<F: Future<Output = Response>>(
+    RequestConnection { slot, .. }: &RequestConnection,
     request: Request,
-    next: Next,
+    next: impl FnOnce(Request) -> F,
 ) -> Response {
     if slot.allowed != Use::Everything {
         return refuse_request();
     }
     let is_long = raft_etcd::may_take_long(request.uri().path());
     let _long_request = is_long.then(|| Arc::clone(&slot.long_requests));
-    next.run(request).await
+    next(request).await
 }
 
 fn refuse_request() -> Response {

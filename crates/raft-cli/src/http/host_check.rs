@@ -7,12 +7,9 @@
 //! names than those of this machine.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 
-use axum::extract::Request;
 use axum::http::header::{self, HeaderName, HeaderValue};
 use axum::http::{HeaderMap, StatusCode};
-use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
 /// The page loads nothing from other sites, and cannot be framed.
@@ -31,32 +28,25 @@ const HEADERS: [(HeaderName, &str); 4] = [
     (header::CACHE_CONTROL, "no-cache"),
 ];
 
-/// Adds the security headers to every HTTP response. If the server listens on this machine only,
-/// requests for other host names are refused. `own_host` is the host that was given for it.
-pub(super) async fn check_host_and_add_headers(
-    own_host: Option<Arc<str>>,
-    request: Request,
-    next: Next,
-) -> Response {
-    let named = requested_host(request.headers());
-    let is_foreign = |host: &String| {
-        own_host.is_some_and(|own| !own.eq_ignore_ascii_case(host) && !is_safe_host(host))
-    };
-    let mut response = match named.filter(is_foreign) {
-        Some(host) => {
-            let what = format!(
-                "this server is for its own machine only and does not answer to the name '{}'; use \
-                 localhost\n",
-                host.escape_debug()
-            );
-            (StatusCode::FORBIDDEN, what).into_response()
-        }
-        None => next.run(request).await,
-    };
+/// Refuses a request for another host name, if the server listens on this machine only. `own_host` is the host
+/// that was given for it.
+pub(super) fn refuse_foreign_host(own_host: Option<&str>, headers: &HeaderMap) -> Option<Response> {
+    let (own_host, host) = (own_host?, requested_host(headers)?);
+    if own_host.eq_ignore_ascii_case(&host) || is_safe_host(&host) {
+        return None;
+    }
+    let what = format!(
+        "this server is for its own machine only and does not answer to the name '{}'; use localhost\n",
+        host.escape_debug()
+    );
+    Some((StatusCode::FORBIDDEN, what).into_response())
+}
+
+/// Adds the headers that tell a browser to protect a response from other sites.
+pub(super) fn add_security_headers(response: &mut Response) {
     for (name, value) in HEADERS {
         response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
     }
-    response
 }
 
 /// Returns the reason to refuse an HTTP request that changes something, if another site's page may

@@ -268,6 +268,8 @@ impl AsyncWrite for TimedConnection {
 #[cfg(test)]
 mod tests {
     use axum::Router;
+    use axum::extract::ConnectInfo;
+    use axum::middleware::{Next, from_fn};
     use axum::routing::get;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpStream;
@@ -326,14 +328,21 @@ mod tests {
 
     fn serve_test_routes(limited: LimitedListener) {
         let slow = || async { std::future::pending::<&str>().await };
-        let admit = axum::middleware::from_fn(connection_limit::admit_etcd_request);
+        type Connection = ConnectInfo<connection_limit::RequestConnection>;
+        let admit_etcd = async |ConnectInfo(connection): Connection, request, next: Next| {
+            connection_limit::admit_etcd_request(&connection, request, |request| next.run(request))
+                .await
+        };
+        let admit = async |ConnectInfo(connection): Connection, request, next: Next| {
+            connection_limit::admit_request(&connection, request, |request| next.run(request)).await
+        };
         let router = Router::new()
             .route("/version", get(async || "3.6.0"))
-            .route_layer(admit)
+            .route_layer(from_fn(admit_etcd))
             .route("/", get(async || "here"))
             .route("/livez", get(async || "live"))
             .route("/slow", get(slow))
-            .layer(axum::middleware::from_fn(connection_limit::admit_request))
+            .layer(from_fn(admit))
             .into_make_service_with_connect_info::<connection_limit::RequestConnection>();
         tokio::spawn(async move { axum::serve(limited, router).await });
     }

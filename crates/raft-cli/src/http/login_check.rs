@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
-use axum::extract::{ConnectInfo, Request, State};
+use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::Response;
@@ -15,7 +15,7 @@ use raft_etcd::{CertificateName, Etcd, LoginRequired};
 use tokio::time::sleep;
 
 use super::answers::text_response;
-use super::certificate_check::require_administrator;
+use super::certificate_check::{end_when_denied, require_administrator};
 use super::connection_limit::{HEALTH, RequestConnection};
 use super::routes::App;
 
@@ -24,22 +24,29 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Passes the name in the client's certificate to etcd's API. On an address for other machines there is an `App`:
 /// clients need TLS there, and while no logins are required, the certificate of an administrator.
-pub(super) async fn check_api_client(
-    State((etcd, administrators)): State<(Arc<Etcd>, Option<Arc<App>>)>,
-    ConnectInfo(connection): ConnectInfo<RequestConnection>,
+pub(super) async fn check_api_client<F: Future<Output = Response>>(
+    etcd: &Etcd,
+    administrators: Option<&Arc<App>>,
+    connection: &RequestConnection,
     mut request: Request,
-    next: Next,
+    next: impl FnOnce(Request) -> F,
 ) -> Response {
     if let Some(app) = administrators {
-        if !connection.is_encrypted() || !etcd.wait_for_users().await || !etcd.requires_logins() {
-            return require_administrator(State(app), ConnectInfo(connection), request, next).await;
+        let may_log_in = connection.is_encrypted() && etcd.wait_for_users().await;
+        if !may_log_in || !etcd.requires_logins() {
+            // Usually this server knows the user, and need not ask the leader for each call.
+            return match connection.user().filter(|name| may_log_in && etcd.is_administrator(name))
+            {
+                Some(name) => end_when_denied(next(request).await, app, name),
+                None => Box::pin(require_administrator(app, connection, request, next)).await,
+            };
         }
         request.extensions_mut().insert(LoginRequired);
     }
     if let Some(name) = connection.user() {
         request.extensions_mut().insert(CertificateName(name));
     }
-    next.run(request).await
+    next(request).await
 }
 
 /// Refuses requests for the live page and its API while logins are required.

@@ -21,11 +21,13 @@ mod monitor;
 mod page;
 mod routes;
 mod server_name;
+mod site;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::{io, thread};
 
+use axum::handler::Handler;
 use raft_etcd::Etcd;
 use raft_node::Node;
 use raft_protocol::Address;
@@ -39,6 +41,7 @@ use connection_limit::{ConnectionSlots, RequestConnection};
 use health::{PATIENCE, create_client};
 use listen::{LimitedListener, REQUEST_PATIENCE};
 use routes::App;
+use site::Site;
 
 pub(crate) use http_stream::Tls;
 pub(crate) use listen::{HttpListeners, bind, bind_health};
@@ -91,12 +94,13 @@ async fn serve_listeners(
     let mut servers = tokio::task::JoinSet::new();
     for address in listeners {
         let slots = Arc::new(ConnectionSlots::for_address());
-        let router = routes::router(Arc::clone(&app), &address);
+        let handler = site::answer.with_state(Arc::new(Site::new(&app, &address)));
         for listener in address.into_listeners() {
             let listener = LimitedListener::new(listener, Arc::clone(&slots), REQUEST_PATIENCE)?
                 .with_tls(tls.clone());
-            let router = router.clone().into_make_service_with_connect_info::<RequestConnection>();
-            servers.spawn(async move { axum::serve(listener, router).await });
+            let service =
+                handler.clone().into_make_service_with_connect_info::<RequestConnection>();
+            servers.spawn(async move { axum::serve(listener, service).await });
         }
     }
     while let Some(ended) = servers.join_next().await {

@@ -24,7 +24,7 @@ use super::backups::BackupDir;
 use super::health::{PATIENCE, Readiness, create_client, own_status};
 use super::listen::{Content, HttpListeners};
 use super::monitor::ClusterMonitor;
-use super::{answers, certificate_check, connection_limit, host_check, login_check, metrics, page};
+use super::{answers, host_check, login_check, metrics, page};
 use crate::commands::{append_result_json, member_object, members_object};
 use crate::errors::READ;
 use crate::select::join_addresses;
@@ -80,9 +80,8 @@ impl App {
     }
 }
 
-/// Returns the routes of one HTTP address.
+/// Returns the routes of one HTTP address, without etcd's API.
 pub(super) fn router(app: Arc<App>, address: &HttpListeners) -> Router {
-    let own_host: Option<Arc<str>> = address.own_host().map(Into::into);
     let mut router = Router::new();
     if app.own.is_some() {
         router = router
@@ -102,24 +101,8 @@ pub(super) fn router(app: Arc<App>, address: &HttpListeners) -> Router {
         }
         None => router,
     };
-    let mut router =
-        router.fallback(async || answers::text_response(StatusCode::NOT_FOUND, elsewhere));
-    if address.needs_certificate() {
-        let require = certificate_check::require_administrator;
-        router = router.layer(middleware::from_fn_with_state(Arc::clone(&app), require));
-    }
-    if let Some(etcd) = etcd {
-        let administrators = address.needs_certificate().then(|| Arc::clone(&app));
-        let state = (Arc::clone(&etcd), administrators);
-        let check = middleware::from_fn_with_state(state, login_check::check_api_client);
-        let admit = middleware::from_fn(connection_limit::admit_etcd_request);
-        router = router.merge(etcd.router().layer(check).route_layer(admit));
-    }
     router
-        .layer(middleware::from_fn(move |request, next| {
-            host_check::check_host_and_add_headers(own_host.clone(), request, next)
-        }))
-        .layer(middleware::from_fn(connection_limit::admit_request))
+        .fallback(async || answers::text_response(StatusCode::NOT_FOUND, elsewhere))
         .with_state(app)
 }
 
