@@ -136,7 +136,7 @@ fn the_newest_common_protocol_version_is_used() {
     assert_eq!(server().judge(&stranger), Err(HelloReason::Unsupported { ours, theirs }));
     assert_eq!(
         server().text(&stranger),
-        ":9992 (n2) refuses :9991 (n1): it speaks protocol 6 to 7, and :9992 (n2) speaks 1 to 5"
+        ":9992 (n2) refuses :9991 (n1): it speaks protocol 7 to 8, and :9992 (n2) speaks 1 to 6"
     );
 }
 
