@@ -1,5 +1,6 @@
 """Shared by the checks that are written in Python: installation, isolation, and clusters of etcd and of raft."""
 
+import base64
 import json
 import os
 import re
@@ -94,6 +95,11 @@ def wait_for(what, condition):
     return value
 
 
+def encode(text):
+    """Returns bytes as the JSON gateway takes them."""
+    return base64.b64encode(text.encode()).decode()
+
+
 def example(heading):
     """Returns the first code block below a heading of docs/etcd.md."""
     section = (ROOT / "docs/etcd.md").read_text().split(f"\n## {heading}\n")[1]
@@ -113,8 +119,7 @@ class Cluster:
         self.processes = [self.start(member) for member in range(size)]
 
     def __enter__(self):
-        for member in range(len(self.ports)):
-            wait_for(f"{self.kind}, see {self.log.name}", lambda: self.is_healthy(member))
+        self.start_missing()
         return self
 
     def __exit__(self, *_):
@@ -144,10 +149,28 @@ class Cluster:
                                 executable="etcd" if self.kind == "etcd" else RAFT, env=variables,
                                 stdin=subprocess.DEVNULL, stdout=self.log, stderr=self.log)
 
-    def ask(self, member, path, request=None):
-        """Returns the JSON response of a member to a GET, or to a POST if there is a request."""
+    def kill(self, member):
+        self.processes[member].kill()
+        self.processes[member].wait()
+
+    def running(self):
+        return [member for member, process in enumerate(self.processes) if process.poll() is None]
+
+    def start_missing(self):
+        """Starts the members that do not run, and waits until all are healthy."""
+        for member in set(range(len(self.ports))) - set(self.running()):
+            self.processes[member] = self.start(member)
+        for member in range(len(self.ports)):
+            wait_for(f"{self.kind}, see {self.log.name}", lambda: self.is_healthy(member))
+
+    def open(self, member, path, request=None):
+        """Sends a GET to a member, or a POST if there is a request. Returns the response as a file."""
         body = None if request is None else json.dumps(request).encode()
-        with urllib.request.urlopen(self.urls[member] + path, body, PATIENCE) as response:
+        return urllib.request.urlopen(self.urls[member] + path, body, PATIENCE)
+
+    def ask(self, member, path, request=None):
+        """Returns the JSON response of a member."""
+        with self.open(member, path, request) as response:
             return json.load(response)
 
     def is_healthy(self, member):
@@ -159,8 +182,7 @@ class Cluster:
     def leader(self):
         """Returns the number of the member that is the leader."""
         def find():
-            members = [at for at, process in enumerate(self.processes) if process.poll() is None]
-            statuses = {at: self.ask(at, "/v3/maintenance/status", {}) for at in members}
+            statuses = {at: self.ask(at, "/v3/maintenance/status", {}) for at in self.running()}
             return [at for at, status in statuses.items() if status.get("leader") == status["header"]["member_id"]]
 
         return wait_for("a leader", find)[0]
