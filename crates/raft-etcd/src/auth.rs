@@ -263,7 +263,7 @@ impl Etcd {
                 let command = AdminCommand::IfUnchanged { since, commands };
                 if let Err(text) = self.node.administer(command).await? {
                     if self.newest_users().await?.0.last_change() == since {
-                        return Err(Status { code: Code::InvalidArgument, text });
+                        return Err(Status::with_text(Code::InvalidArgument, text));
                     }
                     // Another administrator was faster.
                     continue;

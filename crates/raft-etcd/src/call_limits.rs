@@ -51,7 +51,7 @@ pub(crate) async fn limit_call<F: Future<Output = Response>>(
     let response = match time_limit(headers) {
         Some(limit) => timeout(limit, answer(body)).await.unwrap_or_else(|_| {
             let text = "context deadline exceeded".into();
-            error_response(&Status { code: Code::DeadlineExceeded, text })
+            error_response(&Status::with_text(Code::DeadlineExceeded, text))
         }),
         None => answer(body).await,
     };

@@ -149,7 +149,7 @@ impl Etcd {
         request: &HealthCheckRequest,
     ) -> Result<HealthCheckResponse, Status> {
         if !request.service.is_empty() {
-            return Err(Status { code: Code::NotFound, text: "unknown service".into() });
+            return Err(Status::with_text(Code::NotFound, "unknown service".into()));
         }
         let has_leader = *self.has_leader.borrow();
         let status = if has_leader { ServingStatus::Serving } else { ServingStatus::NotServing };

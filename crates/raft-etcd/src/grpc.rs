@@ -83,14 +83,14 @@ impl MessageReader {
         let [compression, length @ ..] = *self.buffer.first_chunk::<HEAD_BYTES>()?;
         if compression != 0 {
             let text = "compressed messages are not supported".into();
-            return Some(Err(Status { code: Code::Unimplemented, text }));
+            return Some(Err(Status::with_text(Code::Unimplemented, text)));
         }
         let length = u32::from_be_bytes(length) as usize;
         if length > REQUEST_BYTES_MAX {
             let text = format!(
                 "grpc: received message larger than max ({length} vs. {REQUEST_BYTES_MAX})"
             );
-            return Some(Err(Status { code: Code::ResourceExhausted, text }));
+            return Some(Err(Status::with_text(Code::ResourceExhausted, text)));
         }
         if !self.fill(HEAD_BYTES + length).await {
             return None;
@@ -257,9 +257,12 @@ fn frame(message: &[u8]) -> Bytes {
 pub(crate) fn status_headers(status: Option<&Status>) -> HeaderMap {
     let mut headers = HeaderMap::new();
     headers.insert("grpc-status", status.map_or(0, |status| status.code as u16).into());
-    let text = status.map(|status| HeaderValue::from_str(&percent_encode(&status.text)));
-    if let Some(Ok(text)) = text {
-        headers.insert("grpc-message", text);
+    let (text, reason) =
+        status.map_or((None, None), |status| (Some(&*status.text), status.reason.as_deref()));
+    for (name, text) in [("grpc-message", text), ("raft-reason", reason)] {
+        if let Some(Ok(text)) = text.map(|text| HeaderValue::from_str(&percent_encode(text))) {
+            headers.insert(name, text);
+        }
     }
     headers
 }

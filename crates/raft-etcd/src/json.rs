@@ -130,14 +130,18 @@ pub(crate) fn answer(result: Result<String, Status>) -> Response {
         Err(status) => {
             let (text, code) = (json!(status.text), status.code as u16);
             // Some clients read the text from one field, some from the other.
-            let json = format!("{{\"error\":{text},\"message\":{text},\"code\":{code}}}");
+            let mut json = format!("{{\"error\":{text},\"message\":{text},\"code\":{code}");
+            if let Some(reason) = &status.reason {
+                json += &format!(",\"reason\":{}", json!(reason));
+            }
+            json.push('}');
             json_response(status.http_status(), json)
         }
     }
 }
 
 fn invalid(what: &dyn std::fmt::Display) -> Status {
-    Status { code: Code::InvalidArgument, text: what.to_string() }
+    Status::with_text(Code::InvalidArgument, what.to_string())
 }
 
 /// Returns the types of the request and of the response of a call.
@@ -182,7 +186,7 @@ async fn read_body(headers: &HeaderMap, body: Body) -> Result<Bytes, Status> {
         || text("sec-fetch-site").is_some_and(|site| !matches!(site, "same-origin" | "none"));
     if is_foreign {
         let text = "a page of another site asked".into();
-        return Err(Status { code: Code::PermissionDenied, text });
+        return Err(Status::with_text(Code::PermissionDenied, text));
     }
     let json = timeout(REQUEST_TIMEOUT, to_bytes(body, REQUEST_BYTES_MAX)).await;
     json.map_err(|_| Status::incomplete())?.map_err(|_| Status::too_large())

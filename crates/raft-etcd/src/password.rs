@@ -29,7 +29,7 @@ impl Default for PasswordHashes {
 }
 
 fn failed(error: impl Display) -> Status {
-    Status { code: Code::Internal, text: format!("the password cannot be hashed: {error}") }
+    Status::with_text(Code::Internal, format!("the password cannot be hashed: {error}"))
 }
 
 /// Returns a new salted hash of a password. This takes a while.

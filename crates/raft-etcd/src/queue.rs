@@ -30,7 +30,7 @@ pub(crate) struct Place {
 
 /// Returns an error that has no code in etcd.
 pub(crate) fn failure(text: &str) -> Status {
-    Status { code: Code::Unknown, text: text.into() }
+    Status::with_text(Code::Unknown, text.into())
 }
 
 /// Returns the request for the keys of a queue.

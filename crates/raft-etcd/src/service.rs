@@ -290,13 +290,14 @@ impl Etcd {
             _ if method.starts_with("Lock/") || method.starts_with("Election/") => {
                 self.call_queue(method, request).await?
             }
-            _ => self.call_auth(method, request).await?,
+            _ if method.starts_with("Auth/") => self.call_auth(method, request).await?,
+            _ => return Err(Status::new(Code::Unimplemented, "unknown method")),
         })
     }
 }
 
 pub(crate) fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
-    let invalid = |error| Status { code: Code::Internal, text: format!("{error}") };
+    let invalid = |error| Status::with_text(Code::Internal, format!("{error}"));
     M::decode(bytes).map_err(invalid)
 }
 

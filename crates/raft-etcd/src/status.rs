@@ -9,6 +9,8 @@ use raft_store::Refusal;
 pub(crate) struct Status {
     pub(crate) code: Code,
     pub(crate) text: String,
+    /// Cause of the error in the words of this project, for people. Clients compare only the text.
+    pub(crate) reason: Option<Box<str>>,
 }
 
 /// Status codes of gRPC.
@@ -31,7 +33,12 @@ pub(crate) enum Code {
 impl Status {
     /// Creates an error with one of etcd's texts.
     pub(crate) fn new(code: Code, text: &str) -> Self {
-        Self { code, text: format!("etcdserver: {text}") }
+        Self::with_text(code, format!("etcdserver: {text}"))
+    }
+
+    /// Creates an error with exactly this text.
+    pub(crate) const fn with_text(code: Code, text: String) -> Self {
+        Self { code, text, reason: None }
     }
 
     pub(crate) fn key_not_provided() -> Self {
@@ -48,7 +55,7 @@ impl Status {
 
     /// Creates the error for a request that did not arrive completely, or not in time.
     pub(crate) fn incomplete() -> Self {
-        Self { code: Code::Internal, text: "the request is incomplete".into() }
+        Self::with_text(Code::Internal, "the request is incomplete".into())
     }
 
     /// Creates the error for an unknown outcome. Clients know it, and do not send a write again.
@@ -95,7 +102,7 @@ impl From<Refusal> for Status {
                 (Code::OutOfRange, "mvcc: required revision is a future revision")
             }
             Refusal::UnknownFormat { .. } | Refusal::Malformed | Refusal::OldRevision => {
-                return Self { code: Code::Internal, text: refusal.to_string() };
+                return Self::with_text(Code::Internal, refusal.to_string());
             }
         };
         Self::new(code, text)
@@ -104,19 +111,18 @@ impl From<Refusal> for Status {
 
 impl From<ClientError> for Status {
     fn from(error: ClientError) -> Self {
-        if error.outcome == Outcome::Unknown {
-            return Self::timed_out();
-        }
-        match error.reason {
+        let status = match error.reason {
+            _ if error.outcome == Outcome::Unknown => Self::timed_out(),
             Some(Reason::Busy { .. }) => Self::new(Code::ResourceExhausted, "too many requests"),
             Some(Reason::Full { .. } | Reason::DiskFull) => {
                 Self::new(Code::ResourceExhausted, "mvcc: database space exceeded")
             }
             Some(Reason::TooLarge { .. }) => Self::too_large(),
-            Some(Reason::Invalid(what)) => Self { code: Code::FailedPrecondition, text: what },
+            Some(Reason::Invalid(what)) => Self::with_text(Code::FailedPrecondition, what),
             Some(Reason::Denied { .. }) => Self::permission_denied(),
             Some(Reason::ShuttingDown) => Self::new(Code::Unavailable, "server stopped"),
             _ => Self::no_leader(),
-        }
+        };
+        Self { reason: Some(error.what.into()), ..status }
     }
 }
