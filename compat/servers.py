@@ -143,7 +143,7 @@ class Cluster:
                        "--initial-advertise-peer-urls", f"http://127.0.0.1:{peer}"]
         else:
             peers = [f":{port + 1}" for port in self.ports]
-            command = [f"raft --name {name}", "-c", ",".join(peers), "-p", f":{peer}",
+            command = ["raft", "--name", name, "-c", ",".join(peers), "-p", f":{peer}",
                        "--http", f":{self.ports[member]}", "--election-timeout", "1s"]
         return subprocess.Popen([*command, "--data-dir", f"{self.data.name}/{member}"],
                                 executable="etcd" if self.kind == "etcd" else RAFT, env=variables,

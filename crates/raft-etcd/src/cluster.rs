@@ -1,12 +1,14 @@
 //! Members of the cluster, and the status of this one.
 
+use std::collections::BTreeSet;
 use std::sync::PoisonError;
 use std::time::Duration;
 
 use raft_protocol::{Address, Consistency, KnownMember, NodeStatus};
-use raft_store::Store;
+use raft_store::{Command, Store};
 use tokio::time::timeout;
 
+use crate::messages::alarm_request::AlarmAction;
 use crate::messages::health_check_response::ServingStatus;
 use crate::messages::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, HealthCheckRequest, HealthCheckResponse,
@@ -105,17 +107,41 @@ impl Etcd {
         Ok(members)
     }
 
-    pub(crate) async fn alarm(&self, _: AlarmRequest) -> Result<AlarmResponse, Status> {
-        // The alarm ends by itself when there is room again.
+    /// Lists, sets or clears alarms. The response to a change has the alarm that it concerns.
+    pub(crate) async fn alarm(&self, request: AlarmRequest) -> Result<AlarmResponse, Status> {
+        let read = |store: &Store| (store.revision(), store.alarms().collect::<BTreeSet<_>>());
+        let (revision, mut members) = self.node.read(Consistency::Linearizable, read).await?;
+        let member = request.member_id;
+        match (request.action(), request.alarm()) {
+            (AlarmAction::Get, AlarmType::None | AlarmType::Nospace) => {
+                members.extend(self.full_member().await?)
+            }
+            (AlarmAction::Activate, AlarmType::Nospace) => {
+                self.write(Command::SetAlarm { member, is_on: true }).await?;
+                members = BTreeSet::from([member]);
+            }
+            (AlarmAction::Deactivate, AlarmType::Nospace) if members.contains(&member) => {
+                self.write(Command::SetAlarm { member, is_on: false }).await?;
+                members = BTreeSet::from([member]);
+            }
+            (AlarmAction::Activate, AlarmType::Corrupt) => {
+                return Err(Status::new(Code::Unimplemented, "only the alarm NOSPACE can be set"));
+            }
+            _ => members.clear(),
+        }
+        let alarm = |member_id| AlarmMember { member_id, alarm: AlarmType::Nospace.into() };
+        let alarms = members.into_iter().map(alarm).collect();
+        Ok(AlarmResponse { header: self.header(revision).await?, alarms })
+    }
+
+    /// Returns the id of this member if its store is full. This alarm ends by itself when there is room again.
+    async fn full_member(&self) -> Result<Option<u64>, Status> {
         let status = self.node.status().await?;
         let is_full = status.vitals.fills.iter().any(|fill| {
             // A large put is refused earlier than a small one.
             fill.what != "text log" && fill.bytes_max.saturating_sub(fill.bytes) < REQUEST_BYTES_MAX
         });
-        let member_id = status.id.map_or(0, |id| id.0);
-        let alarm = AlarmMember { member_id, alarm: AlarmType::Nospace.into() };
-        let alarms = is_full.then_some(alarm).into_iter().collect();
-        Ok(AlarmResponse { header: self.header(self.revision().await?).await?, alarms })
+        Ok(status.id.filter(|_| is_full).map(|id| id.0))
     }
 
     pub(crate) async fn status(&self, _: StatusRequest) -> Result<StatusResponse, Status> {

@@ -231,9 +231,9 @@ impl Etcd {
             return Err(Status::new(Code::OutOfRange, text));
         }
         // Revision 1 is the empty store, which has no history.
-        if wanted > 2 {
-            self.write(Command::Compact(wanted - 1)).await?;
-        }
+        let command =
+            if wanted > 2 { Command::Compact(wanted - 1) } else { Command::MarkCompacted(wanted) };
+        self.write(command).await?;
         Ok(CompactionResponse { header: self.header(newest).await? })
     }
 }

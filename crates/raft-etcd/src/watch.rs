@@ -214,7 +214,8 @@ impl WatchStream {
         }
         let response = WatchResponse { watch_id, created: true, ..Default::default() };
         self.respond(revision, response, Vec::new()).await?;
-        if cursor.after() < oldest {
+        if cursor.after() < oldest || (1..compacted.cast_signed()).contains(&request.start_revision)
+        {
             return self.cancel_compacted(watch_id, compacted).await;
         }
         self.marks.mark(watch_id, cursor.after());

@@ -15,7 +15,7 @@ pub const TXN_FORMAT: u8 = 2;
 /// First byte of a transaction with all operations.
 pub const FULL_TXN_FORMAT: u8 = 3;
 
-/// First byte of a command for leases, or for the history.
+/// First byte of a command for leases, the history or alarms.
 pub const LEASE_FORMAT: u8 = 4;
 
 /// Newest version of the commands. The first one has only messages and [`Command::Txn`].
@@ -50,6 +50,15 @@ pub enum Command {
     RevokeLease(u64),
     /// Removes the history before this revision, which can still be read.
     Compact(u64),
+    /// Records a compaction of etcd's API at revision 1 or 2, before which there is no history.
+    MarkCompacted(u64),
+    /// Sets or clears an alarm. While there is one, the leader admits no puts.
+    SetAlarm {
+        /// Number by which the client names the alarm: usually the id of a member.
+        member: u64,
+        /// `true` sets the alarm.
+        is_on: bool,
+    },
 }
 
 /// Encodes the command that appends this message.
@@ -81,6 +90,8 @@ impl Command {
             Self::RenewLeases(ids) => encode_numbers(1, ids),
             Self::RevokeLease(id) => encode_numbers(2, &[*id]),
             Self::Compact(revision) => encode_numbers(3, &[*revision]),
+            Self::MarkCompacted(revision) => encode_numbers(4, &[*revision]),
+            Self::SetAlarm { member, is_on } => encode_numbers(5, &[*member, u64::from(*is_on)]),
         }
     }
 
@@ -119,6 +130,8 @@ impl Command {
             (1, _) => Self::RenewLeases(numbers),
             (2, &[id]) => Self::RevokeLease(id),
             (3, &[revision]) => Self::Compact(revision),
+            (4, &[revision @ 1..=2]) => Self::MarkCompacted(revision),
+            (5, &[member, is_on @ 0..=1]) => Self::SetAlarm { member, is_on: is_on == 1 },
             _ => return Err(Refusal::Malformed),
         })
     }

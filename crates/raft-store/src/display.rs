@@ -18,6 +18,9 @@ impl fmt::Display for Command {
             }
             Self::RevokeLease(id) => write!(f, "revoke lease {id:x}"),
             Self::Compact(revision) => write!(f, "compact before revision {revision}"),
+            Self::MarkCompacted(revision) => write!(f, "mark revision {revision} as compacted"),
+            Self::SetAlarm { member, is_on: true } => write!(f, "set the alarm of {member:x}"),
+            Self::SetAlarm { member, is_on: false } => write!(f, "clear the alarm of {member:x}"),
         }
     }
 }

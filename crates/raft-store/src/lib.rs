@@ -35,6 +35,7 @@ mod codec;
 mod command;
 mod compare;
 mod display;
+mod flags;
 mod map;
 mod messages;
 mod outline;
@@ -55,6 +56,7 @@ use raft_server::{
 
 use answer::encode_txn;
 use command::parse_single_put;
+use flags::Flags;
 use map::{TxnRules, VersionedMap};
 use snapshot::StoreSnapshot;
 
@@ -96,6 +98,7 @@ pub struct Store {
     limits: Limits,
     messages: Messages,
     map: VersionedMap,
+    flags: Flags,
     /// Cluster time of the last command.
     time_ms: u64,
 }
@@ -131,7 +134,7 @@ impl Store {
     #[must_use]
     pub fn new(limits: Limits, history: HistoryLimits) -> Self {
         let map = VersionedMap::new(history);
-        Self { limits, messages: Messages::default(), map, time_ms: 0 }
+        Self { limits, messages: Messages::default(), map, flags: Flags::default(), time_ms: 0 }
     }
 
     /// Replaces the limits from now on.
@@ -194,6 +197,11 @@ impl Store {
     #[must_use]
     pub fn lease_ids(&self) -> Vec<u64> {
         self.map.leases().iter().map(|(id, _)| id).collect()
+    }
+
+    /// Returns the members for which a client has set an alarm.
+    pub fn alarms(&self) -> impl Iterator<Item = u64> {
+        self.flags.alarms.iter().copied()
     }
 
     /// Answers a query.
@@ -265,6 +273,14 @@ impl StateMachine for Store {
             Ok(Command::RenewLeases(ids)) => self.map.renew_leases(&ids, entry.time_ms),
             Ok(Command::RevokeLease(id)) => self.map.revoke_lease(id),
             Ok(Command::Compact(revision)) => self.map.compact(revision),
+            Ok(Command::MarkCompacted(revision)) => {
+                self.flags.compacted = self.flags.compacted.max(revision);
+                Answer::Changed { revision: self.revision() }
+            }
+            Ok(Command::SetAlarm { member, is_on }) => {
+                self.flags.set_alarm(member, is_on);
+                Answer::Changed { revision: self.revision() }
+            }
             // A newer version has sent this command, and may have changed its state.
             Err(refusal @ Refusal::UnknownFormat { .. }) => {
                 return Err(io::Error::new(io::ErrorKind::Unsupported, refusal.to_string()));
@@ -328,6 +344,13 @@ impl StateMachine for Store {
     /// Checks the limits. Far from a limit, which is the usual case, the command is not even
     /// decoded.
     fn admits(&self, command: &Bytes, ahead: u64) -> Result<(), NotAdmitted> {
+        if !self.flags.alarms.is_empty()
+            && let Ok(Command::Txn(txn) | Command::FullTxn(txn)) = Command::decode(command)
+            && txn.max_added_bytes() > 0
+        {
+            let why = "a client has set the alarm NOSPACE; to clear it: etcdctl alarm disarm";
+            return Err(NotAdmitted::Full(why.into()));
+        }
         let length = command.len() as u64 + MESSAGE_BYTES;
         let (mut usage, growth) = match command.first() {
             Some(&MESSAGE_FORMAT) => (self.text_log_usage(), 1),
@@ -377,12 +400,12 @@ impl StateMachine for Store {
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(StoreSnapshot { messages: self.messages.clone(), map: self.map.view() }))
+        let (messages, flags) = (self.messages.clone(), self.flags.clone());
+        Ok(Box::new(StoreSnapshot { messages, map: self.map.view(), flags }))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        let (messages, map) = snapshot::read_snapshot(self.map.limits(), from)?;
-        (self.messages, self.map) = (messages, map);
+        (self.messages, self.map, self.flags) = snapshot::read_snapshot(self.map.limits(), from)?;
         Ok(())
     }
 }

@@ -20,10 +20,11 @@ pub(crate) fn permits(permissions: &Permissions, command: &Command) -> bool {
         Command::Txn(txn) | Command::FullTxn(txn) => permits_txn(permissions, txn),
         // A lease without keys does nothing.
         Command::GrantLease { .. } | Command::RenewLeases(_) => true,
-        // They may delete any key, or its history.
-        Command::RevokeLease(_) | Command::Compact(_) => {
-            permissions.allow(Access::Write, &Scope::all_keys())
-        }
+        // They may delete any key or its history, or stop all puts.
+        Command::RevokeLease(_)
+        | Command::Compact(_)
+        | Command::MarkCompacted(_)
+        | Command::SetAlarm { .. } => permissions.allow(Access::Write, &Scope::all_keys()),
     }
 }
 

@@ -5,6 +5,8 @@
 //! | a segment | `1 u8`, format u8, number of the segment u64, number of messages u64, the messages |
 //! | the rest | `2 u8`, format u8, number of sealed segments u64, number of messages u64, the messages, the map |
 //!
+//! If there are [`Flags`], the rest begins with `3 u8`, format u8, and them.
+//!
 //! Each message is preceded by its length, u32. All numbers are little-endian. A sealed segment is
 //! identified by its number, counted from 0.
 
@@ -13,6 +15,7 @@ use std::io::{self, BufReader, Read, Write};
 use bytes::Bytes;
 use raft_server::{Part, Snapshot};
 
+use crate::flags::Flags;
 use crate::map::{HistoryLimits, MapView, VersionedMap};
 use crate::messages::{Messages, Segment};
 
@@ -23,6 +26,7 @@ const FORMAT: u8 = 2;
 const LEASES_FORMAT: u8 = 3;
 const SEGMENT: u8 = 1;
 const REST: u8 = 2;
+const FLAGS: u8 = 3;
 
 /// Buffer size in bytes for reading a snapshot.
 const BUFFER_BYTES: usize = 64 * 1024;
@@ -32,6 +36,7 @@ const BUFFER_BYTES: usize = 64 * 1024;
 pub(crate) struct StoreSnapshot {
     pub(crate) messages: Messages,
     pub(crate) map: MapView,
+    pub(crate) flags: Flags,
 }
 
 impl Snapshot for StoreSnapshot {
@@ -45,6 +50,10 @@ impl Snapshot for StoreSnapshot {
         if let Some(segment) = sealed.get(part) {
             write_messages([SEGMENT, FORMAT], part, segment, to)?;
         } else if part == sealed.len() {
+            if self.flags != Flags::default() {
+                to.write_all(&[FLAGS, FORMAT])?;
+                self.flags.write(to)?;
+            }
             let format = if self.map.has_leases() { LEASES_FORMAT } else { FORMAT };
             write_messages([REST, format], part, open, to)?;
             self.map.write(to)?;
@@ -65,13 +74,13 @@ fn write_messages(
     segment.iter().try_for_each(|message| write_piece(to, message))
 }
 
-/// Reads text log and map from a snapshot of the store.
+/// Reads text log, map and flags from a snapshot of the store.
 pub(crate) fn read_snapshot(
     limits: HistoryLimits,
     from: &mut dyn Read,
-) -> io::Result<(Messages, VersionedMap)> {
+) -> io::Result<(Messages, VersionedMap, Flags)> {
     let from = &mut SnapshotReader(BufReader::with_capacity(BUFFER_BYTES, from));
-    let mut messages = Messages::default();
+    let (mut messages, mut flags) = (Messages::default(), Flags::default());
     let has_leases = loop {
         let [kind, format] = from.array()?;
         let has_leases = kind == REST && format == LEASES_FORMAT;
@@ -79,6 +88,10 @@ pub(crate) fn read_snapshot(
             let what =
                 format!("the store's snapshot has format {format}; this version reads {FORMAT}");
             return Err(io::Error::new(io::ErrorKind::Unsupported, what));
+        }
+        if kind == FLAGS {
+            flags = Flags::read(from)?;
+            continue;
         }
         let sealed = messages.segments().0.len() as u64;
         if !matches!(kind, SEGMENT | REST) || from.u64()? != sealed {
@@ -100,7 +113,7 @@ pub(crate) fn read_snapshot(
     };
     let map = VersionedMap::read(limits, has_leases, from)?;
     from.end()?;
-    Ok((messages, map))
+    Ok((messages, map, flags))
 }
 
 /// Writes a byte string, preceded by its length.

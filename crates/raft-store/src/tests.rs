@@ -107,3 +107,25 @@ fn a_long_print_is_shortened_if_that_is_wanted() {
     let line = "Logs [one two ... 2 more ... four print]";
     assert_eq!(apply(&mut store, b"print", true).1, [line]);
 }
+
+#[test]
+fn an_alarm_stops_puts_and_is_part_of_a_snapshot() {
+    let run = |store: &mut Store, command: Command| {
+        let mut output = Output::default();
+        store.apply(Entry::new(LogId::new(1, 1), command.encode(), &mut output)).expect("applied")
+    };
+    let mut first = Store::default();
+    run(&mut first, Command::SetAlarm { member: 7, is_on: true });
+    run(&mut first, Command::MarkCompacted(2));
+    let (mut bytes, mut store) = (Vec::new(), Store::default());
+    first.snapshot().expect("a snapshot").write(0, &mut bytes).expect("written");
+    store.restore(&mut &*bytes).expect("read");
+    assert_eq!((store.alarms().collect(), watcher::compacted_revision(&store)), (vec![7], 2));
+
+    let put = Command::from(Txn::put("beer", "cold")).encode();
+    assert!(matches!(store.admits(&put, 0), Err(NotAdmitted::Full(_))));
+    let delete = Command::from(Txn::delete(Keys::One("beer".into()))).encode();
+    assert_eq!(store.admits(&delete, 0), Ok(()));
+    run(&mut store, Command::SetAlarm { member: 7, is_on: false });
+    assert_eq!(store.admits(&put, 0), Ok(()));
+}

@@ -71,7 +71,7 @@ struct Change {
 #[must_use]
 pub const fn compacted_revision(store: &Store) -> u64 {
     match store.oldest_revision() {
-        1 => 0,
+        1 => store.flags.compacted,
         oldest => oldest + 1,
     }
 }

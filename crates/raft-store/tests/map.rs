@@ -215,15 +215,13 @@ fn a_damaged_put_is_refused_or_applied_as_encoded() {
         let response = apply(&mut store, &bytes);
         match Command::decode(&bytes) {
             Ok(Command::Message(text)) => panic!("one changed bit made a message: {text:?}"),
-            Ok(other @ (Command::FullTxn(_) | Command::GrantLease { .. })) => panic!("{other:?}"),
-            Ok(other @ (Command::RenewLeases(_) | Command::RevokeLease(_))) => panic!("{other:?}"),
-            Ok(other @ Command::Compact(_)) => panic!("{other:?}"),
             Ok(Command::Txn(txn)) => {
                 let answer = Answer::decode(&response).expect("an answer");
                 let mut twin = Twin::new(HistoryLimits::DEFAULT);
                 assert_eq!(outcome(answer), twin.apply(&txn), "{txn}");
                 compare_reads(&store, &twin, &mut Chance::new(1, 1), &txn.to_string());
             }
+            Ok(other) => panic!("{other:?}"),
             Err(refusal) => {
                 assert_eq!(response, Answer::Refused(refusal).encode(), "{bytes:?}");
                 assert_eq!(

@@ -120,6 +120,8 @@ const CALLS: &[(&str, &str)] = &[
     ("kv/range", r#"{"key":"l","range_end":"m"}"#),
     // Compaction.
     ("kv/compaction", r#"{"revision":"999"}"#),
+    ("kv/compaction", r#"{"revision":"2"}"#),
+    ("kv/range", r#"{"key":"a","revision":"1"}"#),
     ("kv/compaction", r#"{"revision":"5"}"#),
     ("kv/compaction", r#"{"revision":"5"}"#),
     ("kv/compaction", r#"{"revision":"4"}"#),

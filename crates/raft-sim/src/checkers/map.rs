@@ -118,6 +118,9 @@ impl MapModel {
                 None => Answer::Refused(Refusal::LeaseNotFound),
             },
             Ok(Command::Compact(revision)) => self.compact(at, revision),
+            Ok(Command::MarkCompacted(_) | Command::SetAlarm { .. }) => {
+                Answer::Changed { revision: self.revision() }
+            }
             Err(refusal) => Answer::Refused(refusal),
         };
         match Answer::decode(&seen.response) {
