@@ -14,7 +14,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{Accept, TlsAcceptor};
 
-use super::server_name::ConnectionStart;
+use super::server_name::NameCorrection;
 
 /// First byte of a TLS connection, with which no HTTP request begins.
 const TLS_START: u8 = 0x16;
@@ -44,7 +44,7 @@ pub(super) struct HttpStream {
     state: StreamState,
     tls: Option<Tls>,
     tls_client: Arc<OnceLock<TlsClient>>,
-    start: ConnectionStart,
+    names: NameCorrection,
 }
 
 /// A client whose TLS handshake is complete.
@@ -70,8 +70,8 @@ impl Stream for TlsStream<TcpStream> {}
 
 impl HttpStream {
     pub(super) fn new(stream: TcpStream, tls: Option<Tls>) -> Self {
-        let (state, start) = (StreamState::New(stream), ConnectionStart::new());
-        Self { state, tls, tls_client: Arc::default(), start }
+        let (state, names) = (StreamState::New(stream), NameCorrection::new());
+        Self { state, tls, tls_client: Arc::default(), names }
     }
 
     /// Returns the client. It is set when the TLS handshake is complete.
@@ -132,7 +132,7 @@ impl AsyncRead for HttpStream {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(ready!(self.poll_ready(context))?.poll_read(context, buffer))?;
-        self.start.correct(buffer.filled_mut().get_mut(before..).unwrap_or_default());
+        self.names.correct(buffer.filled_mut().get_mut(before..).unwrap_or_default());
         Poll::Ready(Ok(()))
     }
 }
