@@ -139,6 +139,9 @@ impl Etcd {
         let consistency =
             if request.serializable { Consistency::Local } else { Consistency::Linearizable };
         let range = range_of(&request)?;
+        if request.serializable {
+            self.apply_own_writes().await?;
+        }
         let read = self.node.read(consistency, |store| read_range(store, &range)).await?;
         self.check_access(Access::Read, &range.keys)?;
         let (revision, found) = read?;
@@ -234,6 +237,8 @@ impl Etcd {
         let command =
             if wanted > 2 { Command::Compact(wanted - 1) } else { Command::MarkCompacted(wanted) };
         self.write(command).await?;
+        // The next watch at this member must find the history compacted.
+        self.node.ready().await?;
         Ok(CompactionResponse { header: self.header(newest).await? })
     }
 }

@@ -52,6 +52,8 @@ pub struct Etcd {
     /// Ids of the cluster and of this member, once they are known.
     ids: Arc<OnceCell<(u64, u64)>>,
     term: Arc<AtomicU64>,
+    /// Highest revision in the answer to a write through this member.
+    written: Arc<AtomicU64>,
     /// `true` while this member knows a leader.
     pub(crate) has_leader: watch::Sender<bool>,
     feed: Arc<Mutex<Feed>>,
@@ -96,6 +98,7 @@ impl Etcd {
             connect: Arc::new(connect),
             ids: Arc::default(),
             term: Arc::default(),
+            written: Arc::default(),
             has_leader: watch::Sender::new(false),
             feed: Arc::default(),
             through: watch::Sender::new(0),
@@ -239,8 +242,23 @@ impl Etcd {
         let response = self.node.write(command.encode()).await?;
         match Answer::decode(&response) {
             Ok(Answer::Refused(refusal)) | Err(refusal) => Err(refusal.into()),
-            Ok(answer) => Ok(answer),
+            Ok(answer) => {
+                if let Answer::Txn { revision, .. } | Answer::Changed { revision } = answer {
+                    self.written.fetch_max(revision, Ordering::Relaxed);
+                }
+                Ok(answer)
+            }
         }
+    }
+
+    /// Waits until this member has applied the writes that it has answered. A follower passes on the leader's
+    /// answer before that. Clients of etcd expect their writes in a serializable read, and before a new watch.
+    pub(crate) async fn apply_own_writes(&self) -> Result<(), Status> {
+        let written = self.written.load(Ordering::Relaxed);
+        if self.node.read(Consistency::Local, Store::revision).await? < written {
+            self.node.ready().await?;
+        }
+        Ok(())
     }
 
     /// Answers a call with one request and one response, both encoded. `method` is the name of the service

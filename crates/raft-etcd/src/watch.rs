@@ -191,9 +191,12 @@ impl WatchStream {
         // After a start, the node first applies old commands.
         let started = timeout(START_PATIENCE, self.etcd.reach(1)).await;
         started.map_err(|_| Status::no_leader())?;
+        self.etcd.apply_own_writes().await?;
         let read =
             |store: &Store| (store.revision(), store.oldest_revision(), compacted_revision(store));
         let (revision, oldest, compacted) = self.etcd.node.read(Consistency::Local, read).await?;
+        // Then the first response has all past changes, as in etcd.
+        self.etcd.reach(revision).await;
         let cursor = Cursor::new(request.start_revision.max(0).cast_unsigned(), revision);
         let watch_id = match request.watch_id {
             0 => (self.next_id..).find(|id| !self.watchers.contains_key(id)).unwrap_or_default(),

@@ -363,6 +363,19 @@ fn etcdctl_works_with_every_member() {
 }
 
 #[test]
+fn a_follower_shows_the_writes_that_it_has_answered() {
+    let mut cluster = Cluster::new(3);
+    let ports = cluster.add_http_addresses();
+    cluster.start_all();
+    let follower = ports[(cluster.leader() + 1) % 3];
+    for _ in 0..100 {
+        let put = ask(follower, "kv/put", r#"{"key":"a"}"#);
+        let read = ask(follower, "kv/range", r#"{"key":"a","serializable":true}"#);
+        assert_eq!(read["header"]["revision"], put["header"]["revision"]);
+    }
+}
+
+#[test]
 fn both_calls_for_a_hash_agree() {
     let scene = Scene::new();
     let (_raft, port) = start_raft(&scene);
