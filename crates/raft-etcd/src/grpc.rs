@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, BodyDataStream, to_bytes};
-use axum::http::{HeaderMap, HeaderValue, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use axum::response::Response;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::{Stream, StreamExt, stream};
@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use crate::messages::{LeaderResponse, SnapshotRequest, SnapshotResponse};
 use crate::renewals::REQUEST_IDS_MAX;
 use crate::service::{Etcd, REQUEST_TIMEOUT, decode, encode};
-use crate::status::{Code, Status};
+use crate::status::{Code, Status, header_value};
 use crate::{LongStream, lock, snapshot, watch};
 
 /// Maximum bytes of a request, as in etcd.
@@ -257,21 +257,11 @@ fn frame(message: &[u8]) -> Bytes {
 pub(crate) fn status_headers(status: Option<&Status>) -> HeaderMap {
     let mut headers = HeaderMap::new();
     headers.insert("grpc-status", status.map_or(0, |status| status.code as u16).into());
-    let (text, reason) =
-        status.map_or((None, None), |status| (Some(&*status.text), status.reason.as_deref()));
-    for (name, text) in [("grpc-message", text), ("raft-reason", reason)] {
-        if let Some(Ok(text)) = text.map(|text| HeaderValue::from_str(&percent_encode(text))) {
-            headers.insert(name, text);
-        }
+    if let Some(status) = status {
+        headers.extend(
+            header_value(&status.text).map(|text| (HeaderName::from_static("grpc-message"), text)),
+        );
+        status.add_reason(&mut headers);
     }
     headers
-}
-
-/// Encodes the characters that a header cannot contain.
-fn percent_encode(text: &str) -> String {
-    let encoded = text.bytes().map(|byte| match byte {
-        b' '..=b'~' if byte != b'%' => char::from(byte).to_string(),
-        _ => format!("%{byte:02X}"),
-    });
-    encoded.collect()
 }

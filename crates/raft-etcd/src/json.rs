@@ -130,12 +130,10 @@ pub(crate) fn answer(result: Result<String, Status>) -> Response {
         Err(status) => {
             let (text, code) = (json!(status.text), status.code as u16);
             // Some clients read the text from one field, some from the other.
-            let mut json = format!("{{\"error\":{text},\"message\":{text},\"code\":{code}");
-            if let Some(reason) = &status.reason {
-                json += &format!(",\"reason\":{}", json!(reason));
-            }
-            json.push('}');
-            json_response(status.http_status(), json)
+            let json = format!("{{\"error\":{text},\"message\":{text},\"code\":{code}}}");
+            let mut response = json_response(status.http_status(), json);
+            status.add_reason(response.headers_mut());
+            response
         }
     }
 }

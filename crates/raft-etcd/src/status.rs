@@ -1,5 +1,6 @@
 //! Errors of calls: gRPC status codes with etcd's texts, which clients compare.
 
+use axum::http::{HeaderMap, HeaderValue};
 use raft_protocol::client_core::ClientError;
 use raft_protocol::{Outcome, Reason};
 use raft_store::Refusal;
@@ -67,6 +68,13 @@ impl Status {
         Self::new(Code::Unavailable, "no leader")
     }
 
+    /// Adds the cause of the error to the headers or trailers of a response.
+    pub(crate) fn add_reason(&self, headers: &mut HeaderMap) {
+        if let Some(reason) = self.reason.as_deref().and_then(header_value) {
+            headers.insert("raft-reason", reason);
+        }
+    }
+
     /// Returns the HTTP status for this error.
     pub(crate) const fn http_status(&self) -> u16 {
         match self.code {
@@ -81,6 +89,15 @@ impl Status {
             Code::DeadlineExceeded => 504,
         }
     }
+}
+
+/// Returns a text as the value of a header. Other characters than visible ASCII are percent-encoded.
+pub(crate) fn header_value(text: &str) -> Option<HeaderValue> {
+    let encoded = text.bytes().map(|byte| match byte {
+        b' '..=b'~' if byte != b'%' => char::from(byte).to_string(),
+        _ => format!("%{byte:02X}"),
+    });
+    encoded.collect::<String>().try_into().ok()
 }
 
 impl From<Refusal> for Status {
