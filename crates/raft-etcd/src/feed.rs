@@ -4,8 +4,9 @@
 //! changes after its own revision: from the feed, or from the store if it is further behind. So nothing is
 //! queued for a watcher, however slow its client is.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Bound::{Excluded, Unbounded};
+use std::ptr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -180,17 +181,24 @@ impl Feed {
         }
     }
 
-    /// Adds the next changes, which are complete up to a revision, and marks their watchers.
-    pub(crate) fn push(&mut self, changes: Vec<KeyChange>, through: u64) {
+    /// Adds the next changes, which are complete up to a revision, and marks their watchers. Returns the
+    /// number of marked watchers.
+    pub(crate) fn push(&mut self, changes: Vec<KeyChange>, through: u64) -> usize {
+        // Watchers of the same keys are marked once, for their first change.
+        let (mut marked_groups, mut marked) = (HashSet::new(), 0);
         for change in &changes {
             let (key, after) = (change.record.key(), change.record.mod_revision() - 1);
             let ranges = self.ranges.iter().take_while(|((from, _), _)| **from <= *key);
             let ranges = ranges.filter(|((_, end), _)| end.as_ref().is_none_or(|end| *key < **end));
             for watchers in self.single.get(key).into_iter().chain(ranges.map(|(_, all)| all)) {
-                watchers.iter().for_each(|((_, id), marks)| marks.mark(*id, after));
+                if marked_groups.insert(ptr::from_ref(watchers)) {
+                    watchers.iter().for_each(|((_, id), marks)| marks.mark(*id, after));
+                    marked += watchers.len();
+                }
             }
         }
         self.recent.push(changes, through);
+        marked
     }
 
     /// Continues after a revision without the changes before it. All watchers are marked, and read from the store

@@ -26,6 +26,12 @@ use crate::status::{Code, Status};
 /// Pause after an error of the node, before the next question.
 const RETRY: Duration = Duration::from_millis(100);
 
+/// After changes for many watchers, the feed pauses. Their responses take time on the thread that also answers
+/// writes. The pause lets those writes in, and the next response carries all their events.
+const MANY_WATCHERS: usize = 50;
+const PAUSE_PER_WATCHER: Duration = Duration::from_micros(30);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+
 /// Interval at which the counts in the status are updated.
 const COUNTS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -163,18 +169,18 @@ impl Etcd {
                 (changes, store.revision(), store.oldest_revision())
             };
             let (changes, revision, oldest) = self.node.read(Consistency::Local, read).await?;
-            let through = match changes {
-                Some(Ok((changes, through))) => {
-                    self.feed().push(changes, through);
-                    through
-                }
+            let (through, marked) = match changes {
+                Some(Ok((changes, through))) => (through, self.feed().push(changes, through)),
                 missed => {
                     let through = if missed.is_some() { oldest } else { revision };
                     self.feed().restart(through);
-                    through
+                    (through, 0)
                 }
             };
             self.through.send_replace(through);
+            if marked >= MANY_WATCHERS {
+                sleep(PAUSE_PER_WATCHER.mul_f64(marked as f64).min(PAUSE_MAX)).await;
+            }
             if through >= revision {
                 return self.node.changed(version).await;
             }
