@@ -90,11 +90,13 @@ impl Image {
 
     /// Mounts the disk again after a power cut. No process may have open files on it.
     pub(crate) fn mount_anew(&self) {
-        run(Command::new("umount").arg(&self.mount)).expect("an unused file system");
-        // Programs that inspect new devices, such as udev, may use this one for a moment.
+        // Others may use a file system for a moment: programs that inspect new devices, such as udev, and a
+        // process that another test starts, which has all open files of this one until it runs its program.
         let deadline = Instant::now() + PATIENCE;
-        while let Err(error) = run(Command::new("umount").arg(&self.device_mount)) {
-            assert!(Instant::now() < deadline, "{error}");
+        for mount in [&self.mount, &self.device_mount] {
+            while let Err(error) = run(Command::new("umount").arg(mount)) {
+                assert!(Instant::now() < deadline, "{error}");
+            }
         }
         mount(&self.device, &self.device_mount).expect("a loop device");
         mount(&self.disk(), &self.mount).expect("a loop device");
