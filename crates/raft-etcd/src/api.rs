@@ -73,7 +73,10 @@ impl Api {
         if let Some(call) = json::call_of(head.uri.path()).filter(|_| head.method == Method::POST) {
             match self.anonymous.find_user(call, &head.headers, &head.extensions).await {
                 Ok(user) => drop(head.extensions.insert(self.for_user(user))),
-                Err(status) => return json::answer(Err(status)),
+                Err(status) => {
+                    grpc::discard_request(body).await;
+                    return json::answer(Err(status));
+                }
             }
         }
         let Ok(response) = self.json.clone().call(Request::from_parts(head, body)).await;

@@ -132,11 +132,15 @@ async fn answer_call(etcd: &Arc<Etcd>, method: &str, body: Body) -> Response {
     }
 }
 
-/// Refuses a call. Reads a short request before, because some clients fail if the response comes first.
 pub(crate) async fn refuse_call(body: Body, status: &Status) -> Response {
-    // Whatever arrives, the call is refused.
-    let _request = timeout(REFUSAL_PATIENCE, to_bytes(body, REQUEST_BYTES_MAX)).await;
+    discard_request(body).await;
     error_response(status)
+}
+
+/// Reads a short request that is going to be refused. Some HTTP/2 clients fail if the response comes first.
+pub async fn discard_request(body: Body) {
+    // Whatever arrives, the request is refused.
+    let _request = timeout(REFUSAL_PATIENCE, to_bytes(body, REQUEST_BYTES_MAX)).await;
 }
 
 pub(crate) fn error_response(status: &Status) -> Response {

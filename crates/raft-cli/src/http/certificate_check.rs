@@ -10,6 +10,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use futures_util::StreamExt;
 use http_body_util::{BodyStream, StreamBody};
+use raft_etcd::discard_request;
 use raft_node::users::ROOT_ROLE;
 use tokio::time::sleep;
 
@@ -35,12 +36,16 @@ pub(super) async fn require_administrator<F: Future<Output = Response>>(
         None => {
             let what = "other machines need https and a certificate for the user of an administrator; after etcdctl \
                  auth enable, programs for etcd can use https and a password";
+            discard_request(request.into_body()).await;
             return closed(text_response(StatusCode::UNAUTHORIZED, what));
         }
     };
     match check_administrator(app, &name).await {
         Ok(()) => end_when_denied(next(request).await, app, name),
-        Err(refusal) => closed(refusal),
+        Err(refusal) => {
+            discard_request(request.into_body()).await;
+            closed(refusal)
+        }
     }
 }
 
