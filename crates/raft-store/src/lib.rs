@@ -71,8 +71,8 @@ pub use messages::{Messages, View};
 pub use outline::outline;
 pub use refusal::Refusal;
 pub use txn::{
-    CHANGE_BYTES_MAX, CHANGES_MAX, FULL_OPS_MAX, KEY_BYTES_MAX, Keys, NESTING_MAX, OPS_MAX, Only,
-    Op, Range, Txn,
+    CHANGE_BYTES_MAX, CHANGES_MAX, FULL_OPS_MAX, KEY_BYTES_MAX, Keys, NESTED_OPS_MAX, NESTING_MAX,
+    OPS_MAX, Only, Op, Range, Txn,
 };
 pub use watch::Watch;
 

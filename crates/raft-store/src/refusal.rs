@@ -17,7 +17,8 @@ pub enum Refusal {
     },
     /// The bytes are not a valid encoding.
     Malformed,
-    /// More than [`OPS_MAX`] compares, or operations in one branch.
+    /// More than [`OPS_MAX`] compares, or operations in one branch. Or more than
+    /// [`NESTED_OPS_MAX`](crate::NESTED_OPS_MAX) with those of inner transactions.
     TooManyOps,
     /// A key is empty.
     EmptyKey,

@@ -6,6 +6,7 @@
 //! revision.
 
 use std::collections::BTreeSet;
+use std::ops::Bound::{Included, Unbounded};
 
 use bytes::{BufMut, Bytes};
 use raft_server::end_of_prefix;
@@ -22,6 +23,8 @@ pub const OPS_MAX: usize = 128;
 pub const FULL_OPS_MAX: usize = 2 * OPS_MAX;
 /// Maximum number of transactions within each other.
 pub const NESTING_MAX: usize = 16;
+/// Maximum number of compares and operations in a transaction and all those within it.
+pub const NESTED_OPS_MAX: usize = 4096;
 /// Maximum bytes of a key.
 pub const KEY_BYTES_MAX: usize = 4096;
 /// Maximum number of keys that a [`Command::Txn`](crate::Command) may change. A
@@ -313,17 +316,30 @@ impl Txn {
 
     /// Decodes a transaction with all operations.
     pub(crate) fn decode_full(from: &mut Reader) -> Result<Self, Refusal> {
-        Self::decode_parts(from, FULL_OPS_MAX, NESTING_MAX)
+        let txn = Self::decode_parts(from, FULL_OPS_MAX, NESTING_MAX)?;
+        // This comes first, because the time of the other checks grows faster than the size.
+        if txn.count_parts() > NESTED_OPS_MAX {
+            return Err(Refusal::TooManyOps);
+        }
+        txn.check_parts(FULL_OPS_MAX).map(|()| txn)
+    }
+
+    /// Returns the number of compares and operations, with those of inner transactions.
+    fn count_parts(&self) -> usize {
+        let count = |op: &Op| match op {
+            Op::Txn(txn) => 1 + txn.count_parts(),
+            _ => 1,
+        };
+        self.compares.len() + self.success.iter().chain(&self.failure).map(count).sum::<usize>()
     }
 
     fn decode_parts(from: &mut Reader, ops_max: usize, nesting: usize) -> Result<Self, Refusal> {
         let op = |from: &mut Reader| Op::decode(from, ops_max, nesting);
-        let txn = Self {
+        Ok(Self {
             compares: from.list(ops_max, Compare::decode)?,
             success: from.list(ops_max, op)?,
             failure: from.list(ops_max, op)?,
-        };
-        txn.check_parts(ops_max).map(|()| txn)
+        })
     }
 }
 
@@ -334,8 +350,7 @@ fn check_branch(ops: &[Op]) -> Result<(), Refusal> {
         Op::Put(key, _) | Op::Update { key, .. } => check_key(key),
         Op::Delete(keys) => keys.check(),
         Op::Get(range) => range.keys.check(),
-        // It was checked when it was decoded.
-        Op::Txn(_) => Ok(()),
+        Op::Txn(txn) => txn.check_parts(FULL_OPS_MAX),
     })?;
     // A single operation, the usual case, needs no list.
     if ops.len() > 1 { ChangedKeys::of(ops).map(drop) } else { Ok(()) }
@@ -365,7 +380,13 @@ impl<'a> ChangedKeys<'a> {
                 }
             }
             let overlaps = |one: &Self, other: &Self| {
-                one.put.iter().any(|key| other.deleted.iter().any(|keys| keys.contains(key)))
+                let first_put = |keys: &Keys| {
+                    one.put.range::<[u8], _>((Included(keys.first()), Unbounded)).next()
+                };
+                other
+                    .deleted
+                    .iter()
+                    .any(|keys| first_put(keys).is_some_and(|key| keys.contains(key)))
             };
             if !all.put.is_disjoint(&more.put) || overlaps(&all, &more) || overlaps(&more, &all) {
                 return Err(Refusal::DuplicateKey);

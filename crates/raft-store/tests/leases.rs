@@ -7,7 +7,8 @@ use bytes::Bytes;
 use raft_core::LogId;
 use raft_server::{Entry, Output, StateMachine};
 use raft_store::{
-    Answer, Command, Compare, Done, Is, Keys, Only, Op, Query, Range, Refusal, Store, Test, Txn,
+    Answer, Command, Compare, Done, Is, Keys, NESTED_OPS_MAX, Only, Op, Query, Range, Refusal,
+    Store, Test, Txn,
 };
 
 /// Applies a command at this cluster time.
@@ -140,4 +141,17 @@ fn compaction_removes_older_revisions() {
         |revision| store.ask(&Query::Range(Range { revision, ..Range::of(Keys::One("a".into())) }));
     assert_eq!(read(3), Answer::Refused(compacted));
     assert!(matches!(read(4), Answer::Range { found, .. } if found.records[0].value() == b"3"));
+}
+
+#[test]
+fn inner_transactions_have_a_common_limit() {
+    let nested = |inner: usize| {
+        let puts = |outer| {
+            (0..127).map(|key| Op::Put(format!("{outer} {key}").into(), Bytes::new())).collect()
+        };
+        let txn = |outer| Op::Txn(Box::new(Txn { success: puts(outer), ..Txn::default() }));
+        at(&mut Store::default(), 0, ops((0..inner).map(txn).collect()))
+    };
+    assert!(matches!(nested(NESTED_OPS_MAX / 128), Answer::Txn { succeeded: true, .. }));
+    assert_eq!(nested(NESTED_OPS_MAX / 128 + 1), Answer::Refused(Refusal::TooManyOps));
 }
