@@ -89,6 +89,9 @@ pub const MESSAGE_BYTES: u64 = 4;
 /// worst case is a put of a single byte, because a record adds [`RECORD_BYTES`] to key and value.
 const GROWTH: u64 = 4;
 
+/// Bytes that a lease counts for the limit of the map.
+const LEASE_BYTES: u64 = 88;
+
 /// A limited part of the store: its name, its size in bytes, and the maximum.
 type StoreUsage = (&'static str, u64, u64);
 
@@ -109,7 +112,7 @@ pub struct Store {
 pub struct Limits {
     /// Maximum bytes of all messages together, with [`MESSAGE_BYTES`] for each.
     pub text_bytes_max: u64,
-    /// Maximum bytes of the map's records, including its history.
+    /// Maximum bytes of the map's records, including its history and leases.
     pub map_bytes_max: u64,
     /// Maximum bytes of the line that `print` shows. Of a longer one it shows the beginning and the
     /// end.
@@ -222,8 +225,9 @@ impl Store {
     }
 
     /// Returns the size of the key-value map and its limit.
-    const fn map_usage(&self) -> StoreUsage {
-        ("map", self.map.bytes(), self.limits.map_bytes_max)
+    fn map_usage(&self) -> StoreUsage {
+        let leases = self.map.leases().iter().len() as u64;
+        ("map", self.map.bytes() + leases * LEASE_BYTES, self.limits.map_bytes_max)
     }
 
     /// Returns the size of text log and map together and its limit, if there is one.
@@ -246,6 +250,15 @@ impl Store {
             output.show(|| Show::View(Arc::new(view())));
         }
         Bytes::new()
+    }
+}
+
+/// Returns the maximum number of bytes that a command adds to the map.
+fn added_map_bytes(command: &Command) -> u64 {
+    match command {
+        Command::Txn(txn) | Command::FullTxn(txn) => txn.max_added_bytes(),
+        Command::GrantLease { .. } => LEASE_BYTES,
+        _ => 0,
     }
 }
 
@@ -345,8 +358,7 @@ impl StateMachine for Store {
     /// decoded.
     fn admits(&self, command: &Bytes, ahead: u64) -> Result<(), NotAdmitted> {
         if !self.flags.alarms.is_empty()
-            && let Ok(Command::Txn(txn) | Command::FullTxn(txn)) = Command::decode(command)
-            && txn.max_added_bytes() > 0
+            && Command::decode(command).is_ok_and(|command| added_map_bytes(&command) > 0)
         {
             let why = "a client has set the alarm NOSPACE; to clear it: etcdctl alarm disarm";
             return Err(NotAdmitted::Full(why.into()));
@@ -354,8 +366,7 @@ impl StateMachine for Store {
         let length = command.len() as u64 + MESSAGE_BYTES;
         let (mut usage, growth) = match command.first() {
             Some(&MESSAGE_FORMAT) => (self.text_log_usage(), 1),
-            Some(&(TXN_FORMAT | FULL_TXN_FORMAT)) => (self.map_usage(), GROWTH),
-            Some(&LEASE_FORMAT) => return Ok(()),
+            Some(&(TXN_FORMAT | FULL_TXN_FORMAT | LEASE_FORMAT)) => (self.map_usage(), GROWTH),
             first => {
                 let format = first.copied().unwrap_or_default();
                 return Err(NotAdmitted::Invalid(Refusal::UnknownFormat { format }.to_string()));
@@ -375,8 +386,7 @@ impl StateMachine for Store {
         let invalid = |refusal: Refusal| NotAdmitted::Invalid(refusal.to_string());
         let more = match Command::decode(command).map_err(invalid)? {
             Command::Message(text) => text.len() as u64 + MESSAGE_BYTES,
-            Command::Txn(txn) | Command::FullTxn(txn) => txn.max_added_bytes(),
-            _ => 0,
+            command => added_map_bytes(&command),
         };
         if more == 0 || fits(ahead.saturating_add(more)) {
             return Ok(());

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use raft_core::LogId;
 use raft_server::{Entry, Output, StateMachine};
 use raft_store::{
-    Answer, Command, Compare, Done, Is, Keys, NESTED_OPS_MAX, Only, Op, Query, Range, Refusal,
-    Store, Test, Txn,
+    Answer, Command, Compare, Done, Is, Keys, Limits, NESTED_OPS_MAX, Only, Op, Query, Range,
+    Refusal, Store, Test, Txn,
 };
 
 /// Applies a command at this cluster time.
@@ -154,4 +154,22 @@ fn inner_transactions_have_a_common_limit() {
     };
     assert!(matches!(nested(NESTED_OPS_MAX / 128), Answer::Txn { succeeded: true, .. }));
     assert_eq!(nested(NESTED_OPS_MAX / 128 + 1), Answer::Refused(Refusal::TooManyOps));
+}
+
+#[test]
+fn leases_count_for_the_limit_of_the_map() {
+    let mut store = Store::default();
+    store.set_limits(Limits { map_bytes_max: 1000, ..Limits::default() });
+    let grant = |id| Command::GrantLease { id, ttl_ms: 1000 };
+    let admits = |store: &Store, command: Command| store.admits(&command.encode(), 0).is_ok();
+    for id in 1..=11 {
+        assert!(admits(&store, grant(id)), "{id}");
+        at(&mut store, 0, grant(id));
+    }
+    assert!(!admits(&store, grant(12)));
+    assert!(
+        admits(&store, Command::RenewLeases(vec![1])) && admits(&store, Command::RevokeLease(1))
+    );
+    at(&mut store, 0, Command::RevokeLease(1));
+    assert!(admits(&store, grant(12)));
 }
