@@ -1,6 +1,7 @@
 //! Reads, writes and compaction.
 
 use std::cmp::Ordering;
+use std::collections::BTreeSet;
 use std::mem;
 
 use bytes::Bytes;
@@ -9,7 +10,7 @@ use raft_node::users::Access;
 use raft_protocol::Consistency;
 use raft_store::watcher::compacted_revision;
 use raft_store::{
-    Answer, Command, Done, Found, Keys, Only, Query, Range, Record, Refusal, Store, Txn,
+    Answer, Command, Done, Found, Keys, Only, Op, Query, Range, Record, Refusal, Store, Txn,
 };
 
 use crate::messages::range_request::{SortOrder, SortTarget};
@@ -122,6 +123,16 @@ fn compare(target: SortTarget, left: &Record, right: &Record) -> Ordering {
     }
 }
 
+/// Returns the leases that a transaction may attach keys to.
+fn leases_of(txn: &Txn) -> BTreeSet<u64> {
+    let leases = |op: &Op| match op {
+        Op::Update { lease: Some(lease @ 1..), .. } => BTreeSet::from([*lease]),
+        Op::Txn(txn) => leases_of(txn),
+        _ => BTreeSet::new(),
+    };
+    txn.success.iter().chain(&txn.failure).flat_map(leases).collect()
+}
+
 pub(crate) fn read_range(store: &Store, range: &Range) -> Result<(u64, Found), Refusal> {
     // The newest revision can always be read, even if the history has no changes any more.
     if range.revision != 0 && range.revision < compacted_revision(store).min(store.revision()) {
@@ -210,6 +221,18 @@ impl Etcd {
 
     /// Runs a transaction. Returns the revision, `true` if all conditions held, and the results.
     pub(crate) async fn run(&self, command: Command) -> Result<(u64, bool, Results), Status> {
+        // A key of one user on the lease of another would keep the other from revoking it.
+        if let Command::FullTxn(txn) = &command
+            && !self.has_all_rights()
+        {
+            for lease in leases_of(txn) {
+                match self.check_lease_access(lease).await {
+                    // The store reports this, if the branch with the lease runs.
+                    Err(error) if error == Refusal::LeaseNotFound.into() => {}
+                    checked => checked?,
+                }
+            }
+        }
         match self.write(command).await? {
             Answer::Txn { revision, succeeded, done } => {
                 Ok((revision, succeeded, Results(done.into_iter())))

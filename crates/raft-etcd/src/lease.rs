@@ -54,7 +54,13 @@ impl Etcd {
         request: LeaseRevokeRequest,
     ) -> Result<LeaseRevokeResponse, Status> {
         let id = request.id.cast_unsigned();
-        match self.for_keys_of_lease(id).await?.write(Command::RevokeLease(id)).await? {
+        let has_all_rights = self.has_all_rights();
+        if !has_all_rights {
+            self.check_lease_access(id).await?;
+        }
+        // The command itself needs the right to write all keys.
+        let user = if has_all_rights { self.node.user() } else { UserId::ROOT };
+        match self.as_user(user).write(Command::RevokeLease(id)).await? {
             Answer::Changed { revision } => {
                 Ok(LeaseRevokeResponse { header: self.header(revision).await? })
             }
@@ -62,17 +68,13 @@ impl Etcd {
         }
     }
 
-    /// Returns a service that may revoke a lease, if the user of this call may write all its keys. The store does
-    /// not know the keys when it checks the permissions for a command.
-    async fn for_keys_of_lease(&self, id: u64) -> Result<Self, Status> {
-        if self.node.user() == UserId::ANONYMOUS {
-            return Ok(self.clone());
-        }
+    /// Checks that the user of this call may write all keys of a lease. The store does not know the keys when it
+    /// checks the permissions for a command.
+    pub(crate) async fn check_lease_access(&self, id: u64) -> Result<(), Status> {
         let read = |store: &Store| store.lease(id).cloned();
         let lease = self.node.read(Consistency::Linearizable, read).await?;
-        let mut keys = lease.into_iter().flat_map(|lease| lease.keys);
-        keys.try_for_each(|key| self.check_access(Access::Write, &Keys::One(key)))?;
-        Ok(self.as_user(UserId::ROOT))
+        let mut keys = lease.ok_or(Refusal::LeaseNotFound)?.keys.into_iter();
+        keys.try_for_each(|key| self.check_access(Access::Write, &Keys::One(key)))
     }
 
     /// Renews leases. An unknown one is no error, but has no time left.

@@ -130,6 +130,7 @@ impl Etcd {
         headers: &HeaderMap,
         extensions: &Extensions,
     ) -> Result<UserId, Status> {
+        // These calls show no keys and change nothing, but read the members, which only root may.
         if OPEN.contains(&call) {
             return Ok(UserId::ROOT);
         }
@@ -163,7 +164,13 @@ impl Etcd {
         find().ok_or_else(|| Status::new(Code::Unauthenticated, "invalid auth token"))
     }
 
-    /// Checks that the user of this call may read or write these keys. For a read, this must be called after it.
+    /// Returns `true` if the user of this call is an administrator, or if no login is required.
+    pub(crate) fn has_all_rights(&self) -> bool {
+        self.node.users().check(self.node.user(), |_| false).is_ok()
+    }
+
+    /// Checks that the user of this call may read or write these keys. For a read, this must be called after it:
+    /// only then does this node know all changes of permissions that came before the read.
     pub(crate) fn check_access(&self, access: Access, keys: &Keys) -> Result<(), Status> {
         let scope = match keys {
             Keys::One(key) => Scope::key(key),

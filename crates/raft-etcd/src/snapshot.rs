@@ -39,8 +39,8 @@ struct StoredLease {
 /// Sends a snapshot, which has all writes that were acknowledged before.
 pub(crate) async fn serve(etcd: Arc<Etcd>, responses: Responses) {
     let view = etcd.node.read(Consistency::Linearizable, Store::map_view).await;
-    // The user may have lost the rights since the begin of the request.
-    if etcd.node.users().check(etcd.node.user(), |_| false).is_err() {
+    // The user may have lost the rights since the request began.
+    if !etcd.has_all_rights() {
         return drop(responses.send(Err(Status::permission_denied())).await);
     }
     match view {

@@ -100,6 +100,11 @@ const LEASE_CALLS: &[(&str, &str)] = &[
     ("kv/put", r#"{"key":"b/2","lease":"7"}"#),
     ("lease/keepalive", r#"{"ID":"7"}"#),
     ("lease/revoke", r#"{"ID":"7"}"#),
+    ("lease/revoke", r#"{"ID":"7"}"#),
+    ("kv/put", r#"{"key":"b/2","lease":"7"}"#),
+    // This lease has a key of root.
+    ("kv/put", r#"{"key":"b/2","lease":"8"}"#),
+    ("lease/revoke", r#"{"ID":"8"}"#),
 ];
 
 /// Acts of root at the end. Logins are not required after them.
@@ -172,6 +177,10 @@ fn users_and_roles_are_those_of_etcd() {
         compare(user, CALLS);
     }
     compare("nonsense", &CALLS[..5]);
+    compare(
+        "root",
+        &[("lease/grant", r#"{"ID":"8","TTL":"100"}"#), ("kv/put", r#"{"key":"c","lease":"8"}"#)],
+    );
     compare("alice", LEASE_CALLS);
     compare("root", END);
     compare("", &CALLS[..5]);
