@@ -100,6 +100,23 @@ fn message_of(permission: &Permission) -> Option<AuthPermission> {
     Some(AuthPermission { perm_type: kind.into(), key, range_end })
 }
 
+/// Returns the new password in a request. It is empty if there is none.
+fn password_of(method: &str, request: Bytes) -> Result<String, Status> {
+    let (password, hashed) = match method {
+        "Auth/UserAdd" => {
+            decode(request).map(|add: AuthUserAddRequest| (add.password, add.hashed_password))?
+        }
+        "Auth/UserChangePassword" => decode(request)
+            .map(|change: AuthPasswordRequest| (change.password, change.hashed_password))?,
+        _ => Default::default(),
+    };
+    if hashed.is_empty() {
+        Ok(password)
+    } else {
+        Err(invalid("hashedPassword is not supported; send the password"))
+    }
+}
+
 /// Returns the commands for a call that changes users or roles. `hash` is that of the password in the request.
 fn plan(method: &str, request: Bytes, hash: String, users: &UsersView) -> Plan {
     match method {
@@ -234,7 +251,7 @@ impl Etcd {
         if users.token_key.is_none() {
             return Err(refused("authentication is not enabled"));
         }
-        let AuthPasswordRequest { name, password } = request;
+        let AuthPasswordRequest { name, password, .. } = request;
         let hash = users.users.get(&name).map(|user| user.password_hash.clone());
         let is_right = self.passwords.verify(password, hash.unwrap_or_default()).await?;
         // If the user has changed in the meantime, the token is not valid.
@@ -245,15 +262,10 @@ impl Etcd {
     }
 
     async fn change_users(&self, method: &str, request: Bytes) -> Result<Bytes, Status> {
-        let hash = match method {
-            "Auth/UserAdd" | "Auth/UserChangePassword" => {
-                match decode::<AuthPasswordRequest>(request.clone())?.password {
-                    // Nobody can log in with an empty password.
-                    password if password.is_empty() => String::new(),
-                    password => self.passwords.hash(password).await?,
-                }
-            }
-            _ => String::new(),
+        let hash = match password_of(method, request.clone())? {
+            // Nobody can log in with an empty password.
+            password if password.is_empty() => String::new(),
+            password => self.passwords.hash(password).await?,
         };
         loop {
             let (users, header) = self.newest_users().await?;
