@@ -84,6 +84,10 @@ pub(crate) fn range_response(request: &RangeRequest, found: &Found) -> RangeResp
     let mut records: Vec<&Record> = found.records.iter().collect();
     let mut more = found.more;
     if needs_selection(request) {
+        // Only the answer to a transaction can be cut. The first of some records may not be the first of all.
+        if more {
+            records.clear();
+        }
         let is_between = |revision: u64, min: i64, max: i64| {
             let revision = revision.cast_signed();
             (min == 0 || revision >= min) && (max == 0 || revision <= max)
@@ -184,6 +188,7 @@ impl Etcd {
         check_size(&request)?;
         let keeps = request.ignore_value || request.ignore_lease;
         if request.lease == 0 && !request.prev_kv && !keeps && !request.key.is_empty() {
+            // The store applies this command without decoding it.
             let put = Txn::put(request.key, request.value);
             let revision = self.run(Command::Txn(put)).await?.0;
             return Ok(PutResponse { header: self.header(revision).await?, prev_kv: None });
@@ -205,8 +210,13 @@ impl Etcd {
         if let [Done::Got(old), ..] = results.0.as_mut_slice()
             && old.more
         {
-            self.node.ready().await?;
-            *old = self.read_rest(Range::of(keys), revision - 1, mem::take(old)).await?;
+            let rest = async {
+                self.node.ready().await?;
+                self.read_rest(Range::of(keys), revision - 1, mem::take(old)).await
+            };
+            let text = "the keys were deleted, but their previous values cannot be read";
+            let all = rest.await.map_err(|_| Status::new(Code::Internal, text))?;
+            *old = all;
         }
         let response = results.delete_range(&operation);
         Ok(DeleteRangeResponse { header: self.header(revision).await?, ..response })
@@ -256,7 +266,8 @@ impl Etcd {
             let text = "mvcc: required revision has been compacted";
             return Err(Status::new(Code::OutOfRange, text));
         }
-        // Revision 1 is the empty store, which has no history.
+        // A watch from `wanted` needs the values before it, so the store keeps one more revision than etcd names.
+        // Revision 1 is the empty store: up to 2 there is nothing to remove, and only the number is recorded.
         let command =
             if wanted > 2 { Command::Compact(wanted - 1) } else { Command::MarkCompacted(wanted) };
         self.write(command).await?;
