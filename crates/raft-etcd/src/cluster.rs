@@ -21,7 +21,7 @@ use crate::status::{Code, Status};
 pub(crate) const ETCD_VERSION: &str = "3.6.0";
 
 /// Free space in bytes below which the store counts as full.
-const REQUEST_BYTES_MAX: u64 = 2 * 1024 * 1024;
+const FREE_BYTES_MIN: u64 = 2 * 1024 * 1024;
 
 /// Time for another member to tell its HTTP address.
 const MEMBER_PATIENCE: Duration = Duration::from_secs(1);
@@ -139,7 +139,7 @@ impl Etcd {
         let status = self.node.status().await?;
         let is_full = status.vitals.fills.iter().any(|fill| {
             // A large put is refused earlier than a small one.
-            fill.what != "text log" && fill.bytes_max.saturating_sub(fill.bytes) < REQUEST_BYTES_MAX
+            fill.what != "text log" && fill.bytes_max.saturating_sub(fill.bytes) < FREE_BYTES_MIN
         });
         Ok(status.id.filter(|_| is_full).map(|id| id.0))
     }

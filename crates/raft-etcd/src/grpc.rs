@@ -27,7 +27,7 @@ const REQUEST_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Bytes before each message: a byte for the compression, and the length.
 const HEAD_BYTES: usize = 5;
 
-/// Size of an event from which on it is sent without a copy.
+/// Size of an event at or above which it is sent without a copy.
 const SHARED_BYTES: usize = 16 * 1024;
 
 /// Maximum time for the rest of a request that is refused. The request for a stream has no end.

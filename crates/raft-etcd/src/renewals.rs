@@ -13,7 +13,7 @@ use crate::status::Status;
 /// Maximum number of leases in a request.
 pub(crate) const REQUEST_IDS_MAX: usize = 1000;
 
-/// Number of requests in a command from which on the next one waits for more. A few clients never wait.
+/// Number of requests in a command at or above which the next one waits for more. A few clients never wait.
 const BUSY_REQUESTS: usize = 4;
 
 /// Time for which a command waits for more requests.
