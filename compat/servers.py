@@ -144,7 +144,7 @@ class Cluster:
         else:
             peers = [f":{port + 1}" for port in self.ports]
             command = ["raft", "--name", name, "-c", ",".join(peers), "-p", f":{peer}",
-                       "--http", f":{self.ports[member]}", "--election-timeout", "1s"]
+                       "--http", f":{self.ports[member]}", "--election-timeout", "1s", "--local-users", "all"]
         return subprocess.Popen([*command, "--data-dir", f"{self.data.name}/{member}"],
                                 executable="etcd" if self.kind == "etcd" else RAFT, env=variables,
                                 stdin=subprocess.DEVNULL, stdout=self.log, stderr=self.log)

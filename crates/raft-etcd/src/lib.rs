@@ -50,7 +50,7 @@ mod messages {
 
 pub use api::Api;
 pub use grpc::discard_request;
-pub use login::{CertificateName, LoginRequired};
+pub use login::{CertificateName, ForeignUser, LoginRequired};
 pub use password::hash_password;
 pub use service::{Counts, Etcd};
 

@@ -28,6 +28,11 @@ const USERS_PATIENCE: Duration = Duration::from_secs(1);
 const SIGNATURE_BYTES: usize = 32;
 const END_BYTES: usize = 8;
 
+/// Marks a request of a user of this machine who needs a login. It has the reason for the refusal while nobody can
+/// log in.
+#[derive(Clone, Debug)]
+pub struct ForeignUser(pub String);
+
 /// Calls that need no login, as in etcd. They show no data, and clients make them before they log in.
 const OPEN: [&str; 4] =
     ["Auth/Authenticate", "Cluster/MemberList", "Maintenance/Status", "Health/Check"];
@@ -138,7 +143,12 @@ impl Etcd {
             return Err(Status::no_leader());
         }
         if !self.requires_logins() && extensions.get::<LoginRequired>().is_none() {
-            return Ok(UserId::ANONYMOUS);
+            return match extensions.get() {
+                Some(ForeignUser(why)) => {
+                    Err(Status::with_text(Code::PermissionDenied, why.clone()))
+                }
+                None => Ok(UserId::ANONYMOUS),
+            };
         }
         let user = match (token_of(headers), extensions.get()) {
             (Some(token), _) => self.log_in_with_token(token).await?,

@@ -51,6 +51,24 @@ impl LocalUsers {
         Ok(found)
     }
 
+    /// Returns the set of all users.
+    #[must_use]
+    pub fn everybody() -> Self {
+        Self { is_everybody: true, ..Self::default() }
+    }
+
+    /// Checks the user at the other end of a TCP connection within this machine. May wait for the user
+    /// database of the system.
+    ///
+    /// # Errors
+    /// The reason why the user is not allowed, as text for people.
+    pub fn check(&self, own: SocketAddr, peer: SocketAddr) -> Result<(), String> {
+        match self.access(own, peer) {
+            LocalAccess::Owner | LocalAccess::Allowed => Ok(()),
+            LocalAccess::Denied(why) => Err(why),
+        }
+    }
+
     /// Returns what the user at the other end of a connection within this machine may do. May wait for
     /// the user database of the system.
     pub(super) fn access(&self, own: SocketAddr, peer: SocketAddr) -> LocalAccess {

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 use std::{env, process, thread};
 
-use raft_node::{Builder, CertificateFiles, Node, ServerCertificates, block_on};
+use raft_node::{Builder, CertificateFiles, LocalUsers, Node, ServerCertificates, block_on};
 use raft_protocol::Address;
 use raft_server::replica::SnapshotLimits;
 use raft_store::{COMMANDS_VERSION, HistoryLimits, Limits, Store};
@@ -135,19 +135,32 @@ fn run_node(options: ServerOptions, output: &Printer, notices: &Notices) -> Resu
         systemd.report_role(node.clone()).map_err(|error| thread_problem(&error))?;
     }
     if !listeners.is_empty() {
-        let bind = options.tuning.bind.as_ref();
-        let endpoint = bind.map_or_else(|| selection.address().clone(), local_address);
-        let common_name_users = options.tuning.common_name_users;
-        let source = http::HttpSource {
-            own: Some((selection.address(), &endpoint)),
-            node: Some(node.clone()),
-            known,
-            backup_dir: options.tuning.backup_dir.clone(),
-            tls: certificates.map(|certificates| http::Tls { certificates, common_name_users }),
-        };
-        http::start_http_server(listeners, source, output)?;
+        serve_http(listeners, &options, selection.address(), &node, certificates, output)?;
     }
     block_on(node.ended()).map_err(problem)
+}
+
+fn serve_http(
+    listeners: Vec<HttpListeners>,
+    options: &ServerOptions,
+    own: &Address,
+    node: &Node<Store>,
+    certificates: Option<Arc<ServerCertificates>>,
+    output: &Printer,
+) -> Result<(), Problem> {
+    let tuning = &options.tuning;
+    let endpoint = tuning.bind.as_ref().map_or_else(|| own.clone(), local_address);
+    let common_name_users = tuning.common_name_users;
+    let everybody = tuning.insecure.then(LocalUsers::everybody);
+    let source = http::HttpSource {
+        own: Some((own, &endpoint)),
+        node: Some(node.clone()),
+        known: options.cluster.as_deref().unwrap_or_default(),
+        backup_dir: tuning.backup_dir.clone(),
+        local_users: everybody.or_else(|| tuning.local_users.clone()).unwrap_or_default(),
+        tls: certificates.map(|certificates| http::Tls { certificates, common_name_users }),
+    };
+    http::start_http_server(listeners, source, output)
 }
 
 /// Loads the certificates for clients, if there are any.

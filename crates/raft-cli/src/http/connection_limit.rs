@@ -2,6 +2,7 @@
 //! checks: programs that take all others must not make a supervisor restart every member.
 
 use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::task::Context;
@@ -14,8 +15,10 @@ use axum::response::{IntoResponse, Response};
 use axum::serve::IncomingStream;
 use futures_util::task::AtomicWaker;
 use raft_etcd::LongStream;
+use raft_node::LocalUsers;
 use rustix::process::{Resource, getrlimit};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
+use tokio::task::spawn_blocking;
 
 use super::http_stream::TlsClient;
 use super::listen::{LimitedListener, REQUEST_PATIENCE, SILENCE_MAX};
@@ -76,12 +79,26 @@ pub(super) struct ConnectionSlot {
 pub(super) struct RequestConnection {
     slot: Arc<ConnectionSlot>,
     tls_client: Arc<OnceLock<TlsClient>>,
+    /// Addresses of this end and of the client.
+    ends: (SocketAddr, SocketAddr),
+    /// Result of the check of the client's user on this machine.
+    local_check: Arc<OnceCell<Result<(), String>>>,
 }
 
 impl RequestConnection {
     /// Returns the name of the user whom the certificate of the client names.
     pub(super) fn user(&self) -> Option<String> {
         self.tls_client.get()?.user.clone()
+    }
+
+    /// Returns the reason why the client, a process on this machine, does not belong to one of these users.
+    pub(super) async fn refusal_of_local_user(&self, users: &LocalUsers) -> Option<&String> {
+        let check = || {
+            let (users, (own, peer)) = (users.clone(), self.ends);
+            let checked = spawn_blocking(move || users.check(own, peer));
+            async { checked.await.unwrap_or_else(|error| Err(error.to_string())) }
+        };
+        self.local_check.get_or_init(check).await.as_ref().err()
     }
 
     pub(super) fn is_encrypted(&self) -> bool {
@@ -192,7 +209,12 @@ impl ConnectionSlot {
 
 impl Connected<IncomingStream<'_, LimitedListener>> for RequestConnection {
     fn connect_info(stream: IncomingStream<'_, LimitedListener>) -> Self {
-        Self { slot: Arc::clone(&stream.io().slot), tls_client: stream.io().tls_client() }
+        Self {
+            slot: Arc::clone(&stream.io().slot),
+            tls_client: stream.io().tls_client(),
+            ends: (stream.io().own, *stream.remote_addr()),
+            local_check: Arc::default(),
+        }
     }
 }
 

@@ -173,8 +173,9 @@ impl Listener for LimitedListener {
                     let slot = self.slots.wait_for_slot().await;
                     let silence = Box::pin(sleep(self.request_patience));
                     let has_asked = false;
+                    let Ok(own) = stream.local_addr() else { continue };
                     let stream = HttpStream::new(stream, self.tls.clone());
-                    return (TimedConnection { stream, silence, has_asked, slot }, address);
+                    return (TimedConnection { stream, silence, has_asked, slot, own }, address);
                 }
                 Err(_) => sleep(PAUSE).await,
             }
@@ -189,6 +190,8 @@ impl Listener for LimitedListener {
 /// HTTP connection that counts towards the limit until it ends. It times out if no request arrives,
 /// and later if no data passes.
 pub(super) struct TimedConnection {
+    /// Address of this end.
+    pub(super) own: SocketAddr,
     stream: HttpStream,
     /// Timer that ends the connection.
     silence: Pin<Box<Sleep>>,

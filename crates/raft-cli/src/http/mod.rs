@@ -29,7 +29,7 @@ use std::{io, thread};
 
 use axum::handler::Handler;
 use raft_etcd::Etcd;
-use raft_node::Node;
+use raft_node::{LocalUsers, Node};
 use raft_protocol::Address;
 use raft_store::Store;
 use tokio::runtime::Builder;
@@ -58,6 +58,8 @@ pub(crate) struct HttpSource<'a> {
     pub(crate) known: &'a [Address],
     /// Directory of the backups whose age is a metric.
     pub(crate) backup_dir: Option<PathBuf>,
+    /// Other users of this machine who may use an address for this machine only.
+    pub(crate) local_users: LocalUsers,
     /// Settings for clients that use TLS.
     pub(crate) tls: Option<Tls>,
 }
@@ -69,13 +71,15 @@ pub(crate) fn start_http_server(
     output: &Printer,
 ) -> Result<(), Problem> {
     let failed = |error: io::Error| Problem::new(Exit::Io, format!("cannot start HTTP: {error}"));
-    let HttpSource { own, node, known, backup_dir, tls } = source;
+    let HttpSource { own, node, known, backup_dir, local_users, tls } = source;
     let app = App::new(own, known, backup_dir).map_err(failed)?;
     let runtime =
         Builder::new_current_thread().enable_io().enable_time().build().map_err(failed)?;
     let notes = *output;
     let serve = move || {
-        if let Err(error) = runtime.block_on(serve_listeners(listeners, app, node, tls)) {
+        if let Err(error) =
+            runtime.block_on(serve_listeners(listeners, app, node, &local_users, tls))
+        {
             notes.write_note(&format!("no more HTTP: {error}"));
         }
     };
@@ -87,6 +91,7 @@ async fn serve_listeners(
     listeners: Vec<HttpListeners>,
     mut app: App,
     node: Option<Node<Store>>,
+    local_users: &LocalUsers,
     tls: Option<Tls>,
 ) -> io::Result<()> {
     app.etcd = node.map(|node| Etcd::start(node, |member| create_client(vec![member], PATIENCE)));
@@ -94,7 +99,8 @@ async fn serve_listeners(
     let mut servers = tokio::task::JoinSet::new();
     for address in listeners {
         let slots = Arc::new(ConnectionSlots::for_address());
-        let handler = site::answer.with_state(Arc::new(Site::new(&app, &address)));
+        let handler =
+            site::answer.with_state(Arc::new(Site::new(&app, &address, local_users.clone())));
         for listener in address.into_listeners() {
             let listener = LimitedListener::new(listener, Arc::clone(&slots), REQUEST_PATIENCE)?
                 .with_tls(tls.clone());

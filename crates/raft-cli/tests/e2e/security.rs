@@ -10,9 +10,10 @@ use std::process::Command;
 
 use raft_protocol::hello::{PeerIdentity, Role};
 
+use crate::etcd::etcdctl;
 use crate::support::{
-    Cluster, Machines, PATIENCE, Process, RAFT, Scene, Wire, append, clean, free_ports, is_root,
-    raft, run,
+    Cluster, Machines, PATIENCE, Process, RAFT, Scene, Server, Wire, append, are_installed, clean,
+    free_ports, is_root, raft, run,
 };
 
 /// The secret of the cluster.
@@ -154,6 +155,39 @@ fn other_users_of_this_machine_need_permission() {
     let _server = start(&["--local-users", "nobody"]);
     ask(NOBODY).exits(0);
     ask(1).exits(6).says(["user daemon may not use this server"]);
+}
+
+#[test]
+fn other_users_of_this_machine_need_permission_for_http() {
+    if !is_root() || !are_installed(&["curl", "etcdctl"]) {
+        return;
+    }
+    let scene = Scene::new();
+    let [port, http] = free_ports();
+    let mut server = Server::new(&scene, &format!(":{port}"), port);
+    server.add_arguments(&["--http", &format!(":{http}"), "--local-users", "nobody"]);
+    server.start(&scene).wait_err("this server leads");
+    let as_user = |user: u32, mut command: Command| {
+        command.uid(user).gid(user).current_dir("/");
+        run(&scene, command)
+    };
+    let get = |user, path: &str| {
+        let mut curl = clean("curl");
+        curl.args(["-s", "-w", "%{http_code}", &format!("http://127.0.0.1:{http}{path}")]);
+        as_user(user, curl).out.trim_end().to_owned()
+    };
+    let call = |user, args| as_user(user, etcdctl(&[http], args));
+    let (allowed, other, why) = (65534, 1, "user daemon may not use this server");
+    call(allowed, "put beer cold").exits(0);
+    call(other, "get beer").exits(1).shows_nothing().says([why]);
+    assert!(get(allowed, "/v1/status").ends_with("200"));
+    assert!(get(other, "/v1/status").starts_with(why));
+    assert!(get(other, "/metrics").ends_with("200"));
+
+    for args in ["user add root:pw", "user grant-role root root", "auth enable"] {
+        call(0, args).exits(0);
+    }
+    call(other, "--user root:pw get beer").exits(0);
 }
 
 #[test]
