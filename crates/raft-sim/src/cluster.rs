@@ -8,6 +8,7 @@ use raft_protocol::Address;
 use crate::client::VirtualClient;
 use crate::clock::ScheduledEvent;
 use crate::disk::{FailureMode, SimulatedDisk};
+use crate::faults::RunSettings;
 use crate::host::{Host, Incoming, address, alternative_address, connection_id};
 use crate::network::{Participant, WireEnd, WireId};
 use crate::plan::Plan;
@@ -56,7 +57,12 @@ impl Cluster {
     /// create a cluster, and the others wait to be added to it.
     #[must_use]
     pub fn new(plan: &Plan, traced: bool) -> Self {
-        let mut world = World::new(plan, traced);
+        Self::with_settings(plan, RunSettings::draw(plan), traced)
+    }
+
+    /// Creates a cluster like [`Cluster::new`], with settings that do not follow from the plan.
+    pub(crate) fn with_settings(plan: &Plan, settings: RunSettings, traced: bool) -> Self {
+        let mut world = World::new(plan, settings, traced);
         let initial_members = world.settings.initial_members;
         let count = initial_members + world.settings.joiners;
         let list = self::initial_members(initial_members);
@@ -370,7 +376,7 @@ impl Cluster {
                     (there_and_back + delay, Err(true))
                 }
             }
-            _ => (self.world.settings.t, Err(false)),
+            _ => (self.world.settings.dial_timeout, Err(false)),
         };
         self.world.clock.schedule_after(delay, ScheduledEvent::Dialled { to: from, dial, result });
     }

@@ -1,4 +1,4 @@
-//! The end of a trace as a sequence diagram, in plain text or for Mermaid. Servers and clients are
+//! A part of a trace as a sequence diagram, in plain text or for Mermaid. Servers and clients are
 //! columns, and events are rows. An arrow shows when a message arrived.
 
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use raft_core::NodeId;
 use crate::network::Participant;
 use crate::trace::{TraceEvent, TraceLine};
 
-/// Maximum number of rows. The last ones are kept.
+/// Maximum number of rows, unless the period has a start time. The last ones are kept.
 const ROWS_MAX: usize = 60;
 /// Distance between the lines of two columns, in characters.
 const COLUMN: usize = 27;
@@ -18,6 +18,23 @@ const MARGIN: usize = 12;
 /// Maximum length of the text of an event, in characters.
 const WORDS_MAX: usize = 40;
 
+/// Part of a run, in virtual milliseconds. The default is the whole run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Period {
+    /// First millisecond.
+    pub from: Option<u64>,
+    /// Last millisecond.
+    pub to: Option<u64>,
+}
+
+impl Period {
+    /// Returns `true` if a time is in the period.
+    #[must_use]
+    pub fn contains(self, time: u64) -> bool {
+        self.from.is_none_or(|from| from <= time) && self.to.is_none_or(|to| time <= to)
+    }
+}
+
 /// Rows and columns of a diagram.
 struct Diagram<'a> {
     rows: Vec<&'a TraceLine>,
@@ -25,10 +42,10 @@ struct Diagram<'a> {
     left_out: usize,
 }
 
-/// Draws the end of a trace as a sequence diagram in plain text.
+/// Draws a period of a trace as a sequence diagram in plain text.
 #[must_use]
-pub fn draw_text(trace: &[TraceLine]) -> String {
-    let diagram = Diagram::new(trace);
+pub fn draw_text(trace: &[TraceLine], period: Period) -> String {
+    let diagram = Diagram::new(trace, period);
     let mut out = diagram.omitted_rows_note();
     out.push_str(&diagram.title_row());
     for line in &diagram.rows {
@@ -37,10 +54,10 @@ pub fn draw_text(trace: &[TraceLine]) -> String {
     out
 }
 
-/// Draws the end of a trace as a sequence diagram for Mermaid.
+/// Draws a period of a trace as a sequence diagram for Mermaid.
 #[must_use]
-pub fn draw_mermaid(trace: &[TraceLine]) -> String {
-    let diagram = Diagram::new(trace);
+pub fn draw_mermaid(trace: &[TraceLine], period: Period) -> String {
+    let diagram = Diagram::new(trace, period);
     let mut out = "sequenceDiagram\n".to_owned();
     for (place, title) in &diagram.columns {
         let _ = writeln!(out, "    participant {} as {title}", mermaid_name(*place));
@@ -52,9 +69,11 @@ pub fn draw_mermaid(trace: &[TraceLine]) -> String {
 }
 
 impl<'a> Diagram<'a> {
-    fn new(trace: &'a [TraceLine]) -> Self {
-        let mut rows: Vec<&TraceLine> =
-            trace.iter().filter(|line| is_in_diagram(&line.what)).collect();
+    fn new(trace: &'a [TraceLine], period: Period) -> Self {
+        let mut rows: Vec<&TraceLine> = trace
+            .iter()
+            .filter(|line| is_in_diagram(&line.what) && period.contains(line.at.0))
+            .collect();
         let mut said: BTreeMap<(Participant, Participant), &str> = BTreeMap::new();
         rows.retain(|line| match &line.what {
             // Repeated frames are left out, such as equal answers to heartbeats.
@@ -63,7 +82,7 @@ impl<'a> Diagram<'a> {
             }
             _ => true,
         });
-        let left_out = rows.len().saturating_sub(ROWS_MAX);
+        let left_out = if period.from.is_some() { 0 } else { rows.len().saturating_sub(ROWS_MAX) };
         rows.drain(..left_out);
         let mut ids: BTreeMap<usize, NodeId> = BTreeMap::new();
         for line in trace {
@@ -175,7 +194,7 @@ impl<'a> Diagram<'a> {
 /// Returns `true` if the diagram shows this trace event.
 const fn is_in_diagram(what: &TraceEvent) -> bool {
     match what {
-        TraceEvent::Told(_) | TraceEvent::Asked { .. } => false,
+        TraceEvent::Told(_) | TraceEvent::Story(_) | TraceEvent::Asked { .. } => false,
         TraceEvent::Frame { idle, .. } => !*idle,
         _ => true,
     }
@@ -284,7 +303,7 @@ mod tests {
        8    │                          ● commit 5                 │
        9    ✗✗✗ commit: too early
 ";
-        assert_eq!(draw_text(&trace()), expected);
+        assert_eq!(draw_text(&trace(), Period::default()), expected);
     }
 
     #[test]
@@ -304,13 +323,13 @@ sequenceDiagram
     Note over server1: 8 commit 5
     Note over server0,client0: 9 VIOLATION commit: too early
 ";
-        assert_eq!(draw_mermaid(&trace()), expected);
+        assert_eq!(draw_mermaid(&trace(), Period::default()), expected);
     }
 
     #[test]
     fn only_the_last_rows_are_drawn() {
         let many: Vec<TraceLine> = (0..20).flat_map(|_| trace()).collect();
-        let text = draw_text(&many);
+        let text = draw_text(&many, Period::default());
         // Repeated frames are drawn only once.
         assert!(text.starts_with("(63 rows before these are left out)\n"), "{text}");
         assert_eq!(text.lines().count(), 2 + ROWS_MAX);

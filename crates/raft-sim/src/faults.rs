@@ -256,6 +256,8 @@ pub struct RunSettings {
     pub change_every: u64,
     /// Network delays.
     pub delays: Delays,
+    /// Time after which a dial without an answer fails, in milliseconds.
+    pub dial_timeout: u64,
     /// Longest duration of a usual sync, in milliseconds.
     pub sync: u64,
     /// One sync in this many takes up to three election timeouts; none if zero.
@@ -419,6 +421,7 @@ impl RunSettings {
                 slow_one_in: pick(random, [0, 50, 400]),
                 slow: t / 2,
             },
+            dial_timeout: t,
             sync: pick(random, [3, 10, 60]),
             sync_hangs_one_in: pick(random, [0, 0, 200, 1000]),
             heartbeat: pick(random, [t / 20, t / 10, t / 10, t / 5]),

@@ -35,6 +35,7 @@ mod recovery;
 mod run;
 pub mod schedule;
 mod shrink;
+pub mod story;
 mod stranger;
 pub mod trace;
 mod watchers;

@@ -7,6 +7,7 @@ use raft_log::Write;
 use raft_server::replica::{OutgoingMessage, Ready};
 
 use crate::network::Participant;
+use crate::story::Sentence;
 
 /// An event of a simulated run with its time.
 #[derive(Clone, Debug)]
@@ -22,6 +23,8 @@ pub struct TraceLine {
 pub enum TraceEvent {
     /// Free text, which diagrams leave out.
     Told(String),
+    /// An event in words, with the rule that caused it.
+    Story(Sentence),
     /// A server started as a member.
     Started {
         /// Index of the host.
@@ -168,6 +171,7 @@ impl TraceEvent {
     pub fn describe(&self) -> String {
         match self {
             Self::Told(text) | Self::Frame { text, .. } | Self::Fault { text, .. } => text.clone(),
+            Self::Story(sentence) => sentence.text.clone(),
             Self::Started { id, .. } => format!("starts as {id}"),
             Self::Stopped { dark: true, .. } => "power lost".into(),
             Self::Stopped { .. } => "ends".into(),

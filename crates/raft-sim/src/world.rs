@@ -12,11 +12,13 @@ use crate::checkers::Checkers;
 use crate::clock::{EventQueue, HostClock, ScheduledEvent};
 use crate::disk::DamagePlan;
 use crate::faults::RunSettings;
+use crate::host::address;
 use crate::network::{Network, Participant, WireEnd, WireId, byzantine};
 use crate::observed_store::StoreLimits;
 use crate::plan::Plan;
 use crate::random::{pick, random_stream};
 use crate::schedule::InjectedFaults;
+use crate::story::Sentence;
 use crate::trace::TraceEvent;
 
 /// Environment that all simulated servers and clients share: time, random numbers, network and
@@ -73,8 +75,7 @@ const FOR_GOOD: Time = Time(u64::MAX);
 impl World {
     /// Creates the environment of a simulation run, at time zero.
     #[must_use]
-    pub fn new(plan: &Plan, traced: bool) -> Self {
-        let settings = RunSettings::draw(plan);
+    pub fn new(plan: &Plan, settings: RunSettings, traced: bool) -> Self {
         // A member that sends false messages and damaged disks together can be more than a
         // minority.
         let damage_plan = match settings.byzantine {
@@ -100,6 +101,13 @@ impl World {
             settings.text_bytes_max.map(StoreLimits::with_text_bytes_max).unwrap_or_default();
         if let Some(host) = settings.byzantine {
             checkers.set_false_sender(host);
+            let text = format!(
+                "In this run, the server at {} forges some of its messages.",
+                address(host)
+            );
+            checkers
+                .observer()
+                .record_event(|| TraceEvent::Story(Sentence { host: None, rule: None, text }));
         }
         Self {
             clock: EventQueue::default(),

@@ -54,6 +54,18 @@ pub(crate) struct SimArgs {
     /// With --seed: show all events
     #[arg(long, requires = "seed")]
     pub(crate) trace: bool,
+    /// With --seed: show the events that matter as sentences, each with the rule that caused it
+    #[arg(long, requires = "seed")]
+    pub(crate) story: bool,
+    /// With --seed: print the sequence diagram as text
+    #[arg(long, requires = "seed")]
+    pub(crate) diagram: bool,
+    /// With --seed: show nothing before this virtual time, for example 4010 (milliseconds) or 4s
+    #[arg(long, value_name = "TIME", requires = "seed", value_parser = parse_virtual_time)]
+    pub(crate) from: Option<u64>,
+    /// With --seed: show nothing after this virtual time
+    #[arg(long, value_name = "TIME", requires = "seed", value_parser = parse_virtual_time)]
+    pub(crate) to: Option<u64>,
     /// With --seed, or after a failure: print the sequence diagram in Mermaid format
     #[arg(long)]
     pub(crate) mermaid: bool,
@@ -97,6 +109,14 @@ fn parse_minutes(text: &str) -> Result<Duration, String> {
     let minutes = text.parse().ok().filter(|minutes| (0.01..=100_000.0).contains(minutes));
     let minutes: f64 = minutes.ok_or("must be between 0.01 and 100000 minutes")?;
     Duration::try_from_secs_f64(minutes * 60.0).map_err(|error| error.to_string())
+}
+
+/// Parses a virtual time in milliseconds, as in `4010` or `4s`.
+fn parse_virtual_time(text: &str) -> Result<u64, String> {
+    let with_unit = || duration(text).map(|time| time.as_millis() as u64);
+    text.parse()
+        .or_else(|_| with_unit())
+        .map_err(|_| "must be a time such as 4010 (milliseconds) or 4s".into())
 }
 
 /// Parses a set of numbers, as in `3,5,9-12`.

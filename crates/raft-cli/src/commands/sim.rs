@@ -8,13 +8,14 @@
 mod seed_runner;
 mod shrunk_failure;
 mod summary;
+mod views;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use std::{process, thread};
 
-use raft_sim::{Plan, Probe, diagram};
+use raft_sim::{Plan, Probe};
 use serde_json::Map;
 
 use crate::args::{Seeds, SimArgs};
@@ -26,6 +27,7 @@ use crate::signals;
 use seed_runner::SeedRunner;
 use shrunk_failure::ShrunkFailure;
 use summary::SimulationSummary;
+use views::Views;
 
 /// Options of `raft sim`.
 #[derive(Debug, PartialEq)]
@@ -49,8 +51,8 @@ pub(crate) fn run(options: &SimOptions, output: &Printer) -> Result<(), Problem>
         short: args.short,
         without: args.without.clone().map(|numbers| numbers.0).unwrap_or_default(),
     };
-    if args.seed.is_some() && (args.trace || args.mermaid) {
-        return replay_seed(&plan, args, &stop, output);
+    if let Some(views) = Views::of(args)? {
+        return replay_seed(&plan, args, &views, &stop, output);
     }
     let runner = SeedRunner {
         seeds: select_seeds(args)?,
@@ -83,6 +85,7 @@ pub(crate) fn run(options: &SimOptions, output: &Printer) -> Result<(), Problem>
 fn replay_seed(
     plan: &Plan,
     args: &SimArgs,
+    views: &Views,
     stop: &AtomicBool,
     output: &Printer,
 ) -> Result<(), Problem> {
@@ -95,23 +98,12 @@ fn replay_seed(
         Ok(report) => &report.trace,
         Err(failure) => &failure.trace,
     };
-    let mut more = Map::new();
-    let lines = || trace.iter().map(ToString::to_string);
-    if output.format.is_json() && args.trace {
-        more.insert("trace".into(), lines().collect());
-    } else if args.trace {
-        output.write_text(&lines().map(|line| line + "\n").collect::<String>())?;
-    }
-    if output.format.is_json() && args.mermaid {
-        more.insert("mermaid".into(), diagram::draw_mermaid(trace).into());
-    } else if args.mermaid && ran.is_ok() {
-        output.write_text(&diagram::draw_mermaid(trace))?;
-    }
+    let mut more = views.show(trace, ran.is_ok(), output)?;
     match ran {
         Ok(report) => {
             summary.add(plan.seed, &report);
             // The diagram alone is a document for other programs.
-            let alone = args.mermaid && !args.trace && !output.format.is_json();
+            let alone = views.is_only_mermaid() && !output.format.is_json();
             if alone { Ok(()) } else { summary.write(args.probes, more, output) }
         }
         Err(failure) => {

@@ -55,6 +55,41 @@ fn a_trace_shows_the_events_of_a_run() {
 }
 
 #[test]
+fn a_story_has_sentences_with_their_rules() {
+    let scene = Scene::new();
+    let text = scene.ok(&["sim", "--seed", "3", "--story"]).out;
+    for told in [" wins term ", "[§5.2, advance_campaign]", "fault 0: "] {
+        assert!(text.contains(told), "{told}: {text}");
+    }
+    let times = |more: &[&str]| -> Vec<u64> {
+        let answer = scene.json(&[&["sim", "--seed", "3", "--story", "-o", "json"], more].concat());
+        answer["story"]
+            .as_array()
+            .expect("a story")
+            .iter()
+            .filter_map(|event| event["ms"].as_u64())
+            .collect()
+    };
+    let mut all = times(&[]);
+    assert!(all.is_sorted(), "{all:?}");
+    let (from, to) = (all[2], all[all.len() / 2]);
+    all.retain(|time| (from..=to).contains(time));
+    assert_eq!(times(&["--from", &from.to_string(), "--to", &format!("{to}ms")]), all);
+}
+
+#[test]
+fn a_diagram_shows_any_part_of_a_run() {
+    let scene = Scene::new();
+    let begin = scene.ok(&["sim", "--seed", "3", "--from", "0", "--to", "20s"]).out;
+    assert!(begin.contains("RequestVote t1") && !begin.contains("left out"), "{begin}");
+    let end = scene.ok(&["sim", "--seed", "3", "--diagram"]).out;
+    assert!(end.contains("rows before these are left out"), "{end}");
+    let wrong = scene.run(&["sim", "--seed", "3", "--from", "2s", "--to", "1s"]);
+    assert_eq!(wrong.code, Some(2));
+    assert!(wrong.err.contains("--from 2000 is after --to 1000"), "{}", wrong.err);
+}
+
+#[test]
 fn too_few_probes_are_a_failure() {
     let scene = Scene::new();
     let probes = scene.ok(&["sim", "--seeds", "0..2", "--probes"]).out;

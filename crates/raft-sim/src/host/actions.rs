@@ -34,6 +34,7 @@ impl ReplicaHooks for ReplicaObserver<'_> {
             for line in crate::trace::describe_ready(ready) {
                 world.trace(format_args!("{address} -> {line}"));
             }
+            world.checkers.observer().narrate_step(index, replica, ready);
         }
         for change in ready.role_changes.iter().filter(|change| change.role == RoleKind::Leader) {
             world.checkers.check_new_leader(index, change.term, raft);

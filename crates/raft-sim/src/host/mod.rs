@@ -13,11 +13,11 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use raft_core::{LogId, Random, Ticket, Time};
 use raft_log::{DataDir, LockHolder, LogReader, NewIdentity, OpenError, SpareSegmentError};
-use raft_protocol::Address;
 use raft_protocol::credential::{Credential, has_key};
 use raft_protocol::format::{FORMAT_OLDEST, newest_format};
+use raft_protocol::{Address, Request};
 use raft_server::binding::ConnectionId;
-use raft_server::replica::{Chunk, MachineJob};
+use raft_server::replica::{Chunk, MachineJob, Origin};
 use raft_server::server::{Action, Member, Server};
 use raft_server::snapshots::{SnapshotDone, SnapshotJob};
 use raft_store::{COMMANDS_VERSION, Messages};
@@ -126,6 +126,8 @@ pub enum Incoming {
     Compacted(LogId),
     /// A snapshot job is finished.
     Snapshot(SnapshotDone),
+    /// A request of the program that embeds the server.
+    Request(Box<(Origin, Request)>),
     /// The server is asked to stop.
     HandOver,
 }
@@ -420,6 +422,7 @@ impl Process {
             }
             Incoming::Readable(connection) => read.push(connection),
             Incoming::Stalled(connection, stalled) => self.sockets.set_stalled(connection, stalled),
+            Incoming::Request(request) => self.server.handle_request(request.0, request.1),
             Incoming::HandOver => {
                 self.is_stopping = true;
                 self.server.stop(now);

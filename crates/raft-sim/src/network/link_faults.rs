@@ -18,6 +18,8 @@ pub enum LinkFault {
     DropMessages,
     /// Only this number of bytes passes per millisecond.
     Slow(u64),
+    /// All data takes this many milliseconds longer.
+    Delay(u64),
 }
 
 /// Frequency of lost, duplicated and reordered consensus messages: one in this many each, none if
@@ -109,6 +111,12 @@ impl LinkFaults {
     pub(super) fn bytes_per_ms(&self, from: Participant, to: Participant) -> Option<u64> {
         let limit = |fault| if let LinkFault::Slow(bytes) = fault { Some(bytes) } else { None };
         self.faults_between(from, to).filter_map(limit).min()
+    }
+
+    /// Returns the additional delay of a network link in milliseconds.
+    pub(super) fn delay(&self, from: Participant, to: Participant) -> u64 {
+        let delay = |fault| if let LinkFault::Delay(delay) = fault { delay } else { 0 };
+        self.faults_between(from, to).map(delay).sum()
     }
 
     /// Decides at random if the next consensus message is delivered, lost, duplicated or reordered.

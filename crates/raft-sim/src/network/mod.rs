@@ -271,13 +271,14 @@ impl Network {
         }
         half.sent += bytes.len() as u64;
         let limit = self.link_faults.bytes_per_ms(from, to).map(|limit| (limit, self.t));
+        let way = found.way + self.link_faults.delay(from, to);
         // Streams have no frames: sometimes a frame arrives in two pieces.
         if bytes.len() > 1 && found.random.below(16) == 0 {
             let first = bytes.split_to(1 + found.random.below(bytes.len() as u64 - 1) as usize);
-            let delay = found.way + self.delays.draw(&mut found.random);
+            let delay = way + self.delays.draw(&mut found.random);
             half.schedule_delivery(clock, (wire, end), (delay, limit), first);
         }
-        let delay = found.way + self.delays.draw(&mut found.random);
+        let delay = way + self.delays.draw(&mut found.random);
         // On a slow path a large frame arrives in small pieces.
         let most =
             limit.map_or(usize::MAX, |(bytes_per_ms, t)| (bytes_per_ms * t / 4 + 1) as usize);

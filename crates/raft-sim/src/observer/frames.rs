@@ -18,6 +18,11 @@ impl Observer {
         if self.is_recording() {
             let FrameDescription { text, brief, idle } = describe_frame(frame);
             self.record_event(|| TraceEvent::Frame { from, to, text, brief, idle });
+            if let (Participant::Host(from), Participant::Host(to), Frame::Message(message)) =
+                (from, to, frame)
+            {
+                self.narrator.flights.arrive(self.now, (from, to), &message.content);
+            }
         }
         match frame {
             Frame::Hello(hello) => self.count_probe(match hello.role {

@@ -10,9 +10,11 @@ use std::sync::Arc;
 
 use raft_core::{HardState, Index, Membership, NodeId, RoleKind, Time};
 use raft_log::{Log, Write};
+use raft_server::replica::{Ready, Replica};
 
 use crate::hash::TraceHash;
 use crate::probes::{Probe, ProbeCounts};
+use crate::story::{Narrator, Sentence};
 use crate::trace::{TraceEvent, TraceLine};
 
 /// Records the events of a simulation run: its trace, the hash of the trace, and the probes that
@@ -24,6 +26,7 @@ pub struct Observer {
     /// Counts of probes that are not in the list, by name.
     unlisted: BTreeMap<&'static str, u64>,
     trace: Option<Vec<TraceLine>>,
+    narrator: Narrator,
     /// Servers by their numbers, without the one whose step is being observed.
     servers: Vec<Option<Box<ObservedServer>>>,
     /// Server that was elected last.
@@ -65,7 +68,31 @@ impl Observer {
     /// Returns the recorded trace, and stops recording.
     #[must_use]
     pub fn take_trace(&mut self) -> Vec<TraceLine> {
-        self.trace.take().unwrap_or_default()
+        let mut trace = self.trace.take().unwrap_or_default();
+        self.narrator.mark_lost_entries(&mut trace);
+        trace
+    }
+
+    /// Returns the trace so far.
+    pub(crate) fn trace(&self) -> &[TraceLine] {
+        self.trace.as_deref().unwrap_or_default()
+    }
+
+    pub(crate) const fn narrator(&mut self) -> &mut Narrator {
+        &mut self.narrator
+    }
+
+    /// Adds the story of a member's step to the trace, if it is being recorded.
+    pub fn narrate_step(&mut self, host: usize, replica: &Replica, ready: &Ready) {
+        let now = self.now;
+        self.narrate(|narrator| narrator.step(now, host, replica, ready));
+    }
+
+    fn narrate<S: IntoIterator<Item = Sentence>>(&mut self, tell: impl FnOnce(&mut Narrator) -> S) {
+        if let Some(trace) = &mut self.trace {
+            let line = |sentence| TraceLine { at: self.now, what: TraceEvent::Story(sentence) };
+            trace.extend(tell(&mut self.narrator).into_iter().map(line));
+        }
     }
 
     /// Sets the time of the events that are recorded next.
@@ -127,6 +154,8 @@ impl Observer {
     /// Records that a server started as a member of the cluster.
     pub fn record_start(&mut self, host: usize, id: NodeId, log: &Log) {
         self.record_event(|| TraceEvent::Started { host, id });
+        let (term, last) = (log.recovered.hard_state.term, log.recovered.last_index);
+        self.narrate(|narrator| narrator.start(host, id, term, last));
         if log.recovered.notes.iter().any(|note| note.contains(": cut at byte ")) {
             self.count_probe(Probe::TailCut);
         }
@@ -155,6 +184,7 @@ impl Observer {
     /// Records that a server ended; `dark` if its machine lost its power.
     pub fn record_stop(&mut self, host: usize, dark: bool) {
         self.record_event(|| TraceEvent::Stopped { host, dark });
+        self.narrate(|narrator| narrator.stop(host, dark));
         self.hash.text(format_args!("stop {host} {dark}"));
         if let Some(Some(server)) = self.servers.get_mut(host) {
             server.running = false;

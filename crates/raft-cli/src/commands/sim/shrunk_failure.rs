@@ -5,6 +5,7 @@ use std::io::{self, IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use raft_sim::diagram::Period;
 use raft_sim::schedule::InjectedFault;
 use raft_sim::trace::TraceLine;
 use raft_sim::{Plan, RunFailure, Shrunk, diagram, shrink};
@@ -45,7 +46,7 @@ impl ShrunkFailure {
         output.write_text(&format!(
             "\n{}\n{}\n",
             describe_shrunk_failure(&self.shrunk),
-            draw(&self.trace)
+            draw(&self.trace, Period::default())
         ))?;
         output.write_note(&format!("the original run: raft sim {} --trace", self.plan));
         output.write_note(&format!("the smallest run: raft sim {} --trace", self.shrunk.plan));
@@ -66,7 +67,7 @@ impl ShrunkFailure {
             "smaller": format!("raft sim {}", self.shrunk.plan),
             "is_minimal": self.shrunk.is_minimal,
             "troubles": failure.faults.iter().map(fault).collect::<Vec<_>>(),
-            "diagram": diagram::draw_text(&self.trace),
+            "diagram": diagram::draw_text(&self.trace, Period::default()),
         })
     }
 

@@ -1,0 +1,127 @@
+//! Things that a script or a person can do to the cluster of a lesson.
+
+use std::fmt;
+use std::str::FromStr;
+
+/// Maximum number of characters in a command.
+const COMMAND_MAX: usize = 24;
+
+/// An action. Servers are named by their numbers, from 1 on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Cuts the power of a server.
+    Kill(usize),
+    /// Starts a server again.
+    Restart(usize),
+    /// Lets the election timer of a server run out.
+    Timeout(usize),
+    /// Cuts a server off from all others.
+    Isolate(usize),
+    /// Cuts the connection between two servers.
+    Cut(usize, usize),
+    /// Slows down the connection between two servers.
+    Slow(usize, usize),
+    /// Repairs the connection between two servers.
+    Repair(usize, usize),
+    /// Repairs all connections.
+    Heal,
+    /// Opens the session of the client at a server.
+    Register(usize),
+    /// Gives a server a command.
+    Command(usize, String),
+    /// Asks the first server to add the second one.
+    Add(usize, usize),
+    /// Asks the first server to remove the second one.
+    Remove(usize, usize),
+}
+
+impl Action {
+    /// Returns the numbers of the servers that the action names.
+    pub(super) fn servers(&self) -> Vec<usize> {
+        match *self {
+            Self::Heal => Vec::new(),
+            Self::Kill(one)
+            | Self::Restart(one)
+            | Self::Timeout(one)
+            | Self::Isolate(one)
+            | Self::Register(one)
+            | Self::Command(one, _) => vec![one],
+            Self::Cut(one, other)
+            | Self::Slow(one, other)
+            | Self::Repair(one, other)
+            | Self::Add(one, other)
+            | Self::Remove(one, other) => vec![one, other],
+        }
+    }
+
+    /// Returns the sentence that announces the action, unless its effect has one.
+    pub(super) fn describe(&self) -> Option<String> {
+        Some(match self {
+            Self::Kill(_) | Self::Restart(_) | Self::Timeout(_) | Self::Register(_) => return None,
+            Self::Isolate(one) => format!("n{one} is cut off from all other servers."),
+            Self::Cut(one, other) => format!("The connection between n{one} and n{other} is cut."),
+            Self::Slow(one, other) => {
+                format!("The connection between n{one} and n{other} becomes slow.")
+            }
+            Self::Repair(one, other) => {
+                format!("The connection between n{one} and n{other} works again.")
+            }
+            Self::Heal => "All connections work again.".into(),
+            Self::Command(one, text) => format!("A client gives n{one} the command \"{text}\"."),
+            Self::Add(one, other) => format!("An operator asks n{one} to add n{other}."),
+            Self::Remove(one, other) => format!("An operator asks n{one} to remove n{other}."),
+        })
+    }
+}
+
+/// Prints an action as a verb and its arguments, such as `cut 1 2`.
+impl fmt::Display for Action {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Kill(_) => "kill",
+            Self::Restart(_) => "restart",
+            Self::Timeout(_) => "timeout",
+            Self::Isolate(_) => "isolate",
+            Self::Cut(..) => "cut",
+            Self::Slow(..) => "slow",
+            Self::Repair(..) => "repair",
+            Self::Heal => "heal",
+            Self::Register(_) => "register",
+            Self::Command(..) => "command",
+            Self::Add(..) => "add",
+            Self::Remove(..) => "remove",
+        })?;
+        self.servers().iter().try_for_each(|server| write!(f, " {server}"))?;
+        if let Self::Command(_, text) = self { write!(f, " {text}") } else { Ok(()) }
+    }
+}
+
+/// Parses what `Display` prints.
+impl FromStr for Action {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let wrong = || format!("{text:?} is no action; examples are \"kill 1\" and \"cut 1 2\"");
+        let number = |word: &str| word.parse().map_err(|_| wrong());
+        Ok(match *text.splitn(3, ' ').collect::<Vec<_>>() {
+            ["heal"] => Self::Heal,
+            ["kill", one] => Self::Kill(number(one)?),
+            ["restart", one] => Self::Restart(number(one)?),
+            ["timeout", one] => Self::Timeout(number(one)?),
+            ["isolate", one] => Self::Isolate(number(one)?),
+            ["register", one] => Self::Register(number(one)?),
+            ["cut", one, other] => Self::Cut(number(one)?, number(other)?),
+            ["slow", one, other] => Self::Slow(number(one)?, number(other)?),
+            ["repair", one, other] => Self::Repair(number(one)?, number(other)?),
+            ["add", one, other] => Self::Add(number(one)?, number(other)?),
+            ["remove", one, other] => Self::Remove(number(one)?, number(other)?),
+            ["command", one, command] if (1..=COMMAND_MAX).contains(&command.chars().count()) => {
+                Self::Command(number(one)?, command.into())
+            }
+            ["command", _, _] => {
+                return Err(format!("a command has 1 to {COMMAND_MAX} characters"));
+            }
+            _ => return Err(wrong()),
+        })
+    }
+}

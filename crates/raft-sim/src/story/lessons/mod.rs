@@ -1,0 +1,253 @@
+//! The lessons, and the steps that their scripts share.
+//!
+//! A script waits for the events that it explains. The timers of the servers are random, so with some seeds they do
+//! not happen. A lesson then uses the next seed.
+
+mod elections;
+mod figures;
+mod members;
+
+use std::ops::{Deref, DerefMut};
+
+use super::stage::{ACTIONS_MAX, Stage, TIME_MAX};
+use super::{Action, Recording};
+use crate::faults::T;
+
+/// Number of seeds that a lesson tries.
+const SEEDS_MAX: u64 = 300;
+
+/// Milliseconds for which a run goes on after the last action of a person.
+const WHAT_IF_MS: u64 = 5000;
+
+/// All lessons, in the order in which they build on each other.
+pub const LESSONS: [Lesson; 6] = [
+    elections::ELECTION,
+    elections::SPLIT_VOTE,
+    elections::CUT_OFF,
+    figures::FIGURE_7,
+    figures::FIGURE_8,
+    members::MEMBERS,
+];
+
+/// A story about Raft: a cluster, and a script that disturbs it.
+#[derive(Clone, Copy, Debug)]
+pub struct Lesson {
+    /// Name in addresses, such as `split-vote`.
+    pub name: &'static str,
+    /// Short title.
+    pub title: &'static str,
+    /// Number of initial members.
+    pub(super) members: usize,
+    /// Number of servers that wait to be added: 0 or 1.
+    pub(super) joiners: usize,
+    /// Least time of a message in milliseconds.
+    pub(super) latency: u64,
+    /// A leader sends one entry at a time.
+    pub(super) sends_single_entries: bool,
+    script: fn(&mut Script) -> Option<()>,
+}
+
+/// The runs of a lesson.
+#[derive(Clone, Debug)]
+pub struct RecordedLesson {
+    /// Seed of the runs.
+    pub seed: u64,
+    /// The run that the lesson tells.
+    pub main: Recording,
+    /// Other ways in which the run can go on, each with its question. Each begins where it differs.
+    pub branches: Vec<(&'static str, Recording)>,
+}
+
+/// A stage, and the branch that the script takes on it.
+struct Script {
+    stage: Stage,
+    /// Question of the branch; `None` for the main run.
+    branch: Option<&'static str>,
+    /// Questions of the branches so far.
+    questions: Vec<&'static str>,
+}
+
+impl Lesson {
+    /// Returns the number of servers.
+    #[must_use]
+    pub const fn servers(&self) -> usize {
+        self.members + self.joiners
+    }
+
+    /// Records the lesson and its branches, with the first seed that reaches all their events.
+    ///
+    /// # Errors
+    /// No seed does, or the simulator has found a fault.
+    pub fn record(&self) -> Result<RecordedLesson, String> {
+        let recorded = (0..SEEDS_MAX).find_map(|seed| self.record_with(seed).transpose());
+        recorded.unwrap_or_else(|| {
+            Err(format!("no seed reaches the events of the lesson {}", self.name))
+        })
+    }
+
+    /// Runs the cluster of the lesson with any actions, and for five seconds after the last one. The actions
+    /// of a recording, up to some time, give the same run up to then.
+    ///
+    /// # Errors
+    /// The actions are not in order, name an unknown server, or exceed [`ACTIONS_MAX`] or [`TIME_MAX`]. Or the
+    /// simulator has found a fault.
+    pub fn run(&self, seed: u64, actions: &[(u64, Action)]) -> Result<Recording, String> {
+        if actions.len() > ACTIONS_MAX || actions.iter().any(|(at, _)| *at > TIME_MAX) {
+            return Err(format!(
+                "a run has at most {ACTIONS_MAX} actions and {} seconds",
+                TIME_MAX / 1000
+            ));
+        }
+        let mut stage = Stage::new(self, seed);
+        for (at, action) in actions {
+            if !action.servers().iter().all(|server| (1..=self.servers()).contains(server)) {
+                return Err(format!("\"{action}\": the servers are 1 to {}", self.servers()));
+            }
+            stage.wait(
+                at.checked_sub(stage.now())
+                    .ok_or("the actions are not in the order of their times")?,
+            );
+            stage.begin();
+            stage.act(action.clone());
+        }
+        stage.wait(WHAT_IF_MS);
+        stage.finish()
+    }
+
+    fn record_with(&self, seed: u64) -> Result<Option<RecordedLesson>, String> {
+        let Some((main, questions)) = self.follow_script(seed, None)? else { return Ok(None) };
+        let mut branches = Vec::new();
+        for question in questions {
+            let Some((branch, _)) = self.follow_script(seed, Some(question))? else {
+                return Ok(None);
+            };
+            branches.push((question, branch));
+        }
+        Ok(Some(RecordedLesson { seed, main, branches }))
+    }
+
+    /// Returns a run and the questions of its branches, if it has reached all events.
+    fn follow_script(
+        &self,
+        seed: u64,
+        branch: Option<&'static str>,
+    ) -> Result<Option<(Recording, Vec<&'static str>)>, String> {
+        let mut script = Script { stage: Stage::new(self, seed), branch, questions: Vec::new() };
+        let is_complete = (self.script)(&mut script).is_some();
+        let recording = script.stage.finish()?;
+        Ok(is_complete.then_some((recording, script.questions)))
+    }
+}
+
+impl Deref for Script {
+    type Target = Stage;
+
+    fn deref(&self) -> &Stage {
+        &self.stage
+    }
+}
+
+impl DerefMut for Script {
+    fn deref_mut(&mut self) -> &mut Stage {
+        &mut self.stage
+    }
+}
+
+impl Script {
+    /// Adds an explanation. The next action comes a millisecond later, so that the page does not show it yet.
+    fn say(&mut self, text: &str) {
+        self.stage.say(text);
+        self.wait(1);
+    }
+
+    /// Carries out steps without their sentences. An explanation sums them up afterwards.
+    fn skip(&mut self, steps: impl FnOnce(&mut Self) -> Option<()>) -> Option<()> {
+        let first = self.trace_length();
+        steps(self)?;
+        self.leave_out_since(first);
+        Some(())
+    }
+
+    /// Offers a branch at this moment. Returns `true` if this run takes it.
+    fn branches(&mut self, question: &'static str) -> bool {
+        self.questions.push(question);
+        let takes_it = self.branch == Some(question);
+        if takes_it {
+            self.begin();
+            self.say(question);
+        }
+        takes_it
+    }
+
+    /// Returns the number of the leader with the highest term.
+    fn leader(&self) -> Option<usize> {
+        leader(self)
+    }
+
+    /// Waits until a server is the leader of a term after `term`. Returns its number.
+    fn wait_for_leader(&mut self, term: u64) -> Option<usize> {
+        self.until(4 * T, |stage| {
+            leader(stage).is_some_and(|leader| stage.server(leader).term > term)
+        })?;
+        self.leader()
+    }
+
+    /// Lets a server win the first election, and opens the session of the client.
+    fn start_with(&mut self, leader: usize) -> Option<()> {
+        self.until(T, |stage| stage.raft(leader).is_some())?;
+        self.elect(leader, 1)?;
+        self.act(Action::Register(leader));
+        self.wait_for_commit(2)
+    }
+
+    /// Lets the timer of a server run out, until it is the leader of a term.
+    fn elect(&mut self, server: usize, term: u64) -> Option<()> {
+        // The first refusal may only tell the server of a higher term.
+        for _ in 0..2 {
+            self.act(Action::Timeout(server));
+            self.wait(1);
+            self.until(T / 2, |stage| {
+                ["leader", "follower"].contains(&&*stage.server(server).role)
+            })?;
+            if self.server(server).role == "leader" {
+                return (self.server(server).term == term).then_some(());
+            }
+            // The other refusals arrive.
+            self.wait(10);
+        }
+        None
+    }
+
+    /// Gives a server a command, and waits until all that it reaches can have stored it.
+    fn command(&mut self, server: usize, text: &str) {
+        self.act(Action::Command(server, text.into()));
+        self.wait(20);
+    }
+
+    /// Waits until all running members know that an entry is committed.
+    fn wait_for_commit(&mut self, index: u64) -> Option<()> {
+        self.wait_for_commit_at(&(1..=self.server_count()).collect::<Vec<_>>(), index)
+    }
+
+    /// Waits until the running members among some servers know that an entry is committed.
+    fn wait_for_commit_at(&mut self, servers: &[usize], index: u64) -> Option<()> {
+        let knows = |stage: &Stage, server| {
+            stage.raft(server).is_none() || stage.server(server).commit >= index
+        };
+        self.until(4 * T, |stage| servers.iter().all(|server| knows(stage, *server)))
+    }
+
+    /// Returns `Some` if the entries in the logs of all servers have these terms, one digit each.
+    fn expect_logs(&self, logs: &[&str]) -> Option<()> {
+        let terms = |server| {
+            self.server(server).log.iter().map(|entry| entry.term.to_string()).collect::<String>()
+        };
+        (1..=self.server_count()).map(terms).eq(logs.iter().copied()).then_some(())
+    }
+}
+
+fn leader(stage: &Stage) -> Option<usize> {
+    let leaders =
+        (1..=stage.server_count()).filter(|server| stage.server(*server).role == "leader");
+    leaders.max_by_key(|server| stage.server(*server).term)
+}
