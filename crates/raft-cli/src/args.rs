@@ -438,6 +438,20 @@ pub(crate) enum DevVerb {
     Kill(DevServer),
     /// Restart a server; if it is running, it is stopped first
     Restart(DevServer),
+    /// Stop a server with SIGSTOP, until `raft dev heal`
+    Pause(DevServer),
+    /// Cut a server off from the other servers, until `raft dev heal` or its restart; clients still reach it
+    Cut(DevServer),
+    /// End all pauses and cuts
+    Heal(DevWhich),
+    /// Run the timers of all servers ten times slower, to watch an election
+    Slow {
+        /// Return to normal speed
+        #[arg(long)]
+        off: bool,
+        #[command(flatten)]
+        which: DevWhich,
+    },
     /// Start one more server and add it to the cluster
     Add(DevWhich),
     /// Show the output of a server

@@ -86,12 +86,7 @@ pub(crate) fn command_for_verb(verb: Verb) -> Result<ParsedCommand, Problem> {
         Verb::Completions { shell } => ParsedCommand::Completions(shell),
         Verb::Man { dir } => ParsedCommand::Man { dir },
         Verb::Log(verb) => ParsedCommand::Log(log_options(verb)?),
-        Verb::Dev(DevArgs { verb: Some(verb), .. }) => ParsedCommand::DevRemote(dev_command(verb)?),
-        Verb::Dev(args) => ParsedCommand::Dev(DevOptions {
-            nodes: args.nodes.into(),
-            dir: args.dir,
-            election_timeout: args.election_timeout,
-        }),
+        Verb::Dev(args) => dev_command(args)?,
         Verb::Bench(args) => ParsedCommand::Bench(bench_options(args)?),
         Verb::Sim(args) => ParsedCommand::Sim(SimOptions { args }),
     })
@@ -183,7 +178,14 @@ fn server_options(args: ServerArgs) -> Result<ServerOptions, Problem> {
     })
 }
 
-fn dev_command(verb: DevVerb) -> Result<DevRemote, Problem> {
+fn dev_command(args: DevArgs) -> Result<ParsedCommand, Problem> {
+    let Some(verb) = args.verb else {
+        return Ok(ParsedCommand::Dev(DevOptions {
+            nodes: args.nodes.into(),
+            dir: args.dir,
+            election_timeout: args.election_timeout,
+        }));
+    };
     let (which, job) = match verb {
         DevVerb::Ls(which) => (which, DevJob::Ls),
         DevVerb::Add(which) => (which, DevJob::Add),
@@ -191,9 +193,13 @@ fn dev_command(verb: DevVerb) -> Result<DevRemote, Problem> {
         DevVerb::Restart(server) => {
             (server.which, DevJob::Restart(ServerName::parse(&server.server)?))
         }
+        DevVerb::Pause(server) => (server.which, DevJob::Pause(ServerName::parse(&server.server)?)),
+        DevVerb::Cut(server) => (server.which, DevJob::Cut(ServerName::parse(&server.server)?)),
+        DevVerb::Heal(which) => (which, DevJob::Heal),
+        DevVerb::Slow { off, which } => (which, DevJob::Slow { is_on: !off }),
         DevVerb::Logs(server) => (server.which, DevJob::Logs(ServerName::parse(&server.server)?)),
     };
-    Ok(DevRemote { dir: which.dir, job })
+    Ok(ParsedCommand::DevRemote(DevRemote { dir: which.dir, job }))
 }
 
 fn log_options(verb: LogVerb) -> Result<LogOptions, Problem> {

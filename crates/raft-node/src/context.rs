@@ -3,7 +3,6 @@
 
 use std::net::TcpListener;
 use std::sync::Arc;
-use std::time::Duration;
 
 use raft_core::Time;
 use raft_protocol::hello::HelloRefused;
@@ -13,6 +12,7 @@ use raft_server::server::Settings;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use crate::faults::FaultState;
 use crate::handle::Leadership;
 use crate::handshake_threads::HandshakeThreads;
 use crate::incoming::{NodeRequest, ReactorEvent};
@@ -41,7 +41,7 @@ pub(super) struct NodeContext {
     /// are dropped.
     incoming: mpsc::UnboundedReceiver<ReactorEvent>,
     pub(super) sender: mpsc::UnboundedSender<ReactorEvent>,
-    origin: Instant,
+    pub(super) faults: FaultState,
     last_connection: u64,
     reported: Reported,
 }
@@ -66,7 +66,7 @@ impl NodeContext {
             doors,
             incoming,
             sender,
-            origin: Instant::now(),
+            faults: FaultState::new(),
             last_connection: 0,
             reported: Reported::default(),
         }
@@ -101,6 +101,10 @@ impl NodeContext {
         match event {
             ReactorEvent::NodeRequest(NodeRequest::WatchLeadership(watch)) => {
                 self.watch_leadership(watch);
+                false
+            }
+            ReactorEvent::NodeRequest(NodeRequest::SetFaults(faults)) => {
+                self.faults.set(faults, &self.sender);
                 false
             }
             event => matches!(event, ReactorEvent::NodeRequest(NodeRequest::Stop)),
@@ -177,12 +181,12 @@ impl NodeContext {
 
     /// Returns the time since the node started.
     pub(super) fn now(&self) -> Time {
-        Time(u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(u64::MAX))
+        self.faults.now()
     }
 
     /// Converts a time since the node's start to an [`Instant`].
     pub(super) fn to_instant(&self, time: Time) -> Instant {
-        self.origin + Duration::from_millis(time.0)
+        self.faults.to_instant(time)
     }
 
     /// Returns the number of a new connection. Zero stands for the program itself.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use raft_protocol::Address;
 use raft_protocol::hello::{Hello, HelloReason, HelloRefused, Welcome};
 use raft_protocol::wire::Frame;
+use raft_server::server::NoConnection;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
@@ -89,4 +90,12 @@ pub(super) async fn resolve(address: &Address) -> io::Result<Vec<SocketAddr>> {
         return Ok(vec![SocketAddr::from(([127, 0, 0, 1], address.port()))]);
     };
     lookup_host((host, address.port())).await.map(Iterator::collect)
+}
+
+/// Converts the I/O error of a failed dial to the error that the server gets.
+pub(super) fn no_connection(error: &io::Error) -> NoConnection {
+    match error.kind() {
+        io::ErrorKind::ConnectionRefused => NoConnection::Refused,
+        _ => NoConnection::Failed(error.to_string()),
+    }
 }

@@ -15,7 +15,6 @@ use raft_server::users::Users;
 use raft_server::{Codec, StateMachine, StateView};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::Failure;
 use crate::driver::Submission;
 use crate::incoming::{NodeRequest, ReactorEvent};
 use crate::local_client::DEFAULT_TIMEOUT;
@@ -23,6 +22,7 @@ use crate::node_threads::End;
 use crate::observe::Observed;
 use crate::pending::Pending;
 use crate::security::Security;
+use crate::{Failure, Faults};
 
 /// A running member of a cluster. Clones are cheap and refer to the same node.
 ///
@@ -276,6 +276,12 @@ impl<M: StateMachine> Node<M> {
     /// [`ClientError::outcome`] says if that member may lead now.
     pub fn transfer(&self, to: &Address) -> Pending<()> {
         self.submit(Op::Transfer(Some(to.to_string())), |_| Some(()))
+    }
+
+    /// Cuts this node off from the other members, or slows it down, until the next call. This is for experiments:
+    /// it needs no root privileges. The faults are not stored.
+    pub fn set_faults(&self, faults: Faults) {
+        self.send(NodeRequest::SetFaults(faults));
     }
 
     /// Returns the changes of this node's role, and of the leader that it knows.

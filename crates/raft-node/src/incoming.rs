@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 
 use crate::driver::Submission;
 use crate::transport::NewConnection;
-use crate::{Failure, Leadership};
+use crate::{Failure, Faults, Leadership};
 
 /// An event for the reactor, such as received frames or the result of a disk operation.
 #[derive(Debug)]
@@ -53,6 +53,10 @@ pub(super) enum ReactorEvent {
     Snapshot(SnapshotDone),
     /// Request of the program that embeds this node.
     NodeRequest(NodeRequest),
+    /// A connection to a peer has to end, because the node is cut off.
+    Cut(ConnectionId),
+    /// An event that slow motion has held back.
+    Delayed(Box<Self>),
 }
 
 /// A request of the program that embeds this node.
@@ -62,6 +66,8 @@ pub(super) enum NodeRequest {
     Submit(Submission),
     /// Report each change of the leader from now on.
     WatchLeadership(mpsc::UnboundedSender<Leadership>),
+    /// Have these faults from now on.
+    SetFaults(Faults),
     /// Hand leadership over, then end.
     Stop,
 }

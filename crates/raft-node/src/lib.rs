@@ -55,6 +55,7 @@ mod connection;
 mod context;
 mod dial;
 mod driver;
+mod faults;
 mod handle;
 mod handshake_socket;
 mod handshake_threads;
@@ -89,6 +90,7 @@ pub use bytes::Bytes;
 pub use certificates::{
     CertificateFiles, ServerCertificates, common_name_in_certificate, name_in_certificate,
 };
+pub use faults::Faults;
 pub use handle::{Leadership, LeadershipChanges, Node};
 pub use local_users::LocalUsers;
 pub use pending::{Pending, block_on};

@@ -18,13 +18,14 @@ use raft_protocol::vitals::complete_status;
 use raft_protocol::{Answer, Reply};
 use raft_server::notice::Notice;
 use raft_server::replica::MachineResult;
-use raft_server::server::{Action, EventCounts, LogSpace, Member, Next, NoConnection, Server};
+use raft_server::server::{Action, EventCounts, LogSpace, Member, Next, Server};
 use raft_server::snapshots::SnapshotJob;
 use tokio::sync::Notify;
 use tokio::time::sleep_until;
 
 use crate::connection::let_readers_deliver;
 use crate::context::NodeContext;
+use crate::dial::no_connection;
 use crate::helper::{HelperJob, Read};
 use crate::incoming::{NodeRequest, ReactorEvent};
 use crate::observe::{add, count};
@@ -282,9 +283,10 @@ impl<'a> Reactor<'a> {
     }
 
     /// Handles one event. Most events are passed to the server.
-    fn handle_event(&mut self, incoming: ReactorEvent) {
+    fn handle_event(&mut self, event: ReactorEvent) {
+        let Some(event) = self.context.faults.disturb(event, &self.context.sender) else { return };
         let now = self.context.now();
-        match incoming {
+        match event {
             ReactorEvent::Accepted { connection, members_only } => {
                 // A socket that is broken already is ignored.
                 if let Ok((id, credential)) =
@@ -296,8 +298,7 @@ impl<'a> Reactor<'a> {
             ReactorEvent::Denied { text } => self.context.tell_denied(text),
             ReactorEvent::Crowded { limit } => self.context.tell_crowded(limit),
             ReactorEvent::Frames { connection, frames } => {
-                let since_us = self.context.observed.now_us();
-                self.server.handle_frames(now, connection, frames, since_us);
+                self.server.handle_frames(now, connection, frames, self.context.observed.now_us());
             }
             ReactorEvent::Arriving { connection } => {
                 self.server.note_partial_frame(now, connection)
@@ -306,6 +307,10 @@ impl<'a> Reactor<'a> {
                 let is_nonsense = error.kind() == io::ErrorKind::InvalidData;
                 let nonsense = is_nonsense.then(|| error.to_string());
                 self.server.handle_closed_connection(now, connection, nonsense);
+            }
+            ReactorEvent::Cut(connection) => {
+                self.server.handle_closed_connection(now, connection, None);
+                self.sockets.close(connection);
             }
             ReactorEvent::Wrote { connection } => {
                 if let Some(flushed) = self.sockets.write_status(connection) {
@@ -317,6 +322,7 @@ impl<'a> Reactor<'a> {
                 self.sockets.end_dial(dial);
                 let result = result
                     .and_then(|connection| self.sockets.add(self.context, connection, None))
+                    .inspect(|(connection, _)| self.context.faults.add_peer(*connection))
                     .map_err(|error| no_connection(&error));
                 self.server.handle_dial_result(now, dial, result);
             }
@@ -346,13 +352,19 @@ impl<'a> Reactor<'a> {
                     member.snapshot_done(now, done);
                 }
             }
-            ReactorEvent::NodeRequest(NodeRequest::Submit(submission)) => {
-                self.context.client.submit(now, submission);
-            }
-            ReactorEvent::NodeRequest(NodeRequest::WatchLeadership(watch)) => {
-                self.context.watch_leadership(watch);
-            }
-            ReactorEvent::NodeRequest(NodeRequest::Stop) => self.server.stop(now),
+            ReactorEvent::NodeRequest(request) => self.handle_node_request(request),
+            // `disturb` has unpacked it.
+            ReactorEvent::Delayed(_) => {}
+        }
+    }
+
+    fn handle_node_request(&mut self, request: NodeRequest) {
+        let (now, context) = (self.context.now(), &mut *self.context);
+        match request {
+            NodeRequest::Submit(submission) => context.client.submit(now, submission),
+            NodeRequest::WatchLeadership(watch) => context.watch_leadership(watch),
+            NodeRequest::SetFaults(faults) => context.faults.set(faults, &context.sender),
+            NodeRequest::Stop => self.server.stop(now),
         }
     }
 
@@ -378,7 +390,10 @@ impl<'a> Reactor<'a> {
             Action::SetUserTimeout(id) => {
                 self.sockets.set_user_timeout(id, 2 * self.context.settings.election_timeout)
             }
-            Action::Close(id) => self.sockets.close(id),
+            Action::Close(id) => {
+                self.context.faults.remove(id);
+                self.sockets.close(id);
+            }
             Action::Dial { dial, address, with_keys } => {
                 self.sockets.dial(self.context, dial, address, with_keys);
             }
@@ -474,13 +489,5 @@ impl<'a> Reactor<'a> {
         }
         complete_status(status, vitals, self.context.settings.election_timeout);
         reply
-    }
-}
-
-/// Converts the I/O error of a failed dial to the error that the server gets.
-fn no_connection(error: &io::Error) -> NoConnection {
-    match error.kind() {
-        io::ErrorKind::ConnectionRefused => NoConnection::Refused,
-        _ => NoConnection::Failed(error.to_string()),
     }
 }

@@ -14,12 +14,14 @@ mod cluster;
 mod cluster_dir;
 mod control;
 mod endpoints;
+mod faults;
 mod leader_tracker;
 mod remote;
 mod show;
 
 use std::path::PathBuf;
 use std::process;
+use std::sync::Arc;
 use std::sync::mpsc::{self, Sender};
 use std::time::Duration;
 
@@ -37,6 +39,7 @@ use control::{ControlRequest, ControlSocket, ReplySender};
 
 pub(super) use background::BackgroundCluster;
 pub(super) use endpoints::default_endpoints;
+pub(super) use faults::decode as decode_faults;
 
 pub(crate) use control::ServerName;
 pub(crate) use remote::{DevJob, DevRemote, run as ask};
@@ -95,7 +98,8 @@ pub(crate) fn run(options: &DevOptions, output: &Printer) -> Result<(), Problem>
     }
     let mut cluster_dir =
         ClusterDir::open_or_create(options.dir.as_deref(), options.nodes, output)?;
-    cluster_dir.page = serve_live_page(&cluster_dir.addresses, output);
+    let (sender, events) = mpsc::channel();
+    cluster_dir.page = serve_live_page(&cluster_dir.addresses, sender.clone(), output);
     cluster_dir.reserve_etcd_port();
     if datadir::is_in_memory(&cluster_dir.dir) {
         output.write_note(&format!(
@@ -104,7 +108,6 @@ pub(crate) fn run(options: &DevOptions, output: &Printer) -> Result<(), Problem>
             cluster_dir.dir.display()
         ));
     }
-    let (sender, events) = mpsc::channel();
     stop_on_signal(sender.clone())?;
     let control = ControlSocket::listen(sender.clone())
         .inspect_err(|error| {
@@ -129,7 +132,11 @@ pub(crate) fn run(options: &DevOptions, output: &Printer) -> Result<(), Problem>
 }
 
 /// Serves the live page of the local cluster from this process, which outlives every server.
-fn serve_live_page(servers: &[Address], output: &Printer) -> Option<String> {
+fn serve_live_page(
+    servers: &[Address],
+    events: Sender<DevEvent>,
+    output: &Printer,
+) -> Option<String> {
     let first = servers.first()?.port().checked_add(PAGE_ABOVE)?;
     let ports = (first..=u16::MAX).take(PAGE_PORTS);
     let listeners =
@@ -137,7 +144,10 @@ fn serve_live_page(servers: &[Address], output: &Printer) -> Option<String> {
     let opened = match listeners {
         Some(listeners) => {
             let url = listeners.url();
-            let source = http::HttpSource { known: servers, ..http::HttpSource::default() };
+            let dev: http::DevControl =
+                Arc::new(move |line| control::handle_page_request(line, &events));
+            let source =
+                http::HttpSource { known: servers, dev: Some(dev), ..http::HttpSource::default() };
             http::start_http_server(vec![listeners], source, output).map(|()| url)
         }
         None => Err(Problem::new(Exit::Io, format!("no free port from {first} on"))),

@@ -4,9 +4,10 @@ mod invitation;
 mod joining;
 mod notices;
 mod show;
+mod stdin;
 mod systemd;
 
-use std::io::{self, IsTerminal, Read};
+use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
@@ -87,9 +88,8 @@ fn run_node(options: ServerOptions, output: &Printer, notices: &Notices) -> Resu
         }
     };
     let dir = server_data_dir(&options)?;
-    if options.until_stdin_closes {
-        exit_when_stdin_closes()?;
-    } else if datadir::is_in_memory(&dir) {
+    let faults = options.until_stdin_closes.then(stdin::follow_parent).transpose()?;
+    if !options.until_stdin_closes && datadir::is_in_memory(&dir) {
         notices.note(format!(
             "warning: {} is in memory (tmpfs): a power cut loses what it holds",
             dir.display()
@@ -116,6 +116,7 @@ fn run_node(options: ServerOptions, output: &Printer, notices: &Notices) -> Resu
         builder = builder.certificates(Arc::clone(certificates));
     }
     let node = with_default(notices.clone(), || builder.start(store)).map_err(problem)?;
+    faults.inspect(|faults| stdin::give_faults_to(faults, &node));
     *stop.lock().unwrap_or_else(PoisonError::into_inner) = Some(node.clone());
     if is_new_cluster {
         joining::offer_ticket(&node, selection.address(), notices);
@@ -159,6 +160,7 @@ fn serve_http(
         backup_dir: tuning.backup_dir.clone(),
         local_users: everybody.or_else(|| tuning.local_users.clone()).unwrap_or_default(),
         tls: certificates.map(|certificates| http::Tls { certificates, common_name_users }),
+        dev: None,
     };
     http::start_http_server(listeners, source, output)
 }
@@ -309,21 +311,4 @@ fn stop_on_signal(
     };
     signals::watch_signals(on_signal)
         .map_err(|error| Problem::new(Exit::Io, format!("cannot watch signals: {error}")))
-}
-
-/// Ends the server's process when standard input closes, which happens however the parent process
-/// ends.
-fn exit_when_stdin_closes() -> Result<(), Problem> {
-    let wait = || {
-        let mut byte = [0];
-        loop {
-            match io::stdin().read(&mut byte) {
-                Ok(1..) => {}
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Ok(_) | Err(_) => process::exit(0),
-            }
-        }
-    };
-    let spawned = thread::Builder::new().name("parent".into()).spawn(wait);
-    spawned.map(drop).map_err(|error| thread_problem(&error))
 }

@@ -32,6 +32,7 @@ use raft_etcd::Etcd;
 use raft_node::{LocalUsers, Node};
 use raft_protocol::Address;
 use raft_store::Store;
+use serde_json::Value;
 use tokio::runtime::Builder;
 
 use crate::errors::Problem;
@@ -46,8 +47,11 @@ use site::Site;
 pub(crate) use http_stream::Tls;
 pub(crate) use listen::{HttpListeners, bind, bind_health};
 
+/// Function that carries out a request of the live page to `raft dev`. It may block.
+pub(crate) type DevControl = Arc<dyn Fn(&str) -> Result<Value, Problem> + Send + Sync>;
+
 /// Server or cluster that HTTP requests are about.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct HttpSource<'a> {
     /// For one server: its address for other members, and the one that this machine can reach. Without
     /// them, there is only the live page of the cluster.
@@ -62,6 +66,8 @@ pub(crate) struct HttpSource<'a> {
     pub(crate) local_users: LocalUsers,
     /// Settings for clients that use TLS.
     pub(crate) tls: Option<Tls>,
+    /// Handler for the buttons that disturb the servers of a local cluster.
+    pub(crate) dev: Option<DevControl>,
 }
 
 /// Serves HTTP on these listeners until the process ends.
@@ -71,8 +77,8 @@ pub(crate) fn start_http_server(
     output: &Printer,
 ) -> Result<(), Problem> {
     let failed = |error: io::Error| Problem::new(Exit::Io, format!("cannot start HTTP: {error}"));
-    let HttpSource { own, node, known, backup_dir, local_users, tls } = source;
-    let app = App::new(own, known, backup_dir).map_err(failed)?;
+    let HttpSource { own, node, known, backup_dir, local_users, tls, dev } = source;
+    let app = App::new(own, known, backup_dir, dev).map_err(failed)?;
     let runtime =
         Builder::new_current_thread().enable_io().enable_time().build().map_err(failed)?;
     let notes = *output;

@@ -20,6 +20,7 @@ const FILES: &[(&str, &str, &str)] = &[
     ("/append.js", SCRIPT, include_str!("page/append.js")),
     ("/dom.js", SCRIPT, include_str!("page/dom.js")),
     ("/events.js", SCRIPT, include_str!("page/events.js")),
+    ("/faults.js", SCRIPT, include_str!("page/faults.js")),
     ("/logs.js", SCRIPT, include_str!("page/logs.js")),
     ("/members.js", SCRIPT, include_str!("page/members.js")),
     ("/plot.js", SCRIPT, include_str!("page/plot.js")),

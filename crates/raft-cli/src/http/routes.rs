@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
 use axum::extract::{Request, State};
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
@@ -24,7 +24,7 @@ use super::backups::BackupDir;
 use super::health::{PATIENCE, Readiness, create_client, own_status};
 use super::listen::{Content, HttpListeners};
 use super::monitor::ClusterMonitor;
-use super::{answers, host_check, login_check, metrics, page};
+use super::{DevControl, answers, host_check, login_check, metrics, page};
 use crate::commands::{append_result_json, member_object, members_object};
 use crate::errors::READ;
 use crate::select::join_addresses;
@@ -57,6 +57,7 @@ pub(super) struct App {
     watch: Arc<ClusterMonitor>,
     /// etcd's API, if this process runs a server.
     pub(super) etcd: Option<Arc<Etcd>>,
+    dev: Option<DevControl>,
 }
 
 impl App {
@@ -64,6 +65,7 @@ impl App {
         own: Option<(&Address, &Address)>,
         known: &[Address],
         backup_dir: Option<PathBuf>,
+        dev: Option<DevControl>,
     ) -> io::Result<Self> {
         let asked = own.map_or_else(|| known.to_vec(), |(_, endpoint)| vec![endpoint.clone()]);
         Ok(Self {
@@ -76,6 +78,7 @@ impl App {
             backups: backup_dir.map(BackupDir::new),
             watch: Arc::new(ClusterMonitor::new(own.map(|(address, _)| address), asked, known)),
             etcd: None,
+            dev,
         })
     }
 }
@@ -115,7 +118,25 @@ fn add_cluster_routes(router: Router<Arc<App>>, app: &App) -> Router<Arc<App>> {
     if let Some(own) = app.own.clone() {
         router = router.route("/v1/status", get(async move |app| get_status(&own, app).await));
     }
+    if let Some(dev) = app.dev.clone() {
+        router =
+            router.route("/v1/dev", post(async |headers, line| post_dev(dev, headers, line).await));
+    }
     page::add_page_routes(router)
+}
+
+/// Carries out the request of a button of `raft dev`.
+async fn post_dev(dev: DevControl, headers: HeaderMap, request: String) -> Response {
+    if let Some((status, what)) = host_check::cross_site_refusal(&headers) {
+        return answers::not_attempted_response(status, &what);
+    }
+    match tokio::task::spawn_blocking(move || dev(&request)).await {
+        Ok(answer) => answers::json_response(
+            StatusCode::OK,
+            answer.unwrap_or_else(|problem| problem.object()),
+        ),
+        Err(error) => answers::text_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
+    }
 }
 
 async fn get_metrics(State(app): State<Arc<App>>) -> Response {

@@ -14,11 +14,12 @@ use std::{env, io, thread};
 use anstream::stream::RawStream;
 use anstream::{AutoStream, ColorChoice};
 use anstyle::{AnsiColor, Style};
+use raft_node::Faults;
 use raft_protocol::Address;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::DevEvent;
 use super::cluster_dir::ClusterDir;
+use super::{DevEvent, faults};
 use crate::commands::server::PRINT_BYTES_ON_TERMINAL;
 use crate::errors::Problem;
 use crate::exit::Exit;
@@ -33,6 +34,8 @@ const LOG_BYTES_MAX: u64 = 8 << 20;
 /// Running process of a server in the local cluster.
 pub(super) struct ServerProcess {
     pub(super) pid: u32,
+    pub(super) is_paused: bool,
+    pub(super) faults: Faults,
     /// Standard input of the server, which ends when this closes.
     stdin: Option<ChildStdin>,
     /// Receives one message when the process has ended and all its output is shown.
@@ -102,12 +105,35 @@ impl ServerProcess {
             let _ = sender.send(());
         };
         thread::Builder::new().spawn(reap).map_err(failed)?;
-        Ok(Self { pid, stdin, ended })
+        Ok(Self { pid, is_paused: false, faults: Faults::default(), stdin, ended })
     }
 
     /// Closes the server's standard input, which tells it to end.
     pub(super) fn close_stdin(&mut self) {
         drop(self.stdin.take());
+        self.set_paused(false);
+    }
+
+    /// Stops the process with SIGSTOP, or lets it continue.
+    pub(super) fn set_paused(&mut self, is_paused: bool) {
+        if std::mem::replace(&mut self.is_paused, is_paused) != is_paused {
+            self.signal(if is_paused { Signal::STOP } else { Signal::CONT });
+        }
+    }
+
+    /// Tells the server its faults. A paused server does not read, so it gets them when it continues.
+    pub(super) fn send_faults(&mut self, is_slow: bool) {
+        self.faults.is_slow = is_slow;
+        if let Some(stdin) = self.stdin.as_mut().filter(|_| !self.is_paused) {
+            // The end of the process is reported elsewhere.
+            let _ = stdin.write_all(&[faults::encode(self.faults)]);
+        }
+    }
+
+    fn signal(&self, signal: Signal) {
+        if let Some(pid) = i32::try_from(self.pid).ok().and_then(Pid::from_raw) {
+            let _ = kill_process(pid, signal);
+        }
     }
 
     /// Waits for the end of the server's process until `deadline`. Returns `false` if it still
@@ -119,9 +145,7 @@ impl ServerProcess {
 
     /// Kills the server's process and waits for its end.
     pub(super) fn kill(&self) {
-        if let Some(pid) = i32::try_from(self.pid).ok().and_then(Pid::from_raw) {
-            let _ = kill_process(pid, Signal::KILL);
-        }
+        self.signal(Signal::KILL);
         let _ = self.ended.recv();
     }
 }

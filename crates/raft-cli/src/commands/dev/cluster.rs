@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use super::children::{ServerExit, ServerProcess, format_server_line};
 use super::cluster_dir::ClusterDir;
 use super::control::{ControlRequest, ReplySender};
+use super::faults::{self, FaultChange};
 use super::leader_tracker::{LeaderNews, LeaderTracker};
 use super::show::{self, KEYS, command_line, show_started_cluster};
 use super::{DevEvent, ManagedServer, endpoints};
@@ -47,6 +48,8 @@ pub(super) struct DevCluster {
     /// Output of servers before the cluster is ready, shown only if startup fails. `None`
     /// afterwards.
     early: Option<Vec<(Address, String)>>,
+    /// The servers run in slow motion.
+    is_slow: bool,
 }
 
 impl DevCluster {
@@ -70,6 +73,7 @@ impl DevCluster {
             ids,
             leader_tracker,
             early,
+            is_slow: false,
         }
     }
 
@@ -136,12 +140,13 @@ impl DevCluster {
         let Some(server) = self.servers.get_mut(at) else {
             return Err(Problem::new(Exit::NotFound, "no such server"));
         };
-        let child = ServerProcess::start(
+        let mut child = ServerProcess::start(
             &self.cluster_dir,
             &server.address,
             self.election_timeout,
             &self.events,
         )?;
+        child.send_faults(self.is_slow);
         let pid = child.pid;
         server.child = Some(child);
         server.is_stopping = false;
@@ -249,6 +254,7 @@ impl DevCluster {
     fn handle_control_request(&mut self, want: ControlRequest, answer: ReplySender) {
         let done = match want {
             ControlRequest::Servers => Ok(self.servers_object()),
+            ControlRequest::Faults(change) => self.change_faults(change),
             ControlRequest::Kill(server) => self.kill_server(&server),
             ControlRequest::Restart(server) => match self.restart_server(&server, &answer) {
                 Ok(Some(started)) => Ok(started),
@@ -262,6 +268,14 @@ impl DevCluster {
         };
         // The terminal that asked may have disconnected.
         drop(answer.send(done));
+    }
+
+    fn change_faults(&mut self, change: FaultChange) -> Result<Value, Problem> {
+        let text = faults::change(change, &mut self.servers, &mut self.is_slow)?;
+        text.iter().for_each(|text| self.show_with_time(text));
+        let mut object = faults::faults_object(&self.servers, self.is_slow);
+        object["done"] = text.into();
+        Ok(object)
     }
 
     fn servers_object(&self) -> Value {

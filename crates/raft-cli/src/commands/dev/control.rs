@@ -17,6 +17,7 @@ use std::{env, process, thread};
 use raft_protocol::Address;
 use serde_json::{Value, json};
 
+use super::faults::FaultChange;
 use super::{DevEvent, endpoints};
 use crate::args::address;
 use crate::commands::ask::Ask;
@@ -71,6 +72,7 @@ pub(super) enum ControlRequest {
     Kill(String),
     Restart(String),
     Add,
+    Faults(FaultChange),
 }
 
 /// Channel for the answer to a request.
@@ -185,11 +187,23 @@ fn serve_control_request(stream: &UnixStream, events: &Sender<DevEvent>) {
     let _ = writeln!(stream, "{answer}");
 }
 
+/// Answers a request of the live page. It can only ask for what its buttons do.
+pub(super) fn handle_page_request(line: &str, events: &Sender<DevEvent>) -> Result<Value, Problem> {
+    let request: Value = serde_json::from_str(line).unwrap_or_default();
+    match request.get("ask").and_then(Value::as_str) {
+        Some("faults" | "kill" | "restart" | "pause" | "cut" | "heal" | "slow" | "normal") => {
+            handle_control_request(line, events)
+        }
+        _ => Err(Problem::usage("the live page cannot ask for this")),
+    }
+}
+
 fn handle_control_request(line: &str, events: &Sender<DevEvent>) -> Result<Value, Problem> {
     let request: Value = serde_json::from_str(line)
         .map_err(|error| Problem::usage(format!("invalid request: {error}")))?;
     let field = |name: &str| request.get(name).and_then(Value::as_str).unwrap_or_default();
     let who = || ServerName::parse(field("server"));
+    let change = |change| ask_cluster_thread(ControlRequest::Faults(change), events);
     match field("ask") {
         "ls" => Ok(add_statuses(ask_cluster_thread(ControlRequest::Servers, events)?)),
         "kill" => {
@@ -207,6 +221,12 @@ fn handle_control_request(line: &str, events: &Sender<DevEvent>) -> Result<Value
             Ok(json!({ "server": server, "log": log }))
         }
         "add" => ask_cluster_thread(ControlRequest::Add, events),
+        "faults" => change(FaultChange::None),
+        "pause" => change(FaultChange::Pause(resolve_server_name(&who()?, events)?)),
+        "cut" => change(FaultChange::Cut(resolve_server_name(&who()?, events)?)),
+        "heal" => change(FaultChange::Heal),
+        "slow" => change(FaultChange::Slow(true)),
+        "normal" => change(FaultChange::Slow(false)),
         other => Err(Problem::usage(format!("unknown request '{other}'"))),
     }
 }

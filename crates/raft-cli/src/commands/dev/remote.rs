@@ -1,4 +1,4 @@
-//! `raft dev ls|kill|restart|add|logs`: controls a local cluster that runs in another terminal.
+//! `raft dev ls`, `kill` and the other verbs: control a local cluster that runs in another terminal.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -27,6 +27,10 @@ pub(crate) enum DevJob {
     Ls,
     Kill(ServerName),
     Restart(ServerName),
+    Pause(ServerName),
+    Cut(ServerName),
+    Heal,
+    Slow { is_on: bool },
     Add,
     Logs(ServerName),
 }
@@ -39,6 +43,10 @@ pub(crate) fn run(remote: &DevRemote, output: &Printer) -> Result<(), Problem> {
         DevJob::Ls => ("ls", None),
         DevJob::Kill(who) => ("kill", Some(who)),
         DevJob::Restart(who) => ("restart", Some(who)),
+        DevJob::Pause(who) => ("pause", Some(who)),
+        DevJob::Cut(who) => ("cut", Some(who)),
+        DevJob::Heal => ("heal", None),
+        DevJob::Slow { is_on } => (if *is_on { "slow" } else { "normal" }, None),
         DevJob::Add => ("add", None),
         DevJob::Logs(who) => ("logs", Some(who)),
     };
@@ -66,6 +74,9 @@ pub(crate) fn run(remote: &DevRemote, output: &Printer) -> Result<(), Problem> {
             let process = answer.get("process").and_then(Value::as_u64).unwrap_or_default();
             let line = format!("started {}, process {process}", text("server"));
             output.write_line(&line, answer.clone())
+        }
+        DevJob::Pause(_) | DevJob::Cut(_) | DevJob::Heal | DevJob::Slow { .. } => {
+            output.write_line(text("done"), answer.clone())
         }
         DevJob::Add => output.write_line(&format!("added {}", text("server")), answer.clone()),
         DevJob::Logs(_) => show_server_log(Path::new(text("log")), output),

@@ -3,6 +3,7 @@
 import { startAppending } from "./append.js";
 import { byId, setText } from "./dom.js";
 import { showEvents } from "./events.js";
+import { showFaults } from "./faults.js";
 import { Logs } from "./logs.js";
 import { showMembers, showStore, showSummary } from "./members.js";
 import { latencyPlot, ratePlot } from "./plot.js";
@@ -27,6 +28,7 @@ function draw() {
   showSummary(state);
   showMembers(state);
   showStore(state);
+  showFaults(state);
   ring.show(state);
   logs.show(state);
   for (const plot of plots) plot.show(state);
