@@ -260,6 +260,12 @@ pub(crate) enum Verb {
     Secret,
     /// Run a test cluster on this machine
     Dev(DevArgs),
+    /// Learn Raft in a browser: replay runs of this program, with an explanation of each event
+    Learn {
+        /// Write the page to this file instead of serving it; it works without a network
+        #[arg(long, value_name = "FILE")]
+        write: Option<PathBuf>,
+    },
     /// Measure the throughput and latency of a cluster
     Bench(BenchArgs),
     /// Test simulated clusters with random faults; exit code 1 if a run fails

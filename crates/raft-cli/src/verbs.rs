@@ -14,10 +14,10 @@ use crate::args::{
     SnapshotVerb, TicketArgs, TxnArgs, UpgradeVerb, UserVerb, Verb, WatchArgs, address, addresses,
 };
 use crate::commands::{
-    Ask, BenchOptions, DevJob, DevOptions, DevRemote, Get, InputSource, LogJob, LogOptions, MapJob,
-    MemberJob, ParsedCommand, RecoverOptions, RestoreOptions, ServerName, ServerOptions,
-    SimOptions, SnapshotFileJob, StatusOptions, TICKET_VALID, Target, TicketOptions, UserJob,
-    permissions,
+    Ask, BenchOptions, DevJob, DevOptions, DevRemote, Get, InputSource, LearnOptions, LogJob,
+    LogOptions, MapJob, MemberJob, ParsedCommand, RecoverOptions, RestoreOptions, ServerName,
+    ServerOptions, SimOptions, SnapshotFileJob, StatusOptions, TICKET_VALID, Target, TicketOptions,
+    UserJob, permissions,
 };
 use crate::environment;
 use crate::errors::Problem;
@@ -88,6 +88,7 @@ pub(crate) fn command_for_verb(verb: Verb) -> Result<ParsedCommand, Problem> {
         Verb::Log(verb) => ParsedCommand::Log(log_options(verb)?),
         Verb::Dev(args) => dev_command(args)?,
         Verb::Bench(args) => ParsedCommand::Bench(bench_options(args)?),
+        Verb::Learn { write } => ParsedCommand::Learn(LearnOptions { write }),
         Verb::Sim(args) => ParsedCommand::Sim(SimOptions { args }),
     })
 }

@@ -5,6 +5,7 @@ pub(crate) mod ask;
 mod bench;
 mod dev;
 mod input;
+mod learn;
 mod log;
 mod manual;
 mod map;
@@ -38,6 +39,7 @@ pub(crate) use ask::{Ask, Target};
 pub(crate) use bench::BenchOptions;
 pub(crate) use dev::{DevJob, DevOptions, DevRemote, ServerName};
 pub(crate) use input::InputSource;
+pub(crate) use learn::LearnOptions;
 pub(crate) use log::{LogJob, LogOptions};
 pub(crate) use map::{Get, MapJob};
 pub(crate) use member::{MemberJob, members_object};
@@ -73,6 +75,7 @@ pub(crate) enum ParsedCommand {
     Login { ticket: String },
     Dev(DevOptions),
     DevRemote(DevRemote),
+    Learn(LearnOptions),
     Bench(BenchOptions),
     Sim(SimOptions),
     Completions(Shell),
@@ -114,6 +117,7 @@ impl ParsedCommand {
             Self::Ticket(options) => ticket::create(&options, output),
             Self::Login { ticket } => ticket::log_in(&ticket, secret_file, output),
             Self::Dev(options) => dev::run(&options, output),
+            Self::Learn(options) => learn::run(&options, output),
             Self::Bench(options) => bench::run(&options, output),
             Self::Sim(options) => sim::run(&options, output),
             Self::Completions(shell) => manual::write_completions(shell, output),
@@ -147,6 +151,7 @@ impl ParsedCommand {
             | Self::Login { .. }
             | Self::Dev(_)
             | Self::DevRemote(_)
+            | Self::Learn(_)
             | Self::Sim(_)
             | Self::Completions(_)
             | Self::Man { .. } => None,

@@ -14,6 +14,7 @@ mod connection_limit;
 mod health;
 mod host_check;
 mod http_stream;
+mod learn;
 mod listen;
 mod login_check;
 mod metrics;
@@ -45,6 +46,7 @@ use routes::App;
 use site::Site;
 
 pub(crate) use http_stream::Tls;
+pub(crate) use learn::{learn_page, serve_learn_page};
 pub(crate) use listen::{HttpListeners, bind, bind_health};
 
 /// Function that carries out a request of the live page to `raft dev`. It may block.

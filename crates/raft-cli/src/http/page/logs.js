@@ -7,6 +7,7 @@ import { make, setTerm, setText } from "./dom.js";
 const NAME_WIDTH = 90;
 const ENTRY_WIDTH = 104;
 const ENTRY_WIDTH_NARROW = 68;
+const ENTRY_WIDTH_MIN = 62;
 
 /** When more arrive at once, none of them is made much of. */
 const FRESH_MAX = 4;
@@ -35,8 +36,17 @@ export class Logs {
     const name = this.body.querySelector("th")?.offsetWidth || NAME_WIDTH;
     const room = this.frame.clientWidth - name - 1;
     const count = Math.max(1, Math.floor(room / (narrow ? ENTRY_WIDTH_NARROW : ENTRY_WIDTH)));
-    const width = Math.floor(room / count);
-    const indexes = shownIndexes(state, count);
+    this.showIndexes(state, shownIndexes(state, count), Math.floor(room / count));
+  }
+
+  /** Shows all entries. The frame scrolls if they need more room. */
+  showAll(state) {
+    const indexes = Array.from({ length: Math.max(1, state.highest("last_index")) }, (_, place) => place + 1);
+    const room = this.frame.clientWidth - (this.body.querySelector("th")?.offsetWidth || NAME_WIDTH) - 1;
+    this.showIndexes(state, indexes, Math.min(ENTRY_WIDTH, Math.max(ENTRY_WIDTH_MIN, Math.floor(room / indexes.length))));
+  }
+
+  showIndexes(state, indexes, width) {
     this.showNumbers(indexes, width);
     const wanted = new Set(state.members.map((member) => member.address));
     for (const [address, row] of this.rows) {
@@ -74,9 +84,9 @@ export class Logs {
 
   showRow(row, member, indexes, width) {
     const status = member.status;
-    const silent = Boolean(member.error);
+    const silent = member.error === "down" ? "down" : member.error && "no answer";
     row.line.dataset.address = member.address;
-    setText(row.marks, silent ? "no answer" : status ? `${status.last_index} entries` : "asking");
+    setText(row.marks, silent || (status ? `${status.last_index} entries` : "asking"));
     keyed(row.line, row.cells, indexes, () => make("td", "", make("div", "entry"), make("div", "flag", make("span"))));
     const entries = new Map(member.tail.map((entry) => [entry[0], entry]));
     const arrived = row.last === null ? 0 : (status?.last_index ?? 0) - row.last;
@@ -138,7 +148,7 @@ function fill(cell, index, entry, member) {
       setTerm(box, term);
       const [head, words] = labels(term, kind, text);
       box.replaceChildren(make("i", "", head), make("b", "", words || "…"));
-      box.title = `index ${index}, term ${term}, ${kind}, ${size} bytes${text ? `: ${text}` : ""}`;
+      box.title = `index ${index}, term ${term}, ${kind}${size === undefined ? "" : `, ${size} bytes`}${text ? `: ${text}` : ""}`;
     } else {
       const [words, title] = HIDDEN[state] ?? [];
       box.replaceChildren(...(words ? [make("b", "", words)] : []));

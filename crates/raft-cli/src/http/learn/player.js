@@ -1,0 +1,112 @@
+// The position in a run, and how it moves: by events, or with the time.
+
+import { isStill } from "./dom.js";
+
+/** Longest time for the way to the next event, and the time to read a character, in milliseconds. */
+const STEP_MS = 1600;
+const READING_MS = 45;
+
+/** A step shows a millisecond of the run for at most this many milliseconds. */
+const SLOWDOWN_MAX = 60;
+
+export class Player {
+  /** `show` is called after each change. */
+  constructor(show) {
+    this.show = show;
+    this.isPlaying = false;
+    /** Milliseconds of the run for each real one; 0 plays event by event. */
+    this.speed = 0;
+    /** Number of the present movement. An older one ends. */
+    this.movement = 0;
+  }
+
+  load(run, place = run.first) {
+    this.run = run;
+    this.goToEvent(place);
+  }
+
+  get isAtEnd() {
+    return this.place >= this.run.events.length - 1;
+  }
+
+  pause() {
+    this.movement += 1;
+    this.isPlaying = false;
+    this.target = null;
+  }
+
+  goToEvent(place) {
+    this.pause();
+    this.set(this.run.events[place]?.at ?? this.run.begin, place);
+  }
+
+  goToTime(time) {
+    this.pause();
+    this.set(time, this.run.eventAt(time));
+  }
+
+  set(time, place) {
+    Object.assign(this, { time, place });
+    this.show();
+  }
+
+  back() {
+    this.goToEvent(Math.max(0, this.place - 1));
+  }
+
+  /** Moves to the next event. If such a move is under way, it is completed at once. */
+  next() {
+    if (this.target !== null) return this.goToEvent(this.target);
+    this.pause();
+    this.step();
+  }
+
+  play() {
+    if (this.isAtEnd) this.goToEvent(this.run.first);
+    this.pause();
+    this.isPlaying = true;
+    this.show();
+    if (!this.speed) return this.playEvents();
+    const [from, duration] = [this.time, (this.run.end - this.time) / this.speed];
+    this.animate(duration, (part) => {
+      const time = from + part * (this.run.end - from);
+      this.set(time, Math.max(this.place, this.run.eventAt(time)));
+    }, () => this.goToTime(this.run.end));
+  }
+
+  playEvents() {
+    if (this.isAtEnd) return this.goToEvent(this.place);
+    this.step(() => {
+      const { text } = this.run.events[this.place];
+      this.animate(1000 + READING_MS * text.length, () => {}, () => this.playEvents());
+    });
+  }
+
+  /** Shows the time up to the next event, and then the event. */
+  step(done = () => {}) {
+    if (this.isAtEnd) return;
+    const [from, target] = [this.time, this.place + 1];
+    const length = this.run.events[target].at - from;
+    this.target = target;
+    const duration = isStill() ? 0 : Math.min(STEP_MS, length * SLOWDOWN_MAX);
+    // The movement slows down at its end, where the messages that cause the event are under way.
+    this.animate(duration, (part) => this.set(from + length * (1 - (1 - part) ** 3), this.place), () => {
+      this.target = null;
+      this.set(from + length, target);
+      done();
+    });
+  }
+
+  /** Calls `move` with shares from 0 to 1 for some milliseconds, and then `done`. */
+  animate(duration, move, done) {
+    const [movement, begin] = [this.movement, performance.now()];
+    const frame = () => {
+      if (movement !== this.movement) return;
+      const passed = performance.now() - begin;
+      if (passed >= duration) return done();
+      move(passed / duration);
+      requestAnimationFrame(frame);
+    };
+    frame();
+  }
+}

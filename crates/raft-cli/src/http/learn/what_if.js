@@ -1,0 +1,111 @@
+// Actions of the reader. The program runs the simulator again, with the actions so far and the new one.
+
+import { byId, make, setText } from "./dom.js";
+import { connectionOf, Run } from "./run.js";
+
+/** A button that calls `click`. */
+export function button(text, click, className = "quiet") {
+  const element = make("button", className, text);
+  element.addEventListener("click", click);
+  return element;
+}
+
+/** Describes the end of a run: the leader, and the fate of each command. */
+function outcome(run, begin) {
+  const { members } = run.stateAt(run.end);
+  const leader = members.find(({ status }) => status.role === "leader");
+  const committed = members.flatMap(({ status, tail }) => tail.slice(0, status.commit_index).map(([, , , text]) => text));
+  const commands = run.actions.filter(([at, action]) => at >= begin && action.startsWith("command "));
+  const fates = commands.map(([, action]) => action.split(" ")[2])
+    .map((command) => ` "${command}" is ${committed.includes(command) ? "" : "not "}committed.`);
+  const state = leader ? `${leader.address} leads term ${leader.status.term} with a majority, so the cluster works.`
+    : "there is no leader, so the cluster accepts no commands.";
+  return `Five seconds later, ${state}${fates.join("")} You can act again.`;
+}
+
+export class WhatIf {
+  /** `load` is called with each new run. */
+  constructor(player, load) {
+    this.player = player;
+    this.load = load;
+    byId("target").addEventListener("change", () => this.select(byId("target").value));
+  }
+
+  /** Offers the servers and connections of a lesson. */
+  offer(lesson, servers) {
+    this.lesson = lesson;
+    this.selected = null;
+    const pairs = servers.flatMap((one) => servers.filter((other) => other > one).map((other) => [one, other]));
+    byId("target").replaceChildren(
+      ...servers.map((one) => new Option(`server n${one}`, one)),
+      ...pairs.map(([one, other]) => new Option(`connection n${one}–n${other}`, connectionOf(one, other))));
+  }
+
+  select(target) {
+    this.selected = byId("target").value = target;
+    this.player.pause();
+    this.player.show();
+  }
+
+  /** Shows the buttons for the selected server or connection. */
+  show() {
+    const actions = this.possibleActions(byId("target").value);
+    const key = actions.join();
+    if (key === this.shown) return;
+    this.shown = key;
+    const list = byId("actions");
+    const hadFocus = list.contains(document.activeElement);
+    list.replaceChildren(...actions.map(([text, action]) => button(text, () => this.act(action))));
+    if (hadFocus) list.firstChild.focus();
+  }
+
+  possibleActions(target) {
+    const { run, time } = this.player;
+    const faults = run.faultsAt(time);
+    const heal = faults.size ? [["Repair all connections", "heal"]] : [];
+    if (target.includes(" ")) {
+      const fault = faults.get(target);
+      const cut = fault === "cut" ? [] : [["Cut", `cut ${target}`]];
+      return [...cut, fault ? ["Repair", `repair ${target}`] : ["Slow down", `slow ${target}`], ...heal];
+    }
+    const { error, timeout } = run.stateAt(time).members[target - 1];
+    if (error) return [["Restart", `restart ${target}`], ...heal];
+    const number = 1 + run.actions.filter(([at, action]) => at <= time && action.includes(" y=")).length;
+    return [
+      ["Kill", `kill ${target}`],
+      ["Cut off", `isolate ${target}`],
+      ["Give it a command", `command ${target} y=${number}`],
+      ...(timeout ? [["Let its timer run out", `timeout ${target}`]] : []),
+      ...heal,
+    ];
+  }
+
+  async act(action) {
+    this.player.pause();
+    const { run: old, place } = this.player;
+    const time = Math.floor(this.player.time);
+    const actions = [...old.actions.filter(([at]) => at <= time), [time, action]];
+    const { name: lesson, seed, servers } = this.lesson;
+    try {
+      const response = await fetch("/run", {
+        method: "POST",
+        // A form of another site cannot send this type.
+        headers: { "content-type": "application/octet-stream" },
+        body: JSON.stringify({ lesson, seed, actions }),
+      });
+      const answer = await response.json();
+      setText(byId("problem"), answer.error?.what ?? "");
+      if (answer.error) return;
+      // The past keeps its explanations. Its sentences come from the new run, because they may tell the fate of an entry.
+      const isSame = (one, other) => one.at === other.at && (one.text.startsWith(other.text) || other.text.startsWith(one.text));
+      const past = old.events.slice(0, place + 1).map((told) => answer.events.find((event) => isSame(event, told)) ?? told);
+      const later = answer.events.filter((event) => event.at >= time && !past.includes(event));
+      const end = { at: answer.end, host: null, rule: null, text: outcome(new Run(answer, servers), this.lesson.run.begin) };
+      const run = new Run({ ...answer, events: [...past, ...later, end] }, servers);
+      run.first = Math.min(old.first, past.length);
+      this.load(run, past.length);
+    } catch {
+      setText(byId("problem"), "The program does not answer. Start it again: raft learn");
+    }
+  }
+}
