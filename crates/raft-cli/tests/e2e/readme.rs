@@ -146,6 +146,16 @@ impl Terminals {
             self.exported.push((name.to_owned(), value.trim_matches('\'').to_owned()));
         } else if shown == "raft dev" {
             self.start_dev();
+        } else if shown == "raft learn" {
+            // The tests of the page open it. It ends when it is dropped.
+            let process = Process::spawn(self.command(&line), &line, &self.scene.record("learn"));
+            let first = process.wait("the address", |seen| seen.out.first().cloned());
+            let first = String::from_utf8_lossy(&first);
+            assert_eq!(
+                normalized(first.trim(), true),
+                normalized(expected.trim(), true),
+                "{place}"
+            );
         } else if line.starts_with("raft -c ") {
             self.start_server(place, &line);
         } else {

@@ -103,10 +103,41 @@ impl Browser {
 
     /// Selects the dark colour scheme.
     pub(crate) fn prefer_dark(&self) {
-        let features = json!([{ "name": "prefers-color-scheme", "value": "dark" }]);
-        let params = json!({ "features": features });
-        let command = json!({ "cmd": "Emulation.setEmulatedMedia", "params": params });
-        self.post("/goog/cdp/execute", &command);
+        self.prefer(&[("prefers-color-scheme", "dark")]);
+    }
+
+    /// Sets the preferences of the user, as names and values of media features.
+    pub(crate) fn prefer(&self, features: &[(&str, &str)]) {
+        let features: Value =
+            features.iter().map(|(name, value)| json!({ "name": name, "value": value })).collect();
+        self.emulate("setEmulatedMedia", &json!({ "features": features }));
+    }
+
+    /// Gives the page the size of a phone.
+    pub(crate) fn use_phone(&self) {
+        let size = json!({ "width": 390, "height": 844, "deviceScaleFactor": 1, "mobile": true });
+        self.emulate("setDeviceMetricsOverride", &size);
+    }
+
+    fn emulate(&self, command: &str, params: &Value) {
+        self.post(
+            "/goog/cdp/execute",
+            &json!({ "cmd": format!("Emulation.{command}"), "params": params }),
+        );
+    }
+
+    /// Presses a key in the element that has the focus.
+    pub(crate) fn key(&self, key: char) {
+        let actions = ["keyDown", "keyUp"].map(|kind| json!({ "type": kind, "value": key }));
+        self.post(
+            "/actions",
+            &json!({ "actions": [{ "type": "key", "id": "keys", "actions": actions }] }),
+        );
+    }
+
+    /// Clicks the middle of an element.
+    pub(crate) fn click(&self, element: &str) {
+        self.post(&format!("{}/click", self.find(element)), &json!({}));
     }
 
     /// Waits until an expression is true in the page. It is evaluated again after each change, and
@@ -143,10 +174,14 @@ impl Browser {
 
     /// Types text into an element.
     pub(crate) fn press(&self, element: &str, keys: &str) {
+        self.post(&format!("{}/value", self.find(element)), &json!({ "text": keys }));
+    }
+
+    /// Returns the path of an element in the protocol.
+    fn find(&self, element: &str) -> String {
         let found = self.post("/element", &json!({ "using": "css selector", "value": element }));
         let id = found.as_object().and_then(|found| found.values().next()).expect("an element");
-        let id = id.as_str().expect("an id");
-        self.post(&format!("/element/{id}/value"), &json!({ "text": keys }));
+        format!("/element/{}", id.as_str().expect("an id"))
     }
 
     /// The errors and warnings of the browser so far.

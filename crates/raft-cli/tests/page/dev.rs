@@ -75,7 +75,7 @@ impl Drop for Dev {
 }
 
 /// The program with a clean environment and a temporary directory.
-fn raft(dir: &TempDir, args: &[&str]) -> Command {
+pub(crate) fn raft(dir: &TempDir, args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_raft"));
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("RAFT_")) {
         command.env_remove(name);
@@ -125,6 +125,72 @@ fn the_live_page_works_while_servers_are_killed() {
     assert_eq!(browser.run("return document.body.dataset.lost ?? null"), serde_json::Value::Null);
     assert_eq!(browser.complaints(), Vec::<String>::new());
     browser.screenshot("raft-dev.png");
+}
+
+#[test]
+fn buttons_and_commands_disturb_the_servers() {
+    let Some(browser) = Browser::open() else { return };
+    let dev = Dev::start();
+    browser.go(&dev.url);
+    let wait_for_followers = || {
+        browser.until(
+            "document.querySelector('#members tr[data-role=leader]')
+             && document.querySelectorAll('#members tr[data-role=follower]').length === 2",
+        );
+    };
+    let press = |label: &str| {
+        let button = format!("#faults [aria-label=\"{label}\"]");
+        browser.until(&format!("document.querySelector('{button}')"));
+        browser.click(&button);
+    };
+    let wait_for_other_leader = |old: &str| {
+        browser.until(&format!(
+            "document.querySelector('#members tr[data-role=leader]:not([data-address=\"{old}\"])')"
+        ));
+    };
+    for (button, state) in [("Cut off", "cut off"), ("Pause", "paused")] {
+        wait_for_followers();
+        let old = leader_on(&browser);
+        press(&format!("{button} {old}"));
+        browser.until(&format!(
+            "document.querySelector('#faults [data-state=\"{state}\"] b')?.textContent === '{old}'"
+        ));
+        wait_for_other_leader(&old);
+        assert_eq!(faint_texts(&browser), "");
+        browser.click("#heal");
+        browser.until(&format!(
+            "document.querySelector('#members tr[data-address=\"{old}\"][data-role=follower]')"
+        ));
+    }
+
+    wait_for_followers();
+    let old = leader_on(&browser);
+    assert!(dev.raft(&["dev", "slow"]).starts_with("slow motion"));
+    press(&format!("Kill {old}"));
+    // Without slow motion, a candidate wins between two pictures.
+    browser.until("document.querySelector('#members tr[data-role$=candidate]')");
+    wait_for_other_leader(&old);
+    press(&format!("Pause {old}"));
+    browser.until(&format!(
+        "document.querySelector('#fault-problem').textContent === '{old} is not running'"
+    ));
+    dev.raft(&["dev", "slow", "--off"]);
+    press(&format!("Restart {old}"));
+    wait_for_followers();
+    dev.raft(&["put", "beer", "cold"]);
+    assert_eq!(browser.complaints(), Vec::<String>::new());
+    browser.screenshot("raft-dev-faults.png");
+}
+
+#[test]
+fn other_sites_cannot_disturb_the_servers() {
+    let dev = Dev::start();
+    let head =
+        "POST /v1/dev HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/octet-stream\r\n";
+    let foreign = format!("{head}Sec-Fetch-Site: cross-site\r\n");
+    assert_eq!(http::send(dev.port(), &foreign, r#"{"ask":"kill","server":"n1"}"#).status, 403);
+    let logs = http::send(dev.port(), head, r#"{"ask":"logs","server":"n1"}"#).json();
+    assert_eq!(logs["error"]["what"], "the live page cannot ask for this");
 }
 
 /// Kills the leader, and compares the votes in the drawing with the votes in the list of events.

@@ -6,6 +6,7 @@ mod cluster;
 mod contrast;
 mod dev;
 mod http;
+mod learn;
 #[path = "../e2e/support/ports.rs"]
 mod ports;
 
