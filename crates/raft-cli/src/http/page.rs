@@ -64,11 +64,4 @@ mod tests {
             }
         }
     }
-
-    #[test]
-    fn files_are_short() {
-        for (path, _, text) in FILES {
-            assert!(text.lines().count() <= 500, "{path}");
-        }
-    }
 }

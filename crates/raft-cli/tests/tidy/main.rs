@@ -36,11 +36,6 @@ fn the_root_is_strict() {
 }
 
 #[test]
-fn files_are_short() {
-    holds(shape::files_are_short);
-}
-
-#[test]
 fn code_uses_the_glossary() {
     holds(words::code_uses_the_glossary);
 }

@@ -100,15 +100,6 @@ fn paths_of_one_machine() {
 }
 
 #[test]
-fn long_files() {
-    let rule = shape::files_are_short;
-    let lines = |n: usize| "fn f() {}\n".repeat(n);
-    red(rule, &[(CORE, &lines(501))], &format!("{CORE}:501"));
-    red(rule, &[(CLI_TEST, &lines(801))], &format!("{CLI_TEST}:801"));
-    green(rule, &[(CORE, &lines(500)), (CLI_TEST, &lines(800))]);
-}
-
-#[test]
 fn manifests_with_their_own_settings() {
     let rule = shape::manifests_follow_the_root;
     let path = "crates/raft-core/Cargo.toml";

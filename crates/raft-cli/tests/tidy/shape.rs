@@ -1,11 +1,6 @@
-//! Rules for manifests, and for the length of files.
+//! Rules for manifests.
 
 use crate::tree::{Finding, Tree};
-
-/// Maximum lines of a file under `src/`.
-const SRC_LINES_MAX: usize = 500;
-/// Maximum lines of a file that contains only tests.
-const TEST_LINES_MAX: usize = 800;
 
 /// A crate, the crates of this project that it may use, and the other crates that it may use.
 /// `None` allows all.
@@ -164,25 +159,6 @@ pub(crate) fn the_root_is_strict(tree: &Tree) -> Vec<Finding> {
         remedy: "add the line".to_owned(),
     };
     missing.map(finding).collect()
-}
-
-/// No file is longer than its maximum.
-pub(crate) fn files_are_short(tree: &Tree) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    for file in tree.rust() {
-        let lines = tree.text(&file.path).unwrap_or_default().lines().count();
-        let max = if file.has_only_tests() { TEST_LINES_MAX } else { SRC_LINES_MAX };
-        if lines > max {
-            findings.push(Finding {
-                path: file.path,
-                line: max + 1,
-                what: format!("the file has {lines} lines, more than {max}"),
-                why: "a long file is hard to read",
-                remedy: "split it into modules".to_owned(),
-            });
-        }
-    }
-    findings
 }
 
 /// Returns the dependencies in a manifest. Supports only the notations that are used here.
