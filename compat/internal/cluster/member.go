@@ -1,0 +1,166 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// Member is one machine with its server.
+type Member struct {
+	Name    string
+	index   int
+	cluster *Cluster
+	probe   *clientv3.Client
+	server  *process // nil while the server is meant to be down
+	tracer  *process // nil unless the disk is stalled
+	cuts    []string // addresses that get no packets from this member
+}
+
+// URL returns the address for etcd clients.
+func (m *Member) URL() string {
+	return "https://" + m.clientAddress()
+}
+
+// Start starts the server, unless it runs. Its output is appended to NAME.log.
+func (m *Member) Start() (err error) {
+	if m.server == nil {
+		command := append(m.inNetwork(m.cluster.options.Program), m.cluster.arguments(m)...)
+		m.server, err = startProcess(m.logPath(), command...)
+	}
+	return err
+}
+
+// Kill ends the server with SIGKILL, also if it is paused or its disk is stalled.
+func (m *Member) Kill() error {
+	err := m.checkAlive()
+	m.kill()
+	return err
+}
+
+// Terminate asks the server to end, with SIGTERM, and waits until it has ended.
+func (m *Member) Terminate() error {
+	if err := m.signal(syscall.SIGTERM); err != nil || m.server == nil {
+		return err
+	}
+	select {
+	case <-m.server.ended:
+		m.server = nil
+		return nil
+	case <-time.After(Patience):
+		return fmt.Errorf("%s still runs %v after SIGTERM, see %s", m.Name, Patience, m.logPath())
+	}
+}
+
+// Pause stops the server with SIGSTOP. Its connections stay open.
+func (m *Member) Pause() error {
+	return m.signal(syscall.SIGSTOP)
+}
+
+// StallDisk makes each write to the disk and each fsync of the running server hang.
+//
+// It uses strace. A frozen file system would outlive a check that is killed.
+func (m *Member) StallDisk() (err error) {
+	const calls = "fsync,fdatasync,pwrite64,pwritev,pwritev2"
+	if m.server == nil || m.tracer != nil {
+		return fmt.Errorf("%s is down, or its disk is stalled already", m.Name)
+	}
+	log := m.cluster.path(m.Name + ".strace")
+	if err := os.WriteFile(log, nil, 0o600); err != nil {
+		return err
+	}
+	m.tracer, err = startProcess(log, "strace", "-f", "-p", strconv.Itoa(m.server.command.Process.Pid),
+		"-e", "trace="+calls, "-e", "signal=none", "-e", "inject="+calls+":delay_enter=3600s")
+	if err != nil {
+		return err
+	}
+	return m.cluster.waitFor("strace", func(context.Context) error {
+		output, err := os.ReadFile(log)
+		if err == nil && !strings.Contains(string(output), " attached") {
+			return errors.New(string(output))
+		}
+		return err
+	})
+}
+
+// Heal ends all faults of this member: it has its network and its disk, and its server runs.
+func (m *Member) Heal() error {
+	m.tracer.kill()
+	m.tracer = nil
+	return errors.Join(m.restoreNetwork(), m.signal(syscall.SIGCONT), m.Start())
+}
+
+func (m *Member) signal(signal syscall.Signal) error {
+	if err := m.checkAlive(); err != nil || m.server == nil {
+		return err
+	}
+	return m.server.command.Process.Signal(signal)
+}
+
+func (m *Member) kill() {
+	if m.server != nil {
+		// The signal comes first, so that no stalled write completes. A traced process ends only
+		// after its tracer has let it go.
+		m.server.command.Process.Kill()
+	}
+	m.tracer.kill()
+	m.server.kill()
+	m.server, m.tracer = nil, nil
+}
+
+func (m *Member) checkAlive() error {
+	if m.server == nil {
+		return nil
+	}
+	select {
+	case <-m.server.ended:
+		return fmt.Errorf("%s ended by itself (%v), see %s", m.Name, m.server.command.ProcessState, m.logPath())
+	default:
+		return nil
+	}
+}
+
+func (m *Member) logPath() string {
+	return m.cluster.path(m.Name + ".log")
+}
+
+// process is a child process.
+type process struct {
+	command *exec.Cmd
+	ended   chan struct{}
+}
+
+// startProcess starts a command, and appends its output to a file.
+func startProcess(logPath string, command ...string) (*process, error) {
+	log, err := os.OpenFile(logPath, os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
+	if err != nil {
+		return nil, err
+	}
+	defer log.Close()
+	p := &process{exec.Command(command[0], command[1:]...), make(chan struct{})}
+	p.command.Stdout, p.command.Stderr = log, log
+	if err := p.command.Start(); err != nil {
+		return nil, err
+	}
+	go func() {
+		p.command.Wait()
+		close(p.ended)
+	}()
+	return p, nil
+}
+
+// kill ends the process, if there is one, and waits for its end.
+func (p *process) kill() {
+	if p != nil {
+		p.command.Process.Kill()
+		<-p.ended
+	}
+}
