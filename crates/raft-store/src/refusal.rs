@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::BufMut;
 
 use crate::codec::Reader;
-use crate::txn::{CHANGE_BYTES_MAX, CHANGES_MAX, KEY_BYTES_MAX, OPS_MAX};
+use crate::txn::{CHANGE_BYTES_MAX, CHANGES_MAX, KEY_BYTES_MAX, NESTED_OPS_MAX, OPS_MAX};
 
 /// Reason for refusing a transaction or a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub enum Refusal {
     /// The bytes are not a valid encoding.
     Malformed,
     /// More than [`OPS_MAX`] compares, or operations in one branch. Or more than
-    /// [`NESTED_OPS_MAX`](crate::NESTED_OPS_MAX) with those of inner transactions.
+    /// [`NESTED_OPS_MAX`] with those of inner transactions.
     TooManyOps,
     /// A key is empty.
     EmptyKey,
@@ -104,7 +104,10 @@ impl fmt::Display for Refusal {
                 write!(f, "format {format} is not known to this version")
             }
             Self::Malformed => f.write_str("the bytes are not what they claim to be"),
-            Self::TooManyOps => write!(f, "more than {OPS_MAX} compares or operations"),
+            Self::TooManyOps => write!(
+                f,
+                "more than {OPS_MAX} compares or operations, or {NESTED_OPS_MAX} with inner ones"
+            ),
             Self::EmptyKey => f.write_str("a key is empty"),
             Self::KeyTooLong => write!(f, "a key has more than {KEY_BYTES_MAX} bytes"),
             Self::DuplicateKey => f.write_str("a key is changed twice"),

@@ -316,21 +316,10 @@ impl Txn {
 
     /// Decodes a transaction with all operations.
     pub(crate) fn decode_full(from: &mut Reader) -> Result<Self, Refusal> {
+        // The memory for the parts, and the time of their checks, grow faster than their bytes.
+        from.limit_items(NESTED_OPS_MAX);
         let txn = Self::decode_parts(from, FULL_OPS_MAX, NESTING_MAX)?;
-        // This comes first, because the time of the other checks grows faster than the size.
-        if txn.count_parts() > NESTED_OPS_MAX {
-            return Err(Refusal::TooManyOps);
-        }
         txn.check_parts(FULL_OPS_MAX).map(|()| txn)
-    }
-
-    /// Returns the number of compares and operations, with those of inner transactions.
-    fn count_parts(&self) -> usize {
-        let count = |op: &Op| match op {
-            Op::Txn(txn) => 1 + txn.count_parts(),
-            _ => 1,
-        };
-        self.compares.len() + self.success.iter().chain(&self.failure).map(count).sum::<usize>()
     }
 
     fn decode_parts(from: &mut Reader, ops_max: usize, nesting: usize) -> Result<Self, Refusal> {
