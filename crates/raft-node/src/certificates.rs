@@ -44,6 +44,9 @@ const PEM_BEGIN: &str = "-----BEGIN ";
 /// Type of the common name in DER: the object identifier 2.5.4.3.
 const COMMON_NAME: &[u8] = &[6, 3, 0x55, 4, 3];
 
+/// Type of the number of a revocation list in DER: the object identifier 2.5.29.20.
+const CRL_NUMBER: &[u8] = &[6, 3, 0x55, 0x1d, 20];
+
 /// Tags of the DER strings that are UTF-8 or ASCII.
 const TEXT_TAGS: [u8; 3] = [0x0c, 0x13, 0x16];
 
@@ -246,8 +249,24 @@ fn read_revocation_lists(
     let problem = |error: &dyn std::fmt::Display| format!("{}: {error}", file.display());
     let bytes = fs::read(file).map_err(|error| problem(&error))?;
     let lists = CertificateRevocationListDer::pem_slice_iter(&bytes).collect::<Result<Vec<_>, _>>();
-    let lists = lists.map_err(|error| problem(&error))?;
+    let mut lists = lists.map_err(|error| problem(&error))?;
+    // Only the first list of each issuer is looked at. If nothing tells two apart, the later one is newer.
+    lists.sort_by_cached_key(|list| version_of_list(list));
+    lists.reverse();
     Ok(if lists.is_empty() { vec![bytes.into()] } else { lists })
+}
+
+/// Returns the number and the date of a revocation list (RFC 5280, 5.1), each with its length, so that those of a
+/// newer list are greater.
+fn version_of_list(list: &[u8]) -> Option<[(usize, Vec<u8>); 2]> {
+    let signed = der_contents(list).flat_map(der_contents).next()?;
+    // Version, algorithm and issuer come before the date, and the extensions last.
+    let (date, extensions) = (der_contents(signed).nth(3)?, der_contents(signed).last()?);
+    let mut extensions = der_contents(extensions).flat_map(der_contents);
+    let value =
+        extensions.find_map(|extension| der_contents(extension.strip_prefix(CRL_NUMBER)?).last());
+    let number = value.and_then(|value| der_contents(value).next()).unwrap_or_default();
+    Some([number, date].map(|bytes| (bytes.len(), bytes.to_vec())))
 }
 
 /// Returns the issuers that can be used.
@@ -295,13 +314,14 @@ pub fn common_name_in_certificate(certificate: &CertificateDer<'_>) -> Option<St
 fn der_contents(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (length, rest) = match bytes {
-            [_, length @ 0..=0x7f, rest @ ..] | [_, 0x81, length, rest @ ..] => {
-                (u16::from(*length), rest)
+            [_, length @ 0..=0x7f, rest @ ..] => (usize::from(*length), rest),
+            [_, count @ 0x81..=0x84, rest @ ..] => {
+                let (digits, rest) = rest.split_at_checked(usize::from(count - 0x80))?;
+                (digits.iter().fold(0, |length, digit| length << 8 | usize::from(*digit)), rest)
             }
-            [_, 0x82, high, low, rest @ ..] => (u16::from_be_bytes([*high, *low]), rest),
             _ => return None,
         };
-        let (content, rest) = rest.split_at_checked(length.into())?;
+        let (content, rest) = rest.split_at_checked(length)?;
         bytes = rest;
         Some(content)
     })
