@@ -39,6 +39,7 @@ use self::link::ServerLink;
 use self::operation::PendingOperation;
 use crate::request::{Answer, Reason, Reply, Request};
 use crate::session::WINDOW_MAX;
+use crate::wire::{ADMIN_COMMAND_BYTES_MAX, encode_admin_command};
 
 pub use self::operation::Op;
 pub use self::outcome::{ClientError, ClientNotice, Success};
@@ -195,10 +196,18 @@ impl ClientCore {
         op: Op,
         out: &mut Vec<Output>,
     ) {
-        let limit = self.settings.command_bytes_max;
+        let (size, limit) = match &op {
+            Op::Write(bytes) | Op::Read { query: bytes, .. } => {
+                (bytes.len(), self.settings.command_bytes_max)
+            }
+            Op::Administer(command) => {
+                (encode_admin_command(command).len(), ADMIN_COMMAND_BYTES_MAX)
+            }
+            _ => (0, 0),
+        };
         match &op {
-            Op::Write(bytes) | Op::Read { query: bytes, .. } if bytes.len() > limit => {
-                let (limit, size) = (limit as u64, bytes.len() as u64);
+            _ if size > limit => {
+                let (limit, size) = (limit as u64, size as u64);
                 let refused = ClientError::refused(Reason::TooLarge { limit, size });
                 out.push(Output::Done(id, Err(refused)));
                 return;

@@ -191,6 +191,10 @@ pub enum AdminCommand {
     },
     /// Ends the invitation of the server at this address, if there is one.
     EndInvitation(String),
+    /// Ends all tokens by deleting their key. The cluster does this itself when a member leaves.
+    RevokeTokens,
+    /// Sets a new random key for tokens, if logins are required. Empty in the list of acts.
+    SetTokenKey(Bytes),
 }
 
 /// An act of an administrator.
@@ -227,7 +231,7 @@ pub struct UsersView {
     /// Acts, the oldest first.
     pub acts: Vec<Act>,
     /// Key for the tokens of clients that have logged in, which clients never get. `None` if etcd's API needs no
-    /// login.
+    /// login, and empty from [`AdminCommand::RevokeTokens`] until the next login.
     pub token_key: Option<Bytes>,
     /// Addresses of the invited servers, with `true` for those that are to be learners.
     pub invitations: BTreeMap<String, bool>,
@@ -394,6 +398,8 @@ impl fmt::Display for AdminCommand {
             Self::RequireLogins { token_key: None } => {
                 f.write_str("require no logins for etcd's API")
             }
+            Self::RevokeTokens => f.write_str("end all tokens, because a member has left"),
+            Self::SetTokenKey(_) => f.write_str("create a new key for tokens"),
             Self::Invite { address, is_learner: false } => write!(f, "invite {address}"),
             Self::Invite { address, .. } => write!(f, "invite {address} as a learner"),
             Self::EndInvitation(address) => write!(f, "end the invitation of {address}"),

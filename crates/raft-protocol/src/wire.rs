@@ -45,7 +45,9 @@ pub use self::frame::{
 };
 pub use self::membership::{MEMBERSHIP_BYTES_MAX, decode_membership, encode_membership};
 pub use self::message::encode_message;
-pub use self::users::{decode_admin_command, decode_users, encode_admin_command, encode_users};
+pub use self::users::{
+    ADMIN_COMMAND_BYTES_MAX, decode_admin_command, decode_users, encode_admin_command, encode_users,
+};
 
 /// Hash of all log entries up to an index, with which members detect that their logs differ, and the
 /// leader's cluster time.

@@ -115,6 +115,14 @@ pub trait StateMachine: Send + 'static {
         permissions.allow(Access::Write, &Scope::all_keys())
     }
 
+    /// Returns `true` if the present state also lets this user apply a command that [`Self::permits`]. This is for
+    /// rights that depend on the state, such as those for the keys of a lease. Every member calls it just before
+    /// [`Self::apply`], so it must be deterministic.
+    fn permits_now(&self, permissions: &Permissions, command: &Self::Command) -> bool {
+        let _ = (permissions, command);
+        true
+    }
+
     /// Returns `true` if a user with these permissions may ask the query. By default, this needs the
     /// permission to read all keys.
     fn permits_query(permissions: &Permissions, query: &[u8]) -> bool {

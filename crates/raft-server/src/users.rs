@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
+use bytes::Bytes;
 use raft_core::Index;
 use raft_protocol::Reason;
 use raft_protocol::users::{
@@ -125,7 +126,23 @@ impl Users {
 
     /// Returns the name of a user.
     pub(crate) fn name(&self, user: UserId) -> &str {
-        self.logins.get(&user).map_or("root", |login| &login.name)
+        match self.logins.get(&user) {
+            Some(login) => &login.name,
+            None if user.is_root() => "root",
+            None if user == UserId::ANONYMOUS => "(no login)",
+            None => "(removed user)",
+        }
+    }
+
+    /// Ends all tokens, because a member that knows their key leaves at this entry. Deterministic code cannot create
+    /// a key that this member does not know, so the next login does that.
+    pub(crate) fn revoke_tokens(&mut self, at: Index) {
+        if self.view.token_key.is_some() {
+            // A configuration has no date. The last act is usually the request to change it.
+            let date_ms = self.view.acts.last().map_or(0, |act| act.date_ms);
+            let _never_refused =
+                self.apply_one(at, date_ms, UserId::ROOT, AdminCommand::RevokeTokens);
+        }
     }
 
     /// Carries out a command of an administrator, and records it. The command is in the entry at `at`.
@@ -195,6 +212,10 @@ impl Users {
             }
             AdminCommand::RequireLogins { token_key } => {
                 self.view.token_key = token_key.as_mut().map(mem::take);
+            }
+            AdminCommand::RevokeTokens => self.view.token_key.iter_mut().for_each(Bytes::clear),
+            AdminCommand::SetTokenKey(key) => {
+                *self.view.token_key.as_mut().ok_or("no logins are required")? = mem::take(key);
             }
             AdminCommand::Invite { address, is_learner } => self.invite(address, *is_learner)?,
             AdminCommand::EndInvitation(address) => _ = self.view.invitations.remove(address),
@@ -293,7 +314,6 @@ fn check_name<T>(what: &str, name: &str, known: &BTreeMap<String, T>) -> Result<
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
     use raft_protocol::users::{Access, Scope};
 
     use super::*;
@@ -373,6 +393,27 @@ mod tests {
         assert_eq!(now.rights(UserId::ANONYMOUS), Rights::All);
         apply(8, AdminCommand::RemoveUser { name: "alice".into() }).0.unwrap();
         assert!(apply(9, set_password).0.is_err(), "there is no alice");
+    }
+
+    #[test]
+    fn a_key_that_was_created_before_a_member_left_is_refused() {
+        let mut users = Users::default();
+        users.revoke_tokens(Index(1));
+        assert_eq!(users, Users::default(), "no logins are required");
+        let require = AdminCommand::RequireLogins { token_key: Some("first".into()) };
+        users.apply(Index(2), 0, UserId::ANONYMOUS, require).unwrap();
+        assert_eq!(users.view.acts[0].user, "(no login)");
+        users.revoke_tokens(Index(3));
+        users.revoke_tokens(Index(4));
+        assert_eq!(users.rights(UserId::ANONYMOUS), Rights::Unknown);
+        let mut set_key = |since| {
+            let commands = vec![AdminCommand::SetTokenKey("second".into())];
+            let command = AdminCommand::IfUnchanged { since: Index(since), commands };
+            let _result = users.apply(Index(5), 0, UserId::ROOT, command);
+            users.view.token_key.clone()
+        };
+        assert_eq!([3, 4].map(&mut set_key), [Some("".into()), Some("second".into())]);
+        assert!(!format!("{:?}", users.view(9)).contains("second"));
     }
 
     #[test]

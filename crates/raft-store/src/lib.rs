@@ -321,6 +321,11 @@ impl StateMachine for Store {
         Command::decode(command).is_ok_and(|command| permissions::permits(permissions, &command))
     }
 
+    fn permits_now(&self, permissions: &Permissions, command: &Bytes) -> bool {
+        let command = Command::decode(command);
+        command.is_ok_and(|command| permissions::permits_leases(self, permissions, &command))
+    }
+
     fn permits_query(permissions: &Permissions, query: &[u8]) -> bool {
         let query = Query::decode(&Bytes::copy_from_slice(query));
         query.is_ok_and(|query| permissions::permits_query(permissions, &query))

@@ -1,11 +1,13 @@
 //! Permissions that commands and queries need.
 
+use std::collections::BTreeSet;
+
 use raft_server::{Access, Permissions, Scope};
 
 use crate::answer::Query;
 use crate::command::Command;
 use crate::txn::{Keys, Op, Txn};
-use crate::{COUNT, PRINT};
+use crate::{COUNT, PRINT, Store};
 
 /// Returns `true` if a user with these permissions may apply the command. Of a transaction, both branches
 /// must be allowed, so that an answer never depends on keys that the user may not read.
@@ -18,14 +20,36 @@ pub(crate) fn permits(permissions: &Permissions, command: &Command) -> bool {
                 && (!reads || permissions.allow(Access::Read, &Scope::Log))
         }
         Command::Txn(txn) | Command::FullTxn(txn) => permits_txn(permissions, txn),
-        // A lease without keys does nothing.
-        Command::GrantLease { .. } | Command::RenewLeases(_) => true,
-        // They may delete any key or its history, or stop all puts.
-        Command::RevokeLease(_)
-        | Command::Compact(_)
-        | Command::MarkCompacted(_)
-        | Command::SetAlarm { .. } => permissions.allow(Access::Write, &Scope::all_keys()),
+        // A new lease has no keys. For the others, see `permits_leases`.
+        Command::GrantLease { .. } | Command::RenewLeases(_) | Command::RevokeLease(_) => true,
+        // They may delete the history of any key, or stop all puts.
+        Command::Compact(_) | Command::MarkCompacted(_) | Command::SetAlarm { .. } => {
+            permissions.allow(Access::Write, &Scope::all_keys())
+        }
     }
+}
+
+/// Returns `true` if the user may write all keys of the leases that a command renews, revokes or attaches keys to,
+/// as in etcd. Otherwise one user could keep or end the lock of another.
+pub(crate) fn permits_leases(store: &Store, permissions: &Permissions, command: &Command) -> bool {
+    let ids = match command {
+        Command::RenewLeases(ids) => ids.iter().copied().collect(),
+        Command::RevokeLease(id) => BTreeSet::from([*id]),
+        Command::FullTxn(txn) => leases_of(txn),
+        _ => BTreeSet::new(),
+    };
+    let mut keys = ids.into_iter().filter_map(|id| store.lease(id)).flat_map(|lease| &lease.keys);
+    keys.all(|key| permissions.allow(Access::Write, &Scope::key(key)))
+}
+
+/// Returns the leases that a transaction may attach keys to.
+fn leases_of(txn: &Txn) -> BTreeSet<u64> {
+    let leases = |op: &Op| match op {
+        Op::Update { lease: Some(lease), .. } => BTreeSet::from([*lease]),
+        Op::Txn(txn) => leases_of(txn),
+        _ => BTreeSet::new(),
+    };
+    txn.success.iter().chain(&txn.failure).flat_map(leases).collect()
 }
 
 fn permits_txn(permissions: &Permissions, txn: &Txn) -> bool {
@@ -61,7 +85,7 @@ fn scope_of(keys: &Keys) -> Scope {
 
 #[cfg(test)]
 mod tests {
-    use raft_server::Permission;
+    use raft_server::{Entry, LogId, Output, Permission, StateMachine};
 
     use super::*;
     use crate::compare::{Compare, Test};
@@ -89,6 +113,28 @@ mod tests {
         };
         assert!(may("c*", "b", txn("c")));
         assert!(!may("c", "b", txn("d")) && !may("d*", "b", txn("d")) && !may("c*", "a", txn("c")));
+    }
+
+    #[test]
+    fn a_lease_needs_permission_for_all_its_keys() {
+        let attach = |key: &'static str, lease| {
+            let put = Op::Update { key: key.into(), value: Some("".into()), lease: Some(lease) };
+            Command::FullTxn(Txn { success: vec![put], ..Txn::default() })
+        };
+        let grant = |id| Command::GrantLease { id, ttl_ms: 1000 };
+        let mut store = Store::default();
+        for command in [grant(1), grant(2), attach("own", 1), attach("other", 2)] {
+            let (id, mut output) = (LogId::new(1, 1), Output::default());
+            store.apply(Entry::new(id, command.encode(), &mut output)).unwrap();
+        }
+        let own =
+            Permissions(vec![Permission { scope: Scope::key(b"own"), read: true, write: true }]);
+        for (lease, is_allowed) in [(1, true), (2, false), (3, true)] {
+            let renew = Command::RenewLeases(vec![1, lease]);
+            for command in [renew, Command::RevokeLease(lease), attach("own", lease)] {
+                assert_eq!(store.permits_now(&own, &command.encode()), is_allowed, "{command:?}");
+            }
+        }
     }
 
     #[test]

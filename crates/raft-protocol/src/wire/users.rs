@@ -4,11 +4,15 @@ use bytes::Bytes;
 use prost::Message as _;
 use raft_core::Index;
 
+use super::body::Empty;
 use crate::users::{Act, AdminCommand, Permission, Permissions, Scope, User, UsersView};
+
+/// Maximum bytes of an encoded [`AdminCommand`]. Decoded, it may take forty times as many.
+pub const ADMIN_COMMAND_BYTES_MAX: usize = 512 * 1024;
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct AdminCommandBody {
-    #[prost(oneof = "AdminCommandVariant", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(oneof = "AdminCommandVariant", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
     command: Option<AdminCommandVariant>,
 }
 
@@ -34,6 +38,10 @@ enum AdminCommandVariant {
     Invite(InvitationBody),
     #[prost(string, tag = "10")]
     EndInvitation(String),
+    #[prost(message, tag = "11")]
+    RevokeTokens(Empty),
+    #[prost(bytes = "bytes", tag = "12")]
+    SetTokenKey(Bytes),
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -133,9 +141,13 @@ pub fn encode_admin_command(command: &AdminCommand) -> Bytes {
     AdminCommandBody::from(command).encode_to_vec().into()
 }
 
-/// Decodes a change of the users and roles. Returns `None` if its form is unknown.
+/// Decodes a change of the users and roles. Returns `None` if its form is unknown, or if it has more than
+/// [`ADMIN_COMMAND_BYTES_MAX`].
 #[must_use]
 pub fn decode_admin_command(bytes: &Bytes) -> Option<AdminCommand> {
+    if bytes.len() > ADMIN_COMMAND_BYTES_MAX {
+        return None;
+    }
     AdminCommandBody::decode(bytes.clone()).ok()?.into_command()
 }
 
@@ -163,6 +175,8 @@ impl From<&AdminCommand> for AdminCommandBody {
                 AdminCommandVariant::SetRole(RoleBody::of(name, permissions))
             }
             AdminCommand::RemoveRole { name } => AdminCommandVariant::RemoveRole(name.clone()),
+            AdminCommand::RevokeTokens => AdminCommandVariant::RevokeTokens(Empty {}),
+            AdminCommand::SetTokenKey(key) => AdminCommandVariant::SetTokenKey(key.clone()),
             AdminCommand::Note(what) => AdminCommandVariant::Note(what.clone()),
             AdminCommand::IfUnchanged { since, commands } => {
                 let (since, commands) = (since.0, commands.iter().map(Self::from).collect());
@@ -199,6 +213,8 @@ impl AdminCommandBody {
                 AdminCommand::SetRole { name, permissions }
             }
             AdminCommandVariant::RemoveRole(name) => AdminCommand::RemoveRole { name },
+            AdminCommandVariant::RevokeTokens(Empty {}) => AdminCommand::RevokeTokens,
+            AdminCommandVariant::SetTokenKey(key) => AdminCommand::SetTokenKey(key),
             AdminCommandVariant::Note(what) => AdminCommand::Note(what),
             AdminCommandVariant::IfUnchanged(IfUnchangedBody { since, commands }) => {
                 let commands = commands.into_iter().map(Self::into_command);
@@ -305,6 +321,13 @@ mod tests {
         let view = UsersView { invitations: [(":9".into(), true)].into(), ..UsersView::default() };
         assert_eq!(&encode_users(&view)[..], b"\x2a\x06\x0a\x02:9\x10\x01");
         assert_eq!(decode_users(&encode_users(&view)), Some(view));
+    }
+
+    #[test]
+    fn a_long_command_is_not_decoded() {
+        let note = |bytes| encode_admin_command(&AdminCommand::Note("x".repeat(bytes)));
+        assert!(decode_admin_command(&note(ADMIN_COMMAND_BYTES_MAX - 4)).is_some());
+        assert!(decode_admin_command(&note(ADMIN_COMMAND_BYTES_MAX - 3)).is_none());
     }
 
     #[test]

@@ -270,6 +270,9 @@ impl Machine {
         initial_members: Membership,
     ) -> io::Result<FrozenState> {
         let membership = Arc::new(initial_members);
+        // The members of the old cluster are out.
+        let mut users = Arc::clone(&self.users);
+        Arc::make_mut(&mut users).revoke_tokens(at.index);
         Ok(FrozenState {
             is: Snapshot { at, membership_index: Index(0), membership: Arc::clone(&membership) },
             state: self.apply.snapshot()?,
@@ -280,7 +283,7 @@ impl Machine {
             format: self.newest_format,
             digest: 0,
             time: self.time,
-            users: Arc::clone(&self.users),
+            users,
         })
     }
 
@@ -370,7 +373,7 @@ impl Machine {
                 let time_ms = self.time;
                 let request = (RequestName { session, sequence }, lowest_unacknowledged);
                 Some(self.apply_once(at, request, |machine| {
-                    if let Err(why) = machine.permits(user, &bytes) {
+                    if let Err(why) = machine.permits_now(user, &bytes) {
                         return Ok(Err(why));
                     }
                     let (id, command) = (at, bytes);
@@ -482,6 +485,10 @@ impl Machine {
             }
         }
         if !membership.is_joint() {
+            let mut before = self.final_membership.1.members.keys();
+            if before.any(|id| !membership.members.contains_key(id)) {
+                self.change_users(|users| users.revoke_tokens(index));
+            }
             self.final_membership = (index, Arc::new(membership));
         }
     }

@@ -185,7 +185,9 @@ impl Replica {
             return;
         };
         let core = if self.raft.is_leader() {
-            self.change_after_meeting(&change, result)
+            // The server may have taken seconds to answer, and the user may be gone by now.
+            let checked = self.machine.check_administrator(origin.user);
+            checked.and_then(|()| self.change_after_meeting(&change, result))
         } else {
             Err(Reason::NotLeader { leader: None })
         };

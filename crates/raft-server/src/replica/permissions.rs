@@ -100,6 +100,11 @@ impl Machine {
         self.check_permission(user, |permissions| self.apply.permits(permissions, command))
     }
 
+    /// Checks that a user may apply a command to the present state. May wait for the state machine.
+    pub(super) fn permits_now(&self, user: UserId, command: &Bytes) -> Result<(), Reason> {
+        self.check_permission(user, |permissions| self.apply.permits_now(permissions, command))
+    }
+
     /// Checks that a user may ask a query.
     pub(super) fn permits_query(&self, user: UserId, query: &[u8]) -> Result<(), Reason> {
         self.check_permission(user, |permissions| self.apply.permits_query(permissions, query))
@@ -119,6 +124,13 @@ impl Machine {
         self.users.check(user, permits)
     }
 
+    /// Changes the users and tells the program, which must not read later data with earlier rights.
+    pub(super) fn change_users<T>(&mut self, change: impl FnOnce(&mut Users) -> T) -> T {
+        let result = change(Arc::make_mut(&mut self.users));
+        self.apply.set_users(&self.users);
+        result
+    }
+
     /// Changes the users and roles, or adds a note of the leader to the acts.
     pub(super) fn apply_admin_command(
         &mut self,
@@ -129,11 +141,7 @@ impl Machine {
     ) -> Result<Option<Answer>, Halt> {
         self.time = self.time.max(time.cluster_ms);
         let change = |machine: &mut Self| {
-            let users = Arc::make_mut(&mut machine.users);
-            let result = users.apply(at.index, time.date_ms, user, command);
-            // The program must not read later data with earlier rights.
-            machine.apply.set_users(&machine.users);
-            result
+            machine.change_users(|users| users.apply(at.index, time.date_ms, user, command))
         };
         if request.0.session == 0 {
             // Nobody waits for an answer to a note.

@@ -64,6 +64,9 @@ pub trait DynStateMachine: Send {
     /// Returns `true` if a user with these permissions may apply the command.
     fn permits(&self, permissions: &Permissions, command: &Bytes) -> bool;
 
+    /// Returns `true` if [`Self::permits`] and the present state both allow the command.
+    fn permits_now(&self, permissions: &Permissions, command: &Bytes) -> bool;
+
     /// Returns `true` if a user with these permissions may ask the query.
     fn permits_query(&self, permissions: &Permissions, query: &[u8]) -> bool;
 
@@ -261,6 +264,13 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     fn permits(&self, permissions: &Permissions, command: &Bytes) -> bool {
         let command = M::Command::decode(command);
         command.is_some_and(|command| M::permits(permissions, &command))
+    }
+
+    fn permits_now(&self, permissions: &Permissions, command: &Bytes) -> bool {
+        M::Command::decode(command).is_some_and(|command| {
+            M::permits(permissions, &command)
+                && lock(&self.state).permits_now(permissions, &command)
+        })
     }
 
     fn permits_query(&self, permissions: &Permissions, query: &[u8]) -> bool {

@@ -51,6 +51,8 @@ impl AuthorityChecker {
             AdminCommand::Note(_)
             | AdminCommand::SetPassword { .. }
             | AdminCommand::RequireLogins { .. }
+            | AdminCommand::RevokeTokens
+            | AdminCommand::SetTokenKey(_)
             | AdminCommand::Invite { .. }
             | AdminCommand::EndInvitation(_)
             | AdminCommand::IfUnchanged { .. } => {}

@@ -13,8 +13,8 @@ pub(super) const ALL: &[Planting] = &[
         caught_by: "authority",
         edits: &[Edit {
             file: MACHINE,
-            find: "                    if let Err(why) = machine.permits(user, &bytes) {",
-            plant: "                    if !PLANTED && let Err(why) = machine.permits(user, &bytes) {",
+            find: "                    if let Err(why) = machine.permits_now(user, &bytes) {",
+            plant: "                    if !PLANTED && let Err(why) = machine.permits_now(user, &bytes) {",
         }],
     },
     Planting {
