@@ -118,8 +118,19 @@ impl Builder {
         self
     }
 
+    /// Names the file from which [`Self::secret`] was read. The node reads it again within a second when it changes.
+    /// If a secret is no longer in it, all clients have to connect again.
+    ///
+    /// To change the secret without an interruption, change the files of all members three times: to the old and
+    /// the new one, to the new and the old one, and to the new one alone.
+    #[must_use]
+    pub fn secret_file(mut self, file: impl Into<PathBuf>) -> Self {
+        self.security.secret_file = Some(file.into());
+        self
+    }
+
     /// Sets which other users of this machine may connect over loopback. Root and the user of this
-    /// process always may.
+    /// process may too, except with `none`.
     #[must_use]
     pub fn local_users(mut self, users: LocalUsers) -> Self {
         self.security.local_users = users;
@@ -256,6 +267,11 @@ impl Builder {
                 class: FailureClass::Exposed,
                 what: format!("{open} can be reached from other machines, and no secret is set"),
             });
+        }
+        if self.security.local_users.is_nobody() && self.security.secret.is_empty() {
+            let what =
+                "no user of this machine may connect without the secret, and no secret is set";
+            return Err(Failure { class: FailureClass::Exposed, what: what.into() });
         }
         if !self.security.secret.user().is_root() {
             let what = "this is the secret of a user; a node needs that of the cluster";

@@ -21,6 +21,7 @@ use crate::local_client::DEFAULT_TIMEOUT;
 use crate::node_threads::End;
 use crate::observe::Observed;
 use crate::pending::Pending;
+use crate::remote_client::{Written, written_from};
 use crate::security::Security;
 use crate::{Failure, Faults};
 
@@ -140,6 +141,14 @@ impl<M: StateMachine> Node<M> {
             Answer::Written { response, .. } => M::Response::decode(&response),
             _ => None,
         })
+    }
+
+    /// Like [`Node::write`], but completes with the position of the command in the log and the encoded response.
+    ///
+    /// # Errors
+    /// [`ClientError::outcome`] says if the command may have been applied.
+    pub fn append(&self, command: M::Command) -> Pending<Written> {
+        self.submit(Op::Write(command.encode()), written_from)
     }
 
     /// Reads the state of this node. A linearizable read sees every write that was acknowledged before

@@ -113,6 +113,12 @@ impl HandshakeThreads {
         if let Some(certificates) = &self.security.certificates {
             tokio::spawn(Arc::clone(certificates).reload_on_change());
         }
+        if let Some(file) = self.security.secret_file.clone() {
+            let events = events.clone();
+            // The node may have ended.
+            let on_withdrawal = move || drop(events.send(ReactorEvent::SecretWithdrawn));
+            tokio::spawn(self.security.secret.clone().reload_on_change(file, on_withdrawal));
+        }
         let limits = Arc::<HandshakeLimits>::default();
         for listener in listeners {
             let listener = tokio::net::TcpListener::from_std(listener)?;

@@ -25,6 +25,8 @@ pub(super) enum ReactorEvent {
     Crowded { limit: u64 },
     /// A connection was refused by one of its ends, because the other has no access.
     Denied { text: String },
+    /// A secret is no longer accepted, so clients that may have used it have to connect again.
+    SecretWithdrawn,
     /// Frames from a connection, which reads no more until it is resumed.
     Frames { connection: ConnectionId, frames: Vec<Frame> },
     /// Part of a frame has arrived, and more is coming.
@@ -53,7 +55,7 @@ pub(super) enum ReactorEvent {
     Snapshot(SnapshotDone),
     /// Request of the program that embeds this node.
     NodeRequest(NodeRequest),
-    /// A connection to a peer has to end, because the node is cut off.
+    /// A connection has to end, because the node is cut off or a secret was withdrawn.
     Cut(ConnectionId),
     /// An event that slow motion has held back.
     Delayed(Box<Self>),

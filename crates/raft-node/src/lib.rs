@@ -100,7 +100,7 @@ pub use raft_protocol::{Address, AddressList, Consistency, LogId, NodeStatus, Ou
 pub use raft_server::json_codec;
 pub use raft_server::replica::SnapshotLimits;
 pub use raft_server::{Codec, Entry, Snapshot, StateMachine};
-pub use secret::Secret;
+pub use secret::{Secret, new_secret_advice};
 
 /// Clients in other processes, which connect to the members of a cluster.
 pub mod client {

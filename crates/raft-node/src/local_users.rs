@@ -11,6 +11,8 @@ use rustix::process::geteuid;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalUsers {
     is_everybody: bool,
+    /// Root and the user of the server need the secret, too.
+    is_nobody: bool,
     users: Vec<Uid>,
     groups: Vec<Gid>,
 }
@@ -28,11 +30,14 @@ pub(super) enum LocalAccess {
 
 impl LocalUsers {
     /// Returns the users in a list such as `alice,@developers`. `all` stands for every user, and `@`
-    /// precedes the name of a group.
+    /// precedes the name of a group. `none`, by itself, also shuts out root and the user of the server.
     ///
     /// # Errors
     /// A user or group does not exist, or the system cannot tell.
     pub fn parse(list: &str) -> Result<Self, String> {
+        if list == "none" {
+            return Ok(Self { is_nobody: true, ..Self::default() });
+        }
         let mut found = Self::default();
         for name in list.split(',').map(str::trim).filter(|name| !name.is_empty()) {
             if name == "all" {
@@ -57,6 +62,10 @@ impl LocalUsers {
         Self { is_everybody: true, ..Self::default() }
     }
 
+    pub(super) const fn is_nobody(&self) -> bool {
+        self.is_nobody
+    }
+
     /// Checks the user at the other end of a TCP connection within this machine. May wait for the user
     /// database of the system.
     ///
@@ -72,6 +81,11 @@ impl LocalUsers {
     /// Returns what the user at the other end of a connection within this machine may do. May wait for
     /// the user database of the system.
     pub(super) fn access(&self, own: SocketAddr, peer: SocketAddr) -> LocalAccess {
+        if self.is_nobody {
+            return LocalAccess::Denied(
+                "no user of this machine may use this server without a login".into(),
+            );
+        }
         let owner = match owner_of_socket(peer, own) {
             Ok(Some(owner)) => Uid::from_raw(owner),
             _ if self.is_everybody => return LocalAccess::Allowed,

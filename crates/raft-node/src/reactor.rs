@@ -296,6 +296,7 @@ impl<'a> Reactor<'a> {
                 }
             }
             ReactorEvent::Denied { text } => self.context.tell_denied(text),
+            ReactorEvent::SecretWithdrawn => self.sockets.cut_clients(&self.context.sender),
             ReactorEvent::Crowded { limit } => self.context.tell_crowded(limit),
             ReactorEvent::Frames { connection, frames } => {
                 self.server.handle_frames(now, connection, frames, self.context.observed.now_us());

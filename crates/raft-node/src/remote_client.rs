@@ -101,6 +101,14 @@ pub struct Served {
     pub forwarded_to: Option<String>,
 }
 
+/// Returns the result of a write.
+pub(super) fn written_from(success: Success) -> Option<Written> {
+    match split_success(success) {
+        (Answer::Written { at, response }, served) => Some(Written { at, response, served }),
+        _ => None,
+    }
+}
+
 impl Client {
     /// Creates a client that tries these servers one after the other until one answers. Any member
     /// will do, because it forwards what only the leader can decide.
@@ -169,13 +177,7 @@ impl Client {
 
     /// Appends a command to the log. Completes when the command is committed and applied.
     pub fn write(&self, command: impl Into<Bytes>) -> Pending<Written> {
-        self.submit(Op::Write(command.into()), |success| {
-            let (answer, served) = split_success(success);
-            match answer {
-                Answer::Written { at, response } => Some(Written { at, response, served }),
-                _ => None,
-            }
-        })
+        self.submit(Op::Write(command.into()), written_from)
     }
 
     /// Sends a query to the state machine. Any member may answer. [`Consistency`] defines how fresh

@@ -1,12 +1,23 @@
 //! The secret that all servers and clients of a cluster share, and the secrets of its users.
 
-use std::fmt;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use std::{fmt, fs, mem};
 
 use aws_lc_rs::hmac;
 use raft_protocol::UserId;
+use raft_server::notice::Notice;
 use rand::RngExt;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
 
+use crate::certificates::ClientCertificate;
+use crate::notice;
 use crate::tls::KeyHash;
+
+/// Interval at which the file of the secret is checked for changes.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Shortest secret, in bytes. An attacker could find out a shorter one by trying.
 const SECRET_BYTES_MIN: usize = 16;
@@ -23,15 +34,14 @@ const USER_PREFIX: &str = "user-";
 /// Secret that proves to the servers of a cluster, and to its clients, that a process on another
 /// machine belongs to them. Only a ticket sends it to another machine.
 ///
-/// To change it without an interruption, restart the servers three times, one after the other: with the
-/// old and the new one, with the new and the old one, and with the new one alone. Clients can change it
-/// after the first time.
+/// Clones share their contents, so all of them follow the file of [`Builder::secret_file`](crate::Builder::secret_file).
 ///
 /// A user with fewer rights has a secret that is derived from it. Servers can check it without a list of
 /// secrets, and nobody can find out the other one.
-#[derive(Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Default)]
 pub struct Secret {
-    texts: Vec<String>,
+    /// The first is used, and the others are accepted too.
+    texts: Arc<Mutex<Vec<String>>>,
     user: UserId,
 }
 
@@ -61,7 +71,58 @@ impl Secret {
         if lines.iter().any(|line| user_of(line) != user) {
             return Err("it has the secrets of several users".into());
         }
-        Ok(Self { texts: lines.into_iter().map(str::to_owned).collect(), user })
+        Ok(Self::new(lines.into_iter().map(str::to_owned).collect(), user))
+    }
+
+    fn new(texts: Vec<String>, user: UserId) -> Self {
+        Self { texts: Arc::new(Mutex::new(texts)), user }
+    }
+
+    fn texts(&self) -> MutexGuard<'_, Vec<String>> {
+        self.texts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Reads the cluster's secret again whenever its file changes. Calls `on_withdrawal` if a secret is no longer
+    /// accepted. If the file cannot be used, the old secret stays.
+    pub(super) async fn reload_on_change(self, file: PathBuf, on_withdrawal: impl Fn()) {
+        let mut last = Ok(self.clone());
+        loop {
+            sleep(RELOAD_INTERVAL).await;
+            let path = file.clone();
+            let Ok(text) = spawn_blocking(move || fs::read_to_string(path)).await else { return };
+            let read =
+                text.map_err(|error| error.to_string()).and_then(|text| Self::parse_root(&text));
+            if read == last {
+                continue;
+            }
+            let file = file.display();
+            notice::emit(&match &read {
+                Ok(newer) => {
+                    if self.replace_texts(newer) {
+                        on_withdrawal();
+                    }
+                    Notice::Fact(format!("the secret in {file} was read again"))
+                }
+                Err(why) => Notice::Warning(format!(
+                    "cannot use {file}: {why}; the old secret stays in use"
+                )),
+            });
+            last = read;
+        }
+    }
+
+    fn parse_root(text: &str) -> Result<Self, String> {
+        let secret = Some(Self::parse(text)?).filter(|secret| secret.user.is_root());
+        secret
+            .filter(|_| !ClientCertificate::is_in(text))
+            .ok_or_else(|| "it is the login of a user".into())
+    }
+
+    /// Takes over the secrets of another one. Returns `true` if one of the present ones is not among them.
+    fn replace_texts(&self, newer: &Self) -> bool {
+        let newer = newer.texts().clone();
+        let older = mem::replace(&mut *self.texts(), newer.clone());
+        older.iter().any(|text| !newer.contains(text))
     }
 
     /// Creates a new random secret, as text for [`Self::parse`].
@@ -72,7 +133,7 @@ impl Secret {
 
     /// Returns a secret that [`Self::create`] created.
     pub(super) fn single(text: &str) -> Self {
-        Self { texts: vec![text.to_owned()], user: UserId::ROOT }
+        Self::new(vec![text.to_owned()], UserId::ROOT)
     }
 
     /// Returns the user whose secret this is. [`UserId::ROOT`] stands for the secret of the cluster.
@@ -91,29 +152,29 @@ impl Secret {
             let digits: String = tag.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
             format!("{USER_PREFIX}{}-{digits}", user.0)
         };
-        Self { texts: self.texts.iter().map(derive).collect(), user }
+        Self::new(self.texts().iter().map(derive).collect(), user)
     }
 
     /// Returns the secret in use, if there is one.
     pub(super) fn first(&self) -> Option<Self> {
-        self.texts.first().map(|secret| Self::single(secret))
+        self.texts().first().map(|secret| Self::single(secret))
     }
 
     /// Returns the text of all secrets, for [`Self::parse`].
     pub(super) fn text(&self) -> String {
-        self.texts.join("\n")
+        self.texts().join("\n")
     }
 
     /// Returns `true` if there is no secret.
     #[must_use]
-    pub const fn is_empty(&self) -> bool {
-        self.texts.is_empty()
+    pub fn is_empty(&self) -> bool {
+        self.texts().is_empty()
     }
 
     /// Returns the proof that the owner of a key sends. Without a secret it contains only zeros.
     pub(super) fn proof(&self, key: &KeyHash) -> Proof {
         let mut proof = Proof::default();
-        if let Some(secret) = self.texts.first() {
+        if let Some(secret) = self.texts().first() {
             proof.copy_from_slice(hmac::sign(&hmac_key(secret), &message(key)).as_ref());
         }
         proof
@@ -124,10 +185,27 @@ impl Secret {
     pub(super) fn proven_by(&self, proof: &Proof, key: &KeyHash) -> Option<Self> {
         let is_proven =
             |secret: &&String| hmac::verify(&hmac_key(secret), &message(key), proof).is_ok();
-        let proven = self.texts.iter().find(is_proven)?;
-        Some(Self { texts: vec![proven.clone()], user: self.user })
+        let proven = self.texts().iter().find(is_proven).cloned()?;
+        Some(Self::new(vec![proven], self.user))
     }
 }
+
+/// Returns the advice for an operator who has removed or replaced the member at this address.
+#[must_use]
+pub fn new_secret_advice(address: &str) -> String {
+    format!(
+        "whoever has the secret from the machine of {address} can still use the cluster; unless you trust it, \
+         put a new secret into the file of each server and client (no restart is needed)"
+    )
+}
+
+impl PartialEq for Secret {
+    fn eq(&self, other: &Self) -> bool {
+        self.user == other.user && self.text() == other.text()
+    }
+}
+
+impl Eq for Secret {}
 
 /// Returns the user of a line with a secret.
 fn user_of(line: &str) -> UserId {

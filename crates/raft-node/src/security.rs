@@ -7,6 +7,7 @@
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +33,12 @@ use crate::transport::{NewConnection, Transport};
 /// of a connection may have.
 const TLS_START: [u8; 3] = [0x16, 0x03, 0x01];
 
+/// First bytes of HTTP/2 and of the usual requests of HTTP/1.1. They are too large for that length, too.
+const HTTP_STARTS: [&[u8; 3]; 3] = [b"PRI", b"GET", b"POS"];
+
+/// Reason to refuse an etcd client or a browser.
+const WRONG_PORT: &str = "it speaks HTTP at the port of the members; etcd clients and browsers need the address of --http";
+
 /// Pause before the first bytes are looked at again, if fewer than three have arrived.
 const FIRST_BYTES_RETRY: Duration = Duration::from_millis(500);
 
@@ -44,6 +51,8 @@ pub(super) struct Security {
     /// Key of this process; without one, each connection gets a new key.
     pub(super) key: Option<TlsKey>,
     pub(super) secret: Secret,
+    /// File whose changes the secret follows.
+    pub(super) secret_file: Option<PathBuf>,
     pub(super) local_users: LocalUsers,
     /// Other machines may connect without encryption and without the secret.
     pub(super) insecure: bool,
@@ -268,8 +277,14 @@ impl Security {
         }
         let is_denied = matches!(access, LocalAccess::Denied(_));
         let hello = tls::receive_hello(&stream).await?;
-        if hello.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == PROTOCOL)) {
+        let offers = |protocol: &[u8]| {
+            hello.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == protocol))
+        };
+        if offers(PROTOCOL) {
             return self.accept_certificate(stream, hello, address).await.map(Some);
+        }
+        if offers(b"h2") || offers(b"http/1.1") {
+            return Err(denied(WRONG_PORT));
         }
         let key = self.key()?;
         let (tls, peer) = key.accept(&stream, hello).await?;
@@ -374,12 +389,13 @@ fn new_connection(
     Ok(NewConnection { stream: stream.into_std()?, tls: tls.map(Box::new), credential })
 }
 
-/// Returns `true` if the other end begins with a TLS handshake.
+/// Returns `true` if the other end begins with a TLS handshake, and an error if it begins with HTTP.
 async fn begins_with_tls(stream: &TcpStream) -> io::Result<bool> {
     let mut first = [0; TLS_START.len()];
     loop {
         match stream.peek(&mut first).await? {
             0 => return Err(ErrorKind::UnexpectedEof.into()),
+            _ if HTTP_STARTS.contains(&&first) => return Err(denied(WRONG_PORT)),
             count if first[..count] != TLS_START[..count] => return Ok(false),
             count if count == first.len() => return Ok(true),
             _ => sleep(FIRST_BYTES_RETRY).await,

@@ -10,11 +10,13 @@ use raft_protocol::wire::EncodedFrame;
 use raft_server::binding::ConnectionId;
 use raft_server::server::{self, DialId};
 use tokio::sync::Semaphore;
+use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::AbortHandle;
 
 use crate::connection::{Connection, FlushResult};
 use crate::context::NodeContext;
 use crate::handshake_socket::HandshakeSocket;
+use crate::incoming::ReactorEvent;
 use crate::reader::HALF_FRAMES_KIB;
 use crate::transport::{NewConnection, Transport};
 
@@ -115,6 +117,16 @@ impl Sockets {
         if let Some(connection) = self.connections.remove(&id) {
             connection.flush();
             connection.close();
+        }
+    }
+
+    /// Ends all connections of clients, and those that may still turn out to be. Members prove their own keys.
+    pub(super) fn cut_clients(&self, events: &UnboundedSender<ReactorEvent>) {
+        for (id, connection) in &self.connections {
+            if connection.is_client.get() || !connection.trusted.get() {
+                // The receiver belongs to the caller.
+                let _sent = events.send(ReactorEvent::Cut(*id));
+            }
         }
     }
 
