@@ -129,10 +129,14 @@ pub(crate) struct Tuning {
     /// [env: RAFT_ELECTION_TIMEOUT=]
     #[arg(long, value_name = "TIME", value_parser = election_timeout)]
     pub(crate) election_timeout: Option<Duration>,
-    /// Serve the live page, metrics and health checks over HTTP on this address [env: RAFT_HTTP=]
+    /// Serve etcd's API, the live page, metrics and health checks on this address [env: RAFT_HTTP=]
     #[arg(long, value_name = "ADDRESS", value_parser = address)]
     pub(crate) http: Option<Address>,
-    /// URL of --http in etcd's list of members, if clients connect to a different one (0.0.0.0, NAT,
+    /// Let etcd clients on other machines log in with passwords over plain HTTP; whoever can read the
+    /// network can read the passwords [env: RAFT_HTTP_ALLOW_PLAINTEXT=]
+    #[arg(long)]
+    pub(crate) http_allow_plaintext: bool,
+    /// URL of --http in etcd's list of members, if clients connect to a different one (NAT,
     /// containers) [env: RAFT_CLIENT_URL=]
     #[arg(long, value_name = "URL", value_parser = parse_client_url)]
     pub(crate) client_url: Option<String>,
@@ -158,12 +162,17 @@ pub(crate) struct Tuning {
     /// [env: RAFT_TEXT_LOG_MAX=]
     #[arg(long, value_name = "BYTES", value_parser = parse_byte_size)]
     pub(crate) text_log_max: Option<u64>,
+    /// Maximum size of keys and values with their history; the server refuses puts beyond it
+    /// [default: 4GiB] [env: RAFT_QUOTA=]
+    #[arg(long, value_name = "BYTES", value_parser = parse_byte_size)]
+    pub(crate) quota: Option<u64>,
     /// Maximum size of the output of `print`; a longer one has only the first and last messages
     /// [default: 4KiB on a terminal, otherwise unlimited]
     #[arg(long, value_name = "BYTES", value_parser = parse_byte_size)]
     pub(crate) print_max: Option<u64>,
     /// Other users of this machine that may use the server, for example alice,@developers; all for
-    /// everybody [default: only root and the user of the server] [env: RAFT_LOCAL_USERS=]
+    /// everybody; none if even root needs the secret [default: only root and the user of the server]
+    /// [env: RAFT_LOCAL_USERS=]
     #[arg(long, value_name = "USERS", value_parser = LocalUsers::parse)]
     pub(crate) local_users: Option<LocalUsers>,
     /// Certificate of this server for https, and for clients that have one, too (PEM) [env: RAFT_CERT=]
@@ -172,8 +181,8 @@ pub(crate) struct Tuning {
     /// Private key of --cert [env: RAFT_KEY=]
     #[arg(long, value_name = "FILE")]
     pub(crate) key: Option<PathBuf>,
-    /// Certificates of the issuers whose clients may log in; a client is the user with the first URI or
-    /// DNS name in its certificate [env: RAFT_CLIENT_CA=]
+    /// Certificates of the issuers whose clients may log in; --http then needs such a certificate from every
+    /// client. A client is the user with the first URI or DNS name in it [env: RAFT_CLIENT_CA=]
     #[arg(long, value_name = "FILE")]
     pub(crate) client_ca: Option<PathBuf>,
     /// List of the client certificates that are revoked (CRL, as PEM or DER) [env: RAFT_CLIENT_CRL=]

@@ -36,6 +36,9 @@ pub(crate) fn options_from_environment(mut tuning: Tuning) -> Result<Tuning, Pro
     if tuning.text_log_max.is_none() {
         tuning.text_log_max = parse_variable("RAFT_TEXT_LOG_MAX", parse_byte_size)?;
     }
+    if tuning.quota.is_none() {
+        tuning.quota = parse_variable("RAFT_QUOTA", parse_byte_size)?;
+    }
     if tuning.bind.is_none() {
         tuning.bind = parse_variable("RAFT_BIND", address)?;
     }
@@ -56,6 +59,8 @@ pub(crate) fn options_from_environment(mut tuning: Tuning) -> Result<Tuning, Pro
     }
     tuning.common_name_users = tuning.common_name_users
         || parse_variable("RAFT_COMMON_NAME_USERS", parse_boolean_variable)?.unwrap_or(false);
+    tuning.http_allow_plaintext = tuning.http_allow_plaintext
+        || parse_variable("RAFT_HTTP_ALLOW_PLAINTEXT", parse_boolean_variable)?.unwrap_or(false);
     tuning.insecure = tuning.insecure || is_insecure_from_environment()?;
     Ok(tuning)
 }

@@ -87,6 +87,13 @@ pub(crate) fn is_set(named: Option<&Path>) -> bool {
     is_given || file_from_environment(named).or_else(default_file).is_some_and(|file| file.exists())
 }
 
+/// Returns the file from which the secret of this process was read, if there is one.
+pub(crate) fn file_in_use(named: Option<&Path>) -> Option<PathBuf> {
+    let is_in_variable = env::var_os("RAFT_SECRET").is_some_and(|text| !text.is_empty());
+    let file = file_from_environment(named).or_else(|| default_file().filter(|_| !is_in_variable));
+    file.filter(|_| !cluster_secret().is_empty())
+}
+
 /// Returns the path at which to create the file with the secret.
 pub(crate) fn file_to_create(named: Option<&Path>) -> Result<PathBuf, Problem> {
     let file = file_from_environment(named).or_else(default_file);

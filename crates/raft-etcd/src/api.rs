@@ -4,21 +4,78 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::Request;
-use axum::http::{Method, StatusCode, header};
+use axum::http::request::Parts;
+use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use raft_protocol::UserId;
 use tower_service::Service;
 
 use crate::call_limits::limit_call;
+use crate::login::Client;
 use crate::service::Etcd;
+use crate::status::{Code, Status};
 use crate::{grpc, json};
 
+/// Header that only etcd's Go client sends.
+const GO_CLIENT: &str = "client-api-version";
+
+/// Writes that this client sends again after a timeout, although a second one has an effect or another answer.
+const REPEATED_WRITES: [&str; 2] = ["Lease/LeaseGrant", "Lease/LeaseRevoke"];
+
 /// etcd's API over HTTP: gRPC, JSON, `/version` and `/health`.
+///
+/// The response to a call that failed has its [`Status`] as an extension.
 #[derive(Debug)]
 pub struct Api {
     /// The service with the rights of a client that has not logged in.
     anonymous: Arc<Etcd>,
     json: Router,
+}
+
+/// Kind of an HTTP request. It decides the form of an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    /// A gRPC call, known or not.
+    Grpc,
+    /// A call of the JSON gateway, `/version` or `/health`.
+    Json,
+    /// A request that is not for etcd's API.
+    Other,
+}
+
+impl Protocol {
+    /// Returns the kind of a request.
+    #[must_use]
+    pub fn of(request: &Request) -> Self {
+        let path = request.uri().path();
+        if grpc::is_call(request.headers()) {
+            Self::Grpc
+        } else if json::call_of(path).is_some() || ["/version", "/health"].contains(&path) {
+            Self::Json
+        } else {
+            Self::Other
+        }
+    }
+}
+
+/// Refuses a request in the form that its client can read. The response has the status as an extension.
+pub async fn refuse(request: Request, status: Status) -> Response {
+    let protocol = Protocol::of(&request);
+    grpc::discard_request(request.into_body()).await;
+    error_response(protocol, status)
+}
+
+fn error_response(protocol: Protocol, status: Status) -> Response {
+    let mut response = match protocol {
+        Protocol::Grpc => grpc::error_response(&status),
+        Protocol::Json => return json::answer(Err(status)),
+        Protocol::Other => {
+            let code = StatusCode::from_u16(status.http_status()).unwrap_or(StatusCode::FORBIDDEN);
+            (code, format!("{}\n", status.reason().unwrap_or(&status.text))).into_response()
+        }
+    };
+    response.extensions_mut().insert(status);
+    response
 }
 
 impl Api {
@@ -29,65 +86,46 @@ impl Api {
         Self { json: json::routes().with_state(Arc::clone(&anonymous)), anonymous }
     }
 
-    /// Returns `true` if a path belongs to the API.
-    #[must_use]
-    pub fn serves(path: &str) -> bool {
-        Self::is_grpc(path)
-            || json::call_of(path).is_some()
-            || ["/version", "/health"].contains(&path)
-    }
-
-    /// Returns `true` if a path is that of a gRPC call, known or not.
-    #[must_use]
-    pub fn is_grpc(path: &str) -> bool {
-        grpc::call_of(path).is_some()
-    }
-
-    /// Answers a request for a path of the API.
-    pub async fn answer(&self, request: Request) -> Response {
-        let uri = request.uri().clone();
-        let Some(call) = grpc::call_of(uri.path()) else {
-            return Box::pin(self.answer_json(request)).await;
+    /// Returns the user of a request for the API.
+    ///
+    /// # Errors
+    /// There is no such call, or the client may not make it.
+    pub async fn find_user(&self, head: &Parts, client: &Client) -> Result<UserId, Status> {
+        let call = match grpc::is_call(&head.headers) {
+            true if head.method == Method::POST => Some(grpc::call_of(head.uri.path())?),
+            true => return Err(Status::refusal(Code::Unimplemented, "gRPC calls must use POST")),
+            false => json::call_of(head.uri.path()),
         };
-        // A web page of another site can send other types without permission.
-        let kind = request.headers().get(header::CONTENT_TYPE);
-        if !kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
-            return StatusCode::UNSUPPORTED_MEDIA_TYPE.into_response();
-        }
-        if request.method() != Method::POST {
-            return StatusCode::METHOD_NOT_ALLOWED.into_response();
-        }
-        let (head, body) = request.into_parts();
-        match self.anonymous.find_user(call, &head.headers, &head.extensions).await {
-            Ok(user) => {
-                let etcd = self.for_user(user);
-                limit_call(&etcd, &head.headers, body, |body| grpc::answer(&etcd, call, body)).await
-            }
-            Err(status) => grpc::refuse_call(body, &status).await,
+        match call {
+            // The version and the health need no user.
+            None | Some(grpc::HEALTH_CHECK) => Ok(UserId::ANONYMOUS),
+            Some(call) => self.anonymous.find_user(call, &head.headers, client).await,
         }
     }
 
-    async fn answer_json(&self, request: Request) -> Response {
-        let (mut head, body) = request.into_parts();
-        // The other requests ask for the version and the health.
-        if let Some(call) = json::call_of(head.uri.path()).filter(|_| head.method == Method::POST) {
-            match self.anonymous.find_user(call, &head.headers, &head.extensions).await {
-                Ok(user) => drop(head.extensions.insert(self.for_user(user))),
-                Err(status) => {
-                    grpc::discard_request(body).await;
-                    return json::answer(Err(status));
-                }
-            }
-        }
-        let Ok(response) = self.json.clone().call(Request::from_parts(head, body)).await;
-        response
-    }
-
-    /// Returns the service with the rights of a user.
-    fn for_user(&self, user: UserId) -> Arc<Etcd> {
-        match user {
+    /// Answers a request for the API, with the rights of the user that [`Self::find_user`] found.
+    pub async fn answer(&self, mut request: Request, user: UserId) -> Response {
+        let etcd = match user {
             UserId::ANONYMOUS => Arc::clone(&self.anonymous),
             user => Arc::new(self.anonymous.as_user(user)),
+        };
+        if grpc::is_call(request.headers()) {
+            let answered = answer_grpc(&etcd, request).await;
+            return answered.unwrap_or_else(|status| error_response(Protocol::Grpc, status));
         }
+        request.extensions_mut().insert(etcd);
+        let Ok(response) = Box::pin(self.json.clone().call(request)).await;
+        response
+    }
+}
+
+async fn answer_grpc(etcd: &Arc<Etcd>, request: Request) -> Result<Response, Status> {
+    let (head, body) = request.into_parts();
+    let call = grpc::call_of(head.uri.path())?;
+    match limit_call(etcd, &head.headers, body, |body| grpc::answer(etcd, call, body)).await {
+        Err(status) if REPEATED_WRITES.contains(&call) && head.headers.contains_key(GO_CLIENT) => {
+            Err(status.without_retry())
+        }
+        answered => answered,
     }
 }

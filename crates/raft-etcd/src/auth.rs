@@ -9,7 +9,7 @@ use bytes::Bytes;
 use raft_node::users::{
     AdminCommand, Permission, Permissions, ROOT_ROLE, Scope, User, Users, UsersView,
 };
-use raft_protocol::Consistency;
+use raft_protocol::{Consistency, UserId};
 use raft_store::Store;
 
 use crate::login::create_token;
@@ -113,7 +113,8 @@ fn password_of(method: &str, request: Bytes) -> Result<String, Status> {
     if hashed.is_empty() {
         Ok(password)
     } else {
-        Err(invalid("hashedPassword is not supported; send the password"))
+        let text = "hashedPassword is not supported; send the password";
+        Err(Status::refusal(Code::InvalidArgument, text))
     }
 }
 
@@ -210,8 +211,11 @@ fn require_logins(users: &UsersView) -> Plan {
     if users.token_key.is_some() {
         return Ok(Vec::new());
     }
-    let key: [u8; 32] = rand::random();
-    Ok(vec![AdminCommand::RequireLogins { token_key: Some(key.to_vec().into()) }])
+    Ok(vec![AdminCommand::RequireLogins { token_key: Some(new_token_key()) }])
+}
+
+fn new_token_key() -> Bytes {
+    rand::random::<[u8; 32]>().to_vec().into()
 }
 
 fn add_user(request: AuthUserAddRequest, hash: String, users: &UsersView) -> Plan {
@@ -246,18 +250,34 @@ impl Etcd {
     }
 
     async fn authenticate(&self, request: AuthPasswordRequest) -> Result<Bytes, Status> {
-        let (users, header) = self.newest_users().await?;
+        let (users, header) = self.users_with_token_key().await?;
         let users = users.whole_view();
-        if users.token_key.is_none() {
-            return Err(refused("authentication is not enabled"));
-        }
         let AuthPasswordRequest { name, password, .. } = request;
         let hash = users.users.get(&name).map(|user| user.password_hash.clone());
         let is_right = self.passwords.verify(password, hash.unwrap_or_default()).await?;
         // If the user has changed in the meantime, the token is not valid.
         match create_token(users, &name).filter(|_| is_right) {
             Some(token) => Ok(encode(&AuthenticateResponse { header, token })),
-            None => Err(invalid("authentication failed, invalid user ID or password")),
+            // The name may be a password that was typed in the wrong place, so the log does not get it.
+            None => Err(invalid("authentication failed, invalid user ID or password")
+                .because("wrong name or password; to set a password: raft user password NAME")),
+        }
+    }
+
+    /// Returns the newest users, with a key for tokens. The removal of a member deletes the key. The first login
+    /// after it creates another one, in a log entry that the removed member never gets.
+    async fn users_with_token_key(&self) -> Result<(Arc<Users>, Option<ResponseHeader>), Status> {
+        loop {
+            let (users, header) = self.newest_users().await?;
+            match &users.whole_view().token_key {
+                None => return Err(refused("authentication is not enabled")),
+                Some(key) if !key.is_empty() => return Ok((users, header)),
+                Some(_) => {}
+            }
+            let commands = vec![AdminCommand::SetTokenKey(new_token_key())];
+            let command = AdminCommand::IfUnchanged { since: users.last_change(), commands };
+            // It is refused if another login was faster.
+            let _set = self.node.as_user(UserId::ROOT).administer(command).await?;
         }
     }
 
@@ -275,7 +295,7 @@ impl Etcd {
                 let command = AdminCommand::IfUnchanged { since, commands };
                 if let Err(text) = self.node.administer(command).await? {
                     if self.newest_users().await?.0.last_change() == since {
-                        return Err(Status::with_text(Code::InvalidArgument, text));
+                        return Err(Status::refusal(Code::InvalidArgument, text));
                     }
                     // Another administrator was faster.
                     continue;
@@ -288,11 +308,9 @@ impl Etcd {
     async fn read_users(&self, method: &str, request: Bytes) -> Result<Bytes, Status> {
         let (users, header) = self.newest_users().await?;
         let (view, caller) = (users.whole_view(), self.node.user());
-        let is_administrator = users.check(caller, |_| false).is_ok();
-        let check = |is_own: bool| match is_administrator || is_own {
-            true => Ok(()),
-            false => Err(Status::permission_denied()),
-        };
+        self.authorize(caller, method)?;
+        let check =
+            |is_own: bool| users.check(caller, |_| is_own).map_err(Status::permission_denied);
         Ok(match method {
             "Auth/AuthStatus" => encode(&AuthStatusResponse {
                 header,

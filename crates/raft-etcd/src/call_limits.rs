@@ -7,14 +7,13 @@ use axum::body::Body;
 use axum::http::HeaderMap;
 use axum::response::Response;
 use futures_util::{StreamExt, stream};
-use http_body::Frame;
 use http_body_util::{BodyStream, StreamBody};
 use tokio::time::timeout;
 
 use crate::LongStream;
-use crate::grpc::{error_response, refuse_call, status_headers};
+use crate::grpc::{discard_request, error_trailers};
 use crate::service::Etcd;
-use crate::status::{Code, Status};
+use crate::status::Status;
 
 /// Time without a leader after which a stream ends, if its client wants that: three election timeouts of
 /// etcd.
@@ -38,28 +37,27 @@ fn time_limit(headers: &HeaderMap) -> Option<Duration> {
 }
 
 /// Answers a call within the limits that its client sets.
-pub(crate) async fn limit_call<F: Future<Output = Response>>(
+pub(crate) async fn limit_call<F: Future<Output = Result<Response, Status>>>(
     etcd: &Arc<Etcd>,
     headers: &HeaderMap,
     body: Body,
     answer: impl FnOnce(Body) -> F,
-) -> Response {
+) -> Result<Response, Status> {
     let needs_leader = headers.get("hasleader").is_some_and(|value| value == "true");
     if needs_leader && !*etcd.has_leader.borrow() {
-        return refuse_call(body, &Status::no_leader()).await;
+        discard_request(body).await;
+        return Err(Status::no_leader());
     }
     let response = match time_limit(headers) {
-        Some(limit) => timeout(limit, answer(body)).await.unwrap_or_else(|_| {
-            let text = "context deadline exceeded".into();
-            error_response(&Status::with_text(Code::DeadlineExceeded, text))
-        }),
-        None => answer(body).await,
+        // The limit may be that of a proxy, and the client may still wait.
+        Some(limit) => timeout(limit, answer(body)).await.map_err(|_| Status::timed_out())??,
+        None => answer(body).await?,
     };
-    if needs_leader && response.extensions().get::<LongStream>().is_some() {
+    Ok(if needs_leader && response.extensions().get::<LongStream>().is_some() {
         response.map(|body| end_without_leader(Arc::clone(etcd), body))
     } else {
         response
-    }
+    })
 }
 
 /// Ends a stream with an error when there is no leader for a while.
@@ -69,10 +67,7 @@ fn end_without_leader(etcd: Arc<Etcd>, body: Body) -> Body {
         let (mut frames, mut lost) = state?;
         tokio::select! {
             frame = frames.next() => frame.map(|frame| (frame, Some((frames, lost)))),
-            () = &mut lost => {
-                let trailers = status_headers(Some(&Status::no_leader()));
-                Some((Ok(Frame::trailers(trailers)), None))
-            }
+            () = &mut lost => Some((Ok(error_trailers(&Status::no_leader())), None)),
         }
     });
     Body::new(StreamBody::new(frames))

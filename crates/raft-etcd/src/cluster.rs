@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::PoisonError;
 use std::time::Duration;
 
-use raft_protocol::{Address, Consistency, KnownMember, NodeStatus};
+use raft_protocol::{Consistency, KnownMember, NodeStatus};
 use raft_store::{Command, Store};
 use tokio::time::timeout;
 
@@ -33,17 +33,6 @@ pub(crate) struct Description {
     client_url: Option<String>,
 }
 
-/// Returns the URL at which clients reach the HTTP address of a server.
-fn client_url(status: &NodeStatus) -> Option<String> {
-    let address: Address = status.vitals.http.parse().ok()?;
-    Some(match address.host() {
-        _ if !status.vitals.client_url.is_empty() => status.vitals.client_url.clone(),
-        None => format!("http://127.0.0.1:{}", address.port()),
-        Some(_) if address.is_loopback() || status.vitals.insecure => format!("http://{address}"),
-        Some(_) => format!("https://{address}"),
-    })
-}
-
 impl Etcd {
     async fn revision(&self) -> Result<u64, Status> {
         Ok(self.node.read(Consistency::Local, Store::revision).await?)
@@ -64,7 +53,7 @@ impl Etcd {
         let id = member.id.map_or(0, |id| id.0);
         let mut known = self.descriptions.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(status) = status {
-            let client_url = client_url(&status);
+            let client_url = Some(status.vitals.client_url).filter(|url| !url.is_empty());
             known.insert(id, Description { name: status.vitals.name, client_url });
         }
         let Description { name, client_url } = known.get(&id).cloned().unwrap_or_default();
@@ -125,7 +114,10 @@ impl Etcd {
                 members = BTreeSet::from([member]);
             }
             (AlarmAction::Activate, AlarmType::Corrupt) => {
-                return Err(Status::new(Code::Unimplemented, "only the alarm NOSPACE can be set"));
+                return Err(Status::refusal(
+                    Code::Unimplemented,
+                    "only the alarm NOSPACE can be set",
+                ));
             }
             _ => members.clear(),
         }

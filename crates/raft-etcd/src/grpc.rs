@@ -4,13 +4,13 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{Body, BodyDataStream, to_bytes};
+use axum::body::{Body, BodyDataStream};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use axum::response::Response;
 use bytes::{BufMut, Bytes, BytesMut};
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use http_body::Frame;
-use http_body_util::StreamBody;
+use http_body_util::{BodyExt, Limited, StreamBody};
 use prost::Message;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -19,7 +19,10 @@ use crate::messages::{LeaderResponse, SnapshotRequest, SnapshotResponse};
 use crate::renewals::REQUEST_IDS_MAX;
 use crate::service::{Etcd, REQUEST_TIMEOUT, decode, encode};
 use crate::status::{Code, Status, header_value};
-use crate::{LongStream, lock, snapshot, watch};
+use crate::{LongStream, json, lock, log_refusal, snapshot, watch};
+
+/// The only call that JSON does not have.
+pub(crate) const HEALTH_CHECK: &str = "Health/Check";
 
 /// Maximum bytes of a request, as in etcd.
 const REQUEST_BYTES_MAX: usize = 2 * 1024 * 1024;
@@ -37,20 +40,40 @@ const REFUSAL_PATIENCE: Duration = Duration::from_secs(1);
 const RESPONSES_AHEAD: usize = 4;
 
 /// Answers a call for the user of `etcd`.
-pub(crate) async fn answer(etcd: &Arc<Etcd>, call: &str, body: Body) -> Response {
+pub(crate) async fn answer(etcd: &Arc<Etcd>, call: &str, body: Body) -> Result<Response, Status> {
     match call {
-        "Watch/Watch" => serve_watches(Arc::clone(etcd), body),
-        "Lease/LeaseKeepAlive" => keep_leases_alive(Arc::clone(etcd), body),
+        "Watch/Watch" => Ok(serve_watches(Arc::clone(etcd), body)),
+        "Lease/LeaseKeepAlive" => Ok(keep_leases_alive(Arc::clone(etcd), body)),
         "Election/Observe" => observe_leader(Arc::clone(etcd), body).await,
         "Maintenance/Snapshot" => serve_snapshot(Arc::clone(etcd), body).await,
         _ => answer_call(etcd, call, body).await,
     }
 }
 
-/// Returns the call behind a path.
-pub(crate) fn call_of(path: &str) -> Option<&str> {
+/// Returns `true` if a request is a gRPC call. A web page of another site cannot send this type without
+/// permission.
+pub(crate) fn is_call(headers: &HeaderMap) -> bool {
+    let kind = headers.get(header::CONTENT_TYPE);
+    kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// Returns the call behind a path, such as `KV/Put`.
+pub(crate) fn call_of(path: &str) -> Result<&str, Status> {
     let packages = ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb.", "/grpc.health.v1."];
-    packages.iter().find_map(|package| path.strip_prefix(package))
+    let call = packages.iter().find_map(|package| path.strip_prefix(package)).unwrap_or_default();
+    let known = || json::calls().map(|(_, call)| call).chain([HEALTH_CHECK]);
+    if known().any(|known| known == call) {
+        return Ok(call);
+    }
+    let service_of = |call: &str| call.split('/').next().map(str::to_owned);
+    let (service, method) = path.trim_start_matches('/').rsplit_once('/').unwrap_or_default();
+    let text = match known().any(|known| service_of(known) == service_of(call)) {
+        true => format!("unknown method {method} for service {service}"),
+        false => format!("unknown service {service}"),
+    };
+    Err(Status::with_text(Code::Unimplemented, text).because(
+        "this server does not have the call; docs/etcd.md lists the differences from etcd",
+    ))
 }
 
 /// Reads the messages of a request.
@@ -82,15 +105,16 @@ impl MessageReader {
         }
         let [compression, length @ ..] = *self.buffer.first_chunk::<HEAD_BYTES>()?;
         if compression != 0 {
-            let text = "compressed messages are not supported".into();
-            return Some(Err(Status::with_text(Code::Unimplemented, text)));
+            let text = "compressed messages are not supported; turn compression off in the client";
+            return Some(Err(Status::refusal(Code::Unimplemented, text)));
         }
         let length = u32::from_be_bytes(length) as usize;
         if length > REQUEST_BYTES_MAX {
             let text = format!(
                 "grpc: received message larger than max ({length} vs. {REQUEST_BYTES_MAX})"
             );
-            return Some(Err(Status::with_text(Code::ResourceExhausted, text)));
+            let status = Status::with_text(Code::ResourceExhausted, text);
+            return Some(Err(status.because("a message has at most 2 MiB; send smaller requests")));
         }
         if !self.fill(HEAD_BYTES + length).await {
             return None;
@@ -117,34 +141,31 @@ impl MessageReader {
     }
 }
 
-async fn answer_call(etcd: &Arc<Etcd>, method: &str, body: Body) -> Response {
-    let answer = match MessageReader::new(body).only_one().await {
-        Ok(request) => etcd.call(method, request).await,
-        Err(status) => Err(status),
-    };
-    match answer {
-        Ok(message) => {
-            let frames = [Frame::data(frame(&message)), Frame::trailers(status_headers(None))];
-            let frames = frames.map(Ok::<_, Infallible>);
-            response(Body::new(StreamBody::new(stream::iter(frames))), HeaderMap::new())
-        }
-        Err(status) => error_response(&status),
-    }
-}
-
-pub(crate) async fn refuse_call(body: Body, status: &Status) -> Response {
-    discard_request(body).await;
-    error_response(status)
+async fn answer_call(etcd: &Arc<Etcd>, method: &str, body: Body) -> Result<Response, Status> {
+    let request = MessageReader::new(body).only_one().await?;
+    let message = etcd.call(method, request).await?;
+    let frames = [Frame::data(frame(&message)), Frame::trailers(status_headers(None))];
+    let frames = frames.map(Ok::<_, Infallible>);
+    Ok(response(Body::new(StreamBody::new(stream::iter(frames))), HeaderMap::new()))
 }
 
 /// Reads a short request that is going to be refused. Some HTTP/2 clients fail if the response comes first.
-pub async fn discard_request(body: Body) {
+pub(crate) async fn discard_request(body: Body) {
+    let chunks = Limited::new(body, REQUEST_BYTES_MAX).into_data_stream();
     // Whatever arrives, the request is refused.
-    let _request = timeout(REFUSAL_PATIENCE, to_bytes(body, REQUEST_BYTES_MAX)).await;
+    let _request = timeout(REFUSAL_PATIENCE, chunks.try_for_each(async |_| Ok(()))).await;
 }
 
+/// Returns the response to a call that failed. Its headers must end the stream, so nothing may wrap its empty body:
+/// clients would report missing trailers instead of the status.
 pub(crate) fn error_response(status: &Status) -> Response {
     response(Body::empty(), status_headers(Some(status)))
+}
+
+/// Returns the end of a stream that failed.
+pub(crate) fn error_trailers(status: &Status) -> Frame<Bytes> {
+    status.reason().inspect(|reason| log_refusal("the rest of a stream", reason));
+    Frame::trailers(status_headers(Some(status)))
 }
 
 fn serve_watches(etcd: Arc<Etcd>, body: Body) -> Response {
@@ -152,7 +173,7 @@ fn serve_watches(etcd: Arc<Etcd>, body: Body) -> Response {
     let frames = watch::serve(etcd, requests).flat_map(|responses| {
         stream::iter(match responses {
             Ok(responses) => frame_events(responses).into_iter().map(Frame::data).collect(),
-            Err(status) => vec![Frame::trailers(status_headers(Some(&status)))],
+            Err(status) => vec![error_trailers(&status)],
         })
     });
     long_response(frames)
@@ -177,15 +198,11 @@ fn frame_events(responses: Vec<watch::Response>) -> Vec<Bytes> {
     chunks
 }
 
-async fn observe_leader(etcd: Arc<Etcd>, body: Body) -> Response {
-    match MessageReader::new(body).only_one().await.and_then(decode) {
-        Ok(request) => {
-            let (sender, receiver) = mpsc::channel(RESPONSES_AHEAD);
-            tokio::spawn(lock::observe(etcd, request, sender));
-            stream_response::<LeaderResponse>(receiver)
-        }
-        Err(status) => error_response(&status),
-    }
+async fn observe_leader(etcd: Arc<Etcd>, body: Body) -> Result<Response, Status> {
+    let request = decode(MessageReader::new(body).only_one().await?)?;
+    let (sender, receiver) = mpsc::channel(RESPONSES_AHEAD);
+    tokio::spawn(lock::observe(etcd, request, sender));
+    Ok(stream_response::<LeaderResponse>(receiver))
 }
 
 fn keep_leases_alive(etcd: Arc<Etcd>, body: Body) -> Response {
@@ -205,20 +222,17 @@ fn keep_leases_alive(etcd: Arc<Etcd>, body: Body) -> Response {
                 let frames = responses.iter().flat_map(|response| frame(&encode(response)));
                 (Frame::data(frames.collect()), Some((etcd, groups)))
             }
-            Err(status) => (Frame::trailers(status_headers(Some(&status))), None),
+            Err(status) => (error_trailers(&status), None),
         })
     });
     long_response(frames)
 }
 
-async fn serve_snapshot(etcd: Arc<Etcd>, body: Body) -> Response {
-    let request = MessageReader::new(body).only_one().await;
-    if let Err(status) = request.and_then(decode::<SnapshotRequest>) {
-        return error_response(&status);
-    }
+async fn serve_snapshot(etcd: Arc<Etcd>, body: Body) -> Result<Response, Status> {
+    let SnapshotRequest {} = decode(MessageReader::new(body).only_one().await?)?;
     let (sender, receiver) = mpsc::channel(RESPONSES_AHEAD);
     tokio::spawn(snapshot::serve(etcd, sender));
-    stream_response::<SnapshotResponse>(receiver)
+    Ok(stream_response::<SnapshotResponse>(receiver))
 }
 
 /// Returns a response with all messages from this channel. An error ends it.
@@ -227,7 +241,7 @@ fn stream_response<M: Message + 'static>(receiver: mpsc::Receiver<Result<M, Stat
         let mut receiver = receiver?;
         let (frame, receiver) = match receiver.recv().await {
             Some(Ok(message)) => (Frame::data(frame(&encode(&message))), Some(receiver)),
-            Some(Err(status)) => (Frame::trailers(status_headers(Some(&status))), None),
+            Some(Err(status)) => (error_trailers(&status), None),
             None => (Frame::trailers(status_headers(None)), None),
         };
         Some((frame, receiver))
@@ -258,7 +272,7 @@ fn frame(message: &[u8]) -> Bytes {
 }
 
 /// Returns the headers with the result of a call.
-pub(crate) fn status_headers(status: Option<&Status>) -> HeaderMap {
+fn status_headers(status: Option<&Status>) -> HeaderMap {
     let mut headers = HeaderMap::new();
     headers.insert("grpc-status", status.map_or(0, |status| status.code as u16).into());
     if let Some(status) = status {

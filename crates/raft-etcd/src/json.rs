@@ -24,9 +24,10 @@ use tokio::time::timeout;
 
 use crate::cluster::ETCD_VERSION;
 use crate::messages::{SnapshotRequest, WatchRequest};
+use crate::request_limits::check_json;
 use crate::service::{Etcd, REQUEST_TIMEOUT, decode, encode};
 use crate::status::{Code, Status};
-use crate::{LongStream, auth, lock, snapshot, watch};
+use crate::{LongStream, auth, lock, log_refusal, snapshot, watch};
 
 /// Maximum bytes of a request: more than in gRPC, because bytes are in base64.
 const REQUEST_BYTES_MAX: usize = 3 * 1024 * 1024;
@@ -102,8 +103,12 @@ pub(crate) fn routes() -> Router<Arc<Etcd>> {
 /// Returns the call behind a path.
 pub(crate) fn call_of(path: &str) -> Option<&'static str> {
     let path = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))?;
-    let mut calls = CALLS.iter().chain(&auth::CALLS).chain(&STREAMS);
-    calls.find(|(known, _)| *known == path).map(|(_, call)| *call)
+    calls().find(|(known, _)| *known == path).map(|(_, call)| call)
+}
+
+/// Returns all paths below `/v3/`, with their calls.
+pub(crate) fn calls() -> impl Iterator<Item = (&'static str, &'static str)> {
+    CALLS.iter().chain(&STREAMS).chain(&auth::CALLS).copied()
 }
 
 async fn get_version() -> Response {
@@ -133,13 +138,14 @@ pub(crate) fn answer(result: Result<String, Status>) -> Response {
             let json = format!("{{\"error\":{text},\"message\":{text},\"code\":{code}}}");
             let mut response = json_response(status.http_status(), json);
             status.add_reason(response.headers_mut());
+            response.extensions_mut().insert(status);
             response
         }
     }
 }
 
 fn invalid(what: &dyn std::fmt::Display) -> Status {
-    Status::with_text(Code::InvalidArgument, what.to_string())
+    Status::refusal(Code::InvalidArgument, format_args!("{what}; correct the JSON"))
 }
 
 /// Returns the types of the request and of the response of a call.
@@ -183,11 +189,13 @@ async fn read_body(headers: &HeaderMap, body: Body) -> Result<Bytes, Status> {
     let is_foreign = text("origin").is_some_and(|origin| !is_own(origin))
         || text("sec-fetch-site").is_some_and(|site| !matches!(site, "same-origin" | "none"));
     if is_foreign {
-        let text = "a page of another site asked".into();
-        return Err(Status::with_text(Code::PermissionDenied, text));
+        let text = "a page of another site asked; call the API from a program, not from a browser";
+        return Err(Status::refusal(Code::PermissionDenied, text));
     }
     let json = timeout(REQUEST_TIMEOUT, to_bytes(body, REQUEST_BYTES_MAX)).await;
-    json.map_err(|_| Status::incomplete())?.map_err(|_| Status::too_large())
+    let too_large = |_| Status::too_large("a JSON request has at most 3 MiB");
+    let json = json.map_err(|_| Status::incomplete())?.map_err(too_large)?;
+    check_json(&json).map(|()| json)
 }
 
 /// Returns the JSON of a message in a stream.
@@ -306,6 +314,7 @@ fn stream_response(
         let lines = match values {
             Ok::<Vec<String>, _>(values) => values.iter().map(|json| result_of(json)).collect(),
             Err(status) => {
+                status.reason().inspect(|reason| log_refusal("the rest of a stream", reason));
                 let error = json!({ "error": {
                     "grpc_code": status.code as u16,
                     "http_code": status.http_status(),

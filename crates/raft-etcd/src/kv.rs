@@ -1,33 +1,25 @@
 //! Reads, writes and compaction.
 
 use std::cmp::Ordering;
-use std::collections::BTreeSet;
 use std::mem;
 
 use bytes::Bytes;
-use prost::Message;
 use raft_node::users::Access;
 use raft_protocol::Consistency;
 use raft_store::watcher::compacted_revision;
 use raft_store::{
-    Answer, Command, Done, Found, Keys, Only, Op, Query, Range, Record, Refusal, Store, Txn,
+    Answer, Command, Done, Found, Keys, Only, Query, Range, Record, Refusal, Store, Txn,
 };
 
 use crate::messages::range_request::{SortOrder, SortTarget};
+use crate::messages::request_op::Request;
 use crate::messages::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, KeyValue,
     PutRequest, PutResponse, RangeRequest, RangeResponse,
 };
 use crate::service::Etcd;
 use crate::status::{Code, Status};
-use crate::txn::{Results, TxnOperation};
-
-/// Maximum bytes of a request that writes, as in etcd. Kubernetes limits the size of its objects by this error.
-const WRITE_BYTES_MAX: usize = 1536 * 1024;
-
-pub(crate) fn check_size(request: &impl Message) -> Result<(), Status> {
-    if request.encoded_len() > WRITE_BYTES_MAX { Err(Status::too_large()) } else { Ok(()) }
-}
+use crate::txn::{Results, add_operation};
 
 /// Returns the keys that a request names by a key and the end of a range.
 pub(crate) fn keys_of(key: &Bytes, range_end: &Bytes) -> Result<Keys, Status> {
@@ -127,16 +119,6 @@ fn compare(target: SortTarget, left: &Record, right: &Record) -> Ordering {
     }
 }
 
-/// Returns the leases that a transaction may attach keys to.
-fn leases_of(txn: &Txn) -> BTreeSet<u64> {
-    let leases = |op: &Op| match op {
-        Op::Update { lease: Some(lease @ 1..), .. } => BTreeSet::from([*lease]),
-        Op::Txn(txn) => leases_of(txn),
-        _ => BTreeSet::new(),
-    };
-    txn.success.iter().chain(&txn.failure).flat_map(leases).collect()
-}
-
 pub(crate) fn read_range(store: &Store, range: &Range) -> Result<(u64, Found), Refusal> {
     // The newest revision can always be read, even if the history has no changes any more.
     if range.revision != 0 && range.revision < compacted_revision(store).min(store.revision()) {
@@ -185,7 +167,6 @@ impl Etcd {
     }
 
     pub(crate) async fn put(&self, request: PutRequest) -> Result<PutResponse, Status> {
-        check_size(&request)?;
         let keeps = request.ignore_value || request.ignore_lease;
         if request.lease == 0 && !request.prev_kv && !keeps && !request.key.is_empty() {
             // The store applies this command without decoding it.
@@ -193,9 +174,9 @@ impl Etcd {
             let revision = self.run(Command::Txn(put)).await?.0;
             return Ok(PutResponse { header: self.header(revision).await?, prev_kv: None });
         }
-        let operation = TxnOperation::Put(request);
-        let (revision, mut results) = self.run_operation(&operation).await?;
-        let response = results.put(&operation);
+        let (revision, mut results) =
+            self.run_operation(&Request::RequestPut(request.clone())).await?;
+        let response = results.put(&request);
         Ok(PutResponse { header: self.header(revision).await?, ..response })
     }
 
@@ -204,7 +185,7 @@ impl Etcd {
         request: DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, Status> {
         let keys = keys_of(&request.key, &request.range_end)?;
-        let operation = TxnOperation::DeleteRange(request);
+        let operation = Request::RequestDeleteRange(request.clone());
         let (revision, mut results) = self.run_operation(&operation).await?;
         // The answer to a command has only the first of many deleted values.
         if let [Done::Got(old), ..] = results.0.as_mut_slice()
@@ -214,35 +195,24 @@ impl Etcd {
                 self.node.ready().await?;
                 self.read_rest(Range::of(keys), revision - 1, mem::take(old)).await
             };
-            let text = "the keys were deleted, but their previous values cannot be read";
-            let all = rest.await.map_err(|_| Status::new(Code::Internal, text))?;
+            let text = "applied: the keys are deleted, but their previous values cannot be read; do not \
+                        send the request again";
+            let all = rest.await.map_err(|_| Status::refusal(Code::Internal, text))?;
             *old = all;
         }
-        let response = results.delete_range(&operation);
+        let response = results.delete_range(&request);
         Ok(DeleteRangeResponse { header: self.header(revision).await?, ..response })
     }
 
-    async fn run_operation(&self, operation: &TxnOperation) -> Result<(u64, Results), Status> {
+    async fn run_operation(&self, operation: &Request) -> Result<(u64, Results), Status> {
         let mut txn = Txn::default();
-        operation.add_to(&mut txn.success)?;
+        add_operation(operation, &mut txn.success)?;
         let (revision, _, results) = self.run(Command::FullTxn(txn)).await?;
         Ok((revision, results))
     }
 
     /// Runs a transaction. Returns the revision, `true` if all conditions held, and the results.
     pub(crate) async fn run(&self, command: Command) -> Result<(u64, bool, Results), Status> {
-        // A key of one user on the lease of another would keep the other from revoking it.
-        if let Command::FullTxn(txn) = &command
-            && !self.has_all_rights()
-        {
-            for lease in leases_of(txn) {
-                match self.check_lease_access(lease).await {
-                    // The store reports this, if the branch with the lease runs.
-                    Err(error) if error == Refusal::LeaseNotFound.into() => {}
-                    checked => checked?,
-                }
-            }
-        }
         match self.write(command).await? {
             Answer::Txn { revision, succeeded, done } => {
                 Ok((revision, succeeded, Results(done.into_iter())))
@@ -272,7 +242,7 @@ impl Etcd {
             if wanted > 2 { Command::Compact(wanted - 1) } else { Command::MarkCompacted(wanted) };
         self.write(command).await?;
         // The next watch at this member must find the history compacted.
-        self.node.ready().await?;
+        self.node.ready().await.map_err(|_| Status::timed_out())?;
         Ok(CompactionResponse { header: self.header(newest).await? })
     }
 }

@@ -1,7 +1,7 @@
 //! Leases.
 
-use raft_node::users::Access;
-use raft_protocol::{Consistency, UserId};
+use raft_node::users::{Access, Scope};
+use raft_protocol::Consistency;
 use raft_store::{Answer, Command, Keys, Refusal, Store};
 
 use crate::messages::{
@@ -53,14 +53,7 @@ impl Etcd {
         &self,
         request: LeaseRevokeRequest,
     ) -> Result<LeaseRevokeResponse, Status> {
-        let id = request.id.cast_unsigned();
-        let has_all_rights = self.has_all_rights();
-        if !has_all_rights {
-            self.check_lease_access(id).await?;
-        }
-        // The command itself needs the right to write all keys.
-        let user = if has_all_rights { self.node.user() } else { UserId::ROOT };
-        match self.as_user(user).write(Command::RevokeLease(id)).await? {
+        match self.write(Command::RevokeLease(request.id.cast_unsigned())).await? {
             Answer::Changed { revision } => {
                 Ok(LeaseRevokeResponse { header: self.header(revision).await? })
             }
@@ -68,25 +61,13 @@ impl Etcd {
         }
     }
 
-    /// Checks that the user of this call may write all keys of a lease. The store does not know the keys when it
-    /// checks the permissions for a command.
-    pub(crate) async fn check_lease_access(&self, id: u64) -> Result<(), Status> {
-        let read = |store: &Store| store.lease(id).cloned();
-        let lease = self.node.read(Consistency::Linearizable, read).await?;
-        let mut keys = lease.ok_or(Refusal::LeaseNotFound)?.keys.into_iter();
-        keys.try_for_each(|key| self.check_access(Access::Write, &Keys::One(key)))
-    }
-
     /// Renews leases. An unknown one is no error, but has no time left.
     pub(crate) async fn renew_leases(
         &self,
         requests: &[LeaseKeepAliveRequest],
     ) -> Result<Vec<LeaseKeepAliveResponse>, Status> {
-        // Every user may renew leases, but the user may have been removed since the stream began.
-        let is_user = self.node.users().check(self.node.user(), |_| true);
-        is_user.map_err(|_| Status::permission_denied())?;
         let ids = requests.iter().map(|request| request.id.cast_unsigned()).collect();
-        let (revision, ttls_ms) = self.renewals.renew(ids).await?;
+        let (revision, ttls_ms) = self.renewals.renew(self.node.user(), ids).await?;
         let header = self.header(revision).await?;
         let response = |(request, ttl_ms): (&LeaseKeepAliveRequest, u64)| LeaseKeepAliveResponse {
             header,
@@ -124,8 +105,19 @@ impl Etcd {
         &self,
         _: LeaseLeasesRequest,
     ) -> Result<LeaseLeasesResponse, Status> {
-        let read = |store: &Store| (store.revision(), store.lease_ids());
-        let (revision, ids) = self.node.read(Consistency::Linearizable, read).await?;
+        // As in etcd, the user must be allowed to read the keys of all leases.
+        let user = self.node.user();
+        let read = |store: &Store| {
+            let ids = store.lease_ids();
+            let mut keys =
+                ids.iter().filter_map(|id| store.lease(*id)).flat_map(|lease| &lease.keys);
+            let checked = self.node.users().check(user, |permissions| {
+                keys.all(|key| permissions.allow(Access::Read, &Scope::key(key)))
+            });
+            checked.map(|()| (store.revision(), ids))
+        };
+        let listed = self.node.read(Consistency::Linearizable, read).await?;
+        let (revision, ids) = listed.map_err(Status::permission_denied)?;
         let leases = ids.into_iter().map(|id| LeaseStatus { id: id.cast_signed() }).collect();
         Ok(LeaseLeasesResponse { header: self.header(revision).await?, leases })
     }

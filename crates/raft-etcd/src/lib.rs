@@ -13,6 +13,8 @@
 //! - `members.rs`: changes of members and of the leader
 //! - `hash.rs`: hash of the keys
 //! - `call_limits.rs`: conditions that clients set for a call
+//! - `request_limits.rs`: sizes of requests
+//! - `status.rs`, `refusal_log.rs`: errors, for the client and for the log
 //! - `auth.rs`: users and roles
 //! - `login.rs`, `password.rs`: the user of each call
 //! - `grpc.rs`, `json.rs`: the two protocols
@@ -35,7 +37,9 @@ mod login;
 mod members;
 mod password;
 mod queue;
+mod refusal_log;
 mod renewals;
+mod request_limits;
 mod service;
 mod snapshot;
 mod status;
@@ -48,11 +52,12 @@ mod messages {
     include!(concat!(env!("OUT_DIR"), "/etcdserverpb.rs"));
 }
 
-pub use api::Api;
-pub use grpc::discard_request;
-pub use login::{CertificateName, ForeignUser, LoginRequired};
+pub use api::{Api, Protocol, refuse};
+pub use login::Client;
 pub use password::hash_password;
+pub use refusal_log::log_refusal;
 pub use service::{Counts, Etcd};
+pub use status::{Code, Status};
 
 /// Marks a response that may send nothing for hours, such as a watch. It is in the response's extensions.
 #[derive(Clone, Copy, Debug)]

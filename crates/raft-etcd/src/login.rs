@@ -2,13 +2,14 @@
 //!
 //! A client gets a token for its name and password. The token contains the name, the end of its validity, and a
 //! signature of both and of the user's state. Every member has the key for the signatures, because it is part of
-//! the replicated state. So a token is valid at all members, also after a restart, until the user changes.
+//! the replicated state. So a token is valid at all members, also after a restart, until the user changes or a
+//! member leaves the cluster.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use aws_lc_rs::hmac;
-use axum::http::{Extensions, HeaderMap};
+use axum::http::HeaderMap;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use raft_node::users::{Access, ROOT_ROLE, Scope, UsersView};
@@ -28,40 +29,43 @@ const USERS_PATIENCE: Duration = Duration::from_secs(1);
 const SIGNATURE_BYTES: usize = 32;
 const END_BYTES: usize = 8;
 
-/// Marks a request of a user of this machine who needs a login. It has the reason for the refusal while nobody can
-/// log in.
-#[derive(Clone, Debug)]
-pub struct ForeignUser(pub String);
+/// Calls that clients make before they log in. Patroni before version 4.1 lists the members first.
+const BEFORE_LOGIN: [&str; 2] = ["Auth/Authenticate", "Cluster/MemberList"];
 
-/// Calls that need no login, as in etcd. They show no data, and clients make them before they log in.
-const OPEN: [&str; 4] =
-    ["Auth/Authenticate", "Cluster/MemberList", "Maintenance/Status", "Health/Check"];
+/// Calls that show no data, and that an operator needs while there is no leader.
+const REPORTS: [&str; 2] = ["Cluster/MemberList", "Maintenance/Status"];
 
 /// Services and calls for all users: each checks the permissions that it needs. All others are for users with the
 /// role `root`.
-const FOR_USERS: [&str; 8] = [
+const FOR_USERS: [&str; 11] = [
     "KV/",
     "Watch/",
     "Lease/",
     "Lock/",
     "Election/",
+    "Cluster/MemberList",
+    "Maintenance/Status",
     "Maintenance/Alarm",
+    "Auth/Authenticate",
     "Auth/UserGet",
     "Auth/RoleGet",
 ];
 
-/// Name of the user whom the certificate of a client names, in the extensions of its request.
-#[derive(Clone, Debug)]
-pub struct CertificateName(pub String);
-
-/// Marks a request that was let in only because logins were required, in its extensions. It gets no rights if they
-/// are no longer required a moment later.
-#[derive(Clone, Copy, Debug)]
-pub struct LoginRequired;
+/// What a connection proves about its client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Client {
+    /// The client may do everything until logins are required, for example because it is root on this machine.
+    Trusted,
+    /// The client has a valid certificate for the user with this name.
+    Certificate(String),
+    /// The client needs a password. The text says why it has no access without one, and what helps.
+    Untrusted(String),
+}
 
 /// Returns the key for signatures, and the text that is signed.
 fn signed_text(users: &UsersView, name: &str, end: u64) -> Option<(hmac::Key, String)> {
-    let key = hmac::Key::new(hmac::HMAC_SHA256, users.token_key.as_ref()?);
+    let key =
+        hmac::Key::new(hmac::HMAC_SHA256, users.token_key.as_ref().filter(|key| !key.is_empty())?);
     let user = users.users.get(name)?;
     // None of these has a space.
     let mut signed = format!("{end} {name} {} {}", user.number, user.password_hash);
@@ -90,7 +94,9 @@ fn user_of_token(users: &UsersView, token: &str, now: u64) -> Option<UserId> {
     let (end, name) = (u64::from_be_bytes(*end), str::from_utf8(name).ok()?);
     let (key, signed) = signed_text(users, name, end)?;
     hmac::verify(&key, signed.as_bytes(), signature).ok()?;
-    users.users.get(name).filter(|_| now < end).map(|user| user.id(name))
+    // The clock of the member that created the token may be ahead.
+    let is_valid = now < end && end <= now + 2 * TOKEN_VALID.as_secs();
+    users.users.get(name).filter(|_| is_valid).map(|user| user.id(name))
 }
 
 /// Returns the token of a request.
@@ -110,7 +116,7 @@ impl Etcd {
     /// `false` if it does not know them.
     pub async fn wait_for_users(&self) -> bool {
         let is_current = self.is_current.load(Ordering::Relaxed)
-            || self.node.with_timeout(USERS_PATIENCE).ready().await.is_ok();
+            || self.node.as_user(UserId::ROOT).with_timeout(USERS_PATIENCE).ready().await.is_ok();
         self.is_current.store(is_current, Ordering::Relaxed);
         is_current
     }
@@ -121,47 +127,50 @@ impl Etcd {
         *self.has_leader.borrow()
     }
 
-    /// Returns `true` if this node knows a user of this name with the role `root`.
-    #[must_use]
-    pub fn is_administrator(&self, name: &str) -> bool {
-        let users = self.node.users();
-        users.whole_view().users.get(name).is_some_and(|user| user.roles.contains(ROOT_ROLE))
-    }
-
     /// Returns the user of a call, if that user may make it.
     pub(crate) async fn find_user(
         &self,
         call: &str,
         headers: &HeaderMap,
-        extensions: &Extensions,
+        client: &Client,
     ) -> Result<UserId, Status> {
-        // These calls show no keys and change nothing, but read the members, which only root may.
-        if OPEN.contains(&call) {
-            return Ok(UserId::ROOT);
-        }
+        let is_report = REPORTS.contains(&call);
         if !self.wait_for_users().await {
-            return Err(Status::no_leader());
+            let is_known = !matches!(client, Client::Untrusted(_));
+            return (is_report && is_known).then_some(UserId::ROOT).ok_or_else(Status::no_leader);
         }
-        if !self.requires_logins() && extensions.get::<LoginRequired>().is_none() {
-            return match extensions.get() {
-                Some(ForeignUser(why)) => {
-                    Err(Status::with_text(Code::PermissionDenied, why.clone()))
-                }
-                None => Ok(UserId::ANONYMOUS),
-            };
-        }
-        let user = match (token_of(headers), extensions.get()) {
-            (Some(token), _) => self.log_in_with_token(token).await?,
-            (None, Some(CertificateName(name))) => {
-                let user = self.node.users().whole_view().users.get(name).map(|user| user.id(name));
-                user.ok_or_else(Status::permission_denied)?
-            }
-            (None, None) => return Err(Status::new(Code::InvalidArgument, "user name is empty")),
+        let user = match (self.requires_logins(), token_of(headers)) {
+            (true, _) if BEFORE_LOGIN.contains(&call) => UserId::ROOT,
+            (true, Some(token)) => self.log_in_with_token(token).await?,
+            _ => self.user_of(client)?,
         };
-        let is_for_users = FOR_USERS.iter().any(|calls| call.starts_with(calls));
-        let checked = self.node.users().check(user, |_| is_for_users);
-        checked.map_err(|_| Status::permission_denied())?;
-        Ok(user)
+        self.authorize(user, call)?;
+        // A new leader refuses other users until it has committed an entry.
+        Ok(if is_report { UserId::ROOT } else { user })
+    }
+
+    /// Returns the user of a client without a token.
+    ///
+    /// # Errors
+    /// The client has no access.
+    pub fn user_of(&self, client: &Client) -> Result<UserId, Status> {
+        let users = self.node.users();
+        let requires_logins = users.whole_view().token_key.is_some();
+        let no_user =
+            |why: &str| Status::new(Code::InvalidArgument, "user name is empty").because(why);
+        match client {
+            Client::Trusted if requires_logins => {
+                Err(no_user("the cluster requires logins; give the client a name and a password"))
+            }
+            Client::Trusted => Ok(UserId::ANONYMOUS),
+            Client::Untrusted(why) if requires_logins => Err(no_user(why)),
+            Client::Untrusted(why) => Err(Status::refusal(Code::PermissionDenied, why)),
+            Client::Certificate(name) if name == ROOT_ROLE => Ok(UserId::ROOT),
+            Client::Certificate(name) => match users.whole_view().users.get(name) {
+                Some(user) => Ok(user.id(name)),
+                None => Err(unknown_certificate(name, requires_logins)),
+            },
+        }
     }
 
     async fn log_in_with_token(&self, token: &str) -> Result<UserId, Status> {
@@ -170,13 +179,23 @@ impl Etcd {
             return Ok(user);
         }
         // Another member may know a change of the user that this one does not know yet.
-        self.node.ready().await?;
-        find().ok_or_else(|| Status::new(Code::Unauthenticated, "invalid auth token"))
+        self.node.as_user(UserId::ROOT).ready().await?;
+        let why = "the token has expired, or its user or the members have changed; log in again";
+        find().ok_or_else(|| Status::new(Code::Unauthenticated, "invalid auth token").because(why))
     }
 
-    /// Returns `true` if the user of this call is an administrator, or if no login is required.
-    pub(crate) fn has_all_rights(&self) -> bool {
-        self.node.users().check(self.node.user(), |_| false).is_ok()
+    /// Checks that a user exists, and may make this kind of call.
+    pub(crate) fn authorize(&self, user: UserId, call: &str) -> Result<(), Status> {
+        let is_for_users = |_: &_| FOR_USERS.iter().any(|calls| call.starts_with(calls));
+        self.node.users().check(user, is_for_users).map_err(Status::permission_denied)
+    }
+
+    /// Checks that a user may do everything.
+    ///
+    /// # Errors
+    /// The user lacks the role `root`, or does not exist any more.
+    pub fn check_administrator(&self, user: UserId) -> Result<(), Status> {
+        self.node.users().check(user, |_| false).map_err(Status::permission_denied)
     }
 
     /// Checks that the user of this call may read or write these keys. For a read, this must be called after it:
@@ -188,7 +207,19 @@ impl Etcd {
             Keys::From(from) => Scope::Keys(from.clone(), None),
         };
         let checked = self.node.users().check(self.node.user(), |user| user.allow(access, &scope));
-        checked.map_err(|_| Status::permission_denied())
+        checked.map_err(Status::permission_denied)
+    }
+}
+
+/// Returns the error for a certificate whose user does not exist. etcd has this error only while it requires logins.
+fn unknown_certificate(name: &str, requires_logins: bool) -> Status {
+    let quoted = name.replace('\'', r"'\''");
+    let why = format!(
+        "the certificate is for the user {name}, who does not exist; to let it in: raft user set '{quoted}' --role root"
+    );
+    match requires_logins {
+        true => Status::new(Code::PermissionDenied, "permission denied").because(why),
+        false => Status::refusal(Code::PermissionDenied, why),
     }
 }
 
@@ -210,6 +241,8 @@ mod tests {
         let user = |users: &UsersView| user_of_token(users, &token, now());
         assert_eq!(user(&users), Some(UserId::of_number(7)));
         assert_eq!(user_of_token(&users, &token, now() + TOKEN_VALID.as_secs()), None, "too old");
+        let long_ago = now() - 2 * TOKEN_VALID.as_secs();
+        assert_eq!(user_of_token(&users, &token, long_ago), None, "valid for too long");
 
         let changes: [fn(&mut UsersView); 6] = [
             |users| users.users.get_mut("alice").unwrap().roles = BTreeSet::from(["r".into()]),
@@ -224,6 +257,8 @@ mod tests {
             change(&mut changed);
             assert_eq!(user(&changed), None, "change {number}");
         }
+        let without_key = UsersView { token_key: Some("".into()), ..users.clone() };
+        assert_eq!(create_token(&without_key, "alice"), None, "everybody knows the empty key");
         let mut forged = BASE64_URL_SAFE_NO_PAD.decode(&token).unwrap();
         forged.truncate(SIGNATURE_BYTES + END_BYTES);
         let forged = BASE64_URL_SAFE_NO_PAD.encode([&forged[..], b"bob"].concat());

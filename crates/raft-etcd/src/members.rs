@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use raft_node::ClientError;
 use raft_node::users::AdminCommand;
+use raft_node::{ClientError, new_secret_advice};
 use raft_protocol::{Address, Changed, KnownMember, MemberChange, MemberName, Outcome, Reason};
 use tokio::time::timeout;
 
@@ -36,10 +36,6 @@ fn invalid_urls() -> Status {
     Status::new(Code::InvalidArgument, "given member URLs are invalid")
 }
 
-fn timed_out() -> Status {
-    Status::new(Code::DeadlineExceeded, "request timed out")
-}
-
 /// Converts the error of a membership change.
 fn change_error(error: ClientError) -> Status {
     let is_unknown = error.outcome == Outcome::Unknown;
@@ -69,10 +65,10 @@ fn name_of(member: &KnownMember) -> MemberName {
 }
 
 impl Etcd {
-    /// Returns the members, with all changes so far.
-    async fn current_members(&self) -> Result<Vec<Member>, Status> {
-        self.node.ready().await?;
-        self.members().await
+    /// Returns the members after a change. An error must not say that the change was not applied.
+    async fn changed_members(&self) -> Result<Vec<Member>, Status> {
+        self.node.ready().await.map_err(|_| Status::timed_out())?;
+        self.members().await.map_err(|_| Status::timed_out())
     }
 
     /// Finds a member or an invited server by its id. The id of an invitation also names the member that has
@@ -104,7 +100,10 @@ impl Etcd {
 
     /// Begins or ends an invitation.
     async fn change_invitations(&self, command: AdminCommand) -> Result<(), Status> {
-        self.node.administer(command).await?.map_err(|text| precondition(&text))
+        self.node
+            .administer(command)
+            .await?
+            .map_err(|text| Status::refusal(Code::FailedPrecondition, text))
     }
 
     /// Returns the address in a peer URL, written like the addresses of the members.
@@ -124,7 +123,7 @@ impl Etcd {
     /// Changes the members, within the time limit of a request.
     async fn change_members(&self, change: MemberChange) -> Result<(), Status> {
         let changed = timeout(REQUEST_TIMEOUT, self.node.change_members(change)).await;
-        changed.map_err(|_| timed_out())?.map_err(change_error)?;
+        changed.map_err(|_| Status::timed_out())?.map_err(change_error)?;
         Ok(())
     }
 
@@ -152,10 +151,10 @@ impl Etcd {
         } else {
             self.give_vote(&address).await?;
         }
-        let members = self.current_members().await?;
+        let members = self.changed_members().await?;
         let member = members.iter().find(|member| member.peer_ur_ls == urls).cloned();
         if member.is_none() {
-            return Err(timed_out());
+            return Err(Status::timed_out());
         }
         Ok(MemberAddResponse { header: self.header(0).await?, member, members })
     }
@@ -174,6 +173,8 @@ impl Etcd {
         }
         if let Some(member) = &server.member {
             self.change_members(MemberChange::Remove(name_of(member))).await?;
+            // The response has no place for advice.
+            tracing::warn!(target: "raft", "{}", new_secret_advice(&member.address));
         }
         Ok(MemberRemoveResponse { header: self.header(0).await?, members })
     }
@@ -195,7 +196,7 @@ impl Etcd {
                 self.change_invitations(AdminCommand::EndInvitation(server.address)).await?;
             }
         }
-        let members = self.current_members().await?;
+        let members = self.changed_members().await?;
         Ok(MemberUpdateResponse { header: self.header(0).await?, members })
     }
 
@@ -213,7 +214,7 @@ impl Etcd {
             let text = "can only promote a learner member which is in sync with leader";
             return Err(precondition(text));
         }
-        let members = self.current_members().await?;
+        let members = self.changed_members().await?;
         Ok(MemberPromoteResponse { header: self.header(0).await?, members })
     }
 
@@ -231,7 +232,7 @@ impl Etcd {
         let address = target.and_then(|member| member.address.parse().ok());
         let address = address.ok_or_else(|| precondition("bad leader transferee"))?;
         let moved = timeout(REQUEST_TIMEOUT, self.node.transfer(&address)).await;
-        moved.map_err(|_| timed_out())??;
+        moved.map_err(|_| Status::timed_out())??;
         Ok(MoveLeaderResponse { header: self.header(0).await? })
     }
 }

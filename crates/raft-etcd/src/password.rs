@@ -29,7 +29,7 @@ impl Default for PasswordHashes {
 }
 
 fn failed(error: impl Display) -> Status {
-    Status::with_text(Code::Internal, format!("the password cannot be hashed: {error}"))
+    Status::refusal(Code::Internal, format_args!("the password cannot be hashed: {error}"))
 }
 
 /// Returns a new salted hash of a password. This takes a while.
@@ -46,7 +46,7 @@ impl PasswordHashes {
         &self,
         work: impl FnOnce() -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
-        let too_many = |_| Status::new(Code::ResourceExhausted, "too many requests");
+        let too_many = |_| Status::too_many_requests("many passwords wait to be checked");
         let _place = self.waiting.try_acquire().map_err(too_many)?;
         let turn = Arc::clone(&self.turn).acquire_owned().await.map_err(failed)?;
         // The work goes on if the client leaves. So the turn ends with it, not with this call.

@@ -1,14 +1,16 @@
 //! Renewals of leases. Each is a write, so those of all clients share commands.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_node::Node;
+use futures_util::future::join_all;
+use raft_node::{Node, UserId};
 use raft_store::{Answer, Command, RENEWED_MAX, Refusal, Store};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
 use crate::service::REQUEST_TIMEOUT;
-use crate::status::Status;
+use crate::status::{Code, Status};
 
 /// Maximum number of leases in a request.
 pub(crate) const REQUEST_IDS_MAX: usize = 1000;
@@ -28,6 +30,7 @@ pub(crate) struct Renewals(mpsc::Sender<Request>);
 
 #[derive(Debug)]
 struct Request {
+    user: UserId,
     ids: Vec<u64>,
     answer: oneshot::Sender<Result<Renewed, Status>>,
 }
@@ -41,10 +44,10 @@ impl Renewals {
     }
 
     /// Renews at most [`REQUEST_IDS_MAX`] leases.
-    pub(crate) async fn renew(&self, ids: Vec<u64>) -> Result<Renewed, Status> {
+    pub(crate) async fn renew(&self, user: UserId, ids: Vec<u64>) -> Result<Renewed, Status> {
         let (answer, answered) = oneshot::channel();
         let renewed = async {
-            self.0.send(Request { ids, answer }).await.ok()?;
+            self.0.send(Request { user, ids, answer }).await.ok()?;
             answered.await.ok()
         };
         let renewed = timeout(REQUEST_TIMEOUT, renewed).await.ok().flatten();
@@ -54,18 +57,41 @@ impl Renewals {
 
 async fn send_commands(node: Node<Store>, mut queue: mpsc::Receiver<Request>) {
     while let Some(first) = queue.recv().await {
-        let (mut ids, mut requests) = (first.ids.clone(), vec![first]);
-        while ids.len() + REQUEST_IDS_MAX <= RENEWED_MAX
+        let (mut count, mut requests) = (first.ids.len(), vec![first]);
+        while count + REQUEST_IDS_MAX <= RENEWED_MAX
             && let Ok(request) = queue.try_recv()
         {
-            ids.extend(&request.ids);
+            count += request.ids.len();
             requests.push(request);
         }
         let is_busy = requests.len() >= BUSY_REQUESTS;
-        answer_all(requests, &write(&node, ids).await);
+        let mut by_user = BTreeMap::<UserId, Vec<Request>>::new();
+        for request in requests {
+            by_user.entry(request.user).or_default().push(request);
+        }
+        join_all(
+            by_user.into_iter().map(|(user, requests)| renew_as(node.as_user(user), requests)),
+        )
+        .await;
         if is_busy {
             sleep(BUSY_PAUSE).await;
         }
+    }
+}
+
+/// Sends the renewals of one user in one command. The store refuses all of them for one lease that the user may not
+/// renew, so each request then gets a command of its own.
+async fn renew_as(node: Node<Store>, requests: Vec<Request>) {
+    let ids = requests.iter().flat_map(|request| &request.ids).copied().collect();
+    match write(&node, ids).await {
+        Err(status) if status.code == Code::PermissionDenied && requests.len() > 1 => {
+            let alone = async |request: Request| {
+                let result = write(&node, request.ids.clone()).await;
+                answer_all(vec![request], &result);
+            };
+            join_all(requests.into_iter().map(alone)).await;
+        }
+        result => answer_all(requests, &result),
     }
 }
 
@@ -79,7 +105,7 @@ async fn write(node: &Node<Store>, ids: Vec<u64>) -> Result<Renewed, Status> {
 /// Gives each request its part of the result.
 fn answer_all(requests: Vec<Request>, result: &Result<Renewed, Status>) {
     let mut first = 0;
-    for Request { ids, answer } in requests {
+    for Request { ids, answer, .. } in requests {
         let part = result.as_ref().map(|(revision, ttls_ms)| {
             (*revision, ttls_ms.iter().skip(first).take(ids.len()).copied().collect())
         });
@@ -97,7 +123,7 @@ mod tests {
     fn each_request_gets_the_times_of_its_leases() {
         let request = |ids: Vec<u64>| {
             let (answer, answered) = oneshot::channel();
-            (Request { ids, answer }, answered)
+            (Request { user: UserId::ROOT, ids, answer }, answered)
         };
         let (requests, answers): (Vec<_>, Vec<_>) =
             [vec![1, 2], vec![], vec![3]].map(request).into_iter().unzip();

@@ -18,9 +18,11 @@ use tokio::time::sleep;
 
 use crate::cluster::Description;
 use crate::feed::Feed;
+use crate::grpc::HEALTH_CHECK;
 use crate::messages::{DefragmentRequest, DefragmentResponse, ResponseHeader};
 use crate::password::PasswordHashes;
 use crate::renewals::Renewals;
+use crate::request_limits::check_request;
 use crate::status::{Code, Status};
 
 /// Pause after an error of the node, before the next question.
@@ -228,16 +230,21 @@ impl Etcd {
         }
     }
 
-    /// Returns the header of a response. Clients leave a member whose term is older than one that they know.
-    pub(crate) async fn header(&self, revision: u64) -> Result<Option<ResponseHeader>, Status> {
+    /// Returns the ids of the cluster and of this member. After the first success, this cannot fail.
+    async fn ids(&self) -> Result<(u64, u64), Status> {
         let ids = self.ids.get_or_try_init(|| async {
-            let status = self.node.status().await?;
+            let status = self.node.as_user(UserId::ROOT).status().await?;
             match (status.cluster, status.id) {
                 (Some(cluster), Some(member)) => Ok((cluster as u64 | FIRST_DIGIT, member.0)),
                 _ => Err(Status::no_leader()),
             }
         });
-        let (cluster_id, member_id) = *ids.await?;
+        ids.await.copied()
+    }
+
+    /// Returns the header of a response. Clients leave a member whose term is older than one that they know.
+    pub(crate) async fn header(&self, revision: u64) -> Result<Option<ResponseHeader>, Status> {
+        let (cluster_id, member_id) = self.ids().await?;
         let raft_term = self.term.load(Ordering::Relaxed);
         let revision = revision.cast_signed();
         Ok(Some(ResponseHeader { cluster_id, member_id, revision, raft_term }))
@@ -274,6 +281,12 @@ impl Etcd {
         method: &str,
         request: Bytes,
     ) -> Result<Bytes, Status> {
+        check_request(method, &request)?;
+        if method == HEALTH_CHECK {
+            return Ok(encode(&self.check_health(&decode(request)?)?));
+        }
+        // A write that was applied must not fail for the lack of a header.
+        self.ids().await?;
         Ok(match method {
             "KV/Range" => encode(&self.range(decode(request)?).await?),
             "KV/Put" => encode(&self.put(decode(request)?).await?),
@@ -285,6 +298,8 @@ impl Etcd {
     }
 
     async fn call_rare(self: &Arc<Self>, method: &str, request: Bytes) -> Result<Bytes, Status> {
+        // The user may have been removed while the request was on its way.
+        self.authorize(self.node.user(), method)?;
         Ok(match method {
             "KV/Compact" => encode(&self.compact(decode(request)?).await?),
             "Lease/LeaseGrant" => encode(&self.grant_lease(decode(request)?).await?),
@@ -310,7 +325,6 @@ impl Etcd {
             "Maintenance/Hash" => encode(&self.hash_newest(decode(request)?).await?),
             "Maintenance/HashKV" => encode(&self.hash(decode(request)?).await?),
             "Maintenance/MoveLeader" => encode(&self.move_leader(decode(request)?).await?),
-            "Health/Check" => encode(&self.check_health(&decode(request)?)?),
             _ if method.starts_with("Lock/") || method.starts_with("Election/") => {
                 self.call_queue(method, request).await?
             }
@@ -321,8 +335,7 @@ impl Etcd {
 }
 
 pub(crate) fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
-    let invalid = |error| Status::with_text(Code::Internal, format!("{error}"));
-    M::decode(bytes).map_err(invalid)
+    M::decode(bytes).map_err(Status::malformed)
 }
 
 pub(crate) fn encode(message: &impl Message) -> Bytes {

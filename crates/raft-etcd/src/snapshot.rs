@@ -40,8 +40,8 @@ struct StoredLease {
 pub(crate) async fn serve(etcd: Arc<Etcd>, responses: Responses) {
     let view = etcd.node.read(Consistency::Linearizable, Store::map_view).await;
     // The user may have lost the rights since the request began.
-    if !etcd.has_all_rights() {
-        return drop(responses.send(Err(Status::permission_denied())).await);
+    if let Err(status) = etcd.check_administrator(etcd.node.user()) {
+        return drop(responses.send(Err(status)).await);
     }
     match view {
         // The client may have gone; then the rest is not sent.

@@ -5,24 +5,16 @@ use std::vec;
 use bytes::Bytes;
 use raft_store::{Command, Compare, Done, Found, Is, OPS_MAX, Op, Range, Refusal, Test, Txn};
 
-use crate::kv::{check_size, key_value, keys_of, range_of, range_response};
+use crate::kv::{key_value, keys_of, range_of, range_response};
 use crate::messages::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::messages::request_op::Request;
 use crate::messages::response_op::Response;
 use crate::messages::{
     Compare as CompareMessage, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
+    RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
 };
 use crate::service::Etcd;
 use crate::status::{Code, Status};
-
-/// An operation of a transaction. A lone write is a transaction with one.
-pub(crate) enum TxnOperation {
-    Range(RangeRequest),
-    Put(PutRequest),
-    DeleteRange(DeleteRangeRequest),
-    Txn(TxnRequest),
-}
 
 /// Results of the operations of a transaction, in order.
 pub(crate) struct Results(pub(crate) vec::IntoIter<Done>);
@@ -59,49 +51,42 @@ fn invalid(text: &str) -> Status {
     Status::new(Code::InvalidArgument, text)
 }
 
-impl TxnOperation {
-    fn of(operation: &RequestOp) -> Result<Self, Status> {
-        Ok(match operation.request.clone().ok_or_else(|| invalid("key not found"))? {
-            Request::RequestRange(request) => Self::Range(request),
-            Request::RequestPut(request) => Self::Put(request),
-            Request::RequestDeleteRange(request) => Self::DeleteRange(request),
-            Request::RequestTxn(request) => Self::Txn(request),
-        })
-    }
+fn request_of(operation: &RequestOp) -> Result<&Request, Status> {
+    operation.request.as_ref().ok_or_else(|| invalid("key not found"))
+}
 
-    /// Adds the operations of the store that carry this one out. To return the records before a change, it
-    /// reads them first.
-    pub(crate) fn add_to(&self, ops: &mut Vec<Op>) -> Result<(), Status> {
-        match self {
-            Self::Range(request) => ops.push(Op::Get(range_of(request)?)),
-            Self::Put(request) => {
-                let keys = keys_of(&request.key, &Bytes::new())?;
-                if request.ignore_value && !request.value.is_empty() {
-                    return Err(invalid("value is provided"));
-                }
-                if request.ignore_lease && request.lease != 0 {
-                    return Err(invalid("lease is provided"));
-                }
-                if request.prev_kv {
-                    ops.push(Op::Get(Range::of(keys)));
-                }
-                ops.push(Op::Update {
-                    key: request.key.clone(),
-                    value: (!request.ignore_value).then(|| request.value.clone()),
-                    lease: (!request.ignore_lease).then_some(request.lease.cast_unsigned()),
-                });
+/// Adds the operations of the store that carry out an operation of etcd. To return the records before a change,
+/// it reads them first.
+pub(crate) fn add_operation(operation: &Request, ops: &mut Vec<Op>) -> Result<(), Status> {
+    match operation {
+        Request::RequestRange(request) => ops.push(Op::Get(range_of(request)?)),
+        Request::RequestPut(request) => {
+            let keys = keys_of(&request.key, &Bytes::new())?;
+            if request.ignore_value && !request.value.is_empty() {
+                return Err(invalid("value is provided"));
             }
-            Self::DeleteRange(request) => {
-                let keys = keys_of(&request.key, &request.range_end)?;
-                if request.prev_kv {
-                    ops.push(Op::Get(Range::of(keys.clone())));
-                }
-                ops.push(Op::Delete(keys));
+            if request.ignore_lease && request.lease != 0 {
+                return Err(invalid("lease is provided"));
             }
-            Self::Txn(request) => ops.push(Op::Txn(Box::new(txn_of(request)?))),
+            if request.prev_kv {
+                ops.push(Op::Get(Range::of(keys)));
+            }
+            ops.push(Op::Update {
+                key: request.key.clone(),
+                value: (!request.ignore_value).then(|| request.value.clone()),
+                lease: (!request.ignore_lease).then_some(request.lease.cast_unsigned()),
+            });
         }
-        Ok(())
+        Request::RequestDeleteRange(request) => {
+            let keys = keys_of(&request.key, &request.range_end)?;
+            if request.prev_kv {
+                ops.push(Op::Get(Range::of(keys.clone())));
+            }
+            ops.push(Op::Delete(keys));
+        }
+        Request::RequestTxn(request) => ops.push(Op::Txn(Box::new(txn_of(request)?))),
     }
+    Ok(())
 }
 
 /// Converts a transaction.
@@ -113,7 +98,7 @@ fn txn_of(request: &TxnRequest) -> Result<Txn, Status> {
     let compares = request.compare.iter().map(compare_of).collect::<Result<_, _>>()?;
     let mut txn = Txn { compares, ..Txn::default() };
     for (from, to) in [(&request.success, &mut txn.success), (&request.failure, &mut txn.failure)] {
-        from.iter().try_for_each(|operation| TxnOperation::of(operation)?.add_to(to))?;
+        from.iter().try_for_each(|operation| add_operation(request_of(operation)?, to))?;
     }
     Ok(txn)
 }
@@ -168,18 +153,16 @@ impl Results {
         }
     }
 
-    pub(crate) fn put(&mut self, operation: &TxnOperation) -> PutResponse {
-        let wants_old = matches!(operation, TxnOperation::Put(request) if request.prev_kv);
-        let old = wants_old.then(|| self.found());
+    pub(crate) fn put(&mut self, request: &PutRequest) -> PutResponse {
+        let old = request.prev_kv.then(|| self.found());
         // The put itself has no result.
         self.0.next();
         let prev_kv = old.and_then(|found| found.records.first().map(key_value));
         PutResponse { header: None, prev_kv }
     }
 
-    pub(crate) fn delete_range(&mut self, operation: &TxnOperation) -> DeleteRangeResponse {
-        let wants_old = matches!(operation, TxnOperation::DeleteRange(request) if request.prev_kv);
-        let old = if wants_old { self.found() } else { Found::default() };
+    pub(crate) fn delete_range(&mut self, request: &DeleteRangeRequest) -> DeleteRangeResponse {
+        let old = if request.prev_kv { self.found() } else { Found::default() };
         let deleted = match self.0.next() {
             Some(Done::Deleted(count)) => count.cast_signed(),
             _ => 0,
@@ -211,23 +194,22 @@ impl Results {
         let branch = if succeeded { &request.success } else { &request.failure };
         let mut responses = Vec::with_capacity(branch.len());
         for operation in branch {
-            let operation = TxnOperation::of(operation)?;
-            let response = match &operation {
-                TxnOperation::Range(request) => {
+            let response = match request_of(operation)? {
+                Request::RequestRange(request) => {
                     let response = range_response(request, &self.found());
                     let header = Some(revisions.header(false));
                     Response::ResponseRange(RangeResponse { header, ..response })
                 }
-                TxnOperation::Put(_) => {
+                Request::RequestPut(request) => {
                     let header = Some(revisions.header(true));
-                    Response::ResponsePut(PutResponse { header, ..self.put(&operation) })
+                    Response::ResponsePut(PutResponse { header, ..self.put(request) })
                 }
-                TxnOperation::DeleteRange(_) => {
-                    let response = self.delete_range(&operation);
+                Request::RequestDeleteRange(request) => {
+                    let response = self.delete_range(request);
                     let header = Some(revisions.header(response.deleted > 0));
                     Response::ResponseDeleteRange(DeleteRangeResponse { header, ..response })
                 }
-                TxnOperation::Txn(request) => {
+                Request::RequestTxn(request) => {
                     let header = Some(ResponseHeader::default());
                     let response = self.txn(request, revisions)?;
                     Response::ResponseTxn(TxnResponse { header, ..response })
@@ -241,7 +223,6 @@ impl Results {
 
 impl Etcd {
     pub(crate) async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
-        check_size(&request)?;
         let command = Command::FullTxn(txn_of(&request)?);
         let (revision, succeeded, mut results) = self.run(command).await?;
         let is_new = results.0.as_slice().iter().any(has_changed);

@@ -17,6 +17,7 @@ use raft_store::{Keys, Refusal, Store};
 use tokio::time::{Interval, interval, timeout};
 
 use crate::feed::{EVENT_BYTES, EVENTS, Marks, watcher_bytes};
+use crate::log_refusal;
 use crate::messages::watch_create_request::FilterType;
 use crate::messages::watch_request::RequestUnion;
 use crate::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
@@ -239,7 +240,8 @@ impl WatchStream {
         if matches!(&selection.keys, Keys::Between(from, end) if end <= from) {
             return Err("mvcc: watcher range is empty");
         }
-        if self.etcd.check_access(Access::Read, &selection.keys).is_err() {
+        if let Err(status) = self.etcd.check_access(Access::Read, &selection.keys) {
+            log_refusal("a watch", status.reason().unwrap_or_default());
             return Err(DENIED);
         }
         let bytes = self.watcher_bytes + watcher_bytes(&selection.keys);
@@ -251,6 +253,7 @@ impl WatchStream {
                 .is_some_and(|number| feed.add(&selection.keys, (number, watch_id), &self.marks));
         drop(feed);
         if !has_room {
+            log_refusal("a watch", "there are too many watchers; watch prefixes instead of keys");
             return Err("etcdserver: too many requests");
         }
         self.watcher_bytes = bytes;

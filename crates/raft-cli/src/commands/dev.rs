@@ -139,8 +139,9 @@ fn serve_live_page(
 ) -> Option<String> {
     let first = servers.first()?.port().checked_add(PAGE_ABOVE)?;
     let ports = (first..=u16::MAX).take(PAGE_PORTS);
-    let listeners =
-        ports.filter_map(|port| http::bind(&Address::local(port), false, false).ok()).next();
+    let listeners = ports
+        .filter_map(|port| http::bind(&Address::local(port), http::AccessOptions::default()).ok())
+        .next();
     let opened = match listeners {
         Some(listeners) => {
             let url = listeners.url();

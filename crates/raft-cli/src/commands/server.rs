@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 use std::{env, process, thread};
 
-use raft_node::{Builder, CertificateFiles, LocalUsers, Node, ServerCertificates, block_on};
+use raft_node::{Builder, CertificateFiles, Node, ServerCertificates, block_on};
 use raft_protocol::Address;
 use raft_server::replica::SnapshotLimits;
 use raft_store::{COMMANDS_VERSION, HistoryLimits, Limits, Store};
@@ -115,6 +115,10 @@ fn run_node(options: ServerOptions, output: &Printer, notices: &Notices) -> Resu
     if let Some(certificates) = &certificates {
         builder = builder.certificates(Arc::clone(certificates));
     }
+    if let Some(http) = listeners.first().filter(|_| options.tuning.http.is_some()) {
+        let own = || http.client_url(selection.address());
+        builder = builder.client_url(options.tuning.client_url.clone().unwrap_or_else(own));
+    }
     let node = with_default(notices.clone(), || builder.start(store)).map_err(problem)?;
     faults.inspect(|faults| stdin::give_faults_to(faults, &node));
     *stop.lock().unwrap_or_else(PoisonError::into_inner) = Some(node.clone());
@@ -136,7 +140,9 @@ fn run_node(options: ServerOptions, output: &Printer, notices: &Notices) -> Resu
         systemd.report_role(node.clone()).map_err(|error| thread_problem(&error))?;
     }
     if !listeners.is_empty() {
-        serve_http(listeners, &options, selection.address(), &node, certificates, output)?;
+        let serve =
+            || serve_http(listeners, &options, selection.address(), &node, certificates, output);
+        with_default(notices.clone(), serve)?;
     }
     block_on(node.ended()).map_err(problem)
 }
@@ -152,13 +158,11 @@ fn serve_http(
     let tuning = &options.tuning;
     let endpoint = tuning.bind.as_ref().map_or_else(|| own.clone(), local_address);
     let common_name_users = tuning.common_name_users;
-    let everybody = tuning.insecure.then(LocalUsers::everybody);
     let source = http::HttpSource {
         own: Some((own, &endpoint)),
         node: Some(node.clone()),
         known: options.cluster.as_deref().unwrap_or_default(),
         backup_dir: tuning.backup_dir.clone(),
-        local_users: everybody.or_else(|| tuning.local_users.clone()).unwrap_or_default(),
         tls: certificates.map(|certificates| http::Tls { certificates, common_name_users }),
         dev: None,
     };
@@ -189,7 +193,14 @@ fn load_certificates(tuning: &Tuning) -> Result<Option<Arc<ServerCertificates>>,
 fn listen_for_http(tuning: &Tuning, notices: &Notices) -> Result<Vec<HttpListeners>, Problem> {
     let mut all = Vec::new();
     if let Some(address) = &tuning.http {
-        let listeners = http::bind(address, tuning.cert.is_some(), tuning.insecure)?;
+        let access = http::AccessOptions {
+            has_certificate: tuning.cert.is_some(),
+            has_client_ca: tuning.client_ca.is_some(),
+            allows_plaintext: tuning.http_allow_plaintext,
+            insecure: tuning.insecure,
+            local_users: tuning.local_users.clone().unwrap_or_default(),
+        };
+        let listeners = http::bind(address, access)?;
         let url = listeners.url();
         notices.note(format!("the live page is {url}, metrics are at {url}metrics"));
         all.push(listeners);
@@ -232,10 +243,12 @@ fn node_builder(
         .local_users(options.tuning.local_users.clone().unwrap_or_default())
         .insecure(options.tuning.insecure)
         .name(options.tuning.name.clone().unwrap_or_default())
-        .client_url(options.tuning.client_url.clone().unwrap_or_default())
         .moved(options.tuning.moved)
         .commands_version(COMMANDS_VERSION)
         .lines(Box::new(move |line| show::show_line(&line, &output)));
+    if let Some(file) = secret::file_in_use(options.secret_file.as_deref()) {
+        builder = builder.secret_file(file);
+    }
     if let Some(address) = &options.tuning.bind {
         builder = builder.bind(address.clone());
     }
@@ -265,12 +278,12 @@ fn store_limits(tuning: &Tuning, notices: &Notices, output: &Printer) -> Limits 
     let room = machine::available_memory() / STATE_SHARE;
     limits.memory_bytes_max = Some(room);
     limits.text_bytes_max = tuning.text_log_max.unwrap_or(limits.text_bytes_max.min(room));
-    limits.map_bytes_max = limits.map_bytes_max.min(room);
-    if limits.text_bytes_max > room {
+    limits.map_bytes_max = tuning.quota.unwrap_or(limits.map_bytes_max.min(room));
+    let sizes = [("--text-log-max", limits.text_bytes_max), ("--quota", limits.map_bytes_max)];
+    for (flag, bytes) in sizes.into_iter().filter(|(_, bytes)| *bytes > room) {
         notices.note(format!(
-            "warning: --text-log-max is {}, but messages and keys may take {} MiB, a third of the \
+            "warning: {flag} is {bytes}, but messages and keys may take {} MiB, a third of the \
              memory of this process: beyond, writes are refused",
-            limits.text_bytes_max,
             room >> 20
         ));
     }

@@ -10,17 +10,16 @@ use std::time::Duration;
 
 use axum::extract::Request;
 use axum::extract::connect_info::Connected;
-use axum::http::{HeaderValue, StatusCode, header};
-use axum::response::{IntoResponse, Response};
+use axum::http::{HeaderValue, header};
+use axum::response::Response;
 use axum::serve::IncomingStream;
 use futures_util::task::AtomicWaker;
-use raft_etcd::LongStream;
+use raft_etcd::{Client, Code, LongStream, Status, refuse};
 use raft_node::LocalUsers;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_blocking;
 
-use super::http_stream::TlsClient;
 use super::listen::{LimitedListener, REQUEST_PATIENCE, SILENCE_MAX};
 
 /// Maximum number of connections that can use everything. It is lower if the process may open few files,
@@ -78,7 +77,7 @@ pub(super) struct ConnectionSlot {
 #[derive(Clone, Debug)]
 pub(super) struct RequestConnection {
     slot: Arc<ConnectionSlot>,
-    tls_client: Arc<OnceLock<TlsClient>>,
+    tls_client: Arc<OnceLock<Client>>,
     /// Addresses of this end and of the client.
     ends: (SocketAddr, SocketAddr),
     /// Result of the check of the client's user on this machine.
@@ -86,9 +85,13 @@ pub(super) struct RequestConnection {
 }
 
 impl RequestConnection {
-    /// Returns the name of the user whom the certificate of the client names.
-    pub(super) fn user(&self) -> Option<String> {
-        self.tls_client.get()?.user.clone()
+    /// Returns what the TLS handshake proved about the client; `None` without TLS.
+    pub(super) fn tls_client(&self) -> Option<&Client> {
+        self.tls_client.get()
+    }
+
+    pub(super) const fn peer(&self) -> SocketAddr {
+        self.ends.1
     }
 
     /// Returns the reason why the client, a process on this machine, does not belong to one of these users.
@@ -99,10 +102,6 @@ impl RequestConnection {
             async { checked.await.unwrap_or_else(|error| Err(error.to_string())) }
         };
         self.local_check.get_or_init(check).await.as_ref().err()
-    }
-
-    pub(super) fn is_encrypted(&self) -> bool {
-        self.tls_client.get().is_some()
     }
 }
 
@@ -228,7 +227,7 @@ pub(super) async fn admit_request<F: Future<Output = Response>>(
     slot.record_request();
     let is_reserved = slot.allowed == Use::Health;
     let mut response = if is_reserved && !HEALTH.contains(&request.uri().path()) {
-        refuse_request()
+        Box::pin(refuse_request(request)).await
     } else {
         next(request).await
     };
@@ -246,16 +245,16 @@ pub(super) async fn admit_etcd_request<F: Future<Output = Response>>(
     next: impl FnOnce(Request) -> F,
 ) -> Response {
     if slot.allowed != Use::Everything {
-        return refuse_request();
+        return Box::pin(refuse_request(request)).await;
     }
     let is_long = raft_etcd::may_take_long(request.uri().path());
     let _long_request = is_long.then(|| Arc::clone(&slot.long_requests));
     next(request).await
 }
 
-fn refuse_request() -> Response {
-    let what = "too many connections are open; close some, or ask again\n";
-    let mut response = (StatusCode::SERVICE_UNAVAILABLE, what).into_response();
+async fn refuse_request(request: Request) -> Response {
+    let what = "not applied: too many connections are open; close some, or ask again";
+    let mut response = refuse(request, Status::refusal(Code::Unavailable, what)).await;
     close_after(&mut response);
     response
 }

@@ -10,7 +10,8 @@ use std::net::IpAddr;
 
 use axum::http::header::{self, HeaderName, HeaderValue};
 use axum::http::{HeaderMap, StatusCode};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
+use raft_etcd::{Code, Status};
 
 /// The page loads nothing from other sites, and cannot be framed.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
@@ -30,16 +31,16 @@ const HEADERS: [(HeaderName, &str); 4] = [
 
 /// Refuses a request for another host name, if the server listens on this machine only. `own_host` is the host
 /// that was given for it.
-pub(super) fn refuse_foreign_host(own_host: Option<&str>, headers: &HeaderMap) -> Option<Response> {
-    let (own_host, host) = (own_host?, requested_host(headers)?);
+pub(super) fn check_host(own_host: Option<&str>, headers: &HeaderMap) -> Result<(), Status> {
+    let (Some(own_host), Some(host)) = (own_host, requested_host(headers)) else { return Ok(()) };
     if own_host.eq_ignore_ascii_case(&host) || is_safe_host(&host) {
-        return None;
+        return Ok(());
     }
     let what = format!(
-        "this server is for its own machine only and does not answer to the name '{}'; use localhost\n",
+        "this server is for its own machine only and does not answer to the name '{}'; use localhost",
         host.escape_debug()
     );
-    Some((StatusCode::FORBIDDEN, what).into_response())
+    Err(Status::refusal(Code::PermissionDenied, what))
 }
 
 /// Adds the headers that tell a browser to protect a response from other sites.

@@ -2,14 +2,17 @@
 
 use std::io;
 use std::mem;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
+use raft_etcd::{Client, log_refusal};
 use raft_node::users::CERTIFICATE_PREFIX;
 use raft_node::{ServerCertificates, common_name_in_certificate, name_in_certificate};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
+use tokio_rustls::rustls::Error as TlsError;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{Accept, TlsAcceptor};
@@ -28,30 +31,46 @@ pub(crate) struct Tls {
 }
 
 impl Tls {
-    /// Returns the name of the user whom a certificate names.
-    fn user_of(&self, certificate: &CertificateDer<'_>) -> Option<String> {
-        if self.common_name_users {
+    /// Returns the client that showed this certificate, or none.
+    fn client_of(&self, certificate: Option<&CertificateDer<'_>>) -> Client {
+        let (name, why) = match certificate {
+            None => (None, "the client has no certificate"),
             // Users with the prefix stand for other fields of a certificate.
-            return common_name_in_certificate(certificate)
-                .filter(|name| !name.starts_with(CERTIFICATE_PREFIX));
-        }
-        name_in_certificate(certificate).map(|name| format!("{CERTIFICATE_PREFIX}{name}"))
+            Some(certificate) if self.common_name_users => (
+                common_name_in_certificate(certificate)
+                    .filter(|name| !name.starts_with(CERTIFICATE_PREFIX)),
+                "the certificate names no user; issue one with a common name that does not begin with cert:",
+            ),
+            Some(certificate) => (
+                name_in_certificate(certificate).map(|name| format!("{CERTIFICATE_PREFIX}{name}")),
+                "the certificate has no URI or DNS name; to use its common name, as etcd does, start the server \
+                 with --common-name-users",
+            ),
+        };
+        name.map_or_else(|| Client::Untrusted(why.into()), Client::Certificate)
     }
+}
+
+/// Logs why a TLS handshake failed, unless the client just left.
+fn log_failed_handshake(peer: SocketAddr, error: &io::Error) {
+    let remedy = match error.get_ref().and_then(|error| error.downcast_ref()) {
+        None => return,
+        Some(TlsError::NoCertificatesPresented | TlsError::InvalidCertificate(_)) => {
+            "the client needs a valid certificate from an issuer in --client-ca"
+        }
+        Some(TlsError::PeerIncompatible(_)) => "the client must speak TLS 1.3",
+        Some(_) => "check that the client trusts the issuer of --cert, and uses a name in it",
+    };
+    log_refusal(format_args!("a TLS connection from {}", peer.ip()), &format!("{error}; {remedy}"));
 }
 
 /// An HTTP connection.
 pub(super) struct HttpStream {
     state: StreamState,
+    peer: SocketAddr,
     tls: Option<Tls>,
-    tls_client: Arc<OnceLock<TlsClient>>,
+    tls_client: Arc<OnceLock<Client>>,
     names: NameCorrection,
-}
-
-/// A client whose TLS handshake is complete.
-#[derive(Debug)]
-pub(super) struct TlsClient {
-    /// Name of the user whom its certificate names, if it has one.
-    pub(super) user: Option<String>,
 }
 
 enum StreamState {
@@ -69,13 +88,13 @@ impl Stream for TcpStream {}
 impl Stream for TlsStream<TcpStream> {}
 
 impl HttpStream {
-    pub(super) fn new(stream: TcpStream, tls: Option<Tls>) -> Self {
+    pub(super) fn new(stream: TcpStream, peer: SocketAddr, tls: Option<Tls>) -> Self {
         let (state, names) = (StreamState::New(stream), NameCorrection::new());
-        Self { state, tls, tls_client: Arc::default(), names }
+        Self { state, peer, tls, tls_client: Arc::default(), names }
     }
 
     /// Returns the client. It is set when the TLS handshake is complete.
-    pub(super) fn tls_client(&self) -> Arc<OnceLock<TlsClient>> {
+    pub(super) fn tls_client(&self) -> Arc<OnceLock<Client>> {
         Arc::clone(&self.tls_client)
     }
 
@@ -98,17 +117,26 @@ impl HttpStream {
                             let acceptor = TlsAcceptor::from(tls.certificates.config());
                             StreamState::Handshake(Box::new(acceptor.accept(stream)))
                         }
+                        None if is_encrypted => {
+                            let cause = "this server has no certificate; use http, or give --cert and --key";
+                            log_refusal(
+                                format_args!("a TLS connection from {}", self.peer.ip()),
+                                cause,
+                            );
+                            StreamState::Failed
+                        }
                         _ => StreamState::Ready(Box::new(stream)),
                     };
                 }
                 StreamState::Handshake(handshake) => {
                     let accepted = ready!(Pin::new(&mut **handshake).poll(context));
                     self.state = StreamState::Failed;
-                    let stream = accepted?;
+                    let stream =
+                        accepted.inspect_err(|error| log_failed_handshake(self.peer, error))?;
                     let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-                    let user = self.tls.as_ref().and_then(|tls| tls.user_of(shown?));
                     // Nobody else sets it.
-                    let _set = self.tls_client.set(TlsClient { user });
+                    let _set =
+                        self.tls.as_ref().map(|tls| self.tls_client.set(tls.client_of(shown)));
                     self.state = StreamState::Ready(Box::new(stream));
                 }
                 StreamState::Ready(_) => break,

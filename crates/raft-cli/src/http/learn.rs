@@ -12,7 +12,7 @@ use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 
 use super::answers::{json_response, not_attempted_response};
-use super::host_check::{cross_site_refusal, refuse_foreign_host};
+use super::host_check::{check_host, cross_site_refusal};
 use super::listen::HttpListeners;
 
 const STYLES: [&str; 4] = [
@@ -82,8 +82,8 @@ pub(crate) fn serve_learn_page(listeners: HttpListeners, page: String, run: Run)
 
 /// Simulates a run. That takes milliseconds, and the thread has nothing else to do.
 fn answer_run(run: Run, headers: &HeaderMap, request: &[u8]) -> Response {
-    if let Some(refusal) = refuse_foreign_host(Some("localhost"), headers) {
-        return refusal;
+    if let Err(status) = check_host(Some("localhost"), headers) {
+        return not_attempted_response(StatusCode::FORBIDDEN, status.reason().unwrap_or_default());
     }
     if let Some((status, what)) = cross_site_refusal(headers) {
         return not_attempted_response(status, &what);

@@ -9,15 +9,18 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::serve::Listener;
+use raft_etcd::Client;
 use raft_protocol::Address;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
+use super::access::{AccessOptions, Gate};
 use super::connection_limit::{ConnectionSlot, ConnectionSlots};
-use super::http_stream::{HttpStream, Tls, TlsClient};
+use super::http_stream::{HttpStream, Tls};
 use crate::errors::Problem;
 use crate::exit::Exit;
+use crate::machine::is_wildcard;
 
 /// Maximum time until the first request on a connection.
 pub(super) const REQUEST_PATIENCE: Duration = Duration::from_secs(5);
@@ -34,8 +37,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub(crate) struct HttpListeners {
     address: Address,
     content: Content,
-    /// Other machines can reach the address, and need TLS and a login.
-    needs_certificate: bool,
+    gate: Gate,
     listeners: Vec<TcpListener>,
 }
 
@@ -48,24 +50,10 @@ pub(super) enum Content {
 }
 
 /// Listens for HTTP. As for the server's own port, an address without a host accepts connections
-/// from this machine only. One that other machines can reach needs certificates, or `insecure`.
-pub(crate) fn bind(
-    address: &Address,
-    has_certificates: bool,
-    insecure: bool,
-) -> Result<HttpListeners, Problem> {
-    let needs_certificate = !address.is_loopback() && !insecure;
-    if needs_certificate && !has_certificates {
-        return Err(Problem::usage(format!(
-            "--http {address} can be reached from other machines, and there are no certificates for it"
-        ))
-        .hint(format!(
-            "use --http :{} for this machine only, or give --cert and --key",
-            address.port()
-        )));
-    }
-    let listeners = listen_for(Content::Everything, address, "--http")?;
-    Ok(HttpListeners { needs_certificate, ..listeners })
+/// from this machine only.
+pub(crate) fn bind(address: &Address, options: AccessOptions) -> Result<HttpListeners, Problem> {
+    let gate = Gate::choose(address, options)?;
+    Ok(HttpListeners { gate, ..listen_for(Content::Everything, address, "--http")? })
 }
 
 /// Listens for health checks and requests for metrics. Other machines may reach the address.
@@ -78,7 +66,7 @@ fn listen_for(content: Content, address: &Address, flag: &str) -> Result<HttpLis
         Problem::new(Exit::Io, format!("cannot listen for HTTP at {address}: {error}"))
             .hint(format!("use another address: {flag} ADDRESS"))
     })?;
-    Ok(HttpListeners { address: address.clone(), content, needs_certificate: false, listeners })
+    Ok(HttpListeners { address: address.clone(), content, gate: Gate::Open, listeners })
 }
 
 fn listen(address: &Address) -> io::Result<Vec<TcpListener>> {
@@ -112,15 +100,27 @@ impl HttpListeners {
 
     /// Returns the URL of the live page.
     pub(crate) fn url(&self) -> String {
-        match self.address.host() {
-            None => format!("http://localhost:{}/", self.address.port()),
-            Some(_) if self.needs_certificate => format!("https://{}/", self.address),
-            Some(_) => format!("http://{}/", self.address),
-        }
+        self.url_with(self.address.host().unwrap_or("localhost")) + "/"
     }
 
-    pub(super) const fn needs_certificate(&self) -> bool {
-        self.needs_certificate
+    /// Returns the URL for etcd's list of members. A wildcard is no address to connect to, so the host of the
+    /// member takes its place.
+    pub(crate) fn client_url(&self, member: &Address) -> String {
+        let host = match self.address.host() {
+            Some(host) if is_wildcard(host) => member.host(),
+            host => host,
+        };
+        self.url_with(host.unwrap_or("127.0.0.1"))
+    }
+
+    fn url_with(&self, host: &str) -> String {
+        let scheme = if self.gate.needs_tls() { "https" } else { "http" };
+        let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
+        format!("{scheme}://{host}:{}", self.address.port())
+    }
+
+    pub(super) const fn gate(&self) -> &Gate {
+        &self.gate
     }
 
     pub(super) const fn content(&self) -> Content {
@@ -174,7 +174,7 @@ impl Listener for LimitedListener {
                     let silence = Box::pin(sleep(self.request_patience));
                     let has_asked = false;
                     let Ok(own) = stream.local_addr() else { continue };
-                    let stream = HttpStream::new(stream, self.tls.clone());
+                    let stream = HttpStream::new(stream, address, self.tls.clone());
                     return (TimedConnection { stream, silence, has_asked, slot, own }, address);
                 }
                 Err(_) => sleep(PAUSE).await,
@@ -201,7 +201,7 @@ pub(super) struct TimedConnection {
 
 impl TimedConnection {
     /// Returns the client, once its TLS handshake is complete.
-    pub(super) fn tls_client(&self) -> Arc<OnceLock<TlsClient>> {
+    pub(super) fn tls_client(&self) -> Arc<OnceLock<Client>> {
         self.stream.tls_client()
     }
 
@@ -285,28 +285,25 @@ mod tests {
     }
 
     #[test]
-    fn beyond_this_machine_only_when_asked_for() {
-        let problem = bind(&address("0.0.0.0:19990"), false, false).expect_err("refused");
-        assert_eq!(problem.exit, Exit::Usage);
-        assert!(problem.hint.expect("there is one").contains("--http :19990"));
-    }
-
-    #[test]
     fn a_taken_port_is_named() {
         let taken = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
         let port = taken.local_addr().expect("bound").port();
-        let problem = bind(&Address::local(port), false, false).expect_err("taken");
+        let problem = bind(&Address::local(port), AccessOptions::default()).expect_err("taken");
         assert_eq!(problem.exit, Exit::Io);
         assert!(problem.what.contains(&format!(":{port}")), "{}", problem.what);
     }
 
     #[test]
     fn urls_for_people() {
-        let url = |text| {
-            let (address, content) = (address(text), Content::Everything);
-            let (needs_certificate, listeners) = (false, Vec::new());
-            HttpListeners { address, content, needs_certificate, listeners }.url()
+        let listeners = |text, gate| HttpListeners {
+            address: address(text),
+            content: Content::Everything,
+            gate,
+            listeners: Vec::new(),
         };
+        let everywhere = listeners("0.0.0.0:2379", Gate::Certificate);
+        assert_eq!(everywhere.client_url(&address("a:9990")), "https://a:2379");
+        let url = |text| listeners(text, Gate::Open).url();
         assert_eq!(url(":19990"), "http://localhost:19990/");
         assert_eq!(url("[::1]:19990"), "http://[::1]:19990/");
         assert_eq!(url("10.0.0.1:80"), "http://10.0.0.1:80/");

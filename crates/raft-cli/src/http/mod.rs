@@ -6,9 +6,9 @@
 //! sends requests to the servers' own ports, like any client, only when it receives some, and for the
 //! live page only while a page is open. etcd's API reads the state of its own node.
 
+mod access;
 mod answers;
 mod backups;
-mod certificate_check;
 mod cluster_state;
 mod connection_limit;
 mod health;
@@ -16,7 +16,6 @@ mod host_check;
 mod http_stream;
 mod learn;
 mod listen;
-mod login_check;
 mod metrics;
 mod monitor;
 mod page;
@@ -30,11 +29,12 @@ use std::{io, thread};
 
 use axum::handler::Handler;
 use raft_etcd::Etcd;
-use raft_node::{LocalUsers, Node};
+use raft_node::Node;
 use raft_protocol::Address;
 use raft_store::Store;
 use serde_json::Value;
 use tokio::runtime::Builder;
+use tracing::{Dispatch, dispatcher};
 
 use crate::errors::Problem;
 use crate::exit::Exit;
@@ -45,6 +45,7 @@ use listen::{LimitedListener, REQUEST_PATIENCE};
 use routes::App;
 use site::Site;
 
+pub(crate) use access::AccessOptions;
 pub(crate) use http_stream::Tls;
 pub(crate) use learn::{learn_page, serve_learn_page};
 pub(crate) use listen::{HttpListeners, bind, bind_health};
@@ -64,8 +65,6 @@ pub(crate) struct HttpSource<'a> {
     pub(crate) known: &'a [Address],
     /// Directory of the backups whose age is a metric.
     pub(crate) backup_dir: Option<PathBuf>,
-    /// Other users of this machine who may use an address for this machine only.
-    pub(crate) local_users: LocalUsers,
     /// Settings for clients that use TLS.
     pub(crate) tls: Option<Tls>,
     /// Handler for the buttons that disturb the servers of a local cluster.
@@ -79,15 +78,16 @@ pub(crate) fn start_http_server(
     output: &Printer,
 ) -> Result<(), Problem> {
     let failed = |error: io::Error| Problem::new(Exit::Io, format!("cannot start HTTP: {error}"));
-    let HttpSource { own, node, known, backup_dir, local_users, tls, dev } = source;
-    let app = App::new(own, known, backup_dir, dev).map_err(failed)?;
+    let HttpSource { own, node, known, backup_dir, tls, dev } = source;
+    let app = App::new(own, node.as_ref(), known, backup_dir, dev).map_err(failed)?;
     let runtime =
         Builder::new_current_thread().enable_io().enable_time().build().map_err(failed)?;
     let notes = *output;
+    // Refusals go to the log of the server.
+    let subscriber = dispatcher::get_default(Dispatch::clone);
     let serve = move || {
-        if let Err(error) =
-            runtime.block_on(serve_listeners(listeners, app, node, &local_users, tls))
-        {
+        let _subscriber = dispatcher::set_default(&subscriber);
+        if let Err(error) = runtime.block_on(serve_listeners(listeners, app, node, tls)) {
             notes.write_note(&format!("no more HTTP: {error}"));
         }
     };
@@ -99,7 +99,6 @@ async fn serve_listeners(
     listeners: Vec<HttpListeners>,
     mut app: App,
     node: Option<Node<Store>>,
-    local_users: &LocalUsers,
     tls: Option<Tls>,
 ) -> io::Result<()> {
     app.etcd = node.map(|node| Etcd::start(node, |member| create_client(vec![member], PATIENCE)));
@@ -107,8 +106,7 @@ async fn serve_listeners(
     let mut servers = tokio::task::JoinSet::new();
     for address in listeners {
         let slots = Arc::new(ConnectionSlots::for_address());
-        let handler =
-            site::answer.with_state(Arc::new(Site::new(&app, &address, local_users.clone())));
+        let handler = site::answer.with_state(Arc::new(Site::new(&app, &address)));
         for listener in address.into_listeners() {
             let listener = LimitedListener::new(listener, Arc::clone(&slots), REQUEST_PATIENCE)?
                 .with_tls(tls.clone());

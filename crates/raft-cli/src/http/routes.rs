@@ -12,11 +12,13 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use axum::{Router, middleware};
+use axum::{Extension, Router};
 use futures_util::stream::{self, Stream};
 use raft_etcd::Etcd;
 use raft_node::client::Client;
+use raft_node::{Node, UserId};
 use raft_protocol::Address;
+use raft_store::Store;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -24,7 +26,7 @@ use super::backups::BackupDir;
 use super::health::{PATIENCE, Readiness, create_client, own_status};
 use super::listen::{Content, HttpListeners};
 use super::monitor::ClusterMonitor;
-use super::{DevControl, answers, host_check, login_check, metrics, page};
+use super::{DevControl, answers, host_check, metrics, page};
 use crate::commands::{append_result_json, member_object, members_object};
 use crate::errors::READ;
 use crate::select::join_addresses;
@@ -49,8 +51,7 @@ pub(super) struct App {
     asked: String,
     /// Client for reads, from that server or from any server of the cluster.
     pub(super) node: Client,
-    /// Client that appends messages, in one session.
-    writer: Client,
+    writer: Writer,
     room: Semaphore,
     readiness: Readiness,
     backups: Option<BackupDir>,
@@ -60,9 +61,18 @@ pub(super) struct App {
     dev: Option<DevControl>,
 }
 
+/// Appends messages, in one session.
+enum Writer {
+    /// The server of this process, which acts for the user of each request.
+    Node(Node<Store>),
+    /// A client of a whole cluster.
+    Client(Client),
+}
+
 impl App {
     pub(super) fn new(
         own: Option<(&Address, &Address)>,
+        node: Option<&Node<Store>>,
         known: &[Address],
         backup_dir: Option<PathBuf>,
         dev: Option<DevControl>,
@@ -72,7 +82,10 @@ impl App {
             own: own.map(|(address, _)| address.clone()),
             asked: join_addresses(&asked),
             node: create_client(asked.clone(), PATIENCE)?,
-            writer: create_client(asked.clone(), MESSAGE_PATIENCE)?,
+            writer: match node {
+                Some(node) => Writer::Node(node.with_timeout(MESSAGE_PATIENCE)),
+                None => Writer::Client(create_client(asked.clone(), MESSAGE_PATIENCE)?),
+            },
             room: Semaphore::new(MESSAGES_MAX),
             readiness: Readiness::default(),
             backups: backup_dir.map(BackupDir::new),
@@ -92,17 +105,9 @@ pub(super) fn router(app: Arc<App>, address: &HttpListeners) -> Router {
             .route("/livez", get(get_livez))
             .route("/readyz", get(get_readyz));
     }
-    let etcd = app.etcd.clone().filter(|_| address.content() == Content::Everything);
     let (router, elsewhere) = match address.content() {
         Content::Everything => (add_cluster_routes(router, &app), "nothing is here; the page is /"),
         Content::Health => (router, "only /livez, /readyz and /metrics are here"),
-    };
-    let router = match etcd.as_ref().filter(|_| !address.needs_certificate()) {
-        Some(etcd) => {
-            let hide = login_check::hide_page_from_others;
-            router.route_layer(middleware::from_fn_with_state(Arc::clone(etcd), hide))
-        }
-        None => router,
     };
     router
         .fallback(async || answers::text_response(StatusCode::NOT_FOUND, elsewhere))
@@ -193,7 +198,11 @@ async fn get_members(State(app): State<Arc<App>>) -> Response {
 }
 
 /// Appends the body of an HTTP request to the log as a message.
-async fn post_message(State(app): State<Arc<App>>, request: Request) -> Response {
+async fn post_message(
+    State(app): State<Arc<App>>,
+    Extension(user): Extension<UserId>,
+    request: Request,
+) -> Response {
     if let Some((status, what)) = host_check::cross_site_refusal(request.headers()) {
         return answers::not_attempted_response(status, &what);
     }
@@ -205,7 +214,12 @@ async fn post_message(State(app): State<Arc<App>>, request: Request) -> Response
         Ok(message) => message,
         Err(refused) => return *refused,
     };
-    match app.writer.write(raft_store::message(&message)).await {
+    let command = raft_store::message(&message);
+    let written = match &app.writer {
+        Writer::Node(node) => node.as_user(user).append(command),
+        Writer::Client(client) => client.write(command),
+    };
+    match written.await {
         Ok(written) => answers::json_response(StatusCode::OK, append_result_json(&written)),
         Err(error) => answers::failed_request_response(&error, "appended", &app.asked),
     }

@@ -6,81 +6,97 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{ConnectInfo, Request, State};
-use axum::http::StatusCode;
+use axum::http::request::Parts;
 use axum::response::Response;
-use raft_etcd::{Api, Etcd, ForeignUser, discard_request};
-use raft_node::LocalUsers;
+use raft_etcd::{Api, Code, Etcd, Protocol, Status, log_refusal, refuse};
+use raft_node::UserId;
 use tower_service::Service;
 
-use super::answers::text_response;
-use super::certificate_check::require_administrator;
-use super::connection_limit::{HEALTH, RequestConnection, admit_etcd_request, admit_request};
-use super::host_check::{add_security_headers, refuse_foreign_host};
+use super::access::{Gate, end_when_denied, find_administrator};
+use super::connection_limit::{
+    HEALTH, RequestConnection, admit_etcd_request, admit_request, close_after,
+};
+use super::host_check::{add_security_headers, check_host};
 use super::listen::{Content, HttpListeners};
-use super::login_check::check_api_client;
 use super::routes::{self, App};
 
 /// Everything that one HTTP address serves.
 pub(super) struct Site {
-    app: Arc<App>,
     /// Host of an address for this machine only.
     own_host: Option<String>,
-    /// Other users of this machine who may use such an address without a login.
-    local_users: LocalUsers,
-    needs_certificate: bool,
+    gate: Gate,
+    /// `None` at the address of `--health`, and for the page of `raft dev`.
     api: Option<(Arc<Etcd>, Api)>,
     routes: Router,
 }
 
 impl Site {
-    pub(super) fn new(app: &Arc<App>, address: &HttpListeners, local_users: LocalUsers) -> Self {
+    pub(super) fn new(app: &Arc<App>, address: &HttpListeners) -> Self {
         let etcd = app.etcd.as_ref().filter(|_| address.content() == Content::Everything);
         Self {
-            app: Arc::clone(app),
             own_host: address.own_host().map(Into::into),
-            local_users,
-            needs_certificate: address.needs_certificate(),
+            gate: address.gate().clone(),
             api: etcd.map(|etcd| (Arc::clone(etcd), Api::new(etcd))),
             routes: routes::router(Arc::clone(app), address),
         }
     }
 
-    async fn route(&self, connection: &RequestConnection, mut request: Request) -> Response {
-        if let Some(refusal) = refuse_foreign_host(self.own_host.as_deref(), request.headers()) {
-            return refusal;
-        }
-        if self.own_host.is_some()
-            && !HEALTH.contains(&request.uri().path())
-            && let Some(why) = connection.refusal_of_local_user(&self.local_users).await
-        {
-            request.extensions_mut().insert(ForeignUser(format!("{why}; see --local-users")));
-        }
-        let Some((etcd, api)) = self.api.as_ref().filter(|_| Api::serves(request.uri().path()))
-        else {
-            return Box::pin(self.answer_other(connection, request)).await;
-        };
-        let administrators = self.needs_certificate.then_some(&self.app);
-        let check = |request| {
-            check_api_client(etcd, administrators, connection, request, |request| {
-                api.answer(request)
-            })
-        };
-        admit_etcd_request(connection, request, check).await
+    fn etcd(&self) -> Option<&Etcd> {
+        self.api.as_ref().map(|(etcd, _)| &**etcd)
     }
 
-    async fn answer_other(&self, connection: &RequestConnection, request: Request) -> Response {
-        let answer = async |request| {
-            let Ok(response) = self.routes.clone().call(request).await;
-            response
-        };
-        if let Some(ForeignUser(why)) = request.extensions().get() {
-            let refusal = text_response(StatusCode::FORBIDDEN, why);
-            discard_request(request.into_body()).await;
-            refusal
-        } else if self.needs_certificate {
-            require_administrator(&self.app, connection, request, answer).await
-        } else {
-            answer(request).await
+    async fn route(&self, connection: &RequestConnection, request: Request) -> Response {
+        let protocol = Protocol::of(&request);
+        let (head, body) = request.into_parts();
+        let user = self.find_user(connection, &head, protocol).await;
+        let request = Request::from_parts(head, body);
+        match (user, &self.api) {
+            (Err(status), _) => Box::pin(self.refuse(request, status)).await,
+            (Ok(user), Some((_, api))) if protocol != Protocol::Other => {
+                admit_etcd_request(connection, request, |request| api.answer(request, user)).await
+            }
+            (Ok(user), _) => Box::pin(self.answer_other(request, user)).await,
+        }
+    }
+
+    /// Returns the user with whose rights a request runs. Every request passes here.
+    async fn find_user(
+        &self,
+        connection: &RequestConnection,
+        head: &Parts,
+        protocol: Protocol,
+    ) -> Result<UserId, Status> {
+        check_host(self.own_host.as_deref(), &head.headers)?;
+        let client = self.gate.identify(connection, self.etcd()).await?;
+        match (&self.api, protocol) {
+            (Some((_, api)), Protocol::Grpc | Protocol::Json) => api.find_user(head, &client).await,
+            (None, Protocol::Grpc) => {
+                let text =
+                    "this address does not serve etcd's API; use the address of a server's --http";
+                Err(Status::refusal(Code::Unimplemented, text))
+            }
+            _ if HEALTH.contains(&head.uri.path()) => Ok(UserId::ANONYMOUS),
+            _ => Box::pin(find_administrator(self.etcd(), &client, head.uri.path())).await,
+        }
+    }
+
+    async fn refuse(&self, request: Request, status: Status) -> Response {
+        let is_shut_out =
+            status.code() != Code::Unimplemented && !self.etcd().is_some_and(Etcd::requires_logins);
+        let mut response = refuse(request, status).await;
+        // Connections are limited, and no login can follow on this one.
+        if is_shut_out && self.own_host.is_none() {
+            close_after(&mut response);
+        }
+        response
+    }
+
+    async fn answer_other(&self, mut request: Request, user: UserId) -> Response {
+        request.extensions_mut().insert(user);
+        let Ok(response) = self.routes.clone().call(request).await;
+        match &self.api {
+            Some((etcd, _)) => end_when_denied(response, Arc::clone(etcd), user),
+            None => response,
         }
     }
 }
@@ -91,11 +107,14 @@ pub(super) async fn answer(
     ConnectInfo(connection): ConnectInfo<RequestConnection>,
     request: Request,
 ) -> Response {
-    let is_grpc = Api::is_grpc(request.uri().path());
+    let (uri, protocol) = (request.uri().clone(), Protocol::of(&request));
     let mut response =
         admit_request(&connection, request, |request| site.route(&connection, request)).await;
+    if let Some(reason) = response.extensions().get().and_then(Status::reason) {
+        log_refusal(format_args!("{:.100} from {}", uri.path(), connection.peer().ip()), reason);
+    }
     // Browsers cannot make gRPC calls.
-    if !is_grpc {
+    if protocol != Protocol::Grpc {
         add_security_headers(&mut response);
     }
     response

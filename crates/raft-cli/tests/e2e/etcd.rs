@@ -418,5 +418,5 @@ fn only_programs_for_etcd_can_make_calls() {
     // A web page of another site could send this.
     let page = "POST /etcdserverpb.Maintenance/Defragment HTTP/1.1\r\ncontent-type: text/plain";
     let refused = send(page);
-    assert!(refused.starts_with("HTTP/1.1 415"), "{refused}");
+    assert!(refused.starts_with("HTTP/1.1 404"), "{refused}");
 }

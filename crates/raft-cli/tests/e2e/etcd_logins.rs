@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use serde_json::{Value, json};
 
 use crate::etcd::{BYTES, encode_bytes, normalize, start_etcd, start_raft};
-use crate::support::{Ended, PATIENCE, Scene, are_installed, clean, raft, run};
+use crate::support::{Cluster, Ended, PATIENCE, Scene, are_installed, clean, raft, run};
 
 /// Changes of users and roles before logins are required.
 const PREPARATION: &[(&str, &str)] = &[
@@ -262,6 +262,63 @@ fn a_user_with_a_password_reads_only_what_the_roles_allow() {
     etcdctl("root:new", "auth disable").exits(0);
     assert_eq!(etcdctl("", &value("other")).exits(0).out, "secret\n");
     page("/v1/members").exits(0);
+}
+
+/// Creates root and alice, who may use the keys below `b/`, and requires logins.
+fn require_logins(port: u16) {
+    for (path, request) in [
+        ("auth/user/add", r#"{"name":"root","password":"pw"}"#),
+        ("auth/user/grant", r#"{"user":"root","role":"root"}"#),
+        ("auth/role/add", r#"{"name":"app"}"#),
+        (
+            "auth/role/grant",
+            r#"{"name":"app","perm":{"permType":"READWRITE","key":"b/","range_end":"b0"}}"#,
+        ),
+        ("auth/user/add", r#"{"name":"alice","password":"pw"}"#),
+        ("auth/user/grant", r#"{"user":"alice","role":"app"}"#),
+        ("auth/enable", "{}"),
+    ] {
+        assert_eq!(ask(port, "", path, request).get("error"), None, "{path}");
+    }
+}
+
+#[test]
+fn a_user_neither_sees_nor_renews_nor_revokes_the_leases_of_others() {
+    let scene = Scene::new();
+    let (_server, port) = start_raft(&scene);
+    require_logins(port);
+    let [root, alice] = ["root", "alice"].map(|name| log_in(port, name));
+    let is_denied = |path, request: &str| {
+        ask(port, &alice, path, request)["error"] == "etcdserver: permission denied"
+    };
+    for (token, id, key, is_of_another) in [(&alice, 7, "b/lock", false), (&root, 8, "lock", true)]
+    {
+        ask(port, token, "lease/grant", &json!({ "ID": id, "TTL": 600 }).to_string());
+        ask(port, token, "kv/put", &json!({ "key": key, "lease": id }).to_string());
+        for path in ["lease/leases", "lease/keepalive", "lease/revoke"] {
+            assert_eq!(is_denied(path, &json!({ "ID": id }).to_string()), is_of_another, "{path}");
+        }
+    }
+    assert_eq!(ask(port, &root, "kv/range", r#"{"key":"lock"}"#)["count"], "1");
+}
+
+#[test]
+fn a_member_that_leaves_takes_no_key_for_tokens_with_it() {
+    let mut cluster = Cluster::new(3);
+    let ports = cluster.add_http_addresses();
+    cluster.start_all();
+    let (leaving, port) = (cluster.follower(), ports[cluster.leader()]);
+    require_logins(port);
+    let read = |token: &str| ask(port, token, "kv/range", r#"{"key":"a"}"#)["error"].clone();
+    let old = log_in(port, "root");
+    assert_eq!(read(&old), Value::Null);
+    let [address, leader] =
+        [leaving, cluster.leader()].map(|server| cluster.servers[server].address());
+    let remove = raft(["member", "remove", &address, "--endpoints", &leader]);
+    run(&cluster.scene, remove).exits(0).says(["put a new secret into the file"]);
+    let new = log_in(port, "root");
+    assert_eq!(read(&old), "etcdserver: invalid auth token");
+    assert_eq!(read(&new), Value::Null);
 }
 
 fn set_password(mut command: Command, password: &str) {

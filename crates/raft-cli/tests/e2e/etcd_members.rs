@@ -242,7 +242,7 @@ fn a_call_can_require_a_leader_and_has_a_time_limit() {
     let (headers, _) = call(leases, "hasleader: true");
     assert!(headers.contains("grpc-message: etcdserver: no leader"), "{headers}");
     let (headers, _) = call(leases, "grpc-timeout: 100m");
-    assert!(headers.contains("grpc-message: context deadline exceeded"), "{headers}");
+    assert!(headers.contains("grpc-message: etcdserver: request timed out"), "{headers}");
     let (headers, _) = call(leases, "x: y");
     assert!(headers.contains("raft-reason: "), "{headers}");
 }

@@ -190,6 +190,50 @@ fn other_users_of_this_machine_need_permission_for_http() {
     call(other, "--user root:pw get beer").exits(0);
 }
 
+/// With `--local-users none`, loopback needs the secret like another machine.
+#[test]
+fn a_changed_secret_file_counts_without_a_restart_and_ends_old_connections() {
+    const NEW: &str = "the new secret of this cluster";
+    let mut cluster = Cluster::new(2);
+    let file = cluster.scene.join("secret");
+    let replace = |text: &str| {
+        fs::write(file.with_extension("new"), text).expect("written");
+        fs::rename(file.with_extension("new"), &file).expect("renamed");
+    };
+    replace(SECRET);
+    for server in &mut cluster.servers {
+        server.add_arguments(&[
+            "--secret-file",
+            file.to_str().expect("text"),
+            "--local-users",
+            "none",
+        ]);
+        server.start(&cluster.scene).wait_err("listening at");
+    }
+    let client = |secret: &str, args: &str| {
+        let mut command = raft(args.split(' '));
+        command.env("RAFT_ENDPOINTS", cluster.servers[0].address()).env("RAFT_SECRET", secret);
+        command
+    };
+    let put = |secret| run(&cluster.scene, client(secret, "put beer cold"));
+    let all_say =
+        |text| cluster.servers.iter().for_each(|server| drop(server.process().wait_err(text)));
+    put("").exits(6);
+    put(SECRET).exits(0);
+    let watch = client(SECRET, "watch beer --from 2");
+    let watch = Process::spawn(watch, "the watch", &cluster.scene.record("watch"));
+    watch.wait("an event", |seen| seen.out.first().map(drop));
+
+    replace("too short");
+    all_say("the old secret stays in use");
+    put(SECRET).exits(0);
+    replace(NEW);
+    all_say("was read again");
+    put(SECRET).exits(6);
+    put(NEW).exits(0);
+    assert_eq!(watch.wait_end().code(), Some(6));
+}
+
 #[test]
 fn nobody_can_pretend_to_be_a_member() {
     let cluster = Cluster::start(3);

@@ -9,8 +9,8 @@ use std::time::Instant;
 use serde_json::Value;
 
 use crate::support::{
-    Cluster, Ended, Machines, PATIENCE, Process, RAFT, Scene, are_installed, clean, free_ports,
-    is_root, raft, run,
+    Cluster, Company, Ended, Machines, PATIENCE, Process, RAFT, Scene, are_installed, is_root,
+    raft, run,
 };
 
 #[test]
@@ -69,46 +69,6 @@ fn a_user_may_do_what_the_roles_allow() {
     assert!(changes.iter().all(|change| change["user"] == "root"), "{changes:?}");
 }
 
-/// Certificates of a company, made with `openssl`.
-struct Company<'a> {
-    scene: &'a Scene,
-}
-
-impl<'a> Company<'a> {
-    fn create(scene: &'a Scene) -> Self {
-        let company = Self { scene };
-        company.openssl("req -x509 -nodes -days 9 -subj /CN=Company -keyout ca.key -out ca.pem");
-        company
-    }
-
-    fn openssl(&self, args: &str) {
-        let new_key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256";
-        let args = if args.starts_with("req") { format!("{args} {new_key}") } else { args.into() };
-        let mut command = Command::new("openssl");
-        let made = command.args(args.split(' ')).current_dir(self.scene.path()).output();
-        let made = made.expect("openssl starts");
-        assert!(made.status.success(), "{args}: {}", String::from_utf8_lossy(&made.stderr));
-    }
-
-    /// Creates `NAME.pem` and `NAME.key`, and returns the path of a file with both and the issuer.
-    fn issue(&self, name: &str, alternative_name: &str, days: u32) -> PathBuf {
-        let extensions = format!("subjectAltName={alternative_name}\n");
-        fs::write(self.scene.join("extensions"), extensions).expect("written");
-        self.openssl(&format!("req -nodes -subj /CN={name} -keyout {name}.key -out {name}.csr"));
-        self.openssl(&format!(
-            "x509 -req -in {name}.csr -CA ca.pem -CAkey ca.key -days {days} -extfile extensions \
-             -out {name}.pem"
-        ));
-        let read = |file: String| fs::read(self.scene.join(file)).expect("it exists");
-        let all = [read(format!("{name}.pem")), read("ca.pem".into()), read(format!("{name}.key"))];
-        let login = self.scene.join(format!("{name}.login"));
-        // The key was created readable for its owner only; this file is made like it.
-        fs::copy(self.scene.join(format!("{name}.key")), &login).expect("copied");
-        fs::write(&login, all.concat()).expect("written");
-        login
-    }
-}
-
 #[test]
 fn clients_log_in_with_certificates_of_their_company() {
     if !is_root() || !are_installed(&["openssl", "curl", "etcdctl"]) {
@@ -163,7 +123,7 @@ fn clients_log_in_with_certificates_of_their_company() {
     assert!(with_certificate("etcdctl", "bob", &etcd_call).starts_with("Finished"));
     ask(None, &["status"]).exits(3).says(["not well"]);
     let mut plain = machines.command(2, "curl");
-    plain.args(["--silent", "--fail", &format!("http://{http}/v1/members")]);
+    plain.args(["--silent", "--fail", &format!("http://{http}/metrics")]);
     run(&scene, plain).exits(22);
 
     // A new issuer is accepted without a restart, and the old one no longer.
@@ -222,76 +182,58 @@ fn other_machines_log_in_with_https_and_a_password() {
     assert!(post("https", "/v3/kv/range", read).contains("user name is empty"));
     assert!(post("https", "/v3/auth/authenticate", login).contains("token"));
     assert!(post("http", "/v3/auth/authenticate", login).contains(refusal));
-    assert!(post("https", "/v1/log", "x").contains(refusal));
+    assert!(post("https", "/v1/log", "x").contains("only etcd clients"));
     as_root("auth disable").exits(0);
-    assert!(post("https", "/v3/kv/range", read).contains(refusal));
-}
-
-/// Starts a server for certificates of the company, and returns it with its HTTP port.
-fn serve_company(scene: &Scene, options: &str) -> (Process, u16) {
-    let [port, http] = free_ports();
-    let files = "--data-dir data --cert server.pem --key server.key --client-ca ca.pem";
-    let args = format!("server --listen :{port} --http :{http} {files} {options}");
-    let mut server = raft(args.split(' '));
-    server.current_dir(scene.path());
-    let server = Process::spawn(server, "the server", &scene.record("server"));
-    server.wait_err("this server leads");
-    (server, http)
-}
-
-/// Makes a call of etcd's API with the certificate that has this name.
-fn call_as(scene: &Scene, port: u16, name: &str, path: &str, body: &str) -> Ended {
-    let files = format!("-sS --cacert ca.pem --cert {name}.pem --key {name}.key");
-    let mut curl = clean("curl");
-    curl.args(files.split(' ')).args(["-d", body, &format!("https://localhost:{port}/v3/{path}")]);
-    curl.current_dir(scene.path());
-    run(scene, curl)
+    assert!(post("https", "/v3/kv/range", read).contains("the cluster has none yet"));
 }
 
 #[test]
-fn a_revoked_certificate_is_refused() {
-    if !are_installed(&["openssl", "curl"]) {
+fn plain_http_with_passwords_opens_nothing_else() {
+    if !is_root() || !are_installed(&["curl"]) {
         return;
     }
     let scene = Scene::new();
-    let company = Company::create(&scene);
-    for name in ["server", "alice", "bob"] {
-        company.issue(name, "DNS:localhost", 9);
+    let machines = Machines::new(2);
+    let command = |machine, program: &str, args: &str| {
+        let mut command = machines.command(machine, program);
+        command.args(args.split(' ')).current_dir(scene.path());
+        command.envs((machine == 1).then_some(("RAFT_SECRET", "the secret of this cluster")));
+        command
+    };
+    let serve = |own: u16, http: &str| {
+        let list = "10.99.0.1:9990,10.99.0.1:9991";
+        let args = format!("-c {list} -p 10.99.0.1:{own} --data-dir {own} --http {http}");
+        Process::spawn(command(1, RAFT, &args), "the server", &scene.record("server"))
+    };
+    let servers = [serve(9990, "0.0.0.0:2379 --http-allow-plaintext"), serve(9991, ":2381")];
+    servers.iter().for_each(|server| drop(server.wait_err(" leads in term ")));
+    let curl = |machine, args: String| run(&scene, command(machine, "curl", &args)).exits(0).out;
+    let remote =
+        |path: &str, args: &str| curl(2, format!("-sS {args} http://10.99.0.1:2379{path}"));
+    let read = r#"-d {"key":"YQ=="}"#;
+    assert!(remote("/v3/kv/range", read).contains("the cluster has none yet"));
+    for (path, body) in [
+        ("user/add", r#"{"name":"root","password":"pw"}"#),
+        ("user/grant", r#"{"user":"root","role":"root"}"#),
+        ("enable", "{}"),
+    ] {
+        curl(1, format!("-sS --fail -d {body} http://127.0.0.1:2381/v3/auth/{path}"));
     }
-    let settings =
-        "[ca]\ndefault_ca=own\n[own]\ndatabase=index\ncrlnumber=number\ndefault_md=sha256\n";
-    for (file, text) in [("ca.conf", settings), ("index", ""), ("number", "01\n")] {
-        fs::write(scene.join(file), text).expect("written");
-    }
-    let issuer = "ca -config ca.conf -cert ca.pem -keyfile ca.key";
-    company.openssl(&format!("{issuer} -revoke bob.pem"));
-    company.openssl(&format!("{issuer} -gencrl -crldays 9 -out revoked.pem"));
-    let (_server, port) = serve_company(&scene, "--client-crl revoked.pem");
-    let status = |name| call_as(&scene, port, name, "maintenance/status", "{}").out;
-    assert!(status("alice").contains("version"));
-    assert_eq!(status("bob"), "");
-}
+    // This waits until the first server has applied those commands.
+    run(&scene, command(1, RAFT, "get a --endpoints 10.99.0.1:9990")).exits(3);
 
-#[test]
-fn a_common_name_is_a_user_only_if_that_is_asked_for() {
-    if !are_installed(&["openssl", "curl"]) {
-        return;
-    }
-    let scene = Scene::new();
-    let company = Company::create(&scene);
-    for name in ["server", "root", "bob"] {
-        company.issue(name, "DNS:localhost", 9);
-    }
-    let (server, port) = serve_company(&scene, "--common-name-users");
-    let call = |port, name, path, body| call_as(&scene, port, name, path, body).exits(0).out;
-    call(port, "root", "auth/user/add", r#"{"name":"root"}"#);
-    call(port, "root", "auth/user/grant", r#"{"user":"root","role":"root"}"#);
-    call(port, "root", "auth/enable", "{}");
-    assert!(call(port, "root", "auth/user/list", "{}").contains(r#""users":["root"]"#));
-    assert!(call(port, "bob", "auth/user/list", "{}").contains("permission denied"));
-    drop(server);
-    let (_server, port) = serve_company(&scene, "--moved");
-    assert!(call(port, "root", "auth/user/list", "{}").contains("permission denied"));
+    let login = remote("/v3/auth/authenticate", r#"-d {"name":"root","password":"pw"}"#);
+    let login: Value = serde_json::from_str(&login).expect("JSON");
+    let token = login["token"].as_str().expect("a token");
+    assert!(
+        remote("/v3/kv/range", &format!("{read} -H authorization:{token}")).contains("revision")
+    );
+    assert!(remote("/v3/kv/range", read).contains("user name is empty"));
+    assert!(remote("/v3/cluster/member/list", "-d {}").contains(r#"["http://10.99.0.1:2379"]"#));
+    assert!(remote("/v1/log", "-d x").contains("only etcd clients"));
+    let mut other_port = command(2, RAFT, "user list --endpoints 10.99.0.1:9990");
+    other_port.env("RAFT_INSECURE", "true");
+    run(&scene, other_port).exits(6).says(["must encrypt their connections"]);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Membership changes: the requests, and the output of their results.
 
 use raft_node::client::Served;
+use raft_node::new_secret_advice;
 use raft_protocol::client_core::ClientError;
 use raft_protocol::{
     Address, Changed, MemberChange, MemberName, MembersView, NodeId, NodeStatus, Outcome, Reason,
@@ -164,6 +165,11 @@ fn show_changed_members(
         object["old_address"] = old_address.as_str().into();
     }
     output.write_line(&text, object)?;
+    if let Changed::Removed { address, .. } | Changed::Replaced { old_address: address, .. } =
+        changed
+    {
+        output.write_note(&new_secret_advice(address));
+    }
     if let Changed::Updated { address, .. } = changed {
         output.write_note(&format!(
             "if the server still runs at the old address, stop it and start it with -p '{address}' \

@@ -4,6 +4,7 @@
 mod agreement;
 mod client;
 mod cluster;
+mod company;
 mod dice;
 mod image;
 mod load;
@@ -22,6 +23,7 @@ use std::time::Duration;
 pub(crate) use agreement::{agree, messages_at_the_end};
 pub(crate) use client::{Ended, add, append, raft, remove, run, shell};
 pub(crate) use cluster::{Cluster, address_list};
+pub(crate) use company::Company;
 pub(crate) use dice::Dice;
 pub(crate) use image::Image;
 pub(crate) use load::{Load, Progress, Report};
