@@ -74,7 +74,7 @@ func (c *Cluster) Client(members ...*Member) (*clientv3.Client, error) {
 	config := clientv3.Config{
 		TLS:         c.tls,
 		Logger:      zap.NewNop(),
-		DialOptions: []grpc.DialOption{grpc.WithConnectParams(reconnect)},
+		DialOptions: []grpc.DialOption{grpc.WithConnectParams(reconnect), grpc.WithChainUnaryInterceptor(storeReason)},
 	}
 	for _, m := range members {
 		config.Endpoints = append(config.Endpoints, m.URL())

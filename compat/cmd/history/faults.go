@@ -1,0 +1,164 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"time"
+
+	"raft/compat/internal/cluster"
+	"raft/compat/internal/history"
+)
+
+// longOutage outlasts the 7 s after which a server answers "request timed out", but not the
+// deadline of a patient client.
+const longOutage = 10 * time.Second
+
+// kind is a kind of fault. Member.Heal ends each of them.
+type kind struct {
+	name   string
+	inject func(victim *cluster.Member, others []*cluster.Member) error
+}
+
+var (
+	kill      = kind{"kill", alone((*cluster.Member).Kill)}
+	terminate = kind{"terminate", alone((*cluster.Member).Terminate)}
+	pause     = kind{"pause", alone((*cluster.Member).Pause)}
+	stall     = kind{"stall the disk of", alone((*cluster.Member).StallDisk)}
+	mute      = kind{"drop the responses of", alone((*cluster.Member).DropToClients)}
+	isolate   = kind{"isolate", func(m *cluster.Member, others []*cluster.Member) error {
+		return errors.Join(cut(m, others[0]), cut(m, others[1]))
+	}}
+	cutOne = kind{"cut one link of", func(m *cluster.Member, others []*cluster.Member) error {
+		return cut(m, others[0])
+	}}
+	deafen = kind{"drop the peers' packets to", func(m *cluster.Member, others []*cluster.Member) error {
+		return errors.Join(others[0].DropTo(m), others[1].DropTo(m))
+	}}
+	kinds = []kind{kill, terminate, pause, stall, mute, isolate, cutOne, deafen}
+)
+
+// Victims are roles: 0 is the leader, 1 and 2 are the followers.
+var (
+	leader    = []int{0}
+	followers = []int{1, 2}
+	victims   = [][]int{leader, leader, leader, {1}, {2}, followers, {0, 1}, {0, 1, 2}}
+)
+
+type fault struct {
+	kind    kind
+	victims []int
+	length  time.Duration
+	// endsInKill kills the victims before the fault ends, with whatever they still had to write or send.
+	endsInKill bool
+}
+
+// opening is the beginning of each round, so that a short one has all that it needs. In the first
+// fault, the leader has writes in its log that time out, and are committed later.
+var opening = []fault{
+	{kind: pause, victims: followers, length: longOutage},
+	{kind: kill, victims: leader, length: 2 * time.Second},
+	{kind: isolate, victims: leader, length: 4 * time.Second},
+	{kind: stall, victims: leader, length: 4 * time.Second},
+	{kind: pause, victims: leader, length: 3 * time.Second},
+}
+
+// injectFaults injects one fault after the other. The cluster must recover from each of them.
+func injectFaults(c *cluster.Cluster, clock clock, random *rand.Rand, length time.Duration) ([]history.Fault, error) {
+	var done []history.Fault
+	for len(done) < len(opening) || clock.now() < length {
+		next := randomFault(random)
+		next.length = min(next.length, max(length-clock.now(), time.Second))
+		if len(done) < len(opening) {
+			next = opening[len(done)]
+		}
+		time.Sleep(between(random, time.Second, 3*time.Second))
+		record, err := next.run(c, clock)
+		done = append(done, record)
+		if err != nil {
+			return done, err
+		}
+	}
+	return done, nil
+}
+
+func randomFault(random *rand.Rand) fault {
+	f := fault{
+		kind:       kinds[random.IntN(len(kinds))],
+		victims:    victims[random.IntN(len(victims))],
+		length:     between(random, 100*time.Millisecond, 4*time.Second),
+		endsInKill: random.IntN(4) == 0,
+	}
+	if random.IntN(5) == 0 {
+		f.length += longOutage
+	}
+	f.endsInKill = f.endsInKill && f.kind.name != kill.name && f.kind.name != terminate.name
+	return f
+}
+
+// run injects the fault, heals it, and waits until all members serve clients.
+func (f fault) run(c *cluster.Cluster, clock clock) (record history.Fault, err error) {
+	current, err := c.Leader()
+	if err != nil {
+		return record, err
+	}
+	byRole := append([]*cluster.Member{current}, without(c.Members, current)...)
+	forVictims := func(do func(*cluster.Member, []*cluster.Member) error) (err error) {
+		for _, role := range f.victims {
+			err = errors.Join(err, do(byRole[role], without(byRole, byRole[role])))
+		}
+		return err
+	}
+	// The fault should meet calls that are under way.
+	time.Sleep(clock.untilBurst() + rand.N(5*time.Millisecond))
+	record = history.Fault{Start: clock.now(), What: f.describe(byRole)}
+	fmt.Printf("  %5.1f s  %s\n", record.Start.Seconds(), record.What)
+	if err = forVictims(f.kind.inject); err == nil {
+		time.Sleep(f.length)
+	}
+	if f.endsInKill {
+		err = errors.Join(err, forVictims(kill.inject))
+	}
+	for _, m := range c.Members {
+		err = errors.Join(err, m.Heal())
+	}
+	if record.End = clock.now(); err != nil {
+		return record, err
+	}
+	return record, c.WaitHealthy()
+}
+
+func (f fault) describe(byRole []*cluster.Member) string {
+	var names []string
+	for _, role := range f.victims {
+		name := byRole[role].Name
+		if role == 0 {
+			name += " (leader)"
+		}
+		names = append(names, name)
+	}
+	text := fmt.Sprintf("%s %s for %.1f s", f.kind.name, strings.Join(names, ", "), f.length.Seconds())
+	if f.endsInKill {
+		text += ", then kill"
+	}
+	return text
+}
+
+// alone adapts a fault that needs no other member.
+func alone(inject func(*cluster.Member) error) func(*cluster.Member, []*cluster.Member) error {
+	return func(m *cluster.Member, _ []*cluster.Member) error { return inject(m) }
+}
+
+func cut(a, b *cluster.Member) error {
+	return errors.Join(a.DropTo(b), b.DropTo(a))
+}
+
+func without(members []*cluster.Member, m *cluster.Member) []*cluster.Member {
+	return slices.DeleteFunc(slices.Clone(members), func(other *cluster.Member) bool { return other == m })
+}
+
+func between(random *rand.Rand, least, most time.Duration) time.Duration {
+	return least + time.Duration(random.Int64N(int64(most-least)))
+}
