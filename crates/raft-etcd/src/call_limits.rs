@@ -19,6 +19,11 @@ use crate::status::Status;
 /// etcd.
 const LEADER_PATIENCE: Duration = Duration::from_secs(3);
 
+/// Returns `true` if the client wants an error from a member that has no leader.
+pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
+    headers.get("hasleader").is_some_and(|value| value == "true")
+}
+
 /// Returns the time limit of a call, such as `5S` or `250m`.
 fn time_limit(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get("grpc-timeout")?.to_str().ok()?;
@@ -43,7 +48,7 @@ pub(crate) async fn limit_call<F: Future<Output = Result<Response, Status>>>(
     body: Body,
     answer: impl FnOnce(Body) -> F,
 ) -> Result<Response, Status> {
-    let needs_leader = headers.get("hasleader").is_some_and(|value| value == "true");
+    let needs_leader = needs_leader(headers);
     if needs_leader && !*etcd.has_leader.borrow() {
         discard_request(body).await;
         return Err(Status::no_leader());

@@ -80,7 +80,7 @@ impl Etcd {
     /// Returns the members that this one knows, and the invited servers.
     pub(crate) async fn members(&self) -> Result<Vec<Member>, Status> {
         // Each question needs a thread.
-        let _turn = self.member_questions.acquire().await.map_err(|_| Status::no_leader())?;
+        let _turn = self.member_questions.acquire().await.map_err(|_| Status::timed_out())?;
         // An invitation ends after its server is a member. In this order, the server is in one of the two.
         let users = self.node.users();
         let own = self.node.status().await?;

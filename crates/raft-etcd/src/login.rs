@@ -16,6 +16,7 @@ use raft_node::users::{Access, ROOT_ROLE, Scope, UsersView};
 use raft_protocol::UserId;
 use raft_store::Keys;
 
+use crate::call_limits::needs_leader;
 use crate::service::Etcd;
 use crate::status::{Code, Status};
 
@@ -137,7 +138,8 @@ impl Etcd {
         let is_report = REPORTS.contains(&call);
         if !self.wait_for_users().await {
             let is_known = !matches!(client, Client::Untrusted(_));
-            return (is_report && is_known).then_some(UserId::ROOT).ok_or_else(Status::no_leader);
+            let refusal = if needs_leader(headers) { Status::no_leader } else { Status::starting };
+            return (is_report && is_known).then_some(UserId::ROOT).ok_or_else(refusal);
         }
         let user = match (self.requires_logins(), token_of(headers)) {
             (true, _) if BEFORE_LOGIN.contains(&call) => UserId::ROOT,

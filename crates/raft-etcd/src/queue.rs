@@ -73,7 +73,7 @@ impl Etcd {
                     etcd.run_if_held(&place, Op::Delete(Keys::One(place.key.clone()))).await;
             }
         });
-        result.await.unwrap_or_else(|_| Err(Status::no_leader()))
+        result.await.unwrap_or_else(|_| Err(Status::timed_out()))
     }
 
     /// Creates the key of a place in a queue. If it exists, the same client repeats its request.
@@ -154,7 +154,7 @@ impl Etcd {
             kvs.iter().all(|kv| modified_at(store, &kv.key) == kv.mod_revision.cast_unsigned())
         };
         while self.node.read(Consistency::Local, is_same).await? {
-            changes.changed().await.map_err(|_| Status::no_leader())?;
+            changes.changed().await.map_err(|_| Status::timed_out())?;
         }
         Ok(())
     }

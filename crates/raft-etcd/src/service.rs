@@ -236,7 +236,7 @@ impl Etcd {
             let status = self.node.as_user(UserId::ROOT).status().await?;
             match (status.cluster, status.id) {
                 (Some(cluster), Some(member)) => Ok((cluster as u64 | FIRST_DIGIT, member.0)),
-                _ => Err(Status::no_leader()),
+                _ => Err(Status::starting()),
             }
         });
         ids.await.copied()

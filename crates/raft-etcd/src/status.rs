@@ -9,7 +9,8 @@
 //! |---|---|---|
 //! | `DeadlineExceeded`, `Canceled` | every call | never: [`Code`] does not have them |
 //! | `invalid auth token`, `user name is empty` | every call, after a new login | only before a call begins |
-//! | `Unavailable` | reads, and grants and revocations of leases | for an unknown outcome; see [`Status::without_retry`] |
+//! | `no leader` | reads, but it ends watches for good | only if the client requires a leader |
+//! | `Unavailable` | reads, watches, and grants and revocations of leases | for an unknown outcome; see [`Status::without_retry`] |
 //! | any other | nothing | |
 
 use std::fmt::Display;
@@ -118,9 +119,18 @@ impl Status {
             .because("outcome unknown: the cluster did not answer in time; run: raft why")
     }
 
+    /// Creates the error for a call that requires a leader. No other call may get it: etcd's Go client takes it
+    /// as the end of all its watches.
     pub(crate) fn no_leader() -> Self {
         Self::new(Code::Unavailable, "no leader")
             .because("this server knows no leader, or has not caught up with it; run: raft why")
+    }
+
+    /// Creates the error of a server that cannot answer yet after its start. etcd would let the call time out.
+    pub(crate) fn starting() -> Self {
+        Self::new(Code::Unavailable, "request timed out").because(
+            "not applied: this server has not caught up with a leader since its start; run: raft why",
+        )
     }
 
     /// Keeps etcd's Go client from sending a write again that it takes for repeatable, if the outcome is unknown.

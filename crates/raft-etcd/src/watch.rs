@@ -191,7 +191,7 @@ impl WatchStream {
     async fn create(&mut self, request: WatchCreateRequest) -> Result<(), Status> {
         // After a start, the node first applies old commands.
         let started = timeout(START_PATIENCE, self.etcd.reach(1)).await;
-        started.map_err(|_| Status::no_leader())?;
+        started.map_err(|_| Status::starting())?;
         self.etcd.apply_own_writes().await?;
         let read =
             |store: &Store| (store.revision(), store.oldest_revision(), compacted_revision(store));

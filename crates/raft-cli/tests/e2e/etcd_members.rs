@@ -245,6 +245,14 @@ fn a_call_can_require_a_leader_and_has_a_time_limit() {
     assert!(headers.contains("grpc-message: etcdserver: request timed out"), "{headers}");
     let (headers, _) = call(leases, "x: y");
     assert!(headers.contains("raft-reason: "), "{headers}");
+
+    // After a start, too, only such a call gets `no leader`: it ends a watch of the Go client for good.
+    cluster.servers[1 - leader].kill();
+    cluster.servers[1 - leader].start(&cluster.scene).wait_err("listening at");
+    let (headers, _) = call("etcdserverpb.Watch/Watch", "x: y");
+    assert!(headers.contains("grpc-message: etcdserver: request timed out"), "{headers}");
+    let (headers, _) = call("etcdserverpb.Watch/Watch", "hasleader: true");
+    assert!(headers.contains("grpc-message: etcdserver: no leader"), "{headers}");
 }
 
 #[test]
