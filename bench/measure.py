@@ -19,11 +19,11 @@ NO_WARM_UP = 0.001
 class Measurer:
     """What is measured, with which programs, and for how long."""
 
-    def __init__(self, programs, quick, notes):
-        self.programs, self.quick, self.notes = programs, quick, notes
+    def __init__(self, programs, quick):
+        self.programs, self.quick = programs, quick
         self.seconds, self.warm_up = (1.0, 0.3) if quick else (3.0, 1.0)
         ours = type("Ours", (Ours,), {"name": f"raft {Ours.version(programs.raft)}"})
-        self.systems = [ours, *etcd.versions(notes)]
+        self.systems = [ours, etcd.system(programs.etcd)]
         self.failures = []
 
     def groups(self):

@@ -6,6 +6,7 @@ import subprocess
 from pathlib import Path
 
 import machine
+from peers import etcd
 
 DRIVERS = machine.ROOT / "bench" / "drivers"
 FOUND = machine.TARGET / "bench" / "programs.json"
@@ -21,6 +22,7 @@ class Programs:
                 "floor": optional("raft-log", "examples", "floor", "--example"),
                 "core": optional("raft-core", "benches", "step", "--bench"),
                 "process": optional("raft-server", "benches", "in_process", "--bench"),
+                "etcd": str(etcd.build()),
                 "drivers": made(DRIVERS, "build", "--bins"),
             }
             FOUND.parent.mkdir(parents=True, exist_ok=True)
