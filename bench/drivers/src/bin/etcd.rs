@@ -139,8 +139,10 @@ impl Load {
     }
 
     async fn put_some(self: Rc<Self>, first: u64) -> Outcome<()> {
+        // A server may close a connection that stays unused.
+        let etcd = &self.connections[first as usize % self.connections.len()];
         for key in (first..self.keys).step_by(PREPARE_AT_ONCE as usize) {
-            self.put(&self.connections[0], key).await?;
+            self.put(etcd, key).await?;
         }
         Ok(())
     }
