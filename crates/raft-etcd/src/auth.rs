@@ -180,6 +180,10 @@ fn plan_role(method: &str, request: Bytes, users: &UsersView) -> Plan {
         "Auth/RoleGrantPermission" => {
             let AuthRoleGrantPermissionRequest { name, perm } = decode(request)?;
             let perm = perm.ok_or_else(|| invalid("permission not given"))?;
+            let has_keys = matches!(*perm.range_end, [] | [0]) || perm.key < perm.range_end;
+            if perm.key.is_empty() || !has_keys {
+                return Err(invalid("invalid auth management"));
+            }
             let kind = perm.perm_type();
             let scope = scope_of(&perm.key, &perm.range_end);
             let mut permissions = find_role(users, &name)?.0.clone();
@@ -337,6 +341,10 @@ impl Etcd {
                 check(own.is_some_and(|(_, user)| user.roles.contains(&role)))?;
                 let mut perm: Vec<AuthPermission> =
                     find_role(view, &role)?.0.iter().filter_map(message_of).collect();
+                if role == ROOT_ROLE {
+                    let (key, range_end) = (Bytes::new(), Bytes::from_static(&[0]));
+                    perm = vec![AuthPermission { perm_type: Type::Readwrite.into(), key, range_end }];
+                }
                 perm.sort_by(|a, b| (&a.key, &a.range_end).cmp(&(&b.key, &b.range_end)));
                 encode(&AuthRoleGetResponse { header, perm })
             }

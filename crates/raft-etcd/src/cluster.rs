@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use crate::messages::alarm_request::AlarmAction;
 use crate::messages::health_check_response::ServingStatus;
 use crate::messages::{
-    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, HealthCheckRequest, HealthCheckResponse,
+    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DowngradeInfo, HealthCheckRequest, HealthCheckResponse,
     Member, MemberListRequest, MemberListResponse, StatusRequest, StatusResponse,
 };
 use crate::service::Etcd;
@@ -138,13 +138,8 @@ impl Etcd {
 
     pub(crate) async fn status(&self, _: StatusRequest) -> Result<StatusResponse, Status> {
         let status = self.node.status().await?;
-        let bytes: u64 = status
-            .vitals
-            .fills
-            .iter()
-            .filter(|fill| fill.what == "map")
-            .map(|fill| fill.bytes)
-            .sum();
+        let map = status.vitals.fills.iter().find(|fill| fill.what == "map");
+        let (bytes, quota) = map.map_or((0, 0), |map| (map.bytes, map.bytes_max));
         let is_voter = |id| status.members.iter().any(|member| member.id == id && member.voter);
         let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
         Ok(StatusResponse {
@@ -158,6 +153,9 @@ impl Etcd {
             raft_applied_index: status.applied_index.0,
             errors: no_leader.into_iter().collect(),
             is_learner: !is_voter(status.id),
+            storage_version: ETCD_VERSION.into(),
+            db_size_quota: quota.cast_signed(),
+            downgrade_info: Some(DowngradeInfo {}),
         })
     }
 

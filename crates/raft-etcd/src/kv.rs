@@ -59,6 +59,10 @@ fn needs_selection(request: &RangeRequest) -> bool {
 
 /// Returns the read that finds the records for a request.
 pub(crate) fn range_of(request: &RangeRequest) -> Result<Range, Status> {
+    let keys = keys_of(&request.key, &request.range_end)?;
+    if !SortOrder::is_valid(request.sort_order) || !SortTarget::is_valid(request.sort_target) {
+        return Err(Status::new(Code::InvalidArgument, "invalid sort option"));
+    }
     let needs_values = request.sort_target() == SortTarget::Value;
     let only = match (request.count_only, request.keys_only) {
         (true, _) => Only::Count,
@@ -67,7 +71,7 @@ pub(crate) fn range_of(request: &RangeRequest) -> Result<Range, Status> {
     };
     let limit = if needs_selection(request) { 0 } else { request.limit.max(0).cast_unsigned() };
     let revision = request.revision.max(0).cast_unsigned();
-    Ok(Range { keys: keys_of(&request.key, &request.range_end)?, revision, limit, only })
+    Ok(Range { keys, revision, limit, only })
 }
 
 /// Sorts and filters the records that [`range_of`] found.

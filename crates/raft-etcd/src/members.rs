@@ -233,6 +233,6 @@ impl Etcd {
         let address = address.ok_or_else(|| precondition("bad leader transferee"))?;
         let moved = timeout(REQUEST_TIMEOUT, self.node.transfer(&address)).await;
         moved.map_err(|_| Status::timed_out())??;
-        Ok(MoveLeaderResponse { header: self.header(0).await? })
+        Ok(MoveLeaderResponse { header: None })
     }
 }

@@ -1,4 +1,4 @@
-//! Snapshots: a file of etcd's database with all keys and leases, from which `etcdctl snapshot restore` makes the
+//! Snapshots: a file of etcd's database with all keys and leases, from which `etcdutl snapshot restore` makes the
 //! data directory of a new etcd.
 //!
 //! The file is never stored here. It is written twice from the same state: first to find its layout, and then
@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
 use crate::bolt::{Bucket, Layout};
+use crate::cluster::ETCD_VERSION;
 use crate::kv::key_value;
 use crate::messages::SnapshotResponse;
 use crate::service::Etcd;
@@ -100,7 +101,7 @@ struct Blobs {
 impl Blobs {
     fn send(&self, blob: &[u8]) -> io::Result<()> {
         let (remaining_bytes, blob) = (self.remaining_bytes, Bytes::copy_from_slice(blob));
-        let response = SnapshotResponse { remaining_bytes, blob };
+        let response = SnapshotResponse { remaining_bytes, blob, version: ETCD_VERSION.into() };
         self.responses.blocking_send(Ok(response)).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }

@@ -234,6 +234,9 @@ impl WatchStream {
         cursor: Cursor,
     ) -> Result<(), &'static str> {
         let selection = Selection::from(request);
+        if request.start_revision < 0 {
+            return Err("etcdserver: mvcc: required revision has been compacted");
+        }
         if self.watchers.contains_key(&watch_id) {
             return Err("mvcc: duplicate watch ID provided on the WatchStream");
         }
