@@ -1,13 +1,13 @@
-//! Tests of etcd's API. The same requests go to a server and to a real etcd, and the answers are compared.
+//! Tests of etcd's API. `compat/cmd/matrix` compares its answers with those of a real etcd.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufReader, Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
 use std::time::Instant;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::support::{
     Cluster, PATIENCE, Process, Scene, Server, are_installed, clean, free_ports, run,
@@ -16,160 +16,8 @@ use crate::support::{
 /// Fields that contain bytes, which are base64 in JSON. The name is one only in locks and elections.
 pub(crate) const BYTES: [&str; 4] = ["name", "key", "range_end", "value"];
 
-/// Calls of the comparison in their order, with names and values as text.
-const CALLS: &[(&str, &str)] = &[
-    // Reads and writes.
-    ("kv/range", r#"{"key":"a"}"#),
-    ("kv/put", r#"{"key":"a","value":"1"}"#),
-    ("kv/put", r#"{"key":"b","value":"2"}"#),
-    ("kv/put", r#"{"key":"a","value":"3","prev_kv":true}"#),
-    ("kv/put", r#"{"key":"c","prev_kv":true}"#),
-    ("kv/range", r#"{"key":"a"}"#),
-    ("kv/range", r#"{"key":"a","range_end":"c"}"#),
-    ("kv/range", r#"{"key":"a","range_end":"\u0000"}"#),
-    ("kv/range", r#"{"key":"\u0000","range_end":"\u0000","keys_only":true}"#),
-    ("kv/range", r#"{"key":"a","range_end":"z","count_only":true}"#),
-    ("kv/range", r#"{"key":"a","range_end":"z","limit":"2"}"#),
-    ("kv/range", r#"{"key":"a","rangeEnd":"z","limit":1,"serializable":true}"#),
-    ("kv/range", r#"{"key":"z","range_end":"a"}"#),
-    ("kv/range", r#"{"key":"a","revision":"2"}"#),
-    ("kv/range", r#"{"key":"a","range_end":"z","revision":"3"}"#),
-    ("kv/range", r#"{"key":"a","revision":"99"}"#),
-    ("kv/range", r#"{"key":"a","range_end":"z","sort_order":"DESCEND"}"#),
-    ("kv/range", r#"{"key":"a","range_end":"z","sort_order":"DESCEND","sort_target":"VALUE"}"#),
-    ("kv/range", r#"{"key":"a","range_end":"z","sort_target":"MOD"}"#),
-    ("kv/range", r#"{"key":"a","range_end":"z","sort_target":"VERSION","sort_order":2,"limit":1}"#),
-    ("kv/range", r#"{"key":"a","range_end":"z","sort_target":"VERSION","sort_order":2}"#),
-    ("kv/range", r#"{"key":"a","range_end":"z","min_mod_revision":"4"}"#),
-    ("kv/range", r#"{"key":"a","range_end":"z","max_create_revision":"2"}"#),
-    ("kv/range", r#"{}"#),
-    ("kv/put", r#"{"value":"1"}"#),
-    ("kv/put", r#"{"key":"a","ignore_value":true}"#),
-    ("kv/put", r#"{"key":"a","value":"x","ignore_value":true}"#),
-    ("kv/put", r#"{"key":"missing","ignore_value":true}"#),
-    ("kv/put", r#"{"key":"a","lease":"5","ignore_lease":true}"#),
-    ("kv/put", r#"{"key":"a","lease":"12345"}"#),
-    ("kv/deleterange", r#"{"key":"b","prev_kv":true}"#),
-    ("kv/deleterange", r#"{"key":"b"}"#),
-    ("kv/deleterange", r#"{}"#),
-    // Transactions.
-    (
-        "kv/txn",
-        r#"{"compare":[{"key":"a","target":"VALUE","value":"3"}],"success":[{"request_put":{"key":"t","value":"1"}},{"request_range":{"key":"t"}}],"failure":[{"request_range":{"key":"a"}}]}"#,
-    ),
-    (
-        "kv/txn",
-        r#"{"compare":[{"key":"a","target":"VALUE","result":"GREATER","value":"3"}],"failure":[{"request_range":{"key":"a"}}]}"#,
-    ),
-    (
-        "kv/txn",
-        r#"{"compare":[{"key":"none","target":"VALUE","result":"NOT_EQUAL","value":"3"}],"failure":[{"request_range":{"key":"a","count_only":true}}]}"#,
-    ),
-    (
-        "kv/txn",
-        r#"{"compare":[{"key":"none","target":"CREATE","create_revision":"0"}],"success":[{"request_put":{"key":"n","value":"1","prev_kv":true}},{"request_delete_range":{"key":"a","prev_kv":true}}]}"#,
-    ),
-    (
-        "kv/txn",
-        r#"{"compare":[{"key":"a","range_end":"z","target":"VERSION","result":"LESS","version":"9"}],"success":[{"request_range":{"key":"a","range_end":"z","sort_order":"DESCEND"}}]}"#,
-    ),
-    (
-        "kv/txn",
-        r#"{"compare":[{"key":"y","range_end":"z","target":"MOD","result":"GREATER","mod_revision":"1"}]}"#,
-    ),
-    (
-        "kv/txn",
-        r#"{"success":[{"request_put":{"key":"d","value":"1"}},{"request_put":{"key":"d","value":"2"}}]}"#,
-    ),
-    (
-        "kv/txn",
-        r#"{"success":[{"request_put":{"key":"d","value":"1"}},{"request_delete_range":{"key":"a","range_end":"z"}}]}"#,
-    ),
-    (
-        "kv/txn",
-        r#"{"success":[{"request_txn":{"compare":[{"key":"c","target":"CREATE","result":"GREATER","create_revision":"0"}],"success":[{"request_put":{"key":"i","value":"in"}}],"failure":[{"request_put":{"key":"i","value":"out"}}]}},{"request_range":{"key":"i"}}]}"#,
-    ),
-    ("kv/txn", r#"{"success":[{"request_range":{"key":"a","revision":"2"}}]}"#),
-    ("kv/txn", r#"{"success":[{"request_range":{"key":"a","revision":"999"}}]}"#),
-    ("kv/txn", r#"{"success":[{"request_range":{}}]}"#),
-    (
-        "kv/txn",
-        r#"{"success":[{"request_range":{"key":"i"}},{"request_delete_range":{"key":"none"}},{"request_txn":{"success":[{"request_delete_range":{"key":"i"}}]}},{"request_range":{"key":"i"}}]}"#,
-    ),
-    ("kv/txn", r#"{}"#),
-    ("kv/txn", r#"{"compare":[{"key":"none","target":"MOD","result":1,"mod_revision":-1}]}"#),
-    ("kv/txn", r#"{"compare":[{"key":"c","target":"VERSION","result":"LESS","version":-1}]}"#),
-    // Leases.
-    ("lease/grant", r#"{"ID":"7","TTL":"100"}"#),
-    ("lease/grant", r#"{"ID":"7","TTL":"100"}"#),
-    ("lease/grant", r#"{"ID":"8","TTL":"10000000000"}"#),
-    ("kv/put", r#"{"key":"l1","value":"1","lease":"7"}"#),
-    ("kv/put", r#"{"key":"l2","value":"1","lease":"7"}"#),
-    ("kv/range", r#"{"key":"l1"}"#),
-    ("kv/put", r#"{"key":"l1","value":"2","ignore_lease":true}"#),
-    (
-        "kv/txn",
-        r#"{"compare":[{"key":"l1","target":"LEASE","lease":"7"}],"success":[{"request_range":{"key":"l1"}}]}"#,
-    ),
-    ("lease/keepalive", r#"{"ID":"7"}"#),
-    ("lease/keepalive", r#"{"ID":"9"}"#),
-    ("lease/timetolive", r#"{"ID":"9"}"#),
-    ("lease/leases", r#"{}"#),
-    ("lease/revoke", r#"{"ID":"9"}"#),
-    ("lease/revoke", r#"{"ID":"7"}"#),
-    ("kv/range", r#"{"key":"l","range_end":"m"}"#),
-    // Compaction.
-    ("kv/compaction", r#"{"revision":"999"}"#),
-    ("kv/compaction", r#"{"revision":"2"}"#),
-    ("kv/range", r#"{"key":"a","revision":"1"}"#),
-    ("kv/compaction", r#"{"revision":"5"}"#),
-    ("kv/compaction", r#"{"revision":"5"}"#),
-    ("kv/compaction", r#"{"revision":"4"}"#),
-    ("kv/range", r#"{"key":"a","revision":"4"}"#),
-    ("kv/range", r#"{"key":"a","revision":"5"}"#),
-    ("kv/txn", r#"{"success":[{"request_range":{"key":"a","revision":"2"}}]}"#),
-    // Locks and elections.
-    ("lease/grant", r#"{"ID":"33","TTL":"100"}"#),
-    ("lock/lock", r#"{"name":"~l","lease":"33"}"#),
-    ("lock/lock", r#"{"name":"~l","lease":"33"}"#),
-    ("lock/lock", r#"{"name":"~l","lease":"99"}"#),
-    ("kv/range", r#"{"key":"~","range_end":"\u0000"}"#),
-    ("lock/unlock", r#"{"key":"~l/21"}"#),
-    ("lock/unlock", r#"{"key":"~l/21"}"#),
-    ("lock/unlock", r#"{}"#),
-    ("election/leader", r#"{"name":"~e"}"#),
-    ("election/campaign", r#"{"name":"~e","value":"one","lease":"33"}"#),
-    ("election/campaign", r#"{"name":"~e","value":"one","lease":"99"}"#),
-    ("election/leader", r#"{"name":"~e"}"#),
-    ("election/proclaim", r#"{"value":"two"}"#),
-    ("election/proclaim", r#"{"leader":{"name":"~e","key":"~e/21","rev":"1","lease":"33"}}"#),
-    ("election/resign", r#"{}"#),
-    ("election/resign", r#"{"leader":{"name":"~e","key":"~e/21","rev":"1","lease":"33"}}"#),
-    ("election/leader", r#"{"name":"~e"}"#),
-    // Members.
-    ("cluster/member/add", r#"{}"#),
-    ("cluster/member/add", r#"{"peerURLs":["localhost"]}"#),
-    ("cluster/member/add", r#"{"peerURLs":["http://localhost"]}"#),
-    ("cluster/member/remove", r#"{"ID":"5"}"#),
-    ("cluster/member/update", r#"{"ID":"5","peerURLs":["http://localhost:1"]}"#),
-    ("cluster/member/promote", r#"{"ID":"5"}"#),
-    ("maintenance/transfer-leadership", r#"{"targetID":"5"}"#),
-    ("maintenance/defragment", r#"{}"#),
-];
-
-/// Watches of the comparison, with the number of responses that they get.
-const WATCHES: &[(&str, usize)] = &[
-    (r#"{"create_request":{"key":"a","range_end":"z","start_revision":"5"}}"#, 2),
-    (r#"{"create_request":{"key":"a","range_end":"z","start_revision":"6","prev_kv":true}}"#, 2),
-    (
-        r#"{"create_request":{"key":"l1","start_revision":"6","prev_kv":true,"filters":["NOPUT"]}}"#,
-        2,
-    ),
-    (r#"{"create_request":{"key":"l1","start_revision":"6","filters":["NODELETE"]}}"#, 2),
-    (r#"{"create_request":{"key":"a","start_revision":"3"}}"#, 2),
-    (r#"{"create_request":{"key":"b","range_end":"a"}}"#, 1),
-    (r#"{"create_request":{"start_revision":"9","range_end":"\u0000"}}"#, 2),
-];
+/// Version 3.4 of `etcdctl`, in Debian 12.
+const OLD_ETCDCTL: &str = "/usr/bin/etcdctl";
 
 /// Folder of the Python library for etcd.
 const PYTHON_LIBRARY: &str = "/usr/lib/python3/dist-packages/etcd3";
@@ -240,53 +88,20 @@ pub(crate) fn open(port: u16, path: &str, request: &str) -> BufReader<TcpStream>
 
 /// Returns the response to a call.
 pub(crate) fn ask(port: u16, path: &str, request: &str) -> Value {
-    ask_with_names(port, path, request).0
-}
-
-/// Returns the response to a call, and the names of all its fields in their order.
-fn ask_with_names(port: u16, path: &str, request: &str) -> (Value, Vec<String>) {
     let mut answer = String::new();
     open(port, path, request).read_to_string(&mut answer).expect("an answer");
     let json = answer.lines().find(|line| line.starts_with('{'));
     let json = json.unwrap_or_else(|| panic!("no JSON: {answer}"));
     let mut value = serde_json::from_str(json).expect("JSON");
     normalize(&mut value);
-    let parts: Vec<&str> = json.split('"').collect();
-    let names = parts.windows(2).filter(|pair| pair[1].starts_with(':'));
-    (value, names.map(|pair| pair[0].to_owned()).collect())
-}
-
-/// Returns the first responses of a watch.
-fn watch(port: u16, request: &str, count: usize) -> Vec<Value> {
-    let lines = open(port, "watch", request).lines().map(|line| line.expect("a line"));
-    let json = lines.filter(|line| line.starts_with('{')).take(count);
-    let value = |line: String| {
-        let mut value = serde_json::from_str(&line).expect("JSON");
-        normalize(&mut value);
-        value
-    };
-    json.map(value).collect()
-}
-
-/// Starts a real etcd. Returns its port for clients.
-pub(crate) fn start_etcd(scene: &Scene) -> (Process, u16) {
-    let [port, peers] = free_ports();
-    let (url, peer) = (format!("http://127.0.0.1:{port}"), format!("http://127.0.0.1:{peers}"));
-    let mut command = clean("etcd");
-    command.args(["--data-dir", scene.join("etcd").to_str().expect("text")]);
-    command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);
-    command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
-    command.args(["--initial-cluster", &format!("default={peer}")]);
-    let etcd = Process::spawn(command, "etcd", &scene.record("etcd"));
-    etcd.wait_err("serving insecure client requests");
-    (etcd, port)
+    value
 }
 
 /// A command of `etcdctl` for the servers with these HTTP ports.
 pub(crate) fn etcdctl(ports: &[u16], args: &str) -> Command {
     let endpoints: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     let mut command = clean("etcdctl");
-    command.env("ETCDCTL_API", "3").args(args.split(' '));
+    command.args(args.split(' '));
     command.args(["--endpoints", &endpoints.join(",")]);
     command
 }
@@ -298,34 +113,6 @@ pub(crate) fn start_raft(scene: &Scene) -> (Server, u16) {
     server.add_arguments(&["--http", &format!(":{http}")]);
     server.start(scene).wait_err("this server leads");
     (server, http)
-}
-
-#[test]
-fn answers_are_those_of_etcd() {
-    if !are_installed(&["etcd"]) {
-        return;
-    }
-    let scene = Scene::new();
-    let ((_etcd, theirs), (_raft, ours)) = (start_etcd(&scene), start_raft(&scene));
-    let mut different = Vec::new();
-    let put = json!({ "key": "large", "value": "v".repeat(1600 * 1024) });
-    let (txn, put) = (json!({ "success": [{ "request_put": put }] }).to_string(), put.to_string());
-    for (path, request) in CALLS.iter().chain(&[("kv/put", &*put), ("kv/txn", &*txn)]) {
-        let [expected, answer] = [theirs, ours].map(|port| ask_with_names(port, path, request));
-        if answer != expected {
-            different
-                .push(format!("{path} {request:.300}\n  etcd: {expected:?}\n  raft: {answer:?}"));
-        }
-    }
-    for (request, count) in WATCHES {
-        let (expected, answer) = (watch(theirs, request, *count), watch(ours, request, *count));
-        if answer != expected {
-            let show = |values: &[Value]| json!(values).to_string();
-            let (expected, answer) = (show(&expected), show(&answer));
-            different.push(format!("watch {request}\n  etcd: {expected}\n  raft: {answer}"));
-        }
-    }
-    assert!(different.is_empty(), "{} differences:\n{}", different.len(), different.join("\n"));
 }
 
 #[test]
@@ -355,11 +142,25 @@ fn etcdctl_works_with_every_member() {
     }
     watcher.kill();
     assert_eq!(done(0, "member list").lines().count(), 3);
-    assert!(done(1, "endpoint health").is_empty());
-    // Version 3.4 names the server in a wrong way when it asks a single member.
+    assert!(done(1, "endpoint health").contains("is healthy"));
     assert!(done(0, "endpoint status").contains(", 3.6.0, "));
     assert!(done(1, "defrag").starts_with("Finished"));
     assert_eq!(done(2, "lock work echo done"), "done\n");
+}
+
+/// Version 3.4 names the server in a wrong way when it asks a single member.
+#[test]
+fn the_old_etcdctl_of_debian_works() {
+    if !are_installed(&[OLD_ETCDCTL]) {
+        return;
+    }
+    let scene = Scene::new();
+    let (_raft, port) = start_raft(&scene);
+    for args in ["put beer cold", "endpoint status", "defrag"] {
+        let mut command = clean(OLD_ETCDCTL);
+        command.args(etcdctl(&[port], args).get_args());
+        run(&scene, command).exits(0);
+    }
 }
 
 #[test]

@@ -6,117 +6,8 @@ use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
-use crate::etcd::{BYTES, encode_bytes, normalize, start_etcd, start_raft};
+use crate::etcd::{BYTES, encode_bytes, normalize, start_raft};
 use crate::support::{Cluster, Ended, PATIENCE, Scene, are_installed, clean, raft, run};
-
-/// Changes of users and roles before logins are required.
-const PREPARATION: &[(&str, &str)] = &[
-    ("auth/authenticate", r#"{"name":"root","password":"pw"}"#),
-    ("auth/enable", r#"{}"#),
-    ("auth/user/add", r#"{"name":"root","password":"pw"}"#),
-    ("auth/user/add", r#"{"name":"root","password":"pw"}"#),
-    ("auth/user/add", r#"{"password":"pw"}"#),
-    ("auth/enable", r#"{}"#),
-    ("auth/user/get", r#"{"name":"none"}"#),
-    ("auth/user/grant", r#"{"user":"root","role":"none"}"#),
-    ("auth/user/grant", r#"{"user":"none","role":"root"}"#),
-    ("auth/user/grant", r#"{"user":"root","role":"root"}"#),
-    ("auth/role/get", r#"{"role":"root"}"#),
-    ("auth/role/add", r#"{"name":"root"}"#),
-    ("auth/role/add", r#"{}"#),
-    ("auth/role/add", r#"{"name":"app"}"#),
-    ("auth/role/add", r#"{"name":"app"}"#),
-    ("auth/role/grant", r#"{"name":"none","perm":{"key":"a"}}"#),
-    (
-        "auth/role/grant",
-        r#"{"name":"app","perm":{"permType":"READWRITE","key":"b/","range_end":"b0"}}"#,
-    ),
-    ("auth/role/grant", r#"{"name":"app","perm":{"permType":"READ","key":"a"}}"#),
-    ("auth/role/grant", r#"{"name":"app","perm":{"permType":"WRITE","key":"a"}}"#),
-    (
-        "auth/role/grant",
-        r#"{"name":"app","perm":{"permType":"WRITE","key":"x","range_end":"\u0000"}}"#,
-    ),
-    ("auth/role/grant", r#"{"name":"app","perm":{"key":"\u0000","range_end":"\u0000"}}"#),
-    ("auth/role/get", r#"{"role":"app"}"#),
-    ("auth/role/revoke", r#"{"role":"app","key":"x","range_end":"\u0000"}"#),
-    ("auth/role/revoke", r#"{"role":"app","key":"\u0000","range_end":"\u0000"}"#),
-    ("auth/role/revoke", r#"{"role":"app","key":"z"}"#),
-    ("auth/role/revoke", r#"{"role":"none","key":"z"}"#),
-    ("auth/role/get", r#"{"role":"app"}"#),
-    ("auth/role/list", r#"{}"#),
-    ("auth/role/delete", r#"{"role":"none"}"#),
-    ("auth/user/add", r#"{"name":"alice","password":"old"}"#),
-    ("auth/user/grant", r#"{"user":"alice","role":"root"}"#),
-    ("auth/user/grant", r#"{"user":"alice","role":"app"}"#),
-    ("auth/user/get", r#"{"name":"alice"}"#),
-    ("auth/user/revoke", r#"{"name":"alice","role":"root"}"#),
-    ("auth/user/revoke", r#"{"name":"alice","role":"root"}"#),
-    ("auth/user/revoke", r#"{"name":"none","role":"root"}"#),
-    ("auth/user/changepw", r#"{"name":"none","password":"pw"}"#),
-    ("auth/user/changepw", r#"{"name":"alice","password":"pw"}"#),
-    ("auth/user/delete", r#"{"name":"none"}"#),
-    ("auth/user/list", r#"{}"#),
-    ("kv/put", r#"{"key":"a","value":"1"}"#),
-    ("kv/put", r#"{"key":"b/1","value":"1"}"#),
-    ("auth/enable", r#"{}"#),
-];
-
-/// Calls without a login, with a wrong one, as alice and as root.
-const CALLS: &[(&str, &str)] = &[
-    ("kv/range", r#"{"key":"a"}"#),
-    ("kv/range", r#"{"key":"b/1"}"#),
-    ("kv/range", r#"{"key":"b/1","range_end":"b/9"}"#),
-    ("kv/range", r#"{"key":"b/1","range_end":"\u0000"}"#),
-    ("kv/put", r#"{"key":"a","value":"1"}"#),
-    ("kv/put", r#"{"key":"a","value":"1","prev_kv":true}"#),
-    ("kv/put", r#"{"key":"c","value":"1"}"#),
-    ("kv/deleterange", r#"{"key":"b/1"}"#),
-    ("kv/deleterange", r#"{"key":"b/1","range_end":"z"}"#),
-    (
-        "kv/txn",
-        r#"{"compare":[{"key":"a","target":"CREATE","create_revision":"0"}],"success":[{"request_put":{"key":"b/1"}}]}"#,
-    ),
-    (
-        "kv/txn",
-        r#"{"success":[{"request_put":{"key":"b/1"}}],"failure":[{"request_put":{"key":"c"}}]}"#,
-    ),
-    ("kv/txn", r#"{"success":[{"request_put":{"key":"b/1"}},{"request_range":{"key":"b/1"}}]}"#),
-    ("auth/user/list", r#"{}"#),
-    ("auth/user/get", r#"{"name":"alice"}"#),
-    ("auth/user/get", r#"{"name":"root"}"#),
-    ("auth/role/list", r#"{}"#),
-    ("auth/role/get", r#"{"role":"app"}"#),
-    ("auth/role/get", r#"{"role":"root"}"#),
-    ("auth/user/changepw", r#"{"name":"alice","password":"pw"}"#),
-    ("auth/enable", r#"{}"#),
-    ("auth/authenticate", r#"{"name":"alice","password":"wrong"}"#),
-    ("auth/authenticate", r#"{"name":"none","password":"pw"}"#),
-];
-
-/// Calls of users who have a lease.
-const LEASE_CALLS: &[(&str, &str)] = &[
-    ("lease/grant", r#"{"ID":"7","TTL":"100"}"#),
-    ("kv/put", r#"{"key":"b/2","lease":"7"}"#),
-    ("lease/keepalive", r#"{"ID":"7"}"#),
-    ("lease/revoke", r#"{"ID":"7"}"#),
-    ("lease/revoke", r#"{"ID":"7"}"#),
-    ("kv/put", r#"{"key":"b/2","lease":"7"}"#),
-    // This lease has a key of root.
-    ("kv/put", r#"{"key":"b/2","lease":"8"}"#),
-    ("lease/revoke", r#"{"ID":"8"}"#),
-];
-
-/// Acts of root at the end. Logins are not required after them.
-const END: &[(&str, &str)] = &[
-    ("auth/user/delete", r#"{"name":"root"}"#),
-    ("auth/user/revoke", r#"{"name":"root","role":"root"}"#),
-    ("auth/role/delete", r#"{"role":"root"}"#),
-    ("auth/role/delete", r#"{"role":"app"}"#),
-    ("auth/user/get", r#"{"name":"alice"}"#),
-    ("auth/user/delete", r#"{"name":"alice"}"#),
-    ("auth/disable", r#"{}"#),
-];
 
 fn post(port: u16, token: &str, path: &str, request: &str) -> BufReader<TcpStream> {
     let mut request: Value = serde_json::from_str(request).expect("JSON");
@@ -151,43 +42,6 @@ fn log_in(port: u16, name: &str) -> String {
 }
 
 #[test]
-fn users_and_roles_are_those_of_etcd() {
-    if !are_installed(&["etcd"]) {
-        return;
-    }
-    let scene = Scene::new();
-    let ((_etcd, theirs), (_raft, ours)) = (start_etcd(&scene), start_raft(&scene));
-    let mut different = Vec::new();
-    let mut compare = |user: &str, calls: &[(&str, &str)]| {
-        let [theirs, ours] = [theirs, ours].map(|port| match user {
-            "" | "nonsense" => (port, user.to_owned()),
-            _ => (port, log_in(port, user)),
-        });
-        for (path, request) in calls {
-            let expected = ask(theirs.0, &theirs.1, path, request);
-            let answer = ask(ours.0, &ours.1, path, request);
-            if answer != expected {
-                let call = format!("{user}: {path} {request}");
-                different.push(format!("{call}\n  etcd: {expected}\n  raft: {answer}"));
-            }
-        }
-    };
-    compare("", PREPARATION);
-    for user in ["", "alice", "root"] {
-        compare(user, CALLS);
-    }
-    compare("nonsense", &CALLS[..5]);
-    compare(
-        "root",
-        &[("lease/grant", r#"{"ID":"8","TTL":"100"}"#), ("kv/put", r#"{"key":"c","lease":"8"}"#)],
-    );
-    compare("alice", LEASE_CALLS);
-    compare("root", END);
-    compare("", &CALLS[..5]);
-    assert!(different.is_empty(), "{} differences:\n{}", different.len(), different.join("\n"));
-}
-
-#[test]
 fn a_user_with_a_password_reads_only_what_the_roles_allow() {
     if !are_installed(&["etcdctl", "curl"]) {
         return;
@@ -196,7 +50,7 @@ fn a_user_with_a_password_reads_only_what_the_roles_allow() {
     let (mut server, port) = start_raft(&scene);
     let etcdctl = |user: &str, args: &str| -> Ended {
         let mut command = clean("etcdctl");
-        command.env("ETCDCTL_API", "3").args(args.split(' '));
+        command.args(args.split(' '));
         command.args(["--endpoints", &format!("127.0.0.1:{port}")]);
         if !user.is_empty() {
             command.args(["--user", user]);

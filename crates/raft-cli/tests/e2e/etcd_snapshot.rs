@@ -7,8 +7,8 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 
-use crate::etcd::{ask, open, start_etcd, start_raft};
-use crate::support::{Scene, are_installed, clean, run};
+use crate::etcd::{ask, open, start_raft};
+use crate::support::{Process, Scene, are_installed, clean, free_ports, run};
 
 /// Writes keys with values from nothing to 1 MiB, and a lease.
 fn fill(port: u16) {
@@ -33,9 +33,29 @@ fn fill(port: u16) {
 /// Runs `etcdctl`, which must succeed. Returns its output.
 fn etcdctl(scene: &Scene, port: u16, args: &[&str]) -> String {
     let mut command = clean("etcdctl");
-    command.env("ETCDCTL_API", "3").args(args).args(["--command-timeout", "60s"]);
+    command.args(args).args(["--command-timeout", "60s"]);
     command.args(["--endpoints", &format!("127.0.0.1:{port}")]);
     run(scene, command).exits(0).out
+}
+
+/// Runs `etcdutl`, which must succeed.
+fn etcdutl(scene: &Scene, args: &[&str]) {
+    let mut command = clean("etcdutl");
+    command.args(args);
+    run(scene, command).exits(0);
+}
+
+/// Starts a real etcd. Returns its port for clients.
+fn start_etcd(scene: &Scene) -> (Process, u16) {
+    let [port, peers] = free_ports();
+    let (url, peer) = (format!("http://127.0.0.1:{port}"), format!("http://127.0.0.1:{peers}"));
+    let mut command = clean("etcd");
+    command.args(["--data-dir", scene.join("etcd").to_str().expect("text")]);
+    command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);
+    command.args(["--listen-peer-urls", &peer]);
+    let etcd = Process::spawn(command, "etcd", &scene.record("etcd"));
+    etcd.wait_err("serving client traffic");
+    (etcd, port)
 }
 
 /// Returns the revision, all keys, and the time of the lease with its keys.
@@ -52,7 +72,7 @@ fn state(scene: &Scene, port: u16) -> [Value; 4] {
 
 #[test]
 fn a_real_etcd_continues_from_a_snapshot() {
-    if !are_installed(&["etcd", "etcdctl"]) {
+    if !are_installed(&["etcd", "etcdctl", "etcdutl"]) {
         return;
     }
     let scene = Scene::new();
@@ -62,8 +82,8 @@ fn a_real_etcd_continues_from_a_snapshot() {
     let (file, dir) = (file.to_str().expect("text"), dir.to_str().expect("text"));
     etcdctl(&scene, port, &["snapshot", "save", file]);
     // This also checks the pages of the file.
-    etcdctl(&scene, port, &["snapshot", "status", file]);
-    etcdctl(&scene, port, &["snapshot", "restore", file, "--data-dir", dir]);
+    etcdutl(&scene, &["snapshot", "status", file]);
+    etcdutl(&scene, &["snapshot", "restore", file, "--data-dir", dir]);
     let (_etcd, etcd) = start_etcd(&scene);
     let (expected, restored) = (state(&scene, port), state(&scene, etcd));
     assert_eq!(expected[1].as_array().map(Vec::len), Some(3921));

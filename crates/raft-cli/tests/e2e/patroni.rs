@@ -102,7 +102,7 @@ fn require_logins(port: u16) {
         "auth enable",
     ] {
         let mut command = clean("etcdctl");
-        command.env("ETCDCTL_API", "3").args(args.split(' '));
+        command.args(args.split(' '));
         done(command.args(["--endpoints", &format!("127.0.0.1:{port}")]));
     }
 }

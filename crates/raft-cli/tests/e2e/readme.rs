@@ -14,7 +14,7 @@ use std::fs;
 use std::path::Path;
 
 use crate::support::{
-    Ended, PATIENCE, Process, RAFT, Scene, are_installed, free_ports, run, shell, unstamped,
+    Ended, PATIENCE, Process, RAFT, Scene, are_installed, free_ports, run, search_path, shell, unstamped,
 };
 
 /// A code block of a document.
@@ -121,7 +121,7 @@ impl Terminals {
     fn command(&self, line: &str) -> std::process::Command {
         let mut command = shell(&format!("exec {line}"));
         let program = Path::new(RAFT).parent().expect("a folder").display().to_string();
-        let path = std::env::var("PATH").unwrap_or_default();
+        let path = search_path();
         let here = self.scene.path();
         command.env("PATH", format!("{program}:{path}")).env("HOME", here).current_dir(here);
         command.env("TMPDIR", here).env("XDG_RUNTIME_DIR", here);

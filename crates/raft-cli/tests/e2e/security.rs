@@ -6,14 +6,16 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use raft_protocol::hello::{PeerIdentity, Role};
+use tempfile::TempDir;
 
 use crate::etcd::etcdctl;
 use crate::support::{
     Cluster, Machines, PATIENCE, Process, RAFT, Scene, Server, Wire, append, are_installed, clean,
-    free_ports, is_root, raft, run,
+    etcd_folder, free_ports, is_root, raft, run,
 };
 
 /// The secret of the cluster.
@@ -119,6 +121,17 @@ fn three_machines_need_one_command_each() {
     run(&scene, on(4, &["login", "nonsense", "--secret-file", file])).exits(2);
 }
 
+/// Copies a program to a folder that other users can reach.
+fn copy_for_all_users(program: &Path) -> (TempDir, PathBuf) {
+    let dir = tempfile::tempdir().expect("a folder");
+    let copy = dir.path().join(program.file_name().expect("a name"));
+    fs::copy(program, &copy).expect("copied");
+    for path in [dir.path(), &copy] {
+        fs::set_permissions(path, fs::Permissions::from_mode(0o755)).expect("allowed");
+    }
+    (dir, copy)
+}
+
 #[test]
 fn other_users_of_this_machine_need_permission() {
     if !is_root() {
@@ -126,13 +139,7 @@ fn other_users_of_this_machine_need_permission() {
     }
     let scene = Scene::new();
     let [port] = free_ports();
-    // A place that the other user can reach.
-    let dir = tempfile::tempdir().expect("a folder");
-    let program = dir.path().join("raft");
-    fs::copy(RAFT, &program).expect("copied");
-    for path in [dir.path(), &program] {
-        fs::set_permissions(path, fs::Permissions::from_mode(0o755)).expect("allowed");
-    }
+    let (_dir, program) = copy_for_all_users(Path::new(RAFT));
     let ask = |user: u32| {
         let mut command = clean(&program);
         command.args(["count", "--endpoints", &format!(":{port}")]).uid(user).gid(user);
@@ -176,7 +183,12 @@ fn other_users_of_this_machine_need_permission_for_http() {
         curl.args(["-s", "-w", "%{http_code}", &format!("http://127.0.0.1:{http}{path}")]);
         as_user(user, curl).out.trim_end().to_owned()
     };
-    let call = |user, args| as_user(user, etcdctl(&[http], args));
+    let (_dir, program) = copy_for_all_users(&etcd_folder().join("etcdctl"));
+    let call = |user, args| {
+        let mut command = clean(&program);
+        command.args(etcdctl(&[http], args).get_args());
+        as_user(user, command)
+    };
     let (allowed, other, why) = (65534, 1, "user daemon may not use this server");
     call(allowed, "put beer cold").exits(0);
     call(other, "get beer").exits(1).shows_nothing().says([why]);

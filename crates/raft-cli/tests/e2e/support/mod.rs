@@ -30,7 +30,7 @@ pub(crate) use load::{Load, Progress, Report};
 pub(crate) use machines::{Machines, is_root};
 pub(crate) use ports::free_ports;
 pub(crate) use process::{Pidfd, Process, Seen, Signal, clean, readable};
-pub(crate) use programs::are_installed;
+pub(crate) use programs::{are_installed, etcd_folder, search_path};
 pub(crate) use scene::Scene;
 pub(crate) use server::Server;
 pub(crate) use text::{appended_at, is_stamp, unstamped};

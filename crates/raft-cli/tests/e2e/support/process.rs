@@ -240,9 +240,6 @@ fn wait_for(mut child: Child, shared: &Shared) {
 /// A command with an empty environment, except for `PATH`.
 pub(crate) fn clean(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
-    command.env_clear();
-    if let Some(path) = std::env::var_os("PATH") {
-        command.env("PATH", path);
-    }
+    command.env_clear().env("PATH", super::search_path());
     command
 }
