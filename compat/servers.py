@@ -20,7 +20,8 @@ RAFT = Path(sys.argv[1] if len(sys.argv) > 1 else TARGET / "debug/raft").resolve
 # Seconds after which a check stops waiting for an event.
 PATIENCE = 120
 
-os.environ["ETCDCTL_API"] = "3"
+# The etcd that go.mod pins comes before any other one.
+os.environ["PATH"] = f"{WORK / 'bin'}:{os.environ['PATH']}"
 
 
 def run(*command, **options):
@@ -67,8 +68,8 @@ def install_conda(name, *packages):
     install_once(name, " ".join(packages), lambda folder: run(*create, "-p", folder / "env"))
 
 
-def isolate(install):
-    """Calls `install`, and then starts this program again with its own network and process ids.
+def isolate(install=lambda: None):
+    """Builds etcd and calls `install`. Then starts this program again with its own network and process ids.
 
     All ports are free there, a test can signal no other process, and all processes end with this one.
     """
@@ -78,6 +79,7 @@ def isolate(install):
     if not RAFT.is_file():
         sys.exit(f"error: {RAFT} does not exist; the first argument is the path of the program raft")
     install_debian("iproute2")
+    run(ROOT / "compat/build", env=os.environ | {"CARGO_TARGET_DIR": str(TARGET)})
     install()
     os.environ["RAFT_COMPAT_ISOLATED"] = "1"
     user = [] if os.geteuid() == 0 else ["--map-root-user"]
