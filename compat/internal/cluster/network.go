@@ -40,19 +40,20 @@ func (m *Member) DropTo(other *Member) error {
 
 // DropToClients drops the packets from this member to the clients. Their requests still arrive.
 func (m *Member) DropToClients() error {
-	return m.drop(clientIP)
+	return m.drop(ClientIP)
 }
 
 // The addresses are from the block for tests of networks (RFC 2544).
 const (
 	routerIP = "198.18.0.1"
-	clientIP = "198.18.0.2"
+	// ClientIP is an address of the program that has called [Isolate]. It is not loopback.
+	ClientIP = "198.18.0.2"
 )
 
 func createRouter() error {
 	return errors.Join(
 		run("ip", "link", "set", "lo", "up"),
-		run("ip", "address", "add", clientIP, "dev", "lo"),
+		run("ip", "address", "add", ClientIP, "dev", "lo"),
 		os.WriteFile("/proc/sys/net/ipv4/ip_forward", []byte("1"), 0),
 		// Local delivery must come after the rules that drop packets, or clients would get them all.
 		run("ip", "rule", "add", "priority", "2", "table", "local"),
@@ -81,7 +82,7 @@ func (m *Member) createNetwork() error {
 		{"unshare", "--net=" + m.namespace(), "ip", "link", "set", "lo", "up"},
 		{"ip", "link", "add", m.Name, "up", "type", "veth", "peer", "name", "eth0", "netns", m.namespace()},
 		{"ip", "address", "add", routerIP, "dev", m.Name},
-		{"ip", "route", "add", m.ip(), "dev", m.Name, "src", clientIP},
+		{"ip", "route", "add", m.ip(), "dev", m.Name, "src", ClientIP},
 		m.inNetwork("ip", "address", "add", m.ip(), "peer", routerIP, "dev", "eth0"),
 		m.inNetwork("ip", "link", "set", "eth0", "up"),
 		m.inNetwork("ip", "route", "add", "default", "via", routerIP),

@@ -1,0 +1,241 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+
+	namespaces "raft/compat/internal/cluster"
+)
+
+// A kind is one of the two servers.
+type kind string
+
+const (
+	etcd kind = "etcd"
+	raft kind = "raft"
+)
+
+const (
+	size       = 3
+	quotaBytes = 16 << 20
+	// A busy machine must not cause an election, and a leader must still lead just after its followers were paused.
+	electionTimeout = 2 * time.Second
+	// Limit for every wait for a cluster.
+	patience = 2 * time.Minute
+)
+
+// A cluster is three running members.
+type cluster struct {
+	site      *site
+	kind      kind
+	access    access
+	firstPort int
+	data      string
+	members   []*exec.Cmd
+	// The member that was the leader after the start.
+	leader int
+	// Replaces {leader}, {follower} and {peer} in a script: two ids, and the peer URL of the leader.
+	names *strings.Replacer
+}
+
+// startCluster returns a cluster in which all members know the leader. It must be stopped after an error, too.
+func startCluster(site *site, kind kind, run run) (c *cluster, err error) {
+	c = &cluster{site: site, kind: kind, access: run.access, firstPort: 10000 + 20*run.number}
+	if kind == raft {
+		c.firstPort += 10
+	}
+	if c.data, err = os.MkdirTemp("", "matrix"); err != nil {
+		return c, err
+	}
+	if err := os.MkdirAll(site.folderOf(run), 0o755); err != nil {
+		return c, err
+	}
+	for member := range size {
+		if err := c.start(member, filepath.Join(site.folderOf(run), fmt.Sprintf("%s-%d.log", kind, member))); err != nil {
+			return c, err
+		}
+	}
+	if kind == raft && c.access == certificate {
+		// etcd lets in every certificate of its issuer. Here the user needs a role.
+		grant := exec.Command(site.raft, "user", "set", "client", "--role", "root", "--timeout", "2m", "--endpoints", c.peer(0))
+		if output, err := grant.CombinedOutput(); err != nil {
+			return c, fmt.Errorf("raft user set: %w: %s", err, output)
+		}
+	}
+	return c, waitFor("a leader", c.findLeader)
+}
+
+func (c *cluster) start(member int, logPath string) error {
+	log, err := os.Create(logPath)
+	if err != nil {
+		return err
+	}
+	defer log.Close()
+	command := c.raftCommand(member)
+	if c.kind == etcd {
+		command = c.etcdCommand(member)
+	}
+	name := fmt.Sprint("n", member)
+	command.Args = append(command.Args, "--name", name, "--data-dir", filepath.Join(c.data, name))
+	command.Stdout, command.Stderr = log, log
+	if err := command.Start(); err != nil {
+		return err
+	}
+	c.members = append(c.members, command)
+	return nil
+}
+
+func (c *cluster) etcdCommand(member int) *exec.Cmd {
+	var peers []string
+	for other := range size {
+		peers = append(peers, fmt.Sprintf("n%d=http://%s", other, c.peer(other)))
+	}
+	url, peer := c.url(member), "http://"+c.peer(member)
+	command := exec.Command(c.site.etcd, "--initial-cluster", strings.Join(peers, ","),
+		"--listen-client-urls", url, "--advertise-client-urls", url,
+		"--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
+		"--election-timeout", fmt.Sprint(electionTimeout.Milliseconds()),
+		"--quota-backend-bytes", fmt.Sprint(quotaBytes), "--bcrypt-cost", "4")
+	if c.access == certificate {
+		command.Args = append(command.Args, "--cert-file", c.site.file("server.pem"), "--key-file", c.site.file("server.key"),
+			"--trusted-ca-file", c.site.file("issuer.pem"), "--client-cert-auth")
+	}
+	return command
+}
+
+func (c *cluster) raftCommand(member int) *exec.Cmd {
+	var peers []string
+	for other := range size {
+		peers = append(peers, c.peer(other))
+	}
+	command := exec.Command(c.site.raft, "server", "--cluster", strings.Join(peers, ","), "--listen", c.peer(member),
+		"--http", c.address(member), "--election-timeout", electionTimeout.String(),
+		"--quota", fmt.Sprint(quotaBytes>>20, "MiB"))
+	if c.access == certificate {
+		command.Args = append(command.Args, "--cert", c.site.file("server.pem"), "--key", c.site.file("server.key"),
+			"--client-ca", c.site.file("issuer.pem"), "--common-name-users")
+	}
+	return command
+}
+
+func (c *cluster) peer(member int) string {
+	return fmt.Sprint("127.0.0.1:", c.firstPort+size+member)
+}
+
+func (c *cluster) address(member int) string {
+	if c.access == certificate {
+		return fmt.Sprint(namespaces.ClientIP, ":", c.firstPort+member)
+	}
+	return fmt.Sprint("127.0.0.1:", c.firstPort+member)
+}
+
+func (c *cluster) url(member int) string {
+	if c.access == certificate {
+		return "https://" + c.address(member)
+	}
+	return "http://" + c.address(member)
+}
+
+// connect returns a client that shows the certificate with this name, if the cluster uses https.
+func (c *cluster) connect(ctx context.Context, protocol string, member int, name string) (client, error) {
+	config, err := c.site.clientConfig(name)
+	if err != nil {
+		return nil, err
+	}
+	if c.access != certificate {
+		config = nil
+	}
+	if protocol == "json" {
+		return newJSONClient(c.url(member), config), nil
+	}
+	return newGRPCClient(ctx, c.url(member), config)
+}
+
+// A memberStatus is a part of the response to Maintenance/Status.
+type memberStatus struct {
+	Header struct {
+		ID uint64 `json:"member_id,string"`
+	}
+	Leader uint64 `json:",string"`
+}
+
+func (c *cluster) status(member int) (status memberStatus, err error) {
+	ctx, cancel := context.WithCancel(context.Background())
+	defer cancel()
+	client, err := c.connect(ctx, "json", member, "client")
+	if err != nil {
+		return status, err
+	}
+	response, err := client.send(ctx, call{path: "/v3/maintenance/status", body: "{}"})()
+	if err != nil {
+		return status, err
+	}
+	return status, json.Unmarshal([]byte(response), &status)
+}
+
+func (c *cluster) findLeader() error {
+	var ids, leaders []uint64
+	for member := range size {
+		status, err := c.status(member)
+		if err != nil {
+			return err
+		}
+		ids, leaders = append(ids, status.Header.ID), append(leaders, status.Leader)
+	}
+	if c.leader = slices.Index(ids, leaders[0]); c.leader < 0 || slices.Min(leaders) != slices.Max(leaders) {
+		return fmt.Errorf("the members %v follow %v", ids, leaders)
+	}
+	c.names = strings.NewReplacer("{leader}", strconv.FormatUint(ids[c.leader], 10),
+		"{follower}", strconv.FormatUint(ids[c.followers()[0]], 10), "{peer}", "http://"+c.peer(c.leader))
+	return nil
+}
+
+func (c *cluster) followers() []int {
+	return []int{(c.leader + 1) % size, (c.leader + 2) % size}
+}
+
+// signalFollowers returns when the signal has taken effect: a process that is told to stop may run on for a while.
+func (c *cluster) signalFollowers(signal syscall.Signal) error {
+	for _, member := range c.followers() {
+		process := c.members[member].Process
+		err := process.Signal(signal)
+		if err == nil && signal != syscall.SIGCONT {
+			_, err = syscall.Wait4(process.Pid, nil, syscall.WUNTRACED, nil)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (c *cluster) stop() {
+	for _, member := range c.members {
+		// A member may have ended already.
+		_ = errors.Join(member.Process.Kill(), member.Wait())
+	}
+	os.RemoveAll(c.data)
+}
+
+// waitFor waits until the condition returns no error.
+func waitFor(what string, condition func() error) error {
+	for until := time.Now().Add(patience); ; time.Sleep(50 * time.Millisecond) {
+		err := condition()
+		if err == nil {
+			return nil
+		}
+		if time.Now().After(until) {
+			return fmt.Errorf("waited %v for %s: %w", patience, what, err)
+		}
+	}
+}
