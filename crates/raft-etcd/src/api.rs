@@ -14,7 +14,7 @@ use crate::call_limits::limit_call;
 use crate::login::Client;
 use crate::service::Etcd;
 use crate::status::{Code, Status};
-use crate::{grpc, json};
+use crate::{grpc, json, lock};
 
 /// Header that only etcd's Go client sends.
 const GO_CLIENT: &str = "client-api-version";
@@ -37,7 +37,7 @@ pub struct Api {
 pub enum Protocol {
     /// A gRPC call, known or not.
     Grpc,
-    /// A call of the JSON gateway, `/version` or `/health`.
+    /// A call of the JSON gateway, known or not, `/version` or `/health`.
     Json,
     /// A request that is not for etcd's API.
     Other,
@@ -50,7 +50,7 @@ impl Protocol {
         let path = request.uri().path();
         if grpc::is_call(request.headers()) {
             Self::Grpc
-        } else if json::call_of(path).is_some() || ["/version", "/health"].contains(&path) {
+        } else if json::below_version(path).is_some() || ["/version", "/health"].contains(&path) {
             Self::Json
         } else {
             Self::Other
@@ -61,14 +61,15 @@ impl Protocol {
 /// Refuses a request in the form that its client can read. The response has the status as an extension.
 pub async fn refuse(request: Request, status: Status) -> Response {
     let protocol = Protocol::of(&request);
+    let call = json::call_of(request.uri().path()).unwrap_or_default();
     grpc::discard_request(request.into_body()).await;
-    error_response(protocol, status)
+    error_response(protocol, call, status)
 }
 
-fn error_response(protocol: Protocol, status: Status) -> Response {
+fn error_response(protocol: Protocol, call: &str, status: Status) -> Response {
     let mut response = match protocol {
         Protocol::Grpc => grpc::error_response(&status),
-        Protocol::Json => return json::answer(Err(status)),
+        Protocol::Json => return json::error_response(call, status),
         Protocol::Other => {
             let code = StatusCode::from_u16(status.http_status()).unwrap_or(StatusCode::FORBIDDEN);
             (code, format!("{}\n", status.reason().unwrap_or(&status.text))).into_response()
@@ -99,7 +100,10 @@ impl Api {
         match call {
             // The version and the health need no user.
             None | Some(grpc::HEALTH_CHECK) => Ok(UserId::ANONYMOUS),
-            Some(call) => self.anonymous.find_user(call, &head.headers, client).await,
+            Some(call) => {
+                let found = self.anonymous.find_user(call, &head.headers, client).await;
+                found.map_err(|status| lock::login_error(call, status))
+            }
         }
     }
 
@@ -111,7 +115,7 @@ impl Api {
         };
         if grpc::is_call(request.headers()) {
             let answered = answer_grpc(&etcd, request).await;
-            return answered.unwrap_or_else(|status| error_response(Protocol::Grpc, status));
+            return answered.unwrap_or_else(|status| error_response(Protocol::Grpc, "", status));
         }
         request.extensions_mut().insert(etcd);
         let Ok(response) = Box::pin(self.json.clone().call(request)).await;

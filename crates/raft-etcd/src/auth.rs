@@ -343,7 +343,8 @@ impl Etcd {
                     find_role(view, &role)?.0.iter().filter_map(message_of).collect();
                 if role == ROOT_ROLE {
                     let (key, range_end) = (Bytes::new(), Bytes::from_static(&[0]));
-                    perm = vec![AuthPermission { perm_type: Type::Readwrite.into(), key, range_end }];
+                    perm =
+                        vec![AuthPermission { perm_type: Type::Readwrite.into(), key, range_end }];
                 }
                 perm.sort_by(|a, b| (&a.key, &a.range_end).cmp(&(&b.key, &b.range_end)));
                 encode(&AuthRoleGetResponse { header, perm })

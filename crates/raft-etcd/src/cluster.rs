@@ -11,8 +11,9 @@ use tokio::time::timeout;
 use crate::messages::alarm_request::AlarmAction;
 use crate::messages::health_check_response::ServingStatus;
 use crate::messages::{
-    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DowngradeInfo, HealthCheckRequest, HealthCheckResponse,
-    Member, MemberListRequest, MemberListResponse, StatusRequest, StatusResponse,
+    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DowngradeInfo, HealthCheckRequest,
+    HealthCheckResponse, Member, MemberListRequest, MemberListResponse, StatusRequest,
+    StatusResponse,
 };
 use crate::service::Etcd;
 use crate::status::{Code, Status};
@@ -98,6 +99,9 @@ impl Etcd {
 
     /// Lists, sets or clears alarms. The response to a change has the alarm that it concerns.
     pub(crate) async fn alarm(&self, request: AlarmRequest) -> Result<AlarmResponse, Status> {
+        if request.action() != AlarmAction::Get {
+            self.check_administrator(self.node.user())?;
+        }
         let read = |store: &Store| (store.revision(), store.alarms().collect::<BTreeSet<_>>());
         let (revision, mut members) = self.node.read(Consistency::Linearizable, read).await?;
         let member = request.member_id;

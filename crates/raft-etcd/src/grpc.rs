@@ -76,6 +76,16 @@ pub(crate) fn call_of(path: &str) -> Result<&str, Status> {
     ))
 }
 
+/// Checks the bytes of an encoded request.
+pub(crate) fn check_message_size(bytes: usize) -> Result<(), Status> {
+    if bytes <= REQUEST_BYTES_MAX {
+        return Ok(());
+    }
+    let text = format!("grpc: received message larger than max ({bytes} vs. {REQUEST_BYTES_MAX})");
+    let status = Status::with_text(Code::ResourceExhausted, text);
+    Err(status.because("a message has at most 2 MiB; send smaller requests"))
+}
+
 /// Reads the messages of a request.
 struct MessageReader {
     body: BodyDataStream,
@@ -109,12 +119,8 @@ impl MessageReader {
             return Some(Err(Status::refusal(Code::Unimplemented, text)));
         }
         let length = u32::from_be_bytes(length) as usize;
-        if length > REQUEST_BYTES_MAX {
-            let text = format!(
-                "grpc: received message larger than max ({length} vs. {REQUEST_BYTES_MAX})"
-            );
-            let status = Status::with_text(Code::ResourceExhausted, text);
-            return Some(Err(status.because("a message has at most 2 MiB; send smaller requests")));
+        if let Err(status) = check_message_size(length) {
+            return Some(Err(status));
         }
         if !self.fill(HEAD_BYTES + length).await {
             return None;

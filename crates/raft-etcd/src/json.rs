@@ -23,6 +23,7 @@ use tokio::task::yield_now;
 use tokio::time::timeout;
 
 use crate::cluster::ETCD_VERSION;
+use crate::grpc::check_message_size;
 use crate::messages::{SnapshotRequest, WatchRequest};
 use crate::request_limits::check_json;
 use crate::service::{Etcd, REQUEST_TIMEOUT, decode, encode};
@@ -88,7 +89,10 @@ pub(crate) fn routes() -> Router<Arc<Etcd>> {
             let call = async move |Extension(etcd): Extension<Arc<Etcd>>,
                                    headers: HeaderMap,
                                    body: Body| {
-                answer(call(&etcd, method, &headers, body).await)
+                match call(&etcd, method, &headers, body).await {
+                    Ok(json) => json_response(200, json),
+                    Err(status) => error_response(method, status),
+                }
             };
             router = router.route(&format!("{version}/{path}"), post(call));
         }
@@ -97,12 +101,27 @@ pub(crate) fn routes() -> Router<Arc<Etcd>> {
             .route(&format!("{version}/election/observe"), post(observe_leader))
             .route(&format!("{version}/maintenance/snapshot"), post(serve_snapshot));
     }
-    router.route("/version", get(get_version)).route("/health", get(get_health))
+    let refuse = |code, text: &str, why: &str| {
+        let status = Status::with_text(code, text.into()).because(why);
+        async move || error_response("", status)
+    };
+    let unknown =
+        "this server does not have the call; docs/etcd.md lists the differences from etcd";
+    router
+        .method_not_allowed_fallback(refuse(Code::Unimplemented, "Method Not Allowed", "use POST"))
+        .fallback(refuse(Code::NotFound, "Not Found", unknown))
+        .route("/version", get(get_version))
+        .route("/health", get(get_health))
+}
+
+/// Returns the rest of a path of the gateway, after the version.
+pub(crate) fn below_version(path: &str) -> Option<&str> {
+    path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))
 }
 
 /// Returns the call behind a path.
 pub(crate) fn call_of(path: &str) -> Option<&'static str> {
-    let path = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))?;
+    let path = below_version(path)?;
     calls().find(|(known, _)| *known == path).map(|(_, call)| call)
 }
 
@@ -112,8 +131,9 @@ pub(crate) fn calls() -> impl Iterator<Item = (&'static str, &'static str)> {
 }
 
 async fn get_version() -> Response {
-    let json = json!({ "etcdserver": ETCD_VERSION, "etcdcluster": ETCD_VERSION });
-    json_response(200, json.to_string())
+    let fields = ["etcdserver", "etcdcluster", "storage"];
+    let fields = fields.map(|name| format!("\"{name}\":\"{ETCD_VERSION}\""));
+    json_response(200, format!("{{{}}}", fields.join(",")))
 }
 
 async fn get_health(State(etcd): State<Arc<Etcd>>) -> Response {
@@ -129,19 +149,30 @@ fn json_response(status: u16, json: String) -> Response {
     (status, [(header::CONTENT_TYPE, "application/json")], json).into_response()
 }
 
-pub(crate) fn answer(result: Result<String, Status>) -> Response {
-    match result {
-        Ok(json) => json_response(200, json),
-        Err(status) => {
-            let (text, code) = (json!(status.text), status.code as u16);
-            // Some clients read the text from one field, some from the other.
-            let json = format!("{{\"error\":{text},\"message\":{text},\"code\":{code}}}");
-            let mut response = json_response(status.http_status(), json);
-            status.add_reason(response.headers_mut());
-            response.extensions_mut().insert(status);
-            response
-        }
-    }
+/// Returns the response to a call that failed.
+pub(crate) fn error_response(call: &str, status: Status) -> Response {
+    let (text, code) = (json!(status.text), status.code as u16);
+    let json = match is_stream(call) {
+        true => stream_error(&status),
+        // Some clients read the text from one field, some from the other.
+        false => format!("{{\"error\":{text},\"message\":{text},\"code\":{code}}}"),
+    };
+    let mut response = json_response(status.http_status(), json);
+    status.add_reason(response.headers_mut());
+    response.extensions_mut().insert(status);
+    response
+}
+
+/// Returns `true` if a call is a stream in gRPC. Its responses and its error are then each within an object.
+fn is_stream(call: &str) -> bool {
+    call == "Lease/LeaseKeepAlive" || STREAMS.iter().any(|(_, stream)| *stream == call)
+}
+
+/// Returns the JSON of the error that ends a stream. Clients for etcd before 3.6 read the last two fields.
+fn stream_error(status: &Status) -> String {
+    let (text, code, http_code) = (&status.text, status.code as u16, status.http_status());
+    let error = json!({ "code": code, "message": text, "grpc_code": code, "http_code": http_code });
+    json!({ "error": error }).to_string()
 }
 
 fn invalid(what: &dyn std::fmt::Display) -> Status {
@@ -164,7 +195,9 @@ fn from_json(json: &[u8], kind: MessageDescriptor) -> Result<Bytes, Status> {
     let mut from = serde_json::Deserializer::from_slice(json);
     let options = DeserializeOptions::new().deny_unknown_fields(false);
     let message = DynamicMessage::deserialize_with_options(kind, &mut from, &options);
-    Ok(message.map_err(|error| invalid(&error))?.encode_to_vec().into())
+    let message = message.map_err(|error| invalid(&error))?;
+    check_message_size(message.encoded_len())?;
+    Ok(message.encode_to_vec().into())
 }
 
 /// Returns a message as JSON, with its fields in the order of their numbers.
@@ -212,9 +245,7 @@ async fn call(
     let (request, response) = types_of(method)?;
     let request = from_json(&read_body(headers, body).await?, request)?;
     let json = to_json(etcd.call(method, request).await?, response)?;
-    // The call is a stream in gRPC.
-    let is_stream = method == "Lease/LeaseKeepAlive";
-    Ok(if is_stream { result_of(&json) } else { json })
+    Ok(if is_stream(method) { result_of(&json) } else { json })
 }
 
 /// Reads the only request of a stream. Returns it with the type of the responses.
@@ -256,7 +287,7 @@ async fn serve_watch(
 ) -> Response {
     let (requests, kind) = match read_watch_requests(&headers, body).await {
         Ok(watch) => watch,
-        Err(status) => return answer(Err(status)),
+        Err(status) => return error_response("Watch/Watch", status),
     };
     let responses = watch::serve(etcd, requests);
     let messages = responses
@@ -272,7 +303,7 @@ async fn serve_snapshot(
     let method = "Maintenance/Snapshot";
     let (_, kind): (SnapshotRequest, _) = match read_stream_request(method, &headers, body).await {
         Ok(snapshot) => snapshot,
-        Err(status) => return answer(Err(status)),
+        Err(status) => return error_response(method, status),
     };
     let (sender, receiver) = mpsc::channel(RESPONSES_AHEAD);
     tokio::spawn(snapshot::serve(etcd, sender));
@@ -284,9 +315,10 @@ async fn observe_leader(
     headers: HeaderMap,
     body: Body,
 ) -> Response {
-    let (request, kind) = match read_stream_request("Election/Observe", &headers, body).await {
+    let method = "Election/Observe";
+    let (request, kind) = match read_stream_request(method, &headers, body).await {
         Ok(election) => election,
-        Err(status) => return answer(Err(status)),
+        Err(status) => return error_response(method, status),
     };
     let (sender, receiver) = mpsc::channel(RESPONSES_AHEAD);
     tokio::spawn(lock::observe(etcd, request, sender));
@@ -315,12 +347,7 @@ fn stream_response(
             Ok::<Vec<String>, _>(values) => values.iter().map(|json| result_of(json)).collect(),
             Err(status) => {
                 status.reason().inspect(|reason| log_refusal("the rest of a stream", reason));
-                let error = json!({ "error": {
-                    "grpc_code": status.code as u16,
-                    "http_code": status.http_status(),
-                    "message": status.text,
-                } });
-                vec![error.to_string()]
+                vec![stream_error(&status)]
             }
         };
         // Some clients parse each chunk of the response as one object.

@@ -18,6 +18,21 @@ use crate::status::{Code, Status};
 /// Error of a question for the leader while there is none.
 const NO_LEADER: &str = "election: no leader";
 
+/// Returns `true` if a call belongs to one of these services.
+pub(crate) fn serves(call: &str) -> bool {
+    call.starts_with("Lock/") || call.starts_with("Election/")
+}
+
+/// Returns the error of a call without a valid login. As in etcd, it has no code in these services.
+pub(crate) fn login_error(call: &str, status: Status) -> Status {
+    match status.code {
+        Code::InvalidArgument | Code::Unauthenticated if serves(call) => {
+            Status { code: Code::Unknown, ..status }
+        }
+        _ => status,
+    }
+}
+
 /// Returns the place of a leader.
 fn place_of(leader: Option<LeaderKey>) -> Result<Place, Status> {
     let leader = leader.ok_or_else(|| failure("\"leader\" field must be provided"))?;

@@ -31,15 +31,18 @@ const SIGNATURE_BYTES: usize = 32;
 const END_BYTES: usize = 8;
 
 /// Calls that clients make before they log in. Patroni before version 4.1 lists the members first.
-const BEFORE_LOGIN: [&str; 2] = ["Auth/Authenticate", "Cluster/MemberList"];
+const BEFORE_LOGIN: [&str; 3] = ["Auth/Authenticate", "Auth/AuthStatus", "Cluster/MemberList"];
 
 /// Calls that show no data, and that an operator needs while there is no leader.
 const REPORTS: [&str; 2] = ["Cluster/MemberList", "Maintenance/Status"];
 
 /// Services and calls for all users: each checks the permissions that it needs. All others are for users with the
 /// role `root`.
-const FOR_USERS: [&str; 11] = [
-    "KV/",
+const FOR_USERS: [&str; 14] = [
+    "KV/Range",
+    "KV/Put",
+    "KV/DeleteRange",
+    "KV/Txn",
     "Watch/",
     "Lease/",
     "Lock/",

@@ -19,6 +19,7 @@ use tokio::time::sleep;
 use crate::cluster::Description;
 use crate::feed::Feed;
 use crate::grpc::HEALTH_CHECK;
+use crate::lock;
 use crate::messages::{DefragmentRequest, DefragmentResponse, ResponseHeader};
 use crate::password::PasswordHashes;
 use crate::renewals::Renewals;
@@ -325,9 +326,7 @@ impl Etcd {
             "Maintenance/Hash" => encode(&self.hash_newest(decode(request)?).await?),
             "Maintenance/HashKV" => encode(&self.hash(decode(request)?).await?),
             "Maintenance/MoveLeader" => encode(&self.move_leader(decode(request)?).await?),
-            _ if method.starts_with("Lock/") || method.starts_with("Election/") => {
-                self.call_queue(method, request).await?
-            }
+            _ if lock::serves(method) => self.call_queue(method, request).await?,
             _ if method.starts_with("Auth/") => self.call_auth(method, request).await?,
             _ => return Err(Status::new(Code::Unimplemented, "unknown method")),
         })

@@ -14,7 +14,8 @@ use std::fs;
 use std::path::Path;
 
 use crate::support::{
-    Ended, PATIENCE, Process, RAFT, Scene, are_installed, free_ports, run, search_path, shell, unstamped,
+    Ended, PATIENCE, Process, RAFT, Scene, are_installed, free_ports, run, search_path, shell,
+    unstamped,
 };
 
 /// A code block of a document.
