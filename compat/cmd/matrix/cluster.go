@@ -27,7 +27,7 @@ const (
 
 const (
 	size       = 3
-	quotaBytes = 16 << 20
+	quotaBytes = 8 << 20
 	// A busy machine must not cause an election, and a leader must still lead just after its followers were paused.
 	electionTimeout = 2 * time.Second
 	// Limit for every wait for a cluster.

@@ -168,13 +168,16 @@ func (p *player) requirePasswords(ctx context.Context) error {
 	return p.logIn(ctx, "root")
 }
 
+// What a client reports after a failed handshake depends on whether it reads or writes next.
+var brokenConnection = regexp.MustCompile(`.*(remote error: tls|broken pipe|connection reset|closed network connection).*`)
+
 // receive returns the responses that a step reads, up to the first error, without the values that vary.
 func receive(next stream, step step) string {
 	var answers []string
 	for range step.responses {
 		response, err := next()
 		if err != nil {
-			answers = append(answers, err.Error())
+			answers = append(answers, brokenConnection.ReplaceAllString(err.Error(), "the connection failed"))
 			break
 		}
 		answers = append(answers, response)
