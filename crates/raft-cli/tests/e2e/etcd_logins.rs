@@ -143,7 +143,8 @@ fn a_user_neither_sees_nor_renews_nor_revokes_the_leases_of_others() {
     require_logins(port);
     let [root, alice] = ["root", "alice"].map(|name| log_in(port, name));
     let is_denied = |path, request: &str| {
-        ask(port, &alice, path, request)["error"] == "etcdserver: permission denied"
+        // The error of a stream is an object.
+        ask(port, &alice, path, request)["error"].to_string().contains("permission denied")
     };
     for (token, id, key, is_of_another) in [(&alice, 7, "b/lock", false), (&root, 8, "lock", true)]
     {
