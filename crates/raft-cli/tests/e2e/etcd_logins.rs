@@ -143,8 +143,9 @@ fn a_user_neither_sees_nor_renews_nor_revokes_the_leases_of_others() {
     require_logins(port);
     let [root, alice] = ["root", "alice"].map(|name| log_in(port, name));
     let is_denied = |path, request: &str| {
-        // The error of a stream is an object.
-        ask(port, &alice, path, request)["error"].to_string().contains("permission denied")
+        let error = &ask(port, &alice, path, request)["error"];
+        // The error of a stream is an object, with the code `PermissionDenied`.
+        error == "etcdserver: permission denied" || error["code"] == 7
     };
     for (token, id, key, is_of_another) in [(&alice, 7, "b/lock", false), (&root, 8, "lock", true)]
     {
