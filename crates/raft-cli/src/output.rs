@@ -150,12 +150,18 @@ impl Printer {
 
     /// Writes a fact to standard error. Write errors are ignored.
     pub(crate) fn write_note(&self, fact: &str) {
+        self.write_styled_note(&[(Style::new(), fact)]);
+    }
+
+    /// Writes a fact to standard error, whose parts have these styles on a terminal.
+    pub(crate) fn write_styled_note(&self, parts: &[(Style, &str)]) {
         // The fact may contain names from outside, with control characters.
-        let fact = &*escaped(fact);
-        let line = if self.format.is_json() {
+        let parts = parts.iter().map(|(style, text)| (style, escaped(text)));
+        let line: String = if self.format.is_json() {
+            let fact: String = parts.map(|(_, text)| text).collect();
             with_format_version(json!({ "notice": fact })).to_string()
         } else {
-            fact.into()
+            parts.map(|(style, text)| format!("{style}{text}{style:#}")).collect()
         };
         let _ = writeln!(self.with_colours(io::stderr()), "{line}");
     }

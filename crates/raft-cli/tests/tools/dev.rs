@@ -55,6 +55,12 @@ fn subcommands_control_the_local_cluster() {
         .clone();
     scene.ok(&["dev", "restart", &format!("n{id}")]);
     dev.wait_for(&format!("{killed} is started again"));
+    let line = dev.wait_for("listening at ");
+    assert_eq!(
+        line,
+        format!("{killed}  listening at {killed}, this machine only"),
+        "no escape codes"
+    );
     scene.ok(&["dev", "restart", &killed]);
     let added = scene.json(&["dev", "add", "-o", "json"]);
     dev.wait_for("is a member, n");

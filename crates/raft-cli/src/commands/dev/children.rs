@@ -23,6 +23,7 @@ use super::{DevEvent, faults};
 use crate::commands::server::PRINT_BYTES_ON_TERMINAL;
 use crate::errors::Problem;
 use crate::exit::Exit;
+use crate::output::Printer;
 
 const FACT: Style = Style::new().dimmed();
 const ADDRESS: Style = AnsiColor::Cyan.on_default();
@@ -216,9 +217,13 @@ fn show_output_lines<W: Write + RawStream>(
     });
 }
 
-/// Formats a server's line on standard error for a terminal.
-pub(super) fn format_server_line(address: &Address, line: &str) -> String {
-    format!("{ADDRESS}{address}{ADDRESS:#}  {FACT}{line}{FACT:#}")
+/// Shows a line of a server's standard error, after the server's address.
+pub(super) fn show_server_line(address: &Address, line: &str, output: &Printer) {
+    output.write_styled_note(&[
+        (ADDRESS, &address.to_string()),
+        (Style::new(), "  "),
+        (FACT, line),
+    ]);
 }
 
 /// Writes each line of a server's output to its log file, and passes it to `take`.

@@ -10,7 +10,7 @@ use jiff::Zoned;
 use raft_protocol::{Address, Changed, MembersView};
 use serde_json::{Value, json};
 
-use super::children::{ServerExit, ServerProcess, format_server_line};
+use super::children::{ServerExit, ServerProcess, show_server_line};
 use super::cluster_dir::ClusterDir;
 use super::control::{ControlRequest, ReplySender};
 use super::faults::{self, FaultChange};
@@ -176,14 +176,14 @@ impl DevCluster {
             (LeaderNews::Old, _) => {}
             (LeaderNews::Change(change), None) => self.show_with_time(&change),
             (_, Some(early)) => early.push((from, line)),
-            (LeaderNews::Other, None) => self.output.write_note(&format_server_line(&from, &line)),
+            (LeaderNews::Other, None) => show_server_line(&from, &line, &self.output),
         }
     }
 
     /// Shows the servers' output from before the cluster was ready, because startup has failed.
     fn show_early_output(&mut self) {
         for (from, line) in self.early.take().into_iter().flatten() {
-            self.output.write_note(&format_server_line(&from, &line));
+            show_server_line(&from, &line, &self.output);
         }
     }
 
