@@ -20,6 +20,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: entries wait, and none is committed"
+      - alert: RaftAddressClaimed
+        expr: raft_conflicting_clusters > 0
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }}: two clusters have a member at one address; see raft status"
       - alert: RaftTwoClusters
         expr: count(count by (cluster) (raft_info{cluster!=""})) > 1
         for: 1m

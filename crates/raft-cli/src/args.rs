@@ -206,6 +206,11 @@ pub(crate) struct Tuning {
 pub(crate) enum Verb {
     /// Run a server
     Server(Box<ServerArgs>),
+    /// Create a new cluster at a server that waits for one, and print the line with which others join it
+    ///
+    /// Run it once, on the machine of the first server, as root or as the user of the server. A server on
+    /// loopback, and servers with two or more addresses in --cluster, do not need it.
+    Init(ClientArgs),
     /// Append a message to the log
     Append(AppendArgs),
     /// Append `count`: every server prints the number of messages
@@ -301,7 +306,8 @@ pub(crate) enum Shell {
 
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct ServerArgs {
-    /// Addresses of all initial members, including this server
+    /// Addresses of all initial members, including this server. Without others, a new server that other
+    /// machines can reach waits for `raft init`
     #[arg(long, value_name = "ADDRESSES", env = "RAFT_CLUSTER")]
     pub(crate) cluster: Option<String>,
     /// Address of this server; if it is not in --cluster, the server waits until it is added
@@ -343,7 +349,7 @@ pub(crate) struct TicketArgs {
 #[derive(Clone, Debug, PartialEq, Args)]
 pub(crate) struct ClientArgs {
     /// Addresses of one or more members to contact [default: those of `raft dev` or `raft login`, else
-    /// :9990, :9991 and :9992]
+    /// :9990, :9991 and :9992, or port 9990 at the name of this machine]
     #[arg(long, value_name = "ADDRESSES", env = "RAFT_ENDPOINTS")]
     pub(crate) endpoints: Option<String>,
     /// Timeout of the request [default: 5s]

@@ -5,12 +5,12 @@ mod hints;
 use raft_log::OpenError;
 use raft_node::Failure;
 use raft_protocol::client_core::ClientError;
-use raft_protocol::{Address, Outcome, RequestToken};
+use raft_protocol::{Address, Outcome, Reason, RequestToken};
 use serde_json::{Value, json};
 
 use crate::exit::Exit;
 
-pub(crate) use hints::{add_command, replace_command};
+pub(crate) use hints::{HOW_TO_JOIN, add_command, init_or_join, replace_command};
 
 /// An error message of the program: the failure, a hint for the user, and the exit code.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,7 +71,9 @@ impl Problem {
     pub(crate) fn of_request(error: &ClientError, action: &str, endpoints: &str) -> Self {
         let is_read = action == READ;
         // A read changes nothing, so its outcome does not matter.
-        let what = if is_read { error.what.clone() } else { error.to_string() };
+        let is_denied = matches!(error.reason, Some(Reason::Denied { .. }));
+        let cause = format!("{}{}", if is_denied { "access denied: " } else { "" }, error.what);
+        let what = if is_read { cause } else { format!("{}: {cause}", error.outcome) };
         let hint = match (error.outcome, &error.reason) {
             (Outcome::Unknown, _) if !is_read => match &error.request {
                 Some(request) => format!(

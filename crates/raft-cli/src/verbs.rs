@@ -27,6 +27,7 @@ use crate::select::MODERN;
 pub(crate) fn command_for_verb(verb: Verb) -> Result<ParsedCommand, Problem> {
     Ok(match verb {
         Verb::Server(args) => ParsedCommand::Server(Box::new(server_options(*args)?)),
+        Verb::Init(client) => ParsedCommand::Init { ask: request_options(&client)? },
         Verb::Append(args) => {
             let message = input_source("TEXT", args.text, args.file);
             ParsedCommand::Append { ask: request_options(&args.client)?, message }

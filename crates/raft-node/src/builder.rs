@@ -88,6 +88,10 @@ impl Builder {
 
     /// Sets the initial members of a new cluster, including this node. Without initial members, the
     /// node waits to be added to a cluster. Ignored once the directory has state.
+    ///
+    /// If this node is the only initial member and other machines can reach it, it creates the
+    /// cluster only after [`Node::init`]. Otherwise it would create a second one after the loss of
+    /// its directory.
     #[must_use]
     pub fn cluster(mut self, initial_members: impl IntoIterator<Item = Address>) -> Self {
         self.cluster = initial_members.into_iter().collect();
@@ -217,7 +221,7 @@ impl Builder {
             Arc::new(RealDisk::open(&self.dir).map_err(|error| disk_failure(&self.dir, &error))?);
         let holder = LockHolder { pid: std::process::id(), address: address.to_string() };
         let (dir, key) = open_data_dir(disk, holder)?;
-        let listen_address = ListenAddress::open(&address, self.bind)?;
+        let listen_address = ListenAddress::open(&address, self.bind.clone())?;
         notice::emit(&Notice::Fact(format!("data in {}", self.dir.display())));
         if self.security.insecure {
             let what = "everybody who reaches this server can read and change all data (insecure)";
@@ -226,6 +230,7 @@ impl Builder {
         let timeout = u64::try_from(self.election_timeout.as_millis()).unwrap_or(u64::MAX);
         let settings = Settings {
             address,
+            bind: self.bind,
             cluster: self.cluster,
             election_timeout: timeout,
             moved: self.moved,

@@ -12,7 +12,7 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
 use crate::handshake_socket::HandshakeSocket;
-use crate::security::Security;
+use crate::security::{DeniedMember, Security};
 use crate::transport::Transport;
 
 /// Reason why connecting to a server did not lead to a welcome.
@@ -94,8 +94,9 @@ pub(super) async fn resolve(address: &Address) -> io::Result<Vec<SocketAddr>> {
 
 /// Converts the I/O error of a failed dial to the error that the server gets.
 pub(super) fn no_connection(error: &io::Error) -> NoConnection {
-    match error.kind() {
-        io::ErrorKind::ConnectionRefused => NoConnection::Refused,
+    match (error.kind(), DeniedMember::in_error(error)) {
+        (io::ErrorKind::ConnectionRefused, _) => NoConnection::Refused,
+        (_, Some(DeniedMember { cluster })) => NoConnection::Denied { cluster },
         _ => NoConnection::Failed(error.to_string()),
     }
 }

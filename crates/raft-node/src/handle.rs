@@ -249,6 +249,24 @@ impl<M: StateMachine> Node<M> {
         })
     }
 
+    /// Creates a new cluster with this node as its only member, and returns the id of the cluster. A node
+    /// waits for this if [`Builder::cluster`](crate::Builder::cluster) names only itself, and other machines
+    /// can reach it.
+    ///
+    /// Call it when an operator asks for it, never at each start: a node that has lost its data would create a
+    /// second cluster. A node that has just started first listens for the members of an existing cluster, for
+    /// an election timeout and two seconds.
+    ///
+    /// # Errors
+    /// [`Reason::CannotInit`](raft_protocol::Reason::CannotInit): the node has a cluster, was started to join
+    /// one, or is dialled by the members of one.
+    pub fn init(&self) -> Pending<u128> {
+        self.submit(Op::Init, |success| match success.answer {
+            Answer::Initialized { cluster } => Some(cluster),
+            _ => None,
+        })
+    }
+
     /// Adds the server at this address to the cluster. Completes when it has a vote. Start it before,
     /// without [`Builder::cluster`](crate::Builder::cluster).
     ///

@@ -18,7 +18,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::incoming::ReactorEvent;
-use crate::security::Security;
+use crate::security::{DeniedMember, Security};
 use crate::{dial, listen, notice};
 
 /// Time for the handshake of an inbound connection, at most.
@@ -96,6 +96,11 @@ impl HandshakeThreads {
     /// Returns `true` if other machines may connect without encryption and without a secret.
     pub(super) fn is_insecure(&self) -> bool {
         self.security.insecure
+    }
+
+    /// Sets the cluster of which this server is a member, for the next handshakes.
+    pub(super) fn set_cluster(&self, cluster: Option<u128>) {
+        *self.security.cluster.lock().unwrap_or_else(PoisonError::into_inner) = cluster;
     }
 
     /// Returns the seconds until the certificate for clients expires; `None` without one.
@@ -214,6 +219,9 @@ async fn accept(
             connection.map(|connection| ReactorEvent::Accepted { connection, members_only })
         }
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            if let Some(DeniedMember { cluster }) = DeniedMember::in_error(&error) {
+                return Some(ReactorEvent::DeniedMember { cluster, from: peer });
+            }
             let text = format!("refused a connection from {peer}: {error}");
             Some(ReactorEvent::Denied { text })
         }

@@ -1,6 +1,7 @@
 //! Events that reach the reactor.
 
 use std::io;
+use std::net::IpAddr;
 
 use raft_log::SpareSegmentError;
 use raft_protocol::wire::Frame;
@@ -27,6 +28,8 @@ pub(super) enum ReactorEvent {
     Denied { text: String },
     /// A secret is no longer accepted, so clients that may have used it have to connect again.
     SecretWithdrawn,
+    /// A member of `cluster` dialled this server from the IP address `from`, with another secret.
+    DeniedMember { cluster: u128, from: IpAddr },
     /// Frames from a connection, which reads no more until it is resumed.
     Frames { connection: ConnectionId, frames: Vec<Frame> },
     /// Part of a frame has arrived, and more is coming.

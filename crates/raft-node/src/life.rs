@@ -92,6 +92,7 @@ async fn run_node(mut context: NodeContext, resources: NodeResources) -> Result<
                 (Server::Joining(Box::new(joining)), None)
             }
         };
+        context.handshakes.set_cluster(server.member().map(|member| member.identity().cluster));
         let threads = (workers, wal_wake);
         let reactor = Reactor::new((&mut context, &mut dir), output.as_ref(), server, threads);
         match reactor.run().await? {

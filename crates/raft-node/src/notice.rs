@@ -16,7 +16,8 @@ const REFUSALS_MAX: usize = 256;
 const MESSAGES_MAX: usize = 64;
 
 /// Emits a notice for the operator as a `tracing` event. Data that a program needs to add a command
-/// or a flag is in the fields `replaces`, `address` and `member`, or in `bind`.
+/// or a flag is in the fields `replaces`, `address` and `member`, in `bind`, in `init`, or in
+/// `needs_secret`.
 pub(super) fn emit(notice: &Notice) {
     let text = notice.to_string();
     let text = escaped(&text);
@@ -30,6 +31,8 @@ pub(super) fn emit(notice: &Notice) {
         | Notice::OutputClosed { .. }
         | Notice::MarkFailed { .. } => warn!(target: "raft", "{text}"),
         Notice::Unreachable { bind, .. } => warn!(target: "raft", bind, "{text}"),
+        Notice::AwaitsInit { address } => warn!(target: "raft", init = address, "{text}"),
+        Notice::LacksSecret { .. } => warn!(target: "raft", needs_secret = true, "{text}"),
         Notice::ChangeNeeded { remedy: Remedy { replaces, address, member }, .. } => {
             warn!(target: "raft", replaces, address, member, "{text}");
         }

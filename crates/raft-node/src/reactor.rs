@@ -7,6 +7,7 @@
 //! buffers.
 
 use std::future::ready;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -30,6 +31,7 @@ use crate::helper::{HelperJob, Read};
 use crate::incoming::{NodeRequest, ReactorEvent};
 use crate::observe::{add, count};
 use crate::output::OutputThread;
+use crate::security::DeniedMember;
 use crate::sockets::Sockets;
 use crate::wal::Wal;
 use crate::worker::Worker;
@@ -297,6 +299,9 @@ impl<'a> Reactor<'a> {
             }
             ReactorEvent::Denied { text } => self.context.tell_denied(text),
             ReactorEvent::SecretWithdrawn => self.sockets.cut_clients(&self.context.sender),
+            ReactorEvent::DeniedMember { cluster, from } => {
+                self.handle_denied_member(cluster, from)
+            }
             ReactorEvent::Crowded { limit } => self.context.tell_crowded(limit),
             ReactorEvent::Frames { connection, frames } => {
                 self.server.handle_frames(now, connection, frames, self.context.observed.now_us());
@@ -334,14 +339,7 @@ impl<'a> Reactor<'a> {
                 }
             }
             ReactorEvent::WorkFailed { failure } => self.failure = Some(failure),
-            ReactorEvent::Disk { used, free } => {
-                let counters = &self.context.observed.counters;
-                counters.disk_used.store(used, Ordering::Relaxed);
-                counters.disk_free.store(free, Ordering::Relaxed);
-                if let Some(member) = self.server.member_mut() {
-                    member.disk_seen(now, free);
-                }
-            }
+            ReactorEvent::Disk { used, free } => self.handle_disk_space(used, free),
             ReactorEvent::Spare { result } => {
                 if let (Some(workers), Some(member)) = (&self.workers, self.server.member_mut()) {
                     member.segment_made(now, result, LogSpace::of(&workers.spares));
@@ -356,6 +354,21 @@ impl<'a> Reactor<'a> {
             ReactorEvent::NodeRequest(request) => self.handle_node_request(request),
             // `disturb` has unpacked it.
             ReactorEvent::Delayed(_) => {}
+        }
+    }
+
+    fn handle_denied_member(&mut self, cluster: u128, from: IpAddr) {
+        let cause = DeniedMember { cluster };
+        self.context.tell_denied(format!("refused a connection from {from}: {cause}"));
+        self.server.handle_denied_member(self.context.now(), cluster, from.to_string());
+    }
+
+    fn handle_disk_space(&mut self, used: u64, free: u64) {
+        let counters = &self.context.observed.counters;
+        counters.disk_used.store(used, Ordering::Relaxed);
+        counters.disk_free.store(free, Ordering::Relaxed);
+        if let Some(member) = self.server.member_mut() {
+            member.disk_seen(self.context.now(), free);
         }
     }
 

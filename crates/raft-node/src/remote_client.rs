@@ -212,6 +212,15 @@ impl Client {
         })
     }
 
+    /// Creates a new cluster at the contacted server, like [`Node::init`](crate::Node::init), and
+    /// returns its id. The client should have this one endpoint only.
+    pub fn init(&self) -> Pending<u128> {
+        self.submit(Op::Init, |success| match success.answer {
+            Answer::Initialized { cluster } => Some(cluster),
+            _ => None,
+        })
+    }
+
     /// Adds the server at this address. Completes when the server has a vote.
     pub fn add_member(&self, address: &Address) -> Pending<(Changed, Served)> {
         self.change_members(MemberChange::Add(address.to_string()))

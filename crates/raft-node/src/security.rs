@@ -6,9 +6,10 @@
 //! the secret of the cluster.
 
 use std::collections::VecDeque;
+use std::fmt;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -61,6 +62,37 @@ pub(super) struct Security {
     pub(super) certificates: Option<Arc<ServerCertificates>>,
     /// Certificate with which this client logs in.
     pub(super) login: Option<ClientCertificate>,
+    /// Cluster of which this server is a member. It is told even to servers with another secret, so
+    /// that a server which has lost both its data and its secret notices its old cluster.
+    pub(super) cluster: Mutex<Option<u128>>,
+}
+
+/// Cause of a denied connection: the other end has another secret, and says that it is a member of
+/// this cluster. Nothing proves that.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DeniedMember {
+    pub(super) cluster: u128,
+}
+
+impl DeniedMember {
+    /// Returns the cause of an error, if it is this one.
+    pub(super) fn in_error(error: &io::Error) -> Option<Self> {
+        error.get_ref()?.downcast_ref().copied()
+    }
+}
+
+impl fmt::Display for DeniedMember {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "it has another secret, and is a member of cluster {:016x}", self.cluster >> 64)
+    }
+}
+
+impl std::error::Error for DeniedMember {}
+
+impl From<DeniedMember> for io::Error {
+    fn from(cause: DeniedMember) -> Self {
+        Self::new(ErrorKind::PermissionDenied, cause)
+    }
 }
 
 /// Purpose of a connection, in the message that both ends send after the TLS handshake.
@@ -80,10 +112,14 @@ struct Opening {
     purpose: Purpose,
     user: UserId,
     proof: Proof,
+    /// Cluster of which the sender is a member.
+    cluster: Option<u128>,
+    /// Only in an answer: the acceptor does not let the dialler in.
+    is_denied: bool,
 }
 
 impl Opening {
-    const BYTES: usize = 56;
+    const BYTES: usize = 72;
 
     fn encode(self) -> Vec<u8> {
         let (kind, uses, seconds) = match self.purpose {
@@ -93,13 +129,20 @@ impl Opening {
             Purpose::RedeemTicket => (3, 0, 0),
         };
         let user = self.user.0.to_le_bytes();
-        [&[kind, 0][..], &uses.to_le_bytes(), &seconds.to_le_bytes(), &user, &self.proof].concat()
+        let cluster = self.cluster.unwrap_or(0).to_le_bytes();
+        let first = [kind, self.is_denied.into()];
+        [&first[..], &uses.to_le_bytes(), &seconds.to_le_bytes(), &user, &cluster, &self.proof]
+            .concat()
     }
 
     fn decode(bytes: &[u8; Self::BYTES]) -> Option<Self> {
-        let [kind, 0, u0, u1, s0, s1, s2, s3, ref rest @ ..] = *bytes else { return None };
+        let [kind, denied @ (0 | 1), u0, u1, s0, s1, s2, s3, ref rest @ ..] = *bytes else {
+            return None;
+        };
         let (uses, seconds) = (u16::from_le_bytes([u0, u1]), u32::from_le_bytes([s0, s1, s2, s3]));
-        let (user, proof) = rest.split_first_chunk()?;
+        let (user, rest) = rest.split_first_chunk()?;
+        let (cluster, proof) = rest.split_first_chunk()?;
+        let cluster = Some(u128::from_le_bytes(*cluster)).filter(|cluster| *cluster != 0);
         let (user, proof) = (UserId(u128::from_le_bytes(*user)), proof.try_into().ok()?);
         let purpose = match kind {
             0 | 1 => Purpose::Frames { is_plain: kind == 1 },
@@ -107,7 +150,7 @@ impl Opening {
             3 => Purpose::RedeemTicket,
             _ => return None,
         };
-        Some(Self { purpose, user, proof })
+        Some(Self { purpose, user, proof, cluster, is_denied: denied == 1 })
     }
 }
 
@@ -161,6 +204,26 @@ impl Security {
         self.key.clone().map_or_else(TlsKey::create, Ok)
     }
 
+    /// Returns the message that this process sends after the TLS handshake.
+    fn opening(&self, purpose: Purpose, user: UserId, proof: Proof) -> Opening {
+        let cluster = *self.cluster.lock().unwrap_or_else(PoisonError::into_inner);
+        Opening { purpose, user, proof, cluster, is_denied: false }
+    }
+
+    /// Tells a dialler that its proof is not accepted. Returns the reason as an error.
+    async fn deny(&self, mut socket: SecuredSocket<'_>, dialler: Opening) -> io::Error {
+        let answer = self.opening(dialler.purpose, dialler.user, Proof::default());
+        // Only members compare their clusters.
+        let cluster = answer.cluster.filter(|_| dialler.cluster.is_some());
+        // The denial holds even if the dialler has gone.
+        let _told = socket.send(Opening { cluster, is_denied: true, ..answer }.encode()).await;
+        match (dialler.purpose, dialler.cluster) {
+            (Purpose::RedeemTicket, _) => denied("it has no valid ticket"),
+            (_, Some(cluster)) => DeniedMember { cluster }.into(),
+            (_, None) => denied("it did not prove that it knows the secret"),
+        }
+    }
+
     /// Returns a new ticket for the server with this address, which leads to the secret of `user`. It is
     /// derived from `secret`, or else from the one in use. Returns `None` if the server has no secret.
     pub(super) fn create_ticket(
@@ -192,14 +255,15 @@ impl Security {
         let (tls, peer) = key.dial(stream).await?;
         let mut socket = SecuredSocket { stream, tls, received: BytesMut::new() };
         let proof = self.secret.proof(&key.hash());
-        socket.send(Opening { purpose, user, proof }.encode()).await?;
-        let answer = socket.receive_opening().await.map_err(|error| match error.kind() {
-            ErrorKind::ConnectionAborted => denied(match purpose {
-                Purpose::RedeemTicket => "the ticket is not valid, or not any more",
-                _ => "it did not accept the secret",
-            }),
-            _ => error,
-        })?;
+        socket.send(self.opening(purpose, user, proof).encode()).await?;
+        let answer = socket.receive_opening().await?;
+        if answer.is_denied {
+            return Err(match (purpose, answer.cluster) {
+                (Purpose::RedeemTicket, _) => denied("the ticket is not valid, or not any more"),
+                (_, Some(cluster)) => DeniedMember { cluster }.into(),
+                (_, None) => denied("it did not accept the secret"),
+            });
+        }
         if needs_secret && self.secret.proven_by(&answer.proof, &peer).is_none() {
             return Err(denied("it did not prove that it knows the secret"));
         }
@@ -289,7 +353,7 @@ impl Security {
         let key = self.key()?;
         let (tls, peer) = key.accept(&stream, hello).await?;
         let mut socket = SecuredSocket { stream: &stream, tls, received: BytesMut::new() };
-        let Opening { purpose, user, proof } = socket.receive_opening().await?;
+        let opening @ Opening { purpose, user, proof, .. } = socket.receive_opening().await?;
         let mut given = None;
         let (secret, is_allowed) = match purpose {
             Purpose::RedeemTicket => {
@@ -305,11 +369,7 @@ impl Security {
             }
         };
         if secret.is_none() && !is_allowed {
-            socket.tls.announce_end(&stream);
-            return Err(denied(match purpose {
-                Purpose::RedeemTicket => "it has no valid ticket",
-                _ => "it did not prove that it knows the secret",
-            }));
+            return Err(self.deny(socket, opening).await);
         }
         let agreed = match purpose {
             // Another user of this machine could pass on the handshake of somebody who knows the secret,
@@ -325,7 +385,7 @@ impl Security {
             Purpose::Frames { .. } if secret.is_none() => UserId::ROOT,
             _ => user,
         };
-        let answer = Opening { purpose: agreed, user, proof }.encode();
+        let answer = self.opening(agreed, user, proof).encode();
         let text = match agreed {
             Purpose::Frames { is_plain } => {
                 socket.send(answer).await?;

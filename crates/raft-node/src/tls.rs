@@ -265,13 +265,6 @@ impl TlsStream {
         }
     }
 
-    /// Tells the other end that this one closes the connection on purpose.
-    pub(super) fn announce_end(&mut self, stream: &TcpStream) {
-        self.connection.send_close_notify();
-        // The other end may have gone.
-        let _sent = self.connection.write_tls(&mut Socket(stream));
-    }
-
     /// Encrypts some of the bytes in `slices`, and writes them to the socket. Returns their number
     /// once the socket has taken all of them. An error of the kind `WouldBlock` means that the same
     /// bytes need another call.
@@ -337,6 +330,7 @@ pub(super) fn invalid_data_error(error: impl Into<rustls::Error>) -> io::Error {
             Alert::BadCertificate
             | Alert::CertificateExpired
             | Alert::CertificateRequired
+            | Alert::CertificateRevoked
             | Alert::CertificateUnknown
             | Alert::NoApplicationProtocol
             | Alert::UnknownCA,

@@ -138,6 +138,32 @@ fn a_slow_command_costs_no_election() {
 }
 
 #[test]
+fn a_lone_node_with_a_host_name_waits_for_init() {
+    let (port, held) = free_port(45);
+    drop(held);
+    let parse = |host: &str| -> Address { format!("{host}:{port}").parse().expect("an address") };
+    let directory = tempfile::tempdir().expect("a directory");
+    let start = || {
+        let started = node(directory.path())
+            .listen(parse("a.invalid"))
+            .bind(parse("127.0.0.1"))
+            .cluster([parse("a.invalid")])
+            .start(|| Counter { count: 0, gate: Gate::default(), is_repaired: true });
+        started.expect("a node").with_timeout(PATIENCE)
+    };
+    let first = start();
+    assert!(first.status().wait().expect("a status").awaits_init);
+    let cluster = first.init().wait().expect("a cluster");
+    assert_eq!(first.write("one".into()).wait().ok(), Some(1));
+    assert_eq!(block_on(first.shutdown()), Ok(()));
+
+    let again = start();
+    assert_eq!(again.status().wait().expect("a status").cluster, Some(cluster));
+    assert_eq!(again.init().wait().expect_err("only once").outcome, Outcome::NotApplied);
+    assert_eq!(block_on(again.shutdown()), Ok(()));
+}
+
+#[test]
 fn a_repaired_program_applies_the_command_that_failed() {
     let (port, held) = free_port(44);
     drop(held);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use raft_core::Index;
 pub use raft_log::InitialMember;
 
 /// A cluster that its initial members have created: its id and its members.
@@ -11,6 +12,15 @@ pub struct Formed {
     pub cluster: u128,
     /// Initial members, sorted by address; their node ids are 1 to n in this order.
     pub initial_members: Vec<InitialMember>,
+}
+
+/// Says if a cluster has a member at the address of the server that receives a [`Report`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct AddressUse {
+    /// `true` if a member with another data directory has the address.
+    pub is_taken: bool,
+    /// Index of the committed configuration that says so; zero for the initial one.
+    pub at: Index,
 }
 
 /// Message between the initial members of a new cluster, with which they agree on its members.
@@ -37,7 +47,7 @@ pub enum View {
         initial_members: BTreeMap<String, Option<u128>>,
     },
     /// The server is a member of this formed cluster.
-    Formed(Formed),
+    Formed(Formed, AddressUse),
     /// The server is not in its own list, and waits to be added.
     Joining,
 }

@@ -242,7 +242,8 @@ impl ClientCore {
     /// hello.
     pub fn refused(&mut self, now: Time, error: &str, out: &mut Vec<Output>) {
         self.contacts.record_unreachable_endpoint(self.link.endpoint(), error);
-        self.try_next_server(now, error, out);
+        let notice = ClientNotice::Unreachable { endpoint: self.endpoint(), error: error.into() };
+        self.try_next_server(now, notice, out);
     }
 
     /// Handles a server that does not let this user or machine in. If all servers do this, the
@@ -254,15 +255,14 @@ impl ClientCore {
                 self.time_out_operation(id, out);
             }
         }
-        self.try_next_server(now, why, out);
+        let notice = ClientNotice::Denied { endpoint: self.endpoint(), why: why.into() };
+        self.try_next_server(now, notice, out);
     }
 
     /// Goes on with the next server after a failed attempt to connect.
-    fn try_next_server(&mut self, now: Time, error: &str, out: &mut Vec<Output>) {
-        let endpoint = self.endpoint();
+    fn try_next_server(&mut self, now: Time, notice: ClientNotice, out: &mut Vec<Output>) {
         if !self.link.has_tried_all() {
-            let error = error.into();
-            out.push(Output::Notice(ClientNotice::Unreachable { endpoint, error }));
+            out.push(Output::Notice(notice));
         }
         self.link.failed(now, &mut self.random);
         self.send_pending_operations(now, out);

@@ -27,12 +27,12 @@ pub use raft_core::{Index, LogId, Membership, NodeId, Random, RequestId, Term, T
 
 pub use address::{Address, AddressError, AddressList};
 pub use request::{
-    Answer, Changed, Consistency, MemberChange, MemberName, Outcome, ReadAnswer, Reason, Refusal,
-    Reply, Request, WaitCondition,
+    Answer, Changed, Consistency, InitObstacle, MemberChange, MemberName, Outcome, ReadAnswer,
+    Reason, Refusal, Reply, Request, WaitCondition,
 };
 pub use session::{ClientId, RequestName, RequestToken, WINDOW_MAX, WriteResult};
 pub use status::{
-    KnownMember, MemberRow, MembersView, MembershipState, NodeStatus, SnapshotTransfer,
-    SnapshotsView,
+    AddressClaim, KnownMember, MemberRow, MembersView, MembershipState, NodeStatus,
+    SnapshotTransfer, SnapshotsView,
 };
 pub use users::UserId;

@@ -108,6 +108,12 @@ impl HelloRefused {
             {
                 format!("its data directory is a new one, and not that of {id}")
             }
+            HelloReason::WrongNode { believed } if self.is_between_clusters() => format!(
+                "two clusters ({} and {}) have a member at {}",
+                cluster_text(refuser),
+                cluster_text(refused),
+                believed.address
+            ),
             HelloReason::WrongNode { believed } => {
                 format!("{believed} was dialled, and another server answers there")
             }
@@ -145,6 +151,13 @@ impl HelloRefused {
             }
             HelloReason::Denied(what) | HelloReason::Invalid(what) => what.clone(),
         }
+    }
+
+    /// Returns `true` if both sides are members, and of different clusters.
+    #[must_use]
+    pub fn is_between_clusters(&self) -> bool {
+        let Self { refuser, refused, .. } = self;
+        refuser.id.is_some() && refused.id.is_some() && refuser.cluster != refused.cluster
     }
 
     /// Returns `true` if the server that refused the connection belongs to no cluster at present.

@@ -96,6 +96,8 @@ pub enum Request {
         /// Maximum number of acts to return.
         acts: u32,
     },
+    /// Creates a new cluster, whose only member is the contacted server.
+    Init,
 }
 
 /// Required consistency of a read: linearizable, or local and possibly stale.
@@ -170,6 +172,11 @@ pub enum Answer {
     },
     /// Answer to [`Request::Users`].
     Users(Box<UsersView>),
+    /// Answer to [`Request::Init`]: the new cluster is durable.
+    Initialized {
+        /// Id of the cluster.
+        cluster: u128,
+    },
     /// Answer to any request that was not carried out.
     Refused(Refusal),
 }
@@ -339,10 +346,26 @@ pub enum Reason {
     },
     /// The contacted server belongs to no cluster yet.
     NotReady,
+    /// The contacted server does not create a cluster.
+    CannotInit(InitObstacle),
     /// The request is invalid; the text says why.
     Invalid(String),
     /// The contacted server is stopping.
     ShuttingDown,
+}
+
+/// Reason why a server refuses [`Request::Init`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum InitObstacle {
+    /// Its data directory belongs to a cluster already.
+    HasCluster,
+    /// It was started to join a cluster, or to create one together with other servers.
+    Joining,
+    /// An existing cluster has a member at its address.
+    Claimed {
+        /// A server of that cluster, as in [`AddressClaim::by`](crate::AddressClaim::by).
+        by: String,
+    },
 }
 
 impl Refusal {
@@ -402,6 +425,7 @@ impl Reason {
             Self::HostlessCluster { .. } => "hostless_cluster",
             Self::Removed { .. } => "removed",
             Self::NotReady => "not_ready",
+            Self::CannotInit(_) => "cannot_init",
             Self::Invalid(_) => "invalid",
             Self::ShuttingDown => "shutting_down",
         }

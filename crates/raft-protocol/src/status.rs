@@ -1,5 +1,6 @@
 //! Status reports of a server.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use raft_core::{Index, LogId, NodeId, Term};
@@ -85,9 +86,36 @@ pub struct NodeStatus {
     pub formats: (u32, u32),
     /// Committed index at which the log differs from the leader's; such a server does not serve.
     pub diverged_at: Option<Index>,
+    /// `true` if the server has no cluster, and creates one only on [`Request::Init`](crate::Request::Init).
+    pub awaits_init: bool,
+    /// Claims of other clusters that the server has met in the last seconds.
+    pub claims: Vec<AddressClaim>,
+}
+
+/// Evidence that another cluster has a member at the address of a server, or of one of its peers.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct AddressClaim {
+    /// The address.
+    pub address: String,
+    /// Id of the other cluster.
+    pub cluster: u128,
+    /// The server of that cluster that dialled the address, or answers there. A server that
+    /// dialled with another secret is known only by its IP address.
+    pub by: String,
+    /// Id of the member that the server dialled; `None` if it has another secret, or was dialled
+    /// itself.
+    pub member: Option<NodeId>,
 }
 
 impl NodeStatus {
+    /// Returns the number of other clusters that claim an address of this member's cluster; zero
+    /// for a server that is no member.
+    #[must_use]
+    pub fn conflicting_clusters(&self) -> usize {
+        let claims = self.claims.iter().filter(|_| self.standing == MembershipState::Member);
+        claims.map(|claim| claim.cluster).collect::<BTreeSet<_>>().len()
+    }
+
     /// Returns the role of a member; `waiting` or `removed` for a server that is none.
     #[must_use]
     pub fn state(&self) -> &str {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use raft_core::{Index, Term};
 use serde::Serialize;
 
-use crate::status::{MembershipState, NodeStatus};
+use crate::status::{AddressClaim, MembershipState, NodeStatus};
 
 /// Upper bounds of the buckets of [`Vitals::sync_buckets`], in microseconds. The last bucket has no
 /// bound.
@@ -97,6 +97,9 @@ pub const NO_LEADER: &str = "no leader";
 /// Name of a problem: the disk does not finish a write to the log.
 pub const DISK_HANGS: &str = "disk hangs";
 
+/// Name of a problem: another cluster has a member at the address of a member of this one.
+pub const TWO_CLUSTERS: &str = "two clusters";
+
 impl Vitals {
     /// Returns the problem of a server that has this name, including its details.
     #[must_use]
@@ -130,6 +133,13 @@ pub fn complete_status(status: &mut NodeStatus, vitals: Vitals, election_timeout
 /// status`, `raft why`, `/readyz` and `/metrics` show these and do not look for others.
 fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<String> {
     let mut problems = Vec::new();
+    if let Some(AddressClaim { address, cluster, by, .. }) = status.claims.first() {
+        let [own, other] = [status.cluster.unwrap_or_default(), *cluster].map(|id| id >> 64);
+        problems.push(format!(
+            "{TWO_CLUSTERS}: its cluster ({own:016x}) and the cluster of {by} ({other:016x}) both \
+             have a member at {address}"
+        ));
+    }
     if status.leader.is_none() {
         problems.push(NO_LEADER.to_owned());
     }

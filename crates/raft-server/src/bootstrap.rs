@@ -17,7 +17,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use raft_protocol::bootstrap::{Formed, InitialMember, Report, View};
+use raft_core::Index;
+use raft_protocol::bootstrap::{AddressUse, Formed, InitialMember, Report, View};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::binding::ConnectionId;
@@ -51,15 +52,15 @@ pub enum Obstacle {
         theirs: Vec<String>,
     },
     /// The cluster is formed, and its member at this server's address has another incarnation: this
-    /// server's data directory is not the one that created the cluster.
+    /// server does not have that member's data directory.
     Replaced {
         /// Address of this server.
         address: String,
         /// Address of the member that reported the cluster.
         member: String,
     },
-    /// The cluster is formed without this server.
-    NotInitialMember {
+    /// The cluster is formed, and has no member at this server's address. It may have had one.
+    NotMember {
         /// Address of this server.
         address: String,
         /// Address of the member that reported the cluster.
@@ -88,8 +89,9 @@ pub struct Bootstrap {
     revision: u64,
     links: BTreeMap<ConnectionId, BootstrapConnection>,
     formed: Option<Formed>,
-    /// Set if a formed cluster does not contain this server.
-    left_out: Option<Obstacle>,
+    /// Set if a formed cluster does not contain this server, with the index of the newest
+    /// configuration that a member has reported.
+    left_out: Option<(Index, Obstacle)>,
     /// Obstacles that were reported already.
     reported: BTreeSet<Obstacle>,
 }
@@ -179,7 +181,8 @@ impl Bootstrap {
         if self.formed.is_some() {
             return None;
         }
-        if let Some(remedy) = self.left_out.as_ref().and_then(Obstacle::suggested_membership_change)
+        if let Some((_, obstacle)) = &self.left_out
+            && let Some(remedy) = obstacle.suggested_membership_change()
         {
             let done = if remedy.replaces.is_some() { "replaced" } else { "added" };
             return Some(Notice::ChangeNeeded { text: format!("waiting to be {done}"), remedy });
@@ -264,7 +267,9 @@ impl Bootstrap {
                 }
                 self.form_if_agreed(out);
             }
-            View::Formed(formed) => self.adopt_formed_cluster(peer, formed, out),
+            View::Formed(formed, address_use) => {
+                self.adopt_formed_cluster(peer, formed, address_use, out)
+            }
             View::Joining => {}
         }
     }
@@ -275,23 +280,26 @@ impl Bootstrap {
     }
 
     /// Adopts a formed cluster if this server is one of its initial members.
-    fn adopt_formed_cluster(&mut self, member: String, formed: Formed, out: &mut Vec<Output>) {
+    fn adopt_formed_cluster(
+        &mut self,
+        member: String,
+        formed: Formed,
+        address_use: AddressUse,
+        out: &mut Vec<Output>,
+    ) {
         if cluster_id(&formed.initial_members) != formed.cluster {
             self.report_obstacle(Obstacle::WrongHash { member }, out);
         } else if formed.initial_members.contains(&self.own) {
             self.form_cluster(formed, out);
-        } else if self.left_out.is_none() {
+        } else if self.left_out.as_ref().is_none_or(|(known, _)| *known < address_use.at) {
+            // The members may have changed since the bootstrap, and may change while this server waits.
             let address = self.own.address.clone();
-            let is_replaced = formed
-                .initial_members
-                .iter()
-                .any(|initial_member| initial_member.address == address);
-            let obstacle = if is_replaced {
+            let obstacle = if address_use.is_taken {
                 Obstacle::Replaced { address, member }
             } else {
-                Obstacle::NotInitialMember { address, member }
+                Obstacle::NotMember { address, member }
             };
-            self.left_out = Some(obstacle.clone());
+            self.left_out = Some((address_use.at, obstacle.clone()));
             self.report_obstacle(obstacle, out);
         }
     }
@@ -345,7 +353,10 @@ impl Bootstrap {
             return;
         };
         let view = if let Some(formed) = &self.formed {
-            View::Formed(formed.clone())
+            let peer = &link.initial_member;
+            let mut members = formed.initial_members.iter();
+            let is_taken = members.any(|member| member.address == peer.address && member != peer);
+            View::Formed(formed.clone(), AddressUse { is_taken, at: Index(0) })
         } else if self.list.contains_key(&self.own.address) {
             let initial_members = self.list.clone();
             View::Gathering { revision: self.revision, seen: link.seen, initial_members }
@@ -383,7 +394,7 @@ impl Obstacle {
     fn suggested_membership_change(&self) -> Option<Remedy> {
         let (replaces, address, member) = match self {
             Self::Replaced { address, member } => (Some(address.clone()), address, member),
-            Self::NotInitialMember { address, member } => (None, address, member),
+            Self::NotMember { address, member } => (None, address, member),
             Self::DifferentLists { .. } | Self::AddressClash { .. } | Self::WrongHash { .. } => {
                 return None;
             }
@@ -403,11 +414,11 @@ impl fmt::Display for Obstacle {
             ),
             Self::Replaced { address, member } => write!(
                 f,
-                "the cluster of {member} was created with another data directory at {address}: \
+                "the cluster of {member} has a member with another data directory at {address}: \
                  this server does not vote, because it does not have the data of that directory"
             ),
-            Self::NotInitialMember { member, .. } => {
-                write!(f, "the cluster of {member} was created without this server")
+            Self::NotMember { member, .. } => {
+                write!(f, "this server is no member of the cluster of {member}")
             }
             Self::AddressClash { address } => {
                 write!(f, "another server has the address {address} of this server")

@@ -22,6 +22,16 @@ pub enum Notice {
         /// The change.
         remedy: Remedy,
     },
+    /// This server has no cluster. It creates one on request, or joins one.
+    AwaitsInit {
+        /// Address of this server.
+        address: String,
+    },
+    /// This server has no cluster. One with another secret looks for a member at its address.
+    LacksSecret {
+        /// IP address of a server of that cluster.
+        by: String,
+    },
     /// This member's log differs from the leader's.
     Diverged {
         /// Committed index at which they differ.
@@ -111,6 +121,9 @@ impl Notice {
                 };
                 ("if that is lost, replace the member", Some(remedy))
             }
+            HelloReason::WrongNode { .. } if refusal.is_between_clusters() => {
+                ("stop the servers of one of these clusters", None)
+            }
             HelloReason::WrongNode { .. } => ("find out which of them listens there", None),
             HelloReason::Itself => ("give every member its own address", None),
             HelloReason::Removed { .. } => {
@@ -164,6 +177,14 @@ impl fmt::Display for Notice {
             Self::Fact(text) | Self::Warning(text) | Self::ChangeNeeded { text, .. } => {
                 f.write_str(text)
             }
+            Self::AwaitsInit { .. } => f.write_str(
+                "this server belongs to no cluster, and serves no client until it creates or joins one",
+            ),
+            Self::LacksSecret { by } => write!(
+                f,
+                "a cluster exists already: {by} looks for one of its members at this address, but \
+                 this server has neither the data of that member nor the secret of the cluster"
+            ),
             Self::Diverged { at, .. } => write!(
                 f,
                 "this member's log differs from the leader's at committed index {at}: two \

@@ -76,8 +76,10 @@ impl Cluster {
             }
         };
         let disk = |index: usize| random_stream(plan.seed, "disk", index as u64).next_u64();
-        let hosts: Vec<Host> =
+        let mut hosts: Vec<Host> =
             (0..count).map(|index| Host::new(index, told(index), disk(index))).collect();
+        hosts[0].is_reachable =
+            initial_members == 1 && random_stream(plan.seed, "init", 0).below(2) == 0;
         let random = &mut random_stream(plan.seed, "founding", 0);
         (0..count).for_each(|_| world.add_clock());
         for host in 0..count {

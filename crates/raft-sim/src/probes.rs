@@ -103,6 +103,7 @@ probes! {
     ApplyTrails "apply trails commit" "a member had committed entries that it had not applied yet",
     // Members.
     MemberStarted "member started" "a server started as a member",
+    InitRequested "init requested" "an operator asked the first server to create its cluster",
     ServerAdmitted "server admitted" "a running server became a member",
     LearnerThere "learner added" "it receives the log, but does not vote",
     JointEntered "joint configuration entered" "decisions need majorities of both configurations",

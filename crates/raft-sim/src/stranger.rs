@@ -174,6 +174,7 @@ impl Cluster {
             let start = server::Start {
                 settings: server::Settings {
                     address: me.address.parse().ok()?,
+                    bind: None,
                     cluster: Vec::new(),
                     election_timeout: self.world.settings.t,
                     newest_format: NEWEST_FORMAT,

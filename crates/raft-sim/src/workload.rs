@@ -368,8 +368,12 @@ impl Cluster {
             self.stop_server(host, true);
             let replacement = self.hosts.len();
             let disk = random_stream(self.world.plan.seed, "disk", replacement as u64).next_u64();
-            let mut new_host = Host::new(replacement, self.initial_members(), disk);
-            new_host.address = address(host);
+            // The settings of a first server name no other one.
+            let is_alone = disk.is_multiple_of(2);
+            let own = || vec![address(host).parse().expect("an address")];
+            let list = if is_alone { own() } else { self.initial_members() };
+            let mut new_host = Host::new(replacement, list, disk);
+            (new_host.address, new_host.is_reachable) = (address(host), is_alone);
             self.hosts.push(new_host);
             self.world.add_clock();
             self.world.clock.schedule_after(0, ScheduledEvent::Start { host: replacement });

@@ -4,6 +4,7 @@ mod append;
 pub(crate) mod ask;
 mod bench;
 mod dev;
+mod init;
 mod input;
 mod learn;
 mod log;
@@ -56,6 +57,7 @@ pub(crate) use users::{UserJob, permissions};
 #[derive(Debug, PartialEq)]
 pub(crate) enum ParsedCommand {
     Server(Box<ServerOptions>),
+    Init { ask: Ask },
     Append { ask: Ask, message: InputSource },
     Map { ask: Ask, job: MapJob },
     Members { ask: Ask },
@@ -100,6 +102,7 @@ impl ParsedCommand {
         }
         match self {
             Self::Server(options) => server::run(*options, output),
+            Self::Init { ask } => init::run(&ask, output),
             Self::Append { ask, message } => append::run(&ask, message, output),
             Self::Map { ask, job } => map::run(&ask, job, output),
             Self::Members { ask } => member::list_members(&ask, output),
@@ -132,6 +135,7 @@ impl ParsedCommand {
         match self {
             Self::Append { ask, .. }
             | Self::Map { ask, .. }
+            | Self::Init { ask }
             | Self::Members { ask }
             | Self::ChangeMembers { ask, .. }
             | Self::Transfer { ask, .. }

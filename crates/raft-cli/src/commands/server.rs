@@ -6,6 +6,7 @@ mod notices;
 mod show;
 mod stdin;
 mod systemd;
+mod unused_secret;
 
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
@@ -96,8 +97,10 @@ fn run_node(options: ServerOptions, output: &Printer, notices: &Notices) -> Resu
         ));
     }
     let is_new = !dir.join("NODE").exists();
-    let is_new_cluster = is_new && joining::creates_reachable_cluster(&options);
-    joining::prepare_secret(&options, is_new, notices)?;
+    let unused_secret = joining::prepare_secret(&options, is_new, notices)?;
+    if is_new && joining::is_alone(&options) && !joining::is_reachable(&options) {
+        notices.note(format!("a cluster of one, because {} is not given", options.flags.cluster));
+    }
     machine::raise_open_files_limit();
     // From here on no signal is lost: before the server has started, a signal ends the program.
     let stop = Arc::new(Mutex::new(None));
@@ -111,7 +114,7 @@ fn run_node(options: ServerOptions, output: &Printer, notices: &Notices) -> Resu
     let problem = |failure| Problem::of_server(&failure, selection.address(), &others);
     let limits = store_limits(&options.tuning, notices, output);
     let store = move || Store::new(limits, HistoryLimits::DEFAULT);
-    let mut builder = node_builder(&options, &selection, &dir, notices, output);
+    let mut builder = node_builder(&options, &selection, &dir, output);
     if let Some(certificates) = &certificates {
         builder = builder.certificates(Arc::clone(certificates));
     }
@@ -122,8 +125,8 @@ fn run_node(options: ServerOptions, output: &Printer, notices: &Notices) -> Resu
     let node = with_default(notices.clone(), || builder.start(store)).map_err(problem)?;
     faults.inspect(|faults| stdin::give_faults_to(faults, &node));
     *stop.lock().unwrap_or_else(PoisonError::into_inner) = Some(node.clone());
-    if is_new_cluster {
-        joining::offer_ticket(&node, selection.address(), notices);
+    if let Some(secret) = unused_secret {
+        joining::keep_secret_once_member(&node, secret, notices.clone())?;
     }
     if let Some(ticket) = options.join.clone() {
         let own = selection.address().clone();
@@ -221,18 +224,11 @@ fn node_builder(
     options: &ServerOptions,
     selection: &Selection,
     dir: &Path,
-    notices: &Notices,
     output: &Printer,
 ) -> Builder {
     let (address, initial_members) = match (selection, &options.cluster) {
         (Selection::InitialMember(address), Some(cluster)) => (address, cluster.clone()),
-        (Selection::InitialMember(address), None) => {
-            let flag = options.flags.cluster;
-            if !dir.join("NODE").exists() {
-                notices.note(format!("a cluster of one, because {flag} is not given"));
-            }
-            (address, vec![address.clone()])
-        }
+        (Selection::InitialMember(address), None) => (address, vec![address.clone()]),
         (Selection::Joiner(address), list) => (address, list.clone().unwrap_or_default()),
     };
     let output = *output;

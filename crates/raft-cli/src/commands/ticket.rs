@@ -110,9 +110,10 @@ pub(super) fn create(options: &TicketOptions, output: &Printer) -> Result<(), Pr
         }
     }
     let is_denied = failures.iter().any(|(_, error)| error.kind() == ErrorKind::PermissionDenied);
-    let exit = if is_denied { Exit::Denied } else { Exit::NotSent };
+    let (exit, cause) =
+        if is_denied { (Exit::Denied, "access denied: ") } else { (Exit::NotSent, "") };
     let text = failures.iter().map(|(server, error)| format!("{server}: {error}"));
-    let what = format!("no ticket was created: {}", text.collect::<Vec<_>>().join(", "));
+    let what = format!("no ticket was created: {cause}{}", text.collect::<Vec<_>>().join(", "));
     Err(Problem::new(exit, what).hint(
         "run this on the machine of a server that has a secret (raft secret), as root or its user",
     ))
@@ -127,7 +128,10 @@ pub(super) fn log_in(
     let file = secret::file_to_create(secret_file)?;
     if file.exists() {
         return Err(Problem::new(Exit::Identity, format!("{} exists already", file.display()))
-            .hint("to use several clusters, name the file of each: --secret-file FILE"));
+            .hint(
+                "to replace this login, delete the file first; to use several clusters, name the \
+                   file of each: --secret-file FILE",
+            ));
     }
     let (text, server) = wait_for(redeem_ticket(ticket)).map_err(|error| ticket_problem(&error))?;
     secret::create_file(&file, &text).map_err(|error| secret::creation_problem(&file, &error))?;

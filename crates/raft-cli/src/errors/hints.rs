@@ -5,9 +5,21 @@ use std::io;
 
 use raft_log::OpenError;
 use raft_node::FailureClass;
-use raft_protocol::{Address, Reason};
+use raft_protocol::{Address, InitObstacle, Reason};
 
 use crate::select::join_addresses;
+
+/// How a server that waits gets the secret of an existing cluster, and asks to be added.
+pub(crate) const HOW_TO_JOIN: &str =
+    "run raft ticket on one of its servers, and restart this one with RAFT_JOIN=TICKET";
+
+/// Returns both ways in which the server at `address`, which waits, gets a cluster.
+pub(crate) fn init_or_join(address: &str) -> String {
+    format!(
+        "to join an existing cluster, {HOW_TO_JOIN}; to create a new one, run once: raft init \
+         --endpoints '{address}'"
+    )
+}
 
 /// Returns the command that adds the server at `address`, sent to the member at `member`.
 pub(crate) fn add_command(address: &str, member: &str) -> String {
@@ -82,11 +94,8 @@ pub(super) fn hint_after_refusal(reason: &Reason, action: &str, endpoints: &str)
             let add = add_command(own, "ADDRESS OF A MEMBER");
             return format!("ask a member, or add it again: {add}");
         }
-        Reason::NotReady => {
-            return format!(
-                "start the other initial members, or add it; to see which servers answer: {status}"
-            );
-        }
+        Reason::NotReady => return format!("to see what it waits for: {status}"),
+        Reason::CannotInit(obstacle) => return hint_cannot_init(obstacle, &status),
         Reason::Invalid(_) if ["handed over", "upgraded"].contains(&action) => {
             return format!("check that all members run and are up to date: {status}");
         }
@@ -136,6 +145,25 @@ pub(super) fn hint_after_server_failure(
         }
     };
     text.into()
+}
+
+/// Returns the next step if a server creates no cluster. `status` is the command that shows its state.
+fn hint_cannot_init(obstacle: &InitObstacle, status: &str) -> String {
+    match obstacle {
+        InitObstacle::HasCluster => {
+            format!(
+                "a cluster is created only once. To let more servers join: raft ticket; to see it: {status}"
+            )
+        }
+        InitObstacle::Joining => {
+            "wait for that; for a cluster of its own, restart it without --cluster and RAFT_JOIN"
+                .into()
+        }
+        InitObstacle::Claimed { .. } => format!(
+            "this server has lost its data: put it back into that cluster, as {status} says. To give \
+             that cluster up instead, stop all its servers first"
+        ),
+    }
 }
 
 /// Returns the next step if a server cannot listen at its address.

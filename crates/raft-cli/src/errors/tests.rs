@@ -7,7 +7,7 @@ use std::fmt::Write;
 use std::{fs, io};
 
 use raft_node::FailureClass;
-use raft_protocol::{Index, Reason, RequestName, RequestToken};
+use raft_protocol::{Index, InitObstacle, Reason, RequestName, RequestToken};
 use raft_store::Store;
 
 use super::*;
@@ -50,6 +50,8 @@ fn reasons() -> Vec<Reason> {
         Reason::HostlessCluster { address: "host:9993".into() },
         Reason::Removed { at: Index(7) },
         Reason::NotReady,
+        Reason::CannotInit(InitObstacle::HasCluster),
+        Reason::CannotInit(InitObstacle::Claimed { by: address() }),
         Reason::Invalid("the request has no sequence number".into()),
         Reason::ShuttingDown,
     ];
@@ -81,6 +83,7 @@ fn reasons() -> Vec<Reason> {
             | Reason::HostlessCluster { .. }
             | Reason::Removed { .. }
             | Reason::NotReady
+            | Reason::CannotInit(_)
             | Reason::Invalid(_)
             | Reason::ShuttingDown => {}
         }

@@ -33,6 +33,11 @@ pub(super) fn render_metrics(status: &NodeStatus) -> String {
         vitals.problems.len(),
     );
     page.gauge(
+        "conflicting_clusters",
+        "Other clusters that have a member at the address of this member, or of one of its peers.",
+        status.conflicting_clusters(),
+    );
+    page.gauge(
         "insecure",
         "Whether everybody who reaches the server may use it, without encryption: 1 or 0.",
         u8::from(vitals.insecure),
@@ -289,6 +294,8 @@ mod tests {
             version: "0.1.0".into(),
             formats: (2, 2),
             diverged_at: None,
+            awaits_init: false,
+            claims: Vec::new(),
             vitals: Box::new(Vitals {
                 uptime_ms: 1_500,
                 sync_buckets: [vec![0, 3, 4], vec![0; 13], vec![1]].concat(),

@@ -4,7 +4,9 @@
 use std::fs;
 use std::time::Instant;
 
-use crate::support::{Cluster, Ended, PATIENCE, append, messages_at_the_end, raft, run, shell};
+use crate::support::{
+    Cluster, Ended, PATIENCE, append, messages_at_the_end, raft, remove, run, shell,
+};
 
 /// Stops a server, removes its data, and starts it again.
 fn empty(cluster: &mut Cluster, at: usize) {
@@ -82,6 +84,30 @@ fn the_hint_of_a_waiting_server_adds_it() {
     wait_until_well(&cluster);
     append(&cluster.scene, "count", cluster.port(new));
     cluster.servers[new].wait_shown("Count 1");
+}
+
+#[test]
+fn the_hint_of_a_removed_initial_member_without_data_adds_it() {
+    let mut cluster = Cluster::start(3);
+    let (removed, leader) = (cluster.follower(), cluster.leader());
+    remove(&cluster.scene, cluster.port(removed), cluster.port(leader)).exits(0);
+    empty(&mut cluster, removed);
+    let hint = cluster.servers[removed].process().wait_err("it waits to be added: ");
+    follow(&cluster, &last_command(&hint, "raft ")).exits(0);
+    wait_until_well(&cluster);
+}
+
+#[test]
+fn the_hint_for_a_new_server_that_joined_already_removes_the_old_one() {
+    let mut cluster = Cluster::start(3);
+    let (old, new) = (cluster.follower(), cluster.newcomer());
+    cluster.servers[new].start(&cluster.scene).wait_err("is no member of the cluster");
+    let [old_address, new_address] = [old, new].map(|at| cluster.servers[at].address());
+    let ask =
+        |verb: &str| follow(&cluster, &format!("raft member {verb} --endpoints {}", cluster.list));
+    ask(&format!("add {new_address}")).exits(0);
+    let refused = ask(&format!("replace {old_address} {new_address}")).exits(1);
+    follow(&cluster, &last_command(&refused.err, "raft member remove ")).exits(0);
 }
 
 #[test]

@@ -122,6 +122,7 @@ fn other_machines_reach_a_server_only_with_a_secret() {
     server.env("RAFT_SECRET", "a secret that others know");
     let _server = Process::spawn(server, "the server", &scene.record("server"));
     // This machine needs no secret, also at the address that the others use.
+    run(&scene, raft(["init", "--endpoints", &address])).exits(0);
     run(&scene, raft(["-C", "clientcommand", "-m", "beer", "-S", &address])).exits(0);
 }
 

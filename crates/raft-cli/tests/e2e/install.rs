@@ -1,12 +1,13 @@
 //! Test of `docs/install.md`: its commands run on three newly installed machines with a network between
-//! them. The test does the work of the programs `apt` and `systemctl`, and copies the ticket.
+//! them. The test does the work of the programs `apt` and `systemctl`, copies the ticket, and issues
+//! the certificates.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::package::{done, in_project};
-use crate::support::{Machines, Process, Scene, Signal, run};
+use crate::support::{Company, Machines, Process, Scene, Signal, run};
 
 /// Host names of the machines in the guide.
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -32,6 +33,9 @@ pub(crate) fn follow_the_guide(system: &Path, folder: &Path, package: &Path) {
         servers: [None, None, None],
         ticket: String::new(),
     };
+    let company = Company::create(&guide.scene);
+    company.issue("a", &format!("DNS:a,IP:{}", Machines::address(1)), 90);
+    company.issue("app", "DNS:app.example", 90);
     for (place, name) in NAMES.iter().enumerate() {
         let root = guide.root(place);
         done(Command::new("cp").arg("-al").arg(system).arg(&root));
@@ -40,6 +44,9 @@ pub(crate) fn follow_the_guide(system: &Path, folder: &Path, package: &Path) {
         fs::remove_file(root.join("etc/hosts")).ok();
         fs::write(root.join("etc/hosts"), hosts.collect::<String>()).expect("written");
         assert!(root.join("root").exists(), "{name} has no home folder");
+    }
+    for file in ["a.pem", "a.key", "ca.pem"] {
+        fs::copy(guide.scene.join(file), guide.root(0).join(file)).expect("copied");
     }
     let text = fs::read_to_string(in_project("docs/install.md")).expect("the guide");
     let commands = commands(&text);
@@ -87,6 +94,18 @@ impl Guide<'_> {
             ["systemctl", "enable", "--now", "raft"] | ["systemctl", "start", "raft"] => {
                 self.servers[place] = Some(self.start_unit(place));
             }
+            ["systemctl", "restart", "raft"] => {
+                self.execute(place, "systemctl stop raft");
+                self.execute(place, "systemctl start raft");
+            }
+            // The new system does not have this program.
+            ["etcdctl", ref args @ ..] => {
+                let host = format!("//{}:", Machines::address(1));
+                let mut etcdctl = self.machines.command(place + 1, "etcdctl");
+                etcdctl.args(args.iter().map(|arg| arg.replace("//a:", &host)));
+                etcdctl.arg("--command-timeout=40s").current_dir(self.scene.path());
+                run(&self.scene, etcdctl).exits(0);
+            }
             ["systemctl", "stop", "raft"] => {
                 let server = self.servers[place].take().expect("a running server");
                 server.signal(Signal::TERM);
@@ -96,8 +115,8 @@ impl Guide<'_> {
                 let line = command.replace("TICKET", &self.ticket);
                 let command = self.command(place, "root", &["sh", "-ec", &line]);
                 let shown = run(&self.scene, command).exits(0).out;
-                if shown.contains('@') {
-                    self.ticket = shown.trim().to_owned();
+                if let Some(ticket) = shown.split('\'').find(|part| part.contains('@')) {
+                    self.ticket = ticket.to_owned();
                 }
             }
         }
@@ -121,8 +140,8 @@ impl Guide<'_> {
         command.envs(variables.filter_map(|set| set.split_once('=')));
         command.env("HOME", "/var/lib/raft");
         let server = Process::spawn(command, NAMES[place], &self.scene.record("server"));
-        // It has joined the cluster.
-        server.wait_err(" in term ");
+        let is_first = self.ticket.is_empty();
+        server.wait_err(if is_first { "raft init" } else { " in term " });
         server
     }
 }

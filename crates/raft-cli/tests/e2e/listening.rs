@@ -30,6 +30,8 @@ fn a_server_can_listen_at_another_address_than_its_own() {
     let process = Process::spawn(command, "the server", &scene.record("server"));
     process.wait_err(&format!("listening at {bind}, this machine only"));
     process.wait_err(&format!("other servers and clients dial {own}"));
+    let created = run(&scene, raft(["init", "--endpoints", &bind])).exits(0);
+    created.says(["no ticket was created", "raft member add"]);
     append(&scene, "beer", port);
     let listed = run(&scene, raft(["member", "list", "--endpoints", &bind])).exits(0);
     assert!(listed.out.contains(&own), "{listed:?}");

@@ -28,6 +28,7 @@ mod etcd_watches;
 mod full_disk;
 mod grpc_status;
 mod health;
+mod init;
 mod input;
 mod install;
 mod listening;

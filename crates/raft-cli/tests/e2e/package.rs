@@ -69,7 +69,8 @@ impl System {
 
 #[test]
 fn the_package_works_in_a_new_system() {
-    if !is_root() || !are_installed(&["dpkg-shlibdeps", "mmdebstrap", "systemd-analyze"]) {
+    let programs = ["dpkg-shlibdeps", "mmdebstrap", "systemd-analyze", "openssl", "etcdctl"];
+    if !is_root() || !are_installed(&programs) {
         return;
     }
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");

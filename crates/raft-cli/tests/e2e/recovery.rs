@@ -20,7 +20,7 @@ fn json(scene: &Scene, args: &[&str]) -> Value {
 }
 
 /// The reason with which servers of the two clusters refuse each other.
-const REFUSED: &str = "was dialled, and another server answers there";
+const REFUSED: &str = "stop the servers of one of these clusters";
 
 /// The id of the cluster in a data directory.
 fn cluster_of(scene: &Scene, dir: &Path) -> Value {

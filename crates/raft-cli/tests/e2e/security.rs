@@ -96,7 +96,7 @@ fn three_machines_need_one_command_each() {
         Process::spawn(on(machine, &args), &own, &scene.record("server"))
     };
     let first = serve(1, &[]);
-    let line = first.wait_err("to add two servers within an hour, run on each: RAFT_JOIN=");
+    let line = run(&scene, on(1, &["init", "--endpoints", &address(1)])).exits(0).out;
     let ticket = line.split('\'').nth(1).expect("a ticket in quotes");
     let second = serve(2, &["--join", ticket]);
     let third = serve(3, &["--join", ticket]);

@@ -84,7 +84,6 @@ fn clients_log_in_with_certificates_of_their_company() {
     server.args(["server", "--listen", own, "--data-dir", "data", "--http", http]);
     server.args(["--cert", "server.pem", "--key", "server.key", "--client-ca", "ca.pem"]);
     let server = Process::spawn(server, "the server", &scene.record("server"));
-    server.wait_err("this server leads");
 
     let ask = |login: Option<&PathBuf>, args: &[&str]| -> Ended {
         let machine = if login.is_some() { 2 } else { 1 };
@@ -93,6 +92,9 @@ fn clients_log_in_with_certificates_of_their_company() {
         command.envs(login.map(|login| ("RAFT_SECRET_FILE", login)));
         run(&scene, command)
     };
+    server.wait_err("listening at ");
+    ask(None, &["init"]).exits(0);
+    server.wait_err("this server leads");
     let bob = company.issue("bob", "DNS:bob.example", 9);
     ask(Some(&bob), &["append", "x"]).exits(6).says(["no such user"]);
     ask(None, &["role", "set", "writer", "--write", "log"]).exits(0);

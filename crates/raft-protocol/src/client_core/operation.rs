@@ -52,6 +52,8 @@ pub enum Op {
     Administer(AdminCommand),
     /// List the users and roles, and at most this many of the last acts of administrators.
     Users(u32),
+    /// Create a new cluster at the contacted server.
+    Init,
 }
 
 impl Op {
@@ -150,13 +152,14 @@ impl PendingOperation {
 
     /// Returns `true` if the timeout does not run while a server works on the operation.
     pub(super) const fn is_patient(&self) -> bool {
-        matches!(self.op, Op::Change(_) | Op::Transfer(_) | Op::Snapshot)
+        matches!(self.op, Op::Change(_) | Op::Transfer(_) | Op::Snapshot | Op::Init)
     }
 
     /// Returns `true` if the operation can be sent again after an unknown outcome. A transfer
-    /// without a named target cannot: it would transfer leadership twice.
+    /// without a named target cannot: it would transfer leadership twice. Neither can the
+    /// creation of a cluster: another server would create a second one.
     pub(super) const fn may_repeat(&self) -> bool {
-        !matches!(self.op, Op::Transfer(None))
+        !matches!(self.op, Op::Transfer(None) | Op::Init)
     }
 
     /// Returns the request to send for this operation. Apart from `lowest_unacknowledged`, it is
@@ -192,6 +195,7 @@ impl PendingOperation {
             Op::Status => Request::Status,
             Op::Result(name) => Request::Result(*name),
             Op::Why => Request::Why,
+            Op::Init => Request::Init,
             Op::FinishUpgrade => Request::FinishUpgrade,
             Op::Recent { after, tail } => Request::Recent { after: *after, tail: *tail },
         })
@@ -279,6 +283,7 @@ impl PendingOperation {
                 | (Op::Recent { .. }, Answer::Recent(_))
                 | (Op::Result(_), Answer::WriteResult(_))
                 | (Op::Why, Answer::Why(_))
+                | (Op::Init, Answer::Initialized { .. })
                 | (Op::FinishUpgrade, Answer::UpgradeFinished { .. })
         )
     }

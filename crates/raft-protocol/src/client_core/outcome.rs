@@ -39,6 +39,13 @@ pub enum ClientNotice {
         /// Error of the dial.
         error: String,
     },
+    /// A server does not let this user or machine in.
+    Denied {
+        /// Address of the endpoint.
+        endpoint: String,
+        /// Cause, as text for people.
+        why: String,
+    },
     /// A connection was lost with requests in flight. They are sent to the next endpoint.
     Lost {
         /// Address of the endpoint.
@@ -90,6 +97,7 @@ impl fmt::Display for ClientNotice {
             Self::Unreachable { endpoint, error } => {
                 write!(f, "{endpoint} cannot be reached: {error}")
             }
+            Self::Denied { endpoint, why } => write!(f, "{endpoint} denies access: {why}"),
             Self::Lost { endpoint, in_flight } => {
                 write!(f, "lost the connection to {endpoint} with {in_flight} requests under way")
             }

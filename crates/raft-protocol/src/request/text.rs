@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use super::{Outcome, Reason, Refusal};
+use super::{InitObstacle, Outcome, Reason, Refusal};
 
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -65,7 +65,26 @@ impl fmt::Display for Reason {
             ),
             Self::Invalid(what) => f.write_str(what),
             Self::ShuttingDown => f.write_str("this server is stopping"),
+            Self::CannotInit(obstacle) => obstacle.fmt(f),
             other => other.fmt_about_members(f),
+        }
+    }
+}
+
+impl fmt::Display for InitObstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::HasCluster => {
+                f.write_str("the data directory of this server already belongs to a cluster")
+            }
+            Self::Joining => f.write_str(
+                "this server was started to join a cluster, or to create one with other servers",
+            ),
+            Self::Claimed { by } => write!(
+                f,
+                "a cluster exists already: {by} looks for one of its members at the address of \
+                 this server"
+            ),
         }
     }
 }
@@ -114,8 +133,7 @@ impl Reason {
                 write!(f, "this server was removed from its cluster at index {at}")
             }
             Self::NotReady => f.write_str(
-                "this server belongs to no cluster yet: its initial members are not complete, or \
-                 it waits to be added",
+                "this server belongs to no cluster yet: it waits until one is created, or adds it",
             ),
             // `Display` handles all others.
             _ => Ok(()),
@@ -131,7 +149,7 @@ mod tests {
 
     /// Returns one of each reason, with its code. The codes are part of the JSON interface of
     /// programs, and must never change.
-    fn reasons() -> [(Reason, &'static str); 29] {
+    fn reasons() -> [(Reason, &'static str); 30] {
         let text = || String::from(":9990");
         [
             (Reason::NoLeader, "no_leader"),
@@ -161,6 +179,7 @@ mod tests {
             (Reason::HostlessCluster { address: text() }, "hostless_cluster"),
             (Reason::Removed { at: Index(7) }, "removed"),
             (Reason::NotReady, "not_ready"),
+            (Reason::CannotInit(InitObstacle::Claimed { by: text() }), "cannot_init"),
             (Reason::Invalid("no sequence".into()), "invalid"),
             (Reason::ShuttingDown, "shutting_down"),
         ]

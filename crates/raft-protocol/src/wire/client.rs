@@ -28,7 +28,7 @@ struct RequestBody {
     id: u64,
     #[prost(
         oneof = "RequestVariant",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 20, 21, 22, 23, 24"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 20, 21, 22, 23, 24, 25"
     )]
     ask: Option<RequestVariant>,
     /// Only in a forward: the follower's number for its client.
@@ -84,6 +84,8 @@ enum RequestVariant {
     /// Maximum number of acts to return.
     #[prost(uint32, tag = "24")]
     Users(u32),
+    #[prost(message, tag = "25")]
+    Init(Empty),
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -143,7 +145,10 @@ struct ReplyBody {
     id: u64,
     #[prost(string, optional, tag = "2")]
     forwarded_to: Option<String>,
-    #[prost(oneof = "AnswerVariant", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 20, 21, 22, 24")]
+    #[prost(
+        oneof = "AnswerVariant",
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 20, 21, 22, 24, 25"
+    )]
     answer: Option<AnswerVariant>,
 }
 
@@ -180,6 +185,8 @@ enum AnswerVariant {
     /// Checksum of the trailer, which contains the users.
     #[prost(fixed32, tag = "24")]
     Users(u32),
+    #[prost(bytes = "bytes", tag = "25")]
+    Initialized(Bytes),
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -252,6 +259,7 @@ pub(super) fn encode_request(
         Request::Snapshot => RequestVariant::Snapshot(Empty {}),
         Request::Status => RequestVariant::Status(Empty {}),
         Request::Why => RequestVariant::Why(Empty {}),
+        Request::Init => RequestVariant::Init(Empty {}),
         Request::Result(request) => RequestVariant::Result((*request).into()),
         Request::FinishUpgrade => RequestVariant::FinishUpgrade(Empty {}),
         Request::Administer { session, sequence, lowest_unacknowledged, command } => {
@@ -328,6 +336,7 @@ pub(super) fn decode_request(
         RequestVariant::Snapshot(Empty {}) => Request::Snapshot,
         RequestVariant::Status(Empty {}) => Request::Status,
         RequestVariant::Why(Empty {}) => Request::Why,
+        RequestVariant::Init(Empty {}) => Request::Init,
         RequestVariant::Result(name) => Request::Result(name.into()),
         RequestVariant::FinishUpgrade(Empty {}) => Request::FinishUpgrade,
         RequestVariant::Administer(write) => {
@@ -385,6 +394,7 @@ pub(super) fn encode_reply(kind: Kind, id: u64, reply: &Reply) -> EncodedFrame {
             trailer = encode_users(view);
             AnswerVariant::Users(crc32c::crc32c(&trailer))
         }
+        Answer::Initialized { cluster } => AnswerVariant::Initialized(encode_u128(*cluster)),
         Answer::Refused(refusal) => AnswerVariant::Refused(refusal.into()),
     };
     let forwarded_to = reply.forwarded_to.clone();
@@ -436,6 +446,9 @@ pub(super) fn decode_reply(
             }
             let view = fields.require_known(decode_users(&trailer), "a list of users")?;
             Answer::Users(Box::new(view))
+        }
+        AnswerVariant::Initialized(cluster) => {
+            Answer::Initialized { cluster: fields.decode_u128(&cluster)? }
         }
         AnswerVariant::Refused(refusal) => Answer::Refused(refusal.validate(fields)?),
     };

@@ -7,7 +7,7 @@ use raft_core::Index;
 
 use super::body::{Empty, Fields, InitialMemberBody, encode_u128};
 use super::{Admit, WireError};
-use crate::bootstrap::{Formed, InitialMember, Report, View};
+use crate::bootstrap::{AddressUse, Formed, InitialMember, Report, View};
 use crate::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role, Welcome};
 use crate::status::MembershipState;
 
@@ -134,6 +134,10 @@ struct FormedBody {
     cluster: Bytes,
     #[prost(message, repeated, tag = "2")]
     initial_members: Vec<InitialMemberBody>,
+    #[prost(bool, tag = "3")]
+    is_taken: bool,
+    #[prost(uint64, tag = "4")]
+    at: u64,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -333,9 +337,11 @@ impl From<&Report> for ReportBody {
                         .collect(),
                 })
             }
-            View::Formed(formed) => ViewBody::Formed(FormedBody {
+            View::Formed(formed, address_use) => ViewBody::Formed(FormedBody {
                 cluster: encode_u128(formed.cluster),
                 initial_members: initial_member_bodies(&formed.initial_members),
+                is_taken: address_use.is_taken,
+                at: address_use.at.0,
             }),
             View::Joining => ViewBody::Joining(Empty {}),
         };
@@ -362,10 +368,13 @@ pub(super) fn decode_report(fields: Fields, body: Bytes) -> Result<Report, WireE
             }
             View::Gathering { revision: view.revision, seen: view.seen, initial_members }
         }
-        ViewBody::Formed(formed) => View::Formed(Formed {
-            cluster: fields.decode_u128(&formed.cluster)?,
-            initial_members: decode_initial_members(fields, formed.initial_members)?,
-        }),
+        ViewBody::Formed(formed) => View::Formed(
+            Formed {
+                cluster: fields.decode_u128(&formed.cluster)?,
+                initial_members: decode_initial_members(fields, formed.initial_members)?,
+            },
+            AddressUse { is_taken: formed.is_taken, at: fields.index(formed.at)? },
+        ),
         ViewBody::Joining(Empty {}) => View::Joining,
     };
     Ok(Report { address: body.address, incarnation: fields.decode_u128(&body.incarnation)?, view })

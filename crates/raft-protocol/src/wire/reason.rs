@@ -4,7 +4,7 @@ use raft_core::Index;
 
 use super::WireError;
 use super::body::{Empty, Fields};
-use crate::request::{Outcome, Reason, Refusal};
+use crate::request::{InitObstacle, Outcome, Reason, Refusal};
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct RefusalBody {
@@ -17,7 +17,7 @@ pub(super) struct RefusalBody {
     #[prost(
         oneof = "ReasonBody",
         tags = "10, 11, 12, 13, 14, 15, 16, 17, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, \
-                31, 32, 33, 40, 41, 42, 43, 44"
+                31, 32, 33, 40, 41, 42, 43, 44, 50, 51, 52"
     )]
     reason: Option<ReasonBody>,
 }
@@ -82,6 +82,12 @@ pub(super) enum ReasonBody {
     HasData(String),
     #[prost(string, tag = "44")]
     Denied(String),
+    #[prost(message, tag = "50")]
+    HasCluster(Empty),
+    #[prost(message, tag = "51")]
+    Joining(Empty),
+    #[prost(string, tag = "52")]
+    Claimed(String),
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -188,6 +194,9 @@ impl From<&Reason> for ReasonBody {
             Reason::HostlessCluster { address } => Self::HostlessCluster(address.clone()),
             Reason::Removed { at } => Self::Removed(at.0),
             Reason::NotReady => Self::NotReady(Empty {}),
+            Reason::CannotInit(InitObstacle::HasCluster) => Self::HasCluster(Empty {}),
+            Reason::CannotInit(InitObstacle::Joining) => Self::Joining(Empty {}),
+            Reason::CannotInit(InitObstacle::Claimed { by }) => Self::Claimed(by.clone()),
             Reason::Invalid(what) => Self::Invalid(what.clone()),
             Reason::ShuttingDown => Self::ShuttingDown(Empty {}),
         }
@@ -232,6 +241,9 @@ impl ReasonBody {
                 Reason::Removed { at }
             }
             Self::NotReady(Empty {}) => Reason::NotReady,
+            Self::HasCluster(Empty {}) => Reason::CannotInit(InitObstacle::HasCluster),
+            Self::Joining(Empty {}) => Reason::CannotInit(InitObstacle::Joining),
+            Self::Claimed(by) => Reason::CannotInit(InitObstacle::Claimed { by }),
             Self::Invalid(what) => Reason::Invalid(what),
             Self::ShuttingDown(Empty {}) => Reason::ShuttingDown,
         })

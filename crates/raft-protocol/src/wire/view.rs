@@ -8,7 +8,7 @@ use super::body::{Fields, LogIdBody, encode_u128};
 use super::peer::{MembershipStateBody, decode_membership_state};
 use super::vitals::VitalsBody;
 use crate::status::{
-    KnownMember, MemberRow, MembersView, NodeStatus, SnapshotTransfer, SnapshotsView,
+    AddressClaim, KnownMember, MemberRow, MembersView, NodeStatus, SnapshotTransfer, SnapshotsView,
 };
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -85,6 +85,22 @@ pub(super) struct StatusBody {
     newest_format: u32,
     #[prost(uint64, optional, tag = "18")]
     diverged_at: Option<u64>,
+    #[prost(bool, tag = "25")]
+    awaits_init: bool,
+    #[prost(message, repeated, tag = "26")]
+    claims: Vec<AddressClaimBody>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct AddressClaimBody {
+    #[prost(string, tag = "1")]
+    address: String,
+    #[prost(bytes = "bytes", tag = "2")]
+    cluster: Bytes,
+    #[prost(string, tag = "3")]
+    by: String,
+    #[prost(uint64, optional, tag = "4")]
+    member: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -213,7 +229,28 @@ impl From<&NodeStatus> for StatusBody {
             format: status.formats.0,
             newest_format: status.formats.1,
             diverged_at: status.diverged_at.map(|at| at.0),
+            awaits_init: status.awaits_init,
+            claims: status.claims.iter().map(AddressClaimBody::from).collect(),
         }
+    }
+}
+
+impl From<&AddressClaim> for AddressClaimBody {
+    fn from(claim: &AddressClaim) -> Self {
+        Self {
+            address: claim.address.clone(),
+            cluster: encode_u128(claim.cluster),
+            by: claim.by.clone(),
+            member: claim.member.map(|id| id.0),
+        }
+    }
+}
+
+impl AddressClaimBody {
+    fn validate(self, fields: Fields) -> Result<AddressClaim, WireError> {
+        let Self { address, cluster, by, member } = self;
+        let member = member.map(|id| fields.node_id(id)).transpose()?;
+        Ok(AddressClaim { address, cluster: fields.decode_u128(&cluster)?, by, member })
     }
 }
 
@@ -299,6 +336,12 @@ impl StatusBody {
             )?),
             formats: (self.format, self.newest_format),
             diverged_at: self.diverged_at.map(|at| fields.index(at)).transpose()?,
+            awaits_init: self.awaits_init,
+            claims: self
+                .claims
+                .into_iter()
+                .map(|claim| claim.validate(fields))
+                .collect::<Result<_, _>>()?,
         })
     }
 }

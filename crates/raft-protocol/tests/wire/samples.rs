@@ -9,7 +9,7 @@ use raft_core::{
     RequestId, RequestVote, Term, VoteRefusal, VoteResponse,
 };
 use raft_log::SnapshotInfo;
-use raft_protocol::bootstrap::{Formed, InitialMember, Report, View};
+use raft_protocol::bootstrap::{AddressUse, Formed, InitialMember, Report, View};
 use raft_protocol::diagnosis::{
     Asked, ChangeView, Diagnosis, PastRefusal, PeerView, RefusedItem, RefusedRequest,
     StateAtRefusal,
@@ -25,9 +25,9 @@ use raft_protocol::wire::{
     SnapshotAnswer, WireError,
 };
 use raft_protocol::{
-    Answer, Changed, ClientId, Consistency, KnownMember, MemberChange, MemberName, MemberRow,
-    MembersView, MembershipState, NodeStatus, ReadAnswer, Reason, Refusal, Reply, Request,
-    RequestName, WaitCondition, WriteResult,
+    AddressClaim, Answer, Changed, ClientId, Consistency, InitObstacle, KnownMember, MemberChange,
+    MemberName, MemberRow, MembersView, MembershipState, NodeStatus, ReadAnswer, Reason, Refusal,
+    Reply, Request, RequestName, WaitCondition, WriteResult,
 };
 
 /// The size of the smallest entry.
@@ -149,7 +149,10 @@ fn handshakes() -> Vec<(&'static str, Frame)> {
     let list = BTreeMap::from([(":9991".into(), Some(1)), (":9992".into(), None)]);
     let views = [
         View::Gathering { revision: 2, seen: 1, initial_members: list },
-        View::Formed(Formed { cluster: 0xc1, initial_members: initial_members() }),
+        View::Formed(
+            Formed { cluster: 0xc1, initial_members: initial_members() },
+            AddressUse { is_taken: true, at: Index(7) },
+        ),
         View::Joining,
     ];
     for view in views {
@@ -231,8 +234,9 @@ fn snapshots() -> Vec<(&'static str, Frame)> {
         let answer = Answer::Users(Box::new(users));
         frames.push(("reply", Frame::Reply { id: 1, reply: Reply { answer, forwarded_to: None } }));
     }
-    let answer = Answer::UpgradeFinished { format: 2 };
-    frames.push(("reply", Frame::Reply { id: 1, reply: Reply { answer, forwarded_to: None } }));
+    for answer in [Answer::UpgradeFinished { format: 2 }, Answer::Initialized { cluster: 0xc1 }] {
+        frames.push(("reply", Frame::Reply { id: 1, reply: Reply { answer, forwarded_to: None } }));
+    }
     let answer = Answer::Snapshot { at: LogId::new(9, 3), bytes: 1 << 20 };
     frames.push(("reply", Frame::Reply { id: 1, reply: Reply { answer, forwarded_to: None } }));
     frames
@@ -300,6 +304,7 @@ fn requests() -> Vec<(&'static str, Frame)> {
         vec![forward(0, 0, 0), forward(9, 0, 0), forward(9, 0xc1, 0), forward(9, 0, 7)];
     let requests = [
         Request::FinishUpgrade,
+        Request::Init,
         Request::Register { one_shot: true },
         write,
         Request::EndSession { session: 7 },
@@ -361,6 +366,9 @@ fn reasons() -> Vec<Reason> {
         Reason::HostlessCluster { address: text() },
         Reason::Removed { at: Index(7) },
         Reason::NotReady,
+        Reason::CannotInit(InitObstacle::HasCluster),
+        Reason::CannotInit(InitObstacle::Joining),
+        Reason::CannotInit(InitObstacle::Claimed { by: ":9991".into() }),
         Reason::Invalid("why".into()),
         Reason::ShuttingDown,
         Reason::Full { what: text() },
@@ -384,6 +392,13 @@ fn status() -> NodeStatus {
         version: "0.1.0".into(),
         formats: (2, 2),
         diverged_at: None,
+        awaits_init: false,
+        claims: vec![AddressClaim {
+            address: ":9990".into(),
+            cluster: 0xc2,
+            by: ":9991".into(),
+            member: Some(NodeId(1)),
+        }],
         vitals: Box::new(Vitals { syncs: 3, sync_buckets: vec![1, 2], ..Vitals::default() }),
         members: vec![KnownMember {
             id: Some(NodeId(1)),

@@ -161,6 +161,7 @@ impl Replica {
             Request::Status
             | Request::Recent { .. }
             | Request::Why
+            | Request::Init
             | Request::Read { .. }
             | Request::Snapshot => {}
             Request::Members => {

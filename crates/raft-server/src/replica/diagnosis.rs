@@ -7,7 +7,7 @@ use raft_core::{ChangeKind, NodeId, PeerStatus, RepeatedRefusal, SameKind, Time}
 use raft_protocol::diagnosis::{
     Asked, ChangeView, Diagnosis, PastRefusal, PeerView, RefusedItem, StateAtRefusal,
 };
-use raft_protocol::{Answer, Request};
+use raft_protocol::{Answer, InitObstacle, Reason, Refusal, Request};
 
 use super::{Chunk, Replica};
 
@@ -38,6 +38,7 @@ pub(super) const fn requested_operation(request: &Request) -> Asked {
         | Request::FinishUpgrade
         | Request::Administer { .. } => Asked::Change,
         Request::Members
+        | Request::Init
         | Request::Users { .. }
         | Request::Snapshot
         | Request::Status
@@ -103,6 +104,9 @@ impl Replica {
             }
             Request::Why => Answer::Why(Box::new(self.diagnosis(now))),
             Request::Status => Answer::Status(Box::new(self.status())),
+            Request::Init => {
+                Refusal::not_applied(Reason::CannotInit(InitObstacle::HasCluster)).into()
+            }
             _ => return None,
         })
     }

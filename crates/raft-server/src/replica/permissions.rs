@@ -43,6 +43,7 @@ impl Replica {
             | Request::Change { .. }
             | Request::Transfer { .. }
             | Request::FinishUpgrade
+            | Request::Init
             | Request::Administer { .. }
             | Request::Users { .. } => self.machine.check_administrator(origin.user),
         };

@@ -48,6 +48,8 @@ pub(super) fn status(replica: &Replica) -> NodeStatus {
         }),
         formats: (replica.machine.format(), replica.machine.newest_format()),
         diverged_at: replica.diverged_at,
+        awaits_init: false,
+        claims: Vec::new(),
     }
 }
 

@@ -21,6 +21,11 @@ pub struct DialId(pub u64);
 pub enum NoConnection {
     /// The connection was refused: no process listens at the address.
     Refused,
+    /// The server at the address has another secret, and says that it is a member of this cluster.
+    Denied {
+        /// Id of its cluster.
+        cluster: u128,
+    },
     /// Any other error.
     Failed(String),
 }

@@ -20,6 +20,12 @@ use crate::binding::ConnectionId;
 const PAUSE_MIN: u64 = 50;
 const PAUSE_MAX: u64 = 1000;
 
+/// Returns the milliseconds within which a running member dials a peer again: one attempt that
+/// times out, the longest pause, and time for the handshake.
+pub(super) const fn redial_time_max(election_timeout: u64) -> u64 {
+    election_timeout + 2 * PAUSE_MAX
+}
+
 /// Connections that this server opens to other servers: those under way, and those to keep.
 #[derive(Debug)]
 pub(super) struct Dials {
@@ -92,6 +98,8 @@ pub(super) enum DialOutcome {
     Welcomed { number: u64, connection: ConnectionId, hello: Box<Hello>, welcome: Welcome },
     /// The connection was refused: no process listens at the address.
     Refused { number: u64 },
+    /// The server at the address has another secret, and says that it is a member of this cluster.
+    Denied { number: u64, cluster: u128 },
     /// The server at the address refused the hello.
     Unwelcome { number: u64, refused: Box<HelloRefused> },
     /// A member accepts a snapshot on this connection, which belongs to the caller from now on.
@@ -378,11 +386,18 @@ impl Dials {
         match (purpose, why) {
             (DialPurpose::Keep(number), why) => {
                 self.pause_before_dial(now, number);
-                (why == NoConnection::Refused).then_some(DialOutcome::Refused { number })
+                match why {
+                    NoConnection::Refused => Some(DialOutcome::Refused { number }),
+                    NoConnection::Denied { cluster } => {
+                        Some(DialOutcome::Denied { number, cluster })
+                    }
+                    NoConnection::Failed(_) => None,
+                }
             }
             (DialPurpose::Meet { request, address }, why) => {
                 let error = match why {
                     NoConnection::Refused => "nobody listens there".into(),
+                    NoConnection::Denied { .. } => "it has another secret".into(),
                     NoConnection::Failed(error) => error,
                 };
                 let answer = Err(Reason::Unreachable { address: address.clone(), error });

@@ -1,11 +1,10 @@
-//! A server outside of a cluster. It creates a cluster with the other servers of its list, or
-//! waits to be added to one. Until then it answers clients only with its status.
+//! A server outside of a cluster. It creates a cluster with the other servers of its list or on
+//! request, or waits to be added to one. Until then it answers clients only with its status.
 
 use std::collections::BTreeMap;
 
 use raft_core::{NodeId, Time};
 use raft_log::{MemberIdentity, NodeState};
-use raft_protocol::MembershipState;
 use raft_protocol::bootstrap::{Formed, InitialMember};
 use raft_protocol::credential::Credential;
 use raft_protocol::format::FORMAT_OLDEST;
@@ -13,15 +12,18 @@ use raft_protocol::hello::{
     self, ExpectedIdentity, HandshakeState, Hello, PeerIdentity, Protocols, Role,
 };
 use raft_protocol::wire::{Admit, FRAME_BYTES_MAX, Frame};
+use raft_protocol::{AddressClaim, InitObstacle, MembershipState, UserId};
 
 use super::action::{Action, DialId, NoConnection, WriteStatus};
-use super::dials::{DialOutcome, Dials};
+use super::claims::Claims;
+use super::dials::{DialOutcome, Dials, redial_time_max};
 use super::{End, REPLY_BYTES_MAX, Settings};
 use crate::binding::ConnectionId;
 use crate::bootstrap::{Bootstrap, Obstacle, Output};
 use crate::notice::{Notice, Remedy};
 use crate::replica::Origin;
 
+mod init;
 mod status;
 
 /// Milliseconds before this server reports that it waits for others.
@@ -42,6 +44,12 @@ pub struct Joining {
     dials: Dials,
     /// Clusters of the members that this server dialled, by the members' place in the list.
     clusters: BTreeMap<u64, u128>,
+    pub(super) claims: Claims,
+    /// Time by which every running cluster with a member at this address has dialled it; `None`
+    /// once it has passed.
+    claims_due: Option<Time>,
+    /// A request to create a cluster, which waits for that time.
+    init: Option<Origin>,
     pub(super) actions: Vec<Action>,
     report_at: Time,
     reported: Option<Notice>,
@@ -66,7 +74,7 @@ struct OpenConnection {
 enum RemoteRole {
     /// Unknown: no hello has arrived yet.
     Stranger(Credential),
-    Client,
+    Client(UserId),
     /// An initial member, with its place in the list if this server dialled it.
     InitialMember(Option<u64>),
     Admission,
@@ -89,7 +97,8 @@ impl Joining {
             NodeState::New { .. } | NodeState::Member(_) => {
                 let initial_member =
                     InitialMember { address: own.address.clone(), incarnation: own.incarnation };
-                let list: Vec<String> = settings.cluster.iter().map(ToString::to_string).collect();
+                let list = if settings.needs_init() { &[] } else { &settings.cluster[..] };
+                let list: Vec<String> = list.iter().map(ToString::to_string).collect();
                 (MembershipState::New, Some(Bootstrap::new(initial_member, &list, &mut outputs)))
             }
         };
@@ -98,6 +107,9 @@ impl Joining {
         let dials = Dials::new(own_party, Vec::new(), formats, timeout, seed);
         let mut joining = Self {
             other_initial_member: other_initial_member(state, &own.address),
+            claims: Claims::new(own.clone(), timeout),
+            claims_due: Some(now + redial_time_max(timeout)),
+            init: None,
             settings,
             own,
             standing,
@@ -171,6 +183,7 @@ impl Joining {
             // Initial members are dialled until they answer, and no other servers are dialled.
             Some(
                 DialOutcome::Refused { .. }
+                | DialOutcome::Denied { .. }
                 | DialOutcome::Met { .. }
                 | DialOutcome::SnapshotPath { .. }
                 | DialOutcome::NoSnapshotPath { .. },
@@ -207,9 +220,9 @@ impl Joining {
             (RemoteRole::Stranger(credential), Frame::Hello(hello)) => {
                 self.hello_from(now, id, credential, &hello);
             }
-            (RemoteRole::Client, Frame::Request { id: request, request: body }) => {
-                let connection = id.0;
-                self.handle_request(Origin { connection, request, ..Origin::default() }, &body);
+            (RemoteRole::Client(user), Frame::Request { id: request, request: body }) => {
+                let origin = Origin { connection: id.0, request, user, ..Origin::default() };
+                self.handle_request(origin, &body);
             }
             (RemoteRole::InitialMember(_), Frame::Bootstrap(report)) => {
                 self.update_bootstrap(now, |bootstrap, out| {
@@ -237,14 +250,17 @@ impl Joining {
         let (party, frame) = match hello::check_hello(&known, credential, hello) {
             Ok(welcome) => {
                 let party = match hello.role {
-                    Role::Client => RemoteRole::Client,
+                    Role::Client => RemoteRole::Client(credential.user),
                     Role::InitialMember => RemoteRole::InitialMember(None),
                     Role::Admission => RemoteRole::Admission,
                     Role::Peer | Role::Snapshot => RemoteRole::Leaving,
                 };
                 (party, Frame::Welcome(welcome))
             }
-            Err(refused) => (RemoteRole::Leaving, Frame::Refused(refused)),
+            Err(refused) => {
+                self.claims.note_hello(now, credential, hello);
+                (RemoteRole::Leaving, Frame::Refused(refused))
+            }
         };
         self.push(id, &frame);
         self.actions.push(Action::AllowLargeFrames(id));
@@ -288,6 +304,7 @@ impl Joining {
     fn close(&mut self, now: Time, id: ConnectionId) {
         let Some(OpenConnection { party, .. }) = self.connections.remove(&id) else { return };
         self.actions.push(Action::Close(id));
+        self.init.take_if(|origin| origin.connection == id.0);
         if let RemoteRole::InitialMember(dialled) = party {
             if let Some(bootstrap) = &mut self.bootstrap {
                 bootstrap.handle_closed_connection(id);
@@ -377,6 +394,7 @@ impl Joining {
         }
         let is_stale = matches!(self.standing, MembershipState::Removed { at } if admit.at <= at);
         if admit.incarnation == self.own.incarnation && !is_stale {
+            self.refuse_waiting_init(InitObstacle::Joining);
             self.become_member(admit.cluster, admit.id, admit.initial_members);
         }
     }
@@ -408,9 +426,14 @@ impl Joining {
         for outcome in self.dials.handle_timeouts(now, &mut self.actions) {
             self.handle_dial_outcome(now, Some(outcome));
         }
+        self.claims.expire(now);
+        self.claims_due.take_if(|due| *due <= now);
+        self.continue_init();
+        if self.report_at <= now && self.end != Some(End::Member) {
+            self.report_waiting();
+        }
         if self.report_at <= now {
             self.report_at = now + REPORT_DELAY;
-            self.report_waiting();
             self.close_temporary_connections(now);
         }
         self.leave_at.take_if(|at| *at <= now);
@@ -435,6 +458,10 @@ impl Joining {
     /// Reports what this server waits for, if that has changed since the last report.
     fn report_waiting(&mut self) {
         let notice = match (&self.bootstrap, self.standing) {
+            // The servers of a list say themselves what is missing.
+            (Some(bootstrap), _) if bootstrap.addresses_to_dial().next().is_none() => {
+                self.lone_waiting_notice(bootstrap)
+            }
             (Some(bootstrap), _) => bootstrap.waiting_notice(),
             (None, MembershipState::Removed { at }) => Some(Notice::ChangeNeeded {
                 text: format!("removed from its cluster at index {at}; it can be added again"),
@@ -452,6 +479,29 @@ impl Joining {
         }
     }
 
+    /// Returns what a new server waits for that knows no other server.
+    fn lone_waiting_notice(&self, bootstrap: &Bootstrap) -> Option<Notice> {
+        let address = self.own.address.clone();
+        match self.claims.iter().min_by_key(|claim| claim.member.is_none()) {
+            Some(AddressClaim { member: Some(id), by, .. }) => Some(Notice::ChangeNeeded {
+                text: format!(
+                    "waiting to be replaced: {by} looks for its member {id} at this address, and \
+                     this server does not have the data of {id}"
+                ),
+                remedy: Remedy {
+                    replaces: Some(id.to_string()),
+                    address,
+                    member: Some(by.clone()),
+                },
+            }),
+            Some(AddressClaim { by, .. }) => Some(Notice::LacksSecret { by: by.clone() }),
+            None if self.awaits_init() => Some(Notice::AwaitsInit { address }),
+            // It is not known yet if this server is to be added, or replaces a member.
+            None if self.claims_due.is_some() => None,
+            None => bootstrap.waiting_notice(),
+        }
+    }
+
     /// Closes inbound connections whose other end never said hello, or does not hang up.
     fn close_temporary_connections(&mut self, now: Time) {
         let patience = self.settings.idle_connection_timeout();
@@ -459,7 +509,7 @@ impl Joining {
             RemoteRole::Stranger(_) | RemoteRole::Admission | RemoteRole::Leaving => {
                 now - connection.since >= patience
             }
-            RemoteRole::Client | RemoteRole::InitialMember(_) => false,
+            RemoteRole::Client(_) | RemoteRole::InitialMember(_) => false,
         };
         let late = self
             .connections

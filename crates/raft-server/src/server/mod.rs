@@ -7,6 +7,7 @@
 //! order. `Node` does this with real sockets, the simulator with simulated ones.
 
 mod action;
+mod claims;
 mod dials;
 mod joining;
 mod member;
@@ -38,7 +39,10 @@ const TEMPORARY_TIMEOUT_MIN: u64 = 1000;
 pub struct Settings {
     /// Own address, as other members dial it.
     pub address: Address,
-    /// Initial members as given with `-c`; empty for a server that waits to be added.
+    /// Address at which the server listens, if it differs from `address`.
+    pub bind: Option<Address>,
+    /// Initial members as given with `-c`; empty for a server that waits to be added. See
+    /// [`Self::needs_init`] for a list of one.
     pub cluster: Vec<Address>,
     /// Election timeout T, in milliseconds.
     pub election_timeout: u64,
@@ -90,6 +94,19 @@ pub enum Server {
 }
 
 impl Settings {
+    /// Returns `true` if a server with an empty data directory waits for [`Request::Init`] before
+    /// it creates its cluster: it is the only initial member, and other machines can reach it.
+    ///
+    /// Such a server cannot tell its first start from one after the loss of its disk, and no other
+    /// initial member can tell it. Its cluster may have grown, and still run on other machines. A
+    /// server on loopback has never had a peer there.
+    #[must_use]
+    pub fn needs_init(&self) -> bool {
+        let is_alone = matches!(&self.cluster[..], [only] if only.is_same_address(&self.address));
+        let is_local = self.address.is_loopback() && self.bind.iter().all(Address::is_loopback);
+        is_alone && !is_local
+    }
+
     /// Returns the milliseconds after which an inbound connection is closed if it belongs to
     /// neither a client nor a member. Such sockets must not pile up.
     const fn idle_connection_timeout(&self) -> u64 {
@@ -160,6 +177,16 @@ impl Server {
             }
             Self::Member(member) => member.handle_inbound_connection(now, connection, credential),
         }
+    }
+
+    /// Handles an inbound connection that was denied because the other end has another secret. It
+    /// came from the IP address `from`, and said that it is a member of `cluster`.
+    pub fn handle_denied_member(&mut self, now: Time, cluster: u128, from: String) {
+        let claims = match self {
+            Self::Joining(joining) => &mut joining.claims,
+            Self::Member(member) => &mut member.claims,
+        };
+        claims.note_denied_member(now, cluster, from);
     }
 
     /// Handles the result of an attempt to connect to another server.

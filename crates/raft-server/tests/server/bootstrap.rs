@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use raft_core::Random;
-use raft_protocol::bootstrap::{Formed, InitialMember, Report, View};
+use raft_protocol::bootstrap::{AddressUse, Formed, InitialMember, Report, View};
 use raft_server::binding::ConnectionId;
 use raft_server::bootstrap::{Bootstrap, Obstacle, Output, cluster_id};
 use raft_server::notice::{Notice, Remedy};
@@ -46,7 +46,7 @@ fn formed_bootstrap(own: InitialMember, formed: Formed) -> Bootstrap {
     let (address, incarnation) = ("another member".to_owned(), 0);
     let member = InitialMember { address: address.clone(), incarnation };
     bootstrap.handle_connection(connection, member, &mut out);
-    let report = Report { address, incarnation, view: View::Formed(formed) };
+    let report = Report { address, incarnation, view: View::Formed(formed, AddressUse::default()) };
     bootstrap.handle_report(connection, report, &mut out);
     bootstrap.handle_closed_connection(connection);
     bootstrap
@@ -402,7 +402,7 @@ fn a_server_with_a_lost_directory_cannot_vote_and_asks_to_be_replaced() {
     };
     let text = "waiting to be replaced".into();
     assert_eq!(waiting, Some(Notice::ChangeNeeded { text, remedy: remedy.clone() }));
-    let text = "the cluster of :9990 was created with another data directory at :9991: this server \
+    let text = "the cluster of :9990 has a member with another data directory at :9991: this server \
                 does not vote, because it does not have the data of that directory; start it with \
                 that directory, or, if that is lost, replace the member";
     let obstacle = network.servers[":9991"].obstacles.first().expect("an obstacle");
@@ -444,7 +444,7 @@ fn a_server_outside_the_list_asks_to_be_added() {
     network.start(":9990");
     network.connect_all();
     assert_eq!(network.formed_count(), 1);
-    assert!(matches!(network.servers[":9993"].obstacles[..], [Obstacle::NotInitialMember { .. }]));
+    assert!(matches!(network.servers[":9993"].obstacles[..], [Obstacle::NotMember { .. }]));
 }
 
 #[test]
@@ -457,7 +457,10 @@ fn a_member_with_a_wrong_hash_is_ignored() {
     bootstrap.handle_connection(ConnectionId(1), peer.clone(), &mut out);
     out.clear();
     let initial_members = vec![own, peer.clone()];
-    let view = View::Formed(Formed { cluster: cluster_id(&initial_members) + 1, initial_members });
+    let view = View::Formed(
+        Formed { cluster: cluster_id(&initial_members) + 1, initial_members },
+        AddressUse::default(),
+    );
     let report = Report { address: peer.address, incarnation: peer.incarnation, view };
     bootstrap.handle_report(ConnectionId(1), report, &mut out);
     assert_eq!(out, [Output::Obstacle(Obstacle::WrongHash { member: ":9991".into() })]);

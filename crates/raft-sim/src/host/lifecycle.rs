@@ -196,6 +196,7 @@ impl Process {
     ) -> Result<Self, OpenError> {
         let settings = Settings {
             address: host.address.parse().expect("an address"),
+            bind: host.is_reachable.then(|| "0.0.0.0:1".parse().expect("an address")),
             cluster: host.cluster.clone(),
             election_timeout: world.settings.t,
             newest_format: host.newest_format,

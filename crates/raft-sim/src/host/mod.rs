@@ -18,7 +18,7 @@ use raft_protocol::format::{FORMAT_OLDEST, newest_format};
 use raft_protocol::{Address, Request};
 use raft_server::binding::ConnectionId;
 use raft_server::replica::{Chunk, MachineJob, Origin};
-use raft_server::server::{Action, Member, Server};
+use raft_server::server::{Action, LOCAL, Member, Server};
 use raft_server::snapshots::{SnapshotDone, SnapshotJob};
 use raft_store::{COMMANDS_VERSION, Messages};
 
@@ -45,6 +45,8 @@ pub struct Host {
     /// Addresses of the initial members, with which the server is started. A server that joins
     /// later may have none.
     cluster: Vec<Address>,
+    /// `true` if the server listens on all addresses, so that other machines can reach it.
+    pub(crate) is_reachable: bool,
     /// `true` if the server is started with `--moved`, and with the new addresses of all members.
     pub(crate) moved: bool,
     /// Its disk.
@@ -140,6 +142,7 @@ impl Host {
             index,
             address: address(index),
             cluster,
+            is_reachable: false,
             moved: false,
             sim_disk: SimulatedDisk::new(seed),
             process: None,
@@ -255,9 +258,24 @@ impl Host {
         match process {
             Ok(process) => {
                 self.process = Some(process);
+                self.request_first_cluster(world);
                 self.handle_process_end(world);
             }
             Err(error) => self.handle_failed_start(world, &error),
+        }
+    }
+
+    /// Acts as the operator who runs `raft init` at the first server, again after each crash, until
+    /// the cluster exists.
+    fn request_first_cluster(&mut self, world: &mut World) {
+        if self.index == 0
+            && self.is_reachable
+            && self.member().is_none()
+            && !world.checkers.was_member(0)
+        {
+            let origin = Origin { connection: LOCAL, request: 1, ..Origin::default() };
+            self.deliver_input(world, Incoming::Request(Box::new((origin, Request::Init))));
+            world.checkers.probe("init requested");
         }
     }
 

@@ -129,7 +129,7 @@ impl Observer {
             Answer::Written { .. } => self.count_probe(Probe::Written),
             Answer::SessionEnded => self.count_probe(Probe::SessionEnded),
             Answer::Members(_) => self.count_probe(Probe::MembersAsked),
-            Answer::Users(_) => {}
+            Answer::Users(_) | Answer::Initialized { .. } => {}
             Answer::Read(ReadAnswer { stale: false, .. }) => self.count_probe(Probe::ReadConfirmed),
             Answer::Read(ReadAnswer { stale: true, .. }) => self.count_probe(Probe::ReadLocally),
             Answer::Snapshot { .. } => self.count_probe(Probe::SnapshotAsked),
@@ -190,6 +190,7 @@ impl Observer {
             | Reason::TooLarge { .. }
             | Reason::HostlessCluster { .. }
             | Reason::HasData { .. }
+            | Reason::CannotInit(_)
             | Reason::Denied { .. }
             | Reason::Invalid(_) => return,
         });

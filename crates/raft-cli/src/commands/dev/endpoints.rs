@@ -1,10 +1,10 @@
 //! Default endpoints of clients: the servers of the local cluster that was started last, or else those
-//! of the cluster that `raft login` was used for, or those on the ports 9990 to 9992.
+//! of the cluster that `raft login` was used for, or those of this machine on the ports 9990 to 9992.
 //!
 //! The process that runs a local cluster lists its servers in a file next to its control socket.
 //! The list is valid as long as a process listens on the socket.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{TcpStream, ToSocketAddrs};
 use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
@@ -13,8 +13,8 @@ use raft_protocol::Address;
 
 use super::control;
 use crate::args::addresses;
-use crate::secret;
 use crate::select::join_addresses;
+use crate::{machine, secret};
 
 /// Ports that the documentation uses for servers started by hand.
 const PORTS: [u16; 3] = [9990, 9991, 9992];
@@ -34,7 +34,7 @@ pub(in crate::commands) fn default_endpoints(secret_file: Option<&Path>) -> Vec<
         .iter()
         .find_map(|(socket, _)| listed(socket))
         .or_else(|| secret::known_endpoints(secret_file))
-        .unwrap_or_else(|| listening_default_ports(is_listening))
+        .unwrap_or_else(|| listening_servers(&machine::hostname(), is_listening))
 }
 
 /// Writes the servers' addresses to a file next to the cluster's control socket, where clients find
@@ -52,17 +52,22 @@ pub(super) fn remove_socket_and_endpoints(socket: &Path) {
     let _ = fs::remove_file(socket);
 }
 
-/// Returns those default ports on which a server listens. If there is none, returns all of them,
-/// because a server may be about to start.
-fn listening_default_ports(listens: impl Fn(u16) -> bool) -> Vec<Address> {
-    let found: Vec<u16> = PORTS.into_iter().filter(|port| listens(*port)).collect();
-    let ports = if found.is_empty() { PORTS.to_vec() } else { found };
-    ports.into_iter().map(Address::local).collect()
+/// Returns those default ports on which a server listens, or else the server at the name of this
+/// machine. If there is none, returns all default ports, because a server may be about to start.
+fn listening_servers(hostname: &str, listens: impl Fn(&Address) -> bool) -> Vec<Address> {
+    let local = PORTS.map(Address::local);
+    let found: Vec<Address> = local.iter().filter(|address| listens(address)).cloned().collect();
+    if !found.is_empty() {
+        return found;
+    }
+    let named = format!("{hostname}:{}", PORTS[0]).parse().ok().filter(listens);
+    named.map_or_else(|| local.to_vec(), |address| vec![address])
 }
 
-fn is_listening(port: u16) -> bool {
-    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    TcpStream::connect_timeout(&address, CONNECT_MAX).is_ok()
+fn is_listening(address: &Address) -> bool {
+    let sockets = (address.host().unwrap_or("127.0.0.1"), address.port()).to_socket_addrs();
+    let mut sockets = sockets.into_iter().flatten();
+    sockets.any(|socket| TcpStream::connect_timeout(&socket, CONNECT_MAX).is_ok())
 }
 
 #[cfg(test)]
@@ -71,12 +76,13 @@ mod tests {
 
     #[test]
     fn of_the_usual_ports_those_with_a_server_are_asked() {
-        let text = |listening: &[u16]| {
-            join_addresses(&listening_default_ports(|port| listening.contains(&port)))
+        let text = |listening: &[&str]| {
+            join_addresses(&listening_servers("b", |at| listening.contains(&&*at.to_string())))
         };
         assert_eq!(text(&[]), ":9990,:9991,:9992");
-        assert_eq!(text(&[9990]), ":9990");
-        assert_eq!(text(&[9991, 9992, 9993]), ":9991,:9992");
+        assert_eq!(text(&[":9990", "b:9990"]), ":9990");
+        assert_eq!(text(&["b:9990"]), "b:9990");
+        assert_eq!(text(&[":9991", ":9992", ":9993"]), ":9991,:9992");
     }
 
     #[test]

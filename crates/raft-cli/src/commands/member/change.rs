@@ -15,6 +15,7 @@ use crate::commands::status::survey;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::output::Printer;
+use crate::select::join_addresses;
 
 const GOES_ON: &str =
     "interrupted: the cluster continues the change; for its state: raft member list";
@@ -74,6 +75,18 @@ fn change_failed_problem(
     match (error.outcome, &error.reason) {
         (Outcome::NotApplied, Some(Reason::Unreachable { address, error })) => {
             unreachable_server_problem(address, error, members)
+        }
+        (Outcome::NotApplied, Some(Reason::AddressTaken { address }))
+            if let MemberJob::Replace { old, .. } = job
+                && let Ok(old) = old.find(members) =>
+        {
+            // A server that was started with a ticket has joined by itself.
+            ask.problem(error, job.effect_participle()).hint(format!(
+                "{address} is a member already; remove the old one: raft member remove '{}' \
+                 --endpoints '{}'",
+                old.address,
+                join_addresses(&ask.endpoints)
+            ))
         }
         _ => ask.problem(error, job.effect_participle()),
     }

@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raft_protocol::{Address, MemberRow, MembersView, MembershipState, NodeStatus};
+use raft_protocol::{Address, MemberRow, MembersView, MembershipState, NodeStatus, Reason};
 use serde_json::{Value, json};
 
 use super::change::{MemberJob, unreachable_server_problem};
 use crate::commands::ask::Ask;
-use crate::errors::Problem;
+use crate::errors::{Problem, READ};
 use crate::exit::Exit;
 use crate::output::{Printer, Table};
 
@@ -71,8 +71,10 @@ fn check_new_server(ask: &Ask, address: &Address, members: &MembersView) -> Resu
     let timeout = Some(ask.timeout.map_or(PATIENCE, |timeout| timeout.min(PATIENCE)));
     let itself = Ask { endpoints: vec![address.clone()], timeout };
     let status = itself.client_without_notices()?.status().wait();
-    let status = status
-        .map_err(|_| unreachable_server_problem(&address.to_string(), "no answer", members))?;
+    let status = status.map_err(|error| match error.reason {
+        Some(Reason::Denied { .. }) => itself.problem(&error, READ),
+        _ => unreachable_server_problem(&address.to_string(), "no answer", members),
+    })?;
     check_can_be_added(&status, members).map_err(|what| {
         Problem::new(Exit::Refused, format!("{address} {what}"))
             .hint("start it there with an empty data directory (--data-dir)")

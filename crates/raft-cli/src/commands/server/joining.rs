@@ -1,17 +1,19 @@
-//! Joins a cluster with a ticket, which the first server of a new cluster creates.
+//! Joins a cluster with a ticket, and provides the secret of a new server.
 
 use std::io::{self, ErrorKind};
-use std::thread;
+use std::path::Path;
 use std::time::Duration;
+use std::{iter, thread};
 
 use raft_node::client::{Client, ClientOptions, redeem_ticket};
-use raft_node::{Node, Secret};
+use raft_node::{Leadership, Node, Secret, block_on};
 use raft_protocol::{Address, MembershipState};
 use raft_store::Store;
 
 use super::notices::Notices;
+use super::unused_secret::UnusedSecret;
 use super::{ServerOptions, thread_problem};
-use crate::commands::ticket::{TICKET_VALID, Ticket, ticket_problem, wait_for};
+use crate::commands::ticket::{Ticket, ticket_problem, wait_for};
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::secret;
@@ -35,40 +37,73 @@ pub(super) fn select_address(ticket: &Ticket, listen: &Address) -> Result<Select
     Ok(Selection::Joiner(listen.clone()))
 }
 
-/// Returns `true` if a new server with these options creates a cluster that other machines can reach.
-pub(super) fn creates_reachable_cluster(options: &ServerOptions) -> bool {
-    let open = options.tuning.bind.as_ref().unwrap_or(&options.listen);
-    let is_alone = options.cluster.is_none() && options.join.is_none();
-    is_alone && !options.tuning.insecure && !open.is_loopback()
+/// Returns `true` if these options name no other server.
+pub(super) const fn is_alone(options: &ServerOptions) -> bool {
+    options.cluster.is_none() && options.join.is_none()
 }
 
-/// Loads the secret of the cluster. A new server first gets it with its ticket, or creates it for a new
-/// cluster.
+/// Returns `true` if other machines may reach a server with these options.
+pub(super) fn is_reachable(options: &ServerOptions) -> bool {
+    !options.tuning.bind.iter().chain([&options.listen]).all(Address::is_loopback)
+}
+
+/// Loads the secret of the cluster. A server without one first gets it with its ticket, or creates it if it
+/// may become the first server of a cluster. Returns the secret if no cluster uses it yet.
 pub(super) fn prepare_secret(
     options: &ServerOptions,
     is_new: bool,
     notices: &Notices,
-) -> Result<(), Problem> {
+) -> Result<Option<UnusedSecret>, Problem> {
     let named = options.secret_file.as_deref();
-    let is_set = secret::is_set(named);
-    let text = match &options.join {
-        Some(ticket) if is_new => use_ticket(ticket, is_set, notices)?,
-        None if is_new && !is_set && creates_reachable_cluster(options) => Some(Secret::create()),
-        _ => None,
-    };
-    if let Some(text) = text {
-        let file = secret::file_to_create(named)?;
-        if !is_set {
-            let created = secret::create_file(&file, &text);
-            created.map_err(|error| secret::creation_problem(&file, &error))?;
-            notices.note(format!("the secret of the cluster is now in {}", file.display()));
-        } else if Secret::parse(&text).ok() != Some(secret::find(named)?) {
-            let what = "this user has the secret of another cluster than that of the ticket";
-            return Err(Problem::new(Exit::Identity, what)
-                .hint("choose another file for the secret of this one: --secret-file FILE"));
+    let mut unused = UnusedSecret::find(named);
+    let is_set = secret::is_set(named) && unused.is_none();
+    let may_be_first = is_alone(options) && is_reachable(options) && !options.tuning.insecure;
+    if let Some(ticket) = options.join.as_ref().filter(|_| is_new || !is_set) {
+        if let Some(text) = use_ticket(ticket, is_set, notices)? {
+            unused.take().map(UnusedSecret::discard).transpose()?;
+            store_secret(&text, named, notices)?;
         }
+    } else if is_new && may_be_first && !secret::is_set(named) {
+        let file = secret::file_to_create(named)?;
+        unused = Some(UnusedSecret::create(file.clone())?);
+        notices.note(format!("created a secret in {}", file.display()));
     }
-    secret::load(named)
+    secret::load(named)?;
+    Ok(unused)
+}
+
+/// Stores the secret that a ticket gave, unless this user has it already.
+fn store_secret(text: &str, named: Option<&Path>, notices: &Notices) -> Result<(), Problem> {
+    if !secret::is_set(named) {
+        let file = secret::file_to_create(named)?;
+        secret::create_file(&file, text)
+            .map_err(|error| secret::creation_problem(&file, &error))?;
+        notices.note(format!("the secret of the cluster is now in {}", file.display()));
+    } else if Secret::parse(text).ok() != Some(secret::find(named)?) {
+        let what = "this user has the secret of another cluster than that of the ticket";
+        return Err(Problem::new(Exit::Identity, what)
+            .hint("choose another file for the secret of this one: --secret-file FILE"));
+    }
+    Ok(())
+}
+
+/// Marks the secret as that of a cluster, as soon as the node knows a leader.
+pub(super) fn keep_secret_once_member(
+    node: &Node<Store>,
+    secret: UnusedSecret,
+    notices: Notices,
+) -> Result<(), Problem> {
+    let mut changes = node.leadership();
+    let wait = move || {
+        let mut changes = iter::from_fn(|| block_on(changes.next()));
+        if changes.any(|leadership| leadership != Leadership::Unknown)
+            && let Err(error) = secret.keep()
+        {
+            notices.note(format!("warning: the secret is still marked as unused: {error}"));
+        }
+    };
+    let spawned = thread::Builder::new().name("secret".into()).spawn(wait);
+    spawned.map(drop).map_err(|error| thread_problem(&error))
 }
 
 /// Uses a ticket, as soon as its server can be reached. Returns the secret of the cluster; `None` if the
@@ -95,17 +130,6 @@ fn use_ticket(ticket: &Ticket, is_set: bool, notices: &Notices) -> Result<Option
             Err(_) => {}
         }
         thread::sleep(RETRY);
-    }
-}
-
-/// Notes the command with which others can join a new cluster.
-pub(super) fn offer_ticket(node: &Node<Store>, own: &Address, notices: &Notices) {
-    if let Some(ticket) = node.create_ticket(2, TICKET_VALID) {
-        notices.note(format!(
-            "to add two servers within an hour, run on each: RAFT_JOIN='{ticket}' raft server \
-             --listen HOST:{}",
-            own.port()
-        ));
     }
 }
 

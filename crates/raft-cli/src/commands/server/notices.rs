@@ -13,7 +13,7 @@ use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Metadata, Subscriber};
 
-use crate::errors::{Problem, add_command, replace_command};
+use crate::errors::{HOW_TO_JOIN, Problem, add_command, init_or_join, replace_command};
 use crate::exit::Exit;
 use crate::output::Printer;
 
@@ -138,6 +138,12 @@ impl EventFields {
         let message = get("message").unwrap_or_default();
         if let Some(bind) = get("bind") {
             return format!("warning: {message}: --bind {bind}");
+        }
+        if let Some(address) = get("init") {
+            return format!("{message}: {}", init_or_join(address));
+        }
+        if get("needs_secret").is_some() {
+            return format!("{message}: {HOW_TO_JOIN}");
         }
         let Some(address) = get("address") else { return message.to_owned() };
         let member = get("member").unwrap_or("ADDRESS");

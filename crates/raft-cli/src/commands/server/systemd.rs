@@ -73,6 +73,7 @@ fn describe_role(status: &NodeStatus) -> String {
     let id = match (status.standing, status.id) {
         (MembershipState::Member, Some(id)) => id,
         (MembershipState::Removed { .. }, _) => return "removed from its cluster".into(),
+        _ if status.awaits_init => return "waiting to join a cluster, or for raft init".into(),
         _ => return "waiting to become a member of a cluster".into(),
     };
     let role = match &status.leader {

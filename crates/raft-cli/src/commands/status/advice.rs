@@ -6,7 +6,24 @@ use raft_protocol::{MembershipState, NodeId, NodeStatus};
 use super::missing_leader::join_words;
 use super::report::{IssueKind, ServerRow, StatusReport, VotingRights};
 use crate::commands::recover;
-use crate::errors::add_command;
+use crate::errors::{add_command, init_or_join};
+
+/// Next step if two clusters claim one address.
+pub(super) const END_ONE_CLUSTER: &str = "decide which cluster has the right data, and stop all \
+    servers of the other one now. Keep their directories, start them with empty ones, and run raft \
+    status again";
+
+/// Returns the next step if servers deny access. `is_answered` is `true` if others allow it.
+pub(super) fn hint_after_denial(is_answered: bool) -> String {
+    let login = "log in: run raft ticket on the machine of a server, then raft login TICKET here. \
+                 Or use a login with more rights";
+    match is_answered {
+        true => format!(
+            "{login}. If the login is right, those servers have another secret: read their output"
+        ),
+        false => login.into(),
+    }
+}
 
 /// Returns the member that should receive a membership change: the leader if it answers, otherwise
 /// another member that answers. Returns `None` without a majority, because then no change is
@@ -39,6 +56,11 @@ pub(super) fn first_step_hint(report: &StatusReport) -> Option<String> {
     }
     let outside = |row: &&ServerRow| has(row, IssueKind::New) || has(row, IssueKind::Removed);
     let row = rows.iter().find(outside)?;
+    if cluster.is_none() && row.answer.as_ref().is_ok_and(|status| status.awaits_init) {
+        // Another of these servers may belong to a cluster that exists.
+        let is_claimed = rows.iter().any(|row| has(&row, IssueKind::Foreign));
+        return (!is_claimed).then(|| init_or_join(&row.address));
+    }
     Some(format!("to add {}: {}", row.address, add_command(&row.address, contact?)))
 }
 

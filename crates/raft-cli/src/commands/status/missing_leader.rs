@@ -14,6 +14,11 @@ pub(in crate::commands) fn explain_missing_majority(
     rows: &[ServerRow],
     cluster: Option<u128>,
 ) -> Option<String> {
+    let denied: Vec<&ServerRow> = rows.iter().filter(|row| row.is_denied()).collect();
+    if !denied.is_empty() {
+        let by = join_names(&denied);
+        return Some(format!("the state of the cluster is unknown: access denied by {by}"));
+    }
     if rows.iter().all(|row| row.answer.is_err()) {
         return Some("no leader is known: no server answers".into());
     }
@@ -94,6 +99,9 @@ fn describe_no_cluster(rows: &[ServerRow]) -> String {
         row.answer.as_ref().is_ok_and(|status| status.standing == MembershipState::New)
     };
     let all: Vec<&ServerRow> = initial_members().collect();
+    if rows.iter().any(|row| row.answer.as_ref().is_ok_and(|status| status.awaits_init)) {
+        return "no cluster: the servers that answer wait to join one, or for raft init".into();
+    }
     if all.is_empty() {
         return "no cluster: the servers that answer wait to be added to one, or were removed from \
                 it"
@@ -108,7 +116,7 @@ fn describe_no_cluster(rows: &[ServerRow]) -> String {
     }
 }
 
-fn join_names(rows: &[&ServerRow]) -> String {
+pub(super) fn join_names(rows: &[&ServerRow]) -> String {
     join_words(&rows.iter().map(|row| row.address.as_str()).collect::<Vec<_>>())
 }
 

@@ -1,14 +1,14 @@
 //! Status report of a cluster, derived from its members' answers. Sends no requests.
 
-use raft_protocol::vitals::NO_LEADER;
+use raft_protocol::vitals::{NO_LEADER, TWO_CLUSTERS};
 use raft_protocol::{KnownMember, MembershipState, NodeId, NodeStatus};
 
 use super::advice;
-use super::missing_leader::explain_missing_leader;
-use super::survey::{self, SurveyedServer};
+use super::missing_leader::{explain_missing_leader, join_names};
+use super::survey::{self, NoAnswer, SurveyedServer};
 use super::view::describe_incoming_snapshot;
 use crate::args::address;
-use crate::errors::{Problem, replace_command};
+use crate::errors::{HOW_TO_JOIN, Problem, replace_command};
 use crate::exit::Exit;
 
 /// Number of missing entries above which a member is reported as behind.
@@ -33,7 +33,7 @@ pub(in crate::commands) struct ServerRow {
     pub(in crate::commands) address: String,
     /// Voting rights by the cluster's configuration; `None` if the server is not in it.
     pub(in crate::commands) voter: Option<VotingRights>,
-    pub(in crate::commands) answer: Result<NodeStatus, String>,
+    pub(in crate::commands) answer: Result<NodeStatus, NoAnswer>,
     /// Committed entries that are not yet durable on this member.
     pub(in crate::commands) lag: Option<u64>,
     pub(in crate::commands) issues: Vec<ServerIssue>,
@@ -62,6 +62,8 @@ pub(in crate::commands) struct ServerIssue {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::commands) enum IssueKind {
     Silent,
+    Denied,
+    TwoClusters,
     New,
     Removed,
     Foreign,
@@ -85,7 +87,7 @@ impl StatusReport {
                 place.or_else(|| seen.iter().position(|seen| is_same_address(seen, &member)));
             let answer = match place {
                 Some(place) => seen.remove(place).answer,
-                None => Err("not asked".into()),
+                None => Err(NoAnswer::silence("not asked")),
             };
             let mut row = ServerRow::new(member.address.clone(), answer);
             (row.id, row.voter) = (member.id, Some(VotingRights::of(&member)));
@@ -124,6 +126,9 @@ impl StatusReport {
         if self.has_no_problem() {
             return None;
         }
+        if let Some(problem) = self.overriding_problem() {
+            return Some(problem);
+        }
         let ill = self.rows.iter().filter(|row| !row.issues.is_empty()).count();
         let what = match (&self.why, ill) {
             (Some(_), _) => "the cluster has no leader".into(),
@@ -134,10 +139,35 @@ impl StatusReport {
         problem.hint = advice::first_step_hint(self);
         Some(problem)
     }
+
+    /// Returns the problem that makes everything else in the report doubtful, if there is one: two
+    /// clusters, or servers whose state is unknown to this client.
+    pub(in crate::commands) fn overriding_problem(&self) -> Option<Problem> {
+        let mut issues = self.rows.iter().flat_map(|row| &row.issues);
+        if issues.any(|issue| issue.kind == IssueKind::TwoClusters) {
+            let what = "two clusters claim one address, and both may accept writes";
+            return Some(Problem::failed_check(Exit::NotFound, what).hint(advice::END_ONE_CLUSTER));
+        }
+        let denied: Vec<&ServerRow> = self.rows.iter().filter(|row| row.is_denied()).collect();
+        let is_answered = self.rows.iter().any(|row| row.answer.is_ok());
+        if !denied.is_empty() {
+            let what = format!("access denied by {}", join_names(&denied));
+            let hint = advice::hint_after_denial(is_answered);
+            return Some(Problem::failed_check(Exit::Denied, what).hint(hint));
+        }
+        let what = match self.cluster {
+            None if is_answered => "there is no cluster yet",
+            None => "no server answers",
+            Some(_) => return None,
+        };
+        let mut problem = Problem::failed_check(Exit::NotFound, what);
+        problem.hint = advice::first_step_hint(self);
+        Some(problem)
+    }
 }
 
 impl ServerRow {
-    fn new(address: String, answer: Result<NodeStatus, String>) -> Self {
+    fn new(address: String, answer: Result<NodeStatus, NoAnswer>) -> Self {
         let id = answer.as_ref().ok().and_then(|status| status.id);
         Self { id, address, voter: None, answer, lag: None, issues: Vec::new() }
     }
@@ -158,19 +188,31 @@ impl ServerRow {
         self.answer.as_ref().is_ok_and(member)
     }
 
+    /// Returns `true` if the server runs, and does not let this client in.
+    pub(in crate::commands) fn is_denied(&self) -> bool {
+        self.answer.as_ref().is_err_and(|error| error.is_denied)
+    }
+
     fn find_issues(&mut self, cluster: Option<u128>, commit: Option<u64>, contact: Option<&str>) {
         let status = match &self.answer {
             Ok(status) => status,
             Err(error) => {
-                let text = format!("no answer ({error})");
-                self.issues = vec![ServerIssue::new(IssueKind::Silent, "no answer", text)];
+                let (kind, short) = match error.is_denied {
+                    true => (IssueKind::Denied, "access denied"),
+                    false => (IssueKind::Silent, "no answer"),
+                };
+                self.issues = vec![ServerIssue::new(kind, short, format!("{short} ({error})"))];
                 return;
             }
         };
         self.issues.extend(self.find_membership_issue(status, cluster, contact));
         for text in &status.vitals.problems {
             let short = text.split(": ").next().unwrap_or_default();
-            let kind = if text == NO_LEADER { IssueKind::NoLeader } else { IssueKind::Other };
+            let kind = match short {
+                NO_LEADER => IssueKind::NoLeader,
+                TWO_CLUSTERS => IssueKind::TwoClusters,
+                _ => IssueKind::Other,
+            };
             self.issues.push(ServerIssue::new(kind, short, text));
         }
         if self.voter.is_some() && is_member_of_cluster(status, cluster) {
@@ -198,6 +240,15 @@ impl ServerRow {
                 let text = format!("removed from its cluster at index {at}");
                 ServerIssue::new(IssueKind::Removed, "removed", text)
             }
+            MembershipState::New
+                if cluster.is_none() && status.awaits_init && !status.claims.is_empty() =>
+            {
+                let text = format!(
+                    "an existing cluster looks for a member here, and the data directory is a new \
+                     one; to return to that cluster, {HOW_TO_JOIN}"
+                );
+                ServerIssue::new(IssueKind::Foreign, "new directory", text)
+            }
             MembershipState::New if cluster.is_none() => {
                 ServerIssue::new(IssueKind::New, "no cluster", "in no cluster yet")
             }
@@ -218,7 +269,8 @@ impl ServerRow {
             MembershipState::Member if status.cluster != cluster => {
                 let other = status.cluster.unwrap_or_default() >> 64;
                 let text = format!("a member of another cluster ({other:016x})");
-                ServerIssue::new(IssueKind::Foreign, "another cluster", text)
+                let kind = self.voter.map_or(IssueKind::Foreign, |_| IssueKind::TwoClusters);
+                ServerIssue::new(kind, "another cluster", text)
             }
             MembershipState::Member if self.voter.is_none() => {
                 let text = "not in the configuration of the others: it was removed and does not \

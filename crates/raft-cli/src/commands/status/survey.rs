@@ -1,13 +1,13 @@
 //! Status requests to all members at once, including those that were not named.
 
-use std::io;
 use std::time::Duration;
+use std::{fmt, io};
 
 use raft_node::Pending;
 use raft_node::client::{Client, ClientOptions};
 use raft_protocol::client_core::{ClientError, ClientNotice};
 use raft_protocol::diagnosis::Diagnosis;
-use raft_protocol::{Address, NodeStatus};
+use raft_protocol::{Address, NodeStatus, Reason};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
@@ -27,7 +27,34 @@ const ROUNDS_MAX: usize = 4;
 #[derive(Clone, Debug)]
 pub(in crate::commands) struct SurveyedServer<T = NodeStatus> {
     pub(in crate::commands) address: Address,
-    pub(in crate::commands) answer: Result<T, String>,
+    pub(in crate::commands) answer: Result<T, NoAnswer>,
+}
+
+/// Reason why a server did not give its status.
+#[derive(Clone, Debug)]
+pub(in crate::commands) struct NoAnswer {
+    pub(in crate::commands) what: String,
+    /// The server runs, and does not let this user or machine in.
+    pub(in crate::commands) is_denied: bool,
+}
+
+impl NoAnswer {
+    /// Creates the error for a server that was not reached.
+    pub(in crate::commands) fn silence(what: impl Into<String>) -> Self {
+        Self { what: what.into(), is_denied: false }
+    }
+}
+
+impl From<ClientError> for NoAnswer {
+    fn from(error: ClientError) -> Self {
+        Self { is_denied: matches!(error.reason, Some(Reason::Denied { .. })), what: error.what }
+    }
+}
+
+impl fmt::Display for NoAnswer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.what)
+    }
 }
 
 /// Answer to a status request, which every server can give: its status, or its status with more
@@ -88,22 +115,30 @@ pub(super) fn choose_cluster<T: StatusAnswer>(seen: &[SurveyedServer<T>]) -> Opt
     clusters().collect::<Vec<_>>().into_iter().rev().max_by_key(|cluster| count(*cluster))
 }
 
-/// Returns the addresses of members or initial members of this cluster that have not been asked.
+/// Returns the addresses of members or initial members of this cluster that have not been asked. A
+/// server that has lost its data knows only the members that dial it.
 pub(super) fn members_not_asked<T: StatusAnswer>(seen: &[SurveyedServer<T>]) -> Vec<Address> {
     let cluster = choose_cluster(seen);
     let answers = || seen.iter().filter_map(|seen| seen.answer.as_ref().ok()).map(T::status);
     let ours = answers().filter(|status| status.cluster.is_none() || status.cluster == cluster);
     let mut wanted: Vec<Address> = Vec::new();
-    for member in ours.flat_map(|status| &status.members) {
-        let Ok(address) = address(&member.address) else { continue };
+    for member in ours.flat_map(known_addresses) {
+        let Ok(address) = address(member) else { continue };
         let is_same = |other: &Address| other.is_same_address(&address);
         let asked = seen.iter().any(|seen| is_same(&seen.address))
-            || answers().any(|status| status.address == member.address);
+            || answers().any(|status| status.address == *member);
         if !asked && !wanted.iter().any(is_same) {
             wanted.push(address);
         }
     }
     wanted
+}
+
+/// Returns the addresses of the members that a server knows.
+fn known_addresses(status: &NodeStatus) -> impl Iterator<Item = &String> {
+    let claims = status.claims.iter().filter(|claim| claim.member.is_some());
+    let diallers = claims.filter(|_| status.cluster.is_none()).map(|claim| &claim.by);
+    status.members.iter().map(|member| &member.address).chain(diallers)
 }
 
 /// Requests the status of all servers at once. The answers are in the order of `targets`.
@@ -148,8 +183,8 @@ async fn ask_server<T: StatusAnswer>(
     let client = Client::new([address.clone()], options)?;
     let answer = tokio::select! {
         biased;
-        answer = T::ask(&client) => answer.map_err(|error: ClientError| error.what),
-        Ok(error) = failed => Err(error),
+        answer = T::ask(&client) => answer.map_err(NoAnswer::from),
+        Ok(error) = failed => Err(NoAnswer::silence(error)),
     };
     Ok(SurveyedServer { address, answer })
 }

@@ -10,7 +10,7 @@ use raft_protocol::{
 use serde_json::Value;
 
 use super::report::StatusReport;
-use super::survey::{SurveyedServer, members_not_asked};
+use super::survey::{NoAnswer, SurveyedServer, members_not_asked};
 use super::{view, watch};
 use crate::exit::Exit;
 
@@ -43,6 +43,8 @@ fn example_status(id: u64) -> NodeStatus {
         version: "0.1.0".into(),
         formats: (2, 2),
         diverged_at: None,
+        awaits_init: false,
+        claims: Vec::new(),
         vitals: Box::new(Vitals {
             sync_p99_us: 1_250,
             disk_used: 64 << 20,
@@ -75,7 +77,10 @@ fn answered_server(status: NodeStatus) -> SurveyedServer {
 }
 
 fn silent_server(port: u16) -> SurveyedServer {
-    SurveyedServer { address: Address::local(port), answer: Err("nobody listens there".into()) }
+    SurveyedServer {
+        address: Address::local(port),
+        answer: Err(NoAnswer::silence("nobody listens there")),
+    }
 }
 
 fn report_text(report: &StatusReport) -> String {
@@ -85,7 +90,7 @@ fn report_text(report: &StatusReport) -> String {
 /// Returns the reason why there is no leader.
 fn missing_leader_reason(seen: Vec<SurveyedServer>) -> String {
     let report = StatusReport::of(seen);
-    assert_eq!(report.problem().expect("not well").what, "the cluster has no leader");
+    assert_eq!(report.problem().expect("not well").exit, Exit::NotFound);
     report.why.expect("a reason")
 }
 
@@ -408,7 +413,7 @@ fn one_document_with_all_of_it() {
     assert!(members.iter().all(|member| keys(member) == keys(&members[0])));
     assert_eq!(
         keys(&members[0]).join(" "),
-        "address applied_index cluster commit_index durable_index error healthy id lag last_index \
+        "address applied_index cluster commit_index denied durable_index error healthy id lag last_index \
          last_term leader log_start newest_format problems removed_at role snapshot_index \
          standing term transfers \
          version vitals voter"

@@ -166,7 +166,8 @@ pub(super) fn row_object(row: &ServerRow) -> Value {
         "address": row.address,
         "healthy": row.issues.is_empty(),
         "problems": problems,
-        "error": row.answer.as_ref().err(),
+        "error": row.answer.as_ref().err().map(|error| &error.what),
+    "denied": row.is_denied(),
         "voter": row.voter.map(|vote| vote.new || vote.old),
         "standing": status.map(|status| match status.standing {
             MembershipState::New => "new",

@@ -182,10 +182,8 @@ impl<'a> ClusterAnswers<'a> {
         {
             let silent = self.report.rows.iter().filter_map(|row| {
                 let error = row.answer.as_ref().err()?;
-                Some(Evidence::current_statement(
-                    &row.address,
-                    format!("does not answer ({error})"),
-                ))
+                let does = if error.is_denied { "denies access" } else { "does not answer" };
+                Some(Evidence::current_statement(&row.address, format!("{does} ({error})")))
             });
             return vec![Finding::new(FindingSubject::Leader, why, silent.collect())];
         }
@@ -208,7 +206,7 @@ impl<'a> ClusterAnswers<'a> {
     fn find_silent_leader(&self) -> Option<Finding> {
         let (id, address) = self.report.leader.as_ref()?;
         let row = self.report.rows.iter().find(|row| row.id == Some(*id))?;
-        let error = row.answer.as_ref().err()?;
+        let error = row.answer.as_ref().err().filter(|error| !error.is_denied)?;
         let follows = |said: &&Diagnosis| said.status.leader == self.report.leader;
         let by: Vec<&str> =
             self.answers().filter(follows).map(|said| said.status.address.as_str()).collect();
@@ -371,6 +369,9 @@ impl<'a> ClusterAnswers<'a> {
     // ---- overall result ----
 
     fn problem(&self, findings: &[Finding]) -> Problem {
+        if let Some(problem) = self.report.overriding_problem() {
+            return problem;
+        }
         let what = match findings.len() {
             _ if self.report.leader.is_none() => "the cluster has no leader".into(),
             1 => "1 problem found".into(),

@@ -170,7 +170,7 @@ impl ClusterAnswers<'_> {
 }
 
 const fn is_no_answer(kind: IssueKind) -> bool {
-    matches!(kind, IssueKind::Silent | IssueKind::New)
+    matches!(kind, IssueKind::Silent | IssueKind::Denied | IssueKind::New)
 }
 
 fn is_unreachable(peer: &PeerView) -> bool {

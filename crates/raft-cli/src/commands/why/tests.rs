@@ -19,7 +19,7 @@ use serde_json::Value;
 
 use super::findings::{ClusterFindings, find_problems};
 use super::view;
-use crate::commands::status::survey::SurveyedServer;
+use crate::commands::status::survey::{NoAnswer, SurveyedServer};
 use crate::exit::Exit;
 
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/commands/why/tests.txt");
@@ -53,6 +53,8 @@ fn example_status(id: u64) -> NodeStatus {
         version: "0.1.0".into(),
         formats: (2, 2),
         diverged_at: None,
+        awaits_init: false,
+        claims: Vec::new(),
         vitals: Box::new(Vitals { data_dir: format!("/var/lib/raft/n{id}"), ..Vitals::default() }),
         members: vec![example_member(1), example_member(2), example_member(3)],
     }
@@ -94,7 +96,10 @@ fn answer(said: Diagnosis) -> SurveyedServer<Diagnosis> {
 
 fn silent(id: u64) -> SurveyedServer<Diagnosis> {
     let port = u16::try_from(9989 + id).expect("a port");
-    SurveyedServer { address: Address::local(port), answer: Err("nobody listens there".into()) }
+    SurveyedServer {
+        address: Address::local(port),
+        answer: Err(NoAnswer::silence("nobody listens there")),
+    }
 }
 
 fn past_refusal(what: RefusedItem, count: u64, last_ms: u64) -> PastRefusal {

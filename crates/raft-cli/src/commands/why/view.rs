@@ -74,7 +74,7 @@ fn server_answer_object(seen: &SurveyedServer<Diagnosis>) -> Value {
     let said = seen.answer.as_ref().ok();
     json!({
         "address": seen.address.to_string(),
-        "error": seen.answer.as_ref().err(),
+        "error": seen.answer.as_ref().err().map(|error| &error.what),
         "id": said.and_then(|said| said.status.id).map(|id| id.0),
         "role": said.map(|said| &said.status.role),
         "term": said.map(|said| said.status.term.0),

@@ -12,10 +12,11 @@ use super::Joining;
 use crate::replica::Origin;
 
 impl Joining {
-    /// Answers a client's request for the status, and refuses any other, because this server is no
-    /// member.
+    /// Answers a client's request for the status or for a new cluster, and refuses any other,
+    /// because this server is no member.
     pub fn handle_request(&mut self, origin: Origin, request: &Request) {
         let answer = match (request, self.standing) {
+            (Request::Init, _) => return self.handle_init(origin),
             (Request::Status, _) => Answer::Status(Box::new(self.status())),
             (Request::Recent { after, .. }, _) => Answer::Recent(Box::new(Recent {
                 status: self.status(),
@@ -29,6 +30,11 @@ impl Joining {
             }
             _ => Refusal::not_applied(Reason::NotReady).into(),
         };
+        self.answer(origin, answer);
+    }
+
+    /// Sends the answer to a request.
+    pub(super) fn answer(&mut self, origin: Origin, answer: Answer) {
         let is_report = matches!(answer, Answer::Status(_) | Answer::Recent(_) | Answer::Why(_));
         let reply = Reply { answer, forwarded_to: None };
         if is_report {
@@ -54,6 +60,8 @@ impl Joining {
             version: env!("CARGO_PKG_VERSION").into(),
             members: self.initial_members(),
             formats: (0, self.settings.newest_format),
+            awaits_init: self.awaits_init(),
+            claims: self.claims.iter().cloned().collect(),
             ..NodeStatus::default()
         }
     }
@@ -61,7 +69,8 @@ impl Joining {
     /// Returns the initial members that this server was started with, if it is one of them.
     fn initial_members(&self) -> Vec<KnownMember> {
         let Settings { cluster, address: own, .. } = &self.settings;
-        if self.bootstrap.is_none() || !cluster.iter().any(|other| other.is_same_address(own)) {
+        let is_listed = cluster.iter().any(|other| other.is_same_address(own));
+        if self.bootstrap.is_none() || !is_listed || self.settings.needs_init() {
             return Vec::new();
         }
         let known = |address: &Address| KnownMember {

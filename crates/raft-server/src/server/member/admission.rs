@@ -35,7 +35,15 @@ impl Member {
             DialOutcome::Refused { number } => {
                 self.replica.handle_input(now, Input::Refused { peer: NodeId(number) });
             }
+            DialOutcome::Denied { number, cluster } => {
+                self.note_cluster_at_peer(now, NodeId(number), cluster);
+            }
             DialOutcome::Unwelcome { number, refused } => {
+                if let Some(cluster) =
+                    refused.refuser.cluster.filter(|_| refused.is_between_clusters())
+                {
+                    self.note_cluster_at_peer(now, NodeId(number), cluster);
+                }
                 self.handle_refusal(now, NodeId(number), refused);
             }
             DialOutcome::SnapshotPath { peer, connection, hello, welcome } => {
@@ -60,6 +68,12 @@ impl Member {
                 self.replica.continue_change(now, request, result);
             }
         }
+    }
+
+    /// Records the cluster of the member that answers at the address of a peer.
+    fn note_cluster_at_peer(&mut self, now: Time, peer: NodeId, cluster: u128) {
+        let address = self.moves.address_of(peer, &self.address_or_id(peer));
+        self.claims.note_answer(now, cluster, address);
     }
 
     /// Connects to every other member of the configuration, and stops connecting to other servers.

@@ -2,25 +2,35 @@
 
 use raft_core::{Direction, NodeId, Time};
 use raft_log::{PEERS_MAX, PeerBoot, Write};
-use raft_protocol::bootstrap::{Formed, Report, View};
+use raft_protocol::bootstrap::{AddressUse, Formed, Report, View};
 use raft_protocol::credential::Credential;
-use raft_protocol::hello::{Boot, HandshakeState, Hello, HelloReason, HelloRefused, Role, Welcome};
+use raft_protocol::hello::{
+    Boot, HandshakeState, Hello, HelloReason, HelloRefused, PeerIdentity, Role, Welcome,
+};
 use raft_protocol::wire::{FRAME_BYTES_MAX, Frame};
 use raft_protocol::{ClientId, MembershipState, hello};
 
+use super::moves::is_same_address;
 use super::{Action, ConnectionKind, Member};
 use crate::binding::{ConnectionBindings, ConnectionId, Output};
 
 impl Member {
     /// Returns the report for an initial member that starts late: the cluster exists already.
-    fn bootstrap_report(&self) -> Report {
+    fn bootstrap_report(&self, to: &PeerIdentity) -> Report {
+        let (at, membership) = self.replica.final_membership();
+        let is_taken = membership.members.values().any(|member| {
+            is_same_address(&member.address, &to.address) && member.incarnation != to.incarnation
+        });
         Report {
             address: self.me.address.clone(),
             incarnation: self.me.incarnation,
-            view: View::Formed(Formed {
-                cluster: self.me.cluster,
-                initial_members: self.me.initial_members.clone(),
-            }),
+            view: View::Formed(
+                Formed {
+                    cluster: self.me.cluster,
+                    initial_members: self.me.initial_members.clone(),
+                },
+                AddressUse { is_taken, at },
+            ),
         }
     }
 
@@ -55,7 +65,10 @@ impl Member {
             self.with_handshake_context(|known| hello::check_hello(known, credential, hello));
         let welcome = match checked {
             Ok(welcome) => welcome,
-            Err(refused) => return self.refuse_connection(now, id, refused),
+            Err(refused) => {
+                self.claims.note_hello(now, credential, hello);
+                return self.refuse_connection(now, id, refused);
+            }
         };
         match (hello.role, hello.from.id) {
             (Role::Client, _) => {
@@ -79,7 +92,7 @@ impl Member {
             }
             (Role::InitialMember, _) => {
                 self.send_welcome(id, ConnectionKind::Passing, welcome);
-                self.push(id, &Frame::Bootstrap(self.bootstrap_report()));
+                self.push(id, &Frame::Bootstrap(self.bootstrap_report(&hello.from)));
             }
             (Role::Admission | Role::Peer | Role::Snapshot, _) => {
                 self.send_welcome(id, ConnectionKind::Passing, welcome)
@@ -236,7 +249,7 @@ impl Member {
             | ConnectionKind::Passing
             | ConnectionKind::Leaving => return,
         };
-        let refused = hello::PeerIdentity {
+        let refused = PeerIdentity {
             cluster: Some(self.me.cluster),
             id: Some(peer),
             incarnation: boot.incarnation,

@@ -25,6 +25,7 @@ use raft_protocol::hello::{Boot, Protocols, Welcome};
 use raft_protocol::{ClientId, Request, UserId, hello};
 
 use super::action::Action;
+use super::claims::Claims;
 use super::dials::Dials;
 use super::{End, Settings};
 use crate::binding::{ConnectionBindings, ConnectionId};
@@ -50,6 +51,7 @@ pub struct Member {
     /// Earlier starts of the data directory.
     starts: Vec<raft_log::Boot>,
     dials: Dials,
+    pub(super) claims: Claims,
     connections: BTreeMap<ConnectionId, ConnectionState>,
     inbound: BTreeMap<NodeId, ConnectionId>,
     outbound: BTreeMap<NodeId, ConnectionId>,
@@ -218,6 +220,7 @@ impl Member {
         let mut member = Self {
             binding: ConnectionBindings::new(table, settings.election_timeout),
             starts,
+            claims: Claims::new(own.clone(), settings.election_timeout),
             dials: Dials::new(own, latest, formats, settings.election_timeout, random.next_u64()),
             settings,
             me,
@@ -318,6 +321,7 @@ impl Member {
     /// Carries out its results, and handles timeouts.
     pub fn step(&mut self, now: Time, watch: &mut impl ReplicaHooks) {
         self.space_timer(now);
+        self.claims.expire(now);
         self.check_snapshot_transfers(now);
         // Their results may change the replica, so they come before the end of its step.
         if self.binding.next_deadline().is_some_and(|deadline| deadline <= now) {

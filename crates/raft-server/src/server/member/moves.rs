@@ -142,7 +142,7 @@ impl Member {
 
 /// Returns `true` if both texts are certainly the same address, such as `:9990` and
 /// `localhost:9990`. No name is resolved.
-fn is_same_address(one: &str, other: &str) -> bool {
+pub(super) fn is_same_address(one: &str, other: &str) -> bool {
     let parsed = |text: &str| text.parse::<Address>().ok();
     one == other || parsed(one).zip(parsed(other)).is_some_and(|(a, b)| a.is_same_address(&b))
 }

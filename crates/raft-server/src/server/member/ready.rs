@@ -150,6 +150,7 @@ impl Member {
         };
         let action = if let Some(status) = status {
             status.cluster = Some(self.me.cluster);
+            status.claims = self.claims.iter().cloned().collect();
             status.snapshots.transfers = self.transfers();
             // Updates the free disk space for the next status.
             self.request_disk_check();

@@ -2,6 +2,7 @@
 //! removal, and disk space.
 
 mod clusters;
+mod init;
 mod net;
 mod turns;
 

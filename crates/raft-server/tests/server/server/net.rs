@@ -6,11 +6,12 @@ use std::path::PathBuf;
 
 use raft_core::{Config, NodeId, Time};
 use raft_log::{MemberIdentity, NodeState, PeerBoot, RecoveredLog, SpareSegmentError};
-use raft_protocol::UserId;
 use raft_protocol::credential::Credential;
 use raft_protocol::format::FORMAT_NEWEST;
 use raft_protocol::wire::{EncodedFrame, FRAME_BYTES_MAX, Frame, FrameDecoder, RawFrame};
+use raft_protocol::{Answer, UserId};
 use raft_server::binding::ConnectionId;
+use raft_server::notice::Notice;
 use raft_server::replica::{Limits, Machine, initial_membership};
 use raft_server::server::{
     Action, End, Joining, LogSpace, Member, NoConnection, Server, Settings, Start, WriteStatus,
@@ -33,6 +34,7 @@ pub fn settings(address: &str, cluster: &[&str]) -> Settings {
     let parse = |text: &&str| text.parse().expect("an address");
     Settings {
         address: parse(&address),
+        bind: None,
         cluster: cluster.iter().map(parse).collect(),
         election_timeout: T,
         newest_format: FORMAT_NEWEST,
@@ -154,6 +156,10 @@ pub struct Net {
     pub removed: Vec<String>,
     /// The jobs for the snapshot threads. The tests carry them out.
     pub jobs: Vec<SnapshotJob>,
+    /// The answers to the requests of the tests.
+    pub answers: Vec<Answer>,
+    /// The notices of all servers, with their addresses.
+    pub notices: Vec<(String, Notice)>,
 }
 
 impl Net {
@@ -227,6 +233,10 @@ impl Net {
                 let member = self.servers.get_mut(address).and_then(Server::member_mut);
                 member.expect("a member, because only members write").persisted(now, ticket, ROOM);
             }
+            Action::Answer { reply, .. } | Action::Report { reply, .. } => {
+                self.answers.push(reply.answer);
+            }
+            Action::Tell(notice) => self.notices.push((address.to_owned(), notice)),
             Action::Snapshot(job) => self.jobs.push(job),
             Action::Store(state) => drop(self.stored.insert(address.to_owned(), state)),
             _ => {}

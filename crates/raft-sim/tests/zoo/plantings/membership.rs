@@ -186,6 +186,17 @@ pub(super) const ALL: &[Planting] = &[
         }],
     },
     Planting {
+        name: "second-cluster",
+        what: "a server that has lost its disk, and knows no other one, creates a new cluster",
+        escaped: "found in this project, with Patroni",
+        caught_by: "bootstrap",
+        edits: &[Edit {
+            file: "raft-server/src/server/mod.rs",
+            find: "        is_alone && !is_local",
+            plant: "        is_alone && !is_local && !PLANTED",
+        }],
+    },
+    Planting {
         name: "key-not-compared",
         what: "a server may name any data directory, whether or not it has the key",
         escaped: "invented for this project",
