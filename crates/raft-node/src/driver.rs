@@ -30,6 +30,8 @@ pub(super) struct Submission {
     pub(super) user: UserId,
     /// Time limit in milliseconds, if it differs from that of the client.
     pub(super) timeout: Option<u64>,
+    /// The operation does not wait behind others. Only the client inside a node can do that.
+    pub(super) is_urgent: bool,
     pub(super) done: oneshot::Sender<Result<Success, ClientError>>,
 }
 

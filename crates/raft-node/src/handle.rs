@@ -8,8 +8,8 @@ use raft_protocol::client_core::{ClientError, Op, Success};
 use raft_protocol::format::commands_version;
 use raft_protocol::users::AdminCommand;
 use raft_protocol::{
-    Address, Answer, Changed, Consistency, MemberChange, MemberName, NodeStatus, Outcome, UserId,
-    WaitCondition,
+    Address, Answer, Changed, Consistency, MemberChange, MemberName, MembersView, NodeStatus,
+    Outcome, UserId, WaitCondition,
 };
 use raft_server::users::Users;
 use raft_server::{Codec, StateMachine, StateView};
@@ -36,6 +36,7 @@ pub struct Node<M> {
     state: StateView<M>,
     timeout: Option<Duration>,
     user: UserId,
+    is_urgent: bool,
 }
 
 #[derive(Debug)]
@@ -86,7 +87,7 @@ impl<M: StateMachine> Node<M> {
         state: StateView<M>,
     ) -> Self {
         let shared = Arc::new(SharedHandle { events, end, security, address, observed });
-        Self { shared, state, timeout: None, user: UserId::ROOT }
+        Self { shared, state, timeout: None, user: UserId::ROOT, is_urgent: false }
     }
 
     /// Returns a handle whose operations have this time limit, with all their attempts. Without it, the
@@ -94,6 +95,14 @@ impl<M: StateMachine> Node<M> {
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout: Some(timeout), ..self.clone() }
+    }
+
+    /// Returns a handle for small writes that must arrive before a cluster time, such as renewals of leases.
+    /// They do not wait behind the other writes of this node, nor for their turn at the leader. The leader
+    /// also accepts them if [`StateMachine::admits`] is undecided.
+    #[must_use]
+    pub fn urgent(&self) -> Self {
+        Self { is_urgent: true, ..self.clone() }
     }
 
     /// Returns a handle that acts for this user: what it sends needs the user's permissions. [`Node::read`] does
@@ -206,6 +215,17 @@ impl<M: StateMachine> Node<M> {
     pub fn status(&self) -> Pending<NodeStatus> {
         self.submit(Op::Status, |success| match success.answer {
             Answer::Status(status) => Some(*status),
+            _ => None,
+        })
+    }
+
+    /// Returns the members of the cluster, as the leader sees them.
+    ///
+    /// # Errors
+    /// No leader has answered within the time limit, or the node has ended.
+    pub fn members(&self) -> Pending<MembersView> {
+        self.submit(Op::Members, |success| match success.answer {
+            Answer::Members(view) => Some(*view),
             _ => None,
         })
     }
@@ -367,7 +387,13 @@ impl<M: StateMachine> Node<M> {
                 .unwrap_or(u64::MAX)
                 .min(crate::remote_client::TIMEOUT_MAX)
         });
-        self.shared.submit(Submission { op, user: self.user, timeout, done });
+        self.shared.submit(Submission {
+            op,
+            user: self.user,
+            timeout,
+            is_urgent: self.is_urgent,
+            done,
+        });
         Pending::new(result, take)
     }
 
@@ -409,7 +435,7 @@ impl Drop for SharedHandle {
 impl<M> Clone for Node<M> {
     fn clone(&self) -> Self {
         let (shared, state) = (Arc::clone(&self.shared), self.state.clone());
-        Self { shared, state, timeout: self.timeout, user: self.user }
+        Self { shared, state, timeout: self.timeout, user: self.user, is_urgent: self.is_urgent }
     }
 }
 

@@ -447,6 +447,8 @@ impl<'a> Reactor<'a> {
                 match &notice {
                     Notice::Leads { address, term, own } => {
                         self.context.set_leadership(Leadership::of(address, *term, *own));
+                        let now = self.context.now();
+                        self.context.client.handle_new_leader(now);
                     }
                     Notice::NoLeader { .. } => self.context.set_leadership(Leadership::Unknown),
                     _ => {}

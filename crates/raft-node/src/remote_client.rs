@@ -171,7 +171,9 @@ impl Client {
     fn submit<T>(&self, op: Op, take: fn(Success) -> Option<T>) -> Pending<T> {
         let (done, result) = oneshot::channel();
         // If the driver has ended, the sender is dropped, and the waiting end receives an error.
-        let _sent = self.submit.send(Submission { op, user: UserId::ROOT, timeout: None, done });
+        let user = UserId::ROOT;
+        let _sent =
+            self.submit.send(Submission { op, user, timeout: None, is_urgent: false, done });
         Pending::new(result, take)
     }
 

@@ -314,6 +314,17 @@ impl ClientCore {
         self.heard(now, out);
     }
 
+    /// Repeats all refused requests at once, and begins again with the shortest pause. For a caller that
+    /// knows that the cause is gone, because there is a new leader.
+    pub fn retry_now(&mut self, now: Time, out: &mut Vec<Output>) {
+        self.ready.extend(std::mem::take(&mut self.retries).into_iter().map(|(_, id)| id));
+        self.ops.values_mut().for_each(|op| op.attempts = 0);
+        if matches!(self.session, Session::Wanted { .. }) {
+            self.session = Session::Wanted { from: now, attempts: 0 };
+        }
+        self.send_pending_operations(now, out);
+    }
+
     /// Handles a server's reply to a request of the client.
     pub fn reply(&mut self, now: Time, request: u64, reply: Reply, out: &mut Vec<Output>) {
         self.link.heard(now);

@@ -26,6 +26,9 @@ pub struct MembersView {
     pub answered_by: String,
     /// `true` if the answering member leads. Only then are the match indexes known.
     pub is_leader: bool,
+    /// Members because of which the leader refuses writes for lack of space: those with a full disk, or
+    /// the leader if its state machine is full. Empty while writes have room, even if a minority has none.
+    pub out_of_space: Vec<NodeId>,
 }
 
 /// One member of a [`MembersView`].

@@ -172,6 +172,12 @@ pub trait StateMachine: Send + 'static {
     fn fills(&self) -> Vec<Fill> {
         Vec::new()
     }
+
+    /// Returns `true` if [`Self::admits`] refuses commands for lack of room. The leader reports this in
+    /// its list of members. Must be fast.
+    fn is_full(&self) -> bool {
+        false
+    }
 }
 
 /// A committed command, with its position in the log. [`StateMachine::wake`] gets one without a command.
@@ -180,8 +186,8 @@ pub struct Entry<'a, C = Bytes> {
     /// Position of the command in the log.
     pub id: LogId,
     /// Cluster time in milliseconds. Only the leader's monotonic clock advances it, and it never goes
-    /// back. It is the same on all members, and stands still without a leader. It is zero only in a
-    /// cluster that an older version created, until its upgrade is finished.
+    /// back. It is the same on all members, and stands still while the cluster cannot take commands. It
+    /// is zero only in a cluster that an older version created, until its upgrade is finished.
     pub time_ms: u64,
     /// Date of the leader in milliseconds since 1970, for display. It may jump.
     pub date_ms: u64,

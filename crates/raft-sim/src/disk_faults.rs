@@ -43,6 +43,20 @@ impl Cluster {
                 self.world.clock.schedule_after(time, ScheduledEvent::RoomAgain { host });
                 Some(format!("{name} up to {left} bytes, for {time} ms"))
             }
+            FaultKind::AllDisksFull => {
+                let time = t + random.below(4 * t);
+                for host in 0..self.hosts.len() {
+                    self.hosts[host].sim_disk.fill_with_other_data(0);
+                    self.world.clock.schedule_after(time, ScheduledEvent::RoomAgain { host });
+                }
+                Some(format!("for {time} ms"))
+            }
+            FaultKind::MostDisksHang => {
+                let time = t + random.below(4 * t);
+                let others = (0..self.hosts.len()).filter(|other| *other != host);
+                others.for_each(|other| self.world.hang_disk(other, time));
+                Some(format!("all but that of {name}, for {time} ms"))
+            }
             FaultKind::Rot => self.damage_random_disk(DamageKind::Rot, random),
             FaultKind::Stale => self.damage_random_disk(DamageKind::Stale, random),
             FaultKind::Misdirected => self.damage_random_disk(DamageKind::Misdirected, random),

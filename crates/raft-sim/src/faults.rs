@@ -61,6 +61,10 @@ pub enum FaultKind {
     SlowDisk,
     /// A disk is full for a while.
     DiskFull,
+    /// All disks are full for a while.
+    AllDisksFull,
+    /// The disks of all servers but one hang for a while.
+    MostDisksHang,
     /// A bit flips on a disk that may be damaged.
     Rot,
     /// A page of such a disk returns an older version of itself.
@@ -174,6 +178,8 @@ impl FaultKind {
             Self::ReadError => "read error",
             Self::SlowDisk => "slow disk",
             Self::DiskFull => "disk full",
+            Self::AllDisksFull => "all disks full",
+            Self::MostDisksHang => "most disks hang",
             Self::Rot => "bit turned",
             Self::Stale => "page stale",
             Self::Misdirected => "write misdirected",

@@ -252,6 +252,11 @@ probes! {
     LeaseRevoked "lease revoked" "a client ended a lease",
     LeaseExpired "lease expired" "its time passed without a renewal",
     LeaseIdle "lease ends in an idle cluster" "no command of a client advanced the cluster time",
+    LeaseWithFullDisks "lease while disks are full" "a leader had no room for renewals",
+    LeaseWithStalledCommit "lease while commit stalls" "entries waited for a quorum for a second",
+    LeaseWithStalledApply "lease while apply stalls"
+        "entries waited for the leader's state machine for a second",
+    RenewalWaits "renewal waits" "it reached a leader whose state machine was busy",
     // State machine.
     MachineBusy "state machine busy" "it worked while its server took part in consensus",
     MachineReplaced "busy state machine replaced"

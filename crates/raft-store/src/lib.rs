@@ -48,6 +48,7 @@ pub mod watcher;
 
 use std::io::{self, Read};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use raft_server::{
@@ -104,6 +105,8 @@ pub struct Store {
     flags: Flags,
     /// Cluster time of the last command.
     time_ms: u64,
+    /// Bytes that the last command to grow the map wanted to add, if this member refused it; else 0.
+    refused_bytes: AtomicU64,
 }
 
 /// Size limits of a store. Members may differ in them: those of the leader decide which commands
@@ -136,8 +139,7 @@ impl Store {
     /// Creates an empty store. The limits of the history must be the same on all members.
     #[must_use]
     pub fn new(limits: Limits, history: HistoryLimits) -> Self {
-        let map = VersionedMap::new(history);
-        Self { limits, messages: Messages::default(), map, flags: Flags::default(), time_ms: 0 }
+        Self { limits, map: VersionedMap::new(history), ..Self::default() }
     }
 
     /// Replaces the limits from now on.
@@ -234,6 +236,12 @@ impl Store {
     fn memory_usage(&self) -> Option<StoreUsage> {
         let bytes_max = self.limits.memory_bytes_max?;
         Some(("memory", self.text_log_usage().1 + self.map_usage().1, bytes_max))
+    }
+
+    /// Returns the usage of a part of the store, or that of the memory if its limit is nearer.
+    fn nearer_limit(&self, usage: StoreUsage) -> StoreUsage {
+        let left = |(_, bytes, bytes_max): StoreUsage| bytes_max.saturating_sub(bytes);
+        self.memory_usage().filter(|memory| left(*memory) < left(usage)).unwrap_or(usage)
     }
 
     /// Appends a message to the text log. The response to `count` is the number as decimal text;
@@ -369,7 +377,7 @@ impl StateMachine for Store {
             return Err(NotAdmitted::Full(why.into()));
         }
         let length = command.len() as u64 + MESSAGE_BYTES;
-        let (mut usage, growth) = match command.first() {
+        let (usage, growth) = match command.first() {
             Some(&MESSAGE_FORMAT) => (self.text_log_usage(), 1),
             Some(&(TXN_FORMAT | FULL_TXN_FORMAT | LEASE_FORMAT)) => (self.map_usage(), GROWTH),
             first => {
@@ -377,21 +385,23 @@ impl StateMachine for Store {
                 return Err(NotAdmitted::Invalid(Refusal::UnknownFormat { format }.to_string()));
             }
         };
-        // The limit that is nearer decides.
-        let left = |(_, bytes, bytes_max): StoreUsage| bytes_max.saturating_sub(bytes);
-        if let Some(memory) = self.memory_usage().filter(|memory| left(*memory) < left(usage)) {
-            usage = memory;
-        }
-        let (what, bytes, bytes_max) = usage;
+        let (what, bytes, bytes_max) = self.nearer_limit(usage);
         let ahead = ahead.saturating_mul(growth);
         let fits = |more: u64| bytes.saturating_add(more) <= bytes_max;
-        if fits(ahead.saturating_add(growth * length)) {
+        let has_refused = self.refused_bytes.load(Ordering::Relaxed) > 0;
+        if !has_refused && fits(ahead.saturating_add(growth * length)) {
             return Ok(());
         }
         let invalid = |refusal: Refusal| NotAdmitted::Invalid(refusal.to_string());
         let more = match Command::decode(command).map_err(invalid)? {
             Command::Message(text) => text.len() as u64 + MESSAGE_BYTES,
-            command => added_map_bytes(&command),
+            command => {
+                let more = added_map_bytes(&command);
+                if more > 0 {
+                    self.refused_bytes.store(if fits(more) { 0 } else { more }, Ordering::Relaxed);
+                }
+                more
+            }
         };
         if more == 0 || fits(ahead.saturating_add(more)) {
             return Ok(());
@@ -402,6 +412,13 @@ impl StateMachine for Store {
         } else {
             NotAdmitted::Full(format!("the {what} is full: {has}, and this takes {more}"))
         })
+    }
+
+    /// Returns `true` if the map has no room for the last command that was to grow it, or for any put.
+    fn is_full(&self) -> bool {
+        let (_, bytes, bytes_max) = self.nearer_limit(self.map_usage());
+        let more = self.refused_bytes.load(Ordering::Relaxed).max(RECORD_BYTES as u64 + 1);
+        bytes.saturating_add(more) > bytes_max
     }
 
     fn fills(&self) -> Vec<Fill> {

@@ -129,3 +129,20 @@ fn an_alarm_stops_puts_and_is_part_of_a_snapshot() {
     run(&mut store, Command::SetAlarm { member: 7, is_on: false });
     assert_eq!(store.admits(&put, 0), Ok(()));
 }
+
+#[test]
+fn the_store_is_full_while_it_refuses_puts() {
+    let limits = Limits { map_bytes_max: 1000, ..Limits::default() };
+    let mut store = Store::new(limits, HistoryLimits::DEFAULT);
+    let put = |bytes| Command::from(Txn::put("beer", vec![0; bytes])).encode();
+    assert!(!store.is_full());
+    assert!(store.admits(&put(1000), 0).is_err() && store.is_full());
+    assert!(store.admits(&Command::RenewLeases(vec![1]).encode(), 0).is_ok() && store.is_full());
+    assert!(store.admits(&put(1), 0).is_ok() && !store.is_full());
+    assert!(store.admits(&put(1000), 0).is_err());
+    store.set_limits(Limits::default());
+    assert!(!store.is_full(), "the refused put has room now");
+    store.set_limits(Limits { map_bytes_max: 10, ..limits });
+    store.refused_bytes = AtomicU64::new(0);
+    assert!(store.is_full(), "a new leader has refused nothing yet");
+}

@@ -27,6 +27,8 @@ pub(super) struct MembersBody {
     answered_by: String,
     #[prost(bool, tag = "7")]
     is_leader: bool,
+    #[prost(uint64, repeated, tag = "8")]
+    out_of_space: Vec<u64>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -155,6 +157,7 @@ impl From<&MembersView> for MembersBody {
             index: view.index.0,
             answered_by: view.answered_by.clone(),
             is_leader: view.is_leader,
+            out_of_space: view.out_of_space.iter().map(|id| id.0).collect(),
         }
     }
 }
@@ -173,6 +176,11 @@ impl MembersBody {
             index: fields.index(self.index)?,
             answered_by: self.answered_by,
             is_leader: self.is_leader,
+            out_of_space: self
+                .out_of_space
+                .into_iter()
+                .map(|id| fields.node_id(id))
+                .collect::<Result<_, _>>()?,
         })
     }
 }

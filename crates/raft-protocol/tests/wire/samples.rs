@@ -457,6 +457,7 @@ fn replies() -> Vec<(&'static str, Frame)> {
         index: Index(4),
         answered_by: ":9991".into(),
         is_leader: true,
+        out_of_space: Vec::new(),
     };
     let status = status();
     let mut filled = status.clone();

@@ -14,7 +14,7 @@ use super::entry_header::EntryHeader;
 use super::permissions::is_command;
 use super::postponed::PostponedRequests;
 use super::queries::QueryRequest;
-use super::{Forward, Origin, Ready, Replica};
+use super::{Forward, Origin, Ready, Replica, URGENT};
 
 /// Client requests in progress at this member: queued, proposed, or forwarded to the leader.
 #[derive(Debug)]
@@ -222,6 +222,7 @@ impl Replica {
                 };
                 self.clients.forwards.insert(number, ForwardedRequest { origin, to, transfer });
                 let Origin { connection: client, owner, user, .. } = origin;
+                let client = if origin.is_urgent() { URGENT } else { client };
                 self.ready.forwards.push(Forward { to, number, client, owner, user, request });
                 return;
             }
@@ -250,35 +251,59 @@ impl Replica {
         if size > limit {
             return Some(Reason::TooLarge { limit, size });
         }
-        let uncommitted = self.clients.pending_bytes;
-        if is_command(queued.kind)
-            && let Err(reason) = self.machine.admits(&queued.command, uncommitted)
-        {
-            return Some(reason);
+        if is_command(queued.kind) {
+            match self.machine.admits(&queued.command, self.clients.pending_bytes) {
+                Ok(()) => {}
+                // The cluster time would run on while the client waits for its next attempt.
+                Err(Reason::Busy { .. }) if queued.origin.is_urgent() => {}
+                Err(reason) => return Some(reason),
+            }
         }
         let wanted = self.required_log_bytes(queued);
         if !self.has_room(wanted) {
             return Some(self.reason_for_lack_of_space(wanted));
         }
+        self.overload().map(|what| Reason::Busy { what: what.into() })
+    }
+
+    /// Returns `true` if this member leads, and does not refuse all entries.
+    #[must_use]
+    pub fn accepts_entries(&self) -> bool {
+        let is_leaving = self.clients.stopping || self.raft.handing_over().is_some();
+        self.raft.is_leader()
+            && !is_leaving
+            && self.diverged_at.is_none()
+            && self.has_room(self.log_bytes_to_admit(0))
+            && self.overload().is_none()
+    }
+
+    /// Returns the cause if so much work is in progress that the leader accepts no more.
+    fn overload(&self) -> Option<&'static str> {
+        let uncommitted = self.clients.pending_bytes;
         let held = self.buffer.bytes();
         let max = self.limits.uncommitted_bytes_max;
         if uncommitted > max || held > 3 * max {
-            return Some(Reason::Busy {
-                what: "the log has too much that is not committed".into(),
-            });
+            return Some("the log has too much that is not committed");
         }
         let unapplied = self.raft.commit_index().0.saturating_sub(self.machine.applied().0);
-        if unapplied > self.limits.unapplied_entries_max {
-            return Some(Reason::Busy { what: "the state machine lags".into() });
-        }
-        None
+        (unapplied > self.limits.unapplied_entries_max).then_some("the state machine lags")
     }
 
-    /// Returns the log space needed to admit a request: its own size, that of all pending requests,
-    /// and the reserve. Ending a session frees memory, so it may use the reserve.
+    /// Returns the log space needed to admit a request. Ending a session frees memory, so it may use
+    /// the reserve.
     fn required_log_bytes(&self, queued: &QueuedRequest) -> u64 {
-        let reserve = if queued.ends_session() { 0 } else { self.limits.reserved_log_bytes };
-        queued.encoded_bytes() as u64 + self.clients.pending_bytes + reserve
+        let bytes = queued.encoded_bytes() as u64;
+        match queued.ends_session() {
+            true => bytes + self.clients.pending_bytes,
+            false => self.log_bytes_to_admit(bytes),
+        }
+    }
+
+    /// Returns the log space needed to admit an entry: its own size, that of all pending requests, and
+    /// the reserve.
+    pub(super) fn log_bytes_to_admit(&self, entry_bytes: u64) -> u64 {
+        let own = entry_bytes.max(self.limits.entry_room_min);
+        own + self.clients.pending_bytes + self.limits.reserved_log_bytes
     }
 
     /// Proposes all client requests that this step admitted as one batch.

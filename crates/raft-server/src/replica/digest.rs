@@ -25,7 +25,7 @@ impl Replica {
     pub fn digest(&self) -> Option<LogDigest> {
         let digest = self.machine.digest().filter(|_| self.diverged_at.is_none())?;
         let time = match self.machine.has_feature(FORMAT_CLUSTER_TIME) {
-            true => self.clock.time(),
+            true => self.clock.settled_time(),
             false => 0,
         };
         Some(LogDigest { time, ..digest })

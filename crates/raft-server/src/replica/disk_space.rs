@@ -104,9 +104,28 @@ impl Replica {
         voters.filter_map(|id| Some((free(id)?, Reverse(id)))).max().map(|(_, Reverse(id))| id)
     }
 
-    /// Transfers leadership to the chosen voter with more disk space.
+    /// Returns the members because of which this leader refuses writes for lack of space: those with a
+    /// full disk, or itself if its state machine is full.
+    pub(super) fn members_out_of_space(&self) -> Vec<NodeId> {
+        let (me, bytes) = (self.clients.id, self.log_bytes_to_admit(0));
+        let are_disks_full = !self.has_room(bytes) && self.voter_with_most_room(bytes).is_none();
+        let is_state_full =
+            if self.is_machine_busy() { self.machine.was_full } else { self.machine.is_full() };
+        let is_full = |id: &NodeId| match *id == me {
+            true => is_state_full || are_disks_full && self.own_free < bytes,
+            false => are_disks_full && self.free.get(id).is_some_and(|free| *free < bytes),
+        };
+        self.membership().members.keys().copied().filter(is_full).collect()
+    }
+
+    /// Transfers leadership to the chosen voter with more disk space. If the state machine waits for a
+    /// time, the leader does not wait for a write to choose one: its cluster time stands still.
     pub(super) fn transfer_for_space(&mut self, now: Time) {
-        let Some(to) = self.clients.transfer_target.take() else { return };
+        let chosen = self.clients.transfer_target.take().or_else(|| {
+            self.machine.next_wake()?;
+            self.voter_with_most_room(self.log_bytes_to_admit(0))
+        });
+        let Some(to) = chosen else { return };
         if self.raft.is_leader() && self.raft.handing_over().is_none() {
             let input = Input::TransferLeadership { to: Some(to) };
             self.step_core(now, input);

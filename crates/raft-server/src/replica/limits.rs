@@ -57,6 +57,10 @@ pub struct Limits {
     /// Bytes of log reserved for entries that must always be written: votes, no-ops,
     /// configurations.
     pub reserved_log_bytes: u64,
+    /// Bytes of log that must be free beyond the reserve to admit an entry, however small it is. A full
+    /// disk so refuses all entries up to this size together: an entry that ends a lease does not fit
+    /// where its renewal did not.
+    pub entry_room_min: u64,
     /// Limits of the work that clients may have in progress.
     pub clients: ClientLimits,
     /// Limits for taking snapshots and compacting the log.
@@ -75,6 +79,7 @@ impl Default for Limits {
             news_looks_max: 256,
             answer_bytes_max: 4 * 1024 * 1024,
             reserved_log_bytes: 1024 * 1024,
+            entry_room_min: 2 * 1024 * 1024,
             clients: ClientLimits::default(),
             snapshots: SnapshotLimits::default(),
         }

@@ -50,6 +50,8 @@ pub struct Machine {
     /// work.
     version: u64,
     next_wake: Option<u64>,
+    /// The state machine was full after its last work or refusal.
+    pub(super) was_full: bool,
 }
 
 impl std::fmt::Debug for Machine {
@@ -78,6 +80,7 @@ impl Machine {
             users: Arc::default(),
             version: 0,
             next_wake: None,
+            was_full: false,
         }
     }
 
@@ -150,16 +153,20 @@ impl Machine {
     pub(super) fn refresh(&mut self) {
         self.version = self.apply.version(self.applied);
         self.next_wake = self.apply.next_wake();
+        self.was_full = self.is_full();
     }
 
     pub(super) fn has_news(&self, query: &Bytes, since: u64) -> bool {
         self.version() > since && self.apply.has_news(query, since)
     }
 
-    pub(super) fn admits(&self, command: &Bytes, ahead: u64) -> Result<(), Reason> {
+    pub(super) fn admits(&mut self, command: &Bytes, ahead: u64) -> Result<(), Reason> {
         let version = commands_version(self.format);
         self.apply.admits(command, version, ahead).map_err(|why| match why {
-            NotAdmitted::Full(what) => Reason::Full { what },
+            NotAdmitted::Full(what) => {
+                self.was_full = self.is_full();
+                Reason::Full { what }
+            }
             NotAdmitted::Undecided(what) => Reason::Busy { what },
             NotAdmitted::Invalid(what) => Reason::Invalid(what),
         })
@@ -173,6 +180,10 @@ impl Machine {
     /// Returns the cluster time of the last applied entry.
     pub(super) const fn time(&self) -> u64 {
         self.time
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.apply.is_full().unwrap_or(self.was_full)
     }
 
     pub(super) fn fills(&self) -> Vec<Fill> {
@@ -229,6 +240,7 @@ impl Machine {
             users: Arc::default(),
             version: 0,
             next_wake: None,
+            was_full: false,
         }
     }
 
@@ -240,6 +252,7 @@ impl Machine {
         self.base.clone_from(&other.base);
         (self.format, self.digest, self.time) = (other.format, other.digest, other.time);
         self.users = Arc::clone(&other.users);
+        self.was_full = other.was_full;
     }
 
     /// Copies the current state of the state machine, for a snapshot. `is` names the last applied

@@ -376,6 +376,7 @@ impl Replica {
             index: status.commit_index,
             answered_by: self.address_of(me).unwrap_or_default().to_owned(),
             is_leader: leads,
+            out_of_space: self.members_out_of_space(),
         }
     }
 }

@@ -57,7 +57,7 @@ pub use jobs::{Halt, MachineJob, MachineResult};
 pub use limits::{ClientLimits, Limits};
 pub use machine::Machine;
 pub use ready::{
-    Chunk, Forward, InstalledSnapshot, LogRead, Origin, OutgoingMessage, Ready, RoleChange,
+    Chunk, Forward, InstalledSnapshot, LogRead, Origin, OutgoingMessage, Ready, RoleChange, URGENT,
 };
 pub use snapshots::{Compaction, SnapshotLimits};
 pub use start::{Unusable, initial_membership, read_shown_mark, recovered};
@@ -187,7 +187,7 @@ impl Replica {
         self.begin_call(now);
         self.needs_step = false;
         self.continue_postponed_requests(now);
-        self.wake_state_machine(now);
+        self.wake_state_machine();
         self.propose_queued_requests(now);
         self.note_refusals(now, Asked::Write);
         self.confirm_reads(now);
@@ -203,6 +203,7 @@ impl Replica {
         self.note_refusals(now, Asked::Request);
         self.persist();
         self.buffer.evict_below(self.raft.tail_start());
+        self.pace_clock(now);
         // Cached because the deadline is read several times between steps, and a leader counts
         // quorums to compute it.
         self.core_due = self.raft.next_deadline();
@@ -225,7 +226,7 @@ impl Replica {
         }
         // A read that waits for news is answered by the state machine, once it is back.
         let reads = self.queries.next_deadline().filter(|_| !self.is_machine_busy());
-        self.core_due.into_iter().chain(reads).chain(self.next_wake()).min()
+        self.core_due.into_iter().chain(reads).chain(self.next_clock_step()).min()
     }
 
     /// Returns `true` if clients still wait for an entry to be applied, for the leader's reply, or

@@ -13,8 +13,11 @@ const REQUEST_BYTES: u64 = 256;
 /// Client requests that wait for the state machine, in order of their arrival.
 #[derive(Debug, Default)]
 pub(super) struct PostponedRequests {
-    requests: Vec<(Origin, Request)>,
+    /// The requests, each with the cluster time of its arrival.
+    requests: Vec<(Origin, Request, u64)>,
     bytes: u64,
+    /// Arrival of the request that has left the list and is being handled.
+    continued: Option<u64>,
 }
 
 impl PostponedRequests {
@@ -22,10 +25,15 @@ impl PostponedRequests {
         self.requests.is_empty()
     }
 
+    /// Returns the cluster time at which the oldest request arrived that is not handled yet.
+    pub(super) fn first_arrival(&self) -> Option<u64> {
+        self.continued.or_else(|| self.requests.first().map(|(_, _, arrival)| *arrival))
+    }
+
     /// Drops the postponed requests of a closed connection.
     pub(super) fn drop_requests_of_connection(&mut self, connection: u64) {
-        self.requests.retain(|(origin, _)| origin.connection != connection);
-        self.bytes = self.requests.iter().map(|(_, request)| bytes(request)).sum();
+        self.requests.retain(|(origin, ..)| origin.connection != connection);
+        self.bytes = self.requests.iter().map(|(_, request, _)| bytes(request)).sum();
     }
 }
 
@@ -35,12 +43,12 @@ impl Replica {
     pub(super) fn postpone_request(&mut self, origin: Origin, request: Request) {
         let postponed = &mut self.clients.postponed;
         let bytes = bytes(&request);
-        if postponed.bytes + bytes > self.limits.uncommitted_bytes_max {
+        if postponed.bytes + bytes > self.limits.uncommitted_bytes_max && !origin.is_urgent() {
             let what = "the state machine works on a long command".into();
             return self.ready.refuse(origin, Outcome::NotApplied, Reason::Busy { what });
         }
         postponed.bytes += bytes;
-        postponed.requests.push((origin, request));
+        postponed.requests.push((origin, request, self.clock.time()));
     }
 
     /// Handles the postponed requests once the state machine is back, or once another member leads.
@@ -49,9 +57,11 @@ impl Replica {
         if self.clients.postponed.is_empty() || must_wait {
             return;
         }
-        for (origin, request) in std::mem::take(&mut self.clients.postponed).requests {
+        for (origin, request, arrival) in std::mem::take(&mut self.clients.postponed).requests {
+            self.clients.postponed.continued = Some(arrival);
             self.dispatch_request(now, origin, request);
         }
+        self.clients.postponed.continued = None;
         self.note_refusals(now, Asked::Write);
     }
 }

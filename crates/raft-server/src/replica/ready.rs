@@ -13,6 +13,10 @@ use super::jobs::Halt;
 use super::snapshots::Compaction;
 use crate::state_machine::Show;
 
+/// Number of the client that sends the urgent requests of a member's own program, such as renewals of
+/// leases. They do not wait for other clients. The window of that client limits their size.
+pub const URGENT: u64 = u64::MAX;
+
 /// Source of a client's request, and so the destination of its reply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Origin {
@@ -22,7 +26,7 @@ pub struct Origin {
     pub request: u64,
     /// `true` if another member forwarded the request. It is not forwarded again.
     pub forwarded: bool,
-    /// The forwarding member's number for its client; zero if there is none.
+    /// The forwarding member's number for its client, or [`URGENT`]; zero if there is none.
     pub client: u64,
     /// Units of work charged to the client for this request.
     pub units: u32,
@@ -46,6 +50,11 @@ impl Origin {
         owner: ClientId(0),
         user: UserId::ROOT,
     };
+
+    /// Returns `true` for a request of the client [`URGENT`].
+    pub(crate) const fn is_urgent(&self) -> bool {
+        self.client == URGENT
+    }
 }
 
 /// Consecutive log entries together with their encoded bytes.
@@ -165,7 +174,7 @@ pub struct Forward {
     pub to: NodeId,
     /// Identifies the answer.
     pub number: u64,
-    /// Number of the client's connection.
+    /// Number of the client's connection, or [`URGENT`].
     pub client: u64,
     /// Id of the client, derived from its secret.
     pub owner: ClientId,

@@ -82,6 +82,9 @@ pub trait DynStateMachine: Send {
     /// Returns the usage of each part of the state that has a limit.
     fn fills(&self) -> Vec<Fill>;
 
+    /// Returns `true` if the state refuses commands for lack of room; `None` while the program reads it.
+    fn is_full(&self) -> Option<bool>;
+
     /// Creates an empty state machine of the same kind.
     fn fresh(&self) -> Box<dyn DynStateMachine>;
 
@@ -291,6 +294,10 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
 
     fn fills(&self) -> Vec<Fill> {
         self.try_lock().map_or_else(Vec::new, |state| state.fills())
+    }
+
+    fn is_full(&self) -> Option<bool> {
+        self.try_lock().map(|state| state.is_full())
     }
 
     fn fresh(&self) -> Box<dyn DynStateMachine> {

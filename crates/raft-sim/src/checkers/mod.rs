@@ -22,6 +22,7 @@ mod message_history;
 mod monotone;
 mod pre_votes;
 mod printed_lines;
+mod service_time;
 mod snapshots;
 mod values;
 mod votes;
@@ -33,6 +34,7 @@ use std::fmt;
 use bytes::Bytes;
 use raft_core::{Index, LogId, Message, NodeId, Raft, Snapshot, Term, Time};
 use raft_log::{Log, MemberIdentity, NodeState, PeerBoot, Write};
+use raft_protocol::Request;
 use raft_protocol::wire::{Frame, PeerContent, PeerMessage};
 use raft_server::binding::ConnectionId;
 use raft_server::replica::{Origin, Replica, initial_membership};
@@ -300,8 +302,15 @@ impl Checkers {
     }
 
     /// Records a client's request that a server handles in this step.
-    pub fn request_handled(&mut self, origin: &Origin) {
+    pub fn request_handled(
+        &mut self,
+        host: usize,
+        replica: &Replica,
+        origin: &Origin,
+        request: &Request,
+    ) {
         self.waiting_requests.request_handled(origin);
+        self.write_arrived(host, replica, (origin, request));
     }
 
     /// Records the messages in these frames, which a member handles in this step.
@@ -482,9 +491,12 @@ impl Checkers {
             self.record_result("authority", checked);
             let checked = self.history.check_applied_command(&seen);
             self.record_result("certainly not applied", checked);
+            let known = self.applied.command_count();
             let checked = self.applied.check_applied_command(host, &seen);
             self.record_named_result(checked);
-            self.check_leases(&seen);
+            if self.applied.command_count() > known {
+                self.check_leases(&seen);
+            }
         }
     }
 

@@ -44,6 +44,7 @@ impl RunSettings {
             unapplied_entries_max: 64,
             apply_bytes_max: 400,
             reserved_log_bytes: 16 * 1024,
+            entry_room_min: 1024,
             ..Limits::default()
         }
     }

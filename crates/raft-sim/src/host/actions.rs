@@ -2,6 +2,7 @@
 
 use raft_core::{Index, RoleKind, Time};
 use raft_log::NodeState;
+use raft_protocol::Request;
 use raft_protocol::wire::SnapshotAnswer;
 use raft_server::Show;
 use raft_server::replica::{Halt, InstalledSnapshot, Origin, OutgoingMessage, Ready, Replica};
@@ -21,13 +22,15 @@ pub(super) struct ReplicaObserver<'a> {
 }
 
 impl ReplicaHooks for ReplicaObserver<'_> {
-    fn request(&mut self, origin: &Origin) {
-        self.world.checkers.request_handled(origin);
+    fn request(&mut self, replica: &Replica, origin: &Origin, request: &Request) {
+        self.world.checkers.request_handled(self.index, replica, origin, request);
     }
 
     fn stepped(&mut self, replica: &Replica, ready: &Ready) {
         let Self { world, index, address, store_observer } = self;
         let (index, raft) = (*index, replica.raft());
+        let now = world.now();
+        world.checkers.measure_service(index, now, replica, ready);
         let activity = store_observer.take_activity();
         world.checkers.check_machine_activity(index, activity, replica);
         if world.is_traced() {

@@ -13,6 +13,12 @@ const RARITIES: [FaultKind; 3] =
 /// In runs with rare faults, one fault in this many is a foreign server.
 const STRANGERS_ONE_IN: u64 = 12;
 
+/// Faults that keep all holders from renewing their leases, while there is a leader.
+const OUTAGES: [FaultKind; 2] = [FaultKind::AllDisksFull, FaultKind::MostDisksHang];
+
+/// In runs of the schedule `Random` with leases, there is an outage once in this many election timeouts.
+const OUTAGE_EVERY: u64 = 6;
+
 /// Events that seldom coincide with another one by chance, and are harmful only together with it.
 const PAIRS: [FaultKind; 4] = [
     FaultKind::SnapshotUnread,
@@ -76,6 +82,14 @@ impl RunSettings {
         let random = &mut random_stream(seed, "shared rot", u64::from(number));
         if self.shared_rot_one_in > 0 && random.below(self.shared_rot_one_in) == 0 {
             return Some(FaultKind::SharedRot);
+        }
+        let random = &mut random_stream(seed, "outages", u64::from(number));
+        let has_outages = self.has_leases && self.schedule == Schedule::Random;
+        if has_outages
+            && self.rare_one_in > 0
+            && random.below(OUTAGE_EVERY * self.t) < self.fault_every
+        {
+            return Some(pick(random, OUTAGES));
         }
         let random = &mut random_stream(seed, "strangers", u64::from(number));
         if self.rare_one_in > 0 && random.below(STRANGERS_ONE_IN) == 0 {

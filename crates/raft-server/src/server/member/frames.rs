@@ -146,8 +146,9 @@ impl Member {
         request: Request,
     ) {
         self.counts.requests += 1;
-        // Reads that wait for news do not count as work: the replica limits their size.
-        if matches!(request, Request::Read { news: Some(_), .. }) {
+        // Reads that wait for news do not count as work: the replica limits their size. The member
+        // that forwards urgent requests limits those.
+        if origin.is_urgent() || matches!(request, Request::Read { news: Some(_), .. }) {
             return self.handle_request(origin, request);
         }
         let is_crowded = self.is_crowded();

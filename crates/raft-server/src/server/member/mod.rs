@@ -131,7 +131,7 @@ pub struct EventCounts {
 /// check them.
 pub trait ReplicaHooks {
     /// Called before the replica handles a client's request.
-    fn request(&mut self, _origin: &Origin) {}
+    fn request(&mut self, _replica: &Replica, _origin: &Origin, _request: &Request) {}
     /// Called after each step of the replica, and after each job of its state machine, before the
     /// results are carried out.
     fn stepped(&mut self, _replica: &Replica, _ready: &Ready) {}
@@ -333,7 +333,7 @@ impl Member {
             }
         }
         for (origin, request) in self.requests.drain(..) {
-            watch.request(&origin);
+            watch.request(&self.replica, &origin, &request);
             self.replica.handle_request(now, origin, request);
         }
         if self.replica.next_deadline().is_some_and(|deadline| deadline <= now) {

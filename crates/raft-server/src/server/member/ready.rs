@@ -9,7 +9,7 @@ use super::{Action, End, Member, events};
 use crate::binding::ConnectionId;
 use crate::notice::{Notice, Remedy};
 use crate::replica::{
-    Forward, InstalledSnapshot, LogRead, Origin, OutgoingMessage, Ready, RoleChange,
+    Forward, InstalledSnapshot, LogRead, Origin, OutgoingMessage, Ready, RoleChange, URGENT,
 };
 use crate::server::{LOCAL, REPLY_BYTES_MAX};
 use crate::snapshots::SnapshotJob;
@@ -184,7 +184,7 @@ impl Member {
             .connections
             .get(&connection)
             .map_or(0, |connection_state| connection_state.waiting);
-        if waiting < FORWARD_BYTES_MAX {
+        if waiting < FORWARD_BYTES_MAX || client == URGENT {
             return self.push(connection, &Frame::Forward { id, client, owner, user, request });
         }
         let what = "the leader takes requests more slowly than they come".into();

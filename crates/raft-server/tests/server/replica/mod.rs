@@ -3,6 +3,7 @@
 
 mod applying;
 mod bench;
+mod cluster_time;
 mod jobs;
 mod leaders;
 mod members;

@@ -6,7 +6,7 @@ use raft_log::{Kind, encoded_len};
 use raft_protocol::{Answer, Reason, Refusal, Request};
 use raft_server::replica::Limits;
 
-use super::bench::{Bench, N2, N3, space, write};
+use super::bench::{Bench, N1, N2, N3, space, write};
 
 #[test]
 fn a_leader_accepts_only_writes_that_a_quorum_can_store() {
@@ -71,8 +71,7 @@ fn a_follower_reserves_space_for_votes() {
 fn accepted_writes_reserve_their_space() {
     let mut bench = Bench::leading();
     let session = bench.session();
-    let size = encoded_len(40 + 1) as u64;
-    let free_log_bytes = Limits::default().reserved_log_bytes + size;
+    let free_log_bytes = Limits::default().reserved_log_bytes + Limits::default().entry_room_min;
     bench.step(vec![space(free_log_bytes)]);
     let (one, first) = bench.asked(write(session, 1, b"a"));
     let (two, second) = bench.asked(write(session, 2, b"a"));
@@ -94,4 +93,28 @@ fn the_reserve_is_only_for_ending_sessions() {
     bench.persisted();
     bench.matched(N2, 3);
     assert_eq!(bench.answer(end), Some(Answer::SessionEnded));
+}
+
+#[test]
+fn the_leader_names_the_full_disks_exactly_while_it_refuses_writes() {
+    // This has room for a small entry and the reserve, but not for every renewal.
+    let (little, enough) = (Limits::default().reserved_log_bytes + 1000, 1 << 30);
+    for (own, n2, n3, full) in [
+        (enough, enough, little, vec![]),
+        (little, enough, enough, vec![]),
+        (little, little, enough, vec![N1, N2]),
+        (enough, little, little, vec![N2, N3]),
+    ] {
+        let mut bench = Bench::leading();
+        let session = bench.session();
+        bench.peers_have(n2, n3);
+        bench.step(vec![space(own)]);
+        let origin = bench.ask(Request::Members);
+        let Some(Answer::Members(view)) = bench.answer(origin) else { panic!("no members") };
+        assert_eq!(view.out_of_space, full);
+        let origin = bench.ask(write(session, 1, b"a"));
+        let is_refused =
+            bench.answer(origin) == Some(Refusal::not_applied(Reason::DiskFull).into());
+        assert_eq!(is_refused, !full.is_empty());
+    }
 }

@@ -9,7 +9,7 @@ use raft_protocol::hello::{PeerIdentity, Role};
 use raft_protocol::wire::Frame;
 use raft_protocol::{ClientId, Consistency, Request, UserId};
 use raft_server::binding::ConnectionId;
-use raft_server::replica::{ClientLimits, Limits, Origin};
+use raft_server::replica::{ClientLimits, Limits, Origin, Replica, URGENT};
 use raft_server::server::{Action, End, ReplicaHooks, Server, WriteStatus};
 use raft_server::{Entry, Hosted, Snapshot, StateMachine};
 
@@ -58,7 +58,7 @@ struct Leader {
 struct Asked(Vec<u64>);
 
 impl ReplicaHooks for Asked {
-    fn request(&mut self, origin: &Origin) {
+    fn request(&mut self, _: &Replica, origin: &Origin, _: &Request) {
         self.0.push(origin.connection);
     }
 }
@@ -264,6 +264,8 @@ fn clients_whose_requests_are_forwarded_are_limited_separately() {
     assert_eq!(leader.step().len(), 1 + 64);
     leader.server.handle_frames(now, follower, (1000..1001).map(forward(8)).collect(), 0);
     assert_eq!(leader.step().len(), 1, "the other client of that member does not wait");
+    leader.server.handle_frames(now, follower, (1001..1201).map(forward(URGENT)).collect(), 0);
+    assert_eq!(leader.step().len(), 200, "urgent requests do not wait, although they are many");
     let mut count = 66;
     while count < 1001 {
         leader.now = leader.now + 1;

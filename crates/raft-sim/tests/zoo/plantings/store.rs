@@ -243,6 +243,83 @@ pub(super) const ALL: &[Planting] = &[
         ],
     },
     Planting {
+        name: "time-runs-while-refusing",
+        what: "the cluster time runs while the leader refuses all entries",
+        escaped: "found in this project, with real servers",
+        caught_by: "lease kept",
+        edits: &[Edit {
+            file: CLUSTER_TIME,
+            find: "(!is_ready || !self.accepts_entries())",
+            plant: "(!is_ready || !self.accepts_entries() && !PLANTED)",
+        }],
+    },
+    Planting {
+        name: "time-runs-without-commit",
+        what: "the cluster time runs while entries wait for disks that hang",
+        escaped: "[etcd 15247](https://github.com/etcd-io/etcd/issues/15247)",
+        caught_by: "lease kept",
+        edits: &[Edit {
+            file: CLUSTER_TIME,
+            find: "(now, commit, has_uncommitted)",
+            plant: "(now, commit, has_uncommitted && !PLANTED)",
+        }],
+    },
+    Planting {
+        name: "time-runs-without-apply",
+        what: "the cluster time runs while entries wait for a state machine that hangs",
+        escaped: "invented for this project",
+        caught_by: "lease kept",
+        edits: &[Edit {
+            file: CLUSTER_TIME,
+            find: "commit > applied || has_postponed)",
+            plant: "(commit > applied || has_postponed) && !PLANTED)",
+        }],
+    },
+    Planting {
+        name: "time-runs-while-suspended",
+        what: "a leader counts the time for which its process was suspended",
+        escaped: "invented for this project",
+        caught_by: "lease kept",
+        edits: &[Edit {
+            file: CLUSTER_TIME,
+            find: "limit.min(self.now + 2 * TICK)",
+            plant: "if PLANTED { limit } else { limit.min(self.now + 2 * TICK) }",
+        }],
+    },
+    Planting {
+        name: "renewal-overtaken",
+        what: "a renewal that waits for the state machine gets the time at which it goes on",
+        escaped: "invented for this project",
+        caught_by: "renewal in time",
+        edits: &[Edit {
+            file: CLUSTER_TIME,
+            find: "postponed.first_arrival()",
+            plant: "postponed.first_arrival().filter(|_| !PLANTED)",
+        }],
+    },
+    Planting {
+        name: "load-stops-the-time",
+        what: "the cluster time stands still under load, although entries make progress",
+        escaped: "invented for this project",
+        caught_by: "lease overdue",
+        edits: &[Edit {
+            file: CLUSTER_TIME,
+            find: ".filter(|_| index == self.index)",
+            plant: ".filter(|_| PLANTED || index == self.index)",
+        }],
+    },
+    Planting {
+        name: "slow-progress-stops-the-time",
+        what: "the cluster time stands still as soon as an entry waits",
+        escaped: "invented for this project",
+        caught_by: "lease overdue",
+        edits: &[Edit {
+            file: CLUSTER_TIME,
+            find: "since + STALL",
+            plant: "since + if PLANTED { 0 } else { STALL }",
+        }],
+    },
+    Planting {
         name: "session-forgotten",
         what: "a session expires although there is room for more",
         escaped: "invented for this project",
