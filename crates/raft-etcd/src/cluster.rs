@@ -1,28 +1,22 @@
 //! Members of the cluster, and the status of this one.
 
-use std::collections::BTreeSet;
 use std::sync::PoisonError;
 use std::time::Duration;
 
 use raft_protocol::{Consistency, KnownMember, NodeStatus};
-use raft_store::{Command, Store};
+use raft_store::Store;
 use tokio::time::timeout;
 
-use crate::messages::alarm_request::AlarmAction;
 use crate::messages::health_check_response::ServingStatus;
 use crate::messages::{
-    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DowngradeInfo, HealthCheckRequest,
-    HealthCheckResponse, Member, MemberListRequest, MemberListResponse, StatusRequest,
-    StatusResponse,
+    DowngradeInfo, HealthCheckRequest, HealthCheckResponse, Member, MemberListRequest,
+    MemberListResponse, StatusRequest, StatusResponse,
 };
 use crate::service::Etcd;
 use crate::status::{Code, Status};
 
 /// Version of etcd that clients are told. Some of them need the features of at least this one.
 pub(crate) const ETCD_VERSION: &str = "3.6.0";
-
-/// Free space in bytes below which the store counts as full.
-const FREE_BYTES_MIN: u64 = 2 * 1024 * 1024;
 
 /// Time for another member to tell its HTTP address.
 const MEMBER_PATIENCE: Duration = Duration::from_secs(1);
@@ -97,55 +91,14 @@ impl Etcd {
         Ok(members)
     }
 
-    /// Lists, sets or clears alarms. The response to a change has the alarm that it concerns.
-    pub(crate) async fn alarm(&self, request: AlarmRequest) -> Result<AlarmResponse, Status> {
-        if request.action() != AlarmAction::Get {
-            self.check_administrator(self.node.user())?;
-        }
-        let read = |store: &Store| (store.revision(), store.alarms().collect::<BTreeSet<_>>());
-        let (revision, mut members) = self.node.read(Consistency::Linearizable, read).await?;
-        let member = request.member_id;
-        match (request.action(), request.alarm()) {
-            (AlarmAction::Get, AlarmType::None | AlarmType::Nospace) => {
-                members.extend(self.full_member().await?)
-            }
-            (AlarmAction::Activate, AlarmType::Nospace) => {
-                self.write(Command::SetAlarm { member, is_on: true }).await?;
-                members = BTreeSet::from([member]);
-            }
-            (AlarmAction::Deactivate, AlarmType::Nospace) if members.contains(&member) => {
-                self.write(Command::SetAlarm { member, is_on: false }).await?;
-                members = BTreeSet::from([member]);
-            }
-            (AlarmAction::Activate, AlarmType::Corrupt) => {
-                return Err(Status::refusal(
-                    Code::Unimplemented,
-                    "only the alarm NOSPACE can be set",
-                ));
-            }
-            _ => members.clear(),
-        }
-        let alarm = |member_id| AlarmMember { member_id, alarm: AlarmType::Nospace.into() };
-        let alarms = members.into_iter().map(alarm).collect();
-        Ok(AlarmResponse { header: self.header(revision).await?, alarms })
-    }
-
-    /// Returns the id of this member if its store is full. This alarm ends by itself when there is room again.
-    async fn full_member(&self) -> Result<Option<u64>, Status> {
-        let status = self.node.status().await?;
-        let is_full = status.vitals.fills.iter().any(|fill| {
-            // A large put is refused earlier than a small one.
-            fill.what != "text log" && fill.bytes_max.saturating_sub(fill.bytes) < FREE_BYTES_MIN
-        });
-        Ok(status.id.filter(|_| is_full).map(|id| id.0))
-    }
-
     pub(crate) async fn status(&self, _: StatusRequest) -> Result<StatusResponse, Status> {
         let status = self.node.status().await?;
         let map = status.vitals.fills.iter().find(|fill| fill.what == "map");
         let (bytes, quota) = map.map_or((0, 0), |map| (map.bytes, map.bytes_max));
         let is_voter = |id| status.members.iter().any(|member| member.id == id && member.voter);
         let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
+        let alarms = self.known_alarms().await?;
+        let alarms = alarms.iter().map(|member| format!("memberID:{member} alarm:NOSPACE"));
         Ok(StatusResponse {
             header: self.header(self.revision().await?).await?,
             version: ETCD_VERSION.into(),
@@ -155,7 +108,7 @@ impl Etcd {
             raft_index: status.commit_index.0,
             raft_term: status.term.0,
             raft_applied_index: status.applied_index.0,
-            errors: no_leader.into_iter().collect(),
+            errors: no_leader.into_iter().chain(alarms).collect(),
             is_learner: !is_voter(status.id),
             storage_version: ETCD_VERSION.into(),
             db_size_quota: quota.cast_signed(),

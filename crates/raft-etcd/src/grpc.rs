@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::messages::{LeaderResponse, SnapshotRequest, SnapshotResponse};
-use crate::renewals::REQUEST_IDS_MAX;
+use crate::renewals::{REQUEST_IDS_MAX, STREAM_REQUESTS_MAX};
 use crate::service::{Etcd, REQUEST_TIMEOUT, decode, encode};
 use crate::status::{Code, Status, header_value};
 use crate::{LongStream, json, lock, log_refusal, snapshot, watch};
@@ -213,22 +213,22 @@ async fn observe_leader(etcd: Arc<Etcd>, body: Body) -> Result<Response, Status>
 
 fn keep_leases_alive(etcd: Arc<Etcd>, body: Body) -> Response {
     // A client with many leases sends their renewals at once.
-    let groups = Box::pin(MessageReader::new(body).into_stream().ready_chunks(REQUEST_IDS_MAX));
-    let frames = stream::unfold(Some((etcd, groups)), async |state| {
-        let (etcd, mut groups) = state?;
-        let Some(requests) = groups.next().await else {
-            return Some((Frame::trailers(status_headers(None)), None));
-        };
-        let responses = match requests.into_iter().collect::<Result<Vec<_>, _>>() {
-            Ok(requests) => etcd.renew_leases(&requests).await,
-            Err(status) => Err(status),
-        };
-        Some(match responses {
-            Ok(responses) => {
+    let groups = MessageReader::new(body).into_stream().ready_chunks(REQUEST_IDS_MAX);
+    let renew = move |requests: Vec<Result<_, Status>>| {
+        let etcd = Arc::clone(&etcd);
+        async move { etcd.renew_leases(&requests.into_iter().collect::<Result<Vec<_>, _>>()?).await }
+    };
+    // A renewal does not wait for the answers to earlier ones, because its lease may end meanwhile.
+    let answers = Box::pin(groups.map(renew).buffered(STREAM_REQUESTS_MAX));
+    let frames = stream::unfold(Some(answers), async |answers| {
+        let mut answers = answers?;
+        Some(match answers.next().await {
+            Some(Ok(responses)) => {
                 let frames = responses.iter().flat_map(|response| frame(&encode(response)));
-                (Frame::data(frames.collect()), Some((etcd, groups)))
+                (Frame::data(frames.collect()), Some(answers))
             }
-            Err(status) => (error_trailers(&status), None),
+            Some(Err(status)) => (error_trailers(&status), None),
+            None => (Frame::trailers(status_headers(None)), None),
         })
     });
     long_response(frames)

@@ -6,7 +6,7 @@ use std::sync::{Arc, LazyLock};
 
 use axum::body::{Body, to_bytes};
 use axum::extract::State;
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Router};
@@ -16,12 +16,12 @@ use prost::Message;
 use prost_reflect::{
     DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions,
 };
-use raft_protocol::Consistency;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
+use crate::alarms::HealthQuery;
 use crate::cluster::ETCD_VERSION;
 use crate::grpc::check_message_size;
 use crate::messages::{SnapshotRequest, WatchRequest};
@@ -136,10 +136,11 @@ async fn get_version() -> Response {
     json_response(200, format!("{{{}}}", fields.join(",")))
 }
 
-async fn get_health(State(etcd): State<Arc<Etcd>>) -> Response {
-    let (status, json) = match etcd.node.read(Consistency::Linearizable, |_| ()).await {
+async fn get_health(State(etcd): State<Arc<Etcd>>, uri: Uri) -> Response {
+    let query = HealthQuery::parse(uri.query().unwrap_or_default());
+    let (status, json) = match etcd.health(query).await {
         Ok(()) => (200, json!({ "health": "true", "reason": "" })),
-        Err(error) => (503, json!({ "health": "false", "reason": error.what })),
+        Err(reason) => (503, json!({ "health": "false", "reason": reason })),
     };
     json_response(status, json.to_string())
 }

@@ -3,6 +3,7 @@
 use raft_node::users::{Access, Scope};
 use raft_protocol::Consistency;
 use raft_store::{Answer, Command, Keys, Refusal, Store};
+use tokio::time::Instant;
 
 use crate::messages::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
@@ -31,6 +32,7 @@ impl Etcd {
         }
         let ttl = request.ttl.max(TTL_MIN);
         let ttl_ms = ttl.cast_unsigned() * 1000;
+        let sent = Instant::now();
         loop {
             let id = match request.id {
                 0 => rand::random_range(1..i64::MAX),
@@ -38,6 +40,7 @@ impl Etcd {
             };
             match self.write(Command::GrantLease { id: id.cast_unsigned(), ttl_ms }).await {
                 Ok(Answer::Changed { revision }) => {
+                    self.renewals.note_grant(id.cast_unsigned(), sent, ttl_ms);
                     let header = self.header(revision).await?;
                     return Ok(LeaseGrantResponse { header, id, ttl, error: String::new() });
                 }

@@ -21,6 +21,7 @@
 //!
 //! [`Node`]: raft_node::Node
 
+mod alarms;
 mod api;
 mod auth;
 mod bolt;

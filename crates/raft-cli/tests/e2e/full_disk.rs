@@ -135,7 +135,7 @@ impl Cluster {
     }
 
     /// Uses all free space on the disk of a server.
-    fn fill(&self, at: usize) {
+    pub(crate) fn fill(&self, at: usize) {
         let file = File::create(self.filler(at)).expect("a file");
         let (mut offset, mut step) = (0, 64 << 20);
         while step >= 4096 {
@@ -146,7 +146,7 @@ impl Cluster {
         }
     }
 
-    fn make_room(&self, at: usize) {
+    pub(crate) fn make_room(&self, at: usize) {
         fs::remove_file(self.filler(at)).expect("the file that used the space");
     }
 

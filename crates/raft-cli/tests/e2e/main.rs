@@ -21,6 +21,7 @@ mod directory;
 mod disk;
 mod early;
 mod etcd;
+mod etcd_leases;
 mod etcd_logins;
 mod etcd_members;
 mod etcd_snapshot;

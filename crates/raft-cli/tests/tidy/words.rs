@@ -34,6 +34,7 @@ const FOREIGN_WORDS: &[(&str, &str)] = &[
 
 /// Files whose tests may sleep, with the reason.
 const SLEEPERS: &[(&str, &str)] = &[
+    ("crates/raft-cli/tests/e2e/etcd_leases.rs", "its clients renew their leases at intervals"),
     ("crates/raft-log/examples/floor.rs", "it measures for a given time"),
     ("crates/raft-node/src/connection.rs", "it tests the order of events after a deadline"),
 ];
