@@ -6,7 +6,7 @@ use crate::clock::ScheduledEvent;
 use crate::cluster::Cluster;
 use crate::disk::{DamageKind, DamagedPart, SimulatedDisk, read_u64_at};
 use crate::faults::FaultKind;
-use crate::host::address;
+use crate::host::{Incoming, address};
 use crate::plan::Storage;
 use crate::random::pick;
 use crate::world::World;
@@ -47,6 +47,8 @@ impl Cluster {
                 let time = t + random.below(4 * t);
                 for host in 0..self.hosts.len() {
                     self.hosts[host].sim_disk.fill_with_other_data(0);
+                    // A server looks at its disk whenever a monitor asks for its status.
+                    self.deliver_input(host, Incoming::DiskSeen(0));
                     self.world.clock.schedule_after(time, ScheduledEvent::RoomAgain { host });
                 }
                 Some(format!("for {time} ms"))
