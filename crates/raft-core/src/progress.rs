@@ -48,8 +48,8 @@ pub(crate) struct PeerProgress {
     /// `true` while a snapshot is being sent to it. Unlike the rest, this outlives a broken
     /// connection.
     pub(crate) installing: bool,
-    /// Set once it is no longer in the configuration. It still receives entries until it has learnt
-    /// that.
+    /// Set once it is no longer in the configuration. It still receives the entries up to that
+    /// change, until it has learnt of it.
     pub(crate) removal: Option<PeerRemoval>,
 }
 
@@ -200,11 +200,13 @@ impl PeerProgress {
 
     /// Sends the peer entries that it lacks, as far as its state and the send window allow.
     pub(crate) fn replicate(&mut self, peer: NodeId, context: &mut SendContext<'_>) {
+        // Later entries may contain what a removed member must not know, such as a new key.
+        let last = self.removal.map_or(context.log.last_index(), |removal| removal.at);
         while self.pause.is_none() {
             if self.next_index <= context.log.start().index {
                 return self.wait_for_snapshot(peer, context);
             }
-            if self.next_index > context.log.last_index() {
+            if self.next_index > last {
                 if self.state == ProgressState::Probe {
                     self.send_append(peer, Vec::new(), 0, context);
                 }
@@ -213,9 +215,12 @@ impl PeerProgress {
             let Some(room) = self.inflight.free_window_bytes(context.config) else { return };
             let bytes_max = room.min(context.config.append_bytes_max);
             if self.next_index < context.log.tail_start() {
-                return self.request_log_read(peer, bytes_max, context);
+                return self.request_log_read(peer, last, bytes_max, context);
             }
-            let (entries, bytes) = context.log.entries(self.next_index, bytes_max);
+            let (mut entries, mut bytes) = context.log.entries(self.next_index, bytes_max);
+            while Index(self.next_index.previous().0 + entries.len() as u64) > last {
+                bytes -= entries.pop().map_or(0, |entry| u64::from(entry.size));
+            }
             if bytes > room && !self.inflight.is_empty() {
                 return;
             }
@@ -258,7 +263,13 @@ impl PeerProgress {
         });
     }
 
-    fn request_log_read(&mut self, peer: NodeId, bytes_max: u64, context: &mut SendContext<'_>) {
+    fn request_log_read(
+        &mut self,
+        peer: NodeId,
+        last: Index,
+        bytes_max: u64,
+        context: &mut SendContext<'_>,
+    ) {
         *context.log_reads += 1;
         let request = *context.log_reads;
         self.pause = Some(SendPause::Read { request, first: self.next_index });
@@ -266,7 +277,7 @@ impl PeerProgress {
             request,
             peer,
             first: self.next_index,
-            last: context.log.tail_start().previous(),
+            last: context.log.tail_start().previous().min(last),
             bytes_max,
         });
     }

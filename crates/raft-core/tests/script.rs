@@ -67,7 +67,7 @@ scripts! {
         no_new_quorum_at_once, not_while_handing_over, one_at_a_time, only_with_a_committed_entry,
         patience_counts_progress, promoted_learner_decides, promotion_in_the_joint_state,
         promotion_resumed, refused, remove, remove_a_learner, removed_does_not_disrupt,
-        removed_feeding_ends, removed_is_told, removed_must_campaign, repeated_request, replace,
+        removed_feeding_ends, removed_gets_no_later_entry, removed_is_told, removed_must_campaign, repeated_request, replace,
         replace_in_place, replace_refused, replace_resumed, replace_the_leader, replace_undone,
         rolled_back, single_server_bug, undone, undone_learner, update, update_refused, update_rolled_back,
         vote_for_a_stranger;
