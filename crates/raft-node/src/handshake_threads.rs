@@ -119,9 +119,12 @@ impl HandshakeThreads {
             tokio::spawn(Arc::clone(certificates).reload_on_change());
         }
         if let Some(file) = self.security.secret_file.clone() {
-            let events = events.clone();
-            // The node may have ended.
-            let on_withdrawal = move || drop(events.send(ReactorEvent::SecretWithdrawn));
+            let (security, events) = (Arc::clone(&self.security), events.clone());
+            let on_withdrawal = move || {
+                security.tickets.clear();
+                // The node may have ended.
+                let _sent = events.send(ReactorEvent::SecretWithdrawn);
+            };
             tokio::spawn(self.security.secret.clone().reload_on_change(file, on_withdrawal));
         }
         let limits = Arc::<HandshakeLimits>::default();

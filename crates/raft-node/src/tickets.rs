@@ -58,6 +58,11 @@ impl Tickets {
         text
     }
 
+    /// Ends all tickets.
+    pub(super) fn clear(&self) {
+        self.lock().clear();
+    }
+
     /// Returns the secret of the ticket that the owner of this key has, and the secret of the cluster, if
     /// the ticket is valid. This uses it once.
     pub(super) fn redeem(&self, proof: &Proof, key: &KeyHash) -> Option<(Secret, Secret)> {
