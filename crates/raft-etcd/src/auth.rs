@@ -66,7 +66,8 @@ fn find_role<'a>(users: &'a UsersView, name: &str) -> Result<&'a Permissions, St
 /// Refuses to remove the user or the role `root` while logins are required.
 fn keep_root(users: &UsersView, name: &str) -> Result<(), Status> {
     match name == ROOT_ROLE && users.token_key.is_some() {
-        true => Err(invalid("invalid auth management")),
+        true => Err(invalid("invalid auth management")
+            .because("root is needed while logins are required; first run: etcdctl auth disable")),
         false => Ok(()),
     }
 }

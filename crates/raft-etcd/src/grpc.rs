@@ -123,7 +123,7 @@ impl MessageReader {
             return Some(Err(status));
         }
         if !self.fill(HEAD_BYTES + length).await {
-            return None;
+            return Some(Err(Status::incomplete()));
         }
         let mut message = self.buffer.split_to(HEAD_BYTES + length);
         if self.buffer.is_empty() {
@@ -135,9 +135,11 @@ impl MessageReader {
 
     /// Returns the decoded messages.
     fn into_stream<M: Message + Default>(self) -> impl Stream<Item = Result<M, Status>> {
-        stream::unfold(self, async |mut messages| {
-            let message = messages.next().await?;
-            Some((message.and_then(decode), messages))
+        stream::unfold(Some(self), async |messages| {
+            let mut messages = messages?;
+            let message = messages.next().await?.and_then(decode);
+            let rest = message.is_ok().then_some(messages);
+            Some((message, rest))
         })
     }
 

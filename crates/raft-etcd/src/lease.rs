@@ -28,7 +28,8 @@ impl Etcd {
         request: LeaseGrantRequest,
     ) -> Result<LeaseGrantResponse, Status> {
         if request.ttl > TTL_MAX {
-            return Err(Status::new(Code::OutOfRange, "too large lease TTL"));
+            return Err(Status::new(Code::OutOfRange, "too large lease TTL")
+                .because(format_args!("a lease lasts at most {TTL_MAX} s; ask for less")));
         }
         let ttl = request.ttl.max(TTL_MIN);
         let ttl_ms = ttl.cast_unsigned() * 1000;

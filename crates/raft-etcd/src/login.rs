@@ -220,7 +220,8 @@ impl Etcd {
 fn unknown_certificate(name: &str, requires_logins: bool) -> Status {
     let quoted = name.replace('\'', r"'\''");
     let why = format!(
-        "the certificate is for the user {name}, who does not exist; to let it in: raft user set '{quoted}' --role root"
+        "the certificate is for the user {name}, who does not exist; to let it in, run on a member's machine: \
+         raft user set '{quoted}' --role root --endpoints HOST:PORT"
     );
     match requires_logins {
         true => Status::new(Code::PermissionDenied, "permission denied").because(why),

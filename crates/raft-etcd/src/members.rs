@@ -30,18 +30,24 @@ struct Server {
 
 fn precondition(text: &str) -> Status {
     Status::new(Code::FailedPrecondition, text)
+        .because(format_args!("{text}; see: etcdctl member list"))
 }
 
 fn invalid_urls() -> Status {
     Status::new(Code::InvalidArgument, "given member URLs are invalid")
+        .because("a member has one peer URL, http://HOST:PORT, which the other members can reach")
+}
+
+fn not_found() -> Status {
+    Status::new(Code::NotFound, "member not found")
+        .because("no member has this id; see: etcdctl member list")
 }
 
 /// Converts the error of a membership change.
 fn change_error(error: ClientError) -> Status {
-    let is_unknown = error.outcome == Outcome::Unknown;
-    match error.reason {
-        _ if is_unknown => error.into(),
-        Some(Reason::NotMember { .. }) => Status::new(Code::NotFound, "member not found"),
+    let status = match error.reason {
+        _ if error.outcome == Outcome::Unknown => return error.into(),
+        Some(Reason::NotMember { .. }) => not_found(),
         Some(Reason::AddressTaken { .. } | Reason::HasData { .. }) => {
             precondition("Peer URLs already exists")
         }
@@ -52,8 +58,9 @@ fn change_error(error: ClientError) -> Status {
         Some(Reason::ChangeInProgress | Reason::LeaderNotReady) => {
             Status::new(Code::Unavailable, "unhealthy cluster")
         }
-        _ => error.into(),
-    }
+        _ => return error.into(),
+    };
+    status.because(format_args!("{error}; run: raft why"))
 }
 
 fn not_enough_started() -> Status {
@@ -83,7 +90,7 @@ impl Etcd {
         let member = self.node.status().await?.members.into_iter().find(has_id);
         let invited = || invitations.keys().find(|address| invitation_id(address) == id);
         let address = member.as_ref().map(|member| &member.address).or_else(invited).cloned();
-        let address = address.ok_or_else(|| Status::new(Code::NotFound, "member not found"))?;
+        let address = address.ok_or_else(not_found)?;
         Ok(Server { invited_as_learner: invitations.get(&address).copied(), address, member })
     }
 

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use raft_protocol::Consistency;
 use raft_protocol::users::end_of_prefix;
 use raft_store::{
-    Answer, Command, Compare, Done, Is, Keys, Only, Op, Query, Range, Refusal, Store, Test, Txn,
+    Answer, Command, Compare, Done, Is, KEY_BYTES_MAX, Keys, Only, Op, Query, Range, Refusal,
+    Store, Test, Txn,
 };
 use tokio::sync::{oneshot, watch};
 
@@ -78,6 +79,10 @@ impl Etcd {
 
     /// Creates the key of a place in a queue. If it exists, the same client repeats its request.
     async fn join_queue(&self, name: &Bytes, lease: i64, value: Bytes) -> Result<Place, Status> {
+        // A refusal must come before the lease is granted. The id takes up to 16 digits after the slash.
+        if name.len() + 17 > KEY_BYTES_MAX {
+            return Err(Refusal::KeyTooLong.into());
+        }
         let lease = match lease {
             0 => self.grant_lease(LeaseGrantRequest { ttl: TTL, id: 0 }).await?.id,
             lease => lease,
