@@ -53,7 +53,7 @@ fn count_operations(txn: &[u8], depth: usize, count: &mut usize) -> Result<(), S
             format!("not applied: transactions nest more than {NESTING_MAX} deep; split them");
         return Err(Status::refusal(Code::InvalidArgument, text));
     }
-    visit_messages(txn, &mut |number, operation| {
+    visit_messages(txn, |number, operation| {
         *count += 1;
         if *count > NESTED_OPS_MAX {
             return Err(Refusal::TooManyOps.into());
@@ -61,7 +61,7 @@ fn count_operations(txn: &[u8], depth: usize, count: &mut usize) -> Result<(), S
         if !BRANCHES.contains(&number) {
             return Ok(());
         }
-        visit_messages(operation, &mut |number, txn| match number {
+        visit_messages(operation, |number, txn| match number {
             INNER_TXN => count_operations(txn, depth + 1, count),
             _ => Ok(()),
         })
@@ -71,7 +71,7 @@ fn count_operations(txn: &[u8], depth: usize, count: &mut usize) -> Result<(), S
 /// Calls `visit` with the number and the bytes of each field of a message that has a length.
 fn visit_messages(
     mut message: &[u8],
-    visit: &mut dyn FnMut(u32, &[u8]) -> Result<(), Status>,
+    mut visit: impl FnMut(u32, &[u8]) -> Result<(), Status>,
 ) -> Result<(), Status> {
     while !message.is_empty() {
         let (number, kind) = decode_key(&mut message).map_err(Status::malformed)?;

@@ -33,6 +33,7 @@ use crate::observe::{add, count};
 use crate::output::OutputThread;
 use crate::security::DeniedMember;
 use crate::sockets::Sockets;
+use crate::transport::NewConnection;
 use crate::wal::Wal;
 use crate::worker::Worker;
 use crate::{Failure, FailureClass, Leadership, notice};
@@ -284,18 +285,20 @@ impl<'a> Reactor<'a> {
         }
     }
 
+    /// Passes a new inbound connection to the server, unless its socket is broken already.
+    fn accept(&mut self, now: Time, connection: NewConnection, members_only: Option<u64>) {
+        if let Ok((id, credential)) = self.sockets.add(self.context, connection, members_only) {
+            self.server.handle_inbound_connection(now, id, credential);
+        }
+    }
+
     /// Handles one event. Most events are passed to the server.
     fn handle_event(&mut self, event: ReactorEvent) {
         let Some(event) = self.context.faults.disturb(event, &self.context.sender) else { return };
         let now = self.context.now();
         match event {
             ReactorEvent::Accepted { connection, members_only } => {
-                // A socket that is broken already is ignored.
-                if let Ok((id, credential)) =
-                    self.sockets.add(self.context, connection, members_only)
-                {
-                    self.server.handle_inbound_connection(now, id, credential);
-                }
+                self.accept(now, connection, members_only)
             }
             ReactorEvent::Denied { text } => self.context.tell_denied(text),
             ReactorEvent::SecretWithdrawn => self.sockets.cut_clients(&self.context.sender),

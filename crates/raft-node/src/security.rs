@@ -329,7 +329,6 @@ impl Security {
         stream: TcpStream,
         address: &str,
     ) -> io::Result<Option<NewConnection>> {
-        let is_local = is_local(stream.local_addr()?, stream.peer_addr()?);
         let access = self.access_without_secret(&stream).await?;
         if !begins_with_tls(&stream).await? {
             return match access {
@@ -339,7 +338,6 @@ impl Security {
                 _ => new_connection(stream, None, Credential::default()).map(Some),
             };
         }
-        let is_denied = matches!(access, LocalAccess::Denied(_));
         let hello = tls::receive_hello(&stream).await?;
         let offers = |protocol: &[u8]| {
             hello.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == protocol))
@@ -350,6 +348,19 @@ impl Security {
         if offers(b"h2") || offers(b"http/1.1") {
             return Err(denied(WRONG_PORT));
         }
+        self.accept_key(stream, hello, &access, address).await
+    }
+
+    /// Does the rest of the handshake with a server or client that has a bare public key.
+    async fn accept_key(
+        &self,
+        stream: TcpStream,
+        hello: Accepted,
+        access: &LocalAccess,
+        address: &str,
+    ) -> io::Result<Option<NewConnection>> {
+        let is_local = is_local(stream.local_addr()?, stream.peer_addr()?);
+        let is_denied = matches!(access, LocalAccess::Denied(_));
         let key = self.key()?;
         let (tls, peer) = key.accept(&stream, hello).await?;
         let mut socket = SecuredSocket { stream: &stream, tls, received: BytesMut::new() };
@@ -362,7 +373,7 @@ impl Security {
                 (ticket, false)
             }
             Purpose::CreateTicket { .. } => {
-                (self.secret.proven_by(&proof, &peer), access == LocalAccess::Owner)
+                (self.secret.proven_by(&proof, &peer), *access == LocalAccess::Owner)
             }
             Purpose::Frames { .. } => {
                 (self.secret.of_user(user).proven_by(&proof, &peer), !is_denied)

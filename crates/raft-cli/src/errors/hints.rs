@@ -80,7 +80,7 @@ pub(super) fn hint_after_refusal(reason: &Reason, action: &str, endpoints: &str)
         }
         Reason::Denied { .. } => {
             "log in as a user who has permission: raft login -h; or, on the server's machine, run the \
-             command as the user of the server"
+             command as the user of the server, or with its --secret-file"
         }
         Reason::HasData { .. } => {
             "stop it, start it with an empty data directory (--data-dir), then ask again"
