@@ -48,10 +48,10 @@ spec:
             - name: RAFT_SECRET
               valueFrom:
                 secretKeyRef: {name: raft, key: secret}
+          # A new cluster needs all three with empty volumes. With one address in --cluster, run once:
+          # kubectl exec raft-0 -- raft init
           args:
             - server
-            # A new cluster needs all three with empty volumes. With only one address here, run once:
-            # kubectl exec raft-0 -- raft init
             - --cluster=raft-0.raft:9990,raft-1.raft:9990,raft-2.raft:9990
             - --listen=$(POD_NAME).raft:9990
             - --bind=0.0.0.0:9990
