@@ -268,7 +268,8 @@ def main():
     try:
         node = read_node(directory / "NODE")
         print(f"state {node['state']}")
-        for word in [word for word in ("cluster", "node", "address", "removed-at") if word in node]:
+        words = ("state-machine", "cluster", "node", "address", "removed-at")
+        for word in [word for word in words if word in node]:
             print(f"{word} {node[word]}")
         for incarnation, address in node["founder"]:
             print(f"founder {incarnation} {address}")

@@ -87,9 +87,10 @@ impl Exit {
             FailureClass::Damaged | FailureClass::StateMachine => Self::Damaged,
             FailureClass::Disk | FailureClass::Directory | FailureClass::Address(_) => Self::Io,
             FailureClass::Locked => Self::Locked,
-            FailureClass::Identity | FailureClass::OtherAddress | FailureClass::InitialMembers => {
-                Self::Identity
-            }
+            FailureClass::Identity
+            | FailureClass::OtherStateMachine
+            | FailureClass::OtherAddress
+            | FailureClass::InitialMembers => Self::Identity,
             FailureClass::TooNew => Self::TooNew,
             FailureClass::Usage | FailureClass::Exposed => Self::Usage,
         }
@@ -101,7 +102,9 @@ impl Exit {
             OpenError::Damaged { .. } => Self::Damaged,
             OpenError::Io { .. } | OpenError::NoSpace { .. } => Self::Io,
             OpenError::Locked { .. } => Self::Locked,
-            OpenError::ForeignFiles { .. } | OpenError::OtherIdentity { .. } => Self::Identity,
+            OpenError::ForeignFiles { .. }
+            | OpenError::OtherIdentity { .. }
+            | OpenError::OtherStateMachine(_) => Self::Identity,
             OpenError::TooNew { .. } => Self::TooNew,
             OpenError::NotMember { .. } => Self::NotFound,
         }

@@ -9,8 +9,10 @@ use std::sync::OnceLock;
 use std::{env, process};
 
 use raft_node::Secret;
+use raft_node::StateMachine;
 use raft_node::client::{ClientCertificate, ClientOptions};
 use raft_protocol::Address;
+use raft_store::Store;
 
 use crate::args::addresses;
 use crate::environment::is_insecure_from_environment;
@@ -185,4 +187,9 @@ pub(crate) fn client_options() -> ClientOptions {
     let certificate = LOGIN.get().and_then(|login| login.certificate.clone());
     let cluster_secret = cluster_secret();
     ClientOptions { cluster_secret, certificate, insecure, ..ClientOptions::default() }
+}
+
+/// Returns the options of a client that sends commands or queries of the built-in store.
+pub(crate) fn store_client_options() -> ClientOptions {
+    ClientOptions { state_machine: Some(Store::NAME), ..client_options() }
 }

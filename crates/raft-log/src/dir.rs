@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
 use crate::disk::{Disk, DiskFile};
-use crate::error::{OpenError, is_full};
+use crate::error::{OpenError, OtherStateMachine, is_full};
 use crate::node_file::{NodeFile, NodeFileError, NodeState, can_be_address};
 use crate::nonces::NonceGenerator;
 use crate::open::{Log, LogOwner, any_segment_used, open_log};
@@ -46,6 +46,8 @@ pub struct NewIdentity {
     pub incarnation: u128,
     /// Private key to store in the directory, if it gets one.
     pub private_key: Option<Vec<u8>>,
+    /// Name of the caller's state machine. `None` for a caller that only uses the log.
+    pub state_machine: Option<&'static str>,
 }
 
 /// An open data directory. No other process can open it until this value is dropped.
@@ -68,7 +70,7 @@ impl fmt::Debug for NewIdentity {
 impl DataDir {
     /// Locks a data directory and reads the server's identity from the file NODE. An empty
     /// directory gets the state *new*. A directory with foreign files is refused and left
-    /// unchanged.
+    /// unchanged. This is for callers that only use the log: any state machine is accepted.
     pub fn open(disk: Arc<dyn Disk>, holder: LockHolder) -> Result<Self, OpenError> {
         Self::open_seeded(disk, holder, None)
     }
@@ -81,10 +83,15 @@ impl DataDir {
         seed: Option<u64>,
     ) -> Result<Self, OpenError> {
         let incarnation = NonceGenerator::new(seed).next_u128();
-        Self::open_with(disk, holder, NewIdentity { incarnation, private_key: None })
+        Self::open_with(
+            disk,
+            holder,
+            NewIdentity { incarnation, private_key: None, state_machine: None },
+        )
     }
 
     /// Opens a data directory like `open`, but gets the identity of a new directory from the caller.
+    /// If the caller names a state machine, the directory of any other is refused and left unchanged.
     pub fn open_with(
         disk: Arc<dyn Disk>,
         holder: LockHolder,
@@ -92,6 +99,8 @@ impl DataDir {
     ) -> Result<Self, OpenError> {
         let opening = DirectoryOpening { disk: &*disk };
         let private = if opening.has_node()? {
+            // Taking the lock writes into the directory, so the check comes first.
+            opening.refuse_other_state_machine(&opening.read_node()?, &new)?;
             disk.check_private()
         } else {
             opening.refuse_foreign_files()?;
@@ -101,18 +110,20 @@ impl DataDir {
         let lock = opening.lock(&holder)?;
         let node = if opening.has_node()? {
             let node = opening.read_node()?;
+            opening.refuse_other_state_machine(&node, &new)?;
             opening.refuse_older_node(&node)?;
             // An earlier start may have renamed NODE into place and stopped before that was
             // durable.
             disk.sync_dir(".").map_err(|error| opening.error(".", "sync", error))?;
             node
         } else {
-            let NewIdentity { incarnation, private_key } = new;
+            let NewIdentity { incarnation, private_key, state_machine } = new;
             if let Some(key) = private_key {
                 write_private_key(&*disk, &key)
                     .map_err(|error| opening.error(KEY_NAME, "write", error))?;
             }
-            let node = NodeFile { state: NodeState::New { incarnation }, epoch: 0 };
+            let state_machine = state_machine.map(str::to_owned);
+            let node = NodeFile { state_machine, state: NodeState::New { incarnation }, epoch: 0 };
             ShownMark::create(&*disk, 0)
                 .map_err(|error| opening.error(SHOWN_NAME, "make", error))?;
             write_node(&*disk, &node).map_err(|error| opening.error(NODE_NAME, "write", error))?;
@@ -135,7 +146,7 @@ impl DataDir {
             let what = "a directory keeps its incarnation";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
         }
-        let node = NodeFile { state, epoch: self.node.epoch };
+        let node = NodeFile { state, ..self.node.clone() };
         write_node(&*self.disk, &node)?;
         self.node = node;
         Ok(())
@@ -182,7 +193,7 @@ impl DataDir {
         let mut log = open_log(Arc::clone(&self.disk), owner, options, snapshots)?;
         // Counted only now, so that NODE never counts a start that no segment records.
         let epoch = log.recovered.boot.epoch;
-        let node = NodeFile { state: self.node.state.clone(), epoch };
+        let node = NodeFile { epoch, ..self.node.clone() };
         match write_node(&*self.disk, &node) {
             Ok(()) => self.node = node,
             // The count only serves to detect a lost segment; on a full disk it may lag behind.
@@ -258,6 +269,16 @@ impl DirectoryOpening<'_> {
             return Err(self.missing_node_error(&segment));
         }
         Ok(())
+    }
+
+    /// Returns an error if the caller names a state machine, and the file NODE does not name the same.
+    fn refuse_other_state_machine(
+        &self,
+        node: &NodeFile,
+        caller: &NewIdentity,
+    ) -> Result<(), OpenError> {
+        let Some(expected) = caller.state_machine else { return Ok(()) };
+        Ok(OtherStateMachine::check(self.disk.path("."), node.state_machine.as_deref(), expected)?)
     }
 
     /// Returns an error if the file NODE has the state *new* although the log was already used:

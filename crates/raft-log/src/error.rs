@@ -69,6 +69,9 @@ pub enum OpenError {
         /// Actual and expected owner.
         what: String,
     },
+    /// The directory holds the data of another state machine.
+    #[error(transparent)]
+    OtherStateMachine(#[from] OtherStateMachine),
     /// A newer version of the program wrote the file.
     #[error("{}: written in format {version}, newer than this program knows", file.display())]
     TooNew {
@@ -83,6 +86,35 @@ pub enum OpenError {
         /// The directory.
         dir: PathBuf,
     },
+}
+
+/// A data directory or a snapshot does not name the state machine of this program.
+#[derive(Debug, Error)]
+#[error("{}: belongs to {}, and this program runs the state machine {expected:?}", path.display(), state_machine_text(found.as_deref()))]
+pub struct OtherStateMachine {
+    /// The directory or file.
+    pub path: PathBuf,
+    /// Name that it contains, if any.
+    pub found: Option<String>,
+    /// Name of this program's state machine.
+    pub expected: &'static str,
+}
+
+impl OtherStateMachine {
+    /// Checks that the directory or file at `path` names the expected state machine.
+    pub fn check(path: PathBuf, found: Option<&str>, expected: &'static str) -> Result<(), Self> {
+        if found == Some(expected) {
+            return Ok(());
+        }
+        Err(Self { path, found: found.map(str::to_owned), expected })
+    }
+}
+
+fn state_machine_text(name: Option<&str>) -> String {
+    name.map_or_else(
+        || "a state machine without a name".into(),
+        |name| format!("the state machine {name:?}"),
+    )
 }
 
 /// Reason why a write to the log failed.
@@ -160,6 +192,9 @@ pub enum SnapshotError {
         /// Actual and expected cluster.
         what: String,
     },
+    /// The snapshot holds the data of another state machine.
+    #[error(transparent)]
+    OtherStateMachine(#[from] OtherStateMachine),
     /// The contents are undamaged, but the reader cannot use them.
     #[error("{}: the state in it cannot be used: {source}", file.display())]
     Unusable {

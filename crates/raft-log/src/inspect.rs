@@ -27,7 +27,7 @@ use crate::dir::read_node_file;
 use crate::disk::{Disk, DiskFile};
 use crate::entry::{Entry, decode_entries, decode_entry_header};
 use crate::error::OpenError;
-use crate::node_file::{MemberIdentity, NodeState};
+use crate::node_file::{MemberIdentity, NodeFile, NodeState};
 use crate::open::{
     LogOwner, RecoveredLog, SegmentSet, find_segments, load_and_check_segment, replay_segment,
     select_snapshots_for_log,
@@ -49,6 +49,8 @@ const LOOKS_MAX: usize = 8;
 pub struct Inspection {
     /// Identity of the present or former member.
     pub identity: MemberIdentity,
+    /// Name of the state machine whose data the directory holds; `None` for a log without one.
+    pub state_machine: Option<String>,
     /// Index at which the member was removed, if it was.
     pub removed_at: Option<Index>,
     /// Number of starts counted so far.
@@ -195,7 +197,7 @@ fn inspect_once(
     progress: &mut dyn FnMut(ReadProgress),
 ) -> Result<Inspection, InspectError> {
     // Read before the segments, so that its count of starts is never ahead of theirs.
-    let (identity, removed_at, epoch) = read_identity(&**disk)?;
+    let (identity, removed_at, NodeFile { state_machine, epoch, .. }) = read_identity(&**disk)?;
     let shown = ShownMark::read_shown_index(&**disk, identity.cluster)
         .map_err(|source| OpenError::Io { doing: "read", path: disk.path(SHOWN_NAME), source })?;
     let (cluster, incarnation) = (identity.cluster, identity.incarnation);
@@ -239,6 +241,7 @@ fn inspect_once(
     let spares = spares.map(|s| (disk.path(&segment_name(s.file.number)), s.file.bytes)).collect();
     Ok(Inspection {
         identity,
+        state_machine,
         removed_at,
         starts: epoch.max(boot.epoch),
         shown,
@@ -256,13 +259,15 @@ fn inspect_once(
 
 /// Reads the identity of a member from its data directory, with the index at which it was removed,
 /// if it was, and its number of starts.
-fn read_identity(disk: &dyn Disk) -> Result<(MemberIdentity, Option<Index>, u64), InspectError> {
+fn read_identity(
+    disk: &dyn Disk,
+) -> Result<(MemberIdentity, Option<Index>, NodeFile), InspectError> {
     let dir = || disk.path(".");
     let node = read_node_file(disk)?.ok_or_else(|| InspectError::Absent { dir: dir() })?;
-    match node.state {
+    match node.state.clone() {
         NodeState::New { .. } => Err(InspectError::New { dir: dir() }),
-        NodeState::Member(identity) => Ok((identity, None, node.epoch)),
-        NodeState::Removed(identity, at) => Ok((identity, Some(at), node.epoch)),
+        NodeState::Member(identity) => Ok((identity, None, node)),
+        NodeState::Removed(identity, at) => Ok((identity, Some(at), node)),
     }
 }
 

@@ -51,12 +51,14 @@ pub use entry::{
     ENTRY_HEADER_BYTES, ENTRY_PAYLOAD_BYTES_MAX, Entry, EntryError, Kind, decode_entries,
     encode_entry, encoded_len,
 };
-pub use error::{OpenError, ReadError, SnapshotError, SpareSegmentError, WriteError};
+pub use error::{
+    OpenError, OtherStateMachine, ReadError, SnapshotError, SpareSegmentError, WriteError,
+};
 pub use inspect::{
     InspectError, InspectedBlock, InspectedEntry, InspectedSegment, Inspection, ReadProgress,
     SegmentContents, inspect, snapshots_of,
 };
-pub use node_file::{InitialMember, MemberIdentity, NodeState};
+pub use node_file::{InitialMember, MemberIdentity, NodeState, is_state_machine_name};
 pub use open::{Log, RecoveredLog};
 pub use reader::{LogRange, LogReader};
 pub use replay::TornTail;

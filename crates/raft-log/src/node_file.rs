@@ -75,6 +75,8 @@ impl NodeState {
 /// newest segment of the log records fewer starts, the log has lost a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NodeFile {
+    /// Name of the state machine whose data the directory holds; `None` for a log without one.
+    pub(crate) state_machine: Option<String>,
     pub(crate) state: NodeState,
     pub(crate) epoch: u64,
 }
@@ -88,6 +90,16 @@ pub(crate) enum NodeFileError {
 
 const TITLE: &str = "raft data directory";
 const FORMAT: u64 = 1;
+
+/// Longest name of a state machine, in bytes.
+const NAME_BYTES_MAX: usize = 64;
+
+/// Returns `true` if the text can name a state machine: 1 to 64 printable ASCII characters, without
+/// spaces.
+#[must_use]
+pub fn is_state_machine_name(text: &str) -> bool {
+    (1..=NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic())
+}
 
 impl NodeFile {
     /// Encodes the file NODE; returns an error if an address cannot be written in it.
@@ -104,6 +116,9 @@ impl NodeFile {
             text.push_str(&value);
             text.push('\n');
         };
+        if let Some(state_machine) = &self.state_machine {
+            line("state-machine", check_state_machine_name(state_machine)?);
+        }
         line("state", name.to_owned());
         line("incarnation", format!("{:032x}", self.state.incarnation()));
         if let Some(identity) = identity {
@@ -140,6 +155,8 @@ impl NodeFile {
         if format != FORMAT {
             return Err(NodeFileError::TooNew(format.to_string()));
         }
+        let state_machine = lines.optional_value("state-machine").map(check_state_machine_name);
+        let state_machine = state_machine.transpose().map_err(|why| damaged(&why.to_string()))?;
         let name = lines.value("state")?;
         let incarnation = lines.hex("incarnation")?;
         let state = match name {
@@ -156,7 +173,7 @@ impl NodeFile {
             return Err(damaged("more starts than can be counted"));
         }
         match lines.lines.next() {
-            None => Ok(Self { state, epoch }),
+            None => Ok(Self { state_machine, state, epoch }),
             Some(line) => Err(NodeFileError::Damaged(format!("unexpected line {line:?}"))),
         }
     }
@@ -221,6 +238,14 @@ fn check_read_address(value: &str) -> Result<String, NodeFileError> {
     check_address(value).map_err(|error| NodeFileError::Damaged(error.to_string()))
 }
 
+fn check_state_machine_name(name: &str) -> io::Result<String> {
+    if !is_state_machine_name(name) {
+        let what = format!("{name:?} is not the name of a state machine");
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
+    }
+    Ok(name.to_owned())
+}
+
 fn check_address(address: &str) -> io::Result<String> {
     if !can_be_address(address) {
         let what = format!("address {address:?} cannot stand in NODE");
@@ -251,6 +276,10 @@ mod tests {
         }
     }
 
+    fn named(state: NodeState, epoch: u64) -> NodeFile {
+        NodeFile { state_machine: Some("counter".into()), state, epoch }
+    }
+
     #[test]
     fn every_state_is_decoded_again() {
         for state in [
@@ -258,7 +287,7 @@ mod tests {
             NodeState::Member(identity()),
             NodeState::Removed(identity(), Index(17)),
         ] {
-            let file = NodeFile { state, epoch: 3 };
+            let file = named(state, 3);
             let text = file.encode().unwrap();
             assert_eq!(NodeFile::decode(text.as_bytes()), Ok(file));
         }
@@ -266,7 +295,7 @@ mod tests {
 
     #[test]
     fn every_flipped_bit_and_every_cut_is_damage() {
-        let text = NodeFile { state: NodeState::Member(identity()), epoch: 3 }.encode().unwrap();
+        let text = named(NodeState::Member(identity()), 3).encode().unwrap();
         for bit in 0..text.len() * 8 {
             let mut bad = text.clone().into_bytes();
             bad[bit / 8] ^= 1 << (bit % 8);
@@ -288,9 +317,13 @@ mod tests {
 
     #[test]
     fn the_error_shows_damaged_lines_as_escaped_text() {
-        let good = NodeFile { state: NodeState::Member(identity()), epoch: 7 };
+        let good = named(NodeState::Member(identity()), 7);
         let text = good.encode().unwrap();
-        for (from, to) in [("node 2\n", "node \u{1b}[2J\n"), ("epoch 7\n", "epoch 7\n\u{1b}c\n")] {
+        for (from, to) in [
+            ("node 2\n", "node \u{1b}[2J\n"),
+            ("counter", "\u{1b}c"),
+            ("epoch 7\n", "epoch 7\n\u{1b}c\n"),
+        ] {
             let (body, _) = text.split_once("checksum ").unwrap();
             let body = body.replace(from, to);
             let bad = format!("{body}checksum {:08x}\n", crc32c::crc32c(body.as_bytes()));
@@ -305,6 +338,6 @@ mod tests {
     fn an_address_with_a_line_feed_is_refused() {
         let mut identity = identity();
         identity.address = ":1\nepoch 9".into();
-        assert!(NodeFile { state: NodeState::Member(identity), epoch: 0 }.encode().is_err());
+        assert!(named(NodeState::Member(identity), 0).encode().is_err());
     }
 }

@@ -18,6 +18,7 @@ use raft_node::{Address, AddressList, Codec, Entry, Snapshot, StateMachine, bloc
 struct Counter(u64);
 
 impl StateMachine for Counter {
+    const NAME: &str = "counter";
     type Command = u64;
     type Response = u64;
 

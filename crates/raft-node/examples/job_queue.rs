@@ -62,6 +62,7 @@ struct Claim {
 }
 
 impl StateMachine for Queue {
+    const NAME: &str = "job-queue";
     type Command = Command;
     type Response = Response;
 

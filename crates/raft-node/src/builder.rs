@@ -5,7 +5,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_log::{DataDir, Disk, LockHolder, NewIdentity, OpenError, RealDisk, SnapshotError};
+use raft_log::{
+    DataDir, Disk, LockHolder, NewIdentity, OpenError, RealDisk, SnapshotError,
+    is_state_machine_name,
+};
 use raft_protocol::Address;
 use raft_protocol::credential::{has_key, incarnation_of_key};
 use raft_protocol::format::newest_format;
@@ -217,10 +220,11 @@ impl Builder {
         create: impl Fn() -> M + Send + Sync + 'static,
     ) -> Result<Node<M>, Failure> {
         let address = self.checked_address()?;
+        check_state_machine_name(M::NAME)?;
         let disk =
             Arc::new(RealDisk::open(&self.dir).map_err(|error| disk_failure(&self.dir, &error))?);
         let holder = LockHolder { pid: std::process::id(), address: address.to_string() };
-        let (dir, key) = open_data_dir(disk, holder)?;
+        let (dir, key) = open_data_dir(disk, holder, M::NAME)?;
         let listen_address = ListenAddress::open(&address, self.bind.clone())?;
         notice::emit(&Notice::Fact(format!("data in {}", self.dir.display())));
         if self.security.insecure {
@@ -234,6 +238,7 @@ impl Builder {
             cluster: self.cluster,
             election_timeout: timeout,
             moved: self.moved,
+            state_machine: M::NAME,
             newest_format: newest_format(self.commands_version),
         };
         let channel = mpsc::unbounded_channel();
@@ -292,6 +297,16 @@ impl Builder {
     }
 }
 
+fn check_state_machine_name(name: &str) -> Result<(), Failure> {
+    if is_state_machine_name(name) {
+        return Ok(());
+    }
+    let what = format!(
+        "{name:?} cannot name a state machine: use 1 to 64 printable ASCII characters, without spaces"
+    );
+    Err(Failure { class: FailureClass::Usage, what })
+}
+
 fn thread_failure(error: &std::io::Error) -> Failure {
     Failure { class: FailureClass::Disk, what: format!("cannot start a thread: {error}") }
 }
@@ -299,7 +314,11 @@ fn thread_failure(error: &std::io::Error) -> Failure {
 /// Opens the data directory, and reads the private key in it. A new directory gets a new key. One
 /// without a key gets another at each start: an earlier version created it, or it was restored from
 /// a snapshot.
-fn open_data_dir(disk: Arc<RealDisk>, holder: LockHolder) -> Result<(DataDir, TlsKey), Failure> {
+fn open_data_dir(
+    disk: Arc<RealDisk>,
+    holder: LockHolder,
+    state_machine: &'static str,
+) -> Result<(DataDir, TlsKey), Failure> {
     let path = disk.path("KEY");
     let failed = |error: std::io::Error| Failure {
         class: match error.kind() {
@@ -311,7 +330,11 @@ fn open_data_dir(disk: Arc<RealDisk>, holder: LockHolder) -> Result<(DataDir, Tl
     let private_key = tls::create_private_key().map_err(failed)?;
     let new_key = TlsKey::load(private_key.clone()).map_err(failed)?;
     let incarnation = incarnation_of_key(&new_key.hash());
-    let new = NewIdentity { incarnation, private_key: Some(private_key) };
+    let new = NewIdentity {
+        incarnation,
+        private_key: Some(private_key),
+        state_machine: Some(state_machine),
+    };
     let dir = DataDir::open_with(disk, holder, new)?;
     let incarnation = dir.identity().incarnation();
     if !has_key(incarnation) {
@@ -345,6 +368,7 @@ impl From<OpenError> for Failure {
             OpenError::ForeignFiles { .. }
             | OpenError::OtherIdentity { .. }
             | OpenError::NotMember { .. } => FailureClass::Identity,
+            OpenError::OtherStateMachine(_) => FailureClass::OtherStateMachine,
             OpenError::TooNew { .. } => FailureClass::TooNew,
         };
         Self { class, what: error.to_string() }
@@ -356,6 +380,7 @@ impl From<SnapshotError> for Failure {
         let class = match &error {
             SnapshotError::Io { .. } | SnapshotError::NoSpace { .. } => FailureClass::Disk,
             SnapshotError::TooNew { .. } | SnapshotError::Unusable { .. } => FailureClass::TooNew,
+            SnapshotError::OtherStateMachine(_) => FailureClass::OtherStateMachine,
             SnapshotError::Damaged { .. } | SnapshotError::OtherCluster { .. } => {
                 FailureClass::Damaged
             }

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_core::Time;
-use raft_protocol::UserId;
 use raft_protocol::client_core::{
     ClientCore, ClientError, ClientNotice, Op, OpId, Output, Settings, Success,
 };
-use raft_protocol::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role};
+use raft_protocol::hello::{ExpectedIdentity, Hello, HelloReason, PeerIdentity, Protocols, Role};
 use raft_protocol::wire::Frame;
+use raft_protocol::{Reason, UserId};
 use raft_server::binding::ConnectionId;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
@@ -43,7 +43,8 @@ type DialResult = (u64, Result<HandshakeSocket, DialError>);
 pub(super) struct Driver {
     core: ClientCore,
     endpoints: Vec<String>,
-    secret: u128,
+    /// Identity that the client sends in each hello.
+    identity: PeerIdentity,
     patience: Duration,
     security: Arc<Security>,
     notices: Option<Box<dyn FnMut(ClientNotice) + Send>>,
@@ -63,12 +64,17 @@ impl Driver {
     pub(super) fn new(
         settings: Settings,
         security: Security,
+        state_machine: Option<&str>,
         notices: Option<Box<dyn FnMut(ClientNotice) + Send>>,
         submissions: mpsc::UnboundedReceiver<Submission>,
     ) -> Self {
         Self {
             endpoints: settings.endpoints.clone(),
-            secret: settings.secret,
+            identity: PeerIdentity {
+                incarnation: settings.secret,
+                state_machine: state_machine.unwrap_or_default().into(),
+                ..PeerIdentity::default()
+            },
             patience: Duration::from_millis(settings.timeout),
             security: Arc::new(security),
             core: ClientCore::new(settings),
@@ -198,7 +204,15 @@ impl Driver {
                 self.connection = Some(connection);
                 self.core.connected(now, &mut self.outputs);
             }
-            Err(DialError::Denied(why)) => self.core.denied(now, &why, &mut self.outputs),
+            Err(DialError::Denied(what)) => {
+                self.core.denied(now, &Reason::Denied { what }, &mut self.outputs);
+            }
+            Err(DialError::Unwelcome(refused))
+                if refused.reason == HelloReason::OtherStateMachine =>
+            {
+                let reason = Reason::OtherStateMachine { name: refused.refuser.state_machine };
+                self.core.denied(now, &reason, &mut self.outputs);
+            }
             Err(error) => {
                 let error = match error {
                     DialError::Refused => "nobody listens there".to_owned(),
@@ -257,7 +271,7 @@ impl Driver {
         let Some(address) = self.endpoints.get(place).cloned() else { return };
         let (patience, answer) = (self.patience, self.dials.0.clone());
         let security = Arc::clone(&self.security);
-        let from = PeerIdentity { incarnation: self.secret, ..PeerIdentity::default() };
+        let from = self.identity.clone();
         tokio::spawn(async move {
             let hello = Hello {
                 protocol: Protocols::OURS,

@@ -471,6 +471,7 @@ mod tests {
         const fn is_sent<T: Send>(_: &T) {}
         struct Machine;
         impl StateMachine for Machine {
+            const NAME: &str = "machine";
             type Command = ();
             type Response = ();
             fn apply(&mut self, _: raft_server::Entry<'_, ()>) -> std::io::Result<()> {

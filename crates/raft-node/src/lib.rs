@@ -16,6 +16,7 @@
 //! struct Counter(u64);
 //!
 //! impl StateMachine for Counter {
+//!     const NAME: &str = "counter";
 //!     type Command = u64;
 //!     type Response = u64;
 //!     fn apply(&mut self, entry: Entry<u64>) -> io::Result<u64> {
@@ -158,6 +159,8 @@ pub enum FailureClass {
     Locked,
     /// The directory belongs to another cluster, or contains files of something else.
     Identity,
+    /// The directory holds the data of a state machine with another [`StateMachine::NAME`].
+    OtherStateMachine,
     /// The directory belongs to a member that has another address than the node.
     OtherAddress,
     /// The initial members were started with different lists, or with the same address.

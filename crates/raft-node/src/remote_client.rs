@@ -49,6 +49,9 @@ pub struct ClientOptions {
     /// Uses servers on other machines without encryption and without a secret. They must run with
     /// [`Builder::insecure`](crate::Builder::insecure).
     pub insecure: bool,
+    /// [Name](crate::StateMachine::NAME) of the state machine whose commands and queries the client sends.
+    /// Servers of another one refuse the client. By default, any server is used.
+    pub state_machine: Option<&'static str>,
 }
 
 impl Default for ClientOptions {
@@ -61,6 +64,7 @@ impl Default for ClientOptions {
             cluster_secret: Secret::default(),
             certificate: None,
             insecure: false,
+            state_machine: None,
         }
     }
 }
@@ -163,7 +167,7 @@ impl Client {
             secret: session_secret.unwrap_or_else(|| rand::rng().random()),
         };
         let (submit, submissions) = mpsc::unbounded_channel();
-        let driver = Driver::new(settings, security, notices, submissions);
+        let driver = Driver::new(settings, security, options.state_machine, notices, submissions);
         (Self { submit, thread: None }, driver)
     }
 

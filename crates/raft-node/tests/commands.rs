@@ -61,6 +61,7 @@ impl Gate {
 }
 
 impl StateMachine for Counter {
+    const NAME: &str = "counter";
     type Command = Bytes;
     type Response = u64;
 

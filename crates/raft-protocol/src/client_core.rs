@@ -246,16 +246,17 @@ impl ClientCore {
         self.try_next_server(now, notice, out);
     }
 
-    /// Handles a server that does not let this user or machine in. If all servers do this, the
-    /// operations end, because further attempts do not help.
-    pub fn denied(&mut self, now: Time, why: &str, out: &mut Vec<Output>) {
-        self.contacts.refused(self.link.endpoint(), &Reason::Denied { what: why.into() });
+    /// Handles a server that does not let this client in: [`Reason::Denied`] or
+    /// [`Reason::OtherStateMachine`]. If all servers do this, the operations end, because further
+    /// attempts do not help.
+    pub fn denied(&mut self, now: Time, reason: &Reason, out: &mut Vec<Output>) {
+        self.contacts.refused(self.link.endpoint(), reason);
         if self.contacts.are_all_denied() {
             for id in self.ops.keys().copied().collect::<Vec<_>>() {
                 self.time_out_operation(id, out);
             }
         }
-        let notice = ClientNotice::Denied { endpoint: self.endpoint(), why: why.into() };
+        let notice = ClientNotice::Denied { endpoint: self.endpoint(), why: reason.to_string() };
         self.try_next_server(now, notice, out);
     }
 

@@ -161,6 +161,9 @@ pub struct PeerIdentity {
     pub address: String,
     /// `true` if the server was started with `--moved`: its address may have changed.
     pub moved: bool,
+    /// Name of the state machine that a server runs, or whose commands a client sends. Empty for a
+    /// client that can use any.
+    pub state_machine: String,
 }
 
 /// Identity of the server that a dialler expects at an address. Unknown fields are not checked.
@@ -183,7 +186,10 @@ pub fn check_hello(
     credential: Credential,
     hello: &Hello,
 ) -> Result<Welcome, Box<HelloRefused>> {
-    let verdict = check_protocol(known, hello).and_then(|protocol| {
+    // The versions of different state machines cannot be compared.
+    let protocol =
+        check_state_machine(known, &hello.from).and_then(|()| check_protocol(known, hello));
+    let verdict = protocol.and_then(|protocol| {
         check_identity(credential, hello)?;
         check_target(known, hello)?;
         match hello.role {
@@ -263,6 +269,13 @@ fn check_identity(credential: Credential, hello: &Hello) -> Result<(), HelloReas
         _ if credential.allows(hello.from.incarnation) => Ok(()),
         _ => Err(HelloReason::NoKey),
     }
+}
+
+/// Checks that both ends mean the same state machine. The commands of one may be valid for another by
+/// chance, and would change its data.
+fn check_state_machine(known: &HandshakeState<'_>, from: &PeerIdentity) -> Result<(), HelloReason> {
+    let fits = from.state_machine.is_empty() || from.state_machine == known.own.state_machine;
+    if fits { Ok(()) } else { Err(HelloReason::OtherStateMachine) }
 }
 
 /// Checks that the dialler reached the server that it meant, and not itself.

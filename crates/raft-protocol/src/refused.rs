@@ -30,6 +30,8 @@ pub enum HelloReason {
     },
     /// The two belong to different clusters.
     WrongCluster,
+    /// The two name different state machines.
+    OtherStateMachine,
     /// The server at the dialled address is not the expected one.
     WrongNode {
         /// Identity that the dialler expected.
@@ -102,6 +104,10 @@ impl HelloRefused {
                 "they belong to different clusters ({} and {})",
                 cluster_text(refuser),
                 cluster_text(refused)
+            ),
+            HelloReason::OtherStateMachine => format!(
+                "it is made for the state machine {:?}, and {refuser} runs {:?}",
+                refused.state_machine, refuser.state_machine
             ),
             HelloReason::WrongNode { believed: ExpectedIdentity { id: Some(id), .. } }
                 if refuser.id.is_none() && refuser.cluster.is_none() =>

@@ -286,6 +286,11 @@ pub enum Reason {
         /// Committed index at which the difference was detected.
         at: Index,
     },
+    /// The contacted server runs another state machine than the one that the client is made for.
+    OtherStateMachine {
+        /// Name of the server's state machine.
+        name: String,
+    },
     /// Another membership change is in progress.
     ChangeInProgress,
     /// No entry of the leader's own term is committed yet (thesis 4.1, as amended in 2015).
@@ -411,6 +416,7 @@ impl Reason {
             Self::Withdrawn { .. } => "withdrawn",
             Self::OtherClient { .. } => "other_client",
             Self::Diverged { .. } => "diverged",
+            Self::OtherStateMachine { .. } => "other_state_machine",
             Self::ChangeInProgress => "change_in_progress",
             Self::LeaderNotReady => "leader_not_ready",
             Self::HandingOver { .. } => "handing_over",

@@ -35,6 +35,7 @@ fn party(id: u64) -> PeerIdentity {
         nonce: 10 + id,
         address: format!(":999{id}"),
         moved: false,
+        state_machine: "counter".into(),
     }
 }
 
@@ -419,4 +420,13 @@ fn a_server_must_have_the_key_of_the_directory_that_it_names() {
     }
     assert_eq!(judge(Role::Client, Some(other), &PeerIdentity::default()), Ok(()));
     assert_eq!(judge(Role::Peer, None, &party(1)), Ok(()), "its directory has no key");
+}
+
+#[test]
+fn servers_and_clients_of_another_state_machine_are_refused() {
+    for role in [Role::Peer, Role::Client, Role::InitialMember, Role::Admission, Role::Snapshot] {
+        let other = PeerIdentity { state_machine: "queue".into(), ..party(1) };
+        assert_eq!(server().judge(&hello(role, other)), Err(HelloReason::OtherStateMachine));
+    }
+    assert!(server().judge(&hello(Role::Client, PeerIdentity::default())).is_ok());
 }

@@ -29,6 +29,7 @@ const NOW: Time = Time(10_000);
 struct Nothing;
 
 impl StateMachine for Nothing {
+    const NAME: &str = "nothing";
     type Command = Bytes;
     type Response = ();
 

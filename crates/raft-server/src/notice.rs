@@ -110,6 +110,9 @@ impl Notice {
         let HelloRefused { reason, refuser, refused } = refusal;
         let (advice, remedy) = match reason {
             HelloReason::Unsupported { .. } => ("upgrade the older one", None),
+            HelloReason::OtherStateMachine => {
+                ("correct the address, or start the same program on both", None)
+            }
             HelloReason::WrongCluster => ("correct the address, or the data directory", None),
             HelloReason::WrongNode { believed: ExpectedIdentity { id: Some(id), address, .. } }
                 if refuser.id.is_none() && refuser.cluster.is_none() =>

@@ -146,7 +146,11 @@ pub fn create_member_directory(
 ) -> Result<(), RecoveryError> {
     let at = if at.term > TERM_MAX { LogId { term: Term(1), ..at } } else { at };
     let term = if term > TERM_MAX { at.term } else { term.max(at.term) };
-    let new = NewIdentity { incarnation: me.incarnation, private_key: None };
+    let new = NewIdentity {
+        incarnation: me.incarnation,
+        private_key: None,
+        state_machine: Some(machine.name()),
+    };
     let mut dir = DataDir::open_with(disk, holder, new)?;
     dir.set_identity(NodeState::Member(me.clone())).map_err(RecoveryError::Node)?;
     let mut log = dir.open_log(Options::default())?;
@@ -165,7 +169,8 @@ pub fn create_member_directory(
 }
 
 /// Applies all log entries in a data directory to a state machine, committed or not, to recover a
-/// cluster that lost its quorum.
+/// cluster that lost its quorum. The caller must have opened the directory with the name of this state
+/// machine.
 ///
 /// # Errors
 /// A snapshot or an entry cannot be used, or the log is damaged.

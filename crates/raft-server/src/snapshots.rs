@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raft_core::{Index, LogId, NodeId};
 use raft_log::{
-    Log, RecoveredLog, SnapshotError, SnapshotInfo, SnapshotPart, SnapshotReader, SnapshotReceiver,
-    Snapshots,
+    Log, OtherStateMachine, RecoveredLog, SnapshotError, SnapshotInfo, SnapshotPart,
+    SnapshotReader, SnapshotReceiver, Snapshots,
 };
 use raft_protocol::wire::SnapshotAnswer;
 
 use crate::notice::Notice;
-use crate::replica::{FrozenState, Machine};
+use crate::replica::{FrozenState, Machine, decode_state_machine_name};
 use crate::state_machine::Part;
 
 /// Maximum size of one chunk of a snapshot, in bytes.
@@ -289,8 +289,8 @@ fn notices_of_unusable_snapshots(faults: &[SnapshotError]) -> Vec<Notice> {
 /// Restores a state machine from the snapshot with this id.
 ///
 /// # Errors
-/// The snapshot is damaged or has an unknown format, or the disk failed. The machine must not be
-/// used after that.
+/// The snapshot is damaged, has an unknown format or belongs to another state machine, or the disk
+/// failed. The machine must not be used after that.
 pub fn restore(
     snapshots: &Snapshots,
     id: LogId,
@@ -309,6 +309,8 @@ pub fn restore_from_reader(
 ) -> Result<(), SnapshotError> {
     let mut contents = reader.contents()?;
     let own = contents.take_server_bytes();
+    let name = decode_state_machine_name(&own).map_err(|error| reader.unusable(error))?;
+    OtherStateMachine::check(reader.path(), name.as_deref(), machine.name())?;
     let restored = machine.restore(reader.info().id, &own, &mut contents);
     restored.map_err(|error| reader.unusable(error))
 }

@@ -36,6 +36,7 @@ pub use hosted::{DynStateMachine, Hosted, NotApplied, StateView};
 /// struct Counter(u64);
 ///
 /// impl StateMachine for Counter {
+///     const NAME: &str = "counter";
 ///     type Command = u64;
 ///     type Response = u64;
 ///
@@ -55,6 +56,11 @@ pub use hosted::{DynStateMachine, Hosted, NotApplied, StateView};
 /// }
 /// ```
 pub trait StateMachine: Send + 'static {
+    /// Name of this kind of state machine: 1 to 64 printable ASCII characters, without spaces. Data
+    /// directories, snapshots and connections carry it, and programs with another name refuse them. So it
+    /// must stay the same in all releases.
+    const NAME: &'static str;
+
     /// Command that a client sends.
     type Command: Codec;
     /// Response to a command. It is stored, so that a repeated request gets the same response.

@@ -234,6 +234,7 @@ pub(crate) fn message_text(command: &Bytes) -> Bytes {
 }
 
 impl StateMachine for ObservedStore {
+    const NAME: &str = "observed-store";
     type Command = Bytes;
     type Response = Bytes;
 

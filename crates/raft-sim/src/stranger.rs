@@ -179,6 +179,7 @@ impl Cluster {
                     election_timeout: self.world.settings.t,
                     newest_format: NEWEST_FORMAT,
                     moved: false,
+                    state_machine: machine.name(),
                 },
                 config: self.world.settings.core_config(me.id),
                 limits: self.world.settings.replica_limits(),

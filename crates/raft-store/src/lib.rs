@@ -271,6 +271,7 @@ fn added_map_bytes(command: &Command) -> u64 {
 }
 
 impl StateMachine for Store {
+    const NAME: &str = "raft-store";
     type Command = Bytes;
     type Response = Bytes;
 

@@ -14,7 +14,7 @@ pub(crate) fn run(ask: &Ask, message: InputSource, output: &Printer) -> Result<(
     if message.is_empty() {
         return Err(Problem::usage(format!("{name} is empty: a message needs at least one byte")));
     }
-    let client = ask.client(output)?;
+    let client = ask.store_client(output)?;
     ask::exit_on_interrupt("interrupted: the message may have been appended", output)?;
     let command = raft_store::message(&message);
     let written = client.write(command).wait().map_err(|error| ask.problem(&error, "appended"))?;

@@ -42,6 +42,20 @@ impl Ask {
     /// Creates a client for one request of a command. A membership change may take longer than the
     /// timeout: the client waits as long as the server that handles it responds.
     pub(crate) fn client(&self, output: &Printer) -> Result<Client, Problem> {
+        self.client_with_notices(output, secret::client_options())
+    }
+
+    /// Creates a client for the commands and queries of the built-in store. Servers of another state
+    /// machine refuse it.
+    pub(crate) fn store_client(&self, output: &Printer) -> Result<Client, Problem> {
+        self.client_with_notices(output, secret::store_client_options())
+    }
+
+    fn client_with_notices(
+        &self,
+        output: &Printer,
+        options: ClientOptions,
+    ) -> Result<Client, Problem> {
         let (notes, begun, mut told) = (*output, Instant::now(), BTreeSet::new());
         // Short problems are not worth a notice, and no notice is shown twice.
         let notice = move |notice: ClientNotice| {
@@ -50,13 +64,16 @@ impl Ask {
                 notes.write_note(&text);
             }
         };
-        self.client_from(Some(Box::new(notice)), None)
+        self.client_from(ClientOptions { notices: Some(Box::new(notice)), ..options })
     }
 
     /// Creates a client with the identity of the one that made an earlier request, to ask for its
     /// outcome.
     pub(crate) fn client_of_request(&self, request: &RequestToken) -> Result<Client, Problem> {
-        self.client_from(None, Some(request.secret))
+        self.client_from(ClientOptions {
+            session_secret: Some(request.secret),
+            ..secret::client_options()
+        })
     }
 
     /// Returns the cluster's members, before a membership change. If there is no leader, this fails
@@ -76,22 +93,12 @@ impl Ask {
 
     /// Creates a client that shows no notices about unreachable, slow or busy servers.
     pub(crate) fn client_without_notices(&self) -> Result<Client, Problem> {
-        self.client_from(None, None)
+        self.client_from(secret::client_options())
     }
 
-    fn client_from(
-        &self,
-        notices: Option<Box<dyn FnMut(ClientNotice) + Send>>,
-        secret: Option<u128>,
-    ) -> Result<Client, Problem> {
+    fn client_from(&self, options: ClientOptions) -> Result<Client, Problem> {
         let timeout = self.timeout.unwrap_or(TIMEOUT);
-        let options = ClientOptions {
-            timeout,
-            one_shot: true,
-            notices,
-            session_secret: secret,
-            ..secret::client_options()
-        };
+        let options = ClientOptions { timeout, one_shot: true, ..options };
         Client::new(self.endpoints.clone(), options)
             .map_err(|error| Problem::new(Exit::NotSent, format!("cannot start a client: {error}")))
     }

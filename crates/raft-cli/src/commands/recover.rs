@@ -10,12 +10,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, process};
 
-use raft_log::{DataDir, Disk, Inspection, LockHolder, OpenError, RealDisk, inspect, snapshots_of};
+use raft_log::{
+    DataDir, Disk, Inspection, LockHolder, NewIdentity, OpenError, RealDisk, inspect, snapshots_of,
+};
 use raft_protocol::Index;
 use raft_protocol::format::newest_format;
-use raft_server::Hosted;
 use raft_server::recovery::{InitialMembers, Origin, apply_whole_log};
 use raft_server::replica::{Machine, initial_membership};
+use raft_server::{Hosted, StateMachine};
 use raft_store::{COMMANDS_VERSION, Store};
 use serde_json::json;
 
@@ -81,7 +83,8 @@ pub(crate) fn run(options: &RecoverOptions, output: &Printer) -> Result<(), Prob
     report_recovery((dir, &kept), &initial_members, (&inspection, &others), output)
 }
 
-/// Locks the data directory that `raft recover` replaces. Fails if a server uses it.
+/// Locks the data directory that `raft recover` replaces. Fails if a server uses it, or if it belongs
+/// to another state machine.
 fn lock_data_dir(dir: &Path) -> Result<DataDir, Problem> {
     // Opening for writing changes the directory: first make sure that it is a member's.
     let found = snapshots_of(&log::open_dir_read_only(dir)?);
@@ -91,7 +94,12 @@ fn lock_data_dir(dir: &Path) -> Result<DataDir, Problem> {
         Problem::new(Exit::Io, what).hint("check its owner and permissions")
     })?;
     let holder = LockHolder { pid: process::id(), address: identity.address };
-    DataDir::open(Arc::new(disk), holder).map_err(|error| match error {
+    let expected = NewIdentity {
+        incarnation: identity.incarnation,
+        private_key: None,
+        state_machine: Some(Store::NAME),
+    };
+    DataDir::open_with(Arc::new(disk), holder, expected).map_err(|error| match error {
         OpenError::Locked { .. } => Problem::of_log(&error).hint(
             "stop its server first, but only if a majority of the members is permanently lost",
         ),

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::ask::Ask;
 use super::log;
 use super::progress_line::ProgressLine;
-use crate::errors::{Problem, READ};
+use crate::errors::{OTHER_STATE_MACHINE_HINT, Problem, READ};
 use crate::exit::Exit;
 use crate::output::Printer;
 
@@ -161,6 +161,7 @@ pub(super) fn snapshot_problem(error: &SnapshotError) -> Problem {
         SnapshotError::OtherCluster { .. } => {
             (Exit::Identity, "remove this file: it belongs to another data directory")
         }
+        SnapshotError::OtherStateMachine(_) => (Exit::Identity, OTHER_STATE_MACHINE_HINT),
         SnapshotError::NoSpace { .. } => (Exit::Io, "free some disk space, or use another disk"),
         SnapshotError::Io { .. } => (Exit::Io, "check that it exists, and its permissions"),
     };

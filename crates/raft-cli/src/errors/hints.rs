@@ -21,6 +21,10 @@ pub(crate) fn init_or_join(address: &str) -> String {
     )
 }
 
+/// Next step for the user of a tool that found the data of another state machine.
+pub(crate) const OTHER_STATE_MACHINE_HINT: &str =
+    "nothing was changed; only the program that wrote this data can use it";
+
 /// Returns the command that adds the server at `address`, sent to the member at `member`.
 pub(crate) fn add_command(address: &str, member: &str) -> String {
     format!("raft -C addserver -m '{address}' -S '{member}'")
@@ -65,6 +69,10 @@ pub(super) fn hint_after_refusal(reason: &Reason, action: &str, endpoints: &str)
         Reason::OtherClient { .. } => {
             "use the whole request id from the error message, with the secret: \
              SESSION/REQUEST/SECRET"
+        }
+        Reason::OtherStateMachine { .. } => {
+            "this command works only with the built-in store: correct --endpoints, or use a client of \
+             that state machine"
         }
         Reason::Diverged { .. } => "ask another member",
         Reason::ChangeInProgress => return format!("wait until it is finished: {list}"),
@@ -130,6 +138,10 @@ pub(super) fn hint_after_server_failure(
         FailureClass::Identity => {
             "nothing was changed; use an empty directory with --data-dir, or put back the files \
              that belong there"
+        }
+        FailureClass::OtherStateMachine => {
+            "nothing was changed; use another directory with --data-dir, or start the program that \
+             wrote this one"
         }
         FailureClass::OtherAddress => {
             "start it at that address, or use another directory with --data-dir; if the member \
@@ -215,6 +227,7 @@ pub(super) fn hint_unreadable_dir(error: &OpenError) -> &'static str {
             "use the data directory of a member"
         }
         OpenError::OtherIdentity { .. } => "put back the file that belongs there",
+        OpenError::OtherStateMachine(_) => OTHER_STATE_MACHINE_HINT,
         OpenError::TooNew { .. } => "use the newer program",
     }
 }

@@ -36,6 +36,7 @@ fn reasons() -> Vec<Reason> {
         Reason::Withdrawn { at: Index(7) },
         Reason::OtherClient { session: 7 },
         Reason::Diverged { at: Index(7) },
+        Reason::OtherStateMachine { name: "counter".into() },
         Reason::ChangeInProgress,
         Reason::LeaderNotReady,
         Reason::HandingOver { to: ":9991".into() },
@@ -69,6 +70,7 @@ fn reasons() -> Vec<Reason> {
             | Reason::Withdrawn { .. }
             | Reason::OtherClient { .. }
             | Reason::Diverged { .. }
+            | Reason::OtherStateMachine { .. }
             | Reason::ChangeInProgress
             | Reason::LeaderNotReady
             | Reason::HandingOver { .. }
@@ -125,6 +127,7 @@ fn failures() -> Vec<Failure> {
         FailureClass::Disk,
         FailureClass::Locked,
         FailureClass::Identity,
+        FailureClass::OtherStateMachine,
         FailureClass::OtherAddress,
         FailureClass::InitialMembers,
         FailureClass::TooNew,

@@ -124,7 +124,7 @@ impl SnapshotReader {
     /// Converts the error with which reading or using a snapshot's data failed.
     #[must_use]
     pub fn unusable(&self, error: io::Error) -> SnapshotError {
-        let file = self.store.disk.path(&self.name);
+        let file = self.path();
         match error.kind() {
             io::ErrorKind::InvalidData => match error.downcast() {
                 Ok(damage) => damage,
@@ -135,6 +135,12 @@ impl SnapshotReader {
             }
             _ => SnapshotError::Io { doing: "read", path: file, source: error },
         }
+    }
+
+    /// Returns the path of the snapshot's file.
+    #[must_use]
+    pub fn path(&self) -> std::path::PathBuf {
+        self.store.disk.path(&self.name)
     }
 
     /// Reads the whole snapshot and verifies it.

@@ -163,7 +163,7 @@ fn read(snapshot: &SnapshotReader) -> Result<(Vec<u8>, Vec<u8>), String> {
 
 fn directory_of(cluster: u128) -> (Snapshots, DataDir, MemDisk) {
     let disk = MemDisk::default();
-    let new = NewIdentity { incarnation: 5, private_key: None };
+    let new = NewIdentity { incarnation: 5, private_key: None, state_machine: None };
     let dir = DataDir::open_with(Arc::new(disk.clone()), holder(), new);
     let mut dir = dir.expect("a directory");
     let me = MemberIdentity { cluster, ..identity(5) };

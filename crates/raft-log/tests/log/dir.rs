@@ -52,7 +52,11 @@ fn a_new_directory_keeps_its_incarnation_and_is_private() {
 #[test]
 fn a_private_key_is_written_once_and_only_its_owner_can_read_it() {
     let temp = tempfile::tempdir().unwrap();
-    let new = |incarnation, key: &[u8]| NewIdentity { incarnation, private_key: Some(key.into()) };
+    let new = |incarnation, key: &[u8]| NewIdentity {
+        incarnation,
+        private_key: Some(key.into()),
+        state_machine: None,
+    };
     // A start that was interrupted before it wrote NODE has left its key.
     fs::write(temp.path().join("KEY"), "an earlier key, which is longer").unwrap();
     let first = DataDir::open_with(real(temp.path()), holder(), new(1, b"key")).unwrap();

@@ -91,6 +91,7 @@ fn told(inspection: &Inspection) -> String {
     let MemberIdentity { cluster, id, address, initial_members, .. } = &inspection.identity;
     let state = if inspection.removed_at.is_some() { "removed" } else { "member" };
     line(format!("state {state}"));
+    inspection.state_machine.iter().for_each(|name| line(format!("state-machine {name}")));
     line(format!("cluster {cluster:032x}"));
     line(format!("node {id}", id = id.0));
     line(format!("address {address}"));

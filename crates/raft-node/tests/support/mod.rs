@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_core::{Index, NodeId};
 use raft_log::{
-    DataDir, InitialMember, LockHolder, MemberIdentity, NodeState, Options, RealDisk,
+    DataDir, InitialMember, LockHolder, MemberIdentity, NewIdentity, NodeState, Options, RealDisk,
     Write as LogWrite,
 };
 use raft_node::{Node, node};
@@ -35,6 +35,7 @@ pub const OTHER: u128 = 0x0e;
 pub struct Echo;
 
 impl StateMachine for Echo {
+    const NAME: &str = "echo";
     type Command = Bytes;
     type Response = Bytes;
 
@@ -85,8 +86,9 @@ impl Place {
         drop(held);
         let disk = Arc::new(RealDisk::open(dir.path()).expect("a disk"));
         let holder = LockHolder { pid: 0, address: String::new() };
-        let mut data = DataDir::open(disk, holder).expect("a data directory");
-        let incarnation = data.identity().incarnation();
+        let incarnation = 0x1c;
+        let new = NewIdentity { incarnation, private_key: None, state_machine: Some(Echo::NAME) };
+        let mut data = DataDir::open_with(disk, holder, new).expect("a data directory");
         let initial_member =
             |port: u16, incarnation| InitialMember { address: format!(":{port}"), incarnation };
         let identity = MemberIdentity {
@@ -159,6 +161,7 @@ impl Place {
             nonce: epoch,
             address: format!(":{}", self.other_port),
             moved: false,
+            state_machine: Echo::NAME.into(),
         }
     }
 

@@ -39,7 +39,10 @@ impl EndpointResults {
     /// Returns `true` if no server lets this client in.
     pub(super) fn are_all_denied(&self) -> bool {
         let is_denied = |result: &EndpointResult| {
-            matches!(result, EndpointResult::Refused(Reason::Denied { .. }))
+            matches!(
+                result,
+                EndpointResult::Refused(Reason::Denied { .. } | Reason::OtherStateMachine { .. })
+            )
         };
         self.0.iter().all(|(_, result)| is_denied(result))
     }

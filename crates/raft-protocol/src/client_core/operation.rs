@@ -257,9 +257,15 @@ impl PendingOperation {
         };
         let own = || self.last_reason.clone().map(|reason| (reason.clone(), reason.to_string()));
         let (reason, what) = match (contacts.refusal().or_else(own), contacts.describe_failures()) {
-            (Some((reason @ (Reason::NoLeader | Reason::Denied { .. }), why)), _) => {
-                (Some(reason), why)
-            }
+            (
+                Some((
+                    reason @ (Reason::NoLeader
+                    | Reason::Denied { .. }
+                    | Reason::OtherStateMachine { .. }),
+                    why,
+                )),
+                _,
+            ) => (Some(reason), why),
             (Some((reason, why)), _) => (Some(reason), format!("no success {within}: {why}")),
             (None, Some(why)) if self.sent => (None, format!("no answer {within}: {why}")),
             (None, Some(why)) => (None, format!("no server was reached {within}: {why}")),

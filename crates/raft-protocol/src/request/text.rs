@@ -63,6 +63,12 @@ impl fmt::Display for Reason {
                 "the log of this server differs from the leader's at committed index {at}: two \
                  histories exist, and this server does not serve"
             ),
+            Self::OtherStateMachine { name } => {
+                write!(
+                    f,
+                    "the server runs the state machine {name:?}, and this client is made for another"
+                )
+            }
             Self::Invalid(what) => f.write_str(what),
             Self::ShuttingDown => f.write_str("this server is stopping"),
             Self::CannotInit(obstacle) => obstacle.fmt(f),
@@ -149,7 +155,7 @@ mod tests {
 
     /// Returns one of each reason, with its code. The codes are part of the JSON interface of
     /// programs, and must never change.
-    fn reasons() -> [(Reason, &'static str); 30] {
+    fn reasons() -> [(Reason, &'static str); 31] {
         let text = || String::from(":9990");
         [
             (Reason::NoLeader, "no_leader"),
@@ -165,6 +171,7 @@ mod tests {
             (Reason::Withdrawn { at: Index(7) }, "withdrawn"),
             (Reason::OtherClient { session: 7 }, "other_client"),
             (Reason::Diverged { at: Index(7) }, "diverged"),
+            (Reason::OtherStateMachine { name: text() }, "other_state_machine"),
             (Reason::ChangeInProgress, "change_in_progress"),
             (Reason::LeaderNotReady, "leader_not_ready"),
             (Reason::HandingOver { to: text() }, "handing_over"),

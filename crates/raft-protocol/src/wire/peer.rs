@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raft_core::Index;
+use raft_log::is_state_machine_name;
 
 use super::body::{Empty, Fields, InitialMemberBody, encode_u128};
 use super::{Admit, WireError};
@@ -64,6 +65,8 @@ pub(super) struct PeerIdentityBody {
     address: String,
     #[prost(bool, tag = "7")]
     moved: bool,
+    #[prost(string, tag = "8")]
+    state_machine: String,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -243,6 +246,7 @@ impl From<&PeerIdentity> for PeerIdentityBody {
             nonce: party.nonce,
             address: party.address.clone(),
             moved: party.moved,
+            state_machine: party.state_machine.clone(),
         }
     }
 }
@@ -252,6 +256,9 @@ pub(super) fn decode_peer_identity(
     body: Option<PeerIdentityBody>,
 ) -> Result<PeerIdentity, WireError> {
     let body = body.ok_or(fields.invalid("the identity of a server or client is missing"))?;
+    if !body.state_machine.is_empty() && !is_state_machine_name(&body.state_machine) {
+        return Err(fields.invalid("the name of a state machine is not valid"));
+    }
     Ok(PeerIdentity {
         cluster: body.cluster.map(|bytes| fields.decode_u128(&bytes)).transpose()?,
         id: body.id.map(|id| fields.node_id(id)).transpose()?,
@@ -260,6 +267,7 @@ pub(super) fn decode_peer_identity(
         nonce: body.nonce,
         address: body.address,
         moved: body.moved,
+        state_machine: body.state_machine,
     })
 }
 

@@ -17,7 +17,7 @@ pub(super) struct RefusalBody {
     #[prost(
         oneof = "ReasonBody",
         tags = "10, 11, 12, 13, 14, 15, 16, 17, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, \
-                31, 32, 33, 40, 41, 42, 43, 44, 50, 51, 52"
+                31, 32, 33, 40, 41, 42, 43, 44, 45, 50, 51, 52"
     )]
     reason: Option<ReasonBody>,
 }
@@ -82,6 +82,8 @@ pub(super) enum ReasonBody {
     HasData(String),
     #[prost(string, tag = "44")]
     Denied(String),
+    #[prost(string, tag = "45")]
+    OtherStateMachine(String),
     #[prost(message, tag = "50")]
     HasCluster(Empty),
     #[prost(message, tag = "51")]
@@ -175,6 +177,7 @@ impl From<&Reason> for ReasonBody {
             Reason::Withdrawn { at } => Self::Withdrawn(at.0),
             Reason::OtherClient { session } => Self::OtherClient(*session),
             Reason::Diverged { at } => Self::Diverged(at.0),
+            Reason::OtherStateMachine { name } => Self::OtherStateMachine(name.clone()),
             Reason::ChangeInProgress => Self::ChangeInProgress(Empty {}),
             Reason::LeaderNotReady => Self::LeaderNotReady(Empty {}),
             Reason::HandingOver { to } => Self::HandingOver(to.clone()),
@@ -220,6 +223,7 @@ impl ReasonBody {
             Self::Withdrawn(at) => Reason::Withdrawn { at: fields.index(at)? },
             Self::OtherClient(session) => Reason::OtherClient { session },
             Self::Diverged(at) => Reason::Diverged { at: fields.index(at)? },
+            Self::OtherStateMachine(name) => Reason::OtherStateMachine { name },
             Self::ChangeInProgress(Empty {}) => Reason::ChangeInProgress,
             Self::LeaderNotReady(Empty {}) => Reason::LeaderNotReady,
             Self::HandingOver(to) => Reason::HandingOver { to },

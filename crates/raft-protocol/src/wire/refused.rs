@@ -21,7 +21,7 @@ pub(super) struct RefusedBody {
     text: String,
     #[prost(
         oneof = "HelloReasonBody",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25"
     )]
     reason: Option<HelloReasonBody>,
 }
@@ -58,6 +58,8 @@ enum HelloReasonBody {
     NoKey(Empty),
     #[prost(string, tag = "24")]
     Denied(String),
+    #[prost(message, tag = "25")]
+    OtherStateMachine(Empty),
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -101,6 +103,7 @@ impl From<&HelloRefused> for RefusedBody {
             HelloReason::Invalid(what) => HelloReasonBody::Invalid(what.clone()),
             HelloReason::Copied { start } => HelloReasonBody::Copied(*start),
             HelloReason::StartNotNamed { start } => HelloReasonBody::StartNotNamed(*start),
+            HelloReason::OtherStateMachine => HelloReasonBody::OtherStateMachine(Empty {}),
             HelloReason::NoKey => HelloReasonBody::NoKey(Empty {}),
             HelloReason::Denied(what) => HelloReasonBody::Denied(what.clone()),
         };
@@ -140,6 +143,7 @@ pub(super) fn decode_refused(fields: Fields, body: Bytes) -> Result<HelloRefused
         Some(HelloReasonBody::Invalid(what)) => HelloReason::Invalid(what),
         Some(HelloReasonBody::Copied(start)) => HelloReason::Copied { start },
         Some(HelloReasonBody::StartNotNamed(start)) => HelloReason::StartNotNamed { start },
+        Some(HelloReasonBody::OtherStateMachine(Empty {})) => HelloReason::OtherStateMachine,
         Some(HelloReasonBody::NoKey(Empty {})) => HelloReason::NoKey,
         Some(HelloReasonBody::Denied(what)) => HelloReason::Denied(what),
         // Only a newer version knows this reason: use its text instead.

@@ -41,6 +41,7 @@ fn party(id: u64) -> PeerIdentity {
         epoch: 3,
         nonce: 0x0123_4567_89ab_cdef,
         address: format!(":999{id}"),
+        state_machine: String::new(),
         moved: false,
     }
 }
@@ -119,9 +120,12 @@ fn handshakes() -> Vec<(&'static str, Frame)> {
         has_start: None,
     };
     let client = Hello { role: Role::Client, from: PeerIdentity::default(), ..hello.clone() };
+    let from = PeerIdentity { state_machine: "counter".into(), ..party(1) };
+    let named = Hello { from, ..hello.clone() };
     let mut frames = vec![
         ("hello", Frame::Hello(hello)),
         ("hello of a client", Frame::Hello(client)),
+        ("hello with a state machine", Frame::Hello(named)),
         ("welcome", Frame::Welcome(welcome)),
     ];
     let protocols = Protocols { min: 1, max: 1 };
@@ -140,6 +144,7 @@ fn handshakes() -> Vec<(&'static str, Frame)> {
         HelloReason::Copied { start: 5 },
         HelloReason::StartNotNamed { start: 5 },
         HelloReason::NoKey,
+        HelloReason::OtherStateMachine,
         HelloReason::Denied("why".into()),
     ];
     for reason in reasons {
@@ -352,6 +357,7 @@ fn reasons() -> Vec<Reason> {
         Reason::AnswerForgotten { session: 7, sequence: 1 },
         Reason::OtherClient { session: 7 },
         Reason::Diverged { at: Index(7) },
+        Reason::OtherStateMachine { name: "counter".into() },
         Reason::ChangeInProgress,
         Reason::LeaderNotReady,
         Reason::HandingOver { to: text() },

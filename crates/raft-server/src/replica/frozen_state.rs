@@ -19,6 +19,7 @@ use crate::users::Users;
 pub struct FrozenState {
     /// Last applied entry, and the configuration at that entry.
     pub(super) is: Snapshot,
+    pub(super) state_machine: &'static str,
     pub(super) state: Box<dyn state_machine::Snapshot>,
     pub(super) sessions: Sessions,
     pub(super) last_change: Option<RequestId>,
@@ -56,6 +57,15 @@ pub(super) struct ReplicaStateBody {
     pub(super) time: u64,
     #[prost(bytes = "bytes", tag = "11")]
     pub(super) users: Bytes,
+    #[prost(string, tag = "12")]
+    state_machine: String,
+}
+
+/// The one field of [`ReplicaStateBody`] that is read before all others.
+#[derive(Clone, PartialEq, prost::Message)]
+struct StateMachineBody {
+    #[prost(string, optional, tag = "12")]
+    state_machine: Option<String>,
 }
 
 const OWN_FORMAT: u32 = 1;
@@ -99,6 +109,7 @@ impl FrozenState {
             digest: self.digest,
             time: self.time,
             users: encode_users(self.users.whole_view()),
+            state_machine: self.state_machine.into(),
         };
         body.encode_to_vec()
     }
@@ -113,6 +124,11 @@ pub fn decode_configuration(own: &[u8]) -> io::Result<(Index, Membership)> {
     let own = decode_replica_state(own)?;
     let membership = decode_membership(&own.membership).map_err(|e| invalid_data(e.to_string()))?;
     Ok((Index(own.membership_index), membership))
+}
+
+/// Returns the name of the state machine that wrote a snapshot.
+pub(crate) fn decode_state_machine_name(own: &[u8]) -> io::Result<Option<String>> {
+    Ok(StateMachineBody::decode(own).map_err(invalid_data)?.state_machine)
 }
 
 /// Decodes the part of a snapshot that precedes the state machine's data.

@@ -90,6 +90,12 @@ impl Machine {
         Self { newest_format, ..self }
     }
 
+    /// Returns the name of the state machine.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        self.apply.name()
+    }
+
     /// Returns the format version that the cluster uses.
     #[must_use]
     pub const fn format(&self) -> u32 {
@@ -260,6 +266,7 @@ impl Machine {
     pub(super) fn freeze(&self, is: Snapshot) -> io::Result<FrozenState> {
         Ok(FrozenState {
             is,
+            state_machine: self.name(),
             state: self.apply.snapshot()?,
             sessions: self.sessions.clone(),
             last_change: self.last_change,
@@ -288,6 +295,7 @@ impl Machine {
         Arc::make_mut(&mut users).revoke_tokens(at.index);
         Ok(FrozenState {
             is: Snapshot { at, membership_index: Index(0), membership: Arc::clone(&membership) },
+            state_machine: self.name(),
             state: self.apply.snapshot()?,
             sessions: self.sessions.clone(),
             last_change: None,

@@ -52,6 +52,7 @@ mod upgrade;
 mod view;
 
 pub use apply::entry_metadata;
+pub(crate) use frozen_state::decode_state_machine_name;
 pub use frozen_state::{FrozenState, decode_configuration};
 pub use jobs::{Halt, MachineJob, MachineResult};
 pub use limits::{ClientLimits, Limits};

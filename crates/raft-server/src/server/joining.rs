@@ -89,6 +89,7 @@ impl Joining {
             cluster: state.cluster(),
             incarnation: state.incarnation(),
             address: settings.address.to_string(),
+            state_machine: settings.state_machine.into(),
             ..PeerIdentity::default()
         };
         let mut outputs = Vec::new();

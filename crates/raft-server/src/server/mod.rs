@@ -46,6 +46,8 @@ pub struct Settings {
     pub cluster: Vec<Address>,
     /// Election timeout T, in milliseconds.
     pub election_timeout: u64,
+    /// Name of the state machine that this server runs.
+    pub state_machine: &'static str,
     /// Newest format version that this program supports.
     pub newest_format: u32,
     /// `true` if the operator says that the member of this data directory has moved to `address`.

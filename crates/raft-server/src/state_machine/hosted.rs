@@ -26,6 +26,9 @@ pub enum NotApplied {
 /// A state machine without its types, as the replica uses it. See [`StateMachine`] for the meaning of
 /// each function.
 pub trait DynStateMachine: Send {
+    /// Returns the name of the state machine.
+    fn name(&self) -> &'static str;
+
     /// Wakes the state machine if it is due, then applies a committed command. Returns the encoded
     /// response.
     ///
@@ -220,6 +223,10 @@ fn wake_if_due<M: StateMachine>(state: &mut M, entry: Entry<'_, ()>) -> io::Resu
 }
 
 impl<M: StateMachine> DynStateMachine for Hosted<M> {
+    fn name(&self) -> &'static str {
+        M::NAME
+    }
+
     fn next_wake(&self) -> Option<u64> {
         lock(&self.state).next_wake()
     }
@@ -330,6 +337,7 @@ mod tests {
     struct Counter(u64);
 
     impl StateMachine for Counter {
+        const NAME: &str = "counter";
         type Command = u64;
         type Response = u64;
 

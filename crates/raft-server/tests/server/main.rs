@@ -20,6 +20,7 @@ use raft_server::{Entry, Snapshot, StateMachine};
 pub struct Echo;
 
 impl StateMachine for Echo {
+    const NAME: &str = "echo";
     type Command = Bytes;
     type Response = Bytes;
 

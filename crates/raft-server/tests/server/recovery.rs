@@ -24,6 +24,7 @@ const ORIGIN: Origin =
 struct Counter(u64);
 
 impl StateMachine for Counter {
+    const NAME: &str = "counter";
     type Command = u64;
     type Response = u64;
 

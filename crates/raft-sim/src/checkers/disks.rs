@@ -364,6 +364,7 @@ pub(crate) fn open_error_from(error: SnapshotError) -> OpenError {
         SnapshotError::Damaged { file, offset, what } => damaged(file, offset, what),
         SnapshotError::TooNew { file, version } => damaged(file, 0, version),
         SnapshotError::OtherCluster { file, what } => damaged(file, 0, what),
+        SnapshotError::OtherStateMachine(other) => other.into(),
         SnapshotError::Unusable { file, source } => damaged(file, 0, source.to_string()),
     }
 }

@@ -8,6 +8,7 @@ use raft_log::{
     DataDir, LogReader, MemberIdentity, NodeState, OpenError, ReadError, ShownMark, SpareMaker,
     SpareSegmentError,
 };
+use raft_server::StateMachine;
 use raft_server::notice::Notice;
 use raft_server::replica::{Halt, Limits, Machine, initial_membership, read_shown_mark};
 use raft_server::server::{End, Joining, LogSpace, Member, Next, Server, Settings, Start};
@@ -201,6 +202,7 @@ impl Process {
             election_timeout: world.settings.t,
             newest_format: host.newest_format,
             moved: host.moved,
+            state_machine: ObservedStore::NAME,
         };
         let (store_observer, index) = (StoreObserver::default(), host.index);
         let mut resources = ProcessResources {

@@ -22,9 +22,12 @@ use raft_server::server::{Action, LOCAL, Member, Server};
 use raft_server::snapshots::{SnapshotDone, SnapshotJob};
 use raft_store::{COMMANDS_VERSION, Messages};
 
+use raft_server::StateMachine;
+
 use crate::disk::{FailureMode, FileContents, SimulatedDisk};
 use crate::disk_faults::record_misdirected_write;
 use crate::network::{Participant, WireEnd, WireId};
+use crate::observed_store::ObservedStore;
 use crate::random::{new_incarnation, random_stream};
 use crate::world::World;
 use lifecycle::{MemberWorkers, ProcessResources};
@@ -248,7 +251,11 @@ impl Host {
             true => u128::from(seed),
             false => new_incarnation(&mut Random::new(seed)),
         };
-        let new = NewIdentity { incarnation, private_key: None };
+        let new = NewIdentity {
+            incarnation,
+            private_key: None,
+            state_machine: Some(ObservedStore::NAME),
+        };
         let opened = DataDir::open_with(self.sim_disk.mount(), holder, new);
         if let Ok(dir) = &opened {
             let credential = credential_of(dir.identity().incarnation());

@@ -89,7 +89,7 @@ impl Observer {
     /// Counts the reason for which a server refused a connection.
     fn count_refused_hello(&mut self, reason: &HelloReason) {
         self.count_probe(match reason {
-            HelloReason::WrongCluster => Probe::RefusedCluster,
+            HelloReason::WrongCluster | HelloReason::OtherStateMachine => Probe::RefusedCluster,
             HelloReason::WrongNode { .. } => Probe::RefusedNode,
             HelloReason::Removed { .. } => Probe::RefusedRemoved,
             HelloReason::IncarnationMismatch { .. } => Probe::RefusedIncarnation,
@@ -186,6 +186,7 @@ impl Observer {
             Reason::DiskFull
             | Reason::OtherClient { .. }
             | Reason::Diverged { .. }
+            | Reason::OtherStateMachine { .. }
             | Reason::Withdrawn { .. }
             | Reason::TooLarge { .. }
             | Reason::HostlessCluster { .. }

@@ -22,7 +22,7 @@ use super::requests::Requests;
 use super::tally::Tally;
 use crate::args::Load;
 use crate::commands::Ask;
-use crate::secret::client_options;
+use crate::secret::store_client_options;
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -125,7 +125,7 @@ fn not_sent_error(what: String) -> ClientError {
 /// Returns a client with a session of its own, connected to the first member that can be reached.
 /// The task that drives it is added to `drivers`.
 fn connect(members: Vec<Address>, timeout: Duration, drivers: &mut JoinSet<()>) -> Client {
-    let options = ClientOptions { timeout, one_shot: false, ..client_options() };
+    let options = ClientOptions { timeout, one_shot: false, ..store_client_options() };
     let (client, driver) = Client::local(members, options);
     drivers.spawn_local(driver);
     client

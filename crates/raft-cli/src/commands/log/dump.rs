@@ -7,7 +7,8 @@ use raft_log::{InspectedBlock, InspectedEntry, InspectedSegment, Inspection, Kin
 use raft_protocol::format::FormatChange;
 use raft_protocol::payload::{EntryTime, Payload};
 use raft_protocol::{LogId, UserId};
-use raft_store::Command;
+use raft_server::StateMachine;
+use raft_store::{Command, Store};
 use serde_json::{Map, Value, json};
 
 use super::{stat, text};
@@ -33,8 +34,14 @@ pub(super) fn dump_log(
 ) -> Result<(), Problem> {
     let mut problem = None;
     output.write_stream(|to| {
-        let mut dump =
-            LogDumper { choice: *choice, format: output.format, to, problem: &mut problem };
+        let is_store = inspection.state_machine.as_deref() == Some(Store::NAME);
+        let mut dump = LogDumper {
+            choice: *choice,
+            format: output.format,
+            is_store,
+            to,
+            problem: &mut problem,
+        };
         dump.write_segments(inspection)
     })?;
     match problem {
@@ -64,6 +71,8 @@ impl EntrySelection {
 struct LogDumper<'a> {
     choice: EntrySelection,
     format: Format,
+    /// The commands are those of the built-in store. Others are shown as bytes.
+    is_store: bool,
     to: &'a mut dyn Write,
     /// Error that ended the dump early.
     problem: &'a mut Option<OpenError>,
@@ -132,18 +141,20 @@ impl LogDumper<'_> {
         entries: &[InspectedEntry],
         is_first: bool,
     ) -> io::Result<()> {
-        let file = stat::segment_file_name(segment);
+        let (file, is_store) = (stat::segment_file_name(segment), self.is_store);
         match self.format {
             Format::Table => {
                 writeln!(self.to, "  {}", block_line(block))?;
-                entries.iter().try_for_each(|entry| writeln!(self.to, "    {}", entry_line(entry)))
+                entries
+                    .iter()
+                    .try_for_each(|entry| writeln!(self.to, "    {}", entry_line(entry, is_store)))
             }
             Format::Plain if self.choice.blocks => {
                 writeln!(self.to, "{file}\t{}", block_columns(block).join("\t"))
             }
-            Format::Plain => entries
-                .iter()
-                .try_for_each(|entry| writeln!(self.to, "{}", entry_columns(entry).join("\t"))),
+            Format::Plain => entries.iter().try_for_each(|entry| {
+                writeln!(self.to, "{}", entry_columns(entry, is_store).join("\t"))
+            }),
             Format::Jsonl => {
                 let place = |mut object: Map<String, Value>, kind: &str| {
                     object.insert("type".into(), kind.into());
@@ -152,7 +163,7 @@ impl LogDumper<'_> {
                 };
                 writeln!(self.to, "{}", place(block_object(block), "block"))?;
                 entries.iter().try_for_each(|entry| {
-                    let mut object = entry_object(entry);
+                    let mut object = entry_object(entry, is_store);
                     object.insert("block".into(), block.number.into());
                     writeln!(self.to, "{}", place(object, "entry"))
                 })
@@ -161,7 +172,7 @@ impl LogDumper<'_> {
                 begin_json_list(self.to, is_first, block_object(block), "entries")?;
                 for (number, entry) in entries.iter().enumerate() {
                     let comma = if number == 0 { "" } else { "," };
-                    write!(self.to, "{comma}{}", Value::from(entry_object(entry)))?;
+                    write!(self.to, "{comma}{}", Value::from(entry_object(entry, is_store)))?;
                 }
                 write!(self.to, "]}}")
             }
@@ -273,7 +284,7 @@ fn block_object(block: &InspectedBlock) -> Map<String, Value> {
 }
 
 /// Returns the kind of a log entry, its session, and its text.
-fn describe_entry(entry: &InspectedEntry) -> (&'static str, String, String) {
+fn describe_entry(entry: &InspectedEntry, is_store: bool) -> (&'static str, String, String) {
     let entry = &entry.entry;
     match Payload::decode(entry.kind, &entry.payload) {
         Ok(Payload::Noop) => ("noop", "-".into(), String::new()),
@@ -284,7 +295,7 @@ fn describe_entry(entry: &InspectedEntry) -> (&'static str, String, String) {
             ("membership", "-".into(), text::format_members(&membership).join(", "))
         }
         Ok(Payload::Command { session, sequence, bytes, .. }) => {
-            ("command", format!("{session}/{sequence}"), describe_store_command(&bytes))
+            ("command", format!("{session}/{sequence}"), describe_command(&bytes, is_store))
         }
         Ok(Payload::Admin { session, sequence, command, .. }) => {
             ("admin", format!("{session}/{sequence}"), command.to_string())
@@ -305,17 +316,21 @@ fn describe_entry(entry: &InspectedEntry) -> (&'static str, String, String) {
     }
 }
 
-/// Formats a command of the built-in state machine.
-fn describe_store_command(bytes: &Bytes) -> String {
-    match Command::decode(bytes) {
-        Ok(Command::Message(text)) => text::escape_for_terminal(&text, TEXT_CHARACTERS_MAX),
-        Ok(txn) => text::escape_for_terminal(txn.to_string().as_bytes(), TEXT_CHARACTERS_MAX),
-        Err(_) => text::escape_for_terminal(bytes, TEXT_CHARACTERS_MAX),
+/// Decodes a command, if it is one of the built-in store.
+fn store_command(bytes: &Bytes, is_store: bool) -> Option<Command> {
+    is_store.then(|| Command::decode(bytes).ok()).flatten()
+}
+
+fn describe_command(bytes: &Bytes, is_store: bool) -> String {
+    match store_command(bytes, is_store) {
+        Some(Command::Message(text)) => text::escape_for_terminal(&text, TEXT_CHARACTERS_MAX),
+        Some(txn) => text::escape_for_terminal(txn.to_string().as_bytes(), TEXT_CHARACTERS_MAX),
+        None => text::escape_for_terminal(bytes, TEXT_CHARACTERS_MAX),
     }
 }
 
-fn entry_line(entry: &InspectedEntry) -> String {
-    let (kind, session, text) = describe_entry(entry);
+fn entry_line(entry: &InspectedEntry, is_store: bool) -> String {
+    let (kind, session, text) = describe_entry(entry, is_store);
     let void = if entry.void { "(void) " } else { "" };
     let at = LogId { term: entry.entry.term, index: entry.entry.index }.to_string();
     let size = text::format_size(entry.entry.payload.len() as u64);
@@ -323,8 +338,8 @@ fn entry_line(entry: &InspectedEntry) -> String {
     line.trim_end().to_owned()
 }
 
-fn entry_columns(entry: &InspectedEntry) -> Vec<String> {
-    let (kind, session, text) = describe_entry(entry);
+fn entry_columns(entry: &InspectedEntry, is_store: bool) -> Vec<String> {
+    let (kind, session, text) = describe_entry(entry, is_store);
     vec![
         entry.entry.index.to_string(),
         entry.entry.term.to_string(),
@@ -341,8 +356,8 @@ fn put_time(time: EntryTime, put: &mut impl FnMut(&str, Value)) {
     put("date_ms", time.date_ms.into());
 }
 
-fn entry_object(entry: &InspectedEntry) -> Map<String, Value> {
-    let (kind, _, _) = describe_entry(entry);
+fn entry_object(entry: &InspectedEntry, is_store: bool) -> Map<String, Value> {
+    let (kind, _, _) = describe_entry(entry, is_store);
     let mut object = Map::new();
     let mut put = |name: &str, value: Value| drop(object.insert(name.into(), value));
     let payload = &entry.entry.payload;
@@ -364,15 +379,15 @@ fn entry_object(entry: &InspectedEntry) -> Map<String, Value> {
                 UserId::ANONYMOUS => put("user", "anonymous".into()),
                 user => put("user", user.to_string().into()),
             }
-            match Command::decode(&bytes) {
-                Ok(Command::Message(text)) => {
+            match store_command(&bytes, is_store) {
+                Some(Command::Message(text)) => {
                     output::insert_text_and_base64("text", &text, &mut object)
                 }
-                Ok(txn @ (Command::Txn(_) | Command::FullTxn(_))) => {
+                Some(txn @ (Command::Txn(_) | Command::FullTxn(_))) => {
                     drop(object.insert("transaction".into(), txn.to_string().into()));
                 }
-                Ok(other) => drop(object.insert("change".into(), other.to_string().into())),
-                Err(_) => output::insert_base64("command", &bytes, &mut object),
+                Some(other) => drop(object.insert("change".into(), other.to_string().into())),
+                None => output::insert_base64("command", &bytes, &mut object),
             }
         }
         Ok(Payload::Admin { session, sequence, time, user, command, .. }) => {

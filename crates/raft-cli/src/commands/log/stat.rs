@@ -64,6 +64,7 @@ fn log_facts(inspection: &Inspection, dir: &Path) -> Vec<(&'static str, String)>
     vec![
         ("directory", dir.display().to_string()),
         ("node", format!("{}, {}, {standing}", identity.id, identity.address)),
+        ("data of", inspection.state_machine.clone().unwrap_or_else(|| "no state machine".into())),
         ("cluster", format!("{:032x}", identity.cluster)),
         ("incarnation", format!("{:032x}", identity.incarnation)),
         ("starts", inspection.starts.to_string()),
@@ -210,6 +211,7 @@ fn log_stat_object(inspection: &Inspection, dir: &Path) -> Value {
     };
     json!({
         "directory": dir.display().to_string(),
+        "state_machine": inspection.state_machine,
         "state": if inspection.removed_at.is_some() { "removed" } else { "member" },
         "id": identity.id.0,
         "address": identity.address,

@@ -139,7 +139,7 @@ fn submit_transaction(
     action: &str,
     output: &Printer,
 ) -> Result<TxnOutcome, Problem> {
-    let client = ask.client(output)?;
+    let client = ask.store_client(output)?;
     ask::exit_on_interrupt("interrupted: the change may have been applied", output)?;
     let write = |command: Command| {
         client.write(command.encode()).wait().map_err(|error| ask.problem(&error, action))

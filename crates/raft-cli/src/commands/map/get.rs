@@ -46,7 +46,7 @@ pub(super) fn run(ask: &Ask, get: Get, output: &Printer) -> Result<(), Problem> 
         && matches!(output.format, Format::Plain | Format::Jsonl);
     // Rows that appear on the same terminal show the progress themselves.
     let meter = ProgressLine::new("reading").show_only_if(!streams || !io::stdout().is_terminal());
-    let client = ask.client(output)?;
+    let client = ask.store_client(output)?;
     let mut pages = RangeReader { ask, client, consistency, rest: None, meter, got: 0, wanted: 0 };
     let (answer, served) = pages.request_range(&range)?;
     let (revision, first) = decode_range_answer(&answer)?;

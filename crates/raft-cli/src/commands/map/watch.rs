@@ -36,12 +36,12 @@ pub(super) fn run(
     // A linearizable read returns a revision that includes all earlier writes.
     let now = Query::Range(Range { only: Only::Count, ..Range::of(keys.clone()) }).encode();
     let (answer, _) =
-        ask.client(output)?.read(now, Consistency::Linearizable).wait().map_err(failed)?;
+        ask.store_client(output)?.read(now, Consistency::Linearizable).wait().map_err(failed)?;
     let Answer::Range { revision, .. } = decode_answer(&answer.response)? else {
         return Err(unexpected_answer_problem("no revision"));
     };
     let patient = ask.timeout.unwrap_or_default().max(PATIENCE);
-    let client = Ask { timeout: Some(patient), ..ask.clone() }.client(output)?;
+    let client = Ask { timeout: Some(patient), ..ask.clone() }.store_client(output)?;
     let after = from.map_or(revision, |from| (from - 1).max(EMPTY));
     // With `--from`, the first request returns past changes at once.
     let mut watch = Watch::new(keys.clone(), after, from.map_or(answer.version, |_| 0));

@@ -42,6 +42,7 @@ pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
     let parts = reader.parts().len();
     let object = json!({
         "path": path.display().to_string(),
+        "state_machine": machine.name(),
         "cluster": cluster,
         "index": info.id.index.0,
         "term": info.id.term.0,
@@ -55,6 +56,7 @@ pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
     });
     let facts = [
         ("snapshot", path.display().to_string()),
+        ("data of", machine.name().into()),
         ("cluster", cluster),
         ("last entry", info.id.to_string()),
         ("members", members.join(", ")),

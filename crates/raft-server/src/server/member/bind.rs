@@ -257,6 +257,7 @@ impl Member {
             nonce: boot.nonce,
             address: self.address_or_id(peer),
             moved: false,
+            state_machine: self.settings.state_machine.into(),
         };
         let refuser = self.dials.own().clone();
         let refused = Box::new(HelloRefused { reason, refuser, refused });

@@ -210,6 +210,7 @@ impl Member {
             nonce: log.boot.nonce,
             address: me.address.clone(),
             moved: settings.moved,
+            state_machine: settings.state_machine.into(),
         };
         let mut random = Random::new(seed);
         let formats = Protocols { min: machine.format(), max: settings.newest_format };

@@ -26,6 +26,7 @@ pub(crate) const N3: NodeId = NodeId(3);
 struct Counter(u64);
 
 impl StateMachine for Counter {
+    const NAME: &str = "counter";
     type Command = Bytes;
     type Response = Bytes;
 

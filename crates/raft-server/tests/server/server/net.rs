@@ -37,6 +37,7 @@ pub fn settings(address: &str, cluster: &[&str]) -> Settings {
         bind: None,
         cluster: cluster.iter().map(parse).collect(),
         election_timeout: T,
+        state_machine: "echo",
         newest_format: FORMAT_NEWEST,
         moved: false,
     }

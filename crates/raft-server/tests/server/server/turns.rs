@@ -23,6 +23,7 @@ const ANSWER_BYTES: usize = 1 << 20;
 struct Talker;
 
 impl StateMachine for Talker {
+    const NAME: &str = "talker";
     type Command = Bytes;
     type Response = ();
 
