@@ -64,9 +64,11 @@ pub(crate) fn command_for_verb(verb: Verb) -> Result<ParsedCommand, Problem> {
             ParsedCommand::Transfer { ask: request_options(&args.client)?, to }
         }
         Verb::Snapshot(verb) => snapshot_command(verb)?,
-        Verb::Recover(args) => {
-            ParsedCommand::Recover(RecoverOptions { dir: args.dir, yes: args.yes })
-        }
+        Verb::Recover(args) => ParsedCommand::Recover(RecoverOptions {
+            dir: args.dir,
+            yes: args.yes,
+            revisions: args.revisions.into(),
+        }),
         Verb::Status(args) => ParsedCommand::Status(StatusOptions {
             ask: request_options(&args.client)?,
             watch: args.watch,
@@ -235,6 +237,7 @@ fn restore_options(args: RestoreArgs) -> Result<RestoreOptions, Problem> {
     Ok(RestoreOptions {
         file: args.file,
         dir: args.data_dir,
+        revisions: args.revisions.into(),
         listen: args.listen,
         cluster: cluster.map_err(|why| Problem::usage(format!("--cluster: {why}")))?,
         token: args.token,

@@ -206,12 +206,13 @@ impl Etcd {
         self.feed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the numbers of keys, leases and watchers, unless the node has ended.
+    /// Returns the numbers of keys, leases and watchers, unless the state cannot be read soon. Metrics must not
+    /// wait for the first leader of a restored cluster.
     pub async fn counts(&self) -> Option<Counts> {
         let keys = Keys::From(Bytes::from_static(&[0]));
         let range = Query::Range(Range { keys, revision: 0, limit: 0, only: Only::Count });
         let read = |store: &Store| (store.ask(&range), store.lease_count());
-        match self.node.read(Consistency::Local, read).await {
+        match self.node.with_timeout(COUNTS_INTERVAL).read(Consistency::Local, read).await {
             Ok((Answer::Range { found, .. }, leases)) => {
                 Some(Counts { keys: found.count, leases, watchers: self.feed().watchers() })
             }
@@ -269,7 +270,10 @@ impl Etcd {
     /// answer before that. Clients of etcd expect their writes in a serializable read, and before a new watch.
     pub(crate) async fn apply_own_writes(&self) -> Result<(), Status> {
         let written = self.written.load(Ordering::Relaxed);
-        if self.node.read(Consistency::Local, Store::revision).await? < written {
+        let revision = self.node.read(Consistency::Local, Store::revision).await?;
+        // A member that was just added is empty until its snapshot arrives. To its clients, all keys would be gone.
+        let is_unfilled = revision == 1 && !self.is_current.load(Ordering::Relaxed);
+        if revision < written || is_unfilled {
             self.node.ready().await?;
         }
         Ok(())

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_log::{
-    DataDir, Disk, LockHolder, NewIdentity, OpenError, RealDisk, SnapshotError,
+    DataDir, Disk, LockHolder, NewIdentity, NodeState, OpenError, RealDisk, SnapshotError,
     is_state_machine_name,
 };
 use raft_protocol::Address;
@@ -251,6 +251,9 @@ impl Builder {
         let context = NodeContext::new(settings, handshakes, observed, channel);
         let limits = Limits { snapshots: self.snapshots, ..Limits::default() };
         let machine = Hosted::new(create);
+        if matches!(dir.identity(), NodeState::Member(_)) {
+            machine.hide_until_loaded();
+        }
         let state = machine.view();
         let (machine, lines) = (Box::new(machine), self.lines);
         let resources = NodeResources { dir, machine, lines, limits };

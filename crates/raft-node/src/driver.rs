@@ -9,7 +9,9 @@ use raft_core::Time;
 use raft_protocol::client_core::{
     ClientCore, ClientError, ClientNotice, Op, OpId, Output, Settings, Success,
 };
-use raft_protocol::hello::{ExpectedIdentity, Hello, HelloReason, PeerIdentity, Protocols, Role};
+use raft_protocol::hello::{
+    ExpectedIdentity, Hello, HelloReason, PeerIdentity, Protocols, Role, Welcome,
+};
 use raft_protocol::wire::Frame;
 use raft_protocol::{Reason, UserId};
 use raft_server::binding::ConnectionId;
@@ -36,7 +38,7 @@ pub(super) struct Submission {
 }
 
 /// Number of a client's attempt to connect to a server, and its result.
-type DialResult = (u64, Result<HandshakeSocket, DialError>);
+type DialResult = (u64, Result<(HandshakeSocket, Welcome), DialError>);
 
 /// Runs the operations of a [`Client`](super::Client): provides the connection and the clock for
 /// the client logic.
@@ -193,7 +195,10 @@ impl Driver {
         }
         let now = self.now();
         match result {
-            Ok(talk) => {
+            Ok((talk, welcome)) => {
+                if let Some(cluster) = welcome.from.cluster {
+                    self.core.set_cluster(cluster, &mut self.outputs);
+                }
                 let connection = Connection::start(
                     ConnectionId(attempt),
                     talk,
@@ -282,7 +287,7 @@ impl Driver {
             };
             let result = dial_and_handshake(&address, &security, hello, patience).await;
             // The driver may have ended.
-            let _told = answer.send((attempt, result.map(|(talk, _)| talk)));
+            let _told = answer.send((attempt, result));
         });
     }
 }

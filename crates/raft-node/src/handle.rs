@@ -180,7 +180,7 @@ impl<M: StateMachine> Node<M> {
                 Ok(result) => return Ok(result),
                 Err(again) => read = again,
             }
-            // The state machine is at work. It answers when it has finished.
+            // The state machine is at work, or not ready. It answers when it can be read.
             let left = until.saturating_duration_since(Instant::now());
             self.with_timeout(left).reach(Consistency::Local).await?;
         }

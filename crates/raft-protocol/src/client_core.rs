@@ -4,6 +4,7 @@
 //! - A session is registered before the first write. A lost registration is simply repeated.
 //! - A write keeps its session and sequence number in every attempt, so it takes effect once. When
 //!   a connection ends, the requests in flight are sent to the next endpoint unchanged.
+//! - A session ends with its cluster: see [`ClientCore::set_cluster`].
 //! - Reads are repeated freely, and sent to the next endpoint if one does not answer soon.
 //! - Membership changes carry a request id that is the same in every attempt. A transfer without a
 //!   named target is not repeated after an attempt with an unknown outcome.
@@ -37,7 +38,7 @@ use raft_core::{Random, RequestId, Time};
 use self::contacts::EndpointResults;
 use self::link::ServerLink;
 use self::operation::PendingOperation;
-use crate::request::{Answer, Reason, Reply, Request};
+use crate::request::{Answer, Outcome, Reason, Reply, Request};
 use crate::session::WINDOW_MAX;
 use crate::wire::{ADMIN_COMMAND_BYTES_MAX, encode_admin_command};
 
@@ -101,6 +102,8 @@ pub struct ClientCore {
     settings: Settings,
     random: Random,
     link: ServerLink,
+    /// Cluster of the last server, to which the session belongs.
+    cluster: Option<u128>,
     session: Session,
     /// The next sequence number of the open session.
     next_sequence: u64,
@@ -142,6 +145,7 @@ impl ClientCore {
             link: ServerLink::new(settings.endpoints.len(), settings.timeout),
             contacts: EndpointResults::new(&settings.endpoints),
             settings,
+            cluster: None,
             session: Session::None,
             next_sequence: 1,
             ops: BTreeMap::new(),
@@ -230,6 +234,28 @@ impl ClientCore {
         self.deadlines.insert((pending.deadline, id));
         self.ops.insert(id, pending);
         self.send_pending_operations(now, out);
+    }
+
+    /// Records the cluster of a server that accepted the client's hello, before [`Self::connected`].
+    ///
+    /// A cluster that was restored from a backup has another id. It may lack the client's session, and gives its
+    /// number to the next client. So the client opens a new session, and gives up the writes in the old one.
+    pub fn set_cluster(&mut self, cluster: u128, out: &mut Vec<Output>) {
+        if self.cluster.replace(cluster).is_none_or(|before| before == cluster) {
+            return;
+        }
+        self.session = Session::None;
+        for id in self.slots.values().copied().collect::<Vec<_>>() {
+            let is_unknown = self.ops.get(&id).is_some_and(|op| op.unknown);
+            let outcome = if is_unknown { Outcome::Unknown } else { Outcome::NotApplied };
+            let what =
+                "another cluster answers now, such as one that was restored from a backup".into();
+            self.finish_operation(
+                id,
+                Err(ClientError { outcome, reason: None, what, request: None }),
+                out,
+            );
+        }
     }
 
     /// Handles a successful connection to a server, which accepted the client's hello.

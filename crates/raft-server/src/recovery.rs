@@ -3,9 +3,13 @@
 //!
 //! The new cluster has another id and other incarnations, because its members must never connect to
 //! those of the old one: after the copy was made, the old cluster may have committed other entries.
-//! Index and term continue, so that nothing in the new cluster is older than what a client has
-//! seen. The only exception is a term too high to result from elections: it would leave no terms
-//! for the new cluster.
+//! Index and term continue from the copy. The only exception is a term too high to result from
+//! elections: it would leave no terms for the new cluster.
+//!
+//! Clients may have seen revisions that the copy lacks. The members are created independently, and must
+//! agree on a higher one. So the first snapshot only says that the state awaits a bump. The first leader
+//! commits its date, and each member passes that to [`StateMachine::bump_revision`](crate::StateMachine::bump_revision).
+//! Until then, the state answers no read.
 //!
 //! All functions here require that no server runs in the directory.
 
@@ -34,9 +38,10 @@ const TERM_MAX: Term = Term(1 << 31);
 
 /// Initial members of a new cluster, with the identity of this member among them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InitialMembers(MemberIdentity);
+pub struct InitialMembers(MemberIdentity, Revisions);
 
-/// Identifies the data from which a new cluster is recovered, such as a saved snapshot.
+/// Identifies the state with which a new cluster begins. Members that differ in it would diverge, so they get
+/// different cluster ids, and refuse each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
     /// Id of the old cluster.
@@ -45,6 +50,17 @@ pub struct Origin {
     pub at: LogId,
     /// Number that tells apart the data of different members at that entry.
     pub mark: u128,
+    /// Revisions with which the new cluster continues.
+    pub revisions: Revisions,
+}
+
+/// Revisions with which a new cluster continues.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Revisions {
+    /// Much higher ones than in the data, because clients may have seen writes that it lacks.
+    Bump,
+    /// Those in the data. This is right only if it has all writes of the old cluster.
+    Keep,
 }
 
 /// Reason why a new cluster could not be created from the data of an old one.
@@ -90,13 +106,14 @@ impl InitialMembers {
             incarnation: origin.derive_incarnation(word, &addresses, address),
         };
         let initial_members: Vec<InitialMember> = addresses.iter().map(initial_member).collect();
-        Some(Self(MemberIdentity {
+        let me = MemberIdentity {
             incarnation: initial_members.get(place)?.incarnation,
             cluster: cluster_id(&initial_members),
             id: NodeId(place as u64 + 1),
             address: own.to_owned(),
             initial_members,
-        }))
+        };
+        Some(Self(me, origin.revisions))
     }
 
     /// Returns the identity of this member, which includes its cluster.
@@ -104,15 +121,21 @@ impl InitialMembers {
     pub const fn me(&self) -> &MemberIdentity {
         &self.0
     }
+
+    /// Returns the revisions with which these members continue.
+    #[must_use]
+    pub const fn revisions(&self) -> Revisions {
+        self.1
+    }
 }
 
 impl Origin {
     /// Returns the origin for a saved snapshot.
     #[must_use]
-    pub fn of(snapshot: &SnapshotReader) -> Self {
+    pub fn of(snapshot: &SnapshotReader, revisions: Revisions) -> Self {
         let info = snapshot.info();
         let mark = u128::from(info.bytes) << 32 | u128::from(info.checksum);
-        Self { cluster: snapshot.cluster(), at: info.id, mark }
+        Self { cluster: snapshot.cluster(), at: info.id, mark, revisions }
     }
 
     /// Computes the incarnation of a new cluster's initial member from the origin of the data, the
@@ -123,6 +146,7 @@ impl Origin {
         for number in [self.cluster, self.at.index.0.into(), self.at.term.0.into(), self.mark] {
             hash.update(&number.to_le_bytes());
         }
+        hash.update(&[self.revisions as u8]);
         for text in [word, own].into_iter().chain(all.iter().map(String::as_str)) {
             hash.update(&(text.len() as u64).to_le_bytes());
             hash.update(text.as_bytes());
@@ -140,10 +164,12 @@ impl Origin {
 pub fn create_member_directory(
     disk: Arc<dyn Disk>,
     holder: LockHolder,
-    InitialMembers(me): &InitialMembers,
+    InitialMembers(me, revisions): &InitialMembers,
     machine: &Machine,
     (at, term): (LogId, Term),
 ) -> Result<(), RecoveryError> {
+    // A start ignores a snapshot at index 0, which the survivor with an empty log would write.
+    let at = if at.index == Index(0) { LogId::new(1, 1) } else { at };
     let at = if at.term > TERM_MAX { LogId { term: Term(1), ..at } } else { at };
     let term = if term > TERM_MAX { at.term } else { term.max(at.term) };
     let new = NewIdentity {
@@ -154,7 +180,7 @@ pub fn create_member_directory(
     let mut dir = DataDir::open_with(disk, holder, new)?;
     dir.set_identity(NodeState::Member(me.clone())).map_err(RecoveryError::Node)?;
     let mut log = dir.open_log(Options::default())?;
-    let frozen = machine.freeze_for_new_cluster(at, initial_membership(me));
+    let frozen = machine.freeze_for_new_cluster(at, initial_membership(me), *revisions);
     write(&log.snapshots, &frozen.map_err(RecoveryError::StateMachine)?)?;
     let hard_state = HardState { term, voted_for: None };
     log.writer.write(&[Write {

@@ -174,6 +174,15 @@ pub trait StateMachine: Send + 'static {
         Ok(())
     }
 
+    /// Moves the numbers that clients keep, such as revisions and fencing tokens, above all that they may have
+    /// seen. This state comes from a backup or a recovery, and may lack acknowledged writes.
+    ///
+    /// All members of the new cluster call this once, before any command and any read, with the date of the
+    /// first leader in milliseconds since 1970. That date may be wrong.
+    fn bump_revision(&mut self, date_ms: u64) {
+        let _ = date_ms;
+    }
+
     /// Returns the usage of each part of the state that has a limit, for display.
     fn fills(&self) -> Vec<Fill> {
         Vec::new()

@@ -326,6 +326,10 @@ impl StateMachine for Store {
         Ok(())
     }
 
+    fn bump_revision(&mut self, date_ms: u64) {
+        self.map.bump_revision(date_ms);
+    }
+
     fn permits(permissions: &Permissions, command: &Bytes) -> bool {
         Command::decode(command).is_ok_and(|command| permissions::permits(permissions, &command))
     }

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use raft_protocol::Address;
+use raft_server::recovery::Revisions;
 
 use super::{ClientArgs, address};
 
@@ -57,6 +58,8 @@ pub(crate) struct RestoreArgs {
     /// With --cluster: a new, unique word, the same for all members of the new cluster
     #[arg(long, value_name = "WORD", requires = "cluster")]
     pub(crate) token: Option<String>,
+    #[command(flatten)]
+    pub(crate) revisions: RevisionArgs,
 }
 
 #[derive(Debug, PartialEq, Args)]
@@ -70,4 +73,20 @@ pub(crate) struct RecoverArgs {
     /// Do not ask for confirmation
     #[arg(long)]
     pub(crate) yes: bool,
+    #[command(flatten)]
+    pub(crate) revisions: RevisionArgs,
+}
+
+#[derive(Debug, PartialEq, Args)]
+pub(crate) struct RevisionArgs {
+    /// Continue at the same revision, with the history; only if no write is missing, as in a planned move
+    /// [default: continue at a much higher revision, and compact all older ones]
+    #[arg(long)]
+    keep_revisions: bool,
+}
+
+impl From<RevisionArgs> for Revisions {
+    fn from(args: RevisionArgs) -> Self {
+        if args.keep_revisions { Self::Keep } else { Self::Bump }
+    }
 }

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use raft_log::{LockHolder, RealDisk};
 use raft_protocol::{LogId, Term};
 use raft_server::recovery;
-use raft_server::recovery::{InitialMembers, RecoveryError};
+use raft_server::recovery::{InitialMembers, RecoveryError, Revisions};
 use raft_server::replica::{Halt, Machine};
 
 use super::snapshot;
@@ -88,6 +88,21 @@ pub(super) fn sync_parent(dir: &Path) -> io::Result<()> {
 /// Returns a text that is used once, to derive the id of a new cluster.
 pub(super) fn new_unique_token() -> String {
     format!("{} {}", Timestamp::now().as_nanosecond(), process::id())
+}
+
+/// Tells the user with which revisions a new cluster continues, and what that means for clients.
+pub(super) fn describe_revisions(machine: &Machine, revisions: Revisions) -> String {
+    let revision = snapshot::ItemCounts::of(machine).revision;
+    match machine.revisions_of_new_cluster(revisions) {
+        Revisions::Bump => format!(
+            "revision {revision} is raised by at least a billion, and all older ones are compacted: \
+             watches end with an error, and clients read again"
+        ),
+        Revisions::Keep => format!(
+            "the revision stays {revision}. Restart all clients that have seen a higher one: their \
+             watches would miss changes without an error"
+        ),
+    }
 }
 
 /// Describes why the data directory of a new cluster was not created.

@@ -15,7 +15,7 @@ use raft_log::{
 };
 use raft_protocol::Index;
 use raft_protocol::format::newest_format;
-use raft_server::recovery::{InitialMembers, Origin, apply_whole_log};
+use raft_server::recovery::{InitialMembers, Origin, Revisions, apply_whole_log};
 use raft_server::replica::{Machine, initial_membership};
 use raft_server::{Hosted, StateMachine};
 use raft_store::{COMMANDS_VERSION, Store};
@@ -23,7 +23,8 @@ use serde_json::json;
 
 use super::log;
 use super::new_data_dir::{
-    NewDataDir, creation_failed_problem, new_unique_token, path_beside, sync_parent,
+    NewDataDir, creation_failed_problem, describe_revisions, new_unique_token, path_beside,
+    sync_parent,
 };
 use super::progress_line::ProgressLine;
 use super::snapshot::ItemCounts;
@@ -36,6 +37,7 @@ use crate::output::Printer;
 pub(crate) struct RecoverOptions {
     pub(crate) dir: PathBuf,
     pub(crate) yes: bool,
+    pub(crate) revisions: Revisions,
 }
 
 /// Returns the command line of `raft recover` for this data directory.
@@ -65,12 +67,15 @@ pub(crate) fn run(options: &RecoverOptions, output: &Printer) -> Result<(), Prob
     let applied = apply_whole_log(&inspection, &snapshots, machine);
     let (machine, notices) = applied.map_err(|error| creation_failed_problem(&error))?;
     notices.iter().for_each(|notice| output.write_note(&notice.to_string()));
-    recovery_warnings(&inspection, &machine).iter().for_each(|fact| output.write_note(fact));
+    recovery_warnings(&inspection, &machine, options.revisions)
+        .iter()
+        .for_each(|fact| output.write_note(fact));
     confirm_recovery(options, output)?;
     let others = other_voters(&inspection, &machine);
 
     let (last, term) = (inspection.last(), inspection.log.hard_state.term);
-    let origin = Origin { cluster: old.cluster, at: last, mark: old.incarnation };
+    let revisions = machine.revisions_of_new_cluster(options.revisions);
+    let origin = Origin { cluster: old.cluster, at: last, mark: old.incarnation, revisions };
     let addresses = [old.address.clone()];
     let initial_members =
         InitialMembers::of(&old.address, &addresses, &new_unique_token(), &origin);
@@ -129,7 +134,11 @@ fn inspect_member_log(dir: &Path, disk: &Arc<dyn Disk>) -> Result<Inspection, Pr
 
 /// Returns the facts that the user must confirm before `raft recover`: the member's identity,
 /// possible losses, and what must not be done afterwards.
-fn recovery_warnings(inspection: &Inspection, machine: &Machine) -> Vec<String> {
+fn recovery_warnings(
+    inspection: &Inspection,
+    machine: &Machine,
+    revisions: Revisions,
+) -> Vec<String> {
     let (me, (_, membership)) = (&inspection.identity, machine.final_membership());
     let (last, committed) = (inspection.last(), inspection.log.commit_hint);
     let members = log::text::format_members(membership).join(", ");
@@ -138,6 +147,7 @@ fn recovery_warnings(inspection: &Inspection, machine: &Machine) -> Vec<String> 
         format!("it holds {}; its last entry is {last}", ItemCounts::of(machine)),
         describe_uncertain_entries(committed, last.index),
         format!("lost: all writes that the other members acknowledged after index {}", last.index),
+        describe_revisions(machine, revisions),
     ];
     if !membership.voters.contains(&me.id) {
         facts.push("it is a learner, which may lack more writes than a voter".into());
@@ -169,9 +179,10 @@ fn confirm_recovery(options: &RecoverOptions, output: &Printer) -> Result<(), Pr
         return Ok(());
     }
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() || output.format.is_json() {
+        let keep = if options.revisions == Revisions::Keep { " --keep-revisions" } else { "" };
         return Err(Problem::usage("only a terminal can confirm this; nothing was changed").hint(
             format!(
-                "to confirm it on the command line: {} --yes",
+                "to confirm it on the command line: {}{keep} --yes",
                 recover_command_line(&options.dir.display().to_string())
             ),
         ));
@@ -250,6 +261,7 @@ fn report_recovery(
         "address": me.address,
         "index": last.index.0,
         "term": last.term.0,
+        "keeps_revisions": initial_members.revisions() == Revisions::Keep,
         "commit_hint": inspection.log.commit_hint.0,
     });
     let text = format!(

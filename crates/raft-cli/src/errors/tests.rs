@@ -56,41 +56,44 @@ fn reasons() -> Vec<Reason> {
         Reason::Invalid("the request has no sequence number".into()),
         Reason::ShuttingDown,
     ];
-    for reason in &reasons {
-        match reason {
-            Reason::NoLeader
-            | Reason::NotLeader { .. }
-            | Reason::LeaderLost
-            | Reason::Busy { .. }
-            | Reason::DiskFull
-            | Reason::Full { .. }
-            | Reason::TooLarge { .. }
-            | Reason::SessionExpired { .. }
-            | Reason::AnswerForgotten { .. }
-            | Reason::Withdrawn { .. }
-            | Reason::OtherClient { .. }
-            | Reason::Diverged { .. }
-            | Reason::OtherStateMachine { .. }
-            | Reason::ChangeInProgress
-            | Reason::LeaderNotReady
-            | Reason::HandingOver { .. }
-            | Reason::NoNewQuorum { .. }
-            | Reason::NotMember { .. }
-            | Reason::NotVoter { .. }
-            | Reason::LastMember
-            | Reason::AddressTaken { .. }
-            | Reason::HasData { .. }
-            | Reason::Denied { .. }
-            | Reason::Unreachable { .. }
-            | Reason::HostlessCluster { .. }
-            | Reason::Removed { .. }
-            | Reason::NotReady
-            | Reason::CannotInit(_)
-            | Reason::Invalid(_)
-            | Reason::ShuttingDown => {}
-        }
-    }
+    reasons.iter().for_each(has_example);
     reasons
+}
+
+/// Lists the reasons that have an example in [`reasons`].
+const fn has_example(reason: &Reason) {
+    match reason {
+        Reason::NoLeader
+        | Reason::NotLeader { .. }
+        | Reason::LeaderLost
+        | Reason::Busy { .. }
+        | Reason::DiskFull
+        | Reason::Full { .. }
+        | Reason::TooLarge { .. }
+        | Reason::SessionExpired { .. }
+        | Reason::AnswerForgotten { .. }
+        | Reason::Withdrawn { .. }
+        | Reason::OtherClient { .. }
+        | Reason::Diverged { .. }
+        | Reason::OtherStateMachine { .. }
+        | Reason::ChangeInProgress
+        | Reason::LeaderNotReady
+        | Reason::HandingOver { .. }
+        | Reason::NoNewQuorum { .. }
+        | Reason::NotMember { .. }
+        | Reason::NotVoter { .. }
+        | Reason::LastMember
+        | Reason::AddressTaken { .. }
+        | Reason::HasData { .. }
+        | Reason::Denied { .. }
+        | Reason::Unreachable { .. }
+        | Reason::HostlessCluster { .. }
+        | Reason::Removed { .. }
+        | Reason::NotReady
+        | Reason::CannotInit(_)
+        | Reason::Invalid(_)
+        | Reason::ShuttingDown => {}
+    }
 }
 
 /// Returns a client error with the text that the library gives it.

@@ -44,6 +44,7 @@ mod reads;
 mod recovery;
 mod result;
 mod retries;
+mod revisions;
 mod security;
 mod sizes;
 mod snapshots;

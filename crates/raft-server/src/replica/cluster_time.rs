@@ -131,6 +131,10 @@ impl ClusterClock {
         self.run_until(self.now);
     }
 
+    pub(super) const fn date(&self) -> u64 {
+        self.date
+    }
+
     pub(super) const fn time(&self) -> u64 {
         self.time
     }
@@ -153,7 +157,8 @@ impl ClusterClock {
 }
 
 impl Replica {
-    /// Sets the date in milliseconds since 1970. It is written into log entries for display.
+    /// Sets the date in milliseconds since 1970. It is written into log entries: for display, and for the
+    /// revision of a restored state.
     pub const fn set_date(&mut self, date: u64) {
         self.clock.date = date;
     }

@@ -10,6 +10,7 @@ use raft_protocol::format::{FORMAT_OLDEST, FormatChange};
 use raft_protocol::wire::encode_membership;
 
 use super::apply::entry_metadata;
+use super::entry_header::EntryHeader;
 use super::{Chunk, Replica};
 
 /// Pending reads of entries from the log on disk: for replication to a peer, or for the state
@@ -70,6 +71,9 @@ impl Replica {
             }
             EntryKind::Noop | EntryKind::Command => {
                 self.clients.leads_from = at.index;
+                if self.machine.awaits_bump {
+                    return self.append_bump_entry(at);
+                }
                 // The first entry of a cluster states the format version that the cluster starts
                 // with.
                 let first = (at.index == Index(1)).then(|| self.first_format());
@@ -79,6 +83,14 @@ impl Replica {
                 self.buffer.append(at.term, Kind::NOOP, &[&format]);
             }
         }
+    }
+
+    /// Begins a term of a restored cluster with a time entry instead of a no-op. The first such entry that is
+    /// committed bumps the revision, with this leader's date. No command and no linearizable read can precede
+    /// it, because they all follow the first entry of a term.
+    fn append_bump_entry(&mut self, at: LogId) {
+        let header = EntryHeader::new(None, &[self.machine.time(), self.clock.date()]);
+        self.buffer.append(at.term, Kind::TIME, &[&header]);
     }
 
     /// Puts a leader's entries into the log buffer, in place of all entries from `first` on.

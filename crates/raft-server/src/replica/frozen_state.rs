@@ -28,6 +28,7 @@ pub struct FrozenState {
     pub(super) digest: u64,
     pub(super) time: u64,
     pub(super) users: Arc<Users>,
+    pub(super) awaits_bump: bool,
 }
 
 /// The part of a snapshot that precedes the state machine's own data, such as the configuration and
@@ -59,6 +60,8 @@ pub(super) struct ReplicaStateBody {
     pub(super) users: Bytes,
     #[prost(string, tag = "12")]
     state_machine: String,
+    #[prost(bool, tag = "13")]
+    pub(super) awaits_bump: bool,
 }
 
 /// The one field of [`ReplicaStateBody`] that is read before all others.
@@ -110,6 +113,7 @@ impl FrozenState {
             time: self.time,
             users: encode_users(self.users.whole_view()),
             state_machine: self.state_machine.into(),
+            awaits_bump: self.awaits_bump,
         };
         body.encode_to_vec()
     }

@@ -18,6 +18,7 @@ use raft_protocol::{Answer, Reason, Refusal, RequestName};
 use super::digest;
 use super::frozen_state::{FrozenState, decode_replica_state, invalid_data};
 use super::jobs::{AppliedEntry, Halt};
+use crate::recovery::Revisions;
 use crate::sessions::{Admission, Sessions};
 use crate::state_machine;
 use crate::state_machine::{DynStateMachine, NotAdmitted, NotApplied, Output, Show};
@@ -46,6 +47,9 @@ pub struct Machine {
     pub(super) time: u64,
     /// Users and roles.
     pub(super) users: Arc<Users>,
+    /// The state comes from another cluster, whose clients may have seen later writes. It serves nobody until
+    /// the first leader's entry has bumped its revision: see [`crate::recovery`].
+    pub(super) awaits_bump: bool,
     /// Version of the state, and the time at which the state machine wants to be woken, after its last
     /// work.
     version: u64,
@@ -78,6 +82,7 @@ impl Machine {
             digest: 0,
             time: 0,
             users: Arc::default(),
+            awaits_bump: false,
             version: 0,
             next_wake: None,
             was_full: false,
@@ -225,7 +230,7 @@ impl Machine {
 
     /// Makes this the state machine that the program reads, with its users.
     pub(super) fn make_current(&self) {
-        self.apply.make_current(&self.users);
+        self.apply.make_current(&self.users, self.awaits_bump);
     }
 
     /// Returns an empty state machine of the same kind, to be restored from a snapshot.
@@ -244,6 +249,7 @@ impl Machine {
             digest: 0,
             time: 0,
             users: Arc::default(),
+            awaits_bump: false,
             version: 0,
             next_wake: None,
             was_full: false,
@@ -258,7 +264,7 @@ impl Machine {
         self.base.clone_from(&other.base);
         (self.format, self.digest, self.time) = (other.format, other.digest, other.time);
         self.users = Arc::clone(&other.users);
-        self.was_full = other.was_full;
+        (self.was_full, self.awaits_bump) = (other.was_full, other.awaits_bump);
     }
 
     /// Copies the current state of the state machine, for a snapshot. `is` names the last applied
@@ -274,8 +280,16 @@ impl Machine {
             format: self.format,
             digest: self.digest,
             time: self.time,
+            awaits_bump: self.awaits_bump,
             users: Arc::clone(&self.users),
         })
+    }
+
+    /// Returns the revisions with which a new cluster continues from this state. They cannot be kept if the
+    /// state is that of a restored cluster which never had a leader.
+    #[must_use]
+    pub const fn revisions_of_new_cluster(&self, wanted: Revisions) -> Revisions {
+        if self.awaits_bump { Revisions::Bump } else { wanted }
     }
 
     /// Copies the state machine's state as the start of a new cluster. The configuration at index 0
@@ -288,6 +302,7 @@ impl Machine {
         &self,
         at: LogId,
         initial_members: Membership,
+        revisions: Revisions,
     ) -> io::Result<FrozenState> {
         let membership = Arc::new(initial_members);
         // The members of the old cluster are out.
@@ -304,6 +319,7 @@ impl Machine {
             format: self.newest_format,
             digest: 0,
             time: self.time,
+            awaits_bump: self.revisions_of_new_cluster(revisions) == Revisions::Bump,
             users,
         })
     }
@@ -349,6 +365,7 @@ impl Machine {
         self.final_membership = (final_membership_index, Arc::new(final_membership));
         (self.format, self.digest) = (own.cluster_format.max(FORMAT_OLDEST), own.digest);
         (self.time, self.users) = (own.time, Arc::new(Users::new(users)));
+        self.awaits_bump = own.awaits_bump;
         self.base = Some(Snapshot { at, membership_index, membership: Arc::new(membership) });
         self.refresh();
         Ok(())
@@ -410,6 +427,9 @@ impl Machine {
                 self.apply_admin_command(at, time, request, (user, command))?
             }
             Payload::Time(time) => {
+                if std::mem::take(&mut self.awaits_bump) {
+                    self.apply.bump_revision(time.date_ms);
+                }
                 self.time = self.time.max(time.cluster_ms);
                 let (time_ms, date_ms) = (self.time, time.date_ms);
                 let entry = state_machine::Entry { id: at, time_ms, date_ms, command: (), output };

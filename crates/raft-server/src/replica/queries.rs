@@ -95,6 +95,9 @@ impl PendingRead {
         if *bytes_left == 0 {
             return ReadResult::Postponed;
         }
+        if machine.awaits_bump {
+            return ReadResult::Refused(Reason::NoLeader);
+        }
         // The program itself reads the state, and only asks when.
         let is_barrier = self.origin.connection == LOCAL && self.question.query.is_empty();
         if !is_barrier

@@ -45,6 +45,9 @@ pub trait DynStateMachine: Send {
     /// Any error of the state machine.
     fn wake(&mut self, entry: Entry<'_, ()>) -> io::Result<()>;
 
+    /// Bumps the revision of a restored state. From then on, the program may read it.
+    fn bump_revision(&mut self, date_ms: u64);
+
     /// Captures the current state.
     ///
     /// # Errors
@@ -92,8 +95,9 @@ pub trait DynStateMachine: Send {
     fn fresh(&self) -> Box<dyn DynStateMachine>;
 
     /// Makes this the state machine that the program reads, with these users. A server has several in turn,
-    /// because each snapshot is restored into an empty one.
-    fn make_current(&self, users: &Arc<Users>);
+    /// because each snapshot is restored into an empty one. If `awaits_bump`, the program cannot read it before
+    /// [`Self::bump_revision`].
+    fn make_current(&self, users: &Arc<Users>, awaits_bump: bool);
 
     /// Tells the program that the users have changed, if it reads this state machine.
     fn set_users(&self, users: &Arc<Users>);
@@ -118,6 +122,8 @@ pub struct StateView<M>(Arc<Mutex<Current<M>>>);
 struct Current<M> {
     state: Arc<Mutex<M>>,
     users: Arc<Users>,
+    /// The state must not be read yet: clients may have seen a higher revision than its own.
+    is_hidden: bool,
 }
 
 impl<M: StateMachine> Hosted<M> {
@@ -126,9 +132,15 @@ impl<M: StateMachine> Hosted<M> {
     #[must_use]
     pub fn new(create: impl Fn() -> M + Send + Sync + 'static) -> Self {
         let state = Arc::new(Mutex::new(create()));
-        let current = Current { state: Arc::clone(&state), users: Arc::default() };
+        let current =
+            Current { state: Arc::clone(&state), users: Arc::default(), is_hidden: false };
         let view = StateView(Arc::new(Mutex::new(current)));
         Self { state, view, create: Arc::new(create), is_read: AtomicBool::new(false) }
+    }
+
+    /// Hides this empty state from the program, until the server has loaded its data directory.
+    pub fn hide_until_loaded(&self) {
+        lock(&self.view.0).is_hidden = true;
     }
 
     /// Returns access to the state that the server currently uses.
@@ -139,6 +151,15 @@ impl<M: StateMachine> Hosted<M> {
 }
 
 impl<M> Hosted<M> {
+    /// Changes what the program reads, unless another state machine has taken the place of this one while it
+    /// was at work.
+    fn update_current(&self, update: impl FnOnce(&mut Current<M>)) {
+        let mut current = lock(&self.view.0);
+        if Arc::ptr_eq(&current.state, &self.state) {
+            update(&mut current);
+        }
+    }
+
     /// Locks the state, unless the program reads it for a long time. The caller takes part in
     /// consensus, and must not wait for the program.
     fn try_lock(&self) -> Option<MutexGuard<'_, M>> {
@@ -150,13 +171,16 @@ impl<M> Hosted<M> {
 }
 
 impl<M> StateView<M> {
-    /// Reads the current state, unless the state machine is at work or has failed. Then `read` is
-    /// returned.
+    /// Reads the current state, unless the state machine is at work, has failed, or is not ready to be read.
+    /// Then `read` is returned.
     ///
     /// # Errors
     /// The function `read`, which was not called.
     pub fn try_read<T, F: FnOnce(&M) -> T>(&self, read: F) -> Result<T, F> {
-        let current = Arc::clone(&lock(&self.0).state);
+        let current = match &*lock(&self.0) {
+            Current { is_hidden: true, .. } => return Err(read),
+            Current { state, .. } => Arc::clone(state),
+        };
         match try_lock(&current, TRIES_MAX) {
             // A command that panicked may have left half of its changes.
             Some(state) if !current.is_poisoned() => Ok(call(state, read)),
@@ -247,6 +271,11 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         Ok(response.encode())
     }
 
+    fn bump_revision(&mut self, date_ms: u64) {
+        lock(&self.state).bump_revision(date_ms);
+        self.update_current(|current| current.is_hidden = false);
+    }
+
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
         lock(&self.state).snapshot()
     }
@@ -313,16 +342,13 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         Box::new(Self { state, view, create, is_read: AtomicBool::new(false) })
     }
 
-    fn make_current(&self, users: &Arc<Users>) {
-        *lock(&self.view.0) = Current { state: Arc::clone(&self.state), users: Arc::clone(users) };
+    fn make_current(&self, users: &Arc<Users>, awaits_bump: bool) {
+        let (state, users) = (Arc::clone(&self.state), Arc::clone(users));
+        *lock(&self.view.0) = Current { state, users, is_hidden: awaits_bump };
     }
 
     fn set_users(&self, users: &Arc<Users>) {
-        let mut current = lock(&self.view.0);
-        // Another one may have taken its place while it was at work.
-        if Arc::ptr_eq(&current.state, &self.state) {
-            current.users = Arc::clone(users);
-        }
+        self.update_current(|current| current.users = Arc::clone(users));
     }
 }
 
@@ -372,7 +398,7 @@ mod tests {
         let mut other = counter.fresh();
         other.restore(&mut &bytes[..]).unwrap();
         assert!(matches!(view.try_read(|counter| counter.0), Ok(3)));
-        other.make_current(&Arc::default());
+        other.make_current(&Arc::default(), false);
         assert!(matches!(view.try_read(|counter| counter.0), Ok(2)));
         assert!(other.restore(&mut &bytes[1..]).is_err());
     }
@@ -383,6 +409,21 @@ mod tests {
         let beer = Bytes::from_static(b"beer");
         assert!(matches!(counter.admits(&beer, 0, 0), Err(NotAdmitted::Invalid(_))));
         assert!(matches!(add(&mut counter, &beer), Err(NotApplied::Unknown)));
+    }
+
+    #[test]
+    fn a_state_is_not_read_before_it_is_loaded_and_bumped() {
+        let mut counter = Hosted::new(Counter::default);
+        let view = counter.view();
+        let is_readable = || view.try_read(|counter| counter.0).is_ok();
+        counter.hide_until_loaded();
+        assert!(!is_readable());
+        let mut loaded = counter.fresh();
+        loaded.make_current(&Arc::default(), true);
+        counter.bump_revision(0);
+        assert!(!is_readable(), "that was the replaced state");
+        loaded.bump_revision(0);
+        assert!(is_readable());
     }
 
     #[test]

@@ -12,13 +12,19 @@ use raft_log::{
 };
 use raft_protocol::Answer;
 use raft_server::bootstrap::cluster_id;
-use raft_server::recovery::{InitialMembers, Origin, apply_whole_log, create_member_directory};
+use raft_server::recovery::{
+    InitialMembers, Origin, Revisions, apply_whole_log, create_member_directory,
+};
 use raft_server::replica::{Machine, initial_membership, recovered};
 use raft_server::snapshots::restore_newest_snapshot;
 use raft_server::{Codec, Entry, Hosted, Output, Snapshot, StateMachine};
 
-const ORIGIN: Origin =
-    Origin { cluster: 99, at: LogId { term: Term(3), index: Index(6) }, mark: 7 };
+const ORIGIN: Origin = Origin {
+    cluster: 99,
+    at: LogId { term: Term(3), index: Index(6) },
+    mark: 7,
+    revisions: Revisions::Bump,
+};
 
 #[derive(Default)]
 struct Counter(u64);
@@ -214,6 +220,7 @@ fn recovered_members_need_the_same_origin_list_and_word() {
         Origin { at: LogId::new(7, 3), ..ORIGIN },
         Origin { at: LogId::new(6, 4), ..ORIGIN },
         Origin { mark: 8, ..ORIGIN },
+        Origin { revisions: Revisions::Keep, ..ORIGIN },
     ];
     let others = others.iter().map(|origin| of(":1", "word", origin));
     for other in others.chain([of(":1", "another", &ORIGIN), Some(alone())]).map(Option::unwrap) {

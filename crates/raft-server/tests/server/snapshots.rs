@@ -11,6 +11,7 @@ use raft_log::{
     SnapshotError, Write, encode_entry,
 };
 use raft_server::Hosted;
+use raft_server::recovery::Revisions;
 use raft_server::replica::{Machine, initial_membership};
 use raft_server::snapshots::{
     SnapshotDone, SnapshotJob, SnapshotWorker, restore_newest_snapshot, write,
@@ -42,7 +43,9 @@ fn two(path: &Path) -> (DataDir, Log, Machine) {
         let entries = vec![encode_entry(id.index, id.term, Kind::NOOP, &[])];
         let write_one = Write { first: id.index, entries, count: 1, ..Write::default() };
         log.writer.write(&[write_one]).expect("written");
-        let frozen = machine.freeze_for_new_cluster(id, initial_membership(&me)).expect("a copy");
+        let frozen = machine
+            .freeze_for_new_cluster(id, initial_membership(&me), Revisions::Keep)
+            .expect("a copy");
         write(&log.snapshots, &frozen).expect("written");
     }
     drop(log);

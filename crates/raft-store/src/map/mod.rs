@@ -10,6 +10,7 @@
 //! same on every member. When a revision becomes too old to be read, the records that it replaced
 //! are freed.
 
+mod bump;
 mod history;
 mod leases;
 mod list;

@@ -16,6 +16,7 @@ use bytes::Bytes;
 use crate::snapshot::{SnapshotReader, damage_error, write_piece};
 use crate::txn::{KEY_BYTES_MAX, Keys};
 
+use super::bump::BUMP_MIN;
 use super::history::{ChangeId, KeyChange};
 use super::tree::{LeafRecord, Tree};
 use super::{HistoryLimits, MapView, Record, VersionedMap};
@@ -110,6 +111,8 @@ impl VersionedMap {
     fn read_changes(&self, from: &mut SnapshotReader<impl Read>) -> io::Result<Vec<Replaced>> {
         let mut changes: Vec<Replaced> = Vec::new();
         let mut newest = self.oldest;
+        // Every revision has changes, except the one at which a restored map continues.
+        let may_be_empty = if self.oldest >= BUMP_MIN { self.oldest + 1 } else { 0 };
         for _ in 0..from.u64()? {
             let (revision, before) = (from.u64()?, self.read_record(from)?);
             if before.is_deleted() && before != Record::missing_key(before.key()) {
@@ -122,13 +125,13 @@ impl VersionedMap {
             if !in_order {
                 return Err(damage_error("the map's history is not in order"));
             }
-            if revision > newest + 1 {
+            if revision > newest.max(may_be_empty) + 1 {
                 return Err(damage_error("a revision of the map is missing"));
             }
             newest = revision;
             changes.push((revision, before));
         }
-        if newest != self.revision {
+        if !(newest..=newest.max(may_be_empty)).contains(&self.revision) {
             return Err(damage_error("a revision of the map is missing"));
         }
         Ok(changes)

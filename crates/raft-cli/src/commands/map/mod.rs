@@ -60,7 +60,10 @@ fn unexpected_answer_problem(why: &str) -> Problem {
 /// compacted, or in the future, counts as not found.
 fn refusal_problem(refusal: Refusal) -> Problem {
     let (exit, hint) = match refusal {
-        Refusal::Compacted { .. } => (Exit::NotFound, "older revisions were compacted"),
+        Refusal::Compacted { .. } => (
+            Exit::NotFound,
+            "older revisions were compacted, or the cluster was restored: read the keys again",
+        ),
         Refusal::Future { .. } => (Exit::NotFound, "to read the newest revision, omit --rev"),
         _ => (Exit::Refused, "nothing was changed; for the syntax: raft txn -h"),
     };

@@ -22,7 +22,7 @@ use crate::output::{Format, Printer};
 pub(in crate::commands) struct ItemCounts {
     messages: u64,
     keys: u64,
-    revision: u64,
+    pub(in crate::commands) revision: u64,
     sessions: usize,
 }
 

@@ -5,10 +5,10 @@ use std::{fs, io};
 
 use jiff::Timestamp;
 use raft_protocol::Address;
-use raft_server::recovery::{InitialMembers, Origin};
+use raft_server::recovery::{InitialMembers, Origin, Revisions};
 use serde_json::json;
 
-use super::super::new_data_dir::{NewDataDir, new_unique_token, sync_parent};
+use super::super::new_data_dir::{NewDataDir, describe_revisions, new_unique_token, sync_parent};
 use super::inspect::{ItemCounts, load_state_machine};
 use super::open_saved;
 use crate::errors::Problem;
@@ -27,6 +27,7 @@ pub(crate) struct RestoreOptions {
     pub(crate) cluster: Option<Vec<Address>>,
     /// Text that is the same for all members of the new cluster, and was never used for another.
     pub(crate) token: Option<String>,
+    pub(crate) revisions: Revisions,
 }
 
 pub(super) fn run(options: &RestoreOptions, output: &Printer) -> Result<(), Problem> {
@@ -36,7 +37,7 @@ pub(super) fn run(options: &RestoreOptions, output: &Printer) -> Result<(), Prob
     let own = own_address(options)?;
     check_unused(dir)?;
     let reader = open_saved(file)?;
-    let initial_members = initial_members(options, &own, &Origin::of(&reader))?;
+    let initial_members = initial_members(options, &own, &Origin::of(&reader, options.revisions))?;
     let machine = load_state_machine(&reader)?;
     let id = reader.info().id;
     let making = NewDataDir::make(dir, &initial_members, &machine, (id, id.term))?;
@@ -53,6 +54,7 @@ pub(super) fn run(options: &RestoreOptions, output: &Printer) -> Result<(), Prob
         "members": members,
         "index": id.index.0,
         "term": id.term.0,
+        "keeps_revisions": machine.revisions_of_new_cluster(options.revisions) == Revisions::Keep,
     });
     let text = format!(
         "restored {id} into {}: {}, member {} {own} of the new cluster {:032x}",
@@ -62,6 +64,12 @@ pub(super) fn run(options: &RestoreOptions, output: &Printer) -> Result<(), Prob
         me.cluster
     );
     output.write_line(&text, object)?;
+    output.write_note(&describe_revisions(&machine, options.revisions));
+    write_next_steps(dir, &own, &members, output);
+    Ok(())
+}
+
+fn write_next_steps(dir: &Path, own: &str, members: &[&str], output: &Printer) {
     output
         .write_note(&format!("next: raft server --listen '{own}' --data-dir '{}'", dir.display()));
     output.write_note(&if members.len() == 1 {
@@ -70,12 +78,11 @@ pub(super) fn run(options: &RestoreOptions, output: &Printer) -> Result<(), Prob
         )
     } else {
         format!(
-            "restore the same file with the same --cluster and --token for each of {}, and start \
+            "restore the same file for each of {}, changing only --listen and --data-dir, and start \
              them. The cluster works as soon as a majority runs",
             members.join(", ")
         )
     });
-    Ok(())
 }
 
 /// Returns the address by which the other members reach the server that is restored.

@@ -133,3 +133,24 @@ fn the_end_of_a_session() {
     bench.write(3);
     assert_eq!(bench.sent[0].1, Request::Register { one_shot: false });
 }
+
+#[test]
+fn a_session_is_not_used_in_a_restored_cluster() {
+    let mut bench = Bench::writing(1, &[1]);
+    let reconnect = |bench: &mut Bench, cluster| {
+        bench.disconnect();
+        bench.wait(1000);
+        bench.step(&|client, _, out| client.set_cluster(cluster, out));
+        bench.connect();
+    };
+    for _ in 0..2 {
+        reconnect(&mut bench, 0xa);
+        assert_eq!(name_of(&bench.sent[0].1), (7, 1, 1));
+    }
+    reconnect(&mut bench, 0xb);
+    assert_eq!((bench.outcome(1), bench.sent.len()), (Some(Outcome::Unknown), 0));
+    // The new cluster may use the same number for another session.
+    bench.write(2);
+    assert!(matches!(bench.answer(Answer::Registered { session: 7 }), Request::Register { .. }));
+    assert_eq!(bench.sent.len(), 1);
+}
