@@ -25,6 +25,7 @@ const VARIABLES: &str = "\
 | `RAFT_CLUSTER`, `RAFT_LISTEN`, `RAFT_JOIN` | `--cluster`, `--listen`, `--join` of `raft server` |
 | `RAFT_DATA_DIR`, `RAFT_BIND` | `--data-dir`, `--bind` |
 | `RAFT_HTTP`, `RAFT_HEALTH` | `--http`, `--health` |
+| `RAFT_HTTP_ALLOW_PLAINTEXT` | `--http-allow-plaintext` of a server: `true` or `false` |
 | `RAFT_NAME`, `RAFT_CLIENT_URL` | `--name`, `--client-url` of a server |
 | `RAFT_CERT`, `RAFT_KEY`, `RAFT_CLIENT_CA` | `--cert`, `--key`, `--client-ca` of a server |
 | `RAFT_CLIENT_CRL` | `--client-crl` of a server |
@@ -32,7 +33,7 @@ const VARIABLES: &str = "\
 | `RAFT_BACKUP_DIR` | `--backup-dir` of a server |
 | `RAFT_ELECTION_TIMEOUT` | `--election-timeout` of a server |
 | `RAFT_SNAPSHOT_BYTES` | `--snapshot-bytes` of a server |
-| `RAFT_TEXT_LOG_MAX` | `--text-log-max` of a server |
+| `RAFT_QUOTA`, `RAFT_TEXT_LOG_MAX` | `--quota`, `--text-log-max` of a server |
 | `RAFT_SECRET_FILE`, `RAFT_SECRET` | `--secret-file`, or the secret itself |
 | `RAFT_LOCAL_USERS` | `--local-users` of a server |
 | `RAFT_INSECURE` | `--insecure` of a server; for a client, that the servers have it: `true` or `false` |
