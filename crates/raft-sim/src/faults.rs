@@ -368,6 +368,7 @@ impl RunSettings {
         // Older programs have no leases and no compactions.
         let has_leases = random_stream(plan.seed, "leases", 0).below(LEASES_ONE_IN) == 0;
         settings.has_leases = has_leases && !settings.mixed_versions;
+        settings.slow_down_machine_for_leases(plan.seed);
         let compacts = random_stream(plan.seed, "compactions", 0).below(COMPACTIONS_ONE_IN) == 0;
         settings.has_compactions = compacts && !settings.mixed_versions;
         if settings.storage == Storage::Exceeded {

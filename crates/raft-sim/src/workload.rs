@@ -264,10 +264,18 @@ impl Cluster {
         // Each command is different, so that the checkers can tell them apart.
         self.messages += 1;
         let unique = (1 << 40) + self.messages;
+        let leader = self.current_leader().and_then(|host| self.hosts[host].member());
+        if leader.is_some_and(|leader| leader.replica().is_machine_busy())
+            && let Some((ends_next, _)) = self.world.checkers.next_lease_end()
+            && random.below(2) == 0
+        {
+            // The lease may end while this renewal waits.
+            return Some(Command::RenewLeases(vec![ends_next, unique]));
+        }
         Some(match random.below(16) {
-            0 => {
+            0 | 6 => {
                 self.leases += 1;
-                Command::GrantLease { id: self.leases, ttl_ms: t + random.below(3 * t) }
+                Command::GrantLease { id: self.leases, ttl_ms: t / 2 + random.below(3 * t) }
             }
             1 | 2 if newest > 0 => Command::RenewLeases(vec![lease, unique]),
             3 if newest > 0 && random.below(4) == 0 => {

@@ -14,10 +14,11 @@ const RARITIES: [FaultKind; 3] =
 const STRANGERS_ONE_IN: u64 = 12;
 
 /// Faults that keep all holders from renewing their leases, while there is a leader.
-const OUTAGES: [FaultKind; 2] = [FaultKind::AllDisksFull, FaultKind::MostDisksHang];
+const OUTAGES: [FaultKind; 3] =
+    [FaultKind::AllDisksFull, FaultKind::MostDisksHang, FaultKind::Pause];
 
 /// In runs of the schedule `Random` with leases, there is an outage once in this many election timeouts.
-const OUTAGE_EVERY: u64 = 6;
+const OUTAGE_EVERY: u64 = 4;
 
 /// Events that seldom coincide with another one by chance, and are harmful only together with it.
 const PAIRS: [FaultKind; 4] = [
@@ -66,6 +67,22 @@ impl RunSettings {
         }
     }
 
+    /// Returns `true` if the run has leases, and faults that keep their holders from renewing them.
+    fn has_outages(&self) -> bool {
+        self.has_leases && self.schedule == Schedule::Random && self.rare_one_in > 0
+    }
+
+    /// Gives half of the runs with outages a slow state machine and few other faults, so that leases are
+    /// granted at all and their renewals wait.
+    pub(crate) fn slow_down_machine_for_leases(&mut self, seed: u64) {
+        let random = &mut random_stream(seed, "slow leases", 0);
+        if self.has_outages() && random.below(2) == 0 {
+            self.machine_delay_max = pick(random, [self.t / 2, 2 * self.t]);
+            self.fault_every = self.fault_every.max(2 * self.t);
+            self.fault_phase += 6 * self.t;
+        }
+    }
+
     /// Returns `true` if the snapshots of this simulation run are split into many small files, some
     /// of them shared between snapshots.
     pub(crate) fn has_small_parts(&self) -> bool {
@@ -84,11 +101,7 @@ impl RunSettings {
             return Some(FaultKind::SharedRot);
         }
         let random = &mut random_stream(seed, "outages", u64::from(number));
-        let has_outages = self.has_leases && self.schedule == Schedule::Random;
-        if has_outages
-            && self.rare_one_in > 0
-            && random.below(OUTAGE_EVERY * self.t) < self.fault_every
-        {
+        if self.has_outages() && random.below(OUTAGE_EVERY * self.t) < self.fault_every {
             return Some(pick(random, OUTAGES));
         }
         let random = &mut random_stream(seed, "strangers", u64::from(number));
