@@ -90,6 +90,8 @@ struct Terminals {
     scene: Scene,
     servers: BTreeMap<u16, Process>,
     dev: Option<Process>,
+    /// Address of the server that `raft dev kill leader` has killed.
+    killed: String,
     /// For each port in the document, the port that is used instead.
     ports: BTreeMap<u16, u16>,
     exported: Vec<(String, String)>,
@@ -102,6 +104,7 @@ impl Terminals {
             scene: Scene::new(),
             servers: BTreeMap::new(),
             dev: None,
+            killed: String::new(),
             ports: (9990..).zip(free).collect(),
             exported: Vec::new(),
         }
@@ -140,7 +143,11 @@ impl Terminals {
             let free: [u16; 4] = free_ports();
             self.ports = (9990..).zip(free).collect();
         }
-        let line = self.here(shown);
+        let line = match shown.starts_with("raft dev restart ") {
+            // The text says to restart the server that was the leader.
+            true => format!("raft dev restart {}", self.killed),
+            false => self.here(shown),
+        };
         if let Some((name, value)) =
             shown.strip_prefix("export ").and_then(|set| set.split_once('='))
         {
@@ -183,6 +190,9 @@ impl Terminals {
         let any_port = shown.starts_with("raft dev ");
         let expected = normalized(&self.here(expected), any_port);
         assert_eq!(normalized(&ended.out, any_port), expected, "{place}: {line}: {ended:?}");
+        if let Some(address) = ended.out.trim_end().strip_prefix("killed ") {
+            self.killed = address.to_owned();
+        }
         if shown == "raft dev add" {
             let port = ended.out.trim_end().rsplit(':').next().and_then(|port| port.parse().ok());
             self.ports.insert(9993, port.unwrap_or_else(|| panic!("{place}: {ended:?}")));

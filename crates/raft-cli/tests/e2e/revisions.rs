@@ -186,7 +186,7 @@ fn members_that_differ_in_keeping_revisions_refuse_each_other() {
     disaster.restore(0, &disaster.all_members());
     disaster.restore(1, &format!("{} --keep-revisions", disaster.all_members()));
     disaster.start(0);
-    disaster.start(1).wait_err("another server answers there");
+    disaster.start(1).wait_err("two clusters (");
 }
 
 #[test]
