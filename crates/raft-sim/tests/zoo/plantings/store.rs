@@ -240,6 +240,11 @@ pub(super) const ALL: &[Planting] = &[
                 find: "if term != self.term && !self.leads {",
                 plant: "if term != self.term && !self.leads && !PLANTED {",
             },
+            Edit {
+                file: CLUSTER_TIME,
+                find: "if !has_uncommitted && !has_postponed {",
+                plant: "if PLANTED || !has_uncommitted && !has_postponed {",
+            },
         ],
     },
     Planting {
