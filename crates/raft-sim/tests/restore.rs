@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use raft_core::{Config, Direction, Index, LogId, Membership, NodeId, Random, Term, Time};
 use raft_log::{DataDir, LockHolder, Log, NodeState, Options, decode_entries};
+use raft_protocol::wire::SnapshotAnswer;
 use raft_protocol::{Answer, Consistency, Request};
 use raft_server::recovery::{self, InitialMembers, Revisions, create_member_directory};
 use raft_server::replica::{
@@ -228,6 +229,12 @@ impl Cluster {
         }
         if let Some(request) = request {
             process.replica.handle_request(now, Origin::default(), request);
+        }
+        if has_faults && self.random.below(200) == 0 {
+            // This makes the member write its snapshot again, even before the bump.
+            let (peer, answer) =
+                (id_of((place + 1) % MEMBERS), SnapshotAnswer::Useless(String::new()));
+            process.replica.snapshot_answered(now, peer, LogId::new(1, 1), &answer);
         }
         let results = process.step(now);
         drop(process.view.try_read(|store| self.checker.check_store(store)));
