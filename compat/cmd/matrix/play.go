@@ -182,6 +182,9 @@ func receive(next stream, step step) string {
 		}
 		answers = append(answers, response)
 	}
+	if step.unordered {
+		slices.Sort(answers)
+	}
 	return mask(strings.Join(answers, " "), step.masked)
 }
 

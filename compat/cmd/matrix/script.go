@@ -37,6 +37,8 @@ type step struct {
 	masked []string
 	// Number of responses to read from a stream.
 	responses int
+	// The responses may come in any order.
+	unordered bool
 	// Reason for a difference, and a part of the answer that raft must give.
 	differs, raft string
 }
@@ -123,6 +125,9 @@ func (s *step) set(setting string) bool {
 	case "responses":
 		s.responses, _ = strconv.Atoi(value)
 		return s.responses > 0
+	case "order":
+		s.unordered = value == "any"
+		return s.unordered
 	default:
 		return false
 	}
