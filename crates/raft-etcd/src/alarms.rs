@@ -44,10 +44,9 @@ impl Etcd {
         let read = |store: &Store| (store.revision(), store.alarms().collect::<BTreeSet<_>>());
         let (revision, mut members) = self.node.read(Consistency::Linearizable, read).await?;
         let member = request.member_id;
+        members.extend(self.members_out_of_space(REQUEST_TIMEOUT).await?);
         match (request.action(), request.alarm()) {
-            (AlarmAction::Get, AlarmType::None | AlarmType::Nospace) => {
-                members.extend(self.members_out_of_space(REQUEST_TIMEOUT).await?);
-            }
+            (AlarmAction::Get, AlarmType::None | AlarmType::Nospace) => {}
             (AlarmAction::Activate, AlarmType::Nospace) => {
                 self.write(Command::SetAlarm { member, is_on: true }).await?;
                 members = BTreeSet::from([member]);
@@ -83,6 +82,11 @@ impl Etcd {
         Ok(members)
     }
 
+    /// Returns `true` if the leader refuses writes for lack of space.
+    pub(crate) async fn is_out_of_space(&self) -> Result<bool, Status> {
+        Ok(!self.members_out_of_space(REQUEST_TIMEOUT).await?.is_empty())
+    }
+
     /// Asks the leader because of which members it refuses writes.
     async fn members_out_of_space(&self, patience: Duration) -> Result<Vec<u64>, Status> {
         // `/health` needs no login.
@@ -96,12 +100,12 @@ impl Etcd {
         if !query.excludes_alarm && !self.known_alarms().await.map_err(unreadable)?.is_empty() {
             return Err("ALARM NOSPACE".into());
         }
-        let consistency =
-            if query.is_serializable { Consistency::Local } else { Consistency::Linearizable };
-        if !query.is_serializable && self.node.status().await.is_ok_and(|own| own.leader.is_none())
-        {
-            return Err("RAFT NO LEADER".into());
+        let status = self.node.as_user(UserId::ROOT).status().await;
+        match status.map_err(|error| unreadable(error.into()))?.leader {
+            // A restored member answers no read before the first leader, and must not be restarted for that.
+            _ if query.is_serializable => Ok(()),
+            None => Err("RAFT NO LEADER".into()),
+            Some(_) => self.node.ready().await.map_err(|error| unreadable(error.into())),
         }
-        self.node.read(consistency, |_| ()).await.map_err(|error| unreadable(error.into()))
     }
 }

@@ -236,14 +236,18 @@ impl Etcd {
         if wanted > newest {
             return Err(Refusal::Future { revision: newest }.into());
         }
-        if wanted <= compacted {
-            let text = "mvcc: required revision has been compacted";
-            return Err(Status::new(Code::OutOfRange, text));
-        }
         // A watch from `wanted` needs the values before it, so the store keeps one more revision than etcd names.
-        // Revision 1 is the empty store: up to 2 there is nothing to remove, and only the number is recorded.
-        let command =
-            if wanted > 2 { Command::Compact(wanted - 1) } else { Command::MarkCompacted(wanted) };
+        let command = if wanted == newest && self.is_out_of_space().await? {
+            // Those values may be all that fills the store, and no later write could move the revision on.
+            Command::Compact(wanted)
+        } else if wanted <= compacted {
+            return Err(Refusal::Compacted { oldest: compacted }.into());
+        } else if wanted > 2 {
+            Command::Compact(wanted - 1)
+        } else {
+            // Revision 1 is the empty store: up to 2 there is nothing to remove, and only the number is recorded.
+            Command::MarkCompacted(wanted)
+        };
         self.write(command).await?;
         // The next watch at this member must find the history compacted.
         self.node.ready().await.map_err(|_| Status::timed_out())?;

@@ -270,6 +270,12 @@ fn added_map_bytes(command: &Command) -> u64 {
     }
 }
 
+/// Returns `true` if an earlier refusal no longer counts as an alarm after this command, whichever leader has
+/// admitted it.
+fn ends_refusal(command: &Command) -> bool {
+    matches!(command, Command::SetAlarm { is_on: false, .. }) || added_map_bytes(command) > 0
+}
+
 impl StateMachine for Store {
     const NAME: &str = "raft-store";
     type Command = Bytes;
@@ -283,9 +289,14 @@ impl StateMachine for Store {
     fn apply(&mut self, entry: Entry<'_>) -> io::Result<Bytes> {
         self.time_ms = entry.time_ms;
         if let Some((key, value)) = parse_single_put(&entry.command) {
+            *self.refused_bytes.get_mut() = 0;
             return Ok(encode_txn(self.map.apply_put(key, value), true, &[Done::Put]));
         }
-        let answer = match Command::decode(&entry.command) {
+        let command = Command::decode(&entry.command);
+        if *self.refused_bytes.get_mut() > 0 && command.as_ref().is_ok_and(ends_refusal) {
+            *self.refused_bytes.get_mut() = 0;
+        }
+        let answer = match command {
             Ok(Command::Message(text)) => return Ok(self.append_message(&text, entry.output)),
             Ok(Command::Txn(txn)) => self.map.apply(&txn, TxnRules::BASIC),
             Ok(Command::FullTxn(txn)) => self.map.apply(&txn, TxnRules::FULL),

@@ -189,3 +189,22 @@ fn leases_are_renewed_while_the_store_is_full_and_every_member_has_the_alarm() {
         ports.iter().for_each(|&port| expect_alarm(port, false));
     });
 }
+
+#[test]
+fn the_remedies_of_etcd_for_a_full_store_work() {
+    let mut cluster = Cluster::new(1);
+    cluster.servers[0].add_arguments(&["--quota", "1MiB"]);
+    let port = start(&mut cluster)[0];
+    assert_eq!(put(port, 700_000), Value::Null);
+    assert_eq!(put(port, 700_000), NO_SPACE);
+    expect_alarm(port, true);
+    ask(port, "maintenance/alarm", r#"{"action":"DEACTIVATE","alarm":"NOSPACE","memberID":1}"#);
+    expect_alarm(port, false);
+
+    // The deleted value is all that fills the store.
+    let revision = &ask(port, "kv/deleterange", r#"{"key":"beer"}"#)["header"]["revision"];
+    assert_eq!(put(port, 700_000), NO_SPACE);
+    ask(port, "kv/compaction", &json!({ "revision": revision }).to_string());
+    expect_alarm(port, false);
+    assert_eq!(put(port, 700_000), Value::Null);
+}

@@ -10,8 +10,8 @@ use crate::errors::{add_command, init_or_join};
 
 /// Next step if two clusters claim one address.
 pub(super) const END_ONE_CLUSTER: &str = "decide which cluster has the right data, and stop all \
-    servers of the other one now. Keep their directories, start them with empty ones, and run raft \
-    status again";
+    servers of the other one now. Keep their directories, move their secret files away if they \
+    differ, start them with empty directories, and run raft status again";
 
 /// Returns the next step if servers deny access. `is_answered` is `true` if others allow it.
 pub(super) fn hint_after_denial(is_answered: bool) -> String {
