@@ -18,7 +18,7 @@ class Programs:
     def __init__(self, build):
         if build:
             found = {
-                "raft": made(machine.ROOT, "build", "-p", "raft-cli", "--bin", "raft"),
+                "raft": made(machine.ROOT, "build", "-p", "raft-bin", "--bin", "raft"),
                 "floor": optional("raft-log", "examples", "floor", "--example"),
                 "core": optional("raft-core", "benches", "step", "--bench"),
                 "process": optional("raft-server", "benches", "in_process", "--bench"),

@@ -16,7 +16,6 @@ mod errors;
 mod escaping;
 mod exit;
 #[cfg(test)]
-#[path = "../tests/fuzz/targets.rs"]
 mod fuzz;
 mod http;
 mod machine;

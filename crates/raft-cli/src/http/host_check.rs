@@ -88,7 +88,6 @@ fn is_safe_host(host: &str) -> bool {
 }
 
 #[cfg(test)]
-#[path = "../../tests/fuzz/guard.rs"]
 mod fuzz;
 
 #[cfg(test)]

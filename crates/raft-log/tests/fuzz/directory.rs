@@ -6,11 +6,11 @@ use std::sync::Arc;
 use raft_core::{NodeId, Term};
 use raft_log::{DataDir, Disk, InspectError, Inspection, Log, OpenError, RecoveredLog, inspect};
 
-use crate::harness::{Cap, Named, Target, Verdict, fuzz, within};
-use crate::image::{Files, SEAL_ALL, pack, unpack};
 use crate::support::model::{Model, entries, vote};
 use crate::support::{MemDisk, Random, format, open, open_with, read_all, small};
 use crate::{disk_of, files_of, named, small_log};
+use raft_testkit::fuzz::image::{Files, SEAL_ALL, pack, unpack};
+use raft_testkit::fuzz::{Cap, Named, Target, Verdict, fuzz, within};
 
 /// Reading ahead takes one megabyte at a time. The segments are small, but they are also in memory.
 const DIRECTORY: Cap = Cap { base: 6 << 20, each: 512 };

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use raft_core::Index;
 use raft_log::{DataDir, Disk, NodeState, OpenError, Shown};
 
-use crate::harness::{Cap, Named, Target, fuzz, within};
-use crate::image::{Files, SEAL_SMALL, reseal, seal_node};
 use crate::support::{MemDisk, holder, identity};
 use crate::{disk_of, named};
+use raft_testkit::fuzz::image::{Files, SEAL_SMALL, reseal, seal_node};
+use raft_testkit::fuzz::{Cap, Named, Target, fuzz, within};
 
 #[test]
 fn node_file() {

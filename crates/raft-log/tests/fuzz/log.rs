@@ -5,10 +5,10 @@ use raft_core::{Index, Term};
 use raft_log::{Kind, decode_entries, encode_entry};
 
 use crate::directory::directory;
-use crate::harness::{Cap, Target, fuzz, within};
-use crate::image::{SEAL_ALL, reseal, seal_entries};
 use crate::support::format;
 use crate::{files_of, named, small_log};
+use raft_testkit::fuzz::image::{SEAL_ALL, reseal, seal_entries};
+use raft_testkit::fuzz::{Cap, Target, fuzz, within};
 
 #[test]
 fn encoded_entries() {

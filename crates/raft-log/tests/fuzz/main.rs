@@ -4,15 +4,13 @@
 
 mod directory;
 mod files;
-mod harness;
-mod image;
 mod log;
 mod snapshot;
 #[path = "../support/mod.rs"]
 mod support;
 
-use harness::Named;
-use image::Files;
+use raft_testkit::fuzz::Named;
+use raft_testkit::fuzz::image::Files;
 use support::model::{entries, vote};
 use support::{MemDisk, open_with, small};
 

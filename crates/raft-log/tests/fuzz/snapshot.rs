@@ -9,11 +9,11 @@ use raft_log::{
 };
 
 use crate::directory::directory;
-use crate::harness::{Cap, Target, Verdict, fuzz, within};
-use crate::image::{Files, SEAL_ALL, pack, seal_sections, unpack};
 use crate::support::model::{entries, vote};
 use crate::support::{MemDisk, holder, identity, open_with, small};
 use crate::{files_of, named};
+use raft_testkit::fuzz::image::{Files, SEAL_ALL, pack, seal_sections, unpack};
+use raft_testkit::fuzz::{Cap, Target, Verdict, fuzz, within};
 
 const WORDS: &[&[u8]] = &[
     b"RAFTSNAP",

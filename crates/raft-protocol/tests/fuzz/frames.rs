@@ -10,8 +10,8 @@ use raft_protocol::wire::{
     BODY_BYTES_MAX, FRAME_BYTES_MAX, Frame, FrameDecoder, HEADER_BYTES, Kind, PeerContent, RawFrame,
 };
 
-use crate::harness::{Cap, Named, Target, Verdict, fuzz, within};
 use crate::named;
+use raft_testkit::fuzz::{Cap, Named, Target, Verdict, fuzz, within};
 
 /// A body has at most 64 KiB. This limits the memory for its decoded form.
 const CAP: Cap = Cap { base: 4096, each: 256 };

@@ -4,8 +4,6 @@
 #![allow(missing_docs)]
 
 mod frames;
-#[path = "../../../raft-log/tests/fuzz/harness.rs"]
-mod harness;
 
 use std::fmt::Write as _;
 
@@ -20,7 +18,7 @@ use raft_protocol::wire::{
 };
 use raft_protocol::{Address, AddressList};
 
-use harness::{Cap, Named, Target, Verdict, fuzz, within};
+use raft_testkit::fuzz::{Cap, Named, Target, Verdict, fuzz, within};
 
 pub(crate) fn named(what: &str, bytes: impl Into<Vec<u8>>) -> Named {
     (what.into(), bytes.into())

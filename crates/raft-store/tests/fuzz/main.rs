@@ -3,8 +3,6 @@
 //! encoded and decoded again.
 #![allow(missing_docs)]
 
-#[path = "../../../raft-log/tests/fuzz/harness.rs"]
-mod harness;
 #[path = "../support/mod.rs"]
 mod support;
 
@@ -16,7 +14,7 @@ use raft_store::{
     Answer, Command, HistoryLimits, Keys, Limits, Query, Range, Refusal, Store, message,
 };
 
-use harness::{Cap, Named, Target, Verdict, fuzz, within};
+use raft_testkit::fuzz::{Cap, Named, Target, Verdict, fuzz, within};
 use support::chance::Chance;
 use support::{apply, saved, try_apply};
 

@@ -297,7 +297,6 @@ fn add_statuses(mut servers: Value) -> Value {
 }
 
 #[cfg(test)]
-#[path = "../../../tests/fuzz/control.rs"]
 mod fuzz;
 
 #[cfg(test)]

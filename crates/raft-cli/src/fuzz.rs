@@ -1,9 +1,6 @@
 //! Fuzz targets for the arguments and environment variables of the program. The parsers must not
 //! panic, and every error must have a message.
 
-#[path = "../../../raft-log/tests/fuzz/harness.rs"]
-pub(crate) mod harness;
-
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 
@@ -11,17 +8,13 @@ use clap::error::ErrorKind;
 use clap::{Parser, ValueEnum};
 use raft_protocol::Address;
 
-use self::harness::{Cap, Named, Target, Verdict, fuzz, within};
 use crate::args::{Cli, addresses, duration, election_timeout, parse_interval};
 use crate::commands::{ServerName, Target as Member};
 use crate::environment::parse_boolean_variable;
 use crate::errors::Problem;
 use crate::output::Format;
 use crate::usage;
-
-pub(crate) fn named(what: &str, bytes: impl Into<Vec<u8>>) -> Named {
-    (what.into(), bytes.into())
-}
+use raft_testkit::fuzz::{Cap, Named, Target, Verdict, fuzz, named, within};
 
 /// Parts of command lines.
 const WORDS: &[&[u8]] = &[

@@ -3,7 +3,6 @@
 //!
 //! The checksums are corrected at the offsets of `docs/disk-format.md`, so that a wrong checksum
 //! does not hide other errors.
-#![allow(dead_code, unreachable_pub, missing_docs)]
 
 use std::collections::BTreeMap;
 

@@ -2,8 +2,8 @@
 //! request that a page of another site could send.
 
 use super::*;
-use crate::fuzz::harness::{Cap, Target, fuzz, within};
-use crate::fuzz::named;
+use raft_testkit::fuzz::named;
+use raft_testkit::fuzz::{Cap, Target, fuzz, within};
 
 /// Values of the `Host` header.
 const HOSTS: &str = "

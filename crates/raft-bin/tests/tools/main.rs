@@ -1,6 +1,7 @@
 //! Tests of the tools `raft log`, `raft recover`, `raft dev` and `raft sim`, with the real program.
 
 mod dev;
+mod fuzz;
 mod log;
 mod recover;
 mod sim;

@@ -8,12 +8,9 @@
 //! A normal run tries all of them and some thousand variations. Variation N is the same in every
 //! run. `RAFT_FUZZ_SEED=N` runs only variation N, `RAFT_TEST_LONG=1` runs many more, and
 //! `UPDATE_GOLDENFILES=1` adds new inputs to the file. Lines are never removed.
-#![allow(dead_code, unreachable_pub, missing_docs)]
 
-#[path = "mutate.rs"]
+pub mod image;
 mod mutate;
-#[path = "../../../raft-core/src/random.rs"]
-mod random;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -22,13 +19,18 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::PathBuf;
 
 pub use mutate::mutate;
-pub use random::Random;
+pub use raft_core::Random;
 
 /// The result for an input: a description if it is accepted, or the reason for the refusal.
 pub type Verdict = Result<String, String>;
 
 /// An input with its description.
 pub type Named = (String, Vec<u8>);
+
+/// Gives an input its description.
+pub fn named(what: &str, bytes: impl Into<Vec<u8>>) -> Named {
+    (what.into(), bytes.into())
+}
 
 /// A decoder under test.
 pub struct Target {
@@ -105,12 +107,9 @@ pub fn fuzz(target: &Target, made: impl FnOnce() -> Vec<Named>) {
 fn attempt(target: &Target, input: &[u8], seed: Option<u64>) -> Verdict {
     catch_unwind(AssertUnwindSafe(|| (target.check)(input))).unwrap_or_else(|panic| {
         let seed = seed.map_or(String::new(), |seed| format!("RAFT_FUZZ_SEED={seed} "));
-        let package = env!("CARGO_PKG_NAME");
-        let part = option_env!("CARGO_BIN_NAME")
-            .map_or("--test fuzz".into(), |bin| format!("--bin {bin}"));
         let thread = std::thread::current();
         let test = thread.name().unwrap_or_default();
-        eprintln!("repeat with: {seed}cargo test -p {package} {part} -- --exact {test}");
+        eprintln!("repeat with: {seed}cargo test --workspace -- --exact {test}");
         eprintln!("line for tests/corpus/{}.txt: - {} why", target.name, hex(input));
         resume_unwind(panic)
     })
@@ -141,7 +140,8 @@ const ALIKE_MAX: usize = 3;
 
 impl Corpus {
     fn path(name: &str) -> PathBuf {
-        PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("tests/corpus/{name}.txt"))
+        // Cargo runs a test in the directory of its crate.
+        PathBuf::from(format!("tests/corpus/{name}.txt"))
     }
 
     fn read(name: &str) -> Self {

@@ -1,18 +1,12 @@
 //! Fuzz target for `raft log`, with the real program on random directories: it ends with a
 //! documented exit code, prints the reason, changes no file, and never panics.
-#![allow(missing_docs)]
-
-#[path = "../../../raft-log/tests/fuzz/harness.rs"]
-mod harness;
-#[path = "../../../raft-log/tests/fuzz/image.rs"]
-mod image;
 
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use harness::{Random, Target, kept, mutate};
-use image::{Files, unpack};
+use raft_testkit::fuzz::image::{Files, unpack};
+use raft_testkit::fuzz::{Random, Target, kept, mutate};
 
 /// The exit codes: intact, missing, damaged, failed read, wrong identity, too new.
 const EXITS: [i32; 6] = [0, 3, 7, 8, 10, 11];

@@ -2,8 +2,8 @@
 //! every valid request gets that answer.
 
 use super::*;
-use crate::fuzz::harness::{Cap, Target, fuzz, within};
-use crate::fuzz::named;
+use raft_testkit::fuzz::named;
+use raft_testkit::fuzz::{Cap, Target, fuzz, within};
 
 #[test]
 fn control_line() {
