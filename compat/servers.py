@@ -18,7 +18,7 @@ WORK = TARGET / "compat"
 RAFT = Path(sys.argv[1] if len(sys.argv) > 1 else TARGET / "debug/raft").resolve()
 
 # Seconds after which a check stops waiting for an event.
-PATIENCE = 120
+TIMEOUT = 120
 
 # The etcd that go.mod pins comes before any other one.
 os.environ["PATH"] = f"{WORK / 'bin'}:{os.environ['PATH']}"
@@ -89,10 +89,10 @@ def isolate(install=lambda: None):
 
 def wait_for(what, condition):
     """Waits until `condition` returns a true value, and returns that value."""
-    until = time.monotonic() + PATIENCE
+    until = time.monotonic() + TIMEOUT
     while not (value := condition()):
         if time.monotonic() > until:
-            raise TimeoutError(f"waited {PATIENCE} s for {what}")
+            raise TimeoutError(f"waited {TIMEOUT} s for {what}")
         time.sleep(0.1)
     return value
 
@@ -168,7 +168,7 @@ class Cluster:
     def open(self, member, path, request=None):
         """Sends a GET to a member, or a POST if there is a request. Returns the response as a file."""
         body = None if request is None else json.dumps(request).encode()
-        return urllib.request.urlopen(self.urls[member] + path, body, PATIENCE)
+        return urllib.request.urlopen(self.urls[member] + path, body, TIMEOUT)
 
     def ask(self, member, path, request=None):
         """Returns the JSON response of a member."""

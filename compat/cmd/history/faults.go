@@ -13,7 +13,7 @@ import (
 )
 
 // longOutage outlasts the 7 s after which a server answers "request timed out", but not the
-// deadline of a patient client.
+// deadline of a client that waits long.
 const longOutage = 10 * time.Second
 
 // kind is a kind of fault. Member.Heal ends each of them.

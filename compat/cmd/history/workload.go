@@ -95,7 +95,7 @@ func (w *workload) connect(c *cluster.Cluster) error {
 		}
 		w.routes = append(w.routes, route)
 	}
-	ctx, cancel := context.WithTimeout(w.watching, cluster.Patience)
+	ctx, cancel := context.WithTimeout(w.watching, cluster.Timeout)
 	defer cancel()
 	response, err := send(ctx, w.routes[0], history.Request{Kind: history.Get, Key: history.AllKeys})
 	w.history.First, w.history.Last = response.Revision, response.Revision
@@ -107,12 +107,12 @@ func (w *workload) finish() error {
 	w.endCalls()
 	w.callers.Wait()
 	last := history.Request{Kind: history.Fill, Key: history.AllKeys, Value: "last"}
-	call := w.call(0, w.routes[0], habit{deadline: cluster.Patience}, last)
+	call := w.call(0, w.routes[0], habit{deadline: cluster.Timeout}, last)
 	if call.Outcome != history.Done {
 		return fmt.Errorf("a write failed after the end of all faults: %v", call)
 	}
 	// The checker names a watch that does not get there.
-	deadline := time.Now().Add(cluster.Patience)
+	deadline := time.Now().Add(cluster.Timeout)
 	for !w.haveWatchesReached(call.Response.Revision) && time.Now().Before(deadline) {
 		time.Sleep(10 * time.Millisecond)
 	}

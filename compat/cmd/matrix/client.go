@@ -26,7 +26,7 @@ import (
 )
 
 // The client gives up on a response after this time. It is longer than the time limits of both servers.
-const responsePatience = 20 * time.Second
+const responseTimeout = 20 * time.Second
 
 // A client sends calls to one member, in one protocol. It ends with the context that it was made with.
 type client interface {
@@ -40,9 +40,9 @@ func failed(err error) stream {
 	return func() (string, error) { return "", err }
 }
 
-// patiently does something that waits for a server, and cancels the call if that takes too long.
-func patiently[T any](cancel context.CancelFunc, wait func() (T, error)) (T, error) {
-	timer := time.AfterFunc(responsePatience, cancel)
+// withTimeout does something that waits for a server, and cancels the call if that takes too long.
+func withTimeout[T any](cancel context.CancelFunc, wait func() (T, error)) (T, error) {
+	timer := time.AfterFunc(responseTimeout, cancel)
 	result, err := wait()
 	if !timer.Stop() {
 		err = errors.New("no response")
@@ -96,7 +96,7 @@ func (c grpcClient) send(ctx context.Context, call call) stream {
 		receive = c.open(ctx, call, requests, response)
 	}
 	return func() (string, error) {
-		text, err := patiently(cancel, func() (string, error) { return textOf(response, receive()) })
+		text, err := withTimeout(cancel, func() (string, error) { return textOf(response, receive()) })
 		if sends > 1 {
 			return "", fmt.Errorf("sent %d times: %s %v", sends, text, err)
 		}
@@ -174,7 +174,7 @@ func (c jsonClient) send(ctx context.Context, call call) stream {
 		request.Header.Set("Authorization", call.token)
 	}
 	ctx, cancel := context.WithCancel(ctx)
-	response, err := patiently(cancel, func() (*http.Response, error) {
+	response, err := withTimeout(cancel, func() (*http.Response, error) {
 		return c.transport.RoundTrip(request.WithContext(ctx))
 	})
 	if err != nil {
@@ -182,7 +182,7 @@ func (c jsonClient) send(ctx context.Context, call call) stream {
 	}
 	values := json.NewDecoder(response.Body)
 	return func() (string, error) {
-		return patiently(cancel, func() (string, error) { return readJSON(values, response.StatusCode) })
+		return withTimeout(cancel, func() (string, error) { return readJSON(values, response.StatusCode) })
 	}
 }
 

@@ -31,7 +31,7 @@ const (
 	// A busy machine must not cause an election, and a leader must still lead just after its followers were paused.
 	electionTimeout = 2 * time.Second
 	// Limit for every wait for a cluster.
-	patience = 2 * time.Minute
+	timeout = 2 * time.Minute
 )
 
 // A cluster is three running members.
@@ -229,13 +229,13 @@ func (c *cluster) stop() {
 
 // waitFor waits until the condition returns no error.
 func waitFor(what string, condition func() error) error {
-	for until := time.Now().Add(patience); ; time.Sleep(50 * time.Millisecond) {
+	for until := time.Now().Add(timeout); ; time.Sleep(50 * time.Millisecond) {
 		err := condition()
 		if err == nil {
 			return nil
 		}
 		if time.Now().After(until) {
-			return fmt.Errorf("waited %v for %s: %w", patience, what, err)
+			return fmt.Errorf("waited %v for %s: %w", timeout, what, err)
 		}
 	}
 }

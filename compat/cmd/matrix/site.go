@@ -74,7 +74,7 @@ func (s *site) issueCertificates() error {
 	if err != nil {
 		return err
 	}
-	for _, name := range []string{"server", "client", "root", "alice", "stranger"} {
+	for _, name := range []string{"server", "client", "root", "alice", "outsider"} {
 		if _, err := s.issue(name, name, later, issuer); err != nil {
 			return err
 		}

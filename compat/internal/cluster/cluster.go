@@ -26,8 +26,8 @@ import (
 // Size is the number of members.
 const Size = 3
 
-// Patience is the time after which a wait for an event fails.
-const Patience = 2 * time.Minute
+// Timeout is the time after which a wait for an event fails.
+const Timeout = 2 * time.Minute
 
 // Options says which servers to run.
 type Options struct {
@@ -161,7 +161,7 @@ func (c *Cluster) createUser() error {
 	if c.options.IsEtcd {
 		return nil
 	}
-	return run(c.options.Program, "user", "set", clientName, "--role", "root", "--timeout", Patience.String(),
+	return run(c.options.Program, "user", "set", clientName, "--role", "root", "--timeout", Timeout.String(),
 		"--secret-file", c.path("secret"), "--endpoints", c.list((*Member).peerAddress))
 }
 
@@ -198,7 +198,7 @@ func (c *Cluster) path(name string) string {
 
 // waitFor polls until the condition returns no error. It fails at once if a server has ended.
 func (c *Cluster) waitFor(what string, condition func(context.Context) error) error {
-	for deadline := time.Now().Add(Patience); ; time.Sleep(50 * time.Millisecond) {
+	for deadline := time.Now().Add(Timeout); ; time.Sleep(50 * time.Millisecond) {
 		if err := c.CheckAlive(); err != nil {
 			return err
 		}
@@ -209,7 +209,7 @@ func (c *Cluster) waitFor(what string, condition func(context.Context) error) er
 			return nil
 		}
 		if time.Now().After(deadline) {
-			return fmt.Errorf("waited %v for %s: %w", Patience, what, err)
+			return fmt.Errorf("waited %v for %s: %w", Timeout, what, err)
 		}
 	}
 }

@@ -55,8 +55,8 @@ func (m *Member) Terminate() error {
 	case <-m.server.ended:
 		m.server = nil
 		return nil
-	case <-time.After(Patience):
-		return fmt.Errorf("%s still runs %v after SIGTERM, see %s", m.Name, Patience, m.logPath())
+	case <-time.After(Timeout):
+		return fmt.Errorf("%s still runs %v after SIGTERM, see %s", m.Name, Timeout, m.logPath())
 	}
 }
 

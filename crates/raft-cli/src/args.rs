@@ -11,7 +11,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use raft_node::LocalUsers;
 use raft_protocol::Address;
 
-use crate::commands::Ticket;
+use crate::commands::JoinToken;
 use crate::output::Format;
 
 mod bench;
@@ -263,12 +263,12 @@ pub(crate) enum Verb {
     Role(RoleVerb),
     /// Show changes of members, users and roles, with their dates and users
     Audit(AuditArgs),
-    /// Create a ticket, with which another machine or person can use the cluster
-    Ticket(TicketArgs),
-    /// Use a ticket: get the secret of a cluster for the commands of this user
+    /// Create a join token, with which another machine or person can use the cluster
+    JoinToken(JoinTokenArgs),
+    /// Use a join token: get the secret of a cluster for the commands of this user
     Login {
-        /// Ticket from `raft ticket`
-        ticket: String,
+        /// Join token from `raft join-token`
+        join_token: String,
     },
     /// Create the secret that a cluster on several machines needs
     Secret,
@@ -313,16 +313,16 @@ pub(crate) struct ServerArgs {
     /// Address of this server; if it is not in --cluster, the server waits until it is added
     #[arg(long, value_name = "ADDRESS", env = "RAFT_LISTEN", default_value = ":9990")]
     pub(crate) listen: String,
-    /// Join the cluster of the server that created this ticket; ignored once this server has joined
+    /// Join the cluster of the server that created this join token; ignored once this server has joined
     #[arg(
         long,
-        value_name = "TICKET",
+        value_name = "TOKEN",
         env = "RAFT_JOIN",
         conflicts_with = "cluster",
         hide_env_values = true,
-        value_parser = Ticket::parse
+        value_parser = JoinToken::parse
     )]
-    pub(crate) join: Option<Ticket>,
+    pub(crate) join: Option<JoinToken>,
     #[command(flatten)]
     pub(crate) tuning: Tuning,
     /// End when standard input ends, so that the servers of `raft dev` end with it
@@ -331,14 +331,14 @@ pub(crate) struct ServerArgs {
 }
 
 #[derive(Debug, PartialEq, Args)]
-pub(crate) struct TicketArgs {
-    /// Number of machines or people that can use the ticket
+pub(crate) struct JoinTokenArgs {
+    /// Number of machines or people that can use the join token
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) uses: u16,
-    /// User who logs in with the ticket [default: root, who may do everything]
+    /// User who logs in with the join token [default: root, who may do everything]
     #[arg(long, value_name = "NAME")]
     pub(crate) user: Option<String>,
-    /// Time for which the ticket is valid, for example 10m [default: 1h]
+    /// Time for which the join token is valid, for example 10m [default: 1h]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub(crate) valid: Option<Duration>,
     #[command(flatten)]

@@ -10,14 +10,14 @@ use raft_store::{Keys, Only, Range};
 
 use crate::args::{
     AuditArgs, BenchArgs, CasArgs, ChangeArgs, ClientArgs, DelArgs, DevArgs, DevVerb, GetArgs,
-    LogArgs, LogVerb, MemberVerb, PutArgs, RestoreArgs, ResultArgs, RoleVerb, ServerArgs,
-    SnapshotVerb, TicketArgs, TxnArgs, UpgradeVerb, UserVerb, Verb, WatchArgs, address, addresses,
+    JoinTokenArgs, LogArgs, LogVerb, MemberVerb, PutArgs, RestoreArgs, ResultArgs, RoleVerb,
+    ServerArgs, SnapshotVerb, TxnArgs, UpgradeVerb, UserVerb, Verb, WatchArgs, address, addresses,
 };
 use crate::commands::{
-    Ask, BenchOptions, DevJob, DevOptions, DevRemote, Get, InputSource, LearnOptions, LogJob,
-    LogOptions, MapJob, MemberJob, ParsedCommand, RecoverOptions, RestoreOptions, ServerName,
-    ServerOptions, SimOptions, SnapshotFileJob, StatusOptions, TICKET_VALID, Target, TicketOptions,
-    UserJob, permissions,
+    Ask, BenchOptions, DevJob, DevOptions, DevRemote, Get, InputSource, JOIN_TOKEN_VALID,
+    JoinTokenOptions, LearnOptions, LogJob, LogOptions, MapJob, MemberJob, ParsedCommand,
+    RecoverOptions, RestoreOptions, ServerName, ServerOptions, SimOptions, SnapshotFileJob,
+    StatusOptions, Target, UserJob, permissions,
 };
 use crate::environment;
 use crate::errors::Problem;
@@ -84,8 +84,8 @@ pub(crate) fn command_for_verb(verb: Verb) -> Result<ParsedCommand, Problem> {
             ParsedCommand::Users { ask: request_options(&client)?, job: UserJob::Audit(last) }
         }
         Verb::Secret => ParsedCommand::Secret,
-        Verb::Ticket(args) => ParsedCommand::Ticket(ticket_options(&args)?),
-        Verb::Login { ticket } => ParsedCommand::Login { ticket },
+        Verb::JoinToken(args) => ParsedCommand::JoinToken(join_token_options(&args)?),
+        Verb::Login { join_token } => ParsedCommand::Login { join_token },
         Verb::Completions { shell } => ParsedCommand::Completions(shell),
         Verb::Man { dir } => ParsedCommand::Man { dir },
         Verb::Log(verb) => ParsedCommand::Log(log_options(verb)?),
@@ -131,9 +131,9 @@ fn role_command(verb: RoleVerb) -> Result<ParsedCommand, Problem> {
     Ok(ParsedCommand::Users { ask: request_options(&client)?, job })
 }
 
-fn ticket_options(args: &TicketArgs) -> Result<TicketOptions, Problem> {
-    let (ask, valid) = (request_options(&args.client)?, args.valid.unwrap_or(TICKET_VALID));
-    Ok(TicketOptions { ask, user: args.user.clone(), uses: args.uses, valid })
+fn join_token_options(args: &JoinTokenArgs) -> Result<JoinTokenOptions, Problem> {
+    let (ask, valid) = (request_options(&args.client)?, args.valid.unwrap_or(JOIN_TOKEN_VALID));
+    Ok(JoinTokenOptions { ask, user: args.user.clone(), uses: args.uses, valid })
 }
 
 fn bench_options(args: BenchArgs) -> Result<BenchOptions, Problem> {

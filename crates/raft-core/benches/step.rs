@@ -63,7 +63,7 @@ impl Cluster {
             for output in self.outputs.drain(..) {
                 let (to, input) = match output {
                     Output::Send { to, message } => (to, Input::Receive { from: id, message }),
-                    Output::Persist(persist) => (id, Input::Persisted(persist.ticket)),
+                    Output::Persist(persist) => (id, Input::Persisted(persist.write_id)),
                     Output::Apply { through } => (id, Input::Applied(through)),
                     _ => continue,
                 };

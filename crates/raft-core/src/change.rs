@@ -297,14 +297,14 @@ impl Raft {
     /// longer than T, so that its promotion interrupts nothing (thesis 4.2.1).
     fn advance_catch_up(&mut self, id: NodeId, request: RequestId, membership: &Membership) {
         let (now, last_index) = (self.now, self.log.last_index());
-        let (timeout, patience) = (self.config.election_timeout, self.config.join_patience);
+        let (timeout, time_limit) = (self.config.election_timeout, self.config.join_timeout);
         let RoleState::Leader(leader) = &mut self.role else { return };
         let begin = CatchUp { id, round_end: last_index, round_started: now, progressed: now };
         let catch_up = leader.catch_up.get_or_insert(begin);
         if catch_up.id != id {
             *catch_up = begin;
         }
-        if catch_up.progressed + patience <= now {
+        if catch_up.progressed + time_limit <= now {
             leader.catch_up = None;
             // A member that was a learner before remains one.
             let is_new = membership.added_at(id) == self.history.current_index();
@@ -331,7 +331,7 @@ impl Raft {
     /// becoming a voter.
     pub(crate) fn catch_up_deadline(&self, leader: &Leader) -> Option<Time> {
         let catch_up = leader.catch_up.filter(|_| self.change_may_advance(leader))?;
-        Some(catch_up.progressed + self.config.join_patience)
+        Some(catch_up.progressed + self.config.join_timeout)
     }
 
     /// Leaves the joint configuration. It is committed, so both halves know of the change, and the

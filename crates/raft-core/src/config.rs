@@ -24,7 +24,7 @@ pub struct Config {
     /// Maximum entry bytes kept in memory once durable and applied.
     pub tail_bytes_max: u64,
     /// Time without progress after which a learner's promotion to voter is given up.
-    pub join_patience: u64,
+    pub join_timeout: u64,
 }
 
 /// State that was recovered from a member's log, with which its Raft core starts.
@@ -64,7 +64,7 @@ impl Config {
             inflight_bytes_max: 4 * 1024 * 1024,
             inflight_appends_max: 64,
             tail_bytes_max: 8 * 1024 * 1024,
-            join_patience: 30_000,
+            join_timeout: 30_000,
         }
     }
 }

@@ -52,7 +52,7 @@ impl fmt::Display for Input {
         match self {
             Self::Timer => f.write_str("timer"),
             Self::Receive { from, message } => write!(f, "← {from}  {message}"),
-            Self::Persisted(ticket) => write!(f, "persisted {ticket}"),
+            Self::Persisted(write_id) => write!(f, "persisted {write_id}"),
             Self::Arriving { from } => write!(f, "arriving {from}"),
             Self::Applied(index) => write!(f, "applied ..{index}"),
             Self::Propose { sizes } => write!(f, "propose {}", sizes.len()),
@@ -206,7 +206,7 @@ impl fmt::Display for Output {
 
 impl fmt::Display for Persist {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "persist {}", self.ticket)?;
+        write!(f, "persist {}", self.write_id)?;
         if let Some(state) = self.hard_state {
             write!(f, " {state}")?;
         }

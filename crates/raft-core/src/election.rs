@@ -92,7 +92,7 @@ impl Raft {
         let voted_before = || self.history.previous().is_some_and(|old| old.is_voter(self.id));
         let voter = self.membership().is_voter(self.id) || (uncommitted && voted_before());
         let disk_hangs = self
-            .tickets
+            .pending_writes
             .oldest_write_time()
             .is_some_and(|since| self.now - since > self.config.election_timeout);
         voter && !disk_hangs && self.removed.is_none()
@@ -139,7 +139,7 @@ impl Raft {
         let (term, membership) = (self.term(), self.history.current());
         let (campaign, pre) = match &mut self.role {
             RoleState::PreCandidate(campaign) => (campaign, true),
-            RoleState::Candidate(campaign) if self.tickets.is_durable(campaign.ready) => {
+            RoleState::Candidate(campaign) if self.pending_writes.is_durable(campaign.ready) => {
                 (campaign, false)
             }
             RoleState::Candidate(_) | RoleState::Follower(_) | RoleState::Leader(_) => return,
@@ -162,7 +162,7 @@ impl Raft {
     /// Counts the candidate's vote for itself, only once that vote is durable (rule R2).
     fn count_own_vote(&mut self) {
         if let RoleState::Candidate(campaign) = &mut self.role
-            && self.tickets.is_durable(campaign.ready)
+            && self.pending_writes.is_durable(campaign.ready)
         {
             campaign.votes.insert(self.id, true);
         }
@@ -175,7 +175,7 @@ impl Raft {
         if refusal.is_none() {
             if self.hard_state.voted_for.is_none() {
                 self.hard_state.voted_for = Some(from);
-                self.tickets.record_hard_state_change();
+                self.pending_writes.record_hard_state_change();
             }
             if matches!(self.role, RoleState::PreCandidate(_)) {
                 self.become_follower(self.term(), None);
@@ -214,7 +214,7 @@ impl Raft {
         self.answer_when_durable(
             to,
             Message::RequestVoteResponse(response),
-            self.tickets.hard_state(),
+            self.pending_writes.hard_state(),
         );
     }
 

@@ -80,7 +80,7 @@ impl Raft {
     fn truncate_from(&mut self, from: Index) {
         assert!(from > self.commit_index, "a committed entry is never removed");
         self.log.truncate_from(from);
-        self.tickets.record_truncation(from);
+        self.pending_writes.record_truncation(from);
         if self.history.truncate_from(from) {
             self.report_membership();
         }
@@ -91,8 +91,8 @@ impl Raft {
     /// answered without waiting for the disk. By rule R1, every answer waits until the term itself
     /// is durable.
     pub(crate) fn acknowledge(&mut self) {
-        let durable_index = self.tickets.durable_index();
-        let term_is_durable = self.tickets.durable_term() >= self.term();
+        let durable_index = self.pending_writes.durable_index();
+        let term_is_durable = self.pending_writes.durable_term() >= self.term();
         let RoleState::Follower(follower) = &mut self.role else { return };
         let Some(leader) = follower.leader.filter(|_| term_is_durable) else { return };
         let matched = durable_index.min(follower.verified_index);
@@ -132,7 +132,7 @@ impl Raft {
             commit_index: self.commit_index,
             round,
         };
-        let until = self.tickets.hard_state();
+        let until = self.pending_writes.hard_state();
         self.answer_when_durable(from, Message::AppendEntriesResponse(response), until);
     }
 

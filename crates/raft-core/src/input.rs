@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 
 use crate::membership::Change;
 use crate::message::Message;
-use crate::types::{EntryMeta, Index, LogId, NodeId, RequestId, Snapshot, Term, Ticket};
+use crate::types::{EntryMeta, Index, LogId, NodeId, RequestId, Snapshot, Term, WriteId};
 
 /// An event that the caller passes to the Raft core, such as a message, a timeout or a finished
 /// write.
@@ -25,8 +25,8 @@ pub enum Input {
         /// Sender.
         from: NodeId,
     },
-    /// Every operation up to this ticket is durable.
-    Persisted(Ticket),
+    /// Every operation up to this write id is durable.
+    Persisted(WriteId),
     /// The state machine has applied every entry up to this index; they need not stay in memory.
     Applied(Index),
     /// Clients propose these commands, to be appended in this order.

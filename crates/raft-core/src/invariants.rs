@@ -5,7 +5,7 @@
 use crate::progress::{ProgressState, SendPause};
 use crate::raft::Raft;
 use crate::role::RoleState;
-use crate::types::{HardState, Index, Ticket};
+use crate::types::{HardState, Index, WriteId};
 
 /// Values of the Raft state before a step, with which the state after it is compared.
 pub(crate) struct StateBeforeStep {
@@ -13,7 +13,7 @@ pub(crate) struct StateBeforeStep {
     commit_index: Index,
     apply_through: Index,
     last_index: Index,
-    issued: Ticket,
+    issued: WriteId,
     leads: bool,
 }
 
@@ -24,7 +24,7 @@ impl Raft {
             commit_index: self.commit_index,
             apply_through: self.apply_through,
             last_index: self.log.last_index(),
-            issued: self.tickets.last_issued_ticket(),
+            issued: self.pending_writes.last_issued_write_id(),
             leads: self.is_leader(),
         }
     }
@@ -40,7 +40,7 @@ impl Raft {
         // Only what is applied is compacted.
         assert!(self.log.start().index <= self.apply_through);
         // The disk holds no more than the log.
-        assert!(self.tickets.durable_index() <= last);
+        assert!(self.pending_writes.durable_index() <= last);
         // Nothing in memory is missing between the tail's start and the end of the log.
         assert!(self.log.tail_start() <= last.next() && self.log.is_consistent());
         // No entry is of a term that this member has not seen.
@@ -48,12 +48,14 @@ impl Raft {
         // The configuration in force is in the log.
         assert!(self.history.current_index() <= last);
         // Every change is on its way to the disk when a step ends.
-        assert!(self.tickets.newest_ticket() == self.tickets.last_issued_ticket());
+        assert!(
+            self.pending_writes.newest_write_id() == self.pending_writes.last_issued_write_id()
+        );
         match &self.role {
             RoleState::Leader(leader) => {
                 // A leader voted for itself, and its term is durable.
                 assert!(self.hard_state.voted_for == Some(self.id));
-                assert!(self.tickets.durable_term() >= self.term());
+                assert!(self.pending_writes.durable_term() >= self.term());
                 assert!(leader.term_start <= last);
                 leader.progress.values().for_each(|progress| self.check_progress(progress));
             }
@@ -100,6 +102,6 @@ impl Raft {
         let leads_on = before.leads && self.is_leader() && new.term == old.term;
         assert!(!leads_on || self.log.last_index() >= before.last_index);
         // At most one durable operation per step.
-        assert!(self.tickets.last_issued_ticket().0 - before.issued.0 <= 1);
+        assert!(self.pending_writes.last_issued_write_id().0 - before.issued.0 <= 1);
     }
 }

@@ -227,7 +227,7 @@ impl Raft {
         if self.commit_index == self.log.last_index() {
             return;
         }
-        let durable_index = self.tickets.durable_index();
+        let durable_index = self.pending_writes.durable_index();
         let match_index = |id| {
             if id == self.id {
                 return durable_index;
@@ -281,7 +281,7 @@ impl Raft {
         let quorum = heard.map(|time| time + timeout);
         let pending = self.log.last_index() > self.commit_index;
         let stuck = pending.then_some(leader.progressed + 3 * timeout);
-        let disk = self.tickets.oldest_write_time().map(|since| since + 2 * timeout);
+        let disk = self.pending_writes.oldest_write_time().map(|since| since + 2 * timeout);
         quorum.into_iter().chain(stuck).chain(disk).min().filter(|&end| end < Time(u64::MAX))
     }
 
@@ -289,7 +289,7 @@ impl Raft {
     /// have a better disk.
     fn transfer_from_slow_disk(&mut self) {
         let timeout = self.config.election_timeout;
-        let since = self.tickets.oldest_write_time();
+        let since = self.pending_writes.oldest_write_time();
         let RoleState::Leader(leader) = &mut self.role else { return };
         if since.is_some_and(|since| since + timeout <= self.now) && leader.slow_write != since {
             leader.slow_write = since;
@@ -310,8 +310,10 @@ impl Raft {
         let announce = leader
             .announce
             .filter(|_| peers().any(|progress| progress.lacks_commit(self.commit_index)));
-        let since =
-            self.tickets.oldest_write_time().filter(|&since| leader.slow_write != Some(since));
+        let since = self
+            .pending_writes
+            .oldest_write_time()
+            .filter(|&since| leader.slow_write != Some(since));
         let removals = leader.progress.values().filter_map(|progress| progress.removal);
         [
             self.step_down_deadline(leader),

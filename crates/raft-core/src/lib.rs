@@ -7,7 +7,7 @@
 //! Where to start reading: `raft` has the state, [`Raft::step`], the term rule and the four changes
 //! of role; `election`, `leading`, `following` and `replication` implement figure 2 of the paper;
 //! `change` and `transfer` implement chapters 4 and 3.10 of the thesis, `reads` 6.4, and
-//! `snapshots` 5. `tickets` tracks what is durable, `links` the connections to peers, `progress`
+//! `snapshots` 5. `pending_writes` tracks what is durable, `links` the connections to peers, `progress`
 //! the log of a peer, `log` and `history` the log of this member. `quorum` counts majorities, and
 //! `refusals` records refused requests.
 //!
@@ -33,6 +33,7 @@ mod message;
 #[cfg(feature = "model-check")]
 mod normal_form;
 mod output;
+mod pending_writes;
 mod progress;
 mod quorum;
 mod raft;
@@ -45,7 +46,6 @@ mod snapshots;
 mod status;
 #[cfg(test)]
 mod tests;
-mod tickets;
 mod transfer;
 mod types;
 mod validate;
@@ -66,6 +66,6 @@ pub use random::Random;
 pub use refusals::{REFUSALS_MAX, Refusals, Refused, RefusedRequest, RepeatedRefusal, SameKind};
 pub use status::{PeerStatus, Status};
 pub use types::{
-    EntryKind, EntryMeta, HardState, Index, LogId, NoTerm, NodeId, RequestId, Snapshot, Term,
-    Ticket, Time,
+    EntryKind, EntryMeta, HardState, Index, LogId, NoTerm, NodeId, RequestId, Snapshot, Term, Time,
+    WriteId,
 };

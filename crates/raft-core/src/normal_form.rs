@@ -26,7 +26,7 @@ use crate::raft::{PendingReply, Raft};
 use crate::random::Random;
 use crate::refusals::Refusals;
 use crate::role::{Campaign, CatchUp, Leader, RoleState, Transfer};
-use crate::types::{EntryKind, HardState, Index, NodeId, Ticket, Time};
+use crate::types::{EntryKind, HardState, Index, NodeId, Time, WriteId};
 
 /// One-to-one mapping from old to new member ids.
 type Names<'a> = &'a dyn Fn(NodeId) -> NodeId;
@@ -52,7 +52,7 @@ impl Hash for Raft {
             apply_through,
             applied_index,
             history,
-            tickets,
+            pending_writes,
             pending_replies,
             links,
             quarantined,
@@ -65,7 +65,7 @@ impl Hash for Raft {
             outputs: _,
         } = self;
         (id, now, random, hard_state, role, log).hash(hasher);
-        (commit_index, apply_through, applied_index, history, tickets).hash(hasher);
+        (commit_index, apply_through, applied_index, history, pending_writes).hash(hasher);
         (pending_replies, links, quarantined, election).hash(hasher);
         (successor_by, removed, log_reads, reads).hash(hasher);
     }
@@ -88,7 +88,7 @@ impl Raft {
             apply_through: _,
             applied_index: _,
             history: _,
-            tickets,
+            pending_writes,
             pending_replies,
             links: _,
             quarantined: _,
@@ -105,7 +105,7 @@ impl Raft {
         *election = ElectionTimer::restore(false);
         *successor_by = None;
         *refusals = Refusals::default();
-        let durable = tickets.renumber_from_zero();
+        let durable = pending_writes.renumber_from_zero();
         normalize_replies(pending_replies, durable);
         match role {
             RoleState::Follower(_) => *log_reads = 0,
@@ -134,7 +134,7 @@ impl Raft {
             apply_through: _,
             applied_index: _,
             history,
-            tickets: _,
+            pending_writes: _,
             pending_replies,
             links,
             quarantined,
@@ -259,8 +259,8 @@ impl EntryKind {
     }
 }
 
-impl Ticket {
-    /// Returns the ticket of a disk write counted from `start`; zero for tickets up to it.
+impl WriteId {
+    /// Returns the write id of a disk write counted from `start`; zero for write ids up to it.
     pub(crate) const fn counted_from(self, start: Self) -> Self {
         Self(self.0.saturating_sub(start.0))
     }
@@ -268,15 +268,15 @@ impl Ticket {
 
 /// Removes duplicates from the pending replies to peers and sorts the rest, so that equivalent
 /// states are equal.
-fn normalize_replies(replies: &mut Vec<PendingReply>, durable: Ticket) {
+fn normalize_replies(replies: &mut Vec<PendingReply>, durable: WriteId) {
     let mut kept: Vec<PendingReply> = Vec::new();
     for PendingReply { to, message, until } in replies.drain(..) {
         let (mut message, until) = (message, until.counted_from(durable));
         message.normalize();
-        let twin = |reply: &PendingReply| {
+        let reference_model = |reply: &PendingReply| {
             reply.to == to && reply.until == until && reply.message == message
         };
-        if !kept.iter().any(twin) {
+        if !kept.iter().any(reference_model) {
             kept.push(PendingReply { to, message, until });
         }
     }
@@ -288,7 +288,7 @@ fn normalize_replies(replies: &mut Vec<PendingReply>, durable: Ticket) {
 
 /// Removes refused votes from a candidate's state, so that equivalent states are equal: they only
 /// make a round end sooner.
-fn normalize_campaign(campaign: &mut Campaign, durable: Ticket) {
+fn normalize_campaign(campaign: &mut Campaign, durable: WriteId) {
     let Campaign { votes, asked: _, transfer: _, ready } = campaign;
     votes.retain(|_, in_favour| *in_favour);
     *ready = ready.counted_from(durable);

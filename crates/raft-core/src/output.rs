@@ -4,7 +4,7 @@ use alloc::sync::Arc;
 
 use crate::membership::{ChangeOutcome, ChangeRefused, Membership};
 use crate::message::{Message, ReadRefused};
-use crate::types::{EntryMeta, HardState, Index, LogId, NodeId, RequestId, Term, Ticket};
+use crate::types::{EntryMeta, HardState, Index, LogId, NodeId, RequestId, Term, WriteId};
 
 /// An instruction from the Raft core to its caller, such as sending a message or writing to the
 /// log. The caller carries them out in order.
@@ -19,7 +19,7 @@ pub enum Output {
     },
     /// Make this durable, then answer with `Persisted`. Several operations may be merged into one:
     /// take the last hard state, the lowest `truncate_from` and `first`, the last `last` and the
-    /// highest ticket. Of the operations before a `reset`, only the hard state remains.
+    /// highest write id. Of the operations before a `reset`, only the hard state remains.
     Persist(Persist),
     /// The proposed commands were appended to the log.
     Proposed {
@@ -165,8 +165,8 @@ pub enum Output {
 /// Changes of the log, the term and the vote that the caller must make durable together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Persist {
-    /// Ticket to return in `Persisted`.
-    pub ticket: Ticket,
+    /// Write id to return in `Persisted`.
+    pub write_id: WriteId,
     /// New term and vote, if they changed.
     pub hard_state: Option<HardState>,
     /// Rule R9: everything handed over before is void. The log begins anew after this entry, which

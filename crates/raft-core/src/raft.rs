@@ -19,13 +19,13 @@ use crate::log::LogMetadata;
 use crate::membership::Membership;
 use crate::message::{AppendResult, Message, ReadRefused, VoteRefusal};
 use crate::output::Output;
+use crate::pending_writes::PendingWrites;
 use crate::progress::PeerProgress;
 use crate::random::Random;
 use crate::reads::PendingReads;
 use crate::refusals::{Refusals, Refused};
 use crate::role::{Campaign, Follower, Leader, RoleState};
-use crate::tickets::WriteTickets;
-use crate::types::{EntryKind, HardState, Index, LogId, NodeId, Term, Ticket, Time};
+use crate::types::{EntryKind, HardState, Index, LogId, NodeId, Term, Time, WriteId};
 
 /// Consensus state of one member: a pure state machine without clock, socket, file or thread. The
 /// same inputs and the same seed give the same outputs.
@@ -44,7 +44,7 @@ pub struct Raft {
     /// Last index that the state machine reported as applied.
     pub(crate) applied_index: Index,
     pub(crate) history: MembershipHistory,
-    pub(crate) tickets: WriteTickets,
+    pub(crate) pending_writes: PendingWrites,
     pub(crate) pending_replies: Vec<PendingReply>,
     pub(crate) links: BTreeMap<NodeId, Link>,
     /// Peers that sent an invalid message on their present connection.
@@ -67,7 +67,7 @@ pub struct Raft {
 pub(crate) struct PendingReply {
     pub(crate) to: NodeId,
     pub(crate) message: Message,
-    pub(crate) until: Ticket,
+    pub(crate) until: WriteId,
 }
 
 impl Raft {
@@ -87,7 +87,7 @@ impl Raft {
             apply_through: applied,
             applied_index: applied,
             history: MembershipHistory::restore(recovered.memberships),
-            tickets: WriteTickets::restore(recovered.hard_state.term, last),
+            pending_writes: PendingWrites::restore(recovered.hard_state.term, last),
             pending_replies: Vec::new(),
             links: BTreeMap::new(),
             quarantined: BTreeSet::new(),
@@ -124,7 +124,7 @@ impl Raft {
             Input::Timer => self.on_timer(),
             Input::Receive { from, message } => self.on_message(from, message),
             Input::Arriving { from } => self.on_partial_message(from),
-            Input::Persisted(ticket) => self.tickets.confirm_writes(ticket),
+            Input::Persisted(write_id) => self.pending_writes.confirm_writes(write_id),
             Input::Applied(index) => {
                 // What was known to be committed at the start is applied before anything else.
                 self.advance_apply();
@@ -165,7 +165,7 @@ impl Raft {
         self.request_persist();
         self.send_replies();
         self.acknowledge();
-        let evictable = self.tickets.durable_index().min(self.applied_index);
+        let evictable = self.pending_writes.durable_index().min(self.applied_index);
         self.log.evict_oldest_entries(evictable, self.config.tail_bytes_max);
     }
 
@@ -296,7 +296,7 @@ impl Raft {
     pub(crate) fn become_candidate(&mut self, transfer: bool) {
         assert!(!matches!(self.role, RoleState::Leader(_)), "a leader does not campaign");
         self.enter_term(self.term().next(), Some(self.id));
-        let ready = self.tickets.newest_ticket();
+        let ready = self.pending_writes.newest_write_id();
         self.role = RoleState::Candidate(Campaign { transfer, ready, ..Campaign::default() });
         self.draw_round_deadline();
         self.report_role();
@@ -306,7 +306,10 @@ impl Raft {
     /// an entry can commit entries of earlier terms (paper, sections 5.4.2 and 8).
     pub(crate) fn become_leader(&mut self) {
         assert!(matches!(self.role, RoleState::Candidate(_)), "only a candidate wins");
-        assert!(self.tickets.durable_term() >= self.term(), "R4: a leader's term is durable");
+        assert!(
+            self.pending_writes.durable_term() >= self.term(),
+            "R4: a leader's term is durable"
+        );
         assert_eq!(self.hard_state.voted_for, Some(self.id), "a leader voted for itself");
         let term_start = self.log.last_index().next();
         let peers = self.membership().members.keys().filter(|&&id| id != self.id);
@@ -332,7 +335,7 @@ impl Raft {
     fn enter_term(&mut self, term: Term, voted_for: Option<NodeId>) {
         assert!(term > self.term(), "terms only rise");
         self.hard_state = HardState { term, voted_for };
-        self.tickets.record_hard_state_change();
+        self.pending_writes.record_hard_state_change();
         self.pending_replies.clear();
     }
 
@@ -349,14 +352,14 @@ impl Raft {
 
     fn request_persist(&mut self) {
         let last = self.log.last_index();
-        if let Some(persist) = self.tickets.issue_write(self.hard_state, last, self.now) {
+        if let Some(persist) = self.pending_writes.issue_write(self.hard_state, last, self.now) {
             self.outputs.push(Output::Persist(persist));
         }
     }
 
     /// Sends an answer to a peer as soon as the disk write `until` is durable.
-    pub(crate) fn answer_when_durable(&mut self, to: NodeId, message: Message, until: Ticket) {
-        if self.tickets.is_durable(until) {
+    pub(crate) fn answer_when_durable(&mut self, to: NodeId, message: Message, until: WriteId) {
+        if self.pending_writes.is_durable(until) {
             self.outputs.push(Output::Send { to, message });
         } else {
             // Only the latest answer to a peer's appends matters.
@@ -370,9 +373,9 @@ impl Raft {
 
     /// Sends the pending answers whose disk writes are durable by now.
     fn send_replies(&mut self) {
-        let (tickets, outputs) = (&self.tickets, &mut self.outputs);
+        let (pending_writes, outputs) = (&self.pending_writes, &mut self.outputs);
         self.pending_replies.retain(|reply| {
-            let durable = tickets.is_durable(reply.until);
+            let durable = pending_writes.is_durable(reply.until);
             if durable {
                 outputs.push(Output::Send { to: reply.to, message: reply.message.clone() });
             }
@@ -410,7 +413,7 @@ impl Raft {
     /// Returns the index of the last log entry that is durable on this member's disk.
     #[must_use]
     pub const fn durable_index(&self) -> Index {
-        self.tickets.durable_index()
+        self.pending_writes.durable_index()
     }
 
     /// Returns the current term and vote, which may not be durable yet.

@@ -189,7 +189,7 @@ impl Raft {
         let RoleState::Follower(follower) = &self.role else { return };
         let term = self.term();
         // R1: the message contains the term, which must be durable.
-        let may_send = self.tickets.durable_term() >= term;
+        let may_send = self.pending_writes.durable_term() >= term;
         let Some(to) = follower.leader.filter(|&id| may_send && self.can_send_to(id)) else {
             return;
         };
@@ -257,7 +257,7 @@ impl Raft {
         self.answer_when_durable(
             to,
             Message::ReadIndexResponse(response),
-            self.tickets.hard_state(),
+            self.pending_writes.hard_state(),
         );
     }
 }

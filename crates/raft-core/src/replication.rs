@@ -20,7 +20,7 @@ impl Raft {
             EntryKind::Noop | EntryKind::Command => None,
         };
         let index = self.log.append(entry);
-        self.tickets.record_appended_entries(index);
+        self.pending_writes.record_appended_entries(index);
         if let Some(membership) = membership {
             self.history.push(index, membership);
             self.report_membership();
@@ -52,7 +52,7 @@ impl Raft {
         let bound = if self.is_leader() {
             self.commit_index
         } else {
-            self.commit_index.min(self.tickets.durable_index())
+            self.commit_index.min(self.pending_writes.durable_index())
         };
         if bound > self.apply_through {
             self.apply_through = bound;

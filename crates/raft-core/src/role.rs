@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use crate::output::RoleKind;
 use crate::progress::PeerProgress;
-use crate::types::{Index, NodeId, RequestId, Ticket, Time};
+use crate::types::{Index, NodeId, RequestId, Time, WriteId};
 
 /// Role of a member, with the state that belongs to it (paper, figure 4; the pre-candidate is from
 /// thesis 9.6).
@@ -47,9 +47,9 @@ pub(crate) struct Campaign {
     pub(crate) asked: BTreeSet<NodeId>,
     /// `true` if the old leader asked this member to campaign.
     pub(crate) transfer: bool,
-    /// Ticket that must be durable before other members are asked and the own vote counts (rule
+    /// Write id that must be durable before other members are asked and the own vote counts (rule
     /// R2).
-    pub(crate) ready: Ticket,
+    pub(crate) ready: WriteId,
 }
 
 /// State of a leader: replication to its peers, and a pending leadership transfer or membership

@@ -25,7 +25,7 @@ impl Raft {
         if through.index <= self.log.start().index {
             return;
         }
-        let safe = self.applied_index.min(self.tickets.durable_index());
+        let safe = self.applied_index.min(self.pending_writes.durable_index());
         assert!(through.index <= safe, "{through} is not applied and durable");
         assert_eq!(self.log.term_at(through.index), Ok(through.term), "{through} is another's");
         self.log.compact(through);
@@ -80,13 +80,13 @@ impl Raft {
         self.restart_election_timeout();
         // Matching entries that are not durable were not confirmed to any leader, and may go as
         // well.
-        let durable = self.tickets.durable_index() >= at.index;
+        let durable = self.pending_writes.durable_index() >= at.index;
         let kept = durable && self.log.term_at(at.index) == Ok(at.term);
         if kept {
             self.log.compact(at);
         } else {
             self.log.reset(at);
-            self.tickets.record_log_reset(at);
+            self.pending_writes.record_log_reset(at);
         }
         self.outputs.push(Output::SnapshotInstalled { at, kept });
         self.apply_through = at.index;

@@ -84,7 +84,7 @@ impl Raft {
             handing_over: self.handing_over(),
             membership_index: self.history.current_index(),
             catching_up,
-            write_out_since: self.tickets.oldest_write_time(),
+            write_out_since: self.pending_writes.oldest_write_time(),
         }
     }
 

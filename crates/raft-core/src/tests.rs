@@ -11,11 +11,11 @@ use core::ops::Range;
 use crate::config::Config;
 use crate::log::LogMetadata;
 use crate::membership::Membership;
+use crate::pending_writes::PendingWrites;
 use crate::progress::Inflight;
 use crate::random::Random;
-use crate::tickets::WriteTickets;
 use crate::types::{
-    EntryKind, EntryMeta, HardState, Index, LogId, NoTerm, NodeId, Term, Ticket, Time,
+    EntryKind, EntryMeta, HardState, Index, LogId, NoTerm, NodeId, Term, Time, WriteId,
 };
 
 const SEEDS: Range<u64> = 0..500;
@@ -286,36 +286,40 @@ fn inflight_window_is_a_queue_with_a_sum() {
 #[test]
 fn durable_index_never_vouches_for_what_was_replaced() {
     for_each_seed(|random| {
-        let mut tickets = WriteTickets::restore(Term(1), Index(0));
+        let mut pending_writes = PendingWrites::restore(Term(1), Index(0));
         // Logs of the member, of the disk, and of the operations under way; entries are numbers.
         let (mut log, mut disk): (Vec<u64>, Vec<u64>) = (Vec::new(), Vec::new());
-        let mut pending: VecDeque<(Ticket, Box<[u64]>)> = VecDeque::new();
+        let mut pending: VecDeque<(WriteId, Box<[u64]>)> = VecDeque::new();
         let mut number = 0;
         for _ in 0..40 {
             let last = log.len() as u64;
             if random.below(3) == 0 && last > 0 {
                 let from = 1 + random.below(last);
                 log.truncate(from as usize - 1);
-                tickets.record_truncation(Index(from));
+                pending_writes.record_truncation(Index(from));
             }
             for _ in 0..random.below(3) {
                 number += 1;
                 log.push(number);
-                tickets.record_appended_entries(Index(log.len() as u64));
+                pending_writes.record_appended_entries(Index(log.len() as u64));
             }
             let state = HardState { term: Term(1), voted_for: None };
-            if let Some(persist) = tickets.issue_write(state, Index(log.len() as u64), Time(0)) {
-                pending.push_back((persist.ticket, log.clone().into_boxed_slice()));
+            if let Some(persist) =
+                pending_writes.issue_write(state, Index(log.len() as u64), Time(0))
+            {
+                pending.push_back((persist.write_id, log.clone().into_boxed_slice()));
             }
             if random.below(2) == 0
-                && let Some((ticket, whole)) = pending.pop_front()
+                && let Some((write_id, whole)) = pending.pop_front()
             {
                 disk = whole.into_vec();
-                tickets.confirm_writes(ticket);
+                pending_writes.confirm_writes(write_id);
             }
             let equal = log.iter().zip(&disk).take_while(|(a, b)| a == b).count();
-            assert!(tickets.durable_index() <= Index(equal as u64));
-            assert!(!pending.is_empty() || tickets.durable_index() == Index(log.len() as u64));
+            assert!(pending_writes.durable_index() <= Index(equal as u64));
+            assert!(
+                !pending.is_empty() || pending_writes.durable_index() == Index(log.len() as u64)
+            );
         }
     });
 }

@@ -30,10 +30,10 @@ pub struct LogId {
     pub index: Index,
 }
 
-/// Number of a disk write that the core requested. Tickets rise; `Persisted(t)` confirms every
+/// Number of a disk write that the core requested. Write ids rise; `Persisted(t)` confirms every
 /// write up to `t`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Ticket(pub u64);
+pub struct WriteId(pub u64);
 
 /// Id of a request for a membership change. The client chooses it at random and never reuses it, so
 /// that a repeated request gets the first answer.
@@ -166,7 +166,7 @@ impl fmt::Display for LogId {
     }
 }
 
-impl fmt::Display for Ticket {
+impl fmt::Display for WriteId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "#{}", self.0)
     }

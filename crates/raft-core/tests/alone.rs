@@ -7,7 +7,7 @@ use raft_core::{
     AppendEntries, AppendEntriesResponse, AppendResult, Change, Config, Direction, EntryKind,
     EntryMeta, HardState, Index, Input, LogId, Member, Membership, Message, NodeId, Output, Raft,
     Recovered, Refused, RefusedRequest, RepeatedRefusal, RequestId, RequestVote, Snapshot,
-    SnapshotRefused, Term, Ticket, Time, VoteRefusal, VoteResponse,
+    SnapshotRefused, Term, Time, VoteRefusal, VoteResponse, WriteId,
 };
 
 const T: u64 = 1000;
@@ -18,7 +18,7 @@ const N3: NodeId = NodeId(3);
 struct One {
     raft: Raft,
     now: u64,
-    ticket: Ticket,
+    write_id: WriteId,
     /// True if every write is durable at once.
     syncs: bool,
 }
@@ -34,7 +34,7 @@ impl One {
         let memberships = vec![(Index(0), bootstrap)];
         let recovered = Recovered { memberships, ..recovered };
         let raft = Raft::restore(Config::new(N1), recovered, 7, Time(0));
-        let mut one = Self { raft, now: 0, ticket: Ticket(0), syncs: true };
+        let mut one = Self { raft, now: 0, write_id: WriteId(0), syncs: true };
         for n in 2..=count {
             one.link(NodeId(n), true);
         }
@@ -67,10 +67,10 @@ impl One {
     fn step(&mut self, input: Input) -> Vec<Output> {
         let mut outputs = Vec::new();
         self.raft.step(Time(self.now), input, &mut outputs);
-        while let Some(ticket) = newest(&outputs).filter(|&ticket| ticket > self.ticket) {
-            self.ticket = ticket;
+        while let Some(write_id) = newest(&outputs).filter(|&write_id| write_id > self.write_id) {
+            self.write_id = write_id;
             if self.syncs {
-                self.raft.step(Time(self.now), Input::Persisted(ticket), &mut outputs);
+                self.raft.step(Time(self.now), Input::Persisted(write_id), &mut outputs);
             }
         }
         outputs
@@ -146,12 +146,12 @@ fn has(outputs: &[Output], text: &str) -> bool {
     lines(outputs).iter().any(|line| line.contains(text))
 }
 
-fn newest(outputs: &[Output]) -> Option<Ticket> {
-    let tickets = outputs.iter().filter_map(|output| match output {
-        Output::Persist(persist) => Some(persist.ticket),
+fn newest(outputs: &[Output]) -> Option<WriteId> {
+    let pending_writes = outputs.iter().filter_map(|output| match output {
+        Output::Persist(persist) => Some(persist.write_id),
         _ => None,
     });
-    tickets.max()
+    pending_writes.max()
 }
 
 fn request_vote(term: u64, transfer: bool) -> RequestVote {
@@ -228,7 +228,7 @@ fn a_vote_waits_for_the_disk_and_is_dropped_with_its_connection() {
     let asked = one.receive(N3, Message::RequestVote(request_vote(2, false)));
     assert!(!has(&asked, "RequestVoteResponse") && has(&asked, "persist #1 vote=n3@2"));
     one.step(Input::Link { peer: N3, direction: Direction::Inbound, up: false });
-    assert!(one.step(Input::Persisted(Ticket(1))).is_empty());
+    assert!(one.step(Input::Persisted(WriteId(1))).is_empty());
     let again = one.receive(N3, Message::RequestVote(request_vote(2, false)));
     assert!(has(&again, "term=2 granted"));
 }
@@ -241,7 +241,7 @@ fn a_candidate_asks_once_its_vote_is_durable() {
     let won =
         one.receive(N2, Message::PreVoteResponse(VoteResponse { term: Term(2), refusal: None }));
     assert!(has(&won, "candidate term=2") && !has(&won, "RequestVote term"));
-    let synced = one.step(Input::Persisted(Ticket(1)));
+    let synced = one.step(Input::Persisted(WriteId(1)));
     assert!(has(&synced, "→ n2  RequestVote term=2") && has(&synced, "→ n3  RequestVote term=2"));
 }
 
@@ -282,7 +282,7 @@ fn a_leader_with_a_hanging_disk_transfers_leadership_or_steps_down() {
     assert!(has(&ended, "follower term=2"));
     let idle = one.pass(3 * T, &[], Index(0));
     assert!(!has(&idle, "PreVote"), "the member starts no election while its disk hangs");
-    one.step(Input::Persisted(one.ticket));
+    one.step(Input::Persisted(one.write_id));
     assert!(has(&one.pass(3 * T, &[], Index(0)), "PreVote"));
 }
 
@@ -312,8 +312,8 @@ fn refused_changes_have_a_reason() {
     one.answer(N2, Index(1));
     assert!(one.change(1, Change::Remove(NodeId(9)))[0].contains("not a member"));
     assert!(one.change(1, Change::Add(member(2)))[0].contains("already member n2"));
-    let stranger = Member { incarnation: 99, ..member(2) };
-    assert!(one.change(1, Change::Add(stranger))[0].contains("address taken by n2"));
+    let unknown_peer = Member { incarnation: 99, ..member(2) };
+    assert!(one.change(1, Change::Add(unknown_peer))[0].contains("address taken by n2"));
     let young = &one.change(1, Change::Remove(N2))[0];
     assert!(young.contains("leader not ready"), "n3 may still answer: {young}");
     one.pass(T, &[N2], Index(1));

@@ -65,12 +65,12 @@ scripts! {
         joint_commit, joint_election, joint_exit_after_restart_of_all, joint_exit_by_next_leader,
         joint_exit_once, last_member, leader_removed, learner_votes, no_new_quorum,
         no_new_quorum_at_once, not_while_handing_over, one_at_a_time, only_with_a_committed_entry,
-        patience_counts_progress, promoted_learner_decides, promotion_in_the_joint_state,
+        timeout_counts_progress, promoted_learner_decides, promotion_in_the_joint_state,
         promotion_resumed, refused, remove, remove_a_learner, removed_does_not_disrupt,
         removed_feeding_ends, removed_gets_no_later_entry, removed_is_told, removed_must_campaign, repeated_request, replace,
         replace_in_place, replace_refused, replace_resumed, replace_the_leader, replace_undone,
         rolled_back, single_server_bug, undone, undone_learner, update, update_refused, update_rolled_back,
-        vote_for_a_stranger;
+        vote_for_an_unknown_peer;
     reads: asked_on_another_connection, blocked_socket, cluster_of_one, deposed, dies_with_its_connection, follower, joint,
         joint_old_half, learner, never_asked, old_answer, old_term_question, one_round,
         own_term_first, reconnected, reconnected_without_log, refused, rides_with_entries,

@@ -16,7 +16,7 @@ use crate::service::{Etcd, REQUEST_TIMEOUT};
 use crate::status::{Code, Status};
 
 /// Time for the leader to tell its alarms, in a call that must also work without a leader.
-const LEADER_PATIENCE: Duration = Duration::from_secs(1);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Options of `/health`, as in etcd.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -73,9 +73,9 @@ impl Etcd {
         let mut members = BTreeSet::new();
         if *self.has_leader.borrow() {
             // A client may have set or cleared an alarm through another member just now.
-            let node = self.node.with_timeout(LEADER_PATIENCE);
+            let node = self.node.with_timeout(LEADER_TIMEOUT);
             let (_caught_up, full) =
-                tokio::join!(node.ready(), self.members_out_of_space(LEADER_PATIENCE));
+                tokio::join!(node.ready(), self.members_out_of_space(LEADER_TIMEOUT));
             members.extend(full.unwrap_or_default());
         }
         self.node.read(Consistency::Local, |store| members.extend(store.alarms())).await?;
@@ -88,9 +88,9 @@ impl Etcd {
     }
 
     /// Asks the leader because of which members it refuses writes.
-    async fn members_out_of_space(&self, patience: Duration) -> Result<Vec<u64>, Status> {
+    async fn members_out_of_space(&self, time_limit: Duration) -> Result<Vec<u64>, Status> {
         // `/health` needs no login.
-        let view = self.node.as_user(UserId::ROOT).with_timeout(patience).members().await?;
+        let view = self.node.as_user(UserId::ROOT).with_timeout(time_limit).members().await?;
         Ok(view.out_of_space.iter().map(|id| id.0).collect())
     }
 

@@ -17,7 +17,7 @@ use crate::status::Status;
 
 /// Time without a leader after which a stream ends, if its client wants that: three election timeouts of
 /// etcd.
-const LEADER_PATIENCE: Duration = Duration::from_secs(3);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns `true` if the client wants an error from a member that has no leader.
 pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
@@ -78,14 +78,14 @@ fn end_without_leader(etcd: Arc<Etcd>, body: Body) -> Body {
     Body::new(StreamBody::new(frames))
 }
 
-/// Waits until there was no leader for [`LEADER_PATIENCE`].
+/// Waits until there was no leader for [`LEADER_TIMEOUT`].
 async fn wait_without_leader(etcd: Arc<Etcd>) {
     let mut has_leader = etcd.has_leader.subscribe();
     loop {
         // The service keeps the sender, so there is no error.
         drop(has_leader.wait_for(|has_leader| !has_leader).await);
         let found = has_leader.wait_for(|has_leader| *has_leader);
-        if timeout(LEADER_PATIENCE, found).await.is_err() {
+        if timeout(LEADER_TIMEOUT, found).await.is_err() {
             return;
         }
     }

@@ -19,7 +19,7 @@ use crate::status::{Code, Status};
 pub(crate) const ETCD_VERSION: &str = "3.6.0";
 
 /// Time for another member to tell its HTTP address.
-const MEMBER_PATIENCE: Duration = Duration::from_secs(1);
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Name and client URL of a member. Each member knows only its own.
 #[derive(Clone, Debug, Default)]
@@ -36,7 +36,7 @@ impl Etcd {
     /// Returns the status of the server at an address, if it answers.
     pub(crate) async fn status_at(&self, address: &str) -> Option<NodeStatus> {
         let client = (self.connect)(address.parse().ok()?).ok()?;
-        timeout(MEMBER_PATIENCE, client.status()).await.ok()?.ok()
+        timeout(MEMBER_TIMEOUT, client.status()).await.ok()?.ok()
     }
 
     /// Asks a member for its name and client URL. If it does not answer, its last answer counts.
@@ -48,8 +48,8 @@ impl Etcd {
         let id = member.id.map_or(0, |id| id.0);
         let mut known = self.descriptions.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(status) = status {
-            let client_url = Some(status.vitals.client_url).filter(|url| !url.is_empty());
-            known.insert(id, Description { name: status.vitals.name, client_url });
+            let client_url = Some(status.stats.client_url).filter(|url| !url.is_empty());
+            known.insert(id, Description { name: status.stats.name, client_url });
         }
         let Description { name, client_url } = known.get(&id).cloned().unwrap_or_default();
         Member {
@@ -93,7 +93,7 @@ impl Etcd {
 
     pub(crate) async fn status(&self, _: StatusRequest) -> Result<StatusResponse, Status> {
         let status = self.node.status().await?;
-        let map = status.vitals.fills.iter().find(|fill| fill.what == "map");
+        let map = status.stats.usage.iter().find(|usage| usage.what == "map");
         let (bytes, quota) = map.map_or((0, 0), |map| (map.bytes, map.bytes_max));
         let is_voter = |id| status.members.iter().any(|member| member.id == id && member.voter);
         let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());

@@ -56,7 +56,7 @@ pub(crate) struct Feed {
 #[derive(Debug, Default)]
 pub(crate) struct Marks {
     unread: Mutex<BTreeMap<i64, u64>>,
-    news: Notify,
+    changes: Notify,
 }
 
 /// Returns the memory that a watcher of these keys takes.
@@ -76,13 +76,13 @@ impl Marks {
         let mut unread = lock(&self.unread);
         unread.entry(watch_id).and_modify(|mark| *mark = after.min(*mark)).or_insert(after);
         drop(unread);
-        self.news.notify_one();
+        self.changes.notify_one();
     }
 
     /// Waits until a watcher is marked.
     pub(crate) async fn wait(&self) {
         while self.is_empty() {
-            self.news.notified().await;
+            self.changes.notified().await;
         }
     }
 

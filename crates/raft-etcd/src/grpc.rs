@@ -34,7 +34,7 @@ const HEAD_BYTES: usize = 5;
 const SHARED_BYTES: usize = 16 * 1024;
 
 /// Maximum time for the rest of a request that is refused. The request for a stream has no end.
-const REFUSAL_PATIENCE: Duration = Duration::from_secs(1);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Responses that a stream prepares before its client has read them.
 const RESPONSES_AHEAD: usize = 4;
@@ -161,7 +161,7 @@ async fn answer_call(etcd: &Arc<Etcd>, method: &str, body: Body) -> Result<Respo
 pub(crate) async fn discard_request(body: Body) {
     let chunks = Limited::new(body, REQUEST_BYTES_MAX).into_data_stream();
     // Whatever arrives, the request is refused.
-    let _request = timeout(REFUSAL_PATIENCE, chunks.try_for_each(async |_| Ok(()))).await;
+    let _request = timeout(REFUSAL_TIMEOUT, chunks.try_for_each(async |_| Ok(()))).await;
 }
 
 /// Returns the response to a call that failed. Its headers must end the stream, so nothing may wrap its empty body:

@@ -24,7 +24,7 @@ use crate::status::{Code, Status};
 const TOKEN_VALID: Duration = Duration::from_secs(600);
 
 /// Maximum time to wait for the users after a start.
-const USERS_PATIENCE: Duration = Duration::from_secs(1);
+const USERS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Bytes of a token before the name of the user: the signature, and the end of the validity.
 const SIGNATURE_BYTES: usize = 32;
@@ -120,7 +120,7 @@ impl Etcd {
     /// `false` if it does not know them.
     pub async fn wait_for_users(&self) -> bool {
         let is_current = self.is_current.load(Ordering::Relaxed)
-            || self.node.as_user(UserId::ROOT).with_timeout(USERS_PATIENCE).ready().await.is_ok();
+            || self.node.as_user(UserId::ROOT).with_timeout(USERS_TIMEOUT).ready().await.is_ok();
         self.is_current.store(is_current, Ordering::Relaxed);
         is_current
     }

@@ -18,7 +18,7 @@ use crate::status::{Code, Status};
 
 /// Time that a new member has to get its vote before the call returns. With much data it takes longer,
 /// and continues without the call.
-const VOTE_PATIENCE: Duration = Duration::from_secs(3);
+const VOTE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A member, an invited server, or a member whose invitation has not ended yet.
 struct Server {
@@ -138,7 +138,7 @@ impl Etcd {
     /// call, but continues.
     async fn give_vote(&self, address: &str) -> Result<bool, Status> {
         let change = self.node.change_members(MemberChange::Add(address.to_owned()));
-        match timeout(VOTE_PATIENCE, change).await {
+        match timeout(VOTE_TIMEOUT, change).await {
             Ok(Ok(Changed::Undone { .. })) => Err(not_enough_started()),
             Ok(changed) => changed.map(|_| true).map_err(change_error),
             Err(_) => Ok(false),

@@ -140,7 +140,7 @@ impl Etcd {
 
     /// Reads all changes of the state, once for all watchers.
     async fn follow_changes(self: Arc<Self>) {
-        // After a start, the node first applies old commands, which are no news.
+        // After a start, the node first applies old commands, which are no changes.
         while self.node.ready().await.is_err() {
             if self.node.has_ended() {
                 return;

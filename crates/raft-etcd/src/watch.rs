@@ -31,7 +31,7 @@ const FRAGMENT_BYTES: usize = if cfg!(test) { 1024 } else { 1024 * 1024 };
 const STREAM_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// Maximum time until this member knows a leader and has applied what was committed before its start.
-const START_PATIENCE: Duration = Duration::from_secs(5);
+const START_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Interval at which idle watchers are told the revision, if they ask for it.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
@@ -190,7 +190,7 @@ impl WatchStream {
 
     async fn create(&mut self, request: WatchCreateRequest) -> Result<(), Status> {
         // After a start, the node first applies old commands.
-        let started = timeout(START_PATIENCE, self.etcd.reach(1)).await;
+        let started = timeout(START_TIMEOUT, self.etcd.reach(1)).await;
         started.map_err(|_| Status::starting())?;
         self.etcd.apply_own_writes().await?;
         let read =

@@ -246,20 +246,20 @@ impl Connection {
         if let Some(mark) = out.marks.front().copied().filter(|mark| mark.start < written) {
             out.sent = (mark.prev, written - mark.start);
         }
-        let news = (out.sent != out.told).then_some(out.sent);
+        let wait = (out.sent != out.told).then_some(out.sent);
         out.told = out.sent;
-        news
+        wait
     }
 
     /// Limits the time for which the other end may take none of the sent data; then the connection
     /// fails. By default the system retransmits at growing intervals, and after a minute's
     /// partition it would wait another minute.
-    pub(super) fn set_user_timeout(&self, patience: Duration) {
+    pub(super) fn set_user_timeout(&self, time_limit: Duration) {
         #[cfg(target_os = "linux")]
         // An error means that the socket is broken already.
-        let _set = self.transport.socket().set_tcp_user_timeout(Some(patience));
+        let _set = self.transport.socket().set_tcp_user_timeout(Some(time_limit));
         #[cfg(not(target_os = "linux"))]
-        let _ = patience;
+        let _ = time_limit;
     }
 
     /// Raises the limit on the size of received frames, once the other end is known.

@@ -43,7 +43,7 @@ pub(super) async fn dial_and_handshake(
     address: &str,
     security: &Security,
     hello: Hello,
-    patience: Duration,
+    time_limit: Duration,
 ) -> Result<(HandshakeSocket, Welcome), DialError> {
     let conversation = async {
         let stream = connect(address).await?;
@@ -67,7 +67,7 @@ pub(super) async fn dial_and_handshake(
             _ => Err(io::Error::new(io::ErrorKind::InvalidData, "no welcome").into()),
         }
     };
-    match timeout(patience, conversation).await {
+    match timeout(time_limit, conversation).await {
         Ok(result) => result,
         Err(_) => Err(DialError::Failed(io::ErrorKind::TimedOut.into())),
     }

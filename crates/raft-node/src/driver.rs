@@ -47,7 +47,7 @@ pub(super) struct Driver {
     endpoints: Vec<String>,
     /// Identity that the client sends in each hello.
     identity: PeerIdentity,
-    patience: Duration,
+    time_limit: Duration,
     security: Arc<Security>,
     notices: Option<Box<dyn FnMut(ClientNotice) + Send>>,
     submissions: mpsc::UnboundedReceiver<Submission>,
@@ -77,7 +77,7 @@ impl Driver {
                 state_machine: state_machine.unwrap_or_default().into(),
                 ..PeerIdentity::default()
             },
-            patience: Duration::from_millis(settings.timeout),
+            time_limit: Duration::from_millis(settings.timeout),
             security: Arc::new(security),
             core: ClientCore::new(settings),
             notices,
@@ -274,7 +274,7 @@ impl Driver {
         self.close_connection();
         let attempt = self.attempt;
         let Some(address) = self.endpoints.get(place).cloned() else { return };
-        let (patience, answer) = (self.patience, self.dials.0.clone());
+        let (time_limit, answer) = (self.time_limit, self.dials.0.clone());
         let security = Arc::clone(&self.security);
         let from = self.identity.clone();
         tokio::spawn(async move {
@@ -285,7 +285,7 @@ impl Driver {
                 to: ExpectedIdentity { address: address.clone(), ..ExpectedIdentity::default() },
                 starts: Vec::new(),
             };
-            let result = dial_and_handshake(&address, &security, hello, patience).await;
+            let result = dial_and_handshake(&address, &security, hello, time_limit).await;
             // The driver may have ended.
             let _told = answer.send((attempt, result));
         });

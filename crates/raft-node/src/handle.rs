@@ -194,9 +194,9 @@ impl<M: StateMachine> Node<M> {
     pub fn changed(&self, version: u64) -> Pending<u64> {
         let timeout = self.timeout.unwrap_or(DEFAULT_TIMEOUT);
         let within = u32::try_from(timeout.as_millis() / 2).unwrap_or(u32::MAX);
-        let news = Some(WaitCondition { after: version, within });
+        let wait = Some(WaitCondition { after: version, within });
         let (query, consistency) = (bytes::Bytes::new(), Consistency::Local);
-        self.submit(Op::Read { query, consistency, news }, |success| match success.answer {
+        self.submit(Op::Read { query, consistency, wait }, |success| match success.answer {
             Answer::Read(answer) => Some(answer.version),
             _ => None,
         })
@@ -236,13 +236,13 @@ impl<M: StateMachine> Node<M> {
         self.shared.observed.set_gauge(name, value);
     }
 
-    /// Returns a ticket with which this many other machines or people can get the secret of the cluster,
-    /// for a limited time: see [`redeem_ticket`](crate::client::redeem_ticket). It ends with this node.
+    /// Returns a join token with which this many other machines or people can get the secret of the cluster,
+    /// for a limited time: see [`redeem_join_token`](crate::client::redeem_join_token). It ends with this node.
     /// Returns `None` if the node has no secret.
     #[must_use]
-    pub fn create_ticket(&self, uses: u16, valid: Duration) -> Option<String> {
+    pub fn create_join_token(&self, uses: u16, valid: Duration) -> Option<String> {
         let SharedHandle { security, address, .. } = &*self.shared;
-        security.create_ticket(&address.to_string(), None, UserId::ROOT, uses, valid)
+        security.create_join_token(&address.to_string(), None, UserId::ROOT, uses, valid)
     }
 
     /// Returns the version of the program's commands that the cluster has agreed on: every member
@@ -376,7 +376,7 @@ impl<M: StateMachine> Node<M> {
 
     /// Waits until the state machine has reached the index of a read, without reading.
     async fn reach(&self, consistency: Consistency) -> Result<(), ClientError> {
-        let op = Op::Read { query: bytes::Bytes::new(), consistency, news: None };
+        let op = Op::Read { query: bytes::Bytes::new(), consistency, wait: None };
         self.submit(op, |_| Some(())).await
     }
 

@@ -121,7 +121,7 @@ impl HandshakeThreads {
         if let Some(file) = self.security.secret_file.clone() {
             let (security, events) = (Arc::clone(&self.security), events.clone());
             let on_withdrawal = move || {
-                security.tickets.clear();
+                security.join_tokens.clear();
                 // The node may have ended.
                 let _sent = events.send(ReactorEvent::SecretWithdrawn);
             };

@@ -62,6 +62,7 @@ mod handshake_socket;
 mod handshake_threads;
 mod helper;
 mod incoming;
+mod join_tokens;
 mod life;
 mod listen;
 mod local_client;
@@ -78,7 +79,6 @@ mod secret;
 mod security;
 mod snapshots;
 mod sockets;
-mod tickets;
 mod tls;
 mod transport;
 mod wal;
@@ -111,22 +111,22 @@ pub mod client {
     };
 
     pub use crate::certificates::ClientCertificate;
+    pub use crate::join_tokens::{create_join_token, redeem_join_token};
     pub use crate::remote_client::{Client, ClientOptions, Served, Written};
-    pub use crate::tickets::{create_ticket, redeem_ticket};
 }
 
 /// Users and roles, for [`client::Client::administer`] and for the permissions of state machines.
 pub mod users {
     pub use raft_protocol::users::{
-        Access, Act, AdminCommand, CERTIFICATE_PREFIX, Permission, Permissions, ROOT_ROLE, Scope,
-        User, UsersView,
+        Access, AdminCommand, AuditRecord, CERTIFICATE_PREFIX, Permission, Permissions, ROOT_ROLE,
+        Scope, User, UsersView,
     };
     pub use raft_server::users::Users;
 }
 
 /// Optional parts of the interface of state machines.
 pub mod state_machine {
-    pub use raft_server::{Fill, Index, NotAdmitted, Output, Part, Render, Show};
+    pub use raft_server::{Index, NotAdmitted, Output, Part, Render, Show, Usage};
 
     pub use crate::output::{Line, Lines};
 }

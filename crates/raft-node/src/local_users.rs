@@ -20,7 +20,7 @@ pub struct LocalUsers {
 /// Rights of a process that connects without the secret of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum LocalAccess {
-    /// It belongs to root or to the user of the server. It may create tickets, too.
+    /// It belongs to root or to the user of the server. It may create join tokens, too.
     Owner,
     /// It may use the server.
     Allowed,

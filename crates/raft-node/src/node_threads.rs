@@ -58,7 +58,7 @@ struct NodeThreads {
     end: watch::Sender<End>,
     /// Time that a function of the state machine may take before the other thread takes over the event
     /// loop; at most twice as long.
-    patience: Duration,
+    time_limit: Duration,
 }
 
 #[derive(Default)]
@@ -179,7 +179,7 @@ impl NodeThreads {
         while !state.has_ended {
             if state.jobs != seen {
                 seen = state.jobs;
-                let waited = self.changed.wait_timeout(state, self.patience);
+                let waited = self.changed.wait_timeout(state, self.time_limit);
                 state = waited.unwrap_or_else(PoisonError::into_inner).0;
             } else if let Some(event_loop) = state.paused.take() {
                 // The job that was seen a while ago is still running.
@@ -223,8 +223,8 @@ pub(super) fn start(
     let event_loop = Box::new(EventLoop { node: Box::pin(node), runtime: Some(runtime) });
     let (end, ended) = watch::channel(None);
     let (state, changed) = (Mutex::default(), Condvar::new());
-    let patience = heartbeat / 4;
-    let first = Arc::new(NodeThreads { state, changed, slot, end, patience });
+    let time_limit = heartbeat / 4;
+    let first = Arc::new(NodeThreads { state, changed, slot, end, time_limit });
     let second = Arc::clone(&first);
     notice::spawn("raft-2", move || second.run(None))?;
     let other = Arc::clone(&first);

@@ -83,7 +83,7 @@ impl Reported {
         self.refusals.len() < REFUSALS_MAX && self.refusals.insert(refused.to_string())
     }
 
-    /// Returns `true` if a connection without access is to be reported. Strangers can cause any number of
+    /// Returns `true` if a connection without access is to be reported. Unknown peers can cause any number of
     /// these, so they have a limit of their own.
     pub(super) fn is_new_denial(&mut self, text: &str) -> bool {
         self.denials.len() < MESSAGES_MAX && self.denials.insert(text.to_owned())

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 use raft_core::{NodeId, Term};
-use raft_protocol::vitals::{RecentEvent, SYNC_BUCKETS_US, Vitals};
+use raft_protocol::stats::{RecentEvent, SYNC_BUCKETS_US, Stats};
 
 use crate::connection::SocketCounters;
 
@@ -246,7 +246,7 @@ impl Observed {
     }
 
     /// Returns the node's counters and durations, for its status.
-    pub(super) fn vitals(&self) -> Vitals {
+    pub(super) fn stats(&self) -> Stats {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let counters = &self.counters;
         let (sync_p50_us, sync_p99_us, sync_max_us, syncs) = self.syncs.summary();
@@ -255,7 +255,7 @@ impl Observed {
             0 => 0,
             since => self.now_us().saturating_sub(since) / 1000,
         };
-        Vitals {
+        Stats {
             uptime_ms: self.now_us() / 1000,
             syncs: read(&counters.syncs),
             sync_total_us: read(&counters.sync_total_us),
@@ -282,7 +282,7 @@ impl Observed {
             log_write_ms,
             data_dir: String::new(),
             free_log_bytes: 0,
-            fills: Vec::new(),
+            usage: Vec::new(),
             problems: Vec::new(),
             http: self.labels.http.clone(),
             name: self.labels.name.clone(),
@@ -326,11 +326,11 @@ mod tests {
     fn fewer_than_100_syncs_have_no_99th_percentile() {
         let observed = Observed::new(Labels::default());
         (1..100).for_each(|_| observed.synced(Duration::from_millis(70)));
-        let vitals = observed.vitals();
-        assert_eq!((vitals.syncs, vitals.sync_p99_us), (99, 0));
-        assert!(vitals.sync_p50_us > 69_000 && vitals.sync_max_us > 69_000, "{vitals:?}");
+        let stats = observed.stats();
+        assert_eq!((stats.syncs, stats.sync_p99_us), (99, 0));
+        assert!(stats.sync_p50_us > 69_000 && stats.sync_max_us > 69_000, "{stats:?}");
         observed.synced(Duration::from_millis(70));
-        assert!(observed.vitals().sync_p99_us > 69_000);
+        assert!(observed.stats().sync_p99_us > 69_000);
     }
 
     #[test]

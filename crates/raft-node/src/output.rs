@@ -33,7 +33,7 @@ pub struct Line {
 pub type Lines = Box<dyn FnMut(Line) -> io::Result<()> + Send>;
 
 /// Longest time that a node waits at its end for its last lines to be read.
-const LAST_LINES_PATIENCE: Duration = Duration::from_secs(1);
+const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Handle of the thread that writes the state machine's output lines.
 #[derive(Debug)]
@@ -99,7 +99,7 @@ impl Drop for OutputThread {
         let mut queue = self.shared.lock();
         queue.stop = true;
         self.shared.ready.notify_all();
-        let until = Instant::now() + LAST_LINES_PATIENCE;
+        let until = Instant::now() + LAST_LINES_TIMEOUT;
         while !queue.ended {
             let left = until.saturating_duration_since(Instant::now());
             if left.is_zero() {

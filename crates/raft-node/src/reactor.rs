@@ -15,7 +15,7 @@ use std::{io, thread};
 
 use raft_core::Time;
 use raft_log::{DataDir, NodeState, SpareMaker};
-use raft_protocol::vitals::complete_status;
+use raft_protocol::stats::complete_status;
 use raft_protocol::{Answer, Reply};
 use raft_server::notice::Notice;
 use raft_server::replica::MachineResult;
@@ -415,8 +415,8 @@ impl<'a> Reactor<'a> {
                 self.sockets.dial(self.context, dial, address, with_keys);
             }
             Action::CancelDial(dial) => self.sockets.end_dial(dial),
-            Action::Write { ticket, write } => {
-                self.with_workers(|workers| workers.wal.submit(ticket, write));
+            Action::Write { write_id, write } => {
+                self.with_workers(|workers| workers.wal.submit(write_id, write));
             }
             Action::ReadLog { request, first, last, bytes_max } => {
                 let read = HelperJob::Read(Read { request, first, last, bytes_max });
@@ -498,15 +498,15 @@ impl<'a> Reactor<'a> {
             Answer::Why(diagnosis) => &mut diagnosis.status,
             _ => return reply,
         };
-        let mut vitals = observed.vitals();
-        vitals.insecure = self.context.handshakes.is_insecure();
-        vitals.certificate_seconds = self.context.handshakes.certificate_seconds_left();
+        let mut stats = observed.stats();
+        stats.insecure = self.context.handshakes.is_insecure();
+        stats.certificate_seconds = self.context.handshakes.certificate_seconds_left();
         let dir = self.dir.disk().path(".");
-        vitals.data_dir = std::path::absolute(&dir).unwrap_or(dir).display().to_string();
+        stats.data_dir = std::path::absolute(&dir).unwrap_or(dir).display().to_string();
         if let Some(workers) = &self.workers {
-            vitals.free_log_bytes = workers.spares.free_bytes();
+            stats.free_log_bytes = workers.spares.free_bytes();
         }
-        complete_status(status, vitals, self.context.settings.election_timeout);
+        complete_status(status, stats, self.context.settings.election_timeout);
         reply
     }
 }

@@ -10,8 +10,8 @@ use raft_core::LogId;
 use raft_protocol::UserId;
 use raft_protocol::client_core::{ClientNotice, Op, Settings, Success};
 use raft_protocol::diagnosis::Diagnosis;
+use raft_protocol::stats::Recent;
 use raft_protocol::users::{AdminCommand, UsersView};
-use raft_protocol::vitals::Recent;
 use raft_protocol::wire::COMMAND_BYTES_MAX;
 use raft_protocol::{
     Address, Answer, Changed, Consistency, MemberChange, MemberName, MembersView, NodeStatus,
@@ -194,19 +194,19 @@ impl Client {
         consistency: Consistency,
     ) -> Pending<(ReadAnswer, Served)> {
         let query = query.into();
-        self.submit(Op::Read { query, consistency, news: None }, read_answer_from)
+        self.submit(Op::Read { query, consistency, wait: None }, read_answer_from)
     }
 
-    /// Sends a query that is answered once the state machine has news, or once the time for that is
+    /// Sends a query that is answered once the state machine has changes, or once the time for that is
     /// over. The member that is asked first makes sure that it is not behind the others; if it
     /// cannot, the next one is asked. Any [`ReadAnswer`] contains a version from which to begin.
-    pub fn read_news(
+    pub fn read_changes(
         &self,
         query: impl Into<Bytes>,
-        news: WaitCondition,
+        wait: WaitCondition,
     ) -> Pending<(ReadAnswer, Served)> {
         let (query, consistency) = (query.into(), Consistency::Linearizable);
-        self.submit(Op::Read { query, consistency, news: Some(news) }, read_answer_from)
+        self.submit(Op::Read { query, consistency, wait: Some(wait) }, read_answer_from)
     }
 
     /// Returns the members of the cluster according to the leader, or, without one, to the
@@ -309,9 +309,9 @@ impl Client {
         })
     }
 
-    /// Returns the users and roles, and at most `acts` of the last acts of administrators.
-    pub fn users(&self, acts: u32) -> Pending<UsersView> {
-        self.submit(Op::Users(acts), |success| match success.answer {
+    /// Returns the users and roles, and at most `audit_records` of the last audit records.
+    pub fn users(&self, audit_records: u32) -> Pending<UsersView> {
+        self.submit(Op::Users(audit_records), |success| match success.answer {
             Answer::Users(view) => Some(*view),
             _ => None,
         })

@@ -32,7 +32,7 @@ const USER_DOMAIN: &[u8] = b"raft secret of a user, version 1\0";
 const USER_PREFIX: &str = "user-";
 
 /// Secret that proves to the servers of a cluster, and to its clients, that a process on another
-/// machine belongs to them. Only a ticket sends it to another machine.
+/// machine belongs to them. Only a join token sends it to another machine.
 ///
 /// Clones share their contents, so all of them follow the file of [`Builder::secret_file`](crate::Builder::secret_file).
 ///

@@ -24,9 +24,9 @@ use tokio::time::sleep;
 
 use crate::certificates::{ClientCertificate, PROTOCOL, ServerCertificates, user_of_certificate};
 use crate::handshake_socket::HandshakeSocket;
+use crate::join_tokens::JoinTokens;
 use crate::local_users::{LocalAccess, LocalUsers, is_local};
 use crate::secret::{Proof, Secret};
-use crate::tickets::Tickets;
 use crate::tls::{self, KeyHash, TlsKey, TlsStream};
 use crate::transport::{NewConnection, Transport};
 
@@ -57,7 +57,7 @@ pub(super) struct Security {
     pub(super) local_users: LocalUsers,
     /// Other machines may connect without encryption and without the secret.
     pub(super) insecure: bool,
-    pub(super) tickets: Tickets,
+    pub(super) join_tokens: JoinTokens,
     /// Certificates with which clients can log in to this server.
     pub(super) certificates: Option<Arc<ServerCertificates>>,
     /// Certificate with which this client logs in.
@@ -100,10 +100,10 @@ impl From<DeniedMember> for io::Error {
 pub(super) enum Purpose {
     /// Frames follow. If `is_plain` is set by both ends, they are not encrypted.
     Frames { is_plain: bool },
-    /// The acceptor answers with a new ticket, for the user in the message.
-    CreateTicket { uses: u16, seconds: u32 },
-    /// The dialler has a ticket, and the acceptor answers with the secret of the cluster.
-    RedeemTicket,
+    /// The acceptor answers with a new join token, for the user in the message.
+    CreateJoinToken { uses: u16, seconds: u32 },
+    /// The dialler has a join token, and the acceptor answers with the secret of the cluster.
+    RedeemJoinToken,
 }
 
 /// The message that both ends send after the TLS handshake, the dialler first.
@@ -125,8 +125,8 @@ impl Opening {
         let (kind, uses, seconds) = match self.purpose {
             Purpose::Frames { is_plain: false } => (0, 0, 0),
             Purpose::Frames { is_plain: true } => (1, 0, 0),
-            Purpose::CreateTicket { uses, seconds } => (2, uses, seconds),
-            Purpose::RedeemTicket => (3, 0, 0),
+            Purpose::CreateJoinToken { uses, seconds } => (2, uses, seconds),
+            Purpose::RedeemJoinToken => (3, 0, 0),
         };
         let user = self.user.0.to_le_bytes();
         let cluster = self.cluster.unwrap_or(0).to_le_bytes();
@@ -146,8 +146,8 @@ impl Opening {
         let (user, proof) = (UserId(u128::from_le_bytes(*user)), proof.try_into().ok()?);
         let purpose = match kind {
             0 | 1 => Purpose::Frames { is_plain: kind == 1 },
-            2 => Purpose::CreateTicket { uses, seconds },
-            3 => Purpose::RedeemTicket,
+            2 => Purpose::CreateJoinToken { uses, seconds },
+            3 => Purpose::RedeemJoinToken,
             _ => return None,
         };
         Some(Self { purpose, user, proof, cluster, is_denied: denied == 1 })
@@ -218,15 +218,15 @@ impl Security {
         // The denial holds even if the dialler has gone.
         let _told = socket.send(Opening { cluster, is_denied: true, ..answer }.encode()).await;
         match (dialler.purpose, dialler.cluster) {
-            (Purpose::RedeemTicket, _) => denied("it has no valid ticket"),
+            (Purpose::RedeemJoinToken, _) => denied("it has no valid join token"),
             (_, Some(cluster)) => DeniedMember { cluster }.into(),
             (_, None) => denied("it did not prove that it knows the secret"),
         }
     }
 
-    /// Returns a new ticket for the server with this address, which leads to the secret of `user`. It is
+    /// Returns a new join token for the server with this address, which leads to the secret of `user`. It is
     /// derived from `secret`, or else from the one in use. Returns `None` if the server has no secret.
-    pub(super) fn create_ticket(
+    pub(super) fn create_join_token(
         &self,
         address: &str,
         secret: Option<Secret>,
@@ -235,7 +235,7 @@ impl Security {
         valid: Duration,
     ) -> Option<String> {
         let gives = secret.or_else(|| self.secret.first())?.of_user(user);
-        Some(format!("{}@{address}", self.tickets.create(gives, uses, valid)))
+        Some(format!("{}@{address}", self.join_tokens.create(gives, uses, valid)))
     }
 
     /// Opens a connection that this process dialled: does the TLS handshake, and exchanges the proofs.
@@ -247,7 +247,7 @@ impl Security {
         user: UserId,
     ) -> io::Result<(SecuredSocket<'a>, KeyHash, Purpose)> {
         let is_trusted = self.insecure || is_local(stream.local_addr()?, stream.peer_addr()?);
-        let needs_secret = purpose == Purpose::RedeemTicket || !is_trusted;
+        let needs_secret = purpose == Purpose::RedeemJoinToken || !is_trusted;
         if needs_secret && self.secret.is_empty() {
             return Err(denied("it is on another machine, and no secret is set"));
         }
@@ -259,7 +259,9 @@ impl Security {
         let answer = socket.receive_opening().await?;
         if answer.is_denied {
             return Err(match (purpose, answer.cluster) {
-                (Purpose::RedeemTicket, _) => denied("the ticket is not valid, or not any more"),
+                (Purpose::RedeemJoinToken, _) => {
+                    denied("the join token is not valid, or not any more")
+                }
                 (_, Some(cluster)) => DeniedMember { cluster }.into(),
                 (_, None) => denied("it did not accept the secret"),
             });
@@ -290,7 +292,7 @@ impl Security {
         new_connection(stream, tls, Credential::of_key(incarnation_of_key(&peer)))
     }
 
-    /// Does the handshake on a connection that this process opened to create or redeem a ticket. Returns
+    /// Does the handshake on a connection that this process opened to create or redeem a join token. Returns
     /// the answer of the server.
     pub(super) async fn ask_for_text(
         &self,
@@ -367,12 +369,12 @@ impl Security {
         let opening @ Opening { purpose, user, proof, .. } = socket.receive_opening().await?;
         let mut given = None;
         let (secret, is_allowed) = match purpose {
-            Purpose::RedeemTicket => {
-                let (ticket, gives) = self.tickets.redeem(&proof, &peer).unzip();
+            Purpose::RedeemJoinToken => {
+                let (join_token, gives) = self.join_tokens.redeem(&proof, &peer).unzip();
                 given = gives;
-                (ticket, false)
+                (join_token, false)
             }
-            Purpose::CreateTicket { .. } => {
+            Purpose::CreateJoinToken { .. } => {
                 (self.secret.proven_by(&proof, &peer), *access == LocalAccess::Owner)
             }
             Purpose::Frames { .. } => {
@@ -404,11 +406,11 @@ impl Security {
                 let credential = Credential { key: Some(incarnation_of_key(&peer)), user };
                 return new_connection(stream, tls, credential).map(Some);
             }
-            Purpose::CreateTicket { uses, seconds } => {
+            Purpose::CreateJoinToken { uses, seconds } => {
                 let valid = Duration::from_secs(seconds.into());
-                self.create_ticket(address, secret, user, uses, valid).unwrap_or_default()
+                self.create_join_token(address, secret, user, uses, valid).unwrap_or_default()
             }
-            Purpose::RedeemTicket => given.unwrap_or_default().text(),
+            Purpose::RedeemJoinToken => given.unwrap_or_default().text(),
         };
         socket.send_text(answer, &text).await?;
         Ok(None)

@@ -144,10 +144,10 @@ impl Sockets {
         }
     }
 
-    /// Lets a connection fail if the other end takes no data for `patience` milliseconds.
-    pub(super) fn set_user_timeout(&self, id: ConnectionId, patience: u64) {
+    /// Lets a connection fail if the other end takes no data for `time_limit` milliseconds.
+    pub(super) fn set_user_timeout(&self, id: ConnectionId, time_limit: u64) {
         if let Some(connection) = self.connections.get(&id) {
-            connection.set_user_timeout(Duration::from_millis(patience));
+            connection.set_user_timeout(Duration::from_millis(time_limit));
         }
     }
 

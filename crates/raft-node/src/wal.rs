@@ -6,7 +6,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use raft_core::{Ticket, Time};
+use raft_core::{Time, WriteId};
 use raft_log::{LogWriter, Write, WriteCounters};
 use raft_server::group_commit::{CommitReport, GroupCommit, Task};
 use raft_server::replica::Compaction;
@@ -57,9 +57,9 @@ impl Wal {
         Ok(Self { shared, thread: Some(thread) })
     }
 
-    /// Queues a durable write to the log. Without a ticket, its completion is not reported.
-    pub(super) fn submit(&self, ticket: Option<Ticket>, write: Write) {
-        self.shared.update_queue(|commits| commits.submit(ticket, write));
+    /// Queues a durable write to the log. Without a write id, its completion is not reported.
+    pub(super) fn submit(&self, write_id: Option<WriteId>, write: Write) {
+        self.shared.update_queue(|commits| commits.submit(write_id, write));
     }
 
     /// Requests a compaction of the log, which runs before all queued writes.
@@ -218,7 +218,7 @@ mod tests {
         // An entry that cannot follow the empty log.
         let entry = encode_entry(Index(5), Term(1), Kind::NOOP, &[]);
         let write = Write { first: Index(5), count: 1, entries: vec![entry], ..Write::default() };
-        wal.submit(Some(Ticket(1)), write);
+        wal.submit(Some(WriteId(1)), write);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let woken = runtime.block_on(async {
             tokio::time::timeout(Duration::from_secs(20), wake.notified()).await

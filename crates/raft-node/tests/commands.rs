@@ -13,7 +13,7 @@ use raft_node::{
     Address, Consistency, Entry, FailureClass, Leadership, Node, Outcome, Snapshot, StateMachine,
     block_on, node,
 };
-use support::{PATIENCE, free_port};
+use support::{TIMEOUT, free_port};
 use tempfile::TempDir;
 
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(300);
@@ -55,7 +55,7 @@ impl Gate {
     fn wait_for(&self, count: usize) {
         let (state, changed) = &*self.0;
         let waits = |state: &mut GateState| state.waiting < count;
-        let waited = changed.wait_timeout_while(state.lock().expect("no panic"), PATIENCE, waits);
+        let waited = changed.wait_timeout_while(state.lock().expect("no panic"), TIMEOUT, waits);
         assert!(!waited.expect("no panic").1.timed_out(), "the command is not applied");
     }
 }
@@ -97,7 +97,7 @@ fn start(gate: &Gate) -> Vec<(Node<Counter>, TempDir)> {
             .cluster(addresses.clone())
             .election_timeout(ELECTION_TIMEOUT)
             .start(move || Counter { count: 0, gate: gate.clone(), is_repaired: true });
-        (started.expect("a node").with_timeout(PATIENCE), directory)
+        (started.expect("a node").with_timeout(TIMEOUT), directory)
     };
     addresses.iter().map(start).collect()
 }
@@ -150,7 +150,7 @@ fn a_lone_node_with_a_host_name_waits_for_init() {
             .bind(parse("127.0.0.1"))
             .cluster([parse("a.invalid")])
             .start(|| Counter { count: 0, gate: Gate::default(), is_repaired: true });
-        started.expect("a node").with_timeout(PATIENCE)
+        started.expect("a node").with_timeout(TIMEOUT)
     };
     let first = start();
     assert!(first.status().wait().expect("a status").awaits_init);
@@ -175,7 +175,7 @@ fn a_repaired_program_applies_the_command_that_failed() {
             .listen(address.clone())
             .cluster([address.clone()])
             .start(move || Counter { count: 0, gate: Gate::default(), is_repaired });
-        started.expect("a node").with_timeout(PATIENCE)
+        started.expect("a node").with_timeout(TIMEOUT)
     };
     let broken = start(false);
     assert_eq!(broken.write("one".into()).wait().ok(), Some(1));

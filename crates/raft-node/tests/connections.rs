@@ -29,13 +29,13 @@ fn two_processes_with_one_identity_are_both_refused() {
         _ => None,
     });
     old.say(&Frame::Pong { nonce });
-    for twin in [&mut new, &mut old] {
-        let refused = twin.hear_until(|frame| match frame {
+    for reference_model in [&mut new, &mut old] {
+        let refused = reference_model.hear_until(|frame| match frame {
             Frame::Refused(refused) => Some(refused.clone()),
             _ => None,
         });
         assert!(matches!(refused.reason, HelloReason::DuplicateIdentity { .. }), "{refused}");
-        twin.hear_the_end();
+        reference_model.hear_the_end();
     }
 }
 
@@ -51,7 +51,7 @@ fn a_peer_that_closes_connections_is_dialled_with_growing_pauses() {
         wire.say(&Frame::Welcome(Welcome {
             protocol: 1,
             from: place.other(1),
-            standing: MembershipState::Member,
+            membership_state: MembershipState::Member,
             frame_bytes_max: 1 << 20,
             has_start: None,
         }));
@@ -74,8 +74,8 @@ fn connections_without_a_handshake_are_closed() {
     silent.hear_the_end();
     // After the handshake, a client may be silent for any time.
     let mut client = place.dial_as_client();
-    let mut stranger = place.dial();
-    stranger.hear_the_end();
+    let mut unknown_peer = place.dial();
+    unknown_peer.hear_the_end();
     client.say(&Frame::Ping { nonce: 3 });
     assert_eq!(client.hear(), Some(Frame::Pong { nonce: 3 }));
 }
@@ -127,13 +127,13 @@ fn a_removed_server_ignores_an_admission_from_before_its_removal() {
     stale.say(&Frame::Ping { nonce: 1 });
     assert_eq!(stale.hear(), Some(Frame::Pong { nonce: 1 }));
     let status = running.node.status().wait().expect("a status");
-    assert_eq!(status.standing, MembershipState::Removed { at: Index(50) });
+    assert_eq!(status.membership_state, MembershipState::Removed { at: Index(50) });
     // The server is added again, with another address of the same machine.
     let mut leader = dial();
     leader.say(&place.admit(60, "another.name:1"));
     leader.hear_the_end();
     let status = running.node.status().wait().expect("a status");
-    assert_eq!((status.standing, status.id), (MembershipState::Member, Some(NodeId(62))));
+    assert_eq!((status.membership_state, status.id), (MembershipState::Member, Some(NodeId(62))));
     assert_eq!(block_on(running.node.shutdown()), Ok(()));
 }
 
@@ -142,9 +142,9 @@ fn errors_of_unknown_connections_are_reported_once() {
     let running = Place::new(12).start(Duration::from_millis(500));
     let place = &running.place;
     for _ in 0..3 {
-        let mut stranger = place.dial();
-        stranger.say(&Frame::Request { id: 1, request: Request::Members });
-        stranger.hear_the_end();
+        let mut unknown_peer = place.dial();
+        unknown_peer.say(&Frame::Request { id: 1, request: Request::Members });
+        unknown_peer.hear_the_end();
     }
     block_on(running.node.shutdown()).expect("a clean end");
     let told: Vec<String> =

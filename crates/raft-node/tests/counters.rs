@@ -14,11 +14,11 @@ use bytes::Bytes;
 use raft_node::client::{Client, ClientOptions};
 use raft_node::{Node, block_on, node};
 use raft_protocol::Address;
-use raft_protocol::vitals::Vitals;
+use raft_protocol::stats::Stats;
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 use tempfile::TempDir;
 
-use support::{Echo, PATIENCE, free_port};
+use support::{Echo, TIMEOUT, free_port};
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
@@ -54,7 +54,7 @@ impl Cluster {
         };
         let (mut nodes, directories): (Vec<Node<Echo>>, _) = addresses.iter().map(start).unzip();
         assert!(
-            nodes.iter().all(|node| block_on(node.with_timeout(PATIENCE).ready()).is_ok()),
+            nodes.iter().all(|node| block_on(node.with_timeout(TIMEOUT).ready()).is_ok()),
             "no leader"
         );
         let status = nodes[0].status().wait().expect("a running server");
@@ -63,7 +63,7 @@ impl Cluster {
         let place =
             addresses.iter().position(|address| *address == leader).expect("one of the addresses");
         nodes.swap(0, place);
-        let options = ClientOptions { timeout: PATIENCE, ..ClientOptions::default() };
+        let options = ClientOptions { timeout: TIMEOUT, ..ClientOptions::default() };
         let client = Client::new([leader], options).expect("a client");
         Self { nodes, client, _directories: directories }
     }
@@ -80,8 +80,8 @@ impl Cluster {
         pending.into_iter().for_each(|write| _ = write.wait().expect("written"));
     }
 
-    fn look(&self) -> Vec<Vitals> {
-        let status = |node: &Node<Echo>| *node.status().wait().expect("a running server").vitals;
+    fn look(&self) -> Vec<Stats> {
+        let status = |node: &Node<Echo>| *node.status().wait().expect("a running server").stats;
         self.nodes.iter().map(status).collect()
     }
 
@@ -91,7 +91,7 @@ impl Cluster {
         self.write(in_flight, writes);
         let allocated = region.change();
         let after = self.look();
-        let each = |counter: fn(&Vitals) -> u64| {
+        let each = |counter: fn(&Stats) -> u64| {
             let mut counts = after
                 .iter()
                 .zip(&before)
@@ -100,11 +100,11 @@ impl Cluster {
             [leader, counts.fold(0.0, f64::max)]
         };
         Costs {
-            syncs: each(|vitals| vitals.syncs),
-            log_writes: each(|vitals| vitals.log_writes),
-            socket_reads: each(|vitals| vitals.socket_reads),
-            socket_writes: each(|vitals| vitals.socket_writes),
-            wakeups: each(|vitals| vitals.wakeups),
+            syncs: each(|stats| stats.syncs),
+            log_writes: each(|stats| stats.log_writes),
+            socket_reads: each(|stats| stats.socket_reads),
+            socket_writes: each(|stats| stats.socket_writes),
+            wakeups: each(|stats| stats.wakeups),
             allocations: (allocated.allocations + allocated.reallocations) as f64 / writes as f64,
         }
     }

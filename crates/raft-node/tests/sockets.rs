@@ -13,7 +13,7 @@ use raft_protocol::hello::{PeerIdentity, Role};
 use raft_protocol::wire::Frame;
 use socket2::{Domain, Socket, Type};
 
-use support::{PATIENCE, Place, Wire};
+use support::{Place, TIMEOUT, Wire};
 
 fn open_sockets() -> usize {
     let files = std::fs::read_dir("/proc/self/fd").expect("the open files");
@@ -54,7 +54,7 @@ fn sockets_of_dead_clients_are_closed() {
     let begun = Instant::now();
     while open_sockets() > before {
         assert!(
-            begun.elapsed() < PATIENCE,
+            begun.elapsed() < TIMEOUT,
             "{} sockets are open; {before} were open before",
             open_sockets()
         );

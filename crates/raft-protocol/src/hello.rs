@@ -29,7 +29,7 @@ pub struct HandshakeState<'a> {
     /// Identity of this server.
     pub own: &'a PeerIdentity,
     /// Membership of this server, as stored in its data directory.
-    pub standing: MembershipState,
+    pub membership_state: MembershipState,
     /// Configuration in force; `None` before the server is a member.
     pub membership: Option<&'a Membership>,
     /// Last committed configuration that is not joint, with its index.
@@ -127,7 +127,7 @@ pub struct Welcome {
     /// Identity of the acceptor.
     pub from: PeerIdentity,
     /// Membership of the acceptor, as stored in its data directory.
-    pub standing: MembershipState,
+    pub membership_state: MembershipState,
     /// Size in bytes of the largest frame that the acceptor accepts.
     pub frame_bytes_max: u32,
     /// `true` if the acceptor's earlier starts include [`ExpectedIdentity::start`]; `None` if that
@@ -204,7 +204,7 @@ pub fn check_hello(
         Ok(protocol) => Ok(Welcome {
             protocol,
             from: known.own.clone(),
-            standing: known.standing,
+            membership_state: known.membership_state,
             frame_bytes_max: known.frame_bytes_max,
             has_start: hello.to.start.and_then(|start| contains_start(known.starts, start)),
         }),
@@ -240,7 +240,8 @@ pub fn create_removal_notice(
     welcome: &Welcome,
 ) -> Option<Box<HelloRefused>> {
     let (from, (at, membership)) = (&welcome.from, known.committed?);
-    let is_ours = welcome.standing == MembershipState::Member && from.cluster == known.own.cluster;
+    let is_ours =
+        welcome.membership_state == MembershipState::Member && from.cluster == known.own.cluster;
     let is_removed = is_ours && from.id.is_some_and(|id| membership.has_removed(id, at));
     is_removed.then(|| create_refusal(known, HelloReason::Removed { at }, from))
 }
@@ -306,14 +307,14 @@ fn check_cluster(known: &HandshakeState<'_>, from: &PeerIdentity) -> Result<(), 
 }
 
 fn check_initial_member(known: &HandshakeState<'_>, hello: &Hello) -> Result<(), HelloReason> {
-    if let MembershipState::Removed { at } = known.standing {
+    if let MembershipState::Removed { at } = known.membership_state {
         return Err(HelloReason::AcceptorRemoved { at });
     }
     check_cluster(known, &hello.from)
 }
 
 fn check_peer(known: &HandshakeState<'_>, hello: &Hello) -> Result<(), HelloReason> {
-    match known.standing {
+    match known.membership_state {
         MembershipState::New => return Err(HelloReason::New),
         MembershipState::Removed { at } => return Err(HelloReason::AcceptorRemoved { at }),
         MembershipState::Member => {}

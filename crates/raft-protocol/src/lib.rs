@@ -18,9 +18,9 @@ pub mod payload;
 pub mod refused;
 pub mod request;
 pub mod session;
+pub mod stats;
 pub mod status;
 pub mod users;
-pub mod vitals;
 pub mod wire;
 
 pub use raft_core::{Index, LogId, Membership, NodeId, Random, RequestId, Term, Time};

@@ -58,7 +58,7 @@ pub enum Payload {
         /// The client's bytes.
         bytes: Bytes,
     },
-    /// Change of the users and roles, or a note about another act of an administrator.
+    /// Change of the users and roles, or a note about another administrative change.
     Admin {
         /// The client's session; zero for a note of the leader.
         session: u64,

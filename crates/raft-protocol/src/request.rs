@@ -10,9 +10,9 @@ use raft_core::{Index, LogId, RequestId, SameKind};
 
 use crate::diagnosis::Diagnosis;
 use crate::session::{RequestName, WriteResult};
+use crate::stats::Recent;
 use crate::status::{MembersView, NodeStatus};
 use crate::users::{AdminCommand, UsersView};
-use crate::vitals::Recent;
 
 pub use change::{Changed, MemberChange, MemberName};
 
@@ -47,7 +47,7 @@ pub enum Request {
         /// Required freshness of the answer.
         consistency: Consistency,
         /// Condition to wait for before the answer; `None` for an answer at once.
-        news: Option<WaitCondition>,
+        wait: Option<WaitCondition>,
     },
     /// Lists the members of the cluster.
     Members,
@@ -91,10 +91,10 @@ pub enum Request {
         /// The change.
         command: AdminCommand,
     },
-    /// Lists the users and roles, and the last acts of administrators.
+    /// Lists the users and roles, and the last audit records.
     Users {
-        /// Maximum number of acts to return.
-        acts: u32,
+        /// Maximum number of audit records to return.
+        audit_records: u32,
     },
     /// Creates a new cluster, whose only member is the contacted server.
     Init,

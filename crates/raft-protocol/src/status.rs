@@ -6,7 +6,7 @@ use std::fmt;
 use raft_core::{Index, LogId, NodeId, Term};
 use serde::Serialize;
 
-use crate::vitals::Vitals;
+use crate::stats::Stats;
 
 /// List of the cluster's members, as one of them sees it, with the leader and any membership
 /// change.
@@ -60,7 +60,7 @@ pub struct NodeStatus {
     /// Id of the cluster; `None` before the server belongs to one.
     pub cluster: Option<u128>,
     /// Membership state: new, member or removed.
-    pub standing: MembershipState,
+    pub membership_state: MembershipState,
     /// Role: follower, pre-candidate, candidate or leader.
     pub role: String,
     /// Current term.
@@ -77,8 +77,8 @@ pub struct NodeStatus {
     pub applied_index: Index,
     /// Version of the server's program.
     pub version: String,
-    /// Counters, latencies and disk usage. The replica sets only `fills`, the runtime the rest.
-    pub vitals: Box<Vitals>,
+    /// Counters, latencies and disk usage. The replica sets only `usage`, the runtime the rest.
+    pub stats: Box<Stats>,
     /// Members of the server's current configuration, by id; during bootstrap, the initial members
     /// that the server was started with.
     pub members: Vec<KnownMember>,
@@ -115,14 +115,15 @@ impl NodeStatus {
     /// for a server that is no member.
     #[must_use]
     pub fn conflicting_clusters(&self) -> usize {
-        let claims = self.claims.iter().filter(|_| self.standing == MembershipState::Member);
+        let claims =
+            self.claims.iter().filter(|_| self.membership_state == MembershipState::Member);
         claims.map(|claim| claim.cluster).collect::<BTreeSet<_>>().len()
     }
 
     /// Returns the role of a member; `waiting` or `removed` for a server that is none.
     #[must_use]
     pub fn state(&self) -> &str {
-        match self.standing {
+        match self.membership_state {
             MembershipState::New => "waiting",
             MembershipState::Removed { .. } => "removed",
             MembershipState::Member => &self.role,

@@ -131,7 +131,7 @@ pub struct Permission {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Permissions(pub Vec<Permission>);
 
-/// Change of the users and roles, or a note about another act of an administrator. Carried out once, as
+/// Change of the users and roles, or a note about another administrative change. Carried out once, as
 /// an entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AdminCommand {
@@ -159,7 +159,7 @@ pub enum AdminCommand {
         /// Name of the role.
         name: String,
     },
-    /// Records an act, such as a membership change.
+    /// Adds an audit record, such as a membership change.
     Note(String),
     /// Carries out several commands, unless users or roles have changed since the entry at this index. Only here,
     /// the user `root` can get a password and roles. Ends at the first command that is refused.
@@ -173,13 +173,13 @@ pub enum AdminCommand {
     SetPassword {
         /// Name of the user.
         name: String,
-        /// Salted hash of the password. Empty in the list of acts.
+        /// Salted hash of the password. Empty in the list of audit records.
         hash: String,
     },
     /// Requires a login for etcd's API, or ends that.
     RequireLogins {
         /// New random key for the tokens of clients that have logged in; `None` if no login is required. Empty in
-        /// the list of acts.
+        /// the list of audit records.
         token_key: Option<Bytes>,
     },
     /// Invites a server, which then asks to be added when it starts.
@@ -193,20 +193,20 @@ pub enum AdminCommand {
     EndInvitation(String),
     /// Ends all tokens by deleting their key. The cluster does this itself when a member leaves.
     RevokeTokens,
-    /// Sets a new random key for tokens, if logins are required. Empty in the list of acts.
+    /// Sets a new random key for tokens, if logins are required. Empty in the list of audit records.
     SetTokenKey(Bytes),
 }
 
-/// An act of an administrator.
+/// An audit record: a change that an administrator made.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Act {
+pub struct AuditRecord {
     /// Index of its log entry.
     pub at: Index,
     /// Date of the leader in milliseconds since 1970.
     pub date_ms: u64,
     /// Name of the administrator.
     pub user: String,
-    /// The act.
+    /// The change.
     pub command: AdminCommand,
 }
 
@@ -221,15 +221,15 @@ pub struct User {
     pub password_hash: String,
 }
 
-/// The users and roles of a cluster, and the last acts of its administrators.
+/// The users and roles of a cluster, and the last audit records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UsersView {
     /// Users by name.
     pub users: BTreeMap<String, User>,
     /// Permissions by the name of the role, without [`ROOT_ROLE`].
     pub roles: BTreeMap<String, Permissions>,
-    /// Acts, the oldest first.
-    pub acts: Vec<Act>,
+    /// Audit records, the oldest first.
+    pub audit_records: Vec<AuditRecord>,
     /// Key for the tokens of clients that have logged in, which clients never get. `None` if etcd's API needs no
     /// login, and empty from [`AdminCommand::RevokeTokens`] until the next login.
     pub token_key: Option<Bytes>,

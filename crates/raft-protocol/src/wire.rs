@@ -24,9 +24,9 @@ mod peer;
 mod reason;
 mod refused;
 mod snapshot;
+mod stats;
 mod users;
 mod view;
-mod vitals;
 mod write_result;
 
 use bytes::Bytes;

@@ -18,7 +18,7 @@ const CLUSTER: u128 = 0xc1;
 /// The knowledge of the accepting server. The tests change it.
 struct Server {
     own: PeerIdentity,
-    standing: MembershipState,
+    membership_state: MembershipState,
     membership: Option<Membership>,
     committed: Option<(Index, Membership)>,
     peers: BTreeMap<NodeId, Boot>,
@@ -57,7 +57,7 @@ fn server() -> Server {
     let initial_members = membership(&[1, 2, 3]);
     Server {
         own: party(2),
-        standing: MembershipState::Member,
+        membership_state: MembershipState::Member,
         membership: Some(initial_members.clone()),
         committed: Some((Index(0), initial_members)),
         peers: BTreeMap::new(),
@@ -69,7 +69,7 @@ fn server() -> Server {
 fn new_server() -> Server {
     Server {
         own: new_party(2),
-        standing: MembershipState::New,
+        membership_state: MembershipState::New,
         membership: None,
         committed: None,
         peers: BTreeMap::new(),
@@ -87,7 +87,7 @@ impl Server {
     fn knowledge(&self) -> HandshakeState<'_> {
         HandshakeState {
             own: &self.own,
-            standing: self.standing,
+            membership_state: self.membership_state,
             membership: self.membership.as_ref(),
             committed: self.committed.as_ref().map(|(at, membership)| (*at, membership)),
             peers: &self.peers,
@@ -118,7 +118,7 @@ fn a_member_is_accepted() {
     let expected = Welcome {
         protocol: FORMAT_NEWEST,
         from: party(2),
-        standing: MembershipState::Member,
+        membership_state: MembershipState::Member,
         frame_bytes_max: 1 << 24,
         has_start: None,
     };
@@ -132,11 +132,11 @@ fn the_newest_common_protocol_version_is_used() {
     assert_eq!(range(1, 3).newest_common(range(3, 3)), Some(3));
     assert_eq!(range(1, 3).newest_common(range(4, 5)), None);
     let theirs = range(FORMAT_NEWEST + 1, FORMAT_NEWEST + 2);
-    let stranger = Hello { protocol: theirs, ..hello(Role::Peer, party(1)) };
+    let unknown_peer = Hello { protocol: theirs, ..hello(Role::Peer, party(1)) };
     let ours = Protocols::OURS;
-    assert_eq!(server().judge(&stranger), Err(HelloReason::Unsupported { ours, theirs }));
+    assert_eq!(server().judge(&unknown_peer), Err(HelloReason::Unsupported { ours, theirs }));
     assert_eq!(
-        server().text(&stranger),
+        server().text(&unknown_peer),
         ":9992 (n2) refuses :9991 (n1): it speaks protocol 7 to 8, and :9992 (n2) speaks 1 to 6"
     );
 }
@@ -188,9 +188,9 @@ fn a_connection_to_itself_differs_from_one_to_a_copy() {
     let copy = PeerIdentity { nonce: 99, ..party(2) };
     let duplicate = HelloReason::DuplicateIdentity { epoch: 3, nonce: 12 };
     assert_eq!(server().judge(&hello(Role::Peer, copy)), Err(duplicate));
-    let twin = PeerIdentity { incarnation: 7, ..party(2) };
+    let reference_model = PeerIdentity { incarnation: 7, ..party(2) };
     let mismatch = HelloReason::IncarnationMismatch { known: 102 };
-    assert_eq!(server().judge(&hello(Role::Peer, twin)), Err(mismatch));
+    assert_eq!(server().judge(&hello(Role::Peer, reference_model)), Err(mismatch));
 }
 
 #[test]
@@ -210,7 +210,7 @@ fn a_member_accepts_late_initial_members() {
 #[test]
 fn a_removed_server_accepts_only_clients_and_admissions() {
     let at = Index(7);
-    let server = Server { standing: MembershipState::Removed { at }, ..server() };
+    let server = Server { membership_state: MembershipState::Removed { at }, ..server() };
     let refused = Err(HelloReason::AcceptorRemoved { at });
     assert_eq!(server.judge(&hello(Role::Peer, party(1))), refused);
     assert_eq!(server.judge(&hello(Role::InitialMember, new_party(1))), refused);
@@ -361,7 +361,7 @@ fn the_dialling_server_checks_the_welcome() {
         let welcome = Welcome {
             protocol: 1,
             from,
-            standing: MembershipState::Member,
+            membership_state: MembershipState::Member,
             frame_bytes_max: 1,
             has_start: None,
         };
@@ -374,7 +374,7 @@ fn the_dialling_server_checks_the_welcome() {
     let welcome = Welcome {
         protocol: 9,
         from: party(1),
-        standing: MembershipState::Member,
+        membership_state: MembershipState::Member,
         frame_bytes_max: 1,
         has_start: None,
     };

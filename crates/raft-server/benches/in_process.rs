@@ -144,8 +144,8 @@ impl Cluster {
             let to = &mut self.replicas[to.0 as usize - 1];
             to.receive_message(NOW, id, message, chunk, u64::MAX);
         }
-        if let Some((ticket, _)) = write.take() {
-            self.replicas[at].persisted(NOW, ticket);
+        if let Some((write_id, _)) = write.take() {
+            self.replicas[at].persisted(NOW, write_id);
         }
         if let Some(frozen) = frozen.take() {
             let info = SnapshotInfo { id: frozen.at(), file_bytes: 0, bytes: 0, checksum: 0 };

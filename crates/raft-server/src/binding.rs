@@ -52,7 +52,7 @@ pub enum Output {
 pub struct ConnectionBindings {
     peers: BTreeMap<NodeId, Peer>,
     /// Milliseconds in which an old connection must answer a ping: T/2.
-    patience: u64,
+    time_limit: u64,
     /// Milliseconds without a hello after which one of two processes with the same identity has
     /// ended. A refused dialler tries again every second.
     silence: u64,
@@ -85,7 +85,7 @@ impl ConnectionBindings {
     pub fn new(table: BTreeMap<NodeId, Boot>, election_timeout: u64) -> Self {
         let peers = table.into_iter().map(|(id, boot)| (id, Peer::new(boot))).collect();
         let silence = 3 * election_timeout.max(1000);
-        Self { peers, patience: election_timeout / 2, silence, pings: 0 }
+        Self { peers, time_limit: election_timeout / 2, silence, pings: 0 }
     }
 
     /// Returns the last start of each peer.
@@ -109,7 +109,7 @@ impl ConnectionBindings {
         boot: Boot,
         out: &mut Vec<Output>,
     ) {
-        let (patience, silence) = (self.patience, self.silence);
+        let (time_limit, silence) = (self.time_limit, self.silence);
         let Some(peer) = self.peers.get_mut(&id) else {
             let mut peer = Peer::new(boot);
             peer.live.insert(connection, direction);
@@ -124,7 +124,7 @@ impl ConnectionBindings {
         match peer.boot.compare_start(&boot) {
             Ok(true) | Err(HelloReason::DuplicateIdentity { .. }) if !peer.live.is_empty() => {
                 self.pings += 1;
-                peer.ask(boot, (connection, direction), self.pings, now + patience, out);
+                peer.ask(boot, (connection, direction), self.pings, now + time_limit, out);
             }
             Err(reason) => {
                 out.push(Output::Refuse(connection, peer.replace_duplicate_reason(reason)))

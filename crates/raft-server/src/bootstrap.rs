@@ -216,7 +216,7 @@ impl Bootstrap {
             self.report_obstacle(Obstacle::AddressClash { address: peer.address }, out);
             return;
         }
-        let news = match self.list.get_mut(&peer.address) {
+        let wait = match self.list.get_mut(&peer.address) {
             Some(met) if *met != Some(peer.incarnation) && self.formed.is_none() => {
                 *met = Some(peer.incarnation);
                 true
@@ -227,7 +227,7 @@ impl Bootstrap {
             connection,
             BootstrapConnection { initial_member: peer, seen: 0, agrees: false },
         );
-        if news {
+        if wait {
             self.revision += 1;
             self.links.values_mut().for_each(|link| link.agrees = false);
             self.send_report_to_all(out);
@@ -254,7 +254,7 @@ impl Bootstrap {
         let peer = link.initial_member.address.clone();
         match view {
             View::Gathering { revision, seen, initial_members } => {
-                let is_news = link.seen != revision;
+                let is_new = link.seen != revision;
                 link.seen = revision;
                 link.agrees = initial_members == self.list && seen == self.revision;
                 if !initial_members.keys().eq(self.list.keys()) {
@@ -262,7 +262,7 @@ impl Bootstrap {
                     let theirs = initial_members.into_keys().collect();
                     self.report_obstacle(Obstacle::DifferentLists { peer, ours, theirs }, out);
                 }
-                if is_news {
+                if is_new {
                     self.send_report(connection, out);
                 }
                 self.form_if_agreed(out);

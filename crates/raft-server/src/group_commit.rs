@@ -3,7 +3,7 @@
 //! This type has no thread, no clock and no disk. The log's thread of a server calls it, and so
 //! does the simulator: both take a [`Task`], execute it, and report the result.
 
-use raft_core::{LogId, Ticket, Time};
+use raft_core::{LogId, Time, WriteId};
 use raft_log::{Write, WriteError};
 
 use crate::replica::Compaction;
@@ -19,11 +19,11 @@ const NO_SPACE_RETRY: u64 = 500;
 #[derive(Debug, Default)]
 pub struct GroupCommit {
     queued: Vec<Write>,
-    /// Newest ticket in the queue.
-    queued_ticket: Ticket,
+    /// Newest write id in the queue.
+    queued_write_id: WriteId,
     compaction: Option<Compaction>,
-    /// Newest ticket of the commit in progress.
-    writing: Ticket,
+    /// Newest write id of the commit in progress.
+    writing: WriteId,
     /// Time at which a commit that found no room is tried again.
     retry_at: Option<Time>,
     /// Time at which the last commit is attested; `None` if that is done.
@@ -52,8 +52,8 @@ pub enum Task {
 /// Results of finished log writes and compactions, for the replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CommitReport {
-    /// Newest ticket that is durable, with all before it.
-    pub durable: Option<Ticket>,
+    /// Newest write id that is durable, with all before it.
+    pub durable: Option<WriteId>,
     /// Last entry before the start of the log, after a compaction.
     pub start: Option<LogId>,
     /// Reason why writes wait for room. Reported once for each commit that waits.
@@ -64,11 +64,11 @@ pub struct CommitReport {
 }
 
 impl GroupCommit {
-    /// Queues a log write for the next group commit. Without a ticket, nothing waits for it to be
+    /// Queues a log write for the next group commit. Without a write id, nothing waits for it to be
     /// durable.
-    pub fn submit(&mut self, ticket: Option<Ticket>, write: Write) {
+    pub fn submit(&mut self, write_id: Option<WriteId>, write: Write) {
         self.queued.push(write);
-        self.queued_ticket = ticket.unwrap_or(self.queued_ticket);
+        self.queued_write_id = write_id.unwrap_or(self.queued_write_id);
         // Retry at once: a new segment may exist by now, and a vote must not be delayed.
         self.retry_at = self.retry_at.map(|_| Time(0));
     }
@@ -100,7 +100,7 @@ impl GroupCommit {
         }
         if batch.is_empty() && !self.queued.is_empty() {
             std::mem::swap(batch, &mut self.queued);
-            self.writing = self.queued_ticket;
+            self.writing = self.queued_write_id;
         }
         if !batch.is_empty() {
             return Task::Write;

@@ -20,8 +20,8 @@ pub mod users;
 
 pub use bytes::Bytes;
 pub use raft_core::{Index, LogId};
+pub use raft_protocol::stats::Usage;
 pub use raft_protocol::users::{Access, Permission, Permissions, Scope, end_of_prefix};
-pub use raft_protocol::vitals::Fill;
 
 pub use state_machine::{
     Codec, DynStateMachine, Entry, Hosted, NotAdmitted, Output, Part, Render, Show, Snapshot,

@@ -17,8 +17,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_core::{Index, LogId};
+use raft_protocol::stats::Usage;
 use raft_protocol::users::{Access, Permissions, Scope};
-use raft_protocol::vitals::Fill;
 
 pub use codec::Codec;
 #[cfg(feature = "serde")]
@@ -149,9 +149,9 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Returns `true` if the answer to `query` may have changed after the version `since`, which is
-    /// older than the current one. A read that waits for news is answered then, or at the end of its
+    /// older than the current one. A read that waits for changes is answered then, or at the end of its
     /// time limit. Must be fast, and return `true` when in doubt.
-    fn has_news(&self, query: &Bytes, since: u64) -> bool {
+    fn has_changes(&self, query: &Bytes, since: u64) -> bool {
         let _ = (query, since);
         true
     }
@@ -184,7 +184,7 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Returns the usage of each part of the state that has a limit, for display.
-    fn fills(&self) -> Vec<Fill> {
+    fn usage(&self) -> Vec<Usage> {
         Vec::new()
     }
 

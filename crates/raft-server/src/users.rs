@@ -7,12 +7,13 @@ use bytes::Bytes;
 use raft_core::Index;
 use raft_protocol::Reason;
 use raft_protocol::users::{
-    Act, AdminCommand, NAME_BYTES_MAX, Permission, Permissions, ROOT_ROLE, User, UserId, UsersView,
+    AdminCommand, AuditRecord, NAME_BYTES_MAX, Permission, Permissions, ROOT_ROLE, User, UserId,
+    UsersView,
 };
 
-/// Number of acts of administrators that are kept. Like all limits here, it must be equal on all
+/// Number of audit records that are kept. Like all limits here, it must be equal on all
 /// members.
-const ACTS_MAX: usize = 10_000;
+const AUDIT_RECORDS_MAX: usize = 10_000;
 
 /// Maximum number of users, and of roles.
 const USERS_MAX: usize = 10_000;
@@ -23,7 +24,7 @@ const PERMISSIONS_MAX: usize = 1000;
 /// Maximum number of invited servers.
 const INVITATIONS_MAX: usize = 16;
 
-/// The users and roles of a cluster, and the last acts of its administrators.
+/// The users and roles of a cluster, and the last audit records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Users {
     view: UsersView,
@@ -59,26 +60,26 @@ impl Users {
         users
     }
 
-    /// Returns the users, the roles, and the last `acts` acts, for clients: without hashes and keys.
+    /// Returns the users, the roles, and the last `audit_records` audit records, for clients: without hashes and keys.
     #[must_use]
-    pub fn view(&self, acts: usize) -> UsersView {
-        let UsersView { users, roles, acts: all, token_key: _, invitations } = &self.view;
-        let acts = all[all.len().saturating_sub(acts)..].to_vec();
+    pub fn view(&self, audit_records: usize) -> UsersView {
+        let UsersView { users, roles, audit_records: all, token_key: _, invitations } = &self.view;
+        let audit_records = all[all.len().saturating_sub(audit_records)..].to_vec();
         let mut users = users.clone();
         users.values_mut().for_each(|user| user.password_hash.clear());
         UsersView {
             users,
             roles: roles.clone(),
-            acts,
+            audit_records,
             token_key: None,
             invitations: invitations.clone(),
         }
     }
 
-    /// Returns the acts of administrators after the entry with this index.
-    pub fn acts_after(&self, index: Index) -> impl Iterator<Item = &Act> {
-        let first = self.view.acts.partition_point(|act| act.at <= index);
-        self.view.acts[first..].iter()
+    /// Returns the audit records after the entry with this index.
+    pub fn audit_records_after(&self, index: Index) -> impl Iterator<Item = &AuditRecord> {
+        let first = self.view.audit_records.partition_point(|record| record.at <= index);
+        self.view.audit_records[first..].iter()
     }
 
     /// Returns everything, with hashes and keys, for a snapshot and for logins at this server.
@@ -90,8 +91,8 @@ impl Users {
     /// Returns the index of the last entry that changed users or roles.
     #[must_use]
     pub fn last_change(&self) -> Index {
-        let is_change = |act: &&Act| !matches!(act.command, AdminCommand::Note(_));
-        self.view.acts.iter().rev().find(is_change).map_or(Index(0), |act| act.at)
+        let is_change = |record: &&AuditRecord| !matches!(record.command, AdminCommand::Note(_));
+        self.view.audit_records.iter().rev().find(is_change).map_or(Index(0), |record| record.at)
     }
 
     /// Checks that a user may do everything, or has the permissions that `permits` needs.
@@ -138,8 +139,8 @@ impl Users {
     /// a key that this member does not know, so the next login does that.
     pub(crate) fn revoke_tokens(&mut self, at: Index) {
         if self.view.token_key.is_some() {
-            // A configuration has no date. The last act is usually the request to change it.
-            let date_ms = self.view.acts.last().map_or(0, |act| act.date_ms);
+            // A configuration has no date. The last audit record is usually the request to change it.
+            let date_ms = self.view.audit_records.last().map_or(0, |record| record.date_ms);
             let _never_refused =
                 self.apply_one(at, date_ms, UserId::ROOT, AdminCommand::RevokeTokens);
         }
@@ -207,7 +208,7 @@ impl Users {
             AdminCommand::SetPassword { name, hash } => {
                 let user = self.view.users.get_mut(name);
                 let user = user.ok_or_else(|| format!("there is no user {name}"))?;
-                // The list of acts does not contain it.
+                // The list of audit records does not contain it.
                 user.password_hash = mem::take(hash);
             }
             AdminCommand::RequireLogins { token_key } => {
@@ -221,9 +222,9 @@ impl Users {
             AdminCommand::EndInvitation(address) => _ = self.view.invitations.remove(address),
             AdminCommand::IfUnchanged { .. } => return Err("a condition inside another".into()),
         }
-        let acts = &mut self.view.acts;
-        acts.push(Act { at, date_ms, user: name, command });
-        acts.drain(..acts.len().saturating_sub(ACTS_MAX));
+        let audit_records = &mut self.view.audit_records;
+        audit_records.push(AuditRecord { at, date_ms, user: name, command });
+        audit_records.drain(..audit_records.len().saturating_sub(AUDIT_RECORDS_MAX));
         Ok(())
     }
 
@@ -362,8 +363,8 @@ mod tests {
         assert_eq!(now.rights(alice), Rights::Unknown);
         let (_, now) = apply(10, set_user("alice", &[]));
         assert_eq!(now.rights(alice), Rights::Unknown, "her old login stays invalid");
-        assert_eq!(now.view(2).acts.len(), 2);
-        assert_eq!(now.view(100).acts.len(), 8, "refused commands are not recorded");
+        assert_eq!(now.view(2).audit_records.len(), 2);
+        assert_eq!(now.view(100).audit_records.len(), 8, "refused commands are not recorded");
     }
 
     #[test]
@@ -386,7 +387,7 @@ mod tests {
 
         let whole = now.whole_view();
         assert_eq!((&*whole.users["alice"].password_hash, &whole.token_key), ("$hash", &key));
-        let shown = format!("{:?} {:?}", now.view(9), whole.acts);
+        let shown = format!("{:?} {:?}", now.view(9), whole.audit_records);
         assert!(!shown.contains("$hash") && !shown.contains("key\""), "{shown}");
 
         let (_, now) = apply(7, AdminCommand::RequireLogins { token_key: None });
@@ -402,7 +403,7 @@ mod tests {
         assert_eq!(users, Users::default(), "no logins are required");
         let require = AdminCommand::RequireLogins { token_key: Some("first".into()) };
         users.apply(Index(2), 0, UserId::ANONYMOUS, require).unwrap();
-        assert_eq!(users.view.acts[0].user, "(no login)");
+        assert_eq!(users.view.audit_records[0].user, "(no login)");
         users.revoke_tokens(Index(3));
         users.revoke_tokens(Index(4));
         assert_eq!(users.rights(UserId::ANONYMOUS), Rights::Unknown);
@@ -445,7 +446,7 @@ mod tests {
     /// version.
     #[test]
     fn limits_that_are_equal_on_all_members() {
-        assert_eq!((ACTS_MAX, USERS_MAX, PERMISSIONS_MAX), (10_000, 10_000, 1000));
+        assert_eq!((AUDIT_RECORDS_MAX, USERS_MAX, PERMISSIONS_MAX), (10_000, 10_000, 1000));
         assert_eq!(NAME_BYTES_MAX, 256);
     }
 }

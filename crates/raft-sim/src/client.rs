@@ -160,9 +160,9 @@ impl VirtualClient {
             return;
         }
         watching.asked = Some(OpId(self.last_op + 1));
-        let news = Some(WaitCondition { after: watching.watch.version(), within });
+        let wait = Some(WaitCondition { after: watching.watch.version(), within });
         let query = watching.watch.query();
-        self.submit(world, Op::Read { query, consistency: Consistency::Local, news });
+        self.submit(world, Op::Read { query, consistency: Consistency::Local, wait });
     }
 
     /// Handles the answer to a request for changes of the watched keys.

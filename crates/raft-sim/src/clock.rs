@@ -91,7 +91,7 @@ pub enum ScheduledEvent {
     },
     /// A dial reaches the machine at an address.
     Knock {
-        /// Server, client or stranger that dials.
+        /// Server, client or unknown peer that dials.
         from: Participant,
         /// Address that was dialled.
         address: String,

@@ -33,7 +33,7 @@ pub struct Cluster {
     pub(crate) watchers: Watchers,
     /// Hosts that stay down, unless the others have no majority without them.
     pub dead: BTreeSet<usize>,
-    /// Connections of strangers that may be accepted, because only their claims are false.
+    /// Connections of unknown peers that may be accepted, because only their claims are false.
     pub(crate) claims: BTreeSet<WireId>,
     /// Hosts that never come back. Another machine has their address.
     pub(crate) lost: BTreeSet<usize>,
@@ -142,7 +142,7 @@ impl Cluster {
                         self.world.record_event_time(next, 200 + client as u64);
                         self.clients[client].wake(&mut self.world);
                     }
-                    Participant::Stranger(_) => {}
+                    Participant::UnknownPeer(_) => {}
                 }
             }
             self.watchers.take_turn(&mut self.world, &self.hosts);
@@ -159,7 +159,7 @@ impl Cluster {
                 Participant::Client(client) => {
                     self.clients.get(client).and_then(VirtualClient::next_wake)
                 }
-                Participant::Stranger(_) => None,
+                Participant::UnknownPeer(_) => None,
             };
             let known = self.wakes.iter().position(|(_, of)| *of == place);
             match (wake, known) {
@@ -262,7 +262,7 @@ impl Cluster {
                 self.world.set_current_actor(to);
                 self.clients[client].dialled(&mut self.world, dial, result);
             }
-            Participant::Stranger(_) => {}
+            Participant::UnknownPeer(_) => {}
         }
     }
 
@@ -332,7 +332,7 @@ impl Cluster {
                 self.world.set_current_actor(Participant::Client(client));
                 self.clients[client].bytes(&mut self.world, wire, &bytes);
             }
-            Some(Participant::Stranger(_)) => self.check_answer_to_stranger(wire, &bytes),
+            Some(Participant::UnknownPeer(_)) => self.check_answer_to_unknown_peer(wire, &bytes),
             None => {}
         }
     }
@@ -354,7 +354,7 @@ impl Cluster {
                 self.world.set_current_actor(place);
                 self.clients[client].ended(&mut self.world, wire);
             }
-            Participant::Stranger(_) => self.world.close(wire, WireEnd::Dialler),
+            Participant::UnknownPeer(_) => self.world.close(wire, WireEnd::Dialler),
         }
     }
 

@@ -105,7 +105,7 @@ impl<'a> Diagram<'a> {
                 None => place.to_string(),
             },
             Participant::Client(client) => format!("client {client}"),
-            Participant::Stranger(_) => place.to_string(),
+            Participant::UnknownPeer(_) => place.to_string(),
         };
         let columns = places.into_iter().map(|place| (place, title(place))).collect();
         Self { rows, columns, left_out }
@@ -213,7 +213,7 @@ fn mermaid_name(place: Participant) -> String {
     match place {
         Participant::Host(host) => format!("server{host}"),
         Participant::Client(client) => format!("client{client}"),
-        Participant::Stranger(number) => format!("stranger{number}"),
+        Participant::UnknownPeer(number) => format!("unknown{number}"),
     }
 }
 

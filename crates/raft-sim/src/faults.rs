@@ -100,7 +100,7 @@ pub enum FaultKind {
     /// A client ends, and another one takes its place.
     ClientEnds,
     /// A server that does not belong to the cluster dials a member.
-    Stranger,
+    UnknownPeer,
     /// A server that is being added dies for good.
     NewcomerDies,
     /// A member that is being removed becomes the leader.
@@ -205,7 +205,7 @@ impl FaultKind {
             Self::Snap => "connection breaks",
             Self::Stall => "socket full",
             Self::ClientEnds => "client ends",
-            Self::Stranger => "stranger",
+            Self::UnknownPeer => "unknown_peer",
             Self::NewcomerDies => "newcomer dies",
             Self::LeaverLeads => "leaver leads",
             Self::Overlap => "snapshot overlaps",

@@ -292,8 +292,8 @@ impl StateMachine for ObservedStore {
         StateMachine::version(&self.state.borrow().store, applied)
     }
 
-    fn has_news(&self, query: &Bytes, since: u64) -> bool {
-        self.state.borrow().store.has_news(query, since)
+    fn has_changes(&self, query: &Bytes, since: u64) -> bool {
+        self.state.borrow().store.has_changes(query, since)
     }
 
     fn admits(&self, command: &Bytes, ahead: u64) -> Result<(), NotAdmitted> {

@@ -124,8 +124,8 @@ impl Cluster {
 
     /// Runs the cluster until its members agree, and reports a violation if this takes too long.
     /// Returns the time limit.
-    pub(crate) fn wait_for_agreement(&mut self, patience: u64) -> Time {
-        let mut give_up = self.world.time() + patience;
+    pub(crate) fn wait_for_agreement(&mut self, time_limit: u64) -> Time {
+        let mut give_up = self.world.time() + time_limit;
         while let Err(why) =
             self.find_agreeing_members().and_then(|_| self.check_no_pending_change())
         {
@@ -135,7 +135,7 @@ impl Cluster {
                 } else {
                     // A membership change that was in progress has changed the majority.
                     self.restart_stopped_minority();
-                    give_up = self.world.time() + patience;
+                    give_up = self.world.time() + time_limit;
                 }
             }
             if self.world.checkers.violation().is_some() {
@@ -233,7 +233,7 @@ impl Cluster {
         self.submit(client, Op::Write(message(text.as_bytes())));
         let query = Query::Range(Range::of(Keys::One(KEYS[host % KEYS.len()].into()))).encode();
         let consistency = Consistency::Linearizable;
-        self.submit(client, Op::Read { query, consistency, news: None });
+        self.submit(client, Op::Read { query, consistency, wait: None });
     }
 
     /// Waits until all operations of a client have succeeded. Before `grace`, every failed one is
@@ -368,8 +368,9 @@ impl Cluster {
         {
             self.world.checkers.probe("lease ends in an idle cluster");
             // The clock of the leader may be slow.
-            let patience = left * 1000 / (1000 - self.world.settings.skew) + self.world.settings.t;
-            let (give_up, term) = (self.world.time() + patience, self.newest_term());
+            let time_limit =
+                left * 1000 / (1000 - self.world.settings.skew) + self.world.settings.t;
+            let (give_up, term) = (self.world.time() + time_limit, self.newest_term());
             while self.world.checkers.has_lease(id)
                 && self.world.time() < give_up
                 && self.world.checkers.violation().is_none()
@@ -378,7 +379,8 @@ impl Cluster {
             }
             self.wait_for_agreement(self.recovery_time_max());
             if self.world.checkers.has_lease(id) && self.newest_term() == term {
-                let what = format!("lease {id} had {left} ms left, and exists {patience} ms later");
+                let what =
+                    format!("lease {id} had {left} ms left, and exists {time_limit} ms later");
                 self.world.checkers.fail("lease ends", what);
             }
         }
@@ -467,8 +469,8 @@ impl Cluster {
         }
         self.run_until(self.world.time() + 20);
         // The configuration receives the new addresses one after another.
-        let patience = if all_move { self.change_time_max() } else { self.recovery_time_max() };
-        let until = self.wait_for_agreement(patience);
+        let time_limit = if all_move { self.change_time_max() } else { self.recovery_time_max() };
+        let until = self.wait_for_agreement(time_limit);
         self.write_through_all_members(until);
         self.finish_and_compare_members();
     }

@@ -143,8 +143,8 @@ fn run_cluster(cluster: &mut Cluster) -> u64 {
     // much without them, and end sooner.
     cluster.resting |= cluster.world.plan.short;
     let healed = cluster.world.time();
-    let patience = cluster.recovery_timeout();
-    let until = cluster.wait_for_agreement(patience);
+    let time_limit = cluster.recovery_timeout();
+    let until = cluster.wait_for_agreement(time_limit);
     cluster.write_through_all_members(until);
     let healed_after = cluster.world.time() - healed;
     cluster.finish_and_compare_members();

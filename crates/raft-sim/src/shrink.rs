@@ -158,11 +158,11 @@ mod tests {
         }))
     }
 
-    fn shrunk(guilty: &[u32], patience: u64) -> Shrunk {
+    fn shrunk(guilty: &[u32], time_limit: u64) -> Shrunk {
         let plan = Plan { short: true, ..Plan::of_seed(1) };
         let failure = run(&plan, guilty).expect_err("the run fails");
         let mut run = |plan: &Plan| run(plan, guilty);
-        shrink(&plan, *failure, &mut run, &mut |best| best.runs < patience)
+        shrink(&plan, *failure, &mut run, &mut |best| best.runs < time_limit)
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use raft_core::{Index, NodeId, Output, RoleKind, Term, Ticket, Time};
+use raft_core::{Index, NodeId, Output, RoleKind, Term, Time, WriteId};
 use raft_log::Write;
 use raft_server::replica::{OutgoingMessage, Ready};
 
@@ -127,7 +127,7 @@ impl fmt::Display for Participant {
         match self {
             Self::Host(host) => f.pad(&crate::host::address(*host)),
             Self::Client(client) => f.pad(&format!("c{client}")),
-            Self::Stranger(number) => f.pad(&format!("stranger {number}")),
+            Self::UnknownPeer(number) => f.pad(&format!("unknown peer {number}")),
         }
     }
 }
@@ -202,9 +202,9 @@ pub fn describe_ready(ready: &Ready) -> Vec<String> {
     let send = |sent: &OutgoingMessage| {
         Output::Send { to: sent.to, message: sent.message.clone() }.to_string()
     };
-    let write = |(ticket, write): &(Ticket, Write)| {
+    let write = |(write_id, write): &(WriteId, Write)| {
         format!(
-            "write {ticket}: {:?}, cut from {:?}, {} entries from {}",
+            "write {write_id}: {:?}, cut from {:?}, {} entries from {}",
             write.hard_state, write.truncate_from, write.count, write.first
         )
     };

@@ -96,9 +96,9 @@ impl Cluster {
         if what < 5 {
             let query = Query::Range(Range::of(Keys::One(key))).encode();
             let consistency = pick(random, [Linearizable, Linearizable, Linearizable, Local]);
-            let news =
+            let wait =
                 Some(WaitCondition { after: random.below(9), within: random.below(2 * t) as u32 });
-            return Op::Read { query, consistency, news: news.filter(|_| what == 0) };
+            return Op::Read { query, consistency, wait: wait.filter(|_| what == 0) };
         }
         self.messages += 1;
         let (old, new) = (self.values[place], self.messages);
@@ -137,7 +137,7 @@ impl Cluster {
             only: pick(random, [Only::All, Only::All, Only::Keys, Only::Count]),
         };
         let consistency = pick(random, [Linearizable, Linearizable, Local]);
-        Op::Read { query: Query::Range(range).encode(), consistency, news: None }
+        Op::Read { query: Query::Range(range).encode(), consistency, wait: None }
     }
 
     fn watch_keys(&mut self, index: usize) {
@@ -161,7 +161,7 @@ impl Cluster {
             let query = Query::Count.encode();
             for _ in 0..GREEDY_READS {
                 let query = query.clone();
-                self.submit(index, Op::Read { query, consistency: Linearizable, news: None });
+                self.submit(index, Op::Read { query, consistency: Linearizable, wait: None });
             }
         }
     }

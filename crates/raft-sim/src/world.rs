@@ -49,7 +49,7 @@ pub struct World {
     pub(crate) store_limits: StoreLimits,
     /// Number of older revisions that every member keeps.
     history: u64,
-    /// Server, client or stranger that acts at the moment.
+    /// Server, client or unknown peer that acts at the moment.
     actor: Option<Participant>,
     /// Places whose next wake time may have changed.
     touched: Vec<Participant>,
@@ -158,7 +158,7 @@ impl World {
         let (purpose, place) = match actor {
             Participant::Host(host) => ("host", host),
             Participant::Client(client) => ("client", client),
-            Participant::Stranger(number) => ("stranger", number as usize),
+            Participant::UnknownPeer(number) => ("unknown_peer", number as usize),
         };
         let own = self.random_streams.get(&Some(actor)).cloned();
         let own = own.unwrap_or_else(|| random_stream(self.plan.seed, purpose, place as u64));

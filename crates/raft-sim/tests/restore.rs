@@ -134,9 +134,9 @@ impl Process {
     /// The log is never compacted, so no member needs the snapshot of another.
     fn use_disk(&mut self, now: Time, ready: &mut Ready) {
         assert!(ready.halt.is_none() && ready.alarms.is_empty(), "{ready:?}");
-        if let Some((ticket, write)) = ready.write.take() {
+        if let Some((write_id, write)) = ready.write.take() {
             self.log.writer.write(&[write]).expect("written");
-            self.replica.persisted(now, ticket);
+            self.replica.persisted(now, write_id);
         }
         for read in &ready.log_reads {
             let range = self.log.reader.read(read.first, read.last, read.bytes_max);
@@ -253,9 +253,9 @@ impl Cluster {
     fn next_request(&mut self) -> Option<Request> {
         let query = Query::Range(Range::of(Keys::prefix(""))).encode();
         Some(match (self.random.below(40), self.session) {
-            (0..4, _) => Request::Read { query, consistency: Consistency::Local, news: None },
+            (0..4, _) => Request::Read { query, consistency: Consistency::Local, wait: None },
             (4..8, _) => {
-                Request::Read { query, consistency: Consistency::Linearizable, news: None }
+                Request::Read { query, consistency: Consistency::Linearizable, wait: None }
             }
             (8..12, None) => Request::Register { one_shot: false },
             (8..12, Some(session)) => {

@@ -52,7 +52,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use raft_server::{
-    Entry, Fill, Index, NotAdmitted, Output, Permissions, Show, Snapshot, StateMachine,
+    Entry, Index, NotAdmitted, Output, Permissions, Show, Snapshot, StateMachine, Usage,
 };
 
 use answer::encode_txn;
@@ -367,7 +367,7 @@ impl StateMachine for Store {
 
     /// Returns `true` if the answer to the query may have changed. A query for the events of some
     /// keys is not woken by changes of other keys, nor by messages.
-    fn has_news(&self, query: &Bytes, since: u64) -> bool {
+    fn has_changes(&self, query: &Bytes, since: u64) -> bool {
         let version = self.version(Index(0));
         if version <= since {
             return false;
@@ -437,9 +437,12 @@ impl StateMachine for Store {
         bytes.saturating_add(more) > bytes_max
     }
 
-    fn fills(&self) -> Vec<Fill> {
-        let fill =
-            |(what, bytes, bytes_max): StoreUsage| Fill { what: what.to_owned(), bytes, bytes_max };
+    fn usage(&self) -> Vec<Usage> {
+        let fill = |(what, bytes, bytes_max): StoreUsage| Usage {
+            what: what.to_owned(),
+            bytes,
+            bytes_max,
+        };
         [self.text_log_usage(), self.map_usage()]
             .into_iter()
             .chain(self.memory_usage())

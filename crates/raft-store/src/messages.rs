@@ -267,7 +267,7 @@ mod tests {
     }
 
     /// Renders messages in a simple way, for comparison.
-    fn twin(messages: &[Vec<u8>]) -> Vec<u8> {
+    fn reference_model(messages: &[Vec<u8>]) -> Vec<u8> {
         let shown = messages.iter().map(|message| {
             let shown = |byte: &u8| match byte {
                 b'\n' => b"\\n".to_vec(),
@@ -309,7 +309,10 @@ mod tests {
             assert_eq!(messages.count(), 200);
             views.push((messages.view(u64::MAX), naive.len()));
             for (view, length) in views {
-                assert!(text(&view) == twin(&naive[..length]), "seed {seed}, {length} messages");
+                assert!(
+                    text(&view) == reference_model(&naive[..length]),
+                    "seed {seed}, {length} messages"
+                );
             }
         }
     }

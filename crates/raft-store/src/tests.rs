@@ -58,7 +58,7 @@ fn the_limit_on_memory_is_kept() {
     assert_eq!(store.admits(&message(b"beer"), 0), Ok(()));
     let delete = Command::from(Txn::delete(Keys::One("beer".into()))).encode();
     assert_eq!(store.admits(&delete, 1000), Ok(()));
-    let names: Vec<String> = store.fills().into_iter().map(|fill| fill.what).collect();
+    let names: Vec<String> = store.usage().into_iter().map(|fill| fill.what).collect();
     assert_eq!(names, ["text log", "map", "memory"]);
 }
 

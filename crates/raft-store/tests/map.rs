@@ -12,7 +12,7 @@ use raft_store::{
 };
 
 use support::chance::Chance;
-use support::twin::{Outcome, Twin};
+use support::reference_model::{Outcome, ReferenceModel};
 use support::{Row, apply, row, rows, run};
 
 fn seeds(count: u64) -> std::ops::Range<u64> {
@@ -40,11 +40,11 @@ fn results(done: &Done) -> Vec<(u64, Vec<Row>)> {
     }]
 }
 
-fn compare_reads(store: &Store, twin: &Twin, chance: &mut Chance, how: &str) {
-    assert_eq!(store.revision(), twin.revision, "{how}");
-    for revision in (twin.oldest - 1..=twin.revision + 1).chain([0]) {
+fn compare_reads(store: &Store, reference_model: &ReferenceModel, chance: &mut Chance, how: &str) {
+    assert_eq!(store.revision(), reference_model.revision, "{how}");
+    for revision in (reference_model.oldest - 1..=reference_model.revision + 1).chain([0]) {
         let range = chance.range(revision);
-        let expected = twin.range(&range);
+        let expected = reference_model.range(&range);
         let found = match store.ask(&Query::Range(range.clone())) {
             Answer::Range { found, .. } => Ok(rows(&found)),
             Answer::Refused(refusal) => Err(refusal),
@@ -52,10 +52,10 @@ fn compare_reads(store: &Store, twin: &Twin, chance: &mut Chance, how: &str) {
         };
         assert_eq!(found, expected, "{range:?}\n{how}");
         let keys = chance.some_keys();
-        let expected = twin.events(&keys, revision);
+        let expected = reference_model.events(&keys, revision);
         let events = match store.ask(&Query::Events { keys: keys.clone(), after: revision }) {
             Answer::Events { events, through, .. } => {
-                assert_eq!(through, revision.max(twin.revision), "{how}");
+                assert_eq!(through, revision.max(reference_model.revision), "{how}");
                 assert!(events.is_sorted_by_key(Record::mod_revision), "{how}");
                 let mut events: Vec<Row> = events.iter().map(row).collect();
                 // Those of one revision are in the order of the operations.
@@ -69,7 +69,7 @@ fn compare_reads(store: &Store, twin: &Twin, chance: &mut Chance, how: &str) {
     }
 }
 
-fn agree_with_the_twin(
+fn agree_with_the_reference_model(
     seed: u64,
     keys: u64,
     limits: HistoryLimits,
@@ -79,13 +79,13 @@ fn agree_with_the_twin(
 ) {
     let mut chance = Chance::new(seed, keys);
     let mut store = Store::new(Limits::default(), limits);
-    let mut twin = Twin::new(limits);
+    let mut reference_model = ReferenceModel::new(limits);
     for step in 0..steps {
-        let txn = chance.txn(twin.revision);
-        let expected = twin.apply(&txn);
+        let txn = chance.txn(reference_model.revision);
+        let expected = reference_model.apply(&txn);
         assert_eq!(outcome(run(&mut store, txn.clone())), expected, "{txn}\n{how}");
         if step % every == 0 || step + 1 == steps {
-            compare_reads(&store, &twin, &mut chance, how);
+            compare_reads(&store, &reference_model, &mut chance, how);
         }
     }
 }
@@ -96,7 +96,7 @@ fn few_keys_and_a_short_history() {
         let revisions_max = [1, 5, 30][seed as usize % 3];
         let limits = HistoryLimits { revisions_max, ..HistoryLimits::DEFAULT };
         let how = again(seed, "few_keys_and_a_short_history");
-        agree_with_the_twin(seed, 20, limits, 150, 5, &how);
+        agree_with_the_reference_model(seed, 20, limits, 150, 5, &how);
     }
 }
 
@@ -106,7 +106,7 @@ fn a_history_of_few_bytes() {
         let bytes_max = [0, 300, 3000][seed as usize % 3];
         let limits = HistoryLimits { revisions_max: 25, bytes_max };
         let how = again(seed, "a_history_of_few_bytes");
-        agree_with_the_twin(seed, 12, limits, 120, 5, &how);
+        agree_with_the_reference_model(seed, 12, limits, 120, 5, &how);
     }
 }
 
@@ -117,15 +117,16 @@ fn full_transactions() {
         let limits = HistoryLimits { revisions_max, ..HistoryLimits::DEFAULT };
         let how = again(seed, "full_transactions");
         let mut chance = Chance::new(seed, 20);
-        let (mut store, mut twin) = (Store::new(Limits::default(), limits), Twin::new(limits));
+        let (mut store, mut reference_model) =
+            (Store::new(Limits::default(), limits), ReferenceModel::new(limits));
         for step in 0..150 {
-            let txn = chance.full_txn(twin.oldest, twin.revision);
-            let expected = twin.apply(&txn);
+            let txn = chance.full_txn(reference_model.oldest, reference_model.revision);
+            let expected = reference_model.apply(&txn);
             let answer = apply(&mut store, &Command::FullTxn(txn.clone()).encode());
             let answer = Answer::decode(&answer).expect("an answer");
             assert_eq!(outcome(answer), expected, "{txn}\n{how}");
             if step % 5 == 0 {
-                compare_reads(&store, &twin, &mut chance, &how);
+                compare_reads(&store, &reference_model, &mut chance, &how);
             }
         }
         let mut restored = Store::new(Limits::default(), limits);
@@ -145,18 +146,18 @@ fn a_history_of_several_chunks() {
         let how = again(seed, "a_history_of_several_chunks");
         let mut chance = Chance::new(seed, 40);
         let mut store = Store::new(Limits::default(), limits);
-        let mut twin = Twin::new(limits);
+        let mut reference_model = ReferenceModel::new(limits);
         let mut held = None;
         for step in 0..1500 {
             let txn = if chance.below(20) == 0 {
                 Txn::put(chance.key(), vec![b'v'; 40_000])
             } else {
-                chance.txn(twin.revision)
+                chance.txn(reference_model.revision)
             };
-            let expected = twin.apply(&txn);
+            let expected = reference_model.apply(&txn);
             assert_eq!(outcome(run(&mut store, txn)), expected, "{how}");
             if step % 300 == 299 {
-                compare_reads(&store, &twin, &mut chance, &how);
+                compare_reads(&store, &reference_model, &mut chance, &how);
                 held = Some(store.snapshot().expect("no error"));
             }
         }
@@ -171,7 +172,7 @@ fn a_tree_of_several_levels() {
         let how = again(seed, "a_tree_of_several_levels");
         let mut chance = Chance::new(seed, 12_000);
         let mut store = Store::new(Limits::default(), limits);
-        let mut twin = Twin::new(limits);
+        let mut reference_model = ReferenceModel::new(limits);
         // The map grows at both ends and in the middle, and then shrinks until it is empty.
         for step in 0..260 {
             let ops = |chance: &mut Chance| match step {
@@ -189,10 +190,10 @@ fn a_tree_of_several_levels() {
                 _ => false,
             });
             let txn = Txn { success, ..Txn::default() };
-            let expected = twin.apply(&txn);
+            let expected = reference_model.apply(&txn);
             assert_eq!(outcome(run(&mut store, txn)), expected, "{how}");
             if step % 60 == 0 || step > 257 {
-                compare_reads(&store, &twin, &mut chance, &how);
+                compare_reads(&store, &reference_model, &mut chance, &how);
             }
         }
     }
@@ -217,9 +218,9 @@ fn a_damaged_put_is_refused_or_applied_as_encoded() {
             Ok(Command::Message(text)) => panic!("one changed bit made a message: {text:?}"),
             Ok(Command::Txn(txn)) => {
                 let answer = Answer::decode(&response).expect("an answer");
-                let mut twin = Twin::new(HistoryLimits::DEFAULT);
-                assert_eq!(outcome(answer), twin.apply(&txn), "{txn}");
-                compare_reads(&store, &twin, &mut Chance::new(1, 1), &txn.to_string());
+                let mut reference_model = ReferenceModel::new(HistoryLimits::DEFAULT);
+                assert_eq!(outcome(answer), reference_model.apply(&txn), "{txn}");
+                compare_reads(&store, &reference_model, &mut Chance::new(1, 1), &txn.to_string());
             }
             Ok(other) => panic!("{other:?}"),
             Err(refusal) => {

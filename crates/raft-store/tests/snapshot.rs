@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::io::ErrorKind;
 
 use bytes::Bytes;
-use raft_server::{Fill, Index, NotAdmitted, Part, StateMachine};
+use raft_server::{Index, NotAdmitted, Part, StateMachine, Usage};
 use raft_store::{
     Answer, Command, HistoryLimits, Keys, Limits, Op, Query, Range, Store, Txn, message,
 };
@@ -254,8 +254,8 @@ fn commands_without_space_are_refused() {
     apply(&mut store, &put(63));
     assert!(full(&store, put(0)).contains("it has 100 bytes of at most 100"));
     assert_eq!(full(&store, Command::from(Txn::delete(Keys::prefix(""))).encode()), "");
-    let fill = |what: &str, bytes, bytes_max| Fill { what: what.into(), bytes, bytes_max };
-    assert_eq!(store.fills(), [fill("text log", 12, 20), fill("map", 100, 100)]);
+    let fill = |what: &str, bytes, bytes_max| Usage { what: what.into(), bytes, bytes_max };
+    assert_eq!(store.usage(), [fill("text log", 12, 20), fill("map", 100, 100)]);
     store.set_limits(Limits::default());
     assert_eq!(full(&store, put(1000)), "");
 }
@@ -290,7 +290,7 @@ fn a_put_takes_less_than_four_times_the_size_of_its_command() {
         else {
             panic!("a successful transaction")
         };
-        let [_, map] = &store.fills()[..] else { panic!("two limits") };
+        let [_, map] = &store.usage()[..] else { panic!("two limits") };
         assert_eq!(map.bytes, u64::from(ops) * 37);
         assert!(map.bytes <= 4 * command.len() as u64);
     }
@@ -307,7 +307,7 @@ fn invalid_commands_are_always_refused() {
 }
 
 #[test]
-fn only_changes_of_the_requested_keys_are_news() {
+fn only_changes_of_the_requested_keys_are_changes() {
     let mut store = store();
     let put = |store: &mut Store, key: &str| {
         let since = store.version(Index(0));
@@ -317,24 +317,29 @@ fn only_changes_of_the_requested_keys_are_news() {
     let asks =
         |prefix: &'static str, after| Query::Events { keys: Keys::prefix(prefix), after }.encode();
     let since = put(&mut store, "beer/1");
-    assert!(store.has_news(&asks("beer/", 1), since) && store.has_news(&asks("", 1), since));
-    assert!(!store.has_news(&asks("wine/", 1), since), "a change of another key");
-    assert!(!store.has_news(&asks("beer/", 2), since), "a known change");
+    assert!(store.has_changes(&asks("beer/", 1), since) && store.has_changes(&asks("", 1), since));
+    assert!(!store.has_changes(&asks("wine/", 1), since), "a change of another key");
+    assert!(!store.has_changes(&asks("beer/", 2), since), "a known change");
     assert!(
-        !store.has_news(&asks("beer/", 1), store.version(Index(0))),
+        !store.has_changes(&asks("beer/", 1), store.version(Index(0))),
         "there is no newer change"
     );
     let since = store.version(Index(0));
     apply(&mut store, &message(b"I like beer."));
-    assert!(!store.has_news(&asks("wine/", 2), since), "a message is not a change of a key");
-    assert!(store.has_news(&Query::Count.encode(), since) && store.has_news(&Bytes::new(), since));
+    assert!(!store.has_changes(&asks("wine/", 2), since), "a message is not a change of a key");
+    assert!(
+        store.has_changes(&Query::Count.encode(), since) && store.has_changes(&Bytes::new(), since)
+    );
     let since = put(&mut store, "wine/1");
     (0..5).for_each(|_| _ = put(&mut store, "water"));
-    assert!(store.has_news(&asks("wine/", 2), since), "other changes after it");
-    assert!(!store.has_news(&asks("wine/", 2), store.version(Index(0)) - 5));
+    assert!(store.has_changes(&asks("wine/", 2), since), "other changes after it");
+    assert!(!store.has_changes(&asks("wine/", 2), store.version(Index(0)) - 5));
     (0..40).for_each(|_| _ = put(&mut store, "water"));
     let since = store.version(Index(0)) - 1;
-    assert!(store.has_news(&asks("wine/", 2), since), "the history of these changes was removed");
+    assert!(
+        store.has_changes(&asks("wine/", 2), since),
+        "the history of these changes was removed"
+    );
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::fs;
 use std::time::Instant;
 
 use crate::support::{
-    Cluster, Ended, PATIENCE, append, messages_at_the_end, raft, remove, run, shell,
+    Cluster, Ended, TIMEOUT, append, messages_at_the_end, raft, remove, run, shell,
 };
 
 /// Stops a server, removes its data, and starts it again.
@@ -20,7 +20,7 @@ fn empty(cluster: &mut Cluster, at: usize) {
 /// Repeats a command until its output contains this text, because servers need a moment to notice
 /// changes.
 fn ask(cluster: &Cluster, verb: &str, endpoints: &str, wanted: &str) -> Ended {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let asked = run(&cluster.scene, raft([verb, "--endpoints", endpoints]));
         if asked.out.contains(wanted) || asked.err.contains(wanted) {
@@ -50,7 +50,7 @@ fn follow(cluster: &Cluster, command: &str) -> Ended {
 
 /// Waits until `raft status` reports no problem.
 fn wait_until_well(cluster: &Cluster) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let status = run(&cluster.scene, raft(["status", "--endpoints", &cluster.list]));
         if status.code == Some(0) {

@@ -5,7 +5,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use crate::support::{
-    Cluster, Load, PATIENCE, Process, Scene, Seen, Server, Tracer, address_list, agree, append,
+    Cluster, Load, Process, Scene, Seen, Server, TIMEOUT, Tracer, address_list, agree, append,
     are_installed, free_ports,
 };
 
@@ -149,7 +149,7 @@ fn first_starts(calls: &str) {
 
 /// Waits until a process has ended or the condition is true.
 fn ended_before(process: &Process, other: impl Fn() -> bool) -> Option<Seen> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !other() {
         if let Some(seen) = process.ends_within(Duration::from_millis(10)) {
             return Some(seen);

@@ -15,7 +15,7 @@ use crate::support::{
 };
 
 /// The reason with which the other members refuse both processes.
-const TWINS: &str = "another running process has the same identity";
+const SAME_IDENTITY: &str = "another running process has the same identity";
 
 /// Copies a folder like `cp -a`.
 fn copy(from: &Path, to: &Path) {
@@ -53,7 +53,7 @@ fn copied(cluster: &mut Cluster, original: usize, starts_anew: bool) -> Server {
 /// Waits until a server has reported that it refuses both processes.
 fn refuses_both(process: &Process, named: &str) {
     let lines = process.wait("that both are refused", |seen: &Seen| {
-        let lines = seen.err.iter().filter(|line| line.contains(TWINS));
+        let lines = seen.err.iter().filter(|line| line.contains(SAME_IDENTITY));
         let lines: BTreeSet<String> = lines.cloned().collect();
         (lines.len() >= 2).then_some(lines)
     });
@@ -69,30 +69,30 @@ fn two_processes_with_one_identity_are_both_refused() {
     let original = cluster.follower();
     let address = cluster.servers[original].address();
     let id = cluster.id_of(cluster.port(original)).expect("a member");
-    let mut twin = copied(&mut cluster, original, false);
+    let mut duplicate = copied(&mut cluster, original, false);
 
     // A start with the old arguments is refused, and prints the option for a member that moved.
-    let command = raft(["server", "--cluster", &cluster.list, "--listen", &twin.address()]);
+    let command = raft(["server", "--cluster", &cluster.list, "--listen", &duplicate.address()]);
     let mut command = command;
-    command.arg("--data-dir").arg(twin.dir());
+    command.arg("--data-dir").arg(duplicate.dir());
     run(&cluster.scene, command).exits(10).shows_nothing().says([
         &*format!("belongs to the member at {address}"),
-        &format!("this server is to listen at {}", twin.address()),
+        &format!("this server is to listen at {}", duplicate.address()),
         "if the member moved to the new address, start it with --moved",
     ]);
     // With `--moved` the copy runs, and so does the original.
-    twin.add_arguments(&["--moved"]);
-    twin.start(&cluster.scene).wait_err(&format!("member n{id} of cluster"));
+    duplicate.add_arguments(&["--moved"]);
+    duplicate.start(&cluster.scene).wait_err(&format!("member n{id} of cluster"));
     let others: Vec<usize> = (0..3).filter(|&at| at != original).collect();
     for &other in &others {
         refuses_both(cluster.servers[other].process(), &format!("refuses {address} (n{id})"));
     }
-    twin.process().wait_err(TWINS);
-    cluster.servers[original].process().wait_err(TWINS);
+    duplicate.process().wait_err(SAME_IDENTITY);
+    cluster.servers[original].process().wait_err(SAME_IDENTITY);
     // `raft why` reports the same.
     let args = ["why", "--timeout", "5s", "--endpoints", &cluster.list];
     let why = run(&cluster.scene, raft(args)).exits(3);
-    let named = format!("the other members refuse {address}: {TWINS}");
+    let named = format!("the other members refuse {address}: {SAME_IDENTITY}");
     assert!(why.out.lines().any(|line| line.starts_with(&named)), "{why:?}");
     // The other members are a majority.
     load.wait_for_more(20);
@@ -109,7 +109,7 @@ fn two_processes_with_one_identity_are_both_refused() {
     assert!([Some(4), Some(5)].contains(&lost.code), "{lost:?}");
 
     // When one process has ended, the other one is a member again.
-    twin.kill();
+    duplicate.kill();
     append(&cluster.scene, "welcome-back", cluster.port(original));
     cluster.start_all();
     append(&cluster.scene, "all-there", cluster.port(follower));
@@ -122,16 +122,16 @@ fn two_processes_with_equal_numbers_of_starts_are_both_refused() {
     let original = cluster.follower();
     let address = cluster.servers[original].address();
     let id = cluster.id_of(cluster.port(original)).expect("a member");
-    let mut twin = copied(&mut cluster, original, true);
-    twin.add_arguments(&["--moved"]);
-    twin.start(&cluster.scene).wait_err(&format!("member n{id} of cluster"));
+    let mut duplicate = copied(&mut cluster, original, true);
+    duplicate.add_arguments(&["--moved"]);
+    duplicate.start(&cluster.scene).wait_err(&format!("member n{id} of cluster"));
     for other in (0..3).filter(|&at| at != original) {
         refuses_both(cluster.servers[other].process(), &format!("refuses {address} (n{id})"));
     }
-    cluster.servers[original].process().wait_err(TWINS);
-    twin.process().wait_err(TWINS);
+    cluster.servers[original].process().wait_err(SAME_IDENTITY);
+    duplicate.process().wait_err(SAME_IDENTITY);
     // After the copy has ended, the original is a member again without a restart.
-    twin.kill();
+    duplicate.kill();
     append(&cluster.scene, "welcome-back", cluster.port(original));
 }
 
@@ -213,10 +213,10 @@ fn an_unknown_server_cannot_remove_members() {
     for server in &cluster.servers {
         let (_, welcome) = Wire::dial_as(server.port, Role::Client, PeerIdentity::default())
             .expect("a running server");
-        let stranger = PeerIdentity { incarnation: 7, ..PeerIdentity::default() };
+        let unknown_peer = PeerIdentity { incarnation: 7, ..PeerIdentity::default() };
         for role in [Role::Admission, Role::InitialMember] {
-            let (mut wire, _) =
-                Wire::dial_as(server.port, role, stranger.clone()).expect("an answer to the hello");
+            let (mut wire, _) = Wire::dial_as(server.port, role, unknown_peer.clone())
+                .expect("an answer to the hello");
             let refuser = PeerIdentity { id: Some(NodeId(9)), ..welcome.from.clone() };
             let reason = HelloReason::Removed { at: Index(1 << 40) };
             let refused = HelloRefused { reason, refuser, refused: welcome.from.clone() };

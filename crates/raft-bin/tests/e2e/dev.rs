@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use crate::support::{PATIENCE, Pidfd, Process, Scene, Signal, append, raft, run};
+use crate::support::{Pidfd, Process, Scene, Signal, TIMEOUT, append, raft, run};
 
 /// A row of the table.
 #[derive(Debug)]
@@ -93,7 +93,7 @@ impl Dev {
 
     fn assert_children_end(&self) {
         for (row, child) in self.rows.iter().zip(&self.children) {
-            assert!(child.ended(PATIENCE), "{row:?} is still running");
+            assert!(child.ended(TIMEOUT), "{row:?} is still running");
         }
     }
 

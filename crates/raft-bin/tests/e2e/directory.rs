@@ -5,14 +5,14 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use crate::support::{
-    Cluster, Ended, Image, Load, PATIENCE, Process, Scene, Server, agree, append, free_ports, raft,
+    Cluster, Ended, Image, Load, Process, Scene, Server, TIMEOUT, agree, append, free_ports, raft,
     run,
 };
 
 /// Starts a server that must end with an error.
 fn refused(scene: &Scene, server: &mut Server) -> Ended {
     let command = format!("{:?}", server.command());
-    let seen = server.start(scene).ends_within(PATIENCE);
+    let seen = server.start(scene).ends_within(TIMEOUT);
     let seen = seen
         .unwrap_or_else(|| panic!("the server still runs; {}", server.process().seen().story()));
     server.ended(seen.clone());

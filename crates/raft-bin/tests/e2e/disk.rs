@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use crate::support::{
-    Cluster, Dice, Image, Load, PATIENCE, Scene, Tracer, address_list, agree, are_installed, raft,
+    Cluster, Dice, Image, Load, Scene, TIMEOUT, Tracer, address_list, agree, are_installed, raft,
     run,
 };
 
@@ -68,7 +68,7 @@ fn a_leader_whose_disk_hangs_is_replaced() {
         // For a while, the other members may still consider the old leader their leader.
         let elsewhere = || cluster.leader_among(&cluster.running());
         while elsewhere() == old {
-            assert!(begun.elapsed() < PATIENCE, "the old leader still leads without a disk");
+            assert!(begun.elapsed() < TIMEOUT, "the old leader still leads without a disk");
         }
         times.push(begun.elapsed());
         load.wait_for_more(20);

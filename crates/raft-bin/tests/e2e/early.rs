@@ -2,7 +2,7 @@
 //! once.
 
 use crate::support::{
-    Cluster, Ended, PATIENCE, Process, address_list, append, messages_at_the_end, raft, run,
+    Cluster, Ended, Process, TIMEOUT, address_list, append, messages_at_the_end, raft, run,
 };
 
 /// Starts a command that appends `message`, without waiting for its end.
@@ -12,7 +12,7 @@ fn begin(cluster: &Cluster, message: &str, port: u16) -> Process {
 }
 
 fn succeed(command: &Process) {
-    let seen = command.ends_within(PATIENCE).expect("an end");
+    let seen = command.ends_within(TIMEOUT).expect("an end");
     Ended::new("append".into(), &seen).exits(0);
 }
 

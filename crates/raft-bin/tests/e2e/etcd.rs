@@ -10,7 +10,7 @@ use base64::prelude::BASE64_STANDARD;
 use serde_json::Value;
 
 use crate::support::{
-    Cluster, PATIENCE, Process, Scene, Server, are_installed, clean, free_ports, run,
+    Cluster, Process, Scene, Server, TIMEOUT, are_installed, clean, free_ports, run,
 };
 
 /// Fields that contain bytes, which are base64 in JSON. The name is one only in locks and elections.
@@ -77,7 +77,7 @@ pub(crate) fn open(port: u16, path: &str, request: &str) -> BufReader<TcpStream>
         body += &request.to_string();
     }
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("an open port");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a limit");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a limit");
     let head = format!(
         "POST /v3/{path} HTTP/1.1\r\nhost: localhost:{port}\r\nconnection: close\r\ncontent-length: {}",
         body.len()
@@ -134,7 +134,7 @@ fn etcdctl_works_with_every_member() {
     get.arg(cluster.servers[2].address());
     assert_eq!(run(scene, get).exits(0).out, "cold\n");
     let watcher = Process::spawn(etcdctl(2, "watch beer"), "etcdctl", &scene.record("watch"));
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     while watcher.seen().out.len() < 3 {
         // The watch may begin after a change.
         assert!(Instant::now() < until, "the watch shows no change");
@@ -204,7 +204,7 @@ fn only_programs_for_etcd_can_make_calls() {
     let (_raft, port) = start_raft(&scene);
     let send = |request: &str| {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("an open port");
-        stream.set_read_timeout(Some(PATIENCE)).expect("a limit");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("a limit");
         let head = format!("{request}\r\nhost: localhost:{port}\r\nconnection: close");
         stream.write_all(format!("{head}\r\ncontent-length: 0\r\n\r\n").as_bytes()).expect("sent");
         let mut answer = String::new();

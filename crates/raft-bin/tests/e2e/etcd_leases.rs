@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::etcd::ask;
-use crate::support::{Cluster, Image, PATIENCE, Scene, Server, Tracer, are_installed};
+use crate::support::{Cluster, Image, Scene, Server, TIMEOUT, Tracer, are_installed};
 
 /// Time of the leases. A busy machine must be able to renew them.
 const TTL: Duration = Duration::from_secs(5);
@@ -26,7 +26,7 @@ fn start(cluster: &mut Cluster) -> Vec<u16> {
 }
 
 fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !holds() {
         assert!(Instant::now() < deadline, "it does not happen that {what}");
     }
@@ -53,7 +53,7 @@ fn hold_leases_through(ports: &[u16], outage: impl FnOnce()) {
             wait_until("a lease is granted", || {
                 ask(port, "lease/grant", &lease)["error"].is_null()
             });
-            let (is_over, deadline) = (&is_over, Instant::now() + 2 * PATIENCE);
+            let (is_over, deadline) = (&is_over, Instant::now() + 2 * TIMEOUT);
             scope.spawn(move || {
                 while !is_over.load(Ordering::Relaxed) && Instant::now() < deadline {
                     ask(port, "lease/keepalive", &lease);
@@ -74,7 +74,7 @@ fn hold_leases_through(ports: &[u16], outage: impl FnOnce()) {
 /// Returns the status code and the reason of `/health`.
 fn health(port: u16, query: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("an open port");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a limit");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a limit");
     let head =
         format!("GET /health{query} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
     stream.write_all(head.as_bytes()).expect("sent");

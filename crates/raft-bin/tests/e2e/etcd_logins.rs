@@ -7,14 +7,14 @@ use std::process::{Command, Stdio};
 use serde_json::{Value, json};
 
 use crate::etcd::{BYTES, encode_bytes, normalize, start_raft};
-use crate::support::{Cluster, Ended, PATIENCE, Scene, are_installed, clean, raft, run};
+use crate::support::{Cluster, Ended, Scene, TIMEOUT, are_installed, clean, raft, run};
 
 fn post(port: u16, token: &str, path: &str, request: &str) -> BufReader<TcpStream> {
     let mut request: Value = serde_json::from_str(request).expect("JSON");
     encode_bytes(&mut request, &BYTES[1..]);
     let body = request.to_string();
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("an open port");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a limit");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a limit");
     let mut head = format!("POST /v3/{path} HTTP/1.1\r\nhost: localhost:{port}\r\n");
     if !token.is_empty() {
         head += &format!("authorization: {token}\r\n");

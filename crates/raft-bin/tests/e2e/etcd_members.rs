@@ -7,7 +7,7 @@ use std::time::Instant;
 use serde_json::{Value, json};
 
 use crate::etcd::{ask, etcdctl, open, start_raft};
-use crate::support::{Cluster, PATIENCE, are_installed, clean, raft, run};
+use crate::support::{Cluster, TIMEOUT, are_installed, clean, raft, run};
 
 #[test]
 fn etcdctl_changes_members_and_the_leader() {
@@ -124,7 +124,7 @@ fn a_server_that_was_added_before_its_start_joins_by_itself() {
     assert_eq!(call("promote", promotion.clone())["error"], behind);
 
     cluster.start_all();
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     let audit = || run(&cluster.scene, raft(["audit", "--endpoints", &cluster.list])).out;
     while audit().matches("end the invitation").count() < 4 {
         assert!(Instant::now() < until, "the servers did not join: {}", audit());
@@ -132,7 +132,7 @@ fn a_server_that_was_added_before_its_start_joins_by_itself() {
     assert!(listed(voter_port)["name"].is_string() && listed(voter_port)["isLearner"].is_null());
     assert_eq!(listed(learner_port)["isLearner"], true);
     assert!(call("promote", promotion)["error"].is_null());
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     while listed(learner_port)["isLearner"] == true {
         assert!(Instant::now() < until, "the learner has no vote");
     }
@@ -141,7 +141,7 @@ fn a_server_that_was_added_before_its_start_joins_by_itself() {
 /// Waits until a queue has this many keys.
 fn wait_for_keys(port: u16, name: &str, count: usize) {
     let request = json!({ "key": format!("{name}/"), "range_end": format!("{name}0") });
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     while ask(port, "kv/range", &request.to_string())["kvs"].as_array().map_or(0, Vec::len) != count
     {
         assert!(Instant::now() < until, "{name} does not have {count} keys");
@@ -235,7 +235,7 @@ fn a_call_can_require_a_leader_and_has_a_time_limit() {
     // Kubernetes tries this call first, and uses `Range` after this status.
     assert!(call("etcdserverpb.KV/RangeStream", "x: y").0.contains("grpc-status: 12"));
     cluster.servers[leader].process().kill();
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     while call(health, "x: y").1 != [0, 0, 0, 0, 2, 8, 2] {
         assert!(Instant::now() < until, "the server still knows a leader");
     }
@@ -267,7 +267,7 @@ fn a_member_keeps_its_name_and_client_url_while_it_is_down() {
         let members = list["members"].as_array().cloned().unwrap_or_default();
         members.into_iter().find(|member| member["name"] == "two")
     };
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     while named().is_none() {
         assert!(Instant::now() < until, "no member has the name");
     }

@@ -9,8 +9,8 @@ use rustix::fs::{FallocateFlags, fallocate};
 use serde_json::Value;
 
 use crate::support::{
-    Cluster, Ended, Image, Load, PATIENCE, Report, Scene, address_list, agree, append, raft,
-    remove, run,
+    Cluster, Ended, Image, Load, Report, Scene, TIMEOUT, address_list, agree, append, raft, remove,
+    run,
 };
 
 /// Three servers with separate disks. Returns `None` if this machine does not support it.
@@ -103,7 +103,7 @@ fn append_until_refused(cluster: &Cluster, report: &mut Report) {
 
 /// Appends until it succeeds again. This must happen soon and without help.
 fn append_again(cluster: &Cluster, report: &mut Report) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let (message, ended) = append_large(cluster, report);
         if ended.code == Some(0) {
@@ -166,21 +166,21 @@ impl Cluster {
     /// Waits until the log has its second segment, of 2 MiB. Otherwise a server whose disk is full
     /// earlier would have less space than the others.
     fn wait_for_spare(&self, at: usize) {
-        let deadline = Instant::now() + PATIENCE;
-        while self.status_of(at)["vitals"]["free_log_bytes"].as_u64() < Some(2_000_000) {
+        let deadline = Instant::now() + TIMEOUT;
+        while self.status_of(at)["stats"]["free_log_bytes"].as_u64() < Some(2_000_000) {
             assert!(Instant::now() < deadline, "no segment was prepared: {}", self.status_of(at));
         }
     }
 
     /// Waits until the prepared segments are full and `raft status` reports the full disk.
     fn wait_until_told(&self, at: usize) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let row = self.status_of(at);
             let problems = row["problems"].as_array().expect("a list").iter();
             let is_told = problems.filter_map(Value::as_str).any(|text| text.contains("disk"));
             // The next entries from a leader may need 256 KiB.
-            if is_told && row["vitals"]["free_log_bytes"].as_u64() < Some(300_000) {
+            if is_told && row["stats"]["free_log_bytes"].as_u64() < Some(300_000) {
                 return;
             }
             assert!(Instant::now() < deadline, "the full disk is not reported: {row}");
@@ -190,7 +190,7 @@ impl Cluster {
     /// Waits until no server lacks space or entries. Slow disks are ignored, because they are
     /// normal on a busy machine.
     fn wait_until_well(&self) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let status = self.status();
             let rows = status["members"].as_array().expect("members");

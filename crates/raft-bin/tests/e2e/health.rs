@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use serde_json::Value;
 
-use crate::support::{Cluster, PATIENCE, Tracer, append, are_installed, free_ports, raft, run};
+use crate::support::{Cluster, TIMEOUT, Tracer, append, are_installed, free_ports, raft, run};
 
 /// Longer than any test.
 const FOR_EVER: &str = "fdatasync:delay_enter=600s";
@@ -68,7 +68,7 @@ impl Watched {
     /// The problems of this member, which all four reports must contain, and the status code of
     /// `/readyz`.
     fn problems(&self) -> (BTreeSet<String>, u16) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let (code, problems) = self.status();
             let (why_code, why) = self.why();
@@ -92,7 +92,7 @@ impl Watched {
 
     /// Waits until this problem is reported.
     fn wait_for(&self, problem: &str) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while !self.status().1.contains(problem) {
             assert!(Instant::now() < deadline, "the problem `{problem}` was never reported");
         }

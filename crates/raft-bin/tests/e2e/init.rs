@@ -8,7 +8,7 @@ use std::time::Instant;
 use serde_json::Value;
 
 use crate::support::{
-    ELECTION_TIMEOUT, Ended, Machines, PATIENCE, Process, RAFT, Scene, are_installed, is_root, run,
+    ELECTION_TIMEOUT, Ended, Machines, Process, RAFT, Scene, TIMEOUT, are_installed, is_root, run,
 };
 
 const FIRST: &str = "10.99.0.1:9990";
@@ -49,7 +49,7 @@ impl Site {
 
     /// Repeats a command until its standard output contains this text.
     fn wait_for(&self, machine: usize, line: &str, wanted: &str) -> Ended {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let ended = self.run(machine, line);
             if ended.out.contains(wanted) {
@@ -60,27 +60,27 @@ impl Site {
     }
 
     /// Starts the server of a machine, with the settings that stay in a file.
-    fn serve(&self, machine: usize, ticket: Option<&str>) -> Process {
+    fn serve(&self, machine: usize, join_token: Option<&str>) -> Process {
         let own = format!("{}:9990", Machines::address(machine));
         let line = format!("raft server --listen {own} --http :2379 --data-dir data");
         let mut command = self.command(machine, &line);
         command.env("RAFT_ELECTION_TIMEOUT", ELECTION_TIMEOUT);
-        command.envs(ticket.map(|ticket| ("RAFT_JOIN", ticket)));
+        command.envs(join_token.map(|join_token| ("RAFT_JOIN", join_token)));
         let server = Process::spawn(command, &own, &self.scene.record("server"));
         server.wait_err("listening at ");
         server
     }
 
-    /// Creates a cluster at the first machine, which the other two join. Returns the ticket, too.
+    /// Creates a cluster at the first machine, which the other two join. Returns the join token, too.
     fn create_cluster(&self) -> ([Process; 3], String) {
         let first = self.serve(1, None);
         let created = self.run(1, "raft init -o json").exits(0);
         let created: Value = serde_json::from_str(&created.out).expect("a document");
-        let ticket = created["ticket"].as_str().expect("a ticket");
-        let servers = [first, self.serve(2, Some(ticket)), self.serve(3, Some(ticket))];
+        let join_token = created["join_token"].as_str().expect("a join token");
+        let servers = [first, self.serve(2, Some(join_token)), self.serve(3, Some(join_token))];
         self.wait_for(1, "raft member list -o plain | grep -c 'leader\\|voter'", "3");
         self.run(2, "raft put primary b").exits(0);
-        (servers, ticket.to_owned())
+        (servers, join_token.to_owned())
     }
 
     fn lose(&self, machine: usize, loss: Loss) {
@@ -121,16 +121,16 @@ fn a_new_server_waits_until_it_creates_or_joins_a_cluster() {
     site.run(1, "raft init").exits(1).says(["already belongs to a cluster"]);
 
     // The second server has waited with a secret of its own.
-    second.wait_err("restart this one with RAFT_JOIN=TICKET");
+    second.wait_err("restart this one with RAFT_JOIN=TOKEN");
     second.kill();
-    let ticket = site.run(1, "raft ticket").exits(0).out;
-    site.serve(2, Some(ticket.trim())).wait_err(" leads in term ");
+    let join_token = site.run(1, "raft join-token").exits(0).out;
+    site.serve(2, Some(join_token.trim())).wait_err(" leads in term ");
 }
 
 #[test]
 fn a_server_that_lost_its_data_creates_no_second_cluster() {
     let Some(site) = Site::new() else { return };
-    let ([first, second, _third], ticket) = site.create_cluster();
+    let ([first, second, _third], join_token) = site.create_cluster();
     first.kill();
     site.lose(1, Loss::Data);
     let first = site.serve(1, None);
@@ -140,10 +140,10 @@ fn a_server_that_lost_its_data_creates_no_second_cluster() {
     site.follow(1, &first, "waiting to be replaced");
     assert_eq!(site.run(1, "raft get primary").exits(0).out, "b\n");
 
-    // The used ticket is still in the settings.
+    // The used join token is still in the settings.
     second.kill();
     site.lose(2, Loss::Data);
-    let second = site.serve(2, Some(&ticket));
+    let second = site.serve(2, Some(&join_token));
     site.run(2, "raft init").exits(1).says(["was started to join a cluster"]);
     site.follow(2, &second, "waiting to be replaced");
     assert_eq!(site.run(2, "raft get primary").exits(0).out, "b\n");
@@ -157,10 +157,10 @@ fn a_server_that_lost_its_secret_too_creates_no_second_cluster() {
     site.lose(1, Loss::DataAndSecret);
     let first = site.serve(1, None);
     site.run(1, "raft init").exits(1).says(["a cluster exists already"]);
-    first.wait_err("nor the secret of the cluster: run raft ticket on one of its servers");
+    first.wait_err("nor the secret of the cluster: run raft join-token on one of its servers");
     first.kill();
-    let ticket = site.run(2, "raft ticket").exits(0).out;
-    let first = site.serve(1, Some(ticket.trim()));
+    let join_token = site.run(2, "raft join-token").exits(0).out;
+    let first = site.serve(1, Some(join_token.trim()));
     site.follow(1, &first, "waiting to be replaced");
     assert_eq!(site.run(1, "raft get primary").exits(0).out, "b\n");
 }
@@ -169,12 +169,12 @@ fn a_server_that_lost_its_secret_too_creates_no_second_cluster() {
 fn two_clusters_with_one_address_are_reported_on_both_sides() {
     for loss in [Loss::Data, Loss::DataAndSecret] {
         let Some(site) = Site::new() else { return };
-        let (servers, ticket) = site.create_cluster();
+        let (servers, join_token) = site.create_cluster();
         servers.iter().for_each(|server| drop(server.kill()));
         site.lose(1, loss);
         let first = site.serve(1, None);
         site.run(1, "raft init").exits(0);
-        let _others = [2, 3].map(|machine| site.serve(machine, Some(&ticket)));
+        let _others = [2, 3].map(|machine| site.serve(machine, Some(&join_token)));
         let metrics = "curl -s localhost:2379/metrics";
         for machine in 1..=3 {
             for command in ["raft status", "raft why"] {
@@ -193,7 +193,8 @@ fn two_clusters_with_one_address_are_reported_on_both_sides() {
 fn commands_say_that_access_was_denied() {
     let Some(site) = Site::new() else { return };
     let _cluster = site.create_cluster();
-    let stranger = format!("RAFT_SECRET='not the secret of this cluster' RAFT_ENDPOINTS={FIRST}");
+    let unknown_peer =
+        format!("RAFT_SECRET='not the secret of this cluster' RAFT_ENDPOINTS={FIRST}");
     let verbs = [
         "status",
         "why",
@@ -207,12 +208,12 @@ fn commands_say_that_access_was_denied() {
         "audit",
         "snapshot now",
         "upgrade finish",
-        "ticket",
+        "join-token",
         "init",
         "bench",
     ];
     let mut lines: Vec<String> =
-        verbs.iter().map(|verb| format!("{stranger} raft {verb}")).collect();
+        verbs.iter().map(|verb| format!("{unknown_peer} raft {verb}")).collect();
     // Without a login, only the server of this machine answers.
     lines.extend(["HOME=/nowhere raft status".into(), "HOME=/nowhere raft why".into()]);
     for line in lines {

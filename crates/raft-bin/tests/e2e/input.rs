@@ -6,7 +6,7 @@ use std::net::{TcpListener, UdpSocket};
 use std::os::unix::ffi::OsStrExt;
 
 use crate::support::{
-    Cluster, Ended, PATIENCE, Process, Scene, Signal, append, free_ports, raft, readable, run,
+    Cluster, Ended, Process, Scene, Signal, TIMEOUT, append, free_ports, raft, readable, run,
 };
 
 /// The words of a command line, separated by spaces.
@@ -136,7 +136,7 @@ fn an_interrupted_client_reports_the_outcome() {
     let client = Process::spawn(command, "the client", &scene.record("client"));
     // At the second attempt, the client is certainly waiting.
     for _ in 0..2 {
-        assert!(readable(&listener, PATIENCE), "the client does not connect");
+        assert!(readable(&listener, TIMEOUT), "the client does not connect");
         drop(listener.accept().expect("a connection"));
     }
     client.signal(Signal::INT);

@@ -1,5 +1,5 @@
 //! Test of `docs/install.md`: its commands run on three newly installed machines with a network between
-//! them. The test does the work of the programs `apt` and `systemctl`, copies the ticket, and issues
+//! them. The test does the work of the programs `apt` and `systemctl`, copies the join token, and issues
 //! the certificates.
 
 use std::fs;
@@ -19,8 +19,8 @@ struct Guide<'a> {
     folder: &'a Path,
     package: &'a Path,
     servers: [Option<Process>; 3],
-    /// The last ticket that a command printed.
-    ticket: String,
+    /// The last join token that a command printed.
+    join_token: String,
 }
 
 /// Runs the guide. `system` is a new system, and `package` the package of the program.
@@ -31,7 +31,7 @@ pub(crate) fn follow_the_guide(system: &Path, folder: &Path, package: &Path) {
         folder,
         package,
         servers: [None, None, None],
-        ticket: String::new(),
+        join_token: String::new(),
     };
     let company = Company::create(&guide.scene);
     company.issue("a", &format!("DNS:a,IP:{}", Machines::address(1)), 90);
@@ -112,11 +112,11 @@ impl Guide<'_> {
                 assert_eq!(server.wait_end().code(), Some(0), "{}", server.seen().story());
             }
             _ => {
-                let line = command.replace("TICKET", &self.ticket);
+                let line = command.replace("TOKEN", &self.join_token);
                 let command = self.command(place, "root", &["sh", "-ec", &line]);
                 let shown = run(&self.scene, command).exits(0).out;
-                if let Some(ticket) = shown.split('\'').find(|part| part.contains('@')) {
-                    self.ticket = ticket.to_owned();
+                if let Some(join_token) = shown.split('\'').find(|part| part.contains('@')) {
+                    self.join_token = join_token.to_owned();
                 }
             }
         }
@@ -140,7 +140,7 @@ impl Guide<'_> {
         command.envs(variables.filter_map(|set| set.split_once('=')));
         command.env("HOME", "/var/lib/raft");
         let server = Process::spawn(command, NAMES[place], &self.scene.record("server"));
-        let is_first = self.ticket.is_empty();
+        let is_first = self.join_token.is_empty();
         server.wait_err(if is_first { "raft init" } else { " in term " });
         server
     }

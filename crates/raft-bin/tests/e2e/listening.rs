@@ -31,7 +31,7 @@ fn a_server_can_listen_at_another_address_than_its_own() {
     process.wait_err(&format!("listening at {bind}, this machine only"));
     process.wait_err(&format!("other servers and clients dial {own}"));
     let created = run(&scene, raft(["init", "--endpoints", &bind])).exits(0);
-    created.says(["no ticket was created", "raft member add"]);
+    created.says(["no join token was created", "raft member add"]);
     append(&scene, "beer", port);
     let listed = run(&scene, raft(["member", "list", "--endpoints", &bind])).exits(0);
     assert!(listed.out.contains(&own), "{listed:?}");

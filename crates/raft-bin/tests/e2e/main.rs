@@ -1,7 +1,7 @@
 //! End-to-end tests of the program, with real processes, disks and sockets.
 //!
 //! Each test waits for a specific event, such as a line, an exit or an answer, for at most
-//! [`support::PATIENCE`]. The tests do not check speed. A failed test keeps its folder, with the
+//! [`support::TIMEOUT`]. The tests do not check speed. A failed test keeps its folder, with the
 //! data and the output of every server, and prints its path.
 
 #![allow(clippy::print_stderr, reason = "the output of a test is shown if it fails")]

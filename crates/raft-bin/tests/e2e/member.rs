@@ -4,7 +4,7 @@
 use std::fs;
 
 use crate::support::{
-    Cluster, PATIENCE, Server, address_list, append, free_ports, messages_at_the_end, raft, run,
+    Cluster, Server, TIMEOUT, address_list, append, free_ports, messages_at_the_end, raft, run,
     shell,
 };
 
@@ -71,7 +71,7 @@ fn members_with_different_lists_do_not_form_a_cluster() {
             (named(&all) || (seen.exit.is_none() && stopped > 0)).then_some(named(&all))
         });
         if both {
-            let seen = process.ends_within(PATIENCE).expect("the server ends");
+            let seen = process.ends_within(TIMEOUT).expect("the server ends");
             assert_eq!(seen.code(), Some(10), "{}", seen.story());
             stopped += 1;
         }
@@ -103,11 +103,11 @@ fn another_list_after_the_bootstrap_is_ignored_with_a_warning() {
 fn a_member_of_another_cluster_is_refused() {
     let mut cluster = Cluster::start(3);
     append(&cluster.scene, "ours", cluster.port(0));
-    let stranger = cluster.follower();
-    let port = cluster.port(stranger);
-    cluster.servers[stranger].kill();
+    let unknown_peer = cluster.follower();
+    let port = cluster.port(unknown_peer);
+    cluster.servers[unknown_peer].kill();
     // A cluster of one member, at the address of a member of the first cluster.
-    let dir = cluster.scene.join("stranger");
+    let dir = cluster.scene.join("unknown_peer");
     let mut other = Server::with_dir(&format!(":{port}"), port, &dir);
     other.start(&cluster.scene);
     append(&cluster.scene, "theirs", port);

@@ -3,7 +3,7 @@
 use std::fs;
 
 use crate::support::{
-    Cluster, Load, PATIENCE, Process, add, agree, append, messages_at_the_end, raft, remove, run,
+    Cluster, Load, Process, TIMEOUT, add, agree, append, messages_at_the_end, raft, remove, run,
 };
 
 /// Starts another server and adds it. Returns its position.
@@ -144,7 +144,7 @@ fn a_second_change_waits_for_the_first() {
         changes.push(Process::spawn(command, "addserver", &cluster.scene.record("addserver")));
     }
     for change in changes {
-        let ended = change.ends_within(PATIENCE).expect("the change ends");
+        let ended = change.ends_within(TIMEOUT).expect("the change ends");
         assert_eq!(ended.code(), Some(0), "{}", ended.story());
     }
     for newcomer in newcomers {
@@ -205,7 +205,7 @@ fn members_change_under_load_while_leaders_are_killed() {
         let command = raft(["-C", verb, "-m", &address, "-S", &cluster.list]);
         let change = Process::spawn(command, verb, &cluster.scene.record(verb));
         cluster.servers[leader].kill();
-        let ended = change.ends_within(PATIENCE).expect("the change ends");
+        let ended = change.ends_within(TIMEOUT).expect("the change ends");
         assert_eq!(ended.code(), Some(0), "{verb}: {}", ended.story());
         cluster.start_all();
         assert_eq!(cluster.id_of(port).is_some(), verb == "addserver", "after {verb}");

@@ -10,8 +10,8 @@ use tempfile::TempDir;
 use crate::health::get;
 use crate::install::follow_the_guide;
 use crate::support::{
-    PATIENCE, Process, RAFT, Scene, Signal, append, are_installed, clean, free_ports, is_root,
-    raft, run,
+    Process, RAFT, Scene, Signal, TIMEOUT, append, are_installed, clean, free_ports, is_root, raft,
+    run,
 };
 
 const UNITS: [&str; 3] = ["raft.service", "raft-backup.service", "raft-backup.timer"];
@@ -176,7 +176,7 @@ fn the_example_for_kubernetes_starts_a_cluster() {
         for line in text.lines().filter(|line| line.contains("httpGet")) {
             let path = line.split(['{', ' ', ',']).find(|word| word.starts_with('/'));
             let path = path.expect("a path");
-            let deadline = Instant::now() + PATIENCE;
+            let deadline = Instant::now() + TIMEOUT;
             while get(port, path).0 != 200 {
                 assert!(Instant::now() < deadline, "{path} of {port} does not succeed");
             }

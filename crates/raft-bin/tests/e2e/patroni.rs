@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use crate::package::done;
 use crate::support::{
-    Cluster, PATIENCE, Pidfd, Process, Signal, are_installed, clean, free_ports, is_root,
+    Cluster, Pidfd, Process, Signal, TIMEOUT, are_installed, clean, free_ports, is_root,
 };
 
 const PROGRAMS: &str = "/usr/lib/postgresql/15/bin";
@@ -67,7 +67,7 @@ postgresql:
 
     /// Repeats a statement until it returns this.
     fn wait_for(&self, statement: &str, expected: &str) {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         while self.query(statement).as_deref() != Some(expected) {
             assert!(Instant::now() < until, "{}: {statement} never gives {expected}", self.name);
         }

@@ -14,7 +14,7 @@ use std::fs;
 use std::path::Path;
 
 use crate::support::{
-    Ended, PATIENCE, Process, RAFT, Scene, are_installed, free_ports, run, search_path, shell,
+    Ended, Process, RAFT, Scene, TIMEOUT, are_installed, free_ports, run, search_path, shell,
     unstamped,
 };
 
@@ -254,7 +254,7 @@ impl Terminals {
 /// Sends the signal of Ctrl-C and waits for the end.
 fn stopped(what: &str, process: &Process) {
     process.signal(crate::support::Signal::INT);
-    let seen = process.ends_within(PATIENCE).expect("the process ends after Ctrl-C");
+    let seen = process.ends_within(TIMEOUT).expect("the process ends after Ctrl-C");
     assert_eq!(seen.code(), Some(0), "{what}: {}", seen.story());
 }
 

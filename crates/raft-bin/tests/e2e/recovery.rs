@@ -142,8 +142,8 @@ fn members_restored_with_the_same_token_form_one_cluster() {
     let (listen, other) = (format!(":{}", ports[2]), cluster.scene.join("other"));
     let more = ["--listen", &listen, "--cluster", &list, "--token", "winter"];
     restore(&cluster.scene, &file, &other, &more).exits(0);
-    let stranger = start(&cluster.scene, ports[2], &other);
-    stranger.process().wait_err(REFUSED);
+    let unknown_peer = start(&cluster.scene, ports[2], &other);
+    unknown_peer.process().wait_err(REFUSED);
     append(&cluster.scene, "count", ports[0]);
     servers.iter().for_each(|server| drop(server.wait_shown("Count 6")));
 }

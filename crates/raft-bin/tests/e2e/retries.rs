@@ -212,8 +212,8 @@ impl Doubter {
 
     /// Receives answers until all requests are answered, or the server stops answering.
     fn listen(&mut self) {
-        const PATIENCE: Duration = Duration::from_secs(2);
-        let until = Instant::now() + PATIENCE;
+        const TIMEOUT: Duration = Duration::from_secs(2);
+        let until = Instant::now() + TIMEOUT;
         let refused = self.report.refused;
         while !self.asked.is_empty() {
             let Some(frame) = self.wire.as_mut().and_then(|wire| wire.hear(until)) else {

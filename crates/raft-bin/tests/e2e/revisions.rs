@@ -9,7 +9,7 @@ use raft_store::{Command, Query, Txn};
 use serde_json::{Value, json};
 
 use crate::etcd::{ask, open};
-use crate::support::{Cluster, Ended, PATIENCE, Process, address_list, raft, run};
+use crate::support::{Cluster, Ended, Process, TIMEOUT, address_list, raft, run};
 
 /// A cluster with a backup that lacks its last writes.
 struct Disaster {
@@ -219,7 +219,7 @@ fn recovery_bumps_the_revision_unless_it_is_kept() {
 fn a_client_whose_session_was_lost_continues() {
     let mut disaster = Disaster::new(1);
     let endpoint = disaster.cluster.servers[0].address().parse().expect("an address");
-    let options = ClientOptions { timeout: PATIENCE, ..ClientOptions::default() };
+    let options = ClientOptions { timeout: TIMEOUT, ..ClientOptions::default() };
     let client = Client::new([endpoint], options).expect("a client");
     let put = || client.write(Command::from(Txn::put("config", "mine")).encode()).wait();
     put().expect("written");

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use crate::etcd::etcdctl;
 use crate::support::{
-    Cluster, Machines, PATIENCE, Process, RAFT, Scene, Server, Wire, append, are_installed, clean,
+    Cluster, Machines, Process, RAFT, Scene, Server, TIMEOUT, Wire, append, are_installed, clean,
     etcd_folder, free_ports, is_root, raft, run,
 };
 
@@ -97,19 +97,19 @@ fn three_machines_need_one_command_each() {
     };
     let first = serve(1, &[]);
     let line = run(&scene, on(1, &["init", "--endpoints", &address(1)])).exits(0).out;
-    let ticket = line.split('\'').nth(1).expect("a ticket in quotes");
-    let second = serve(2, &["--join", ticket]);
-    let third = serve(3, &["--join", ticket]);
+    let join_token = line.split('\'').nth(1).expect("a join token in quotes");
+    let second = serve(2, &["--join", join_token]);
+    let third = serve(3, &["--join", join_token]);
     for server in [&second, &third] {
         server.wait_err(" leads in term ");
     }
-    // The ticket was for two. A restart with it does no harm.
-    run(&scene, on(4, &["login", ticket])).exits(6).says(["raft ticket"]);
+    // The join token was for two. A restart with it does no harm.
+    run(&scene, on(4, &["login", join_token])).exits(6).says(["raft join-token"]);
     second.kill();
-    let _second = serve(2, &["--join", ticket]);
+    let _second = serve(2, &["--join", join_token]);
 
     let own = address(3);
-    let shown = run(&scene, on(3, &["ticket", "--endpoints", &own])).exits(0).out;
+    let shown = run(&scene, on(3, &["join-token", "--endpoints", &own])).exits(0).out;
     run(&scene, on(4, &["login", shown.trim()])).exits(0);
     run(&scene, on(4, &["login", shown.trim()])).exits(10).says(["exists already"]);
     // The login has stored the addresses of the members, too.
@@ -272,7 +272,7 @@ fn nobody_can_pretend_to_be_a_member() {
 fn nonsense_instead_of_a_handshake_gets_no_data() {
     let cluster = Cluster::start(1);
     let mut stream = TcpStream::connect(("127.0.0.1", cluster.port(0))).expect("a connection");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a limit");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a limit");
     stream.write_all(&[0x16, 0x03, 0x01, 0x00, 0x05, 1, 0, 0, 1, 0]).expect("written");
     let mut answer = Vec::new();
     // The server may close the connection before it has read everything.

@@ -12,7 +12,7 @@ use raft_node::{
 use raft_store::Store;
 use serde_json::Value;
 
-use crate::support::{Cluster, Ended, PATIENCE, Scene, Server, add, free_ports, raft, run};
+use crate::support::{Cluster, Ended, Scene, Server, TIMEOUT, add, free_ports, raft, run};
 
 /// The command 1 of this state machine is also a command of the built-in store.
 #[derive(Default)]
@@ -47,7 +47,7 @@ fn address(port: u16) -> Address {
 /// Starts a counter that is the only member of its cluster, and adds one. Returns the sum too.
 fn count(dir: &Path, port: u16) -> (Node<Counter>, u64) {
     let builder = raft_node::node(dir).listen(address(port)).cluster([address(port)]);
-    let node = builder.start(Counter::default).expect("a node").with_timeout(PATIENCE);
+    let node = builder.start(Counter::default).expect("a node").with_timeout(TIMEOUT);
     let sum = node.write(1).wait().expect("written");
     (node, sum)
 }
@@ -133,7 +133,7 @@ fn servers_of_different_state_machines_form_no_cluster() {
 
     let initial = raft_node::node(scene.join("initial")).listen(address(first));
     let initial = initial.cluster([first, second].map(address)).start(Counter::default);
-    let initial = initial.expect("a node").with_timeout(PATIENCE);
+    let initial = initial.expect("a node").with_timeout(TIMEOUT);
     let mut store = Server::new(scene, &format!(":{first},:{second}"), second);
     store.start(scene).wait_err("runs \"counter\"");
     assert_eq!(initial.status().wait().expect("a status").cluster, None);

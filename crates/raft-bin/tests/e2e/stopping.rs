@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::support::{
-    Cluster, PATIENCE, Pidfd, Process, Signal, Tracer, append, are_installed, raft,
+    Cluster, Pidfd, Process, Signal, TIMEOUT, Tracer, append, are_installed, raft,
 };
 
 /// A full pipe that no process reads.
@@ -38,7 +38,7 @@ fn unread(mut command: Command) -> (Child, PipeReader) {
 #[track_caller]
 fn code(child: &mut Child) -> Option<i32> {
     let pidfd = Pidfd::of(child.id()).expect("a child that is not reaped yet");
-    if !pidfd.ended(PATIENCE) {
+    if !pidfd.ended(TIMEOUT) {
         child.kill().expect("killed");
         panic!("the process does not end");
     }
@@ -100,7 +100,7 @@ fn a_second_signal_ends_a_server_whose_disk_hangs() {
     while !hangs(&crate::support::run(&cluster.scene, status()).out) {}
     server.process().signal(Signal::TERM);
     server.process().wait_err("stopping; a second signal stops at once");
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !has_exited(server.process().pid()) {
         assert!(Instant::now() < deadline, "the process does not end");
         server.process().signal(Signal::TERM);

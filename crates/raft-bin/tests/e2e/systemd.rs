@@ -4,7 +4,7 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::process;
 
-use crate::support::{Cluster, PATIENCE, Server};
+use crate::support::{Cluster, Server, TIMEOUT};
 
 /// The service manager of one server.
 struct Manager(UnixDatagram);
@@ -12,7 +12,7 @@ struct Manager(UnixDatagram);
 impl Manager {
     /// Starts the server as systemd does.
     fn start(cluster: &mut Cluster, position: usize, socket: UnixDatagram, name: &str) -> Self {
-        socket.set_read_timeout(Some(PATIENCE)).expect("set");
+        socket.set_read_timeout(Some(TIMEOUT)).expect("set");
         let mut command = cluster.servers[position].command();
         command.env("NOTIFY_SOCKET", name);
         cluster.servers[position].start_as(command, &cluster.scene);

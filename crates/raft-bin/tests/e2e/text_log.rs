@@ -46,8 +46,8 @@ fn a_full_text_log_refuses_messages_until_its_limit_is_raised() {
     let status = run(&cluster.scene, raft(["status", "-o", "json", "--endpoints", &list])).exits(3);
     let status: Value = serde_json::from_str(&status.out).expect("a document");
     for row in status["members"].as_array().expect("a list of members") {
-        let fill = &row["vitals"]["fills"][0];
-        assert_eq!((&fill["what"], &fill["bytes_max"]), (&"text log".into(), &1009.into()));
+        let usage = &row["stats"]["usage"][0];
+        assert_eq!((&usage["what"], &usage["bytes_max"]), (&"text log".into(), &1009.into()));
         let problem = "text log nearly full: it has 909 bytes of at most 1009";
         assert!(row["problems"].to_string().contains(problem), "{row}");
     }

@@ -1,4 +1,4 @@
-//! Tests of users with few rights, who log in with a ticket or a certificate.
+//! Tests of users with few rights, who log in with a join token or a certificate.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -9,8 +9,8 @@ use std::time::Instant;
 use serde_json::Value;
 
 use crate::support::{
-    Cluster, Company, Ended, Machines, PATIENCE, Process, RAFT, Scene, are_installed, is_root,
-    raft, run,
+    Cluster, Company, Ended, Machines, Process, RAFT, Scene, TIMEOUT, are_installed, is_root, raft,
+    run,
 };
 
 #[test]
@@ -40,8 +40,8 @@ fn a_user_may_do_what_the_roles_allow() {
     };
     root(&["role", "set", "reader", "--read", "log", "--read", "app/*"]).exits(0);
     root(&["user", "set", "alice", "--role", "reader"]).exits(0);
-    let ticket = root(&["ticket", "--user", "alice"]).exits(0).out;
-    alice(&["login", ticket.trim()]).exits(0);
+    let join_token = root(&["join-token", "--user", "alice"]).exits(0).out;
+    alice(&["login", join_token.trim()]).exits(0);
 
     root(&["put", "app/color", "blue"]).exits(0);
     root(&["put", "other", "x"]).exits(0);
@@ -132,7 +132,7 @@ fn clients_log_in_with_certificates_of_their_company() {
     let company = Company::create(&scene);
     company.issue("server", "IP:10.99.0.1", 90);
     let carol = company.issue("carol", "URI:spiffe://company/carol", 9);
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     while !server.seen().err.iter().any(|line| line.contains("were read again")) {
         assert!(Instant::now() < until, "the certificates were not read again");
         ask(None, &["status"]);
@@ -245,7 +245,7 @@ fn certificates_that_cannot_be_used_are_named() {
         let server =
             raft(["server", "--listen", ":9990", "--data-dir"].iter().chain(&["data"]).chain(args));
         let process = Process::spawn(server, "the server", &scene.record("server"));
-        Ended::new(String::new(), &process.ends_within(PATIENCE).expect("it ends"))
+        Ended::new(String::new(), &process.ends_within(TIMEOUT).expect("it ends"))
     };
     serve(&["--cert", "a.pem"]).exits(2).says(["--cert and --key belong together"]);
     let all = ["--cert", "a.pem", "--key", "a.key", "--client-ca", "ca.pem"];

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use serde_json::Value;
 
-use crate::support::{Cluster, Ended, PATIENCE, Signal, address_list, append, raft, remove, run};
+use crate::support::{Cluster, Ended, Signal, TIMEOUT, address_list, append, raft, remove, run};
 
 fn why(cluster: &Cluster) -> Ended {
     let list = cluster.list.clone();
@@ -14,7 +14,7 @@ fn why(cluster: &Cluster) -> Ended {
 /// Repeats the command until the answer fulfils the condition, because servers need a moment to
 /// notice changes.
 fn why_until(cluster: &Cluster, is_wanted: impl Fn(&Ended) -> bool) -> Ended {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let asked = why(cluster);
         if is_wanted(&asked) {

@@ -12,7 +12,7 @@ use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::{PATIENCE, http};
+use crate::{TIMEOUT, http};
 
 pub(crate) struct Browser {
     driver: Child,
@@ -73,7 +73,7 @@ impl Browser {
         let wanted = json!({
             "goog:chromeOptions": { "args": flags },
             "goog:loggingPrefs": { "browser": "ALL" },
-            "timeouts": { "script": PATIENCE.as_millis() as u64 },
+            "timeouts": { "script": TIMEOUT.as_millis() as u64 },
         });
         let made =
             browser.call("POST", "/session", &json!({ "capabilities": { "alwaysMatch": wanted } }));

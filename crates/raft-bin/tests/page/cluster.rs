@@ -7,7 +7,7 @@ use std::thread;
 
 use tempfile::TempDir;
 
-use crate::PATIENCE;
+use crate::TIMEOUT;
 use crate::ports::free_ports;
 
 pub(crate) struct Cluster {
@@ -89,7 +89,7 @@ impl Server {
     fn says(&self, words: &str) {
         let mut said = Vec::new();
         loop {
-            match self.facts.recv_timeout(PATIENCE) {
+            match self.facts.recv_timeout(TIMEOUT) {
                 Ok(line) if line.contains(words) => return,
                 Ok(line) => said.push(line),
                 Err(_) => panic!("{words:?} was not printed, but:\n{}", said.join("\n")),

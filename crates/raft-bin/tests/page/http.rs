@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use serde_json::Value;
 
-use crate::PATIENCE;
+use crate::TIMEOUT;
 
 /// An HTTP answer.
 pub(crate) struct Answer {
@@ -34,7 +34,7 @@ pub(crate) fn append(port: u16, message: &str) -> Answer {
 /// Sends a request that begins with these lines.
 pub(crate) fn send(port: u16, head: &str, body: &str) -> Answer {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("an open port");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a time above zero");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a time above zero");
     let length = body.len();
     let text = format!("{head}Content-Length: {length}\r\nConnection: close\r\n\r\n{body}");
     stream.write_all(text.as_bytes()).expect("sent");
@@ -57,6 +57,6 @@ pub(crate) fn send(port: u16, head: &str, body: &str) -> Answer {
 pub(crate) fn try_send(port: u16, head: &str) {
     let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)) else { return };
     let text = format!("{head}Host: localhost\r\nConnection: close\r\n\r\n");
-    let sent = stream.set_read_timeout(Some(PATIENCE)).and(stream.write_all(text.as_bytes()));
+    let sent = stream.set_read_timeout(Some(TIMEOUT)).and(stream.write_all(text.as_bytes()));
     drop(sent.and_then(|()| stream.read(&mut [0])));
 }

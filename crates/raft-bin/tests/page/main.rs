@@ -16,7 +16,7 @@ use browser::Browser;
 use cluster::Cluster;
 
 /// Limit for every wait. Nothing takes this long on a working system.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 fn metrics_health_and_status_are_available() {
@@ -33,7 +33,7 @@ fn metrics_health_and_status_are_available() {
         early.body
     );
     assert!(http::get(first, "/metrics").body.contains("\nraft_has_leader 0\n"));
-    assert_eq!(http::get(first, "/v1/status").json()["standing"], "new");
+    assert_eq!(http::get(first, "/v1/status").json()["membership_state"], "new");
 
     (1..3).for_each(|place| cluster.start(place));
     (0..3).for_each(|place| cluster.wait_for_leader(place));

@@ -13,7 +13,7 @@ use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use serde_json::Value;
 
 /// Limit for every wait. Nothing takes this long on a working system.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The directory of a test, which is also used for the environment of its programs.
 pub(crate) struct Scene(tempfile::TempDir);
@@ -111,7 +111,7 @@ impl Running {
 
     /// Waits for a new line on either stream.
     pub(crate) fn wait(&mut self, wanted: impl Fn(&str) -> bool) -> String {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let Ok(line) = self.lines.recv_timeout(left) else {
@@ -130,7 +130,7 @@ impl Running {
 
     /// Waits until both streams and the process have ended.
     pub(crate) fn wait_end(&mut self) -> ExitStatus {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             match self.lines.recv_timeout(left) {
@@ -200,5 +200,5 @@ pub(crate) fn wait_until_free(data: &Path) {
     let lock = File::open(data.join("LOCK")).expect("the file LOCK");
     let (sender, locked) = mpsc::channel();
     thread::spawn(move || sender.send(lock.lock().is_ok()));
-    assert_eq!(locked.recv_timeout(PATIENCE), Ok(true), "{} is still locked", data.display());
+    assert_eq!(locked.recv_timeout(TIMEOUT), Ok(true), "{} is still locked", data.display());
 }

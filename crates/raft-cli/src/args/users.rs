@@ -19,7 +19,7 @@ pub(crate) enum UserVerb {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Set the password of a user, for programs for etcd; it is read from standard input
+    /// Set the password of a user, for etcd clients; it is read from standard input
     Password {
         /// Name of the user
         name: String,

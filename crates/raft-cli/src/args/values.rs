@@ -89,7 +89,7 @@ pub(crate) fn parse_client_url(text: &str) -> Result<String, String> {
     }
 }
 
-/// Parses the name of a member. Programs for etcd write lists such as `a=URL,b=URL`.
+/// Parses the name of a member. etcd clients write lists such as `a=URL,b=URL`.
 pub(crate) fn parse_member_name(text: &str) -> Result<String, String> {
     let is_allowed = |c: char| c.is_ascii_graphic() && c != ',' && c != '=';
     match (1..=255).contains(&text.len()) && text.chars().all(is_allowed) {

@@ -1,17 +1,17 @@
 //! `raft init`: creates a cluster at a server that waits for one.
 
 use raft_node::UserId;
-use raft_node::client::create_ticket;
+use raft_node::client::create_join_token;
 use raft_protocol::Address;
 use serde_json::json;
 
 use super::ask::Ask;
-use super::ticket::{TICKET_VALID, wait_for};
+use super::join_token::{JOIN_TOKEN_VALID, wait_for};
 use crate::errors::Problem;
 use crate::output::Printer;
 use crate::secret;
 
-/// Number of servers that can join with the printed ticket: with the first one they are three.
+/// Number of servers that can join with the printed join token: with the first one they are three.
 const JOINERS: u16 = 2;
 
 pub(super) fn run(ask: &Ask, output: &Printer) -> Result<(), Problem> {
@@ -23,16 +23,18 @@ pub(super) fn run(ask: &Ask, output: &Printer) -> Result<(), Problem> {
     let created = ask.client(output)?.init().wait();
     let cluster = created.map_err(|error| ask.problem(&error, "created"))?;
     let options = secret::client_options();
-    let ticket = wait_for(create_ticket(server, &options, UserId::ROOT, JOINERS, TICKET_VALID));
+    let join_token =
+        wait_for(create_join_token(server, &options, UserId::ROOT, JOINERS, JOIN_TOKEN_VALID));
     let mut text = format!("created cluster {:016x} at {server}", cluster >> 64);
-    if let Ok(ticket) = &ticket {
-        text += &describe_join(ticket, server);
+    if let Ok(join_token) = &join_token {
+        text += &describe_join(join_token, server);
     }
-    let object = json!({ "cluster": format!("{cluster:032x}"), "ticket": ticket.as_ref().ok() });
+    let object =
+        json!({ "cluster": format!("{cluster:032x}"), "join_token": join_token.as_ref().ok() });
     output.write_line(&text, object)?;
-    if let Err(error) = ticket {
+    if let Err(error) = join_token {
         output.write_note(&format!(
-            "no ticket was created ({error}); to add a server, start it with the access settings of \
+            "no join token was created ({error}); to add a server, start it with the access settings of \
              this one, and run: raft member add HOST:{} --endpoints '{server}'",
             server.port()
         ));
@@ -41,9 +43,9 @@ pub(super) fn run(ask: &Ask, output: &Printer) -> Result<(), Problem> {
 }
 
 /// Returns the lines that say how other machines join the cluster of `server`.
-fn describe_join(ticket: &str, server: &Address) -> String {
+fn describe_join(join_token: &str, server: &Address) -> String {
     format!(
-        "\nto add two servers within an hour, start each with:\n  RAFT_JOIN='{ticket}' raft server \
+        "\nto add two servers within an hour, start each with:\n  RAFT_JOIN='{join_token}' raft server \
          --listen HOST:{}",
         server.port()
     )

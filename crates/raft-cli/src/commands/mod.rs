@@ -6,6 +6,7 @@ mod bench;
 mod dev;
 mod init;
 mod input;
+mod join_token;
 mod learn;
 mod log;
 mod manual;
@@ -20,7 +21,6 @@ mod server;
 mod sim;
 mod snapshot;
 mod status;
-mod ticket;
 mod transfer;
 mod upgrade;
 mod users;
@@ -40,6 +40,7 @@ pub(crate) use ask::{Ask, Target};
 pub(crate) use bench::BenchOptions;
 pub(crate) use dev::{DevJob, DevOptions, DevRemote, ServerName};
 pub(crate) use input::InputSource;
+pub(crate) use join_token::{JOIN_TOKEN_VALID, JoinToken, JoinTokenOptions};
 pub(crate) use learn::LearnOptions;
 pub(crate) use log::{LogJob, LogOptions};
 pub(crate) use map::{Get, MapJob};
@@ -50,7 +51,6 @@ pub(crate) use sim::SimOptions;
 pub(crate) use snapshot::{RestoreOptions, SnapshotFileJob};
 pub(crate) use status::StatusOptions;
 pub(crate) use status::member_object;
-pub(crate) use ticket::{TICKET_VALID, Ticket, TicketOptions};
 pub(crate) use users::{UserJob, permissions};
 
 /// Command of the program with its parsed options.
@@ -73,8 +73,8 @@ pub(crate) enum ParsedCommand {
     Log(LogOptions),
     Users { ask: Ask, job: UserJob },
     Secret,
-    Ticket(TicketOptions),
-    Login { ticket: String },
+    JoinToken(JoinTokenOptions),
+    Login { join_token: String },
     Dev(DevOptions),
     DevRemote(DevRemote),
     Learn(LearnOptions),
@@ -117,8 +117,8 @@ impl ParsedCommand {
             Self::FinishUpgrade { ask } => upgrade::finish_upgrade(&ask, output),
             Self::Users { ask, job } => users::run(&ask, job, output),
             Self::Secret => secret::run(secret_file, output),
-            Self::Ticket(options) => ticket::create(&options, output),
-            Self::Login { ticket } => ticket::log_in(&ticket, secret_file, output),
+            Self::JoinToken(options) => join_token::create(&options, output),
+            Self::Login { join_token } => join_token::log_in(&join_token, secret_file, output),
             Self::Dev(options) => dev::run(&options, output),
             Self::Learn(options) => learn::run(&options, output),
             Self::Bench(options) => bench::run(&options, output),
@@ -145,7 +145,7 @@ impl ParsedCommand {
             | Self::FinishUpgrade { ask }
             | Self::Result { ask, .. }
             | Self::Users { ask, .. }
-            | Self::Ticket(TicketOptions { ask, .. })
+            | Self::JoinToken(JoinTokenOptions { ask, .. })
             | Self::Bench(BenchOptions { ask, .. }) => Some(ask),
             Self::Server(_)
             | Self::SnapshotFile(_)

@@ -8,7 +8,7 @@ use raft_log::ReadProgress;
 use super::log::text;
 
 /// Time before progress is shown. Shorter work needs none.
-const PATIENCE_BEFORE_PROGRESS: Duration = Duration::from_millis(500);
+const PROGRESS_DELAY: Duration = Duration::from_millis(500);
 
 /// Line on a terminal that shows the progress of a long command.
 pub(super) struct ProgressLine {
@@ -39,7 +39,7 @@ impl ProgressLine {
         if !self.wanted || self.shown == Some(percent) {
             return;
         }
-        if self.begun.elapsed() > PATIENCE_BEFORE_PROGRESS {
+        if self.begun.elapsed() > PROGRESS_DELAY {
             let _ = write!(io::stderr(), "\r{} {size}: {percent}%\x1b[K", self.doing);
             self.shown = Some(percent);
         }

@@ -21,7 +21,7 @@ use raft_store::{COMMANDS_VERSION, HistoryLimits, Limits, Store};
 use tracing::subscriber::with_default;
 
 use crate::args::Tuning;
-use crate::commands::Ticket;
+use crate::commands::JoinToken;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::http::HttpListeners;
@@ -40,7 +40,7 @@ pub(super) const PRINT_BYTES_ON_TERMINAL: u64 = 4096;
 const STATE_SHARE: u64 = 3;
 
 /// Maximum time to write the last error, in case standard error is blocked.
-const LAST_ERROR_PATIENCE: Duration = Duration::from_secs(1);
+const LAST_ERROR_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Options of `raft server`.
 #[derive(Debug, PartialEq)]
@@ -50,8 +50,8 @@ pub(crate) struct ServerOptions {
     pub(crate) listen: Address,
     pub(crate) cluster: Option<Vec<Address>>,
     pub(crate) tuning: Tuning,
-    /// Ticket with which the server joins a cluster.
-    pub(crate) join: Option<Ticket>,
+    /// Join token with which the server joins a cluster.
+    pub(crate) join: Option<JoinToken>,
     /// File with the secret of the cluster, if it is given.
     pub(crate) secret_file: Option<PathBuf>,
     pub(crate) until_stdin_closes: bool,
@@ -76,13 +76,13 @@ fn exit_with_problem(problem: Problem, output: &Printer) -> Result<(), Problem> 
     if thread::Builder::new().name("last-error".into()).spawn(report).is_err() {
         return Err(problem);
     }
-    let _reported_or_late = wait.recv_timeout(LAST_ERROR_PATIENCE);
+    let _reported_or_late = wait.recv_timeout(LAST_ERROR_TIMEOUT);
     process::exit(problem.exit.code().into())
 }
 
 fn run_node(options: ServerOptions, output: &Printer, notices: &Notices) -> Result<(), Problem> {
     let selection = match (&options.join, &options.cluster) {
-        (Some(ticket), _) => joining::select_address(ticket, &options.listen)?,
+        (Some(join_token), _) => joining::select_address(join_token, &options.listen)?,
         (None, None) => Selection::InitialMember(options.listen.clone()),
         (None, Some(cluster)) => {
             find_own_address(cluster, &options.listen, options.flags, machine::locate_host)?
@@ -128,9 +128,9 @@ fn run_node(options: ServerOptions, output: &Printer, notices: &Notices) -> Resu
     if let Some(secret) = unused_secret {
         joining::keep_secret_once_member(&node, secret, notices.clone())?;
     }
-    if let Some(ticket) = options.join.clone() {
+    if let Some(join_token) = options.join.clone() {
         let own = selection.address().clone();
-        joining::ask_to_be_added(node.clone(), ticket.server, own, notices.clone())?;
+        joining::ask_to_be_added(node.clone(), join_token.server, own, notices.clone())?;
     } else if let Selection::Joiner(own) = &selection {
         invitation::accept_when_invited(
             node.clone(),

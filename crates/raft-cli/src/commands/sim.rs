@@ -56,7 +56,7 @@ pub(crate) fn run(options: &SimOptions, output: &Printer) -> Result<(), Problem>
     }
     let runner = SeedRunner {
         seeds: select_seeds(args)?,
-        patience: args.minutes,
+        time_limit: args.minutes,
         threads: args.threads.map_or_else(core_count, usize::from),
         plan,
     };

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use raft_etcd::hash_password;
 use raft_node::users::{
-    Act, AdminCommand, CERTIFICATE_PREFIX, Permission, Permissions, Scope, User, UsersView,
+    AdminCommand, AuditRecord, CERTIFICATE_PREFIX, Permission, Permissions, Scope, User, UsersView,
 };
 use serde_json::json;
 
@@ -24,7 +24,7 @@ pub(crate) enum UserJob {
     Change(AdminCommand),
     /// Set the password of this user to the one in standard input.
     SetPassword(String),
-    /// Show this many of the last acts of administrators.
+    /// Show this many of the last audit records.
     Audit(u32),
 }
 
@@ -44,7 +44,7 @@ pub(super) fn run(ask: &Ask, job: UserJob, output: &Printer) -> Result<(), Probl
     match job {
         UserJob::ListUsers => list_users(&view(ask, 0, output)?, output),
         UserJob::ListRoles => list_roles(&view(ask, 0, output)?, output),
-        UserJob::Audit(last) => list_acts(&view(ask, last, output)?.acts, output),
+        UserJob::Audit(last) => list_audit_records(&view(ask, last, output)?.audit_records, output),
         UserJob::Change(command) => change(ask, command, output),
         UserJob::SetPassword(name) => {
             let hash = hash_password(&read_password()?).map_err(|why| {
@@ -67,9 +67,9 @@ fn read_password() -> Result<String, Problem> {
     }
 }
 
-/// Returns the users and roles of the cluster, and some of the last acts of administrators.
-pub(super) fn view(ask: &Ask, acts: u32, output: &Printer) -> Result<UsersView, Problem> {
-    ask.client(output)?.users(acts).wait().map_err(|error| ask.problem(&error, READ))
+/// Returns the users and roles of the cluster, and some of the last audit records.
+pub(super) fn view(ask: &Ask, audit_records: u32, output: &Printer) -> Result<UsersView, Problem> {
+    ask.client(output)?.users(audit_records).wait().map_err(|error| ask.problem(&error, READ))
 }
 
 fn change(ask: &Ask, command: AdminCommand, output: &Printer) -> Result<(), Problem> {
@@ -92,7 +92,7 @@ fn next_step(command: &AdminCommand) -> Option<String> {
         AdminCommand::SetUser { name, .. } => Some(match name.strip_prefix(CERTIFICATE_PREFIX) {
             Some(name) => format!("programs with a certificate for {name} have these roles now"),
             None => format!(
-                "to let {name} log in, create a ticket on a server: raft ticket --user '{name}'"
+                "to let {name} log in, create a join token on a server: raft join-token --user '{name}'"
             ),
         }),
         AdminCommand::SetRole { name, .. } => {
@@ -129,10 +129,10 @@ fn list_roles(view: &UsersView, output: &Printer) -> Result<(), Problem> {
     output.write_table(&table, "roles", objects, json!({}))
 }
 
-fn list_acts(acts: &[Act], output: &Printer) -> Result<(), Problem> {
+fn list_audit_records(audit_records: &[AuditRecord], output: &Printer) -> Result<(), Problem> {
     let mut table = Table::new(&["date", "index", "user", "change"]);
     let mut objects = Vec::new();
-    for Act { at, date_ms, user, command } in acts {
+    for AuditRecord { at, date_ms, user, command } in audit_records {
         let date = i64::try_from(*date_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
         let local = date.map(|date| format_timestamp(&date.to_zoned(TimeZone::system())));
         let what = command.to_string();

@@ -11,7 +11,7 @@ use crate::select::join_addresses;
 
 /// How a server that waits gets the secret of an existing cluster, and asks to be added.
 pub(crate) const HOW_TO_JOIN: &str =
-    "run raft ticket on one of its servers, and restart this one with RAFT_JOIN=TICKET";
+    "run raft join-token on one of its servers, and restart this one with RAFT_JOIN=TOKEN";
 
 /// Returns both ways in which the server at `address`, which waits, gets a cluster.
 pub(crate) fn init_or_join(address: &str) -> String {
@@ -166,7 +166,7 @@ fn hint_cannot_init(obstacle: &InitObstacle, status: &str) -> String {
     match obstacle {
         InitObstacle::HasCluster => {
             format!(
-                "a cluster is created only once. To let more servers join: raft ticket; to see it: {status}"
+                "a cluster is created only once. To let more servers join: raft join-token; to see it: {status}"
             )
         }
         InitObstacle::Joining => {

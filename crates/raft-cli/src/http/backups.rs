@@ -9,10 +9,10 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::health::PATIENCE;
+use super::health::TIMEOUT;
 
 /// Directory of the backups. It may be on a file system that hangs, so one thread at a time reads
-/// it, and nobody waits longer than [`PATIENCE`].
+/// it, and nobody waits longer than [`TIMEOUT`].
 #[derive(Debug)]
 pub(super) struct BackupDir(Arc<Mutex<PathBuf>>);
 
@@ -28,7 +28,7 @@ impl BackupDir {
             let dir = Arc::clone(&self.0).lock_owned().await;
             spawn_blocking(move || newest_age(&dir)).await
         };
-        timeout(PATIENCE, find).await.ok()?.ok()?
+        timeout(TIMEOUT, find).await.ok()?.ok()?
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use raft_protocol::vitals::{Recent, TailEntry};
+use raft_protocol::stats::{Recent, TailEntry};
 use raft_protocol::{MemberRow, MembersView, NodeStatus};
 use serde_json::{Value, json};
 
@@ -76,9 +76,9 @@ impl ClusterState {
             }
             StateUpdate::Member { address, answer: Err(error) } => {
                 let Some(member) = self.find_member(&address) else { return };
-                let news = member.error.is_none();
+                let changes = member.error.is_none();
                 member.error = Some(error.clone());
-                if news {
+                if changes {
                     self.add_event(
                         &address,
                         now,
@@ -114,9 +114,9 @@ impl ClusterState {
         let again = member
             .status
             .as_ref()
-            .is_some_and(|before| before.vitals.uptime_ms > recent.status.vitals.uptime_ms);
+            .is_some_and(|before| before.stats.uptime_ms > recent.status.stats.uptime_ms);
         // The fastest answer gives the most exact start time.
-        let started = now - i64::try_from(recent.status.vitals.uptime_ms).unwrap_or(0);
+        let started = now - i64::try_from(recent.status.stats.uptime_ms).unwrap_or(0);
         let known_start = member.started.filter(|_| !again);
         let started = known_start.map_or(started, |known| known.min(started));
         member.started = Some(started);
@@ -234,7 +234,7 @@ impl ObservedMember {
 }
 
 fn status_object(status: &NodeStatus) -> Value {
-    let vitals = &status.vitals;
+    let stats = &status.stats;
     json!({
         "id": status.id.map(|id| id.0),
         "cluster": status.cluster.map(|id| format!("{id:032x}")),
@@ -247,18 +247,18 @@ fn status_object(status: &NodeStatus) -> Value {
         "commit_index": status.commit_index.0,
         "applied_index": status.applied_index.0,
         "version": status.version,
-        "uptime_ms": vitals.uptime_ms,
-        "appends_sent": vitals.appends_sent,
-        "appends_received": vitals.appends_received,
-        "sync_p50_us": vitals.sync_p50_us,
-        "sync_p99_us": vitals.sync_p99_us,
-        "request_p50_us": vitals.request_p50_us,
-        "request_p99_us": vitals.request_p99_us,
-        "disk_used": vitals.disk_used,
-        "disk_free": vitals.disk_free,
-        "problems": vitals.problems,
-        "http": vitals.http,
-        "gauges": vitals.gauges,
+        "uptime_ms": stats.uptime_ms,
+        "appends_sent": stats.appends_sent,
+        "appends_received": stats.appends_received,
+        "sync_p50_us": stats.sync_p50_us,
+        "sync_p99_us": stats.sync_p99_us,
+        "request_p50_us": stats.request_p50_us,
+        "request_p99_us": stats.request_p99_us,
+        "disk_used": stats.disk_used,
+        "disk_free": stats.disk_free,
+        "problems": stats.problems,
+        "http": stats.http,
+        "gauges": stats.gauges,
     })
 }
 
@@ -273,7 +273,7 @@ fn log_entry_object(entry: &TailEntry) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use raft_protocol::vitals::{RecentEvent, Vitals};
+    use raft_protocol::stats::{RecentEvent, Stats};
     use raft_protocol::{Index, MembershipState, NodeId, Term};
 
     use super::*;
@@ -299,9 +299,9 @@ mod tests {
             id: Some(NodeId(1)),
             address: ":9990".into(),
             cluster: Some(7),
-            standing: MembershipState::Member,
+            membership_state: MembershipState::Member,
             role: "leader".into(),
-            vitals: Box::new(Vitals { uptime_ms, ..Vitals::default() }),
+            stats: Box::new(Stats { uptime_ms, ..Stats::default() }),
             ..NodeStatus::default()
         };
         let events = events.iter().map(event).collect();
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn news_are_told_once() {
+    fn changes_are_told_once() {
         let mut cluster =
             ClusterState::new(Some(":9990".into()), &[":9990".into(), ":9991".into()]);
         cluster.apply_update(answer_with_events(1_000, &["it leads"], &[1, 2]), 9_000);

@@ -20,7 +20,7 @@ use rustix::process::{Resource, getrlimit};
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_blocking;
 
-use super::listen::{LimitedListener, REQUEST_PATIENCE, SILENCE_MAX};
+use super::listen::{LimitedListener, REQUEST_TIMEOUT, SILENCE_MAX};
 
 /// Maximum number of connections that can use everything. It is lower if the process may open few files,
 /// because the server itself needs some.
@@ -186,7 +186,7 @@ impl ConnectionSlot {
 
     /// Returns the maximum time without any data on the connection. HTTP/2 clients ignore the request to close it.
     pub(super) fn silence_max(&self) -> Duration {
-        if self.is_refused.load(Ordering::Relaxed) { REQUEST_PATIENCE } else { SILENCE_MAX }
+        if self.is_refused.load(Ordering::Relaxed) { REQUEST_TIMEOUT } else { SILENCE_MAX }
     }
 
     /// Returns `true` if the HTTP connection may be silent for long.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_node::client::{Client, ClientOptions};
-use raft_protocol::vitals::DISK_HANGS;
+use raft_protocol::stats::DISK_HANGS;
 use raft_protocol::{Address, MembershipState, NodeStatus};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::secret::client_options;
 
 /// Maximum time for a health check. It is short, because health checks are repeated anyway.
-pub(super) const PATIENCE: Duration = Duration::from_secs(1);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Interval at which the applied index is checked.
 const LOOK: Duration = Duration::from_millis(20);
@@ -30,7 +30,7 @@ impl Readiness {
     pub(super) async fn check(&self, node: &Client) -> Result<String, String> {
         let status = own_status(node).await?;
         let problems: String =
-            status.vitals.problems.iter().map(|text| format!("\nproblem: {text}")).collect();
+            status.stats.problems.iter().map(|text| format!("\nproblem: {text}")).collect();
         let ready = self.wait_until_caught_up(node, status).await;
         ready.map(|fact| fact + &problems).map_err(|why| why + &problems)
     }
@@ -40,11 +40,11 @@ impl Readiness {
         node: &Client,
         status: NodeStatus,
     ) -> Result<String, String> {
-        let until = Instant::now() + PATIENCE;
-        if let Some(problem) = status.vitals.problem(DISK_HANGS) {
+        let until = Instant::now() + TIMEOUT;
+        if let Some(problem) = status.stats.problem(DISK_HANGS) {
             return Err(problem.to_owned());
         }
-        let leader = match (status.standing, &status.leader) {
+        let leader = match (status.membership_state, &status.leader) {
             (MembershipState::New, _) => return Err("this server belongs to no cluster yet".into()),
             (MembershipState::Removed { at }, _) => {
                 return Err(format!("this server was removed from its cluster at index {at}"));
@@ -91,7 +91,7 @@ impl Readiness {
         }
         let endpoint: Address = address.parse().map_err(|error| format!("{error}"))?;
         let client =
-            Arc::new(create_client(vec![endpoint], PATIENCE).map_err(|error| error.to_string())?);
+            Arc::new(create_client(vec![endpoint], TIMEOUT).map_err(|error| error.to_string())?);
         *leader = Some((address.to_owned(), Arc::clone(&client)));
         Ok(client)
     }

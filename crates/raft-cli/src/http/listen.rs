@@ -23,7 +23,7 @@ use crate::exit::Exit;
 use crate::machine::is_wildcard;
 
 /// Maximum time until the first request on a connection.
-pub(super) const REQUEST_PATIENCE: Duration = Duration::from_secs(5);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum time without any data on a connection. Without this limit, a few idle ones could take
 /// all places for good. Event streams send a keep-alive every 15 seconds.
@@ -136,7 +136,7 @@ impl HttpListeners {
 pub(super) struct LimitedListener {
     listener: tokio::net::TcpListener,
     slots: Arc<ConnectionSlots>,
-    request_patience: Duration,
+    request_timeout: Duration,
     tls: Option<Tls>,
 }
 
@@ -144,10 +144,10 @@ impl LimitedListener {
     pub(super) fn new(
         listener: TcpListener,
         slots: Arc<ConnectionSlots>,
-        request_patience: Duration,
+        request_timeout: Duration,
     ) -> io::Result<Self> {
         let listener = tokio::net::TcpListener::from_std(listener)?;
-        Ok(Self { listener, slots, request_patience, tls: None })
+        Ok(Self { listener, slots, request_timeout, tls: None })
     }
 
     /// Lets clients use TLS, if there are certificates.
@@ -171,7 +171,7 @@ impl Listener for LimitedListener {
                         TcpKeepalive::new().with_time(SILENCE_MAX).with_interval(SILENCE_MAX / 3);
                     let _ = SockRef::from(&stream).set_tcp_keepalive(&probes);
                     let slot = self.slots.wait_for_slot().await;
-                    let silence = Box::pin(sleep(self.request_patience));
+                    let silence = Box::pin(sleep(self.request_timeout));
                     let has_asked = false;
                     let Ok(own) = stream.local_addr() else { continue };
                     let stream = HttpStream::new(stream, address, self.tls.clone());
@@ -311,18 +311,18 @@ mod tests {
 
     /// Returns a listener that allows one ordinary connection, and another one reserved for health
     /// checks.
-    fn listener_for_one(request_patience: Duration) -> (LimitedListener, SocketAddr) {
-        listener_with(ConnectionSlots::new(1, 0, 1), request_patience)
+    fn listener_for_one(request_timeout: Duration) -> (LimitedListener, SocketAddr) {
+        listener_with(ConnectionSlots::new(1, 0, 1), request_timeout)
     }
 
     fn listener_with(
         slots: ConnectionSlots,
-        request_patience: Duration,
+        request_timeout: Duration,
     ) -> (LimitedListener, SocketAddr) {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
         listener.set_nonblocking(true).expect("set");
         let address = listener.local_addr().expect("bound");
-        let limited = LimitedListener::new(listener, Arc::new(slots), request_patience);
+        let limited = LimitedListener::new(listener, Arc::new(slots), request_timeout);
         (limited.expect("registered"), address)
     }
 
@@ -410,7 +410,7 @@ mod tests {
 
     #[tokio::test]
     async fn after_a_request_each_byte_begins_the_silence_anew() {
-        let (mut limited, address) = listener_for_one(REQUEST_PATIENCE);
+        let (mut limited, address) = listener_for_one(REQUEST_TIMEOUT);
         let mut client = TcpStream::connect(address).await.expect("connected");
         let (mut conversation, _) = limited.accept().await;
         conversation.slot.record_request();

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use raft_etcd::Counts;
 use raft_protocol::NodeStatus;
-use raft_protocol::vitals::{Fill, SYNC_BUCKETS_US};
+use raft_protocol::stats::{SYNC_BUCKETS_US, Usage};
 
 /// Content type of the text format.
 pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -21,16 +21,16 @@ pub(super) fn render_metrics(status: &NodeStatus) -> String {
     add_log_metrics(status, &mut page);
     add_state_machine_metrics(status, &mut page);
     add_client_and_peer_metrics(status, &mut page);
-    let vitals = &status.vitals;
+    let stats = &status.stats;
     page.gauge(
         "uptime_seconds",
         "Time since the server started.",
-        micros_to_seconds(vitals.uptime_ms * 1000),
+        micros_to_seconds(stats.uptime_ms * 1000),
     );
     page.gauge(
         "problems",
         "Problems of this server, as `raft status` names them.",
-        vitals.problems.len(),
+        stats.problems.len(),
     );
     page.gauge(
         "conflicting_clusters",
@@ -40,9 +40,9 @@ pub(super) fn render_metrics(status: &NodeStatus) -> String {
     page.gauge(
         "insecure",
         "Whether everybody who reaches the server may use it, without encryption: 1 or 0.",
-        u8::from(vitals.insecure),
+        u8::from(stats.insecure),
     );
-    if let Some(left) = vitals.certificate_seconds {
+    if let Some(left) = stats.certificate_seconds {
         page.gauge(
             "certificate_valid_seconds",
             "Time until the certificate for clients expires; negative afterwards.",
@@ -102,7 +102,7 @@ fn add_consensus_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     page.counter(
         "leader_changes_seen_total",
         "Times that another leader, or none, was seen.",
-        status.vitals.leader_changes,
+        status.stats.leader_changes,
     );
     page.gauge("term", "The current term.", status.term.0);
     page.gauge("last_index", "The last entry of the log.", last);
@@ -131,105 +131,101 @@ fn add_consensus_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     page.counter(
         "proposals_failed_total",
         "Requests of clients that were refused.",
-        status.vitals.refused,
+        status.stats.refused,
     );
 }
 
 fn add_log_metrics(status: &NodeStatus, page: &mut MetricsPage) {
-    let vitals = &status.vitals;
+    let stats = &status.stats;
     let name = "wal_fsync_duration_seconds";
     page.write_header(name, "histogram", "How long syncs of the log took.");
     let mut sum = 0;
-    let counts = vitals.sync_buckets.iter().chain(std::iter::repeat(&0));
+    let counts = stats.sync_buckets.iter().chain(std::iter::repeat(&0));
     for (bound, count) in SYNC_BUCKETS_US.iter().zip(counts) {
         sum += count;
         page.write_sample(&format!("{name}_bucket{{le=\"{}\"}}", micros_to_seconds(*bound)), sum);
     }
     // The count must equal the last bucket, so both come from the same numbers.
-    let all: u64 = vitals.sync_buckets.iter().sum();
+    let all: u64 = stats.sync_buckets.iter().sum();
     page.write_sample(&format!("{name}_bucket{{le=\"+Inf\"}}"), all);
-    page.write_sample(&format!("{name}_sum"), micros_to_seconds(vitals.sync_total_us));
+    page.write_sample(&format!("{name}_sum"), micros_to_seconds(stats.sync_total_us));
     page.write_sample(&format!("{name}_count"), all);
     page.gauge(
         "wal_write_pending_seconds",
         "How long the write to the log that is under way has taken so far; 0 if there is none.",
-        micros_to_seconds(vitals.log_write_ms * 1000),
+        micros_to_seconds(stats.log_write_ms * 1000),
     );
-    page.counter("wal_writes_total", "Writes to the log.", vitals.log_writes);
+    page.counter("wal_writes_total", "Writes to the log.", stats.log_writes);
     page.counter(
         "wal_written_bytes_total",
         "Bytes written to the log, padding included.",
-        vitals.log_bytes,
+        stats.log_bytes,
     );
     page.gauge(
         "wal_free_bytes",
         "Bytes of log for which there is room already.",
-        vitals.free_log_bytes,
+        stats.free_log_bytes,
     );
-    page.gauge("db_total_size_in_bytes", "Bytes that the data directory takes.", vitals.disk_used);
-    page.gauge("disk_free_bytes", "Bytes that its file system has left.", vitals.disk_free);
+    page.gauge("db_total_size_in_bytes", "Bytes that the data directory takes.", stats.disk_used);
+    page.gauge("disk_free_bytes", "Bytes that its file system has left.", stats.disk_free);
 }
 
 fn add_state_machine_metrics(status: &NodeStatus, page: &mut MetricsPage) {
-    let mut each = |name: &str, help: &str, of: fn(&Fill) -> u64| {
+    let mut each = |name: &str, help: &str, of: fn(&Usage) -> u64| {
         page.write_header(name, "gauge", help);
-        for fill in &status.vitals.fills {
+        for usage in &status.stats.usage {
             page.write_sample(
-                &format!("{name}{{what=\"{}\"}}", escape_label(&fill.what)),
-                of(fill),
+                &format!("{name}{{what=\"{}\"}}", escape_label(&usage.what)),
+                of(usage),
             );
         }
     };
-    each("state_bytes", "Bytes that the state machine keeps.", |fill| fill.bytes);
-    each("state_max_bytes", "Bytes at which it takes no more.", |fill| fill.bytes_max);
+    each("state_bytes", "Bytes that the state machine keeps.", |usage| usage.bytes);
+    each("state_max_bytes", "Bytes at which it takes no more.", |usage| usage.bytes_max);
 }
 
 fn add_client_and_peer_metrics(status: &NodeStatus, page: &mut MetricsPage) {
-    let vitals = &status.vitals;
+    let stats = &status.stats;
     page.counter(
         "client_requests_total",
         "Requests of clients, forwarded ones included.",
-        vitals.requests,
+        stats.requests,
     );
     page.write_header(
         "client_request_duration_seconds",
         "summary",
         "How long requests took at the leader in the last minute.",
     );
-    for (quantile, micros) in [("0.5", vitals.request_p50_us), ("0.99", vitals.request_p99_us)] {
+    for (quantile, micros) in [("0.5", stats.request_p50_us), ("0.99", stats.request_p99_us)] {
         let name = format!("client_request_duration_seconds{{quantile=\"{quantile}\"}}");
         page.write_sample(&name, micros_to_seconds(micros));
     }
     page.counter(
         "peer_appends_sent_total",
         "AppendEntries with entries that were sent.",
-        vitals.appends_sent,
+        stats.appends_sent,
     );
     page.counter(
         "peer_appends_received_total",
         "AppendEntries with entries that were received.",
-        vitals.appends_received,
+        stats.appends_received,
     );
-    page.counter(
-        "peer_entries_sent_total",
-        "Entries in those that were sent.",
-        vitals.entries_sent,
-    );
+    page.counter("peer_entries_sent_total", "Entries in those that were sent.", stats.entries_sent);
     page.counter(
         "network_reads_total",
         "Reads from sockets that brought something.",
-        vitals.socket_reads,
+        stats.socket_reads,
     );
     page.counter(
         "network_writes_total",
         "Writes to sockets that took something.",
-        vitals.socket_writes,
+        stats.socket_writes,
     );
-    page.counter("wakeups_total", "Times that the server woke up.", vitals.wakeups);
+    page.counter("wakeups_total", "Times that the server woke up.", stats.wakeups);
     page.counter(
         "processor_seconds_total",
         "What the server's process has worked, all its threads together.",
-        micros_to_seconds(vitals.processor_us),
+        micros_to_seconds(stats.processor_us),
     );
 }
 
@@ -272,7 +268,7 @@ impl MetricsPage {
 mod tests {
     use std::collections::BTreeMap;
 
-    use raft_protocol::vitals::Vitals;
+    use raft_protocol::stats::Stats;
     use raft_protocol::{Index, LogId, MembershipState, NodeId, Term};
 
     use super::*;
@@ -282,7 +278,7 @@ mod tests {
             id: Some(NodeId(2)),
             address: "a\"b\\:9990".into(),
             cluster: Some(7),
-            standing: MembershipState::Member,
+            membership_state: MembershipState::Member,
             role: "leader".into(),
             term: Term(4),
             leader: Some((NodeId(2), ":9990".into())),
@@ -296,14 +292,14 @@ mod tests {
             diverged_at: None,
             awaits_init: false,
             claims: Vec::new(),
-            vitals: Box::new(Vitals {
+            stats: Box::new(Stats {
                 uptime_ms: 1_500,
                 sync_buckets: [vec![0, 3, 4], vec![0; 13], vec![1]].concat(),
                 sync_total_us: 2_500_000,
                 refused: 5,
-                fills: vec![Fill { what: "text log".into(), bytes: 7, bytes_max: 9 }],
+                usage: vec![Usage { what: "text log".into(), bytes: 7, bytes_max: 9 }],
                 certificate_seconds: Some(86_400),
-                ..Vitals::default()
+                ..Stats::default()
             }),
             members: Vec::new(),
         }
@@ -417,7 +413,7 @@ mod tests {
     fn a_server_without_a_cluster_has_figures_too() {
         let mut status = example_status();
         (status.id, status.leader, status.cluster) = (None, None, None);
-        *status.vitals = Vitals::default();
+        *status.stats = Stats::default();
         let samples = parse_metrics(&render_metrics(&status));
         assert_eq!(samples["raft_is_leader"].1 as u64, 0);
         assert_eq!(samples["raft_wal_fsync_duration_seconds_count"].1 as u64, 0);

@@ -40,8 +40,8 @@ use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::output::Printer;
 use connection_limit::{ConnectionSlots, RequestConnection};
-use health::{PATIENCE, create_client};
-use listen::{LimitedListener, REQUEST_PATIENCE};
+use health::{TIMEOUT, create_client};
+use listen::{LimitedListener, REQUEST_TIMEOUT};
 use routes::App;
 use site::Site;
 
@@ -101,14 +101,14 @@ async fn serve_listeners(
     node: Option<Node<Store>>,
     tls: Option<Tls>,
 ) -> io::Result<()> {
-    app.etcd = node.map(|node| Etcd::start(node, |member| create_client(vec![member], PATIENCE)));
+    app.etcd = node.map(|node| Etcd::start(node, |member| create_client(vec![member], TIMEOUT)));
     let app = Arc::new(app);
     let mut servers = tokio::task::JoinSet::new();
     for address in listeners {
         let slots = Arc::new(ConnectionSlots::for_address());
         let handler = site::answer.with_state(Arc::new(Site::new(&app, &address)));
         for listener in address.into_listeners() {
-            let listener = LimitedListener::new(listener, Arc::clone(&slots), REQUEST_PATIENCE)?
+            let listener = LimitedListener::new(listener, Arc::clone(&slots), REQUEST_TIMEOUT)?
                 .with_tls(tls.clone());
             let service =
                 handler.clone().into_make_service_with_connect_info::<RequestConnection>();

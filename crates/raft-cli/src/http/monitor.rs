@@ -23,7 +23,7 @@ const PERIOD: Duration = Duration::from_millis(200);
 const MEMBERS_PERIOD: Duration = Duration::from_secs(1);
 
 /// Timeout after which a member counts as silent.
-const PATIENCE: Duration = Duration::from_millis(900);
+const TIMEOUT: Duration = Duration::from_millis(900);
 
 /// Number of periods without an open page after which the requests stop. A page that is reloaded in
 /// the meantime still finds its data.
@@ -31,7 +31,7 @@ const IDLE_MAX: u32 = 10;
 
 /// Number of updates buffered for a slow reader, before it has to start again with the whole
 /// state.
-const NEWS_MAX: usize = 16;
+const CHANGES_MAX: usize = 16;
 
 /// Maximum number of updates that wait to be applied to the state.
 const UPDATES_MAX: usize = 64;
@@ -53,7 +53,7 @@ pub(super) struct ClusterMonitor {
 
 struct MonitorState {
     cluster: ClusterState,
-    news: broadcast::Sender<Arc<str>>,
+    changes: broadcast::Sender<Arc<str>>,
     running: bool,
 }
 
@@ -63,7 +63,7 @@ impl ClusterMonitor {
         let known: Vec<String> = known.iter().map(ToString::to_string).collect();
         let shared = MonitorState {
             cluster: ClusterState::new(own.clone(), &known),
-            news: broadcast::channel(NEWS_MAX).0,
+            changes: broadcast::channel(CHANGES_MAX).0,
             running: false,
         };
         Self { own, asked, known, shared: Mutex::new(shared) }
@@ -73,13 +73,13 @@ impl ClusterMonitor {
     /// does not run.
     pub(super) fn subscribe(self: &Arc<Self>) -> (String, broadcast::Receiver<Arc<str>>) {
         let mut shared = self.lock_state();
-        let news = shared.news.subscribe();
+        let changes = shared.changes.subscribe();
         if !shared.running {
             shared.running = true;
             shared.cluster = ClusterState::new(self.own.clone(), &self.known);
             tokio::spawn(Arc::clone(self).run());
         }
-        (shared.cluster.render_whole_state(milliseconds_since_1970()), news)
+        (shared.cluster.render_whole_state(milliseconds_since_1970()), changes)
     }
 
     fn lock_state(&self) -> MutexGuard<'_, MonitorState> {
@@ -118,7 +118,7 @@ impl ClusterMonitor {
             }
             let text = shared.cluster.render_changes(milliseconds_since_1970());
             // An error means that no page is open.
-            idle = if shared.news.send(text.into()).is_ok() { 0 } else { idle + 1 };
+            idle = if shared.changes.send(text.into()).is_ok() { 0 } else { idle + 1 };
             if idle > IDLE_MAX {
                 shared.running = false;
                 return;
@@ -142,7 +142,7 @@ async fn poll_member_status(
         ticks.tick().await;
         let answer = client.recent(after, TAIL).await;
         if let Ok(recent) = &answer {
-            let now = recent.status.vitals.uptime_ms;
+            let now = recent.status.stats.uptime_ms;
             let last = recent.events.last().map_or(after, |event| event.number);
             // After a restart its events are numbered from 1 again.
             after = if now < uptime { 0 } else { last };
@@ -176,14 +176,14 @@ fn create_member_client(
         }
     };
     let notices: Option<Box<dyn FnMut(ClientNotice) + Send>> = Some(Box::new(notice));
-    let options = ClientOptions { timeout: PATIENCE, notices, ..client_options() };
+    let options = ClientOptions { timeout: TIMEOUT, notices, ..client_options() };
     Client::new([endpoint], options).ok()
 }
 
 /// Requests the list of members repeatedly. Without a leader the request fails, and the old list
 /// stays.
 async fn poll_members(asked: Vec<Address>, updates: mpsc::Sender<TimedUpdate>) {
-    let options = ClientOptions { timeout: PATIENCE, ..client_options() };
+    let options = ClientOptions { timeout: TIMEOUT, ..client_options() };
     let Ok(client) = Client::new(asked, options) else { return };
     let mut ticks = interval(MEMBERS_PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

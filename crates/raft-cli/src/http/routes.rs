@@ -23,7 +23,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::backups::BackupDir;
-use super::health::{PATIENCE, Readiness, create_client, own_status};
+use super::health::{Readiness, TIMEOUT, create_client, own_status};
 use super::listen::{Content, HttpListeners};
 use super::monitor::ClusterMonitor;
 use super::{DevControl, answers, host_check, metrics, page};
@@ -38,7 +38,7 @@ const MESSAGE_BYTES_MAX: usize = 16 << 20;
 const MESSAGES_MAX: usize = 8;
 
 /// Maximum time for a message to arrive, and again for it to be appended.
-const MESSAGE_PATIENCE: Duration = Duration::from_secs(5);
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Delay before a page that lost its connection reconnects.
 const RETRY: Duration = Duration::from_secs(1);
@@ -81,10 +81,10 @@ impl App {
         Ok(Self {
             own: own.map(|(address, _)| address.clone()),
             asked: join_addresses(&asked),
-            node: create_client(asked.clone(), PATIENCE)?,
+            node: create_client(asked.clone(), TIMEOUT)?,
             writer: match node {
-                Some(node) => Writer::Node(node.with_timeout(MESSAGE_PATIENCE)),
-                None => Writer::Client(create_client(asked.clone(), MESSAGE_PATIENCE)?),
+                Some(node) => Writer::Node(node.with_timeout(MESSAGE_TIMEOUT)),
+                None => Writer::Client(create_client(asked.clone(), MESSAGE_TIMEOUT)?),
             },
             room: Semaphore::new(MESSAGES_MAX),
             readiness: Readiness::default(),
@@ -206,7 +206,7 @@ async fn post_message(
     if let Some((status, what)) = host_check::cross_site_refusal(request.headers()) {
         return answers::not_attempted_response(status, &what);
     }
-    let Ok(_place) = timeout(MESSAGE_PATIENCE, app.room.acquire()).await else {
+    let Ok(_place) = timeout(MESSAGE_TIMEOUT, app.room.acquire()).await else {
         let what = format!("{MESSAGES_MAX} other messages are still in progress; nothing was sent");
         return answers::not_attempted_response(StatusCode::SERVICE_UNAVAILABLE, &what);
     };
@@ -226,7 +226,7 @@ async fn post_message(
 }
 
 async fn read_message_body(body: Body) -> Result<bytes::Bytes, Box<Response>> {
-    match timeout(MESSAGE_PATIENCE, to_bytes(body, MESSAGE_BYTES_MAX)).await {
+    match timeout(MESSAGE_TIMEOUT, to_bytes(body, MESSAGE_BYTES_MAX)).await {
         Ok(Ok(message)) if !message.is_empty() => Ok(message),
         Ok(Ok(_)) => Err(Box::new(answers::invalid_size_response(0, MESSAGE_BYTES_MAX))),
         // Too large, or the connection broke: then the response is not read.
@@ -247,19 +247,22 @@ async fn stream_events(State(app): State<Arc<App>>) -> Response {
 /// Sends the cluster's whole state to a live page first, then changes. A client that reads too
 /// slowly gets the whole state again, because nothing is buffered for single clients.
 fn stream_pictures(watch: Arc<ClusterMonitor>) -> impl Stream<Item = Result<Event, Infallible>> {
-    stream::unfold(None, move |news| {
+    stream::unfold(None, move |changes| {
         let watch = Arc::clone(&watch);
         async move {
-            if let Some(mut news) = news {
+            if let Some(mut changes) = changes {
                 let next: Result<Arc<str>, _> =
-                    tokio::sync::broadcast::Receiver::recv(&mut news).await;
+                    tokio::sync::broadcast::Receiver::recv(&mut changes).await;
                 if let Ok(text) = next {
-                    return Some((Ok(Event::default().event("news").data(&*text)), Some(news)));
+                    return Some((
+                        Ok(Event::default().event("changes").data(&*text)),
+                        Some(changes),
+                    ));
                 }
             }
-            let (whole, news) = watch.subscribe();
+            let (whole, changes) = watch.subscribe();
             let event = Event::default().event("whole").retry(RETRY).data(whole);
-            Some((Ok(event), Some(news)))
+            Some((Ok(event), Some(changes)))
         }
     })
 }

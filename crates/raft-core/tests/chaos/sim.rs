@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use raft_core::{
     AppendEntries, Config, Direction, EntryKind, EntryMeta, HardState, Index, Input, LogId, Member,
-    Membership, Message, NodeId, Output, Persist, Raft, Random, Recovered, RoleKind, Term, Ticket,
-    Time,
+    Membership, Message, NodeId, Output, Persist, Raft, Random, Recovered, RoleKind, Term, Time,
+    WriteId,
 };
 
 pub(crate) const T: u64 = 1000;
@@ -61,7 +61,7 @@ pub(crate) enum Event {
     Synced {
         at: NodeId,
         boots: u64,
-        ticket: Ticket,
+        write_id: WriteId,
     },
     Applied {
         at: NodeId,
@@ -176,7 +176,7 @@ impl Sim {
             inflight_bytes_max: 600,
             inflight_appends_max: 4,
             tail_bytes_max: 500,
-            join_patience: 8 * T,
+            join_timeout: 8 * T,
             ..Config::new(id)
         };
         let seed = self.random.next_u64();
@@ -348,7 +348,7 @@ impl Sim {
                 machine.writes.push_back(Write { persist, entries, below, commit_index });
                 let (boots, stalls) = (machine.boots, !self.calm && self.random.below(200) == 0);
                 let delay = 1 + self.random.below(if stalls { 3 * T } else { 8 });
-                self.at(delay, Event::Synced { at: id, boots, ticket: persist.ticket });
+                self.at(delay, Event::Synced { at: id, boots, write_id: persist.write_id });
             }
             Output::Proposed { first, count } => {
                 assert_eq!(first.index.0, machine.log.len() as u64 + 1);
@@ -441,15 +441,16 @@ impl Sim {
                 }
                 self.step_with(to, Input::Receive { from, message }, &payloads);
             }
-            Event::Synced { at, boots, ticket } => {
+            Event::Synced { at, boots, write_id } => {
                 let machine = self.machines.get_mut(&at).unwrap();
                 if machine.boots != boots || machine.raft.is_none() {
                     return;
                 }
-                while machine.writes.front().is_some_and(|write| write.persist.ticket <= ticket) {
+                while machine.writes.front().is_some_and(|write| write.persist.write_id <= write_id)
+                {
                     machine.disk.apply(machine.writes.pop_front().unwrap());
                 }
-                self.step(at, Input::Persisted(ticket));
+                self.step(at, Input::Persisted(write_id));
             }
             Event::Read { at, boots, request, first, last } => {
                 let fails = !self.calm && self.random.below(10) == 0;

@@ -278,8 +278,8 @@ impl Cluster {
     fn submit(&mut self, id: NodeId, persist: Persist) -> Done {
         let node = self.node_mut(id)?;
         let commit = node.raft.as_ref().map_or(Index(0), |raft| raft.commit_index());
-        if persist.ticket <= node.last_ticket {
-            return Err("tickets must rise".to_owned());
+        if persist.write_id <= node.last_write_id {
+            return Err("write ids must rise".to_owned());
         }
         let replaces = persist.first <= persist.last && persist.first.0 <= node.handed_over;
         let void = persist.reset.is_some() && persist.truncate_from.is_none();
@@ -340,18 +340,18 @@ impl Cluster {
         Ok(Envelope { from, to, message, payloads })
     }
 
-    /// Completes writes up to a ticket, at most `count`, and informs the core.
+    /// Completes writes up to a write id, at most `count`, and informs the core.
     pub(crate) fn persist(&mut self, id: NodeId, upto: Option<u64>, count: usize) -> Done {
         let node = self.node_mut(id)?;
         let mut done = None;
         for _ in 0..count {
-            let wanted = |ticket: u64| upto.is_none_or(|upto| ticket <= upto);
-            if !node.writes.front().is_some_and(|write| wanted(write.persist.ticket.0)) {
+            let wanted = |write_id: u64| upto.is_none_or(|upto| write_id <= upto);
+            if !node.writes.front().is_some_and(|write| wanted(write.persist.write_id.0)) {
                 break;
             }
             done = node.write_one();
         }
-        done.map_or(Ok(()), |ticket| self.step(id, Input::Persisted(ticket)))
+        done.map_or(Ok(()), |write_id| self.step(id, Input::Persisted(write_id)))
     }
 
     /// Delivers messages and completes writes and reads of these members until none are left.

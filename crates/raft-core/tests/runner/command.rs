@@ -29,7 +29,7 @@ pub(crate) enum Command {
         #[arg(key)]
         tail_bytes_max: Option<u64>,
         #[arg(key)]
-        join_patience: Option<u64>,
+        join_timeout: Option<u64>,
     },
     /// Sets the data on the disk of a stopped member: `disk n1 term=3 vote=n2 log="1 1 2x5"`.
     Disk {
@@ -96,7 +96,7 @@ pub(crate) enum Command {
     Cut(Id, Id),
     /// Ends all partitions. The connections are still the same.
     Heal,
-    /// Completes writes: all, those up to a ticket, or the oldest `n`.
+    /// Completes writes: all, those up to a write id, or the oldest `n`.
     Persist {
         id: Option<Id>,
         #[arg(key)]
@@ -171,7 +171,7 @@ pub(crate) enum Command {
     },
     /// The state machine has applied all entries up to this index.
     Applied(Id, u64),
-    /// Reports again that all writes up to a ticket are durable.
+    /// Reports again that all writes up to a write id are durable.
     Persisted(Id, u64),
     /// Answers the oldest read of the member's log, with at most `n` entries, or with `wrong` ones.
     #[command(name = "read-log")]

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use raft_core::{Change, Config, HardState, Index, Input, Member, NodeId, RequestId, Term, Ticket};
+use raft_core::{
+    Change, Config, HardState, Index, Input, Member, NodeId, RequestId, Term, WriteId,
+};
 
 use super::cluster::Cluster;
 use super::command::Command;
@@ -116,7 +118,7 @@ fn create_cluster(cluster: &mut Cluster, command: &Command) -> Done {
         inflight_bytes_max,
         inflight_appends_max,
         tail_bytes_max,
-        join_patience,
+        join_timeout,
     } = command.clone()
     else {
         return Ok(());
@@ -126,7 +128,7 @@ fn create_cluster(cluster: &mut Cluster, command: &Command) -> Done {
     config.inflight_bytes_max = inflight_bytes_max.unwrap_or(config.inflight_bytes_max);
     config.inflight_appends_max = inflight_appends_max.unwrap_or(config.inflight_appends_max);
     config.tail_bytes_max = tail_bytes_max.unwrap_or(config.tail_bytes_max);
-    config.join_patience = join_patience.unwrap_or(config.join_patience);
+    config.join_timeout = join_timeout.unwrap_or(config.join_timeout);
     cluster.seed = seed.unwrap_or(1);
     cluster.applies_itself = apply.as_deref() != Some("manual");
     cluster.create_members(n, learners.unwrap_or(0), &config);
@@ -278,7 +280,7 @@ fn run_input_command(cluster: &mut Cluster, command: &Command) -> Done {
                 },
             )
         }
-        Command::Persisted(id, ticket) => (id, Input::Persisted(Ticket(ticket))),
+        Command::Persisted(id, write_id) => (id, Input::Persisted(WriteId(write_id))),
         Command::Applied(id, index) => (id, Input::Applied(Index(index))),
         Command::Add { id, address, request, incarnation } => {
             let change = Change::Add(member(&address, incarnation));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use raft_core::{
     Config, EntryKind, EntryMeta, HardState, Index, LogId, Membership, NodeId, Persist, Raft,
-    Recovered, Term, Ticket, Time,
+    Recovered, Term, Time, WriteId,
 };
 
 /// An entry with a number that stands for its payload. Two entries are the same only if all fields
@@ -63,7 +63,7 @@ pub(crate) struct Node {
     pub(crate) applied: u64,
     /// True if the member is leader at this point of its outputs.
     pub(crate) leads: bool,
-    pub(crate) last_ticket: Ticket,
+    pub(crate) last_write_id: WriteId,
     /// The last index that was written since the start.
     pub(crate) handed_over: u64,
     pub(crate) ambiguous: bool,
@@ -82,7 +82,7 @@ impl Node {
             log: Vec::new(),
             applied: 0,
             leads: false,
-            last_ticket: Ticket(0),
+            last_write_id: WriteId(0),
             handed_over: 0,
             ambiguous: false,
             starts: 0,
@@ -99,7 +99,7 @@ impl Node {
         self.log = self.disk.log.clone();
         self.applied = self.snapshot_index();
         self.leads = false;
-        self.last_ticket = Ticket(0);
+        self.last_write_id = WriteId(0);
         self.handed_over = self.log.len() as u64;
         let seed = seed.wrapping_mul(1000) + self.starts * 100 + self.id().0;
         let recovered = self.recovered();
@@ -149,8 +149,8 @@ impl Node {
         self.reads.clear();
     }
 
-    /// Completes the oldest write. Returns its ticket.
-    pub(crate) fn write_one(&mut self) -> Option<Ticket> {
+    /// Completes the oldest write. Returns its write id.
+    pub(crate) fn write_one(&mut self) -> Option<WriteId> {
         let write = self.writes.pop_front()?;
         if let Some(hard_state) = write.persist.hard_state {
             self.disk.hard_state = hard_state;
@@ -169,7 +169,7 @@ impl Node {
             self.disk.log.extend(write.entries);
         }
         self.disk.commit_hint = write.commit_hint.min(self.disk.log.len() as u64);
-        Some(write.persist.ticket)
+        Some(write.persist.write_id)
     }
 
     /// Starts a write with the current entries of the log.
@@ -189,7 +189,7 @@ impl Node {
             self.handed_over = from.previous().0;
         }
         self.handed_over = self.handed_over.max(last);
-        self.last_ticket = persist.ticket;
+        self.last_write_id = persist.write_id;
         let commit_hint = commit.0.min(self.log.len() as u64);
         self.writes.push_back(Write { persist, entries, below, commit_hint });
     }

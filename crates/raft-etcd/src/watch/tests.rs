@@ -18,7 +18,7 @@ use crate::messages::{
 };
 
 /// Limit for every wait. Nothing takes this long on a working system.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A client of a stream of watchers.
 struct Client {
@@ -49,7 +49,7 @@ impl Client {
             if let Some(response) = self.ready.next() {
                 return WatchResponse::decode(response.into_bytes()).expect("a response");
             }
-            let next = timeout(PATIENCE, self.responses.next()).await.expect("a response in time");
+            let next = timeout(TIMEOUT, self.responses.next()).await.expect("a response in time");
             self.ready = next.expect("the stream is open").expect("no error").into_iter();
         }
     }

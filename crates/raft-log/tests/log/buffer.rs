@@ -31,18 +31,18 @@ fn the_buffer_agrees_with_a_vector() {
         println!("seed {seed}");
         let mut random = Random(seed);
         let mut first = 1 + random.below(100);
-        let mut twin: Vec<Entry> = Vec::new();
+        let mut reference_model: Vec<Entry> = Vec::new();
         let mut buffer = LogBuffer::new(Index(first));
         let mut taken: Vec<(Vec<Bytes>, Vec<u8>)> = Vec::new();
         for _ in 0..300 {
-            let next = first + twin.len() as u64;
+            let next = first + reference_model.len() as u64;
             match random.below(12) {
                 0..=5 => {
                     let entry = entry(&mut random, next);
                     let half = entry.payload.len() / 2;
                     let parts = [&entry.payload[..half], &entry.payload[half..]];
                     assert_eq!(buffer.append(entry.term, entry.kind, &parts), Index(next));
-                    twin.push(entry);
+                    reference_model.push(entry);
                 }
                 6..=7 => {
                     let count = random.below(20);
@@ -50,40 +50,41 @@ fn the_buffer_agrees_with_a_vector() {
                         (next..next + count).map(|index| entry(&mut random, index)).collect();
                     let bytes = Bytes::from(encoded(&made));
                     buffer.append_encoded(&decode_entries(&bytes).unwrap(), bytes);
-                    twin.extend(made);
+                    reference_model.extend(made);
                 }
                 8 if random.chance(3) => {
-                    let from = first + random.below(twin.len() as u64 + 2);
+                    let from = first + random.below(reference_model.len() as u64 + 2);
                     buffer.truncate_from(Index(from));
-                    twin.truncate(usize::try_from(from - first).unwrap());
+                    reference_model.truncate(usize::try_from(from - first).unwrap());
                 }
                 9 if random.chance(2) => {
-                    let below = (first + random.below(twin.len() as u64 / 2 + 1)).min(next);
+                    let below =
+                        (first + random.below(reference_model.len() as u64 / 2 + 1)).min(next);
                     buffer.evict_below(Index(below));
-                    twin.drain(..usize::try_from(below - first).unwrap());
+                    reference_model.drain(..usize::try_from(below - first).unwrap());
                     first = below;
                 }
                 _ => {
-                    let from = first + random.below(twin.len() as u64 + 1);
-                    let to = from + random.below(twin.len() as u64);
+                    let from = first + random.below(reference_model.len() as u64 + 1);
+                    let to = from + random.below(reference_model.len() as u64);
                     let place = |index: u64| usize::try_from(index - first).unwrap();
-                    let expected = twin.get(place(from)..=place(to)).map(encoded);
+                    let expected = reference_model.get(place(from)..=place(to)).map(encoded);
                     let slices = buffer.slice(Index(from), Index(to));
                     let found = slices.as_ref().map(|slices| slices.concat());
                     assert_eq!(found, expected);
                     taken.extend(slices.zip(expected));
                     let read: Vec<_> = buffer.read(Index(from), Index(to)).collect();
-                    let held = twin.get(place(from)..).unwrap_or_default();
+                    let held = reference_model.get(place(from)..).unwrap_or_default();
                     assert!(held.starts_with(&read) && read.len() as u64 <= to + 1 - from);
                     assert_eq!(read.is_empty(), held.is_empty());
                 }
             }
             assert_eq!(buffer.first(), Index(first));
-            assert_eq!(buffer.next(), Index(first + twin.len() as u64));
-            let bytes: usize = twin.iter().map(|e| encoded_len(e.payload.len())).sum();
+            assert_eq!(buffer.next(), Index(first + reference_model.len() as u64));
+            let bytes: usize = reference_model.iter().map(|e| encoded_len(e.payload.len())).sum();
             assert_eq!(buffer.bytes(), bytes as u64);
-            let probe = first + random.below(twin.len() as u64 + 1);
-            let expected = twin.get(usize::try_from(probe - first).unwrap());
+            let probe = first + random.below(reference_model.len() as u64 + 1);
+            let expected = reference_model.get(usize::try_from(probe - first).unwrap());
             assert_eq!(buffer.get(Index(probe)).as_ref(), expected);
         }
         assert_eq!(buffer.get(Index(first - 1)), None);

@@ -8,8 +8,8 @@ mod dir;
 mod fixture;
 mod inspect;
 mod open;
+mod reference_model;
 mod snapshots;
 mod space;
 #[path = "../support/mod.rs"]
 mod support;
-mod twin;

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
+use crate::image::Image;
 use crate::support::format::PAGE;
-use raft_testkit::fuzz::image::Image;
 
 #[derive(Clone, Debug)]
 pub enum Change {

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use raft_core::{HardState, LogId, NodeId, Term};
 use raft_log::{Kind, decode_entries};
 
+use crate::image::Image;
 use crate::support::format::{DATA, PAGE, u32_at, u64_at};
-use raft_testkit::fuzz::image::Image;
 
 pub const HEAD: usize = 128;
 const ENTRIES: u16 = 1;

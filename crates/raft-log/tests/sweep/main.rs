@@ -7,6 +7,7 @@
 #![allow(missing_docs, unreachable_pub, clippy::print_stdout)]
 
 mod change;
+mod image;
 mod layout;
 mod scene;
 mod second_reader;

@@ -6,11 +6,11 @@ use raft_log::{
     encode_entry,
 };
 
+use crate::image::Image;
 use crate::layout::Layout;
 use crate::support::format::{self, PAGE};
 use crate::support::model::{Model, entries, vote};
 use crate::support::{CloneDisk, MemDisk, holder, identity};
-use raft_testkit::fuzz::image::Image;
 
 pub struct Scene {
     pub name: &'static str,

@@ -13,11 +13,11 @@ use raft_log::{
     Disk, InspectError, Inspection, Kind, MemberIdentity, OpenError, RealDisk, Shown, inspect,
 };
 
+use crate::image::Image;
 use crate::scene::scenes;
 use crate::support::model::Model;
 use crate::support::{Crash, MemDisk, Random, open};
 use crate::sweep::{is_long, samples};
-use raft_testkit::fuzz::image::Image;
 
 /// Runs the `main` function of the script for many directories in one process, because starting
 /// Python takes longer than reading.

@@ -10,12 +10,12 @@ use raft_log::{
 };
 
 use crate::change::Change;
+use crate::image::Image;
 use crate::layout::{Expected, shown};
 use crate::scene::{Scene, options, scenes};
 use crate::support::format::PAGE;
 use crate::support::holder;
 use crate::support::model::Model;
-use raft_testkit::fuzz::image::Image;
 
 /// Number of cases for each result.
 type Outcomes = BTreeMap<&'static str, u64>;

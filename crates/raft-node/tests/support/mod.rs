@@ -25,7 +25,7 @@ use tracing::subscriber::with_default;
 use tracing::{Event, Metadata, Subscriber};
 
 /// Limit for every wait. Nothing takes this long on a working system.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub const CLUSTER: u128 = 0xc1 << 64;
 /// The incarnation of the second member.
@@ -233,7 +233,7 @@ pub struct Wire {
 
 impl Wire {
     pub fn new(stream: TcpStream) -> Self {
-        stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
         let mut decoder = FrameDecoder::new();
         decoder.set_frame_bytes_max(FRAME_BYTES_MAX);
         Self { stream, decoder }

@@ -8,7 +8,7 @@ const BACKOFF_MIN: u64 = 50;
 /// Longest pause between attempts, in milliseconds.
 const BACKOFF_MAX: u64 = 1000;
 
-/// Number of times that the patience for a dial doubles, at most.
+/// Number of times that the timeout for a dial doubles, at most.
 const DIAL_DOUBLINGS_MAX: u32 = 4;
 
 /// Upper limit for the time without any message from a server, in milliseconds.
@@ -25,7 +25,7 @@ pub(super) struct ServerLink {
     failures: u32,
     /// Milliseconds without any message after which a server is given up while a reply is
     /// outstanding.
-    patience: u64,
+    time_limit: u64,
     pings: u64,
 }
 
@@ -56,7 +56,7 @@ impl ServerLink {
             at: 0,
             state: State::Down { dial_from: Time(0) },
             failures: 0,
-            patience: silence_limit(timeout),
+            time_limit: silence_limit(timeout),
             pings: 0,
         }
     }
@@ -82,9 +82,9 @@ impl ServerLink {
     pub(super) fn next_deadline(&self, asking: bool) -> Option<Time> {
         match self.state {
             State::Down { dial_from } => (self.endpoints > 0).then_some(dial_from),
-            State::Dialling { since } => since.map(|since| since + self.dial_patience()),
+            State::Dialling { since } => since.map(|since| since + self.dial_timeout()),
             State::Up { heard, pinged, .. } => {
-                asking.then(|| (heard + self.patience).min(pinged + self.ping_interval()))
+                asking.then(|| (heard + self.time_limit).min(pinged + self.ping_interval()))
             }
         }
     }
@@ -122,8 +122,8 @@ impl ServerLink {
 
     /// Returns the milliseconds after which a dial is given up. They double with each round: if thousands
     /// of clients connect at once, their handshakes take a while, and each new attempt costs another one.
-    fn dial_patience(&self) -> u64 {
-        self.patience << self.failed_rounds().min(DIAL_DOUBLINGS_MAX)
+    fn dial_timeout(&self) -> u64 {
+        self.time_limit << self.failed_rounds().min(DIAL_DOUBLINGS_MAX)
     }
 
     /// Makes the client change to another server once all outstanding replies have arrived.
@@ -168,9 +168,9 @@ impl ServerLink {
         match self.state {
             State::Down { .. } => false,
             State::Dialling { since } => {
-                since.is_some_and(|since| now - since >= self.dial_patience())
+                since.is_some_and(|since| now - since >= self.dial_timeout())
             }
-            State::Up { heard, .. } => asking && now - heard >= self.patience,
+            State::Up { heard, .. } => asking && now - heard >= self.time_limit,
         }
     }
 
@@ -189,6 +189,6 @@ impl ServerLink {
     }
 
     const fn ping_interval(&self) -> u64 {
-        self.patience / 3 + 1
+        self.time_limit / 3 + 1
     }
 }

@@ -23,7 +23,7 @@ pub enum Op {
         /// Required consistency of the answer.
         consistency: Consistency,
         /// Condition to wait for before the answer, if any. Its time limit is added to the timeout.
-        news: Option<WaitCondition>,
+        wait: Option<WaitCondition>,
     },
     /// List the members of the cluster.
     Members,
@@ -50,7 +50,7 @@ pub enum Op {
     FinishUpgrade,
     /// Change the users and roles.
     Administer(AdminCommand),
-    /// List the users and roles, and at most this many of the last acts of administrators.
+    /// List the users and roles, and at most this many of the last audit records.
     Users(u32),
     /// Create a new cluster at the contacted server.
     Init,
@@ -65,7 +65,7 @@ impl Op {
     /// Returns the milliseconds for which a server may hold back the answer to this operation.
     pub(crate) const fn server_wait_ms(&self) -> u64 {
         match self {
-            Self::Read { news: Some(news), .. } => news.within as u64,
+            Self::Read { wait: Some(wait), .. } => wait.within as u64,
             _ => 0,
         }
     }
@@ -180,13 +180,13 @@ impl PendingOperation {
                 let command = command.clone();
                 Request::Administer { session, sequence, lowest_unacknowledged, command }
             }
-            Op::Users(acts) => Request::Users { acts: *acts },
+            Op::Users(audit_records) => Request::Users { audit_records: *audit_records },
             Op::EndSession => match session {
                 Session::Open(session) => Request::EndSession { session },
                 _ => return None,
             },
-            Op::Read { query, consistency, news } => {
-                Request::Read { query: query.clone(), consistency: *consistency, news: *news }
+            Op::Read { query, consistency, wait } => {
+                Request::Read { query: query.clone(), consistency: *consistency, wait: *wait }
             }
             Op::Members => Request::Members,
             Op::Change(change) => Request::Change { request: self.change, change: change.clone() },

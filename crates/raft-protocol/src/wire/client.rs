@@ -12,9 +12,9 @@ use super::change::{ChangeBody, ChangedBody};
 use super::diagnosis::DiagnosisBody;
 use super::frame::{EncodedFrame, Kind};
 use super::reason::RefusalBody;
+use super::stats::RecentBody;
 use super::users::{decode_admin_command, decode_users, encode_admin_command, encode_users};
 use super::view::{MembersBody, StatusBody};
-use super::vitals::RecentBody;
 use super::write_result::{RequestNameBody, WriteResultBody};
 use crate::request::{
     Answer, Consistency, MemberChange, ReadAnswer, Reply, Request, WaitCondition,
@@ -81,7 +81,7 @@ enum RequestVariant {
     /// The trailer contains the command.
     #[prost(message, tag = "23")]
     Administer(WriteBody),
-    /// Maximum number of acts to return.
+    /// Maximum number of audit records to return.
     #[prost(uint32, tag = "24")]
     Users(u32),
     #[prost(message, tag = "25")]
@@ -96,11 +96,11 @@ struct ReadBody {
     #[prost(fixed32, tag = "2")]
     query_crc: u32,
     #[prost(message, optional, tag = "3")]
-    news: Option<NewsBody>,
+    wait: Option<WaitBody>,
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-struct NewsBody {
+struct WaitBody {
     #[prost(uint64, tag = "1")]
     after: u64,
     #[prost(uint32, tag = "2")]
@@ -240,9 +240,9 @@ pub(super) fn encode_request(
             })
         }
         Request::EndSession { session } => RequestVariant::EndSession(*session),
-        Request::Read { query, consistency, news } => {
+        Request::Read { query, consistency, wait } => {
             trailer = query.clone();
-            RequestVariant::Read(ReadBody::of(query, *consistency, *news))
+            RequestVariant::Read(ReadBody::of(query, *consistency, *wait))
         }
         Request::Members => RequestVariant::Members(Empty {}),
         Request::Change { request, change } => {
@@ -271,7 +271,7 @@ pub(super) fn encode_request(
                 command_crc: crc32c::crc32c(&trailer),
             })
         }
-        Request::Users { acts } => RequestVariant::Users(*acts),
+        Request::Users { audit_records } => RequestVariant::Users(*audit_records),
         Request::Recent { after, tail } => {
             RequestVariant::Recent(AskRecentBody { after: *after, tail: *tail })
         }
@@ -351,7 +351,7 @@ pub(super) fn decode_request(
                 command: fields.require_known(command, "a command for users and roles")?,
             }
         }
-        RequestVariant::Users(acts) => Request::Users { acts },
+        RequestVariant::Users(audit_records) => Request::Users { audit_records },
         RequestVariant::Recent(AskRecentBody { after, tail }) => Request::Recent { after, tail },
     };
     let owner = owner.map_or_else(ClientId::default, ClientId);
@@ -456,14 +456,14 @@ pub(super) fn decode_reply(
 }
 
 impl ReadBody {
-    fn of(query: &Bytes, consistency: Consistency, news: Option<WaitCondition>) -> Self {
+    fn of(query: &Bytes, consistency: Consistency, wait: Option<WaitCondition>) -> Self {
         Self {
             consistency: match consistency {
                 Consistency::Linearizable => 1,
                 Consistency::Local => 2,
             },
             query_crc: crc32c::crc32c(query),
-            news: news.map(|WaitCondition { after, within }| NewsBody { after, within }),
+            wait: wait.map(|WaitCondition { after, within }| WaitBody { after, within }),
         }
     }
 
@@ -479,8 +479,8 @@ impl ReadBody {
                 return Err(WireError::Unsupported { what: "a read of consistency", value });
             }
         };
-        let news = self.news.map(|NewsBody { after, within }| WaitCondition { after, within });
-        Ok(Request::Read { query, consistency, news })
+        let wait = self.wait.map(|WaitBody { after, within }| WaitCondition { after, within });
+        Ok(Request::Read { query, consistency, wait })
     }
 }
 

@@ -34,7 +34,7 @@ pub(super) struct WelcomeBody {
     #[prost(message, optional, tag = "2")]
     from: Option<PeerIdentityBody>,
     #[prost(message, optional, tag = "3")]
-    standing: Option<MembershipStateBody>,
+    membership_state: Option<MembershipStateBody>,
     #[prost(uint32, tag = "4")]
     frame_bytes_max: u32,
     #[prost(bool, optional, tag = "5")]
@@ -201,7 +201,7 @@ impl From<&Welcome> for WelcomeBody {
         Self {
             protocol: welcome.protocol,
             from: Some((&welcome.from).into()),
-            standing: Some(welcome.standing.into()),
+            membership_state: Some(welcome.membership_state.into()),
             frame_bytes_max: welcome.frame_bytes_max,
             has_start: welcome.has_start,
         }
@@ -213,7 +213,7 @@ pub(super) fn decode_welcome(fields: Fields, body: Bytes) -> Result<Welcome, Wir
     Ok(Welcome {
         protocol: body.protocol,
         from: decode_peer_identity(fields, body.from)?,
-        standing: decode_membership_state(fields, body.standing)?,
+        membership_state: decode_membership_state(fields, body.membership_state)?,
         frame_bytes_max: body.frame_bytes_max,
         has_start: body.has_start,
     })
@@ -307,8 +307,8 @@ pub(super) fn decode_expected_identity(
 }
 
 impl From<MembershipState> for MembershipStateBody {
-    fn from(standing: MembershipState) -> Self {
-        match standing {
+    fn from(membership_state: MembershipState) -> Self {
+        match membership_state {
             MembershipState::New => Self { kind: 1, removed_at: 0 },
             MembershipState::Member => Self { kind: 2, removed_at: 0 },
             MembershipState::Removed { at } => Self { kind: 3, removed_at: at.0 },

@@ -1,11 +1,11 @@
-//! Encoding of users, roles and the acts of administrators, in frames, log entries and snapshots.
+//! Encoding of users, roles and the audit records, in frames, log entries and snapshots.
 
 use bytes::Bytes;
 use prost::Message as _;
 use raft_core::Index;
 
 use super::body::Empty;
-use crate::users::{Act, AdminCommand, Permission, Permissions, Scope, User, UsersView};
+use crate::users::{AdminCommand, AuditRecord, Permission, Permissions, Scope, User, UsersView};
 
 /// Maximum bytes of an encoded [`AdminCommand`]. Decoded, it may take forty times as many.
 pub const ADMIN_COMMAND_BYTES_MAX: usize = 512 * 1024;
@@ -110,7 +110,7 @@ struct PermissionBody {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct ActBody {
+struct AuditRecordBody {
     #[prost(uint64, tag = "1")]
     at: u64,
     #[prost(uint64, tag = "2")]
@@ -128,7 +128,7 @@ struct UsersBody {
     #[prost(message, repeated, tag = "2")]
     roles: Vec<RoleBody>,
     #[prost(message, repeated, tag = "3")]
-    acts: Vec<ActBody>,
+    audit_records: Vec<AuditRecordBody>,
     #[prost(bytes = "bytes", optional, tag = "4")]
     token_key: Option<Bytes>,
     #[prost(message, repeated, tag = "5")]
@@ -151,13 +151,13 @@ pub fn decode_admin_command(bytes: &Bytes) -> Option<AdminCommand> {
     AdminCommandBody::decode(bytes.clone()).ok()?.into_command()
 }
 
-/// Encodes users, roles and acts.
+/// Encodes users, roles and audit records.
 #[must_use]
 pub fn encode_users(view: &UsersView) -> Bytes {
     UsersBody::from(view).encode_to_vec().into()
 }
 
-/// Decodes users, roles and acts. Returns `None` if their form is unknown.
+/// Decodes users, roles and audit records. Returns `None` if their form is unknown.
 #[must_use]
 pub fn decode_users(bytes: &Bytes) -> Option<UsersView> {
     UsersBody::decode(bytes.clone()).ok()?.into_view()
@@ -270,7 +270,7 @@ impl From<&UsersView> for UsersBody {
             number: user.number,
             password_hash: user.password_hash.clone(),
         };
-        let act = |Act { at, date_ms, user, command }: &Act| ActBody {
+        let record = |AuditRecord { at, date_ms, user, command }: &AuditRecord| AuditRecordBody {
             at: at.0,
             date_ms: *date_ms,
             user: user.clone(),
@@ -279,7 +279,7 @@ impl From<&UsersView> for UsersBody {
         Self {
             users: view.users.iter().map(user).collect(),
             roles: view.roles.iter().map(|(name, role)| RoleBody::of(name, &role.0)).collect(),
-            acts: view.acts.iter().map(act).collect(),
+            audit_records: view.audit_records.iter().map(record).collect(),
             token_key: view.token_key.clone(),
             invitations: view.invitations.iter().map(InvitationBody::of).collect(),
         }
@@ -291,14 +291,14 @@ impl UsersBody {
         let user = |UserBody { name, roles, number, password_hash }| {
             (name, User { number, roles: roles.into_iter().collect(), password_hash })
         };
-        let act = |ActBody { at, date_ms, user, command }| {
-            Some(Act { at: Index(at), date_ms, user, command: command?.into_command()? })
+        let record = |AuditRecordBody { at, date_ms, user, command }| {
+            Some(AuditRecord { at: Index(at), date_ms, user, command: command?.into_command()? })
         };
         let invitation = |InvitationBody { address, is_learner }| (address, is_learner);
         Some(UsersView {
             users: self.users.into_iter().map(user).collect(),
             roles: self.roles.into_iter().map(RoleBody::into_role).collect(),
-            acts: self.acts.into_iter().map(act).collect::<Option<_>>()?,
+            audit_records: self.audit_records.into_iter().map(record).collect::<Option<_>>()?,
             token_key: self.token_key,
             invitations: self.invitations.into_iter().map(invitation).collect(),
         })

@@ -6,7 +6,7 @@ use raft_core::NodeId;
 use super::WireError;
 use super::body::{Fields, LogIdBody, encode_u128};
 use super::peer::{MembershipStateBody, decode_membership_state};
-use super::vitals::VitalsBody;
+use super::stats::StatsBody;
 use crate::status::{
     AddressClaim, KnownMember, MemberRow, MembersView, NodeStatus, SnapshotTransfer, SnapshotsView,
 };
@@ -58,7 +58,7 @@ pub(super) struct StatusBody {
     #[prost(bytes = "bytes", optional, tag = "3")]
     cluster: Option<Bytes>,
     #[prost(message, optional, tag = "4")]
-    standing: Option<MembershipStateBody>,
+    membership_state: Option<MembershipStateBody>,
     #[prost(string, tag = "5")]
     role: String,
     #[prost(uint64, tag = "6")]
@@ -76,7 +76,7 @@ pub(super) struct StatusBody {
     #[prost(string, tag = "12")]
     version: String,
     #[prost(message, optional, boxed, tag = "13")]
-    vitals: Option<Box<VitalsBody>>,
+    stats: Option<Box<StatsBody>>,
     #[prost(message, repeated, tag = "14")]
     members: Vec<KnownMemberBody>,
     #[prost(message, optional, boxed, tag = "15")]
@@ -219,7 +219,7 @@ impl From<&NodeStatus> for StatusBody {
             id: status.id.map(|id| id.0),
             address: status.address.clone(),
             cluster: status.cluster.map(encode_u128),
-            standing: Some(status.standing.into()),
+            membership_state: Some(status.membership_state.into()),
             role: status.role.clone(),
             term: status.term.0,
             leader: status
@@ -231,7 +231,7 @@ impl From<&NodeStatus> for StatusBody {
             commit_index: status.commit_index.0,
             applied_index: status.applied_index.0,
             version: status.version.clone(),
-            vitals: Some(Box::new(status.vitals.as_ref().clone().into())),
+            stats: Some(Box::new(status.stats.as_ref().clone().into())),
             members: status.members.iter().map(KnownMemberBody::from).collect(),
             snapshots: Some(Box::new(status.snapshots.as_ref().into())),
             format: status.formats.0,
@@ -323,7 +323,7 @@ impl StatusBody {
             id: self.id.map(|id| fields.node_id(id)).transpose()?,
             address: self.address,
             cluster: self.cluster.map(|bytes| fields.decode_u128(&bytes)).transpose()?,
-            standing: decode_membership_state(fields, self.standing)?,
+            membership_state: decode_membership_state(fields, self.membership_state)?,
             role: self.role,
             term: fields.term(self.term)?,
             leader: leader.transpose()?,
@@ -332,7 +332,7 @@ impl StatusBody {
             commit_index: fields.index(self.commit_index)?,
             applied_index: fields.index(self.applied_index)?,
             version: self.version,
-            vitals: Box::new(self.vitals.map(|body| (*body).into()).unwrap_or_default()),
+            stats: Box::new(self.stats.map(|body| (*body).into()).unwrap_or_default()),
             members: self
                 .members
                 .into_iter()

@@ -6,7 +6,7 @@
 #![allow(missing_docs)]
 
 mod samples;
-mod strangers;
+mod unknown_peers;
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;

@@ -16,10 +16,10 @@ use raft_protocol::diagnosis::{
 };
 use raft_protocol::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role, Welcome};
 use raft_protocol::refused::{HelloReason, HelloRefused};
+use raft_protocol::stats::{Recent, RecentEvent, Stats, TailEntry, Usage};
 use raft_protocol::users::{
-    Act, AdminCommand, Permission, Permissions, Scope, User, UserId, UsersView,
+    AdminCommand, AuditRecord, Permission, Permissions, Scope, User, UserId, UsersView,
 };
-use raft_protocol::vitals::{Fill, Recent, RecentEvent, TailEntry, Vitals};
 use raft_protocol::wire::{
     Admit, AppendHead, FRAME_BYTES_MAX, Frame, FrameDecoder, PeerContent, PeerMessage, RawFrame,
     SnapshotAnswer, WireError,
@@ -115,7 +115,7 @@ fn handshakes() -> Vec<(&'static str, Frame)> {
     let welcome = Welcome {
         protocol: 1,
         from: party(2),
-        standing: MembershipState::Member,
+        membership_state: MembershipState::Member,
         frame_bytes_max: FRAME_BYTES_MAX as u32,
         has_start: None,
     };
@@ -247,7 +247,7 @@ fn snapshots() -> Vec<(&'static str, Frame)> {
     frames
 }
 
-/// Returns users, roles and an act of each kind.
+/// Returns users, roles and an audit record of each kind.
 fn users() -> UsersView {
     let (alice, reader) = (String::from("alice"), String::from("reader"));
     let roles = BTreeSet::from([reader.clone()]);
@@ -264,16 +264,16 @@ fn users() -> UsersView {
         AdminCommand::RemoveRole { name: reader.clone() },
         AdminCommand::Note("remove member :9992".into()),
     ];
-    let act = |command| Act { at: Index(9), date_ms: 5, user: "root".into(), command };
+    let record = |command| AuditRecord { at: Index(9), date_ms: 5, user: "root".into(), command };
     UsersView {
         users: BTreeMap::from([(alice, User { number: 9, roles, password_hash: String::new() })]),
         roles: BTreeMap::from([(reader, Permissions(permissions))]),
-        acts: commands.map(act).to_vec(),
+        audit_records: commands.map(record).to_vec(),
         ..UsersView::default()
     }
 }
 
-/// Returns a user with a password, and the acts that exist from format version 5 on.
+/// Returns a user with a password, and the audit records that exist from format version 5 on.
 fn users_with_passwords() -> UsersView {
     let alice = String::from("alice");
     let commands = [
@@ -285,11 +285,11 @@ fn users_with_passwords() -> UsersView {
             commands: vec![AdminCommand::RemoveUser { name: alice.clone() }],
         },
     ];
-    let act = |command| Act { at: Index(9), date_ms: 5, user: "root".into(), command };
+    let record = |command| AuditRecord { at: Index(9), date_ms: 5, user: "root".into(), command };
     let user = User { number: 9, password_hash: "$hash".into(), ..User::default() };
     UsersView {
         users: BTreeMap::from([(alice, user)]),
-        acts: commands.map(act).to_vec(),
+        audit_records: commands.map(record).to_vec(),
         token_key: Some("key".into()),
         ..UsersView::default()
     }
@@ -299,7 +299,7 @@ fn requests() -> Vec<(&'static str, Frame)> {
     let command = Bytes::from_static(b"I like beer.");
     let write = Request::Write { session: 7, sequence: 2, lowest_unacknowledged: 1, command };
     let (request, address) = (RequestId(5), String::from(":9993"));
-    let (query, news) =
+    let (query, wait) =
         (Bytes::from_static(b"how many?"), Some(WaitCondition { after: 41, within: 30_000 }));
     let forward = |client, owner, user| {
         let (owner, user, request) = (ClientId(owner), UserId(user), write.clone());
@@ -318,15 +318,15 @@ fn requests() -> Vec<(&'static str, Frame)> {
         Request::Transfer { to: Some(address.clone()) },
         Request::Status,
         Request::Recent { after: 3, tail: 20 },
-        Request::Users { acts: 5 },
+        Request::Users { audit_records: 5 },
         Request::Administer {
             session: 7,
             sequence: 3,
             lowest_unacknowledged: 1,
             command: AdminCommand::RemoveUser { name: "alice".into() },
         },
-        Request::Read { query: query.clone(), consistency: Consistency::Linearizable, news: None },
-        Request::Read { query, consistency: Consistency::Local, news },
+        Request::Read { query: query.clone(), consistency: Consistency::Linearizable, wait: None },
+        Request::Read { query, consistency: Consistency::Local, wait },
     ];
     let (named, id) = (MemberName::Address(address.clone()), MemberName::Id(NodeId(3)));
     let changes = [
@@ -386,7 +386,7 @@ fn status() -> NodeStatus {
         id: Some(NodeId(1)),
         address: ":9991".into(),
         cluster: Some(0xc1),
-        standing: MembershipState::Removed { at: Index(3) },
+        membership_state: MembershipState::Removed { at: Index(3) },
         role: "leader".into(),
         term: Term(2),
         leader: Some((NodeId(1), ":9991".into())),
@@ -405,7 +405,7 @@ fn status() -> NodeStatus {
             by: ":9991".into(),
             member: Some(NodeId(1)),
         }],
-        vitals: Box::new(Vitals { syncs: 3, sync_buckets: vec![1, 2], ..Vitals::default() }),
+        stats: Box::new(Stats { syncs: 3, sync_buckets: vec![1, 2], ..Stats::default() }),
         members: vec![KnownMember {
             id: Some(NodeId(1)),
             address: ":9991".into(),
@@ -438,7 +438,7 @@ fn recent() -> Recent {
 /// The same for a server that voted and that serves HTTP.
 fn voted() -> Recent {
     let mut recent = recent();
-    recent.status.vitals.http = ":19991".into();
+    recent.status.stats.http = ":19991".into();
     for event in &mut recent.events {
         (event.voted_for, event.vote_term) = (Some(3), Some(7));
     }
@@ -467,7 +467,7 @@ fn replies() -> Vec<(&'static str, Frame)> {
     };
     let status = status();
     let mut filled = status.clone();
-    filled.vitals.fills = vec![Fill { what: "text log".into(), bytes: 7, bytes_max: 9 }];
+    filled.stats.usage = vec![Usage { what: "text log".into(), bytes: 7, bytes_max: 9 }];
     let (id, address) = (NodeId(9), String::from(":9993"));
     let response = Bytes::from_static(b"three");
     let mut answers = vec![

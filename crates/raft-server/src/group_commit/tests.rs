@@ -12,15 +12,15 @@ struct Thread {
 }
 
 impl Thread {
-    fn submit(&mut self, ticket: u64) {
-        self.commits.submit(Some(Ticket(ticket)), Write::default());
+    fn submit(&mut self, write_id: u64) {
+        self.commits.submit(Some(WriteId(write_id)), Write::default());
     }
 
     fn next(&mut self, now: u64) -> Task {
         self.commits.next(Time(now), &mut self.batch)
     }
 
-    fn written(&mut self, now: u64) -> Option<Ticket> {
+    fn written(&mut self, now: u64) -> Option<WriteId> {
         self.commits.written(Time(now));
         self.batch.clear();
         self.commits.take_report().durable
@@ -39,16 +39,16 @@ fn no_space() -> WriteError {
 }
 
 #[test]
-fn a_ticket_is_durable_with_its_own_write() {
+fn a_write_id_is_durable_with_its_own_write() {
     let mut thread = Thread::default();
     thread.submit(1);
     thread.submit(2);
     assert_eq!(thread.next(0), Task::Write);
     assert_eq!(thread.batch.len(), 2, "one commit for all queued writes");
     thread.submit(3);
-    assert_eq!(thread.written(5), Some(Ticket(2)), "the third write was not part of this commit");
+    assert_eq!(thread.written(5), Some(WriteId(2)), "the third write was not part of this commit");
     assert_eq!(thread.next(5), Task::Write);
-    assert_eq!(thread.written(9), Some(Ticket(3)));
+    assert_eq!(thread.written(9), Some(WriteId(3)));
     assert_eq!(thread.next(9), Task::Wait(Some(Time(109))));
 }
 
@@ -90,7 +90,7 @@ fn a_commit_without_room_waits_and_is_reported_once() {
     assert_eq!(thread.next(600), Task::Compact(COMPACTION));
     assert_eq!(thread.next(600), Task::Write, "a compaction may have freed enough space");
     assert_eq!(thread.batch.len(), 1, "the same commit as before");
-    assert_eq!(thread.written(601), Some(Ticket(1)));
+    assert_eq!(thread.written(601), Some(WriteId(1)));
     assert_eq!(thread.next(601), Task::Write);
     // A stopping log does not wait for room.
     thread.commits.stop();

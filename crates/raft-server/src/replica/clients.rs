@@ -141,8 +141,8 @@ impl Replica {
         if self.clients.stopping {
             return self.ready.refuse(origin, Outcome::NotApplied, Reason::ShuttingDown);
         }
-        if let Request::Read { query, consistency, news } = request {
-            return self.read(now, origin, QueryRequest { query, consistency, news });
+        if let Request::Read { query, consistency, wait } = request {
+            return self.read(now, origin, QueryRequest { query, consistency, wait });
         }
         if !self.raft.is_leader() {
             return self.forward_request(origin, request);
@@ -186,7 +186,7 @@ impl Replica {
                     self.administer(origin, [session, sequence, lowest_unacknowledged], &command);
                 }
             }
-            Request::Users { acts } => self.list_users(origin, acts),
+            Request::Users { audit_records } => self.list_users(origin, audit_records),
             Request::Result(name) => self.answer_write_result(origin, name),
             Request::Change { request, change } => {
                 self.change_members(now, (origin, request, change));

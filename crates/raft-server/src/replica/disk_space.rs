@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use raft_core::{Input, NodeId, Ticket, Time};
+use raft_core::{Input, NodeId, Time, WriteId};
 use raft_log::Write;
 use raft_protocol::Reason;
 
@@ -16,20 +16,20 @@ use super::Replica;
 /// leader even if all their disks are full.
 const VOTES_BYTES: u64 = 64 * 1024;
 
-/// Bytes that were submitted to the log but are not written yet, by ticket. Until then the disk
+/// Bytes that were submitted to the log but are not written yet, by write id. Until then the disk
 /// reports their space as free.
 #[derive(Debug, Default)]
-pub(super) struct UnwrittenLogBytes(VecDeque<(Ticket, u64)>);
+pub(super) struct UnwrittenLogBytes(VecDeque<(WriteId, u64)>);
 
 impl UnwrittenLogBytes {
     /// Counts the bytes of a write that was submitted to the log.
-    pub(super) fn add_submitted_write(&mut self, ticket: Ticket, write: &Write) {
-        self.0.push_back((ticket, byte_count(&write.entries)));
+    pub(super) fn add_submitted_write(&mut self, write_id: WriteId, write: &Write) {
+        self.0.push_back((write_id, byte_count(&write.entries)));
     }
 
     /// Stops counting the bytes of log writes that are durable.
-    pub(super) fn remove_durable_writes(&mut self, through: Ticket) {
-        while self.0.pop_front_if(|(ticket, _)| *ticket <= through).is_some() {}
+    pub(super) fn remove_durable_writes(&mut self, through: WriteId) {
+        while self.0.pop_front_if(|(write_id, _)| *write_id <= through).is_some() {}
     }
 
     /// Returns the bytes that were submitted to the log but are not written yet.

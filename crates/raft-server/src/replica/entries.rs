@@ -145,9 +145,9 @@ impl Replica {
                     panic!("entries {first} to {last} must be written but are not held")
                 })
             });
-        if let Some((ticket, write)) = operation {
-            self.unwritten.add_submitted_write(ticket, &write);
-            self.ready.write = Some((ticket, write));
+        if let Some((write_id, write)) = operation {
+            self.unwritten.add_submitted_write(write_id, &write);
+            self.ready.write = Some((write_id, write));
         }
     }
 }

@@ -185,7 +185,7 @@ impl Replica {
         if self.is_machine_busy() || self.progress.halted || self.diverged_at.is_some() {
             return;
         }
-        self.queries.wake_waiting_reads(now, &self.machine, self.limits.news_looks_max);
+        self.queries.wake_waiting_reads(now, &self.machine, self.limits.change_checks_max);
         let snapshot = self.snapshot_to_take(now);
         let entries = match snapshot {
             Some(_) => Vec::new(),

@@ -48,10 +48,10 @@ pub struct Limits {
     /// Size of the largest query in bytes.
     pub query_bytes_max: u64,
     /// Bytes of queries that wait for an answer. One client may use an eighth of them for reads
-    /// that wait for news.
+    /// that wait for changes.
     pub waiting_query_bytes_max: u64,
-    /// Number of waiting reads that one call checks for news.
-    pub news_looks_max: usize,
+    /// Number of waiting reads that one call checks for changes.
+    pub change_checks_max: usize,
     /// Approximate bytes of answers to queries that one call produces.
     pub answer_bytes_max: u64,
     /// Bytes of log reserved for entries that must always be written: votes, no-ops,
@@ -76,7 +76,7 @@ impl Default for Limits {
             apply_bytes_max: 1024 * 1024,
             query_bytes_max: 64 * 1024,
             waiting_query_bytes_max: 16 * 1024 * 1024,
-            news_looks_max: 256,
+            change_checks_max: 256,
             answer_bytes_max: 4 * 1024 * 1024,
             reserved_log_bytes: 1024 * 1024,
             entry_room_min: 2 * 1024 * 1024,

@@ -11,7 +11,7 @@ use raft_protocol::format::{
     COMMANDS_STEP, FORMAT_DIGESTS, FORMAT_NEWEST, FORMAT_OLDEST, FormatChange, commands_version,
 };
 use raft_protocol::payload::{EntryTime, Payload};
-use raft_protocol::vitals::Fill;
+use raft_protocol::stats::Usage;
 use raft_protocol::wire::{LogDigest, decode_membership, decode_users};
 use raft_protocol::{Answer, Reason, Refusal, RequestName};
 
@@ -167,8 +167,8 @@ impl Machine {
         self.was_full = self.is_full();
     }
 
-    pub(super) fn has_news(&self, query: &Bytes, since: u64) -> bool {
-        self.version() > since && self.apply.has_news(query, since)
+    pub(super) fn has_changes(&self, query: &Bytes, since: u64) -> bool {
+        self.version() > since && self.apply.has_changes(query, since)
     }
 
     pub(super) fn admits(&mut self, command: &Bytes, ahead: u64) -> Result<(), Reason> {
@@ -197,8 +197,8 @@ impl Machine {
         self.apply.is_full().unwrap_or(self.was_full)
     }
 
-    pub(super) fn fills(&self) -> Vec<Fill> {
-        self.apply.fills()
+    pub(super) fn usage(&self) -> Vec<Usage> {
+        self.apply.usage()
     }
 
     pub(super) fn stored_answer(&self, session: u64, sequence: u64) -> Option<(LogId, Bytes)> {

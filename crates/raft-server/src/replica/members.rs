@@ -228,14 +228,14 @@ impl Replica {
     /// Proposes a membership change to the Raft core.
     fn propose_change(&mut self, now: Time, asked: ChangeRequest, change: Change) {
         let (origin, request, asked) = asked;
-        let act = (!self.is_known_change(request)).then(|| asked.to_string());
+        let record = (!self.is_known_change(request)).then(|| asked.to_string());
         let waiting = self.clients.changes.entry(request).or_insert_with(|| (asked, Vec::new()));
         waiting.1.push(origin);
         self.step_core(now, Input::ChangeMembership { request, change });
-        if let Some(act) = act
+        if let Some(record) = record
             && self.clients.changes.contains_key(&request)
         {
-            self.note_act(origin, act);
+            self.audit(origin, record);
         }
     }
 
@@ -330,7 +330,7 @@ impl Replica {
         }
         if self.raft.handing_over().is_none() {
             let to = wanted.as_deref().unwrap_or("another member");
-            self.note_act(origin, format!("transfer leadership to {to}"));
+            self.audit(origin, format!("transfer leadership to {to}"));
             // During the transfer, nothing can be appended.
             self.propose_queued_requests(now);
         }

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use raft_core::{
     Config, Direction, Index, Input, Membership, Message, NodeId, Output, Raft, Recovered,
-    Refusals, Ticket, Time,
+    Refusals, Time, WriteId,
 };
 use raft_log::LogBuffer;
 use raft_protocol::NodeStatus;
@@ -225,7 +225,7 @@ impl Replica {
         if self.diverged_at.is_some() {
             return None;
         }
-        // A read that waits for news is answered by the state machine, once it is back.
+        // A read that waits for changes is answered by the state machine, once it is back.
         let reads = self.queries.next_deadline().filter(|_| !self.is_machine_busy());
         self.core_due.into_iter().chain(reads).chain(self.next_clock_step()).min()
     }
@@ -356,12 +356,12 @@ impl Replica {
         self.step_core_with(now, Input::Receive { from, message }, &context);
     }
 
-    /// Handles the end of log writes: all up to this ticket are durable.
-    pub fn persisted(&mut self, now: Time, ticket: Ticket) {
+    /// Handles the end of log writes: all up to this write id are durable.
+    pub fn persisted(&mut self, now: Time, write_id: WriteId) {
         if self.begin_call(now) {
-            self.unwritten.remove_durable_writes(ticket);
-            self.step_core(now, Input::Persisted(ticket));
-            self.reset_persisted(ticket);
+            self.unwritten.remove_durable_writes(write_id);
+            self.step_core(now, Input::Persisted(write_id));
+            self.reset_persisted(write_id);
         }
     }
 
@@ -407,7 +407,7 @@ impl Replica {
             }
             Output::Persist(persist) => {
                 if persist.reset.is_some() {
-                    self.snapshots.note_log_reset(persist.ticket);
+                    self.snapshots.note_log_reset(persist.write_id);
                 }
                 self.merged.add(persist);
             }

@@ -74,17 +74,17 @@ impl Replica {
         self.ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(what));
     }
 
-    /// Writes an act of an administrator into the log.
-    pub(super) fn note_act(&mut self, origin: Origin, what: String) {
+    /// Writes an administrative change into the log.
+    pub(super) fn audit(&mut self, origin: Origin, what: String) {
         if self.machine.has_feature(FORMAT_USERS) {
             let origin = Origin { user: origin.user, ..Origin::NOBODY };
             self.queue_admin_command(origin, [0; 3], &AdminCommand::Note(what));
         }
     }
 
-    /// Lists the users and roles, and the last acts of administrators.
-    pub(super) fn list_users(&mut self, origin: Origin, acts: u32) {
-        let view = self.machine.users().view(acts as usize);
+    /// Lists the users and roles, and the last audit records.
+    pub(super) fn list_users(&mut self, origin: Origin, audit_records: u32) {
+        let view = self.machine.users().view(audit_records as usize);
         self.ready.reply(origin, Answer::Users(Box::new(view)));
     }
 }
@@ -132,7 +132,7 @@ impl Machine {
         result
     }
 
-    /// Changes the users and roles, or adds a note of the leader to the acts.
+    /// Changes the users and roles, or adds a note of the leader to the audit records.
     pub(super) fn apply_admin_command(
         &mut self,
         at: LogId,

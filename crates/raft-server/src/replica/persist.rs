@@ -2,13 +2,13 @@
 //! final state.
 
 use bytes::Bytes;
-use raft_core::{HardState, Index, LogId, Persist, Ticket};
+use raft_core::{HardState, Index, LogId, Persist, WriteId};
 use raft_log::Write;
 
 /// Merges the Raft core's `Persist` outputs of one step into a single write to the log.
 #[derive(Debug, Default)]
 pub(super) struct MergedPersist {
-    ticket: Option<Ticket>,
+    write_id: Option<WriteId>,
     hard_state: Option<HardState>,
     reset: Option<LogId>,
     /// Lowest index that was written or truncated.
@@ -18,7 +18,7 @@ pub(super) struct MergedPersist {
 impl MergedPersist {
     /// Adds one `Persist` output of the Raft core to the merged write.
     pub(super) fn add(&mut self, persist: Persist) {
-        self.ticket = self.ticket.max(Some(persist.ticket));
+        self.write_id = self.write_id.max(Some(persist.write_id));
         self.hard_state = persist.hard_state.or(self.hard_state);
         if persist.reset.is_some() {
             (self.reset, self.first) = (persist.reset, None);
@@ -37,9 +37,9 @@ impl MergedPersist {
         handed: &mut Index,
         commit_hint: Index,
         slice: impl FnOnce(Index, Index) -> Vec<Bytes>,
-    ) -> Option<(Ticket, Write)> {
-        let Self { ticket, hard_state, reset, first } = std::mem::take(self);
-        let ticket = ticket?;
+    ) -> Option<(WriteId, Write)> {
+        let Self { write_id, hard_state, reset, first } = std::mem::take(self);
+        let write_id = write_id?;
         let start = first.unwrap_or_else(|| last.next());
         let entries = if start <= last { slice(start, last) } else { Vec::new() };
         let truncate_from = first.filter(|first| reset.is_none() && *first <= *handed);
@@ -57,6 +57,6 @@ impl MergedPersist {
             commit_hint: commit_hint.min(last),
             peers: None,
         };
-        Some((ticket, write))
+        Some((write_id, write))
     }
 }

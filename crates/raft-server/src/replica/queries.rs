@@ -1,5 +1,5 @@
 //! Reads: queries that the state machine answers without a log entry. The core determines the index
-//! that must be applied before a linearizable read is answered. A read for news then also waits
+//! that must be applied before a linearizable read is answered. A read for changes then also waits
 //! until there are some.
 //!
 //! **Invariant:** a read leaves no trace in the state, so every refusal here is definite.
@@ -20,12 +20,12 @@ use crate::server::LOCAL;
 const READ_BYTES: u64 = 256;
 
 /// Divisor of the memory for pending reads: one client may use at most this part of it for reads
-/// that wait for news.
-const NEWS_SHARE: u64 = 8;
+/// that wait for changes.
+const WAITING_SHARE: u64 = 8;
 
-/// Longest time that a read waits for news, in milliseconds. A client that wants to wait longer asks again,
+/// Longest time that a read waits for changes, in milliseconds. A client that wants to wait longer asks again,
 /// and its permission is checked again.
-const NEWS_MS_MAX: u32 = 60_000;
+const WAIT_MS_MAX: u32 = 60_000;
 
 /// Client reads in progress at this member, by a number of its own.
 #[derive(Debug, Default)]
@@ -37,9 +37,9 @@ pub(super) struct Queries {
     asked: BTreeMap<u64, PendingRead>,
     /// Confirmed reads, by the index that must be applied before the answer, and their number.
     ready: BTreeMap<(Index, u64), PendingRead>,
-    /// Reads that wait for news, by the time at which they are answered in any case.
+    /// Reads that wait for changes, by the time at which they are answered in any case.
     waiting: BTreeMap<(Time, u64), PendingRead>,
-    /// Version of the state machine up to which all waiting reads were checked for news.
+    /// Version of the state machine up to which all waiting reads were checked for changes.
     version: u64,
     /// Unfinished check of the waiting reads: the version that it covers, and the last read that
     /// was checked.
@@ -51,9 +51,9 @@ pub(super) struct Queries {
     /// Connections that were closed while the state machine worked, which may have some of their reads.
     closed: BTreeSet<u64>,
     bytes: u64,
-    /// Bytes of reads for news, by connection and all together.
-    news_bytes: BTreeMap<u64, u64>,
-    all_news_bytes: u64,
+    /// Bytes of reads for changes, by connection and all together.
+    waiting_bytes: BTreeMap<u64, u64>,
+    all_waiting_bytes: u64,
 }
 
 /// Result of a client's read at the state machine.
@@ -61,8 +61,8 @@ pub(super) struct Queries {
 pub(super) enum ReadResult {
     Answer(ReadAnswer),
     Refused(Reason),
-    /// The read waits for news, and there are none yet.
-    NoNews,
+    /// The read waits for changes, and there are none yet.
+    NoChanges,
     /// The answers of this job have too many bytes already.
     Postponed,
 }
@@ -72,15 +72,15 @@ pub(super) enum ReadResult {
 pub(super) struct QueryRequest {
     pub(super) query: Bytes,
     pub(super) consistency: Consistency,
-    pub(super) news: Option<WaitCondition>,
+    pub(super) wait: Option<WaitCondition>,
 }
 
-/// A client's read that waits for confirmation, for entries to be applied, or for news.
+/// A client's read that waits for confirmation, for entries to be applied, or for changes.
 #[derive(Debug)]
 pub(super) struct PendingRead {
     origin: Origin,
     question: QueryRequest,
-    /// Latest time of the answer, with or without news.
+    /// Latest time of the answer, with or without changes.
     until: Time,
 }
 
@@ -116,7 +116,7 @@ impl PendingRead {
             let what = "the state machine panicked; the server's error output says why";
             return ReadResult::Refused(Reason::Invalid(what.into()));
         };
-        let Some(response) = response else { return ReadResult::NoNews };
+        let Some(response) = response else { return ReadResult::NoChanges };
         let size = response.len();
         *bytes_left = bytes_left.saturating_sub(size as u64 + READ_BYTES);
         if size > RESPONSE_BYTES_MAX {
@@ -128,11 +128,11 @@ impl PendingRead {
         ReadResult::Answer(ReadAnswer { response, applied, version, stale })
     }
 
-    /// Returns `true` if a client's read must wait longer for news: its time is not over, and there
-    /// is no news since the version `since` or the one that the client knows, whichever is later.
+    /// Returns `true` if a client's read must wait longer for changes: its time is not over, and there
+    /// are no changes since the version `since` or the one that the client knows, whichever is later.
     fn must_wait(&self, now: Time, machine: &Machine, since: u64) -> bool {
-        self.question.news.is_some_and(|news| {
-            now < self.until && !machine.has_news(&self.question.query, since.max(news.after))
+        self.question.wait.is_some_and(|wait| {
+            now < self.until && !machine.has_changes(&self.question.query, since.max(wait.after))
         })
     }
 }
@@ -142,7 +142,7 @@ impl Replica {
     pub(super) fn read(&mut self, now: Time, origin: Origin, question: QueryRequest) {
         let (size, limit) = (question.query.len() as u64, self.limits.query_bytes_max);
         let is_local = question.consistency == Consistency::Local;
-        let within = question.news.map_or(0, |news| news.within.min(NEWS_MS_MAX));
+        let within = question.wait.map_or(0, |wait| wait.within.min(WAIT_MS_MAX));
         let until = now + u64::from(within);
         let read = PendingRead { origin, question, until };
         let queries = &mut self.queries;
@@ -151,13 +151,13 @@ impl Replica {
             Reason::TooLarge { limit, size }
         } else if queries.bytes + read.bytes() > bytes_max {
             Reason::Busy { what: "too many reads wait for their answers".into() }
-        } else if queries.news_bytes_with(&read) > bytes_max / NEWS_SHARE {
-            Reason::Busy { what: "too many reads of this client wait for news".into() }
-        } else if read.question.news.is_some()
-            && queries.all_news_bytes + read.bytes() > bytes_max / 2
+        } else if queries.waiting_bytes_with(&read) > bytes_max / WAITING_SHARE {
+            Reason::Busy { what: "too many reads of this client wait for changes".into() }
+        } else if read.question.wait.is_some()
+            && queries.all_waiting_bytes + read.bytes() > bytes_max / 2
         {
             // Other reads must always be possible.
-            Reason::Busy { what: "too many reads wait for news".into() }
+            Reason::Busy { what: "too many reads wait for changes".into() }
         } else {
             queries.add_read_bytes(&read);
             queries.last += 1;
@@ -195,7 +195,7 @@ impl Replica {
                     Answer::Refused(Refusal::not_applied(reason))
                 }
                 (None, ReadResult::Answer(answer)) => Answer::Read(answer),
-                (None, ReadResult::NoNews) => {
+                (None, ReadResult::NoChanges) => {
                     self.queries.waiting.insert((read.until, number), read);
                     continue;
                 }
@@ -253,31 +253,31 @@ impl Replica {
 }
 
 impl Queries {
-    /// Returns the bytes of a client's reads for news, including this read if it is one.
-    fn news_bytes_with(&self, read: &PendingRead) -> u64 {
-        let before = || self.news_bytes.get(&read.origin.connection).copied();
-        read.question.news.map_or(0, |_| before().unwrap_or_default() + read.bytes())
+    /// Returns the bytes of a client's reads for changes, including this read if it is one.
+    fn waiting_bytes_with(&self, read: &PendingRead) -> u64 {
+        let before = || self.waiting_bytes.get(&read.origin.connection).copied();
+        read.question.wait.map_or(0, |_| before().unwrap_or_default() + read.bytes())
     }
 
     /// Counts a read towards the memory limits of its client and of this member.
     fn add_read_bytes(&mut self, read: &PendingRead) {
         self.bytes += read.bytes();
-        if read.question.news.is_some() {
-            *self.news_bytes.entry(read.origin.connection).or_default() += read.bytes();
-            self.all_news_bytes += read.bytes();
+        if read.question.wait.is_some() {
+            *self.waiting_bytes.entry(read.origin.connection).or_default() += read.bytes();
+            self.all_waiting_bytes += read.bytes();
         }
     }
 
     /// Stops counting a read towards the memory limits of its client and of this member.
     fn subtract_read_bytes(&mut self, read: &PendingRead) {
         self.bytes -= read.bytes();
-        if read.question.news.is_some()
-            && let Some(bytes) = self.news_bytes.get_mut(&read.origin.connection)
+        if read.question.wait.is_some()
+            && let Some(bytes) = self.waiting_bytes.get_mut(&read.origin.connection)
         {
             *bytes -= read.bytes();
-            self.all_news_bytes -= read.bytes();
+            self.all_waiting_bytes -= read.bytes();
             if *bytes == 0 {
-                self.news_bytes.remove(&read.origin.connection);
+                self.waiting_bytes.remove(&read.origin.connection);
             }
         }
     }
@@ -298,8 +298,8 @@ impl Queries {
         }
     }
 
-    /// Moves client reads that have news, or whose time is over, to the reads that are ready. Each
-    /// call checks at most `looks` waiting reads for news.
+    /// Moves client reads that have changes, or whose time is over, to the reads that are ready. Each
+    /// call checks at most `looks` waiting reads for changes.
     pub(super) fn wake_waiting_reads(&mut self, now: Time, machine: &Machine, looks: usize) {
         while let Some(first) = self.waiting.first_entry().filter(|first| first.key().0 <= now) {
             let ((_, number), read) = first.remove_entry();
@@ -375,14 +375,14 @@ impl Queries {
         self.waiting.first_key_value().map(|((until, _), _)| *until)
     }
 
-    /// Returns `true` if reads can be answered, or must be checked for news, in the next step.
+    /// Returns `true` if reads can be answered, or must be checked for changes, in the next step.
     pub(super) fn has_backlog(&self, machine: &Machine) -> bool {
         let applied = machine.applied();
         !self.waiting.is_empty() && machine.version() != self.version
             || self.ready.first_key_value().is_some_and(|((index, _), _)| *index <= applied)
     }
 
-    /// Returns `true` if clients are owed answers. Reads that wait for news do not count.
+    /// Returns `true` if clients are owed answers. Reads that wait for changes do not count.
     pub(super) fn has_unanswered_requests(&self) -> bool {
         !self.asked.is_empty() || !self.ready.is_empty()
     }
@@ -417,7 +417,7 @@ impl Queries {
         }
     }
 
-    /// Refuses all client reads that wait for news, because this member will have none.
+    /// Refuses all client reads that wait for changes, because this member will have none.
     pub(super) fn stop(&mut self, ready: &mut Ready) {
         for read in std::mem::take(&mut self.waiting).into_values() {
             self.subtract_read_bytes(&read);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raft_core::{Index, LogId, Membership, Message, NodeId, RoleKind, Term, Ticket};
+use raft_core::{Index, LogId, Membership, Message, NodeId, RoleKind, Term, WriteId};
 use raft_log::{Entry, LogRange, Write, encoded_len};
 use raft_protocol::wire::SnapshotAnswer;
 use raft_protocol::{Answer, ClientId, Outcome, Reason, Refusal, Reply, Request, UserId};
@@ -87,8 +87,8 @@ pub struct Ready {
     /// the space. Answered by [`super::Replica::compacted`].
     pub compaction: Option<Compaction>,
     /// Write to the log. There is at most one, built from the final state of the step. Answered by
-    /// [`super::Replica::persisted`] with the ticket.
-    pub write: Option<(Ticket, Write)>,
+    /// [`super::Replica::persisted`] with the write id.
+    pub write: Option<(WriteId, Write)>,
     /// Reads of old entries from the log. Answered by [`super::Replica::log_read`].
     pub log_reads: Vec<LogRead>,
     /// State to write as a snapshot. Answered by [`super::Replica::snapshot_written`].

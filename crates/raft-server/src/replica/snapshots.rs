@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use raft_core::{Index, Input, LogId, NodeId, Snapshot, SnapshotRefused, Term, Ticket, Time};
+use raft_core::{Index, Input, LogId, NodeId, Snapshot, SnapshotRefused, Term, Time, WriteId};
 use raft_log::{LogBuffer, LogWriter, SnapshotInfo};
 use raft_protocol::wire::SnapshotAnswer;
 use raft_protocol::{Answer, Outcome, Reason};
@@ -116,8 +116,8 @@ pub(super) struct ReplicaSnapshots {
     /// log after that index.
     sent: BTreeMap<NodeId, Index>,
     /// Installed snapshot of a leader whose log reset is not durable yet: the leader, the last
-    /// entry, and the ticket of the write.
-    installing: Option<(NodeId, LogId, Ticket)>,
+    /// entry, and the write id of the write.
+    installing: Option<(NodeId, LogId, WriteId)>,
 }
 
 /// Snapshot received from a leader.
@@ -176,9 +176,9 @@ impl ReplicaSnapshots {
     }
 
     /// Records the write that resets the log to an installed snapshot.
-    pub(super) const fn note_log_reset(&mut self, ticket: Ticket) {
+    pub(super) const fn note_log_reset(&mut self, write_id: WriteId) {
         if let Some((_, _, wait)) = &mut self.installing {
-            *wait = ticket;
+            *wait = write_id;
         }
     }
 }
@@ -387,14 +387,14 @@ impl Replica {
         if kept {
             self.report_installed(from, at);
         } else {
-            self.snapshots.installing = Some((from, at, Ticket(u64::MAX)));
+            self.snapshots.installing = Some((from, at, WriteId(u64::MAX)));
         }
     }
 
     /// Answers the leader once the log's new beginning after an installed snapshot is durable, and
     /// prunes older snapshots (rule R9).
-    pub(super) fn reset_persisted(&mut self, through: Ticket) {
-        let done = self.snapshots.installing.take_if(|(_, _, ticket)| *ticket <= through);
+    pub(super) fn reset_persisted(&mut self, through: WriteId) {
+        let done = self.snapshots.installing.take_if(|(_, _, write_id)| *write_id <= through);
         if let Some((from, at, _)) = done {
             self.report_installed(from, at);
         }

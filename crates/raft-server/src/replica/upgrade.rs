@@ -30,7 +30,7 @@ impl Replica {
             })
             .collect();
         if behind.is_empty() {
-            self.note_act(origin, format!("finish the upgrade to format version {newest}"));
+            self.audit(origin, format!("finish the upgrade to format version {newest}"));
             return self.queue_format_change(origin, &FormatChange::to(newest));
         }
         let what = format!(

@@ -6,7 +6,7 @@ use raft_log::{Entry, Kind};
 use raft_protocol::payload::{
     COMMAND_HEADER_BYTES, Payload, TIMED_COMMAND_HEADER_BYTES, USER_COMMAND_HEADER_BYTES,
 };
-use raft_protocol::vitals::{Recent, TAIL_TEXT_BYTES, TailEntry, Vitals};
+use raft_protocol::stats::{Recent, Stats, TAIL_TEXT_BYTES, TailEntry};
 use raft_protocol::{KnownMember, MembershipState, NodeStatus, SnapshotsView};
 
 use super::Replica;
@@ -18,12 +18,12 @@ const TAIL_MAX: u32 = 64;
 pub(super) fn status(replica: &Replica) -> NodeStatus {
     let status = replica.raft.status();
     // The stand-in of a state machine that works is empty.
-    let fills = if replica.is_machine_busy() { Vec::new() } else { replica.machine.fills() };
+    let usage = if replica.is_machine_busy() { Vec::new() } else { replica.machine.usage() };
     let named = |id| (id, replica.address_of(id).unwrap_or_default().to_owned());
     NodeStatus {
         id: Some(status.id),
         address: named(status.id).1,
-        standing: MembershipState::Member,
+        membership_state: MembershipState::Member,
         role: match status.role {
             RoleKind::Follower => "follower",
             RoleKind::PreCandidate => "pre-candidate",
@@ -39,7 +39,7 @@ pub(super) fn status(replica: &Replica) -> NodeStatus {
         applied_index: replica.machine.applied(),
         version: env!("CARGO_PKG_VERSION").into(),
         cluster: None,
-        vitals: Box::new(Vitals { fills, ..Vitals::default() }),
+        stats: Box::new(Stats { usage, ..Stats::default() }),
         members: known_members(replica.membership()),
         snapshots: Box::new(SnapshotsView {
             log_start: status.log_start,
@@ -106,7 +106,7 @@ fn session_text(entry: &Entry) -> String {
     }
 }
 
-/// Describes the act of an administrator.
+/// Describes the administrative change.
 fn admin_text(entry: &Entry) -> String {
     match Payload::decode(entry.kind, &entry.payload) {
         Ok(Payload::Admin { command, .. }) => command.to_string(),

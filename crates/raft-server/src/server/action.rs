@@ -1,6 +1,6 @@
 //! Actions that a server requests from its runtime, which handles sockets, files and time.
 
-use raft_core::{Index, NodeId, Term, Ticket};
+use raft_core::{Index, NodeId, Term, WriteId};
 use raft_log::{NodeState, Write};
 use raft_protocol::Reply;
 use raft_protocol::refused::HelloRefused;
@@ -75,10 +75,10 @@ pub enum Action {
     },
     /// Cancel this dial.
     CancelDial(DialId),
-    /// Write to the log durably. Report completion if there is a ticket.
+    /// Write to the log durably. Report completion if there is a write id.
     Write {
-        /// Ticket to report when the write is durable.
-        ticket: Option<Ticket>,
+        /// Write id to report when the write is durable.
+        write_id: Option<WriteId>,
         /// Data to write.
         write: Write,
     },

@@ -35,7 +35,7 @@ pub(super) struct Dials {
     /// Latest earlier starts of this server.
     starts: Vec<raft_log::Boot>,
     /// Milliseconds from the dial to the welcome, at most.
-    patience: u64,
+    time_limit: u64,
     random: Random,
     last: u64,
     /// Peers to stay connected to, by the number that the caller gives them.
@@ -124,7 +124,7 @@ impl Dials {
             own,
             formats,
             starts,
-            patience: election_timeout,
+            time_limit: election_timeout,
             random: Random::new(seed),
             last: 0,
             kept: BTreeMap::new(),
@@ -242,7 +242,7 @@ impl Dials {
         };
         self.last += 1;
         let dial = DialId(self.last);
-        self.under_way.insert(dial, (purpose, now + self.patience));
+        self.under_way.insert(dial, (purpose, now + self.time_limit));
         let with_keys = has_key(self.own.incarnation) || incarnation.is_none_or(has_key);
         out.push(Action::Dial { dial, address, with_keys });
     }
@@ -332,7 +332,7 @@ impl Dials {
             }
             (DialPurpose::Admit(peer, admit), Frame::Welcome(_)) => {
                 out.push(Action::push(connection, &Frame::Admit(Admit::clone(&admit))));
-                let deadline = now + self.patience;
+                let deadline = now + self.time_limit;
                 let purpose = DialPurpose::Admit(peer, admit);
                 let talk = DialHandshake { purpose, credential, hello, admitted: true, deadline };
                 self.talks.insert(connection, talk);

@@ -35,7 +35,7 @@ const REPORT_DELAY: u64 = 500;
 pub struct Joining {
     settings: Settings,
     own: PeerIdentity,
-    standing: MembershipState,
+    membership_state: MembershipState,
     /// Address of another initial member, which may still be a member; used by a removed server.
     other_initial_member: Option<String>,
     bootstrap: Option<Bootstrap>,
@@ -73,7 +73,7 @@ struct OpenConnection {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RemoteRole {
     /// Unknown: no hello has arrived yet.
-    Stranger(Credential),
+    UnknownPeer(Credential),
     Client(UserId),
     /// An initial member, with its place in the list if this server dialled it.
     InitialMember(Option<u64>),
@@ -93,7 +93,7 @@ impl Joining {
             ..PeerIdentity::default()
         };
         let mut outputs = Vec::new();
-        let (standing, bootstrap) = match state {
+        let (membership_state, bootstrap) = match state {
             NodeState::Removed(_, at) => (MembershipState::Removed { at: *at }, None),
             NodeState::New { .. } | NodeState::Member(_) => {
                 let initial_member =
@@ -113,7 +113,7 @@ impl Joining {
             init: None,
             settings,
             own,
-            standing,
+            membership_state,
             bootstrap,
             connections: BTreeMap::new(),
             dials,
@@ -151,7 +151,7 @@ impl Joining {
         id: ConnectionId,
         credential: Credential,
     ) {
-        self.add_connection(now, id, RemoteRole::Stranger(credential));
+        self.add_connection(now, id, RemoteRole::UnknownPeer(credential));
     }
 
     /// Records a new connection, and the time at which it began.
@@ -218,7 +218,7 @@ impl Joining {
     /// Handles one frame from a client or another server.
     fn handle_frame(&mut self, now: Time, id: ConnectionId, party: RemoteRole, frame: Frame) {
         match (party, frame) {
-            (RemoteRole::Stranger(credential), Frame::Hello(hello)) => {
+            (RemoteRole::UnknownPeer(credential), Frame::Hello(hello)) => {
                 self.hello_from(now, id, credential, &hello);
             }
             (RemoteRole::Client(user), Frame::Request { id: request, request: body }) => {
@@ -240,7 +240,7 @@ impl Joining {
     fn hello_from(&mut self, now: Time, id: ConnectionId, credential: Credential, hello: &Hello) {
         let known = HandshakeState {
             own: &self.own,
-            standing: self.standing,
+            membership_state: self.membership_state,
             membership: None,
             committed: None,
             peers: &BTreeMap::new(),
@@ -393,7 +393,8 @@ impl Joining {
                 admit.cluster
             )));
         }
-        let is_stale = matches!(self.standing, MembershipState::Removed { at } if admit.at <= at);
+        let is_stale =
+            matches!(self.membership_state, MembershipState::Removed { at } if admit.at <= at);
         if admit.incarnation == self.own.incarnation && !is_stale {
             self.refuse_waiting_init(InitObstacle::Joining);
             self.become_member(admit.cluster, admit.id, admit.initial_members);
@@ -458,7 +459,7 @@ impl Joining {
 
     /// Reports what this server waits for, if that has changed since the last report.
     fn report_waiting(&mut self) {
-        let notice = match (&self.bootstrap, self.standing) {
+        let notice = match (&self.bootstrap, self.membership_state) {
             // The servers of a list say themselves what is missing.
             (Some(bootstrap), _) if bootstrap.addresses_to_dial().next().is_none() => {
                 self.lone_waiting_notice(bootstrap)
@@ -505,10 +506,10 @@ impl Joining {
 
     /// Closes inbound connections whose other end never said hello, or does not hang up.
     fn close_temporary_connections(&mut self, now: Time) {
-        let patience = self.settings.idle_connection_timeout();
+        let time_limit = self.settings.idle_connection_timeout();
         let is_late = |connection: &OpenConnection| match connection.party {
-            RemoteRole::Stranger(_) | RemoteRole::Admission | RemoteRole::Leaving => {
-                now - connection.since >= patience
+            RemoteRole::UnknownPeer(_) | RemoteRole::Admission | RemoteRole::Leaving => {
+                now - connection.since >= time_limit
             }
             RemoteRole::Client(_) | RemoteRole::InitialMember(_) => false,
         };

@@ -112,8 +112,8 @@ impl Settings {
     /// Returns the milliseconds after which an inbound connection is closed if it belongs to
     /// neither a client nor a member. Such sockets must not pile up.
     const fn idle_connection_timeout(&self) -> u64 {
-        let patience = self.election_timeout * TEMPORARY_TIMEOUTS;
-        if patience < TEMPORARY_TIMEOUT_MIN { TEMPORARY_TIMEOUT_MIN } else { patience }
+        let time_limit = self.election_timeout * TEMPORARY_TIMEOUTS;
+        if time_limit < TEMPORARY_TIMEOUT_MIN { TEMPORARY_TIMEOUT_MIN } else { time_limit }
     }
 
     /// Returns `true` if the member of a data directory may start at this server's address: the

@@ -62,21 +62,21 @@ mod tests {
     #[test]
     fn the_oldest_answers_are_removed_first() {
         let (mut random, mut lowest) = (Random::new(1), 0);
-        let (mut answers, mut twin) = (StoredAnswers::default(), BTreeMap::new());
+        let (mut answers, mut reference_model) = (StoredAnswers::default(), BTreeMap::new());
         for index in 1..2000 {
             let sequence = lowest + random.below(20);
             let (at, response) = (LogId::new(index, 1), Bytes::from(index.to_string()));
             answers.insert(sequence, at, response.clone());
-            twin.insert(sequence, (at, response));
+            reference_model.insert(sequence, (at, response));
             lowest += random.below(3);
             while answers.pop_below(lowest).is_some() {}
-            twin.retain(|sequence, _| *sequence >= lowest);
-            assert_eq!(answers.oldest(), twin.keys().next().copied());
+            reference_model.retain(|sequence, _| *sequence >= lowest);
+            assert_eq!(answers.oldest(), reference_model.keys().next().copied());
             let all =
                 answers.iter().map(|(sequence, at, response)| (*sequence, (*at, response.clone())));
-            assert!(all.eq(twin.clone()));
+            assert!(all.eq(reference_model.clone()));
             let probe = lowest + random.below(20);
-            assert_eq!(answers.get(probe), twin.get(&probe).cloned());
+            assert_eq!(answers.get(probe), reference_model.get(&probe).cloned());
         }
     }
 }

@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 
 use bytes::Bytes;
 use raft_core::Index;
+use raft_protocol::stats::Usage;
 use raft_protocol::users::Permissions;
-use raft_protocol::vitals::Fill;
 
 use super::{Codec, Entry, NotAdmitted, Snapshot, StateMachine};
 use crate::users::Users;
@@ -83,10 +83,10 @@ pub trait DynStateMachine: Send {
     fn version(&self, applied: Index) -> u64;
 
     /// Returns `true` if the answer to `query` may have changed after the version `since`.
-    fn has_news(&self, query: &Bytes, since: u64) -> bool;
+    fn has_changes(&self, query: &Bytes, since: u64) -> bool;
 
     /// Returns the usage of each part of the state that has a limit.
-    fn fills(&self) -> Vec<Fill>;
+    fn usage(&self) -> Vec<Usage>;
 
     /// Returns `true` if the state refuses commands for lack of room; `None` while the program reads it.
     fn is_full(&self) -> Option<bool>;
@@ -324,12 +324,12 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         lock(&self.state).version(applied)
     }
 
-    fn has_news(&self, query: &Bytes, since: u64) -> bool {
-        self.try_lock().is_none_or(|state| state.has_news(query, since))
+    fn has_changes(&self, query: &Bytes, since: u64) -> bool {
+        self.try_lock().is_none_or(|state| state.has_changes(query, since))
     }
 
-    fn fills(&self) -> Vec<Fill> {
-        self.try_lock().map_or_else(Vec::new, |state| state.fills())
+    fn usage(&self) -> Vec<Usage> {
+        self.try_lock().map_or_else(Vec::new, |state| state.usage())
     }
 
     fn is_full(&self) -> Option<bool> {

@@ -130,14 +130,14 @@ fn answers_are_bounded_in_bytes_by_whole_sessions() {
 }
 
 /// The same rules with a plain list, without an index and without running totals.
-struct Twin {
-    sessions: Vec<TwinSession>,
+struct ReferenceModel {
+    sessions: Vec<ReferenceSession>,
 }
 
 /// Session, one-shot, last use, lowest unacknowledged request, answers, withdrawn requests.
-struct TwinSession(u64, bool, u64, u64, Vec<(u64, LogId, Bytes)>, Vec<(u64, LogId)>);
+struct ReferenceSession(u64, bool, u64, u64, Vec<(u64, LogId, Bytes)>, Vec<(u64, LogId)>);
 
-impl Twin {
+impl ReferenceModel {
     fn expire_while(&mut self, one_shot: bool, over: impl Fn(usize, usize) -> bool) {
         loop {
             let class = self.sessions.iter().filter(|s| s.1 == one_shot);
@@ -153,7 +153,7 @@ impl Twin {
 
     fn register(&mut self, at: u64, one_shot: bool) {
         self.expire_while(one_shot, |count, _| count >= SMALL.sessions_max);
-        self.sessions.push(TwinSession(at, one_shot, at, 0, Vec::new(), Vec::new()));
+        self.sessions.push(ReferenceSession(at, one_shot, at, 0, Vec::new(), Vec::new()));
     }
 
     fn begin_write(&mut self, at: u64, session: u64, sequence: u64, lowest: u64) -> Admission {
@@ -214,40 +214,44 @@ fn the_table_agrees_with_a_simple_implementation() {
     for seed in 0..200 {
         let mut random = Random::new(seed);
         let mut sessions = Sessions::with_limits(SMALL, SMALL);
-        let mut twin = Twin { sessions: Vec::new() };
+        let mut reference_model = ReferenceModel { sessions: Vec::new() };
         for at in 1..300 {
             let session = random.below(at);
             match random.below(8) {
                 0 => {
                     let one_shot = random.below(2) == 0;
                     sessions.register(Index(at), one_shot);
-                    twin.register(at, one_shot);
+                    reference_model.register(at, one_shot);
                 }
                 1 if random.below(4) == 0 => {
-                    let before = twin.sessions.len();
-                    twin.sessions.retain(|s| s.0 != session);
-                    assert_eq!(sessions.end(session), twin.sessions.len() < before, "seed {seed}");
+                    let before = reference_model.sessions.len();
+                    reference_model.sessions.retain(|s| s.0 != session);
+                    assert_eq!(
+                        sessions.end(session),
+                        reference_model.sessions.len() < before,
+                        "seed {seed}"
+                    );
                 }
                 2 => {
-                    let pick = random.below(twin.sessions.len() as u64) as usize;
-                    let session = twin.sessions.get(pick).map_or(session, |s| s.0);
+                    let pick = random.below(reference_model.sessions.len() as u64) as usize;
+                    let session = reference_model.sessions.get(pick).map_or(session, |s| s.0);
                     let (place, sequence) = (LogId::new(at, 1), random.below(8));
                     let write_result =
                         sessions.withdraw(place, RequestName { session, sequence }).ok();
                     assert_eq!(
                         write_result,
-                        twin.withdraw(place, session, sequence),
+                        reference_model.withdraw(place, session, sequence),
                         "seed {seed}"
                     );
                 }
                 _ => {
                     // Mostly existing sessions, so that most operations have an effect.
-                    let known = twin.sessions.len() as u64;
+                    let known = reference_model.sessions.len() as u64;
                     let pick = random.below(known) as usize;
-                    let session = twin.sessions.get(pick).map_or(session, |s| s.0);
+                    let session = reference_model.sessions.get(pick).map_or(session, |s| s.0);
                     let (sequence, lowest) = (random.below(8), random.below(5));
                     let ours = sessions.begin_write(Index(at), session, sequence, lowest);
-                    let theirs = twin.begin_write(at, session, sequence, lowest);
+                    let theirs = reference_model.begin_write(at, session, sequence, lowest);
                     match (&ours, &theirs) {
                         (Admission::Invalid(_), Admission::Invalid(_)) => {}
                         _ => assert_eq!(ours, theirs, "seed {seed} index {at}"),
@@ -260,11 +264,11 @@ fn the_table_agrees_with_a_simple_implementation() {
                             LogId::new(at, 1),
                             answer.clone(),
                         );
-                        twin.record_answer(session, sequence, LogId::new(at, 1), answer);
+                        reference_model.record_answer(session, sequence, LogId::new(at, 1), answer);
                     }
                 }
             }
-            assert_eq!(sessions.count(), twin.sessions.len(), "seed {seed} index {at}");
+            assert_eq!(sessions.count(), reference_model.sessions.len(), "seed {seed} index {at}");
         }
     }
 }

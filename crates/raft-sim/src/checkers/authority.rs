@@ -1,14 +1,14 @@
 //! **Authority**: a command of a user with limited rights is applied only while the user has them, and
 //! such a user reads only a state in which this is allowed.
 //!
-//! The rights follow from the acts of administrators in the replicated state. Which commands the user
+//! The rights follow from the audit records in the replicated state. Which commands the user
 //! sent is known from the user's client, not from the servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use raft_core::Index;
-use raft_protocol::users::{Act, AdminCommand};
+use raft_protocol::users::{AdminCommand, AuditRecord};
 use raft_server::replica::Replica;
 
 use super::CheckResult;
@@ -31,15 +31,15 @@ impl AuthorityChecker {
         self.commands.insert(command);
     }
 
-    /// Learns the acts of administrators that a replica has applied.
-    pub(super) fn learn_acts(&mut self, replica: &Replica) {
+    /// Learns the audit records that a replica has applied.
+    pub(super) fn learn_audit_records(&mut self, replica: &Replica) {
         let last = self.changes.last_key_value().map_or(Index(0), |(index, _)| *index);
-        for act in replica.machine().users().acts_after(last) {
-            self.learn(act);
+        for record in replica.machine().users().audit_records_after(last) {
+            self.learn(record);
         }
     }
 
-    fn learn(&mut self, Act { at, command, .. }: &Act) {
+    fn learn(&mut self, AuditRecord { at, command, .. }: &AuditRecord) {
         match command {
             AdminCommand::SetRole { permissions, .. } => self.role = Some(!permissions.is_empty()),
             AdminCommand::SetUser { roles, .. } => self.user = Some(!roles.is_empty()),

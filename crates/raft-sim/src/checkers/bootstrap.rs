@@ -30,7 +30,7 @@ impl BootstrapChecker {
     /// Checks the member identity in a server's data directory against the list of initial members.
     pub(super) fn check_identity(&mut self, host: usize, state: &NodeState) -> CheckResult {
         let (NodeState::Member(me) | NodeState::Removed(me, _)) = state else { return Ok(()) };
-        let is_news = self.members.insert(me.id);
+        let is_new = self.members.insert(me.id);
         self.check_same_cluster(host, me)?;
         let Some(place) = (me.id.0 as usize).checked_sub(1) else {
             return Err(format!("host {host} is {}", me.id));
@@ -38,7 +38,7 @@ impl BootstrapChecker {
         // Its address may change later.
         let is_own = |initial_member: &InitialMember| {
             initial_member.incarnation == me.incarnation
-                && (!is_news || initial_member.address == me.address)
+                && (!is_new || initial_member.address == me.address)
         };
         match me.initial_members.get(place) {
             Some(initial_member) if !is_own(initial_member) => Err(format!(

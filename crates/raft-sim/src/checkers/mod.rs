@@ -485,7 +485,7 @@ impl Checkers {
         if let Some(restored) = &activity.restored {
             self.check_restored_store(host, restored, replica);
         }
-        self.authority.learn_acts(replica);
+        self.authority.learn_audit_records(replica);
         for seen in activity.seen {
             let checked = self.authority.check_applied_command(seen.at.index, &seen.command);
             self.record_result("authority", checked);

@@ -120,7 +120,7 @@ pub(super) fn list_events(
         let to = catalog.labels[envelope as usize].to;
         let glance = catalog.glances[world.members[to] as usize];
         let campaigns = catalog.is_order_to_campaign(envelope);
-        if campaigns && glance.standing.term >= bounds.terms {
+        if campaigns && glance.role_and_term.term >= bounds.terms {
             continue;
         }
         actions.push(EventCode::of_delivery(envelope, false));
@@ -143,7 +143,7 @@ fn list_events_at(
 ) {
     let chronicle = catalog.chronicles.get(world.chronicle);
     let glance = catalog.glances[world.members[at] as usize];
-    let young = glance.standing.term < bounds.terms;
+    let young = glance.role_and_term.term < bounds.terms;
     let peers = (0..world.members.len()).filter(|&peer| peer != at);
     let mut may = |kind, when: bool| {
         if when {
@@ -152,7 +152,7 @@ fn list_events_at(
     };
     may(EventKind::Persist, glance.writes);
     may(EventKind::Crash, chronicle.crashes < bounds.crashes);
-    if glance.standing.role == RoleKind::Leader {
+    if glance.role_and_term.role == RoleKind::Leader {
         may(EventKind::QuorumLost, young);
         may(EventKind::Heartbeat, bounds.heartbeats);
         may(EventKind::TransferLate, glance.hands_over);

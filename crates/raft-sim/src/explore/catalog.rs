@@ -50,7 +50,7 @@ pub(super) struct MemberTerm {
 /// Properties of a member's state that the search needs often.
 #[derive(Clone, Copy)]
 pub(super) struct MemberSummary {
-    pub(super) standing: MemberTerm,
+    pub(super) role_and_term: MemberTerm,
     pub(super) writes: bool,
     /// `true` if it follows a leader, whether it heard that leader recently or not.
     pub(super) follows: bool,
@@ -249,9 +249,9 @@ impl StateCatalog {
     ///   own. A request is still refused, which teaches the sender the receiver's term, unless the
     ///   sender knows the last term already. The refusal may replace an answer that waits for the
     ///   disk, which is the same as a world in which that answer is never delivered.
-    pub(super) fn is_dead(&self, envelope: u32, standings: &[MemberTerm]) -> bool {
+    pub(super) fn is_dead(&self, envelope: u32, roles_and_terms: &[MemberTerm]) -> bool {
         let label = self.labels[envelope as usize];
-        let (to, from) = (standings[label.to], standings[label.from]);
+        let (to, from) = (roles_and_terms[label.to], roles_and_terms[label.from]);
         let leads_now = to.role == RoleKind::Leader && to.term == label.term;
         let asks_now = to.role == RoleKind::Candidate && to.term == label.term;
         let passed = to.durable_term >= label.term;
@@ -300,7 +300,7 @@ impl MemberSummary {
     fn of(member: &MemberState) -> Self {
         let role = member.role();
         Self {
-            standing: MemberTerm {
+            role_and_term: MemberTerm {
                 durable_term: member.disk.hard_state.term.0,
                 term: member.term().0,
                 role,

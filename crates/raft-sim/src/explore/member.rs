@@ -6,7 +6,7 @@ use std::sync::Arc;
 use raft_core::{
     AppendEntries, Change, Config, Direction, EntryKind, EntryMeta, HardState, Index, Input, LogId,
     Member as InitialMember, Membership, Message, NodeId, Output, Persist, Raft, RequestId,
-    RoleKind, Term, Ticket, Time, VoteResponse,
+    RoleKind, Term, Time, VoteResponse, WriteId,
 };
 
 use super::disk::{DurableState, UnfinishedWrite};
@@ -306,7 +306,7 @@ impl MemberState {
 
     /// Finishes the oldest write to the disk, and reports it to the consensus core.
     fn finish_write(&mut self, sent: &mut Vec<Envelope>) -> Result<(), String> {
-        let tickets = match self.fault {
+        let pending_writes = match self.fault {
             Some(Fault::SkipsWrites) => {
                 let count = self.writes.len();
                 self.writes.drain(..count.saturating_sub(1));
@@ -319,7 +319,7 @@ impl MemberState {
         }
         match self.fault {
             Some(Fault::ConfirmsEarly) => Ok(()),
-            _ => self.step(Time(0), Input::Persisted(Ticket(tickets)), None, sent),
+            _ => self.step(Time(0), Input::Persisted(WriteId(pending_writes)), None, sent),
         }
     }
 
@@ -351,7 +351,7 @@ impl MemberState {
                 if let (Output::Persist(persist), Some(Fault::ConfirmsEarly)) =
                     (&output, self.fault)
                 {
-                    inputs.push_back(Input::Persisted(persist.ticket));
+                    inputs.push_back(Input::Persisted(persist.write_id));
                 }
                 self.carry_out(output, received, sent)?;
             }

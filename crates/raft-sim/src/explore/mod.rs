@@ -80,7 +80,7 @@ pub struct Bounds {
     pub states_max: u64,
 }
 
-/// Planted fault in the code around the consensus core, which the search must find.
+/// Mutant in the code around the consensus core, which the search must find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Fault {
     /// Confirms a write when it begins.

@@ -24,7 +24,7 @@ pub(super) struct Stepper {
     /// Successor that was computed last, with its sums.
     pub(super) made: WorldState,
     made_sums: Vec<u128>,
-    standings: Vec<MemberTerm>,
+    roles_and_terms: Vec<MemberTerm>,
     /// Chronicle after a counted event, by the chronicle before it and the kind of the event.
     counted: Pairs,
     /// Messages that [`Self::saturate`] added, each with the event that sent it.
@@ -39,7 +39,7 @@ impl Stepper {
             sums: Vec::new(),
             made: WorldState::default(),
             made_sums: Vec::new(),
-            standings: Vec::new(),
+            roles_and_terms: Vec::new(),
             counted: Pairs::default(),
             causes: Vec::new(),
         }
@@ -88,7 +88,7 @@ impl Stepper {
     ) -> bool {
         self.causes.clear();
         self.made.members.clone_from(&self.world.members);
-        self.note_standings(catalog);
+        self.note_roles_and_terms(catalog);
         loop {
             let known = self.causes.len();
             self.actions(catalog, actions);
@@ -114,7 +114,7 @@ impl Stepper {
         }
         for &sent in &outcome.sent {
             if let Err(place) = self.world.flight.binary_search(&sent)
-                && !catalog.is_dead(sent, &self.standings)
+                && !catalog.is_dead(sent, &self.roles_and_terms)
             {
                 self.world.flight.insert(place, sent);
                 add_fingerprints(&mut self.sums, catalog.envelopes.fingerprints(sent));
@@ -159,20 +159,20 @@ impl Stepper {
         let next = outcome.next;
         let mut changed = next != before;
         self.made.members[at] = next;
-        self.note_standings(catalog);
+        self.note_roles_and_terms(catalog);
         if changed {
             subtract_fingerprints(&mut self.made_sums, catalog.members.fingerprints(before));
             add_fingerprints(&mut self.made_sums, catalog.members.fingerprints(next));
-            let standing = |member: u32| catalog.glances[member as usize].standing;
-            if standing(before) != standing(next) {
-                let standings = std::mem::take(&mut self.standings);
-                self.drop_messages(catalog, |envelope| catalog.is_dead(envelope, &standings));
-                self.standings = standings;
+            let role_and_term = |member: u32| catalog.glances[member as usize].role_and_term;
+            if role_and_term(before) != role_and_term(next) {
+                let roles_and_terms = std::mem::take(&mut self.roles_and_terms);
+                self.drop_messages(catalog, |envelope| catalog.is_dead(envelope, &roles_and_terms));
+                self.roles_and_terms = roles_and_terms;
             }
         }
         for &sent in &outcome.sent {
             if let Err(place) = self.made.flight.binary_search(&sent)
-                && !catalog.is_dead(sent, &self.standings)
+                && !catalog.is_dead(sent, &self.roles_and_terms)
             {
                 self.made.flight.insert(place, sent);
                 add_fingerprints(&mut self.made_sums, catalog.envelopes.fingerprints(sent));
@@ -185,10 +185,10 @@ impl Stepper {
         Ok(changed)
     }
 
-    fn note_standings(&mut self, catalog: &StateCatalog) {
-        self.standings.clear();
-        let standing = |&member: &u32| catalog.glances[member as usize].standing;
-        self.standings.extend(self.made.members.iter().map(standing));
+    fn note_roles_and_terms(&mut self, catalog: &StateCatalog) {
+        self.roles_and_terms.clear();
+        let role_and_term = |&member: &u32| catalog.glances[member as usize].role_and_term;
+        self.roles_and_terms.extend(self.made.members.iter().map(role_and_term));
     }
 
     /// Removes messages that are lost or can have no effect any more.

@@ -14,7 +14,7 @@ impl RunSettings {
         let config = Config {
             election_timeout: self.t,
             heartbeat_interval: self.heartbeat,
-            join_patience: 8 * self.t,
+            join_timeout: 8 * self.t,
             ..Config::new(id)
         };
         if !self.tight {

@@ -159,7 +159,7 @@ impl Process {
             }
             Action::Close(connection) => self.sockets.close_socket(world, connection),
             Action::Dial { dial, address, .. } => self.start_dial(world, dial, address),
-            Action::Write { ticket, write } => self.queue_log_write(world, ticket, write),
+            Action::Write { write_id, write } => self.queue_log_write(world, write_id, write),
             Action::ReadLog { request, first, last, bytes_max } => {
                 let delay = world.random.below(10);
                 let read = ScheduledEvent::Read { host, life, request, first, last, bytes_max };

@@ -11,7 +11,7 @@ mod wal;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use raft_core::{LogId, Random, Ticket, Time};
+use raft_core::{LogId, Random, Time, WriteId};
 use raft_log::{DataDir, LockHolder, LogReader, NewIdentity, OpenError, SpareSegmentError};
 use raft_protocol::credential::{Credential, has_key};
 use raft_protocol::format::{FORMAT_OLDEST, newest_format};
@@ -119,8 +119,8 @@ pub enum Incoming {
     Stalled(ConnectionId, bool),
     /// Entries were read from the log; `None` if the log no longer has them.
     LogRead(u64, Option<Chunk>),
-    /// All writes up to this ticket are durable.
-    Persisted(Ticket),
+    /// All writes up to this write id are durable.
+    Persisted(WriteId),
     /// A spare segment was made, or the attempt failed.
     SegmentMade(Result<(), SpareSegmentError>),
     /// Number of free bytes on the disk.
@@ -470,9 +470,9 @@ impl Process {
         };
         match incoming {
             Incoming::LogRead(request, chunk) => member.log_read(now, request, chunk),
-            Incoming::Persisted(ticket) => {
-                world.trace(format_args!("{}: durable up to {ticket}", self.address));
-                member.persisted(now, ticket, workers.free_space());
+            Incoming::Persisted(write_id) => {
+                world.trace(format_args!("{}: durable up to {write_id}", self.address));
+                member.persisted(now, write_id, workers.free_space());
             }
             Incoming::SegmentMade(result) => member.segment_made(now, result, workers.free_space()),
             Incoming::DiskSeen(free) => member.disk_seen(now, free),

@@ -107,7 +107,7 @@ impl ServerSockets {
         let is_strange = |wire| {
             matches!(
                 world.network.participant_at(wire, WireEnd::Dialler),
-                Some(Participant::Stranger(_))
+                Some(Participant::UnknownPeer(_))
             )
         };
         self.sockets.values().any(|socket| {

@@ -1,7 +1,7 @@
 //! The log thread of a simulated server. The production [`GroupCommit`] makes the decisions. Each
 //! of its tasks takes some time here, and the process may end in the middle of one.
 
-use raft_core::{Ticket, Time};
+use raft_core::{Time, WriteId};
 use raft_log::{LogWriter, Write, WriteError};
 use raft_server::group_commit::{CommitReport, GroupCommit, Task};
 use raft_server::replica::Compaction;
@@ -38,11 +38,11 @@ impl Process {
     pub(super) fn queue_log_write(
         &mut self,
         world: &mut World,
-        ticket: Option<Ticket>,
+        write_id: Option<WriteId>,
         write: Write,
     ) {
         let Some(MemberWorkers { wal, .. }) = &mut self.workers else { return };
-        wal.commits.submit(ticket, write);
+        wal.commits.submit(write_id, write);
         self.run_log_thread(world);
     }
 

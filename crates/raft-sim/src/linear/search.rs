@@ -81,7 +81,7 @@ struct Item<'h, M: Model> {
     /// outcome is unknown.
     bit: usize,
     /// Previous item with the same input, if both outcomes are unknown.
-    twin: Option<usize>,
+    reference_model: Option<usize>,
 }
 
 /// Configuration of the search for a linearization: the operations that have their place in the
@@ -122,13 +122,13 @@ impl<'h, M: Model> OrderSearch<'h, M> {
                     Some(output)
                 }
             };
-            items.push(Item { number, input, output, called, bit: 0, twin: None });
+            items.push(Item { number, input, output, called, bit: 0, reference_model: None });
         }
         answers.sort_unstable();
         assign_bits(&mut items, &answers);
-        let mut twins = BTreeMap::new();
+        let mut reference_models = BTreeMap::new();
         for (place, item) in items.iter_mut().enumerate().filter(|(_, it)| it.output.is_none()) {
-            item.twin = twins.insert(item.input, place);
+            item.reference_model = reference_models.insert(item.input, place);
         }
         let must: Vec<bool> = items.iter().map(|item| item.output.is_some()).collect();
         let state = model.initial();
@@ -185,7 +185,11 @@ impl<'h, M: Model> OrderSearch<'h, M> {
             }
             next = self.calls.next[self.calls.unknown()];
         }
-        let is_first = |item: usize| self.items[item].twin.is_none_or(|twin| self.placed[twin]);
+        let is_first = |item: usize| {
+            self.items[item]
+                .reference_model
+                .is_none_or(|reference_model| self.placed[reference_model])
+        };
         while called(&next) {
             if is_first(next) {
                 return Some(next);

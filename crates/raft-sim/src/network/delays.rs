@@ -44,7 +44,7 @@ pub(super) fn link_latency(seed: u64, reach: Reach, from: Participant, to: Parti
     let number = |place| match place {
         Participant::Host(host) => 2 * host as u64,
         Participant::Client(client) => 2 * client as u64 + 1,
-        Participant::Stranger(number) => 1 << 19 | u64::from(number),
+        Participant::UnknownPeer(number) => 1 << 19 | u64::from(number),
     };
     let (one, other) = (number(from.min(to)), number(from.max(to)));
     WAY_MIN + random_stream(seed, "way", one << 20 | other).below(WAY_MAX - WAY_MIN + 1)

@@ -43,7 +43,7 @@ pub enum Participant {
     /// A client, by its number.
     Client(usize),
     /// A program outside the cluster, by the number of the fault that started it.
-    Stranger(u32),
+    UnknownPeer(u32),
 }
 
 /// One of the two ends of a simulated connection.
@@ -117,7 +117,7 @@ impl Network {
         let number = |place| match place {
             Participant::Host(host) => 2 * host as u64,
             Participant::Client(client) => 2 * client as u64 + 1,
-            Participant::Stranger(number) => 1 << 19 | u64::from(number),
+            Participant::UnknownPeer(number) => 1 << 19 | u64::from(number),
         };
         let pair = (number(from) << 20 | number(to)) << 20;
         let random = random_stream(self.seed, "wire", pair | *count);

@@ -120,7 +120,7 @@ impl Cluster {
         random: &mut Random,
     ) -> Option<String> {
         let trigger = match fault {
-            FaultKind::Stranger => return self.connect_stranger(number, victim, random),
+            FaultKind::UnknownPeer => return self.connect_unknown_peer(number, victim, random),
             FaultKind::NewerSnapshot | FaultKind::OldLeaderRead
                 if !self.world.injected_faults.triggered_faults.is_empty() =>
             {

@@ -124,7 +124,7 @@ impl Cluster {
         for key in KEYS {
             let query = Query::Range(Range::of(Keys::One(key.into()))).encode();
             let consistency = Consistency::Linearizable;
-            self.submit(client, Op::Read { query, consistency, news: None });
+            self.submit(client, Op::Read { query, consistency, wait: None });
         }
         Some(format!("{} is read", address(old)))
     }

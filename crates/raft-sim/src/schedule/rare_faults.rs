@@ -11,7 +11,7 @@ const RARITIES: [FaultKind; 3] =
     [FaultKind::NewcomerDies, FaultKind::LeaverLeads, FaultKind::LeaverLeads];
 
 /// In runs with rare faults, one fault in this many is a foreign server.
-const STRANGERS_ONE_IN: u64 = 12;
+const UNKNOWN_PEERS_ONE_IN: u64 = 12;
 
 /// Faults that keep all holders from renewing their leases, while there is a leader.
 const OUTAGES: [FaultKind; 3] =
@@ -105,8 +105,8 @@ impl RunSettings {
             return Some(pick(random, OUTAGES));
         }
         let random = &mut random_stream(seed, "strangers", u64::from(number));
-        if self.rare_one_in > 0 && random.below(STRANGERS_ONE_IN) == 0 {
-            return Some(FaultKind::Stranger);
+        if self.rare_one_in > 0 && random.below(UNKNOWN_PEERS_ONE_IN) == 0 {
+            return Some(FaultKind::UnknownPeer);
         }
         let random = &mut random_stream(seed, "rarity", u64::from(number));
         let comes = self.rare_one_in > 0 && random.below(self.rare_one_in) == 0;

@@ -28,13 +28,13 @@ impl Cluster {
         random: &mut Random,
     ) -> String {
         let t = self.world.settings.t;
-        let patience = 2 * t + random.below(6 * t);
-        let until = self.world.time() + patience;
+        let time_limit = 2 * t + random.below(6 * t);
+        let until = self.world.time() + time_limit;
         let random = Random::new(random.next_u64());
         let fault = TriggeredFault { trigger, until, random };
         self.world.injected_faults.triggered_faults.insert(number, fault);
         self.world.clock.schedule_after(0, ScheduledEvent::CheckTrigger(number));
-        format!("if its trigger occurs within {patience} ms")
+        format!("if its trigger occurs within {time_limit} ms")
     }
 
     /// Checks if the trigger of a waiting fault has occurred, and causes the fault if so.
@@ -77,8 +77,8 @@ impl Cluster {
         if let Some((text, next)) = result {
             self.world.trace(format_args!("fault {number} happens: {text}"));
             let Some(next) = next else { return };
-            let patience = 8 * self.world.settings.t;
-            (fault.trigger, fault.until) = (next, self.world.time() + patience);
+            let time_limit = 8 * self.world.settings.t;
+            (fault.trigger, fault.until) = (next, self.world.time() + time_limit);
         }
         let pause = if fault.trigger.is_short() { 1 } else { LOOK_EVERY };
         self.world.injected_faults.triggered_faults.insert(number, fault);
@@ -171,10 +171,10 @@ impl Cluster {
         let at = self.world.checkers.newest_snapshot(leader);
         let peer = leads.status().peers.into_iter().find(|peer| peer.id == id)?;
         let is_needed = leads.is_leader() && peer.match_index < leads.log_start().index;
-        let is_news = follows.commit_index() < at.index;
+        let is_new = follows.commit_index() < at.index;
         let is_within =
             follows.durable_index() >= at.index && follows.last_log_id().index > at.index;
-        if !is_needed || !is_news || !is_within || follows.term_at(at.index) != Ok(at.term) {
+        if !is_needed || !is_new || !is_within || follows.term_at(at.index) != Ok(at.term) {
             return None;
         }
         let (one, other) = (Participant::Host(leader), Participant::Host(follower));

@@ -1,7 +1,7 @@
 //! Tests of the linearizability checker: with histories of known verdicts, against another checker
 //! and against brute force, and with a million operations.
 //!
-//! `RAFT_LINEAR_SEED=17 cargo test -p raft-sim --test linear twins` checks only history 17.
+//! `RAFT_LINEAR_SEED=17 cargo test -p raft-sim --test linear reference_models` checks only history 17.
 
 #![allow(
     clippy::print_stdout,
@@ -14,6 +14,6 @@ mod corpus;
 mod drawn;
 mod naive;
 mod other;
+mod reference_models;
 mod scale;
-mod twins;
 mod world;

@@ -3,7 +3,7 @@
 #![allow(dead_code, unreachable_pub, missing_docs)]
 
 pub mod chance;
-pub mod twin;
+pub mod reference_model;
 
 use std::io;
 

@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::process::Command;
 
 use super::process::{Process, Seen, clean};
-use super::{PATIENCE, RAFT, Scene, appended_at};
+use super::{RAFT, Scene, TIMEOUT, appended_at};
 
 /// The result of a command.
 #[derive(Debug)]
@@ -36,7 +36,7 @@ pub(crate) fn run(scene: &Scene, command: Command) -> Ended {
     let shown = format!("{command:?}");
     let process = Process::spawn(command, "the command", &scene.record("client"));
     let seen = process
-        .ends_within(PATIENCE)
+        .ends_within(TIMEOUT)
         .unwrap_or_else(|| panic!("{shown} does not end; {}", process.seen().story()));
     Ended::new(shown, &seen)
 }

@@ -5,7 +5,7 @@ use std::time::Instant;
 use serde_json::Value;
 
 use super::ports::free_port;
-use super::{Image, PATIENCE, Scene, Server, raft, run};
+use super::{Image, Scene, Server, TIMEOUT, raft, run};
 
 /// The servers of a test. Most of them are members of one cluster.
 pub(crate) struct Cluster {
@@ -92,7 +92,7 @@ impl Cluster {
 
     /// The position of the leader, according to the servers at these ports.
     pub(crate) fn leader_among(&self, ports: &[u16]) -> usize {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let members = self.members(ports);
             let led = |row: &&Value| row["id"].is_u64() && row["id"] == members["leader"];

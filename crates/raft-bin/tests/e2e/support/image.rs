@@ -11,7 +11,7 @@ use std::process::{Command, Output};
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
-use super::{PATIENCE, Scene};
+use super::{Scene, TIMEOUT};
 
 /// From `linux/magic.h`.
 const TMPFS: i64 = 0x0102_1994;
@@ -92,7 +92,7 @@ impl Image {
     pub(crate) fn mount_anew(&self) {
         // Others may use a file system for a moment: programs that inspect new devices, such as udev, and a
         // process that another test starts, which has all open files of this one until it runs its program.
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         for mount in [&self.mount, &self.device_mount] {
             while let Err(error) = run(Command::new("umount").arg(mount)) {
                 assert!(Instant::now() < deadline, "{error}");

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use raft_node::client::{Client, ClientOptions};
 use raft_protocol::{Address, Outcome};
 
-use super::PATIENCE;
+use super::TIMEOUT;
 
 /// Several clients. Each sends its next message when the previous one is answered.
 pub(crate) struct Load {
@@ -119,7 +119,7 @@ impl Progress {
         let done = self.lock();
         let enough = *done + more;
         let lacking = |done: &mut u64| *done < enough;
-        let waited = self.changed.wait_timeout_while(done, PATIENCE, lacking);
+        let waited = self.changed.wait_timeout_while(done, TIMEOUT, lacking);
         let (done, result) = waited.unwrap_or_else(PoisonError::into_inner);
         assert!(!result.timed_out(), "no progress: {done} of {enough}");
     }

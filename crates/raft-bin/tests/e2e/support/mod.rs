@@ -41,7 +41,7 @@ pub(crate) use wire::Wire;
 pub(crate) const RAFT: &str = env!("CARGO_BIN_EXE_raft");
 
 /// Limit for every wait. It is much longer than necessary, even on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The default election timeout. It is short, so that tests need not wait for elections, but long
 /// enough for two busy cores.

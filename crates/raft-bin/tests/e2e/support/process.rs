@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open, pidfd_send_signal};
 
-use super::PATIENCE;
+use super::TIMEOUT;
 
 pub(crate) use rustix::process::Signal;
 
@@ -77,7 +77,7 @@ impl Process {
 
     /// Waits until `find` returns a value. `what` describes it for the error message.
     pub(crate) fn wait<T>(&self, what: &str, mut find: impl FnMut(&Seen) -> Option<T>) -> T {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         let mut seen = self.shared.lock();
         loop {
             if let Some(found) = find(&seen) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_protocol::vitals::Vitals;
+use raft_protocol::stats::Stats;
 use raft_protocol::{Address, MembersView, NodeStatus};
 use serde::Serialize;
 
@@ -35,19 +35,19 @@ pub(super) struct ServerCost {
 }
 
 /// Counter: its heading, its key in JSON, and the function that reads it.
-type CostCounter = (&'static str, &'static str, fn(&Vitals) -> u64);
+type CostCounter = (&'static str, &'static str, fn(&Stats) -> u64);
 
 const PROCESSOR: &str = "processor_us";
 
 const COUNTERS: [CostCounter; 8] = [
-    ("syncs", "syncs", |vitals| vitals.syncs),
-    ("writes", "log_writes", |vitals| vitals.log_writes),
-    ("log bytes", "log_bytes", |vitals| vitals.log_bytes),
-    ("appends", "appends", |vitals| vitals.appends_sent + vitals.appends_received),
-    ("reads", "socket_reads", |vitals| vitals.socket_reads),
-    ("sends", "socket_writes", |vitals| vitals.socket_writes),
-    ("wake-ups", "wakeups", |vitals| vitals.wakeups),
-    ("CPU us", PROCESSOR, |vitals| vitals.processor_us),
+    ("syncs", "syncs", |stats| stats.syncs),
+    ("writes", "log_writes", |stats| stats.log_writes),
+    ("log bytes", "log_bytes", |stats| stats.log_bytes),
+    ("appends", "appends", |stats| stats.appends_sent + stats.appends_received),
+    ("reads", "socket_reads", |stats| stats.socket_reads),
+    ("sends", "socket_writes", |stats| stats.socket_writes),
+    ("wake-ups", "wakeups", |stats| stats.wakeups),
+    ("CPU us", PROCESSOR, |stats| stats.processor_us),
 ];
 
 /// Returns the addresses of the members that answer. Only their counters are compared, because
@@ -106,15 +106,15 @@ impl ServerCost {
     ) -> Option<Self> {
         let entries = after.status.commit_index.0.checked_sub(before.commit_index.0)?;
         let difference = |(_, key, read): &CostCounter| {
-            Some((*key, read(&after.status.vitals).checked_sub(read(&before.vitals))?))
+            Some((*key, read(&after.status.stats).checked_sub(read(&before.stats))?))
         };
         Some(Self {
             address: after.address.clone(),
             role: if leads { "leader" } else { "follower" },
             operations: answers.unwrap_or(entries),
             counts: COUNTERS.iter().map(difference).collect::<Option<_>>()?,
-            sync_p50_us: after.status.vitals.sync_p50_us,
-            sync_p99_us: after.status.vitals.sync_p99_us,
+            sync_p50_us: after.status.stats.sync_p50_us,
+            sync_p99_us: after.status.stats.sync_p99_us,
         })
     }
 

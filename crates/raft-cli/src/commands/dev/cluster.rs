@@ -14,7 +14,7 @@ use super::children::{ServerExit, ServerProcess, show_server_line};
 use super::cluster_dir::ClusterDir;
 use super::control::{ControlRequest, ReplySender};
 use super::faults::{self, FaultChange};
-use super::leader_tracker::{LeaderNews, LeaderTracker};
+use super::leader_tracker::{LeaderChange, LeaderTracker};
 use super::show::{self, KEYS, command_line, show_started_cluster};
 use super::{DevEvent, ManagedServer, endpoints};
 use crate::args::address;
@@ -173,10 +173,10 @@ impl DevCluster {
 
     fn handle_server_line(&mut self, from: Address, line: String) {
         match (self.leader_tracker.interpret_line(&from, &line), &mut self.early) {
-            (LeaderNews::Old, _) => {}
-            (LeaderNews::Change(change), None) => self.show_with_time(&change),
+            (LeaderChange::Old, _) => {}
+            (LeaderChange::Change(change), None) => self.show_with_time(&change),
             (_, Some(early)) => early.push((from, line)),
-            (LeaderNews::Other, None) => show_server_line(&from, &line, &self.output),
+            (LeaderChange::Other, None) => show_server_line(&from, &line, &self.output),
         }
     }
 
@@ -192,7 +192,7 @@ impl DevCluster {
     fn show_early_leader_changes(&mut self) {
         let mut leader_tracker = LeaderTracker::default();
         for (from, line) in self.early.take().into_iter().flatten() {
-            if let LeaderNews::Change(change) = leader_tracker.interpret_line(&from, &line) {
+            if let LeaderChange::Change(change) = leader_tracker.interpret_line(&from, &line) {
                 self.show_with_time(&change);
             }
         }

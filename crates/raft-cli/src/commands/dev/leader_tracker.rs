@@ -12,7 +12,7 @@ pub(super) struct LeaderTracker {
 
 /// Meaning of a line that a server wrote, for the display of leader changes.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum LeaderNews {
+pub(super) enum LeaderChange {
     /// The line is not about the leader.
     Other,
     /// Already reported, or out of date.
@@ -35,31 +35,33 @@ impl LeaderTracker {
     }
 
     /// Interprets a line that a server wrote to standard error.
-    pub(super) fn interpret_line(&mut self, from: &Address, line: &str) -> LeaderNews {
+    pub(super) fn interpret_line(&mut self, from: &Address, line: &str) -> LeaderChange {
         let from = from.to_string();
-        let Some((subject, term)) = line.rsplit_once(" in term ") else { return LeaderNews::Other };
-        let Ok(term) = term.parse::<u64>() else { return LeaderNews::Other };
+        let Some((subject, term)) = line.rsplit_once(" in term ") else {
+            return LeaderChange::Other;
+        };
+        let Ok(term) = term.parse::<u64>() else { return LeaderChange::Other };
         let leader = match subject {
             "no leader" => None,
             "this server leads" => Some(from.as_str()),
             other => match other.strip_suffix(" leads") {
                 Some(address) if !address.contains(' ') => Some(address),
-                _ => return LeaderNews::Other,
+                _ => return LeaderChange::Other,
             },
         };
         match leader {
             Some(leader) if term > self.term => {
                 self.term = term;
                 self.leader = Some(leader.to_owned());
-                LeaderNews::Change(format!("{leader} leads in term {term}"))
+                LeaderChange::Change(format!("{leader} leads in term {term}"))
             }
             // A server that starts, or is cut off, knows no leader, but the others may still have
             // one.
             None if self.leader.is_some() && (term > self.term || self.leader() == Some(&from)) => {
                 self.leader = None;
-                LeaderNews::Change(format!("no leader in term {term}"))
+                LeaderChange::Change(format!("no leader in term {term}"))
             }
-            _ => LeaderNews::Old,
+            _ => LeaderChange::Old,
         }
     }
 }
@@ -76,22 +78,22 @@ mod tests {
             Notice::Leads { address: address.into(), term, own }.to_string()
         };
         let none = |term| Notice::NoLeader { term }.to_string();
-        let change = |text: &str| LeaderNews::Change(text.into());
+        let change = |text: &str| LeaderChange::Change(text.into());
         let steps = [
-            (9990, none(1), LeaderNews::Old),
+            (9990, none(1), LeaderChange::Old),
             (9991, leads(":9991", 1, true), change(":9991 leads in term 1")),
-            (9990, leads(":9991", 1, false), LeaderNews::Old),
-            (9992, none(1), LeaderNews::Old),
-            (9992, leads(":9991", 1, false), LeaderNews::Old),
+            (9990, leads(":9991", 1, false), LeaderChange::Old),
+            (9992, none(1), LeaderChange::Old),
+            (9992, leads(":9991", 1, false), LeaderChange::Old),
             (9992, none(2), change("no leader in term 2")),
-            (9990, none(2), LeaderNews::Old),
+            (9990, none(2), LeaderChange::Old),
             (9990, leads(":9992", 2, false), change(":9992 leads in term 2")),
-            (9992, leads(":9992", 2, true), LeaderNews::Old),
+            (9992, leads(":9992", 2, true), LeaderChange::Old),
             (9992, none(2), change("no leader in term 2")),
             (9990, leads(":9990", 4, true), change(":9990 leads in term 4")),
-            (9991, leads(":9992", 2, false), LeaderNews::Old),
-            (9991, "listening at :9991".into(), LeaderNews::Other),
-            (9991, "what leads in term deposits".into(), LeaderNews::Other),
+            (9991, leads(":9992", 2, false), LeaderChange::Old),
+            (9991, "listening at :9991".into(), LeaderChange::Other),
+            (9991, "what leads in term deposits".into(), LeaderChange::Other),
         ];
         let mut leader_tracker = LeaderTracker::default();
         for (port, line, expected) in steps {
@@ -107,6 +109,6 @@ mod tests {
         leader_tracker.record_server_exit(&Address::local(9990));
         assert_eq!(leader_tracker.leader(), None);
         let late = leads(":9990", 4, false);
-        assert_eq!(leader_tracker.interpret_line(&Address::local(9991), &late), LeaderNews::Old);
+        assert_eq!(leader_tracker.interpret_line(&Address::local(9991), &late), LeaderChange::Old);
     }
 }

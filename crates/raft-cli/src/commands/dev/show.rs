@@ -51,7 +51,7 @@ pub(super) fn show_started_cluster(
         text += &format!("  {page}    (live page for a browser)\n");
     }
     if cluster_dir.has_etcd_port {
-        text += "  etcdctl put beer cold    (programs for etcd work with this cluster)\n";
+        text += "  etcdctl put beer cold    (etcd clients work with this cluster)\n";
     }
     if followers.len() > 1 {
         text += &format!("  {raft} dev kill leader    (then append again)\n");

@@ -47,7 +47,7 @@ pub(super) fn show_log_stat(
 
 fn log_facts(inspection: &Inspection, dir: &Path) -> Vec<(&'static str, String)> {
     let Inspection { identity, log, .. } = inspection;
-    let standing = match inspection.removed_at {
+    let membership_state = match inspection.removed_at {
         None => "member".to_owned(),
         Some(at) => format!("removed at index {at}"),
     };
@@ -63,7 +63,7 @@ fn log_facts(inspection: &Inspection, dir: &Path) -> Vec<(&'static str, String)>
     let peers: Vec<String> = log.peers.iter().map(describe_peer_start).collect();
     vec![
         ("directory", dir.display().to_string()),
-        ("node", format!("{}, {}, {standing}", identity.id, identity.address)),
+        ("node", format!("{}, {}, {membership_state}", identity.id, identity.address)),
         ("data of", inspection.state_machine.clone().unwrap_or_else(|| "no state machine".into())),
         ("cluster", format!("{:032x}", identity.cluster)),
         ("incarnation", format!("{:032x}", identity.incarnation)),

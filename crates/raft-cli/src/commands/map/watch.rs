@@ -24,7 +24,7 @@ const EMPTY: u64 = 1;
 const WITHIN: u32 = 2_000;
 
 /// Minimum time for which a watch continues without any answer.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn run(
     ask: &Ask,
@@ -40,14 +40,14 @@ pub(super) fn run(
     let Answer::Range { revision, .. } = decode_answer(&answer.response)? else {
         return Err(unexpected_answer_problem("no revision"));
     };
-    let patient = ask.timeout.unwrap_or_default().max(PATIENCE);
+    let patient = ask.timeout.unwrap_or_default().max(TIMEOUT);
     let client = Ask { timeout: Some(patient), ..ask.clone() }.store_client(output)?;
     let after = from.map_or(revision, |from| (from - 1).max(EMPTY));
     // With `--from`, the first request returns past changes at once.
     let mut watch = Watch::new(keys.clone(), after, from.map_or(answer.version, |_| 0));
     loop {
-        let news = WaitCondition { after: watch.version(), within: WITHIN };
-        let asked = client.read_news(watch.query(), news).wait();
+        let wait = WaitCondition { after: watch.version(), within: WITHIN };
+        let asked = client.read_changes(watch.query(), wait).wait();
         let go_on = |problem| hint_to_continue(problem, watch.after());
         let (answer, _) = asked.map_err(failed).map_err(go_on)?;
         let events = watch.take(decode_answer(&answer.response)?, answer.version);

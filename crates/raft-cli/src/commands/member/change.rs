@@ -80,7 +80,7 @@ fn change_failed_problem(
             if let MemberJob::Replace { old, .. } = job
                 && let Ok(old) = old.find(members) =>
         {
-            // A server that was started with a ticket has joined by itself.
+            // A server that was started with a join token has joined by itself.
             ask.problem(error, job.effect_participle()).hint(format!(
                 "{address} is a member already; remove the old one: raft member remove '{}' \
                  --endpoints '{}'",

@@ -14,7 +14,7 @@ use crate::exit::Exit;
 use crate::output::{Printer, Table};
 
 /// Maximum time to wait for the new server. If it runs, it answers at once.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Member with a vote, in the dry run of a membership change.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -68,7 +68,7 @@ pub(super) fn show_dry_run(
 
 /// Checks that the server to be added runs, and that it can become a member.
 fn check_new_server(ask: &Ask, address: &Address, members: &MembersView) -> Result<(), Problem> {
-    let timeout = Some(ask.timeout.map_or(PATIENCE, |timeout| timeout.min(PATIENCE)));
+    let timeout = Some(ask.timeout.map_or(TIMEOUT, |timeout| timeout.min(TIMEOUT)));
     let itself = Ask { endpoints: vec![address.clone()], timeout };
     let status = itself.client_without_notices()?.status().wait();
     let status = status.map_err(|error| match error.reason {
@@ -83,7 +83,7 @@ fn check_new_server(ask: &Ask, address: &Address, members: &MembersView) -> Resu
 
 fn check_can_be_added(status: &NodeStatus, members: &MembersView) -> Result<(), String> {
     let known = members.members.iter().find(|row| Some(row.id) == status.id);
-    match (status.standing, status.id, known) {
+    match (status.membership_state, status.id, known) {
         (MembershipState::New | MembershipState::Removed { .. }, ..) => Ok(()),
         // A learner can become a voter.
         (MembershipState::Member, _, Some(row)) if !row.voter => Ok(()),

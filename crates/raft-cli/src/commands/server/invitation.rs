@@ -70,7 +70,7 @@ enum Step {
 
 /// Returns the next step, or `None` if this server has to wait.
 fn find_step(node: &Node<Store>, members: &Client, own: &str) -> Option<Step> {
-    match node.status().wait().ok()?.standing {
+    match node.status().wait().ok()?.membership_state {
         MembershipState::New => {
             let is_learner = *members.users(0).wait().ok()?.invitations.get(own)?;
             Some(Step::Accept { is_member: false, is_learner })

@@ -1,11 +1,11 @@
-//! Joins a cluster with a ticket, and provides the secret of a new server.
+//! Joins a cluster with a join token, and provides the secret of a new server.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::time::Duration;
 use std::{iter, thread};
 
-use raft_node::client::{Client, ClientOptions, redeem_ticket};
+use raft_node::client::{Client, ClientOptions, redeem_join_token};
 use raft_node::{Leadership, Node, Secret, block_on};
 use raft_protocol::{Address, MembershipState};
 use raft_store::Store;
@@ -13,21 +13,24 @@ use raft_store::Store;
 use super::notices::Notices;
 use super::unused_secret::UnusedSecret;
 use super::{ServerOptions, thread_problem};
-use crate::commands::ticket::{Ticket, ticket_problem, wait_for};
+use crate::commands::join_token::{JoinToken, join_token_problem, wait_for};
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::secret;
 use crate::select::Selection;
 
-/// Pause between two attempts to use a ticket, or to be added.
+/// Pause between two attempts to use a join token, or to be added.
 pub(super) const RETRY: Duration = Duration::from_secs(1);
 
 /// Time limit for one attempt to be added.
 pub(super) const ADD_MAX: Duration = Duration::from_secs(30);
 
-/// Returns the address of a server that joins the cluster of a ticket.
-pub(super) fn select_address(ticket: &Ticket, listen: &Address) -> Result<Selection, Problem> {
-    if listen.is_hostless() && !ticket.server.is_loopback() {
+/// Returns the address of a server that joins the cluster of a join token.
+pub(super) fn select_address(
+    join_token: &JoinToken,
+    listen: &Address,
+) -> Result<Selection, Problem> {
+    if listen.is_hostless() && !join_token.server.is_loopback() {
         let what = format!("the other members are on other machines, and cannot reach {listen}");
         return Err(Problem::usage(what).hint(format!(
             "name this machine, as the others do: --listen HOST:{}",
@@ -47,7 +50,7 @@ pub(super) fn is_reachable(options: &ServerOptions) -> bool {
     !options.tuning.bind.iter().chain([&options.listen]).all(Address::is_loopback)
 }
 
-/// Loads the secret of the cluster. A server without one first gets it with its ticket, or creates it if it
+/// Loads the secret of the cluster. A server without one first gets it with its join token, or creates it if it
 /// may become the first server of a cluster. Returns the secret if no cluster uses it yet.
 pub(super) fn prepare_secret(
     options: &ServerOptions,
@@ -58,8 +61,8 @@ pub(super) fn prepare_secret(
     let mut unused = UnusedSecret::find(named);
     let is_set = secret::is_set(named) && unused.is_none();
     let may_be_first = is_alone(options) && is_reachable(options) && !options.tuning.insecure;
-    if let Some(ticket) = options.join.as_ref().filter(|_| is_new || !is_set) {
-        if let Some(text) = use_ticket(ticket, is_set, notices)? {
+    if let Some(join_token) = options.join.as_ref().filter(|_| is_new || !is_set) {
+        if let Some(text) = use_join_token(join_token, is_set, notices)? {
             unused.take().map(UnusedSecret::discard).transpose()?;
             store_secret(&text, named, notices)?;
         }
@@ -72,7 +75,7 @@ pub(super) fn prepare_secret(
     Ok(unused)
 }
 
-/// Stores the secret that a ticket gave, unless this user has it already.
+/// Stores the secret that a join token gave, unless this user has it already.
 fn store_secret(text: &str, named: Option<&Path>, notices: &Notices) -> Result<(), Problem> {
     if !secret::is_set(named) {
         let file = secret::file_to_create(named)?;
@@ -80,7 +83,7 @@ fn store_secret(text: &str, named: Option<&Path>, notices: &Notices) -> Result<(
             .map_err(|error| secret::creation_problem(&file, &error))?;
         notices.note(format!("the secret of the cluster is now in {}", file.display()));
     } else if Secret::parse(text).ok() != Some(secret::find(named)?) {
-        let what = "this user has the secret of another cluster than that of the ticket";
+        let what = "this user has the secret of another cluster than that of the join token";
         return Err(Problem::new(Exit::Identity, what)
             .hint("choose another file for the secret of this one: --secret-file FILE"));
     }
@@ -106,12 +109,16 @@ pub(super) fn keep_secret_once_member(
     spawned.map(drop).map_err(|error| thread_problem(&error))
 }
 
-/// Uses a ticket, as soon as its server can be reached. Returns the secret of the cluster; `None` if the
-/// ticket was used before, and this server has a secret.
-fn use_ticket(ticket: &Ticket, is_set: bool, notices: &Notices) -> Result<Option<String>, Problem> {
+/// Uses a join token, as soon as its server can be reached. Returns the secret of the cluster; `None` if the
+/// join token was used before, and this server has a secret.
+fn use_join_token(
+    join_token: &JoinToken,
+    is_set: bool,
+    notices: &Notices,
+) -> Result<Option<String>, Problem> {
     let mut is_told = false;
     loop {
-        match wait_for(redeem_ticket(&ticket.text)) {
+        match wait_for(redeem_join_token(&join_token.text)) {
             Ok((text, _)) => return Ok(Some(text)),
             Err(error) if error.kind() == ErrorKind::PermissionDenied && is_set => return Ok(None),
             Err(error)
@@ -120,12 +127,13 @@ fn use_ticket(ticket: &Ticket, is_set: bool, notices: &Notices) -> Result<Option
                     ErrorKind::InvalidInput | ErrorKind::PermissionDenied
                 ) =>
             {
-                return Err(ticket_problem(&error));
+                return Err(join_token_problem(&error));
             }
             Err(error) if !is_told => {
                 is_told = true;
-                let server = &ticket.server;
-                notices.note(format!("waiting for {server}, which created the ticket: {error}"));
+                let server = &join_token.server;
+                notices
+                    .note(format!("waiting for {server}, which created the join token: {error}"));
             }
             Err(_) => {}
         }
@@ -146,7 +154,7 @@ pub(super) fn ask_to_be_added(
         // The node does not answer before it listens.
         let is_new = || {
             let status = node.status().wait();
-            status.map_or(true, |status| status.standing == MembershipState::New)
+            status.map_or(true, |status| status.membership_state == MembershipState::New)
         };
         while is_new() {
             if let Err(error) = ask_once(&member, &own)

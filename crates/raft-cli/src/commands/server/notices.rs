@@ -21,7 +21,7 @@ use crate::output::Printer;
 const WAITING_MAX: usize = 1024;
 
 /// Maximum time to write the last notices, in case standard error is blocked.
-const FLUSH_PATIENCE: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Queue of the server's messages for standard error. It is also the `tracing` subscriber that
 /// receives the events of the node.
@@ -65,7 +65,7 @@ impl Notices {
     pub(super) fn flush(&self) {
         let (written, wait) = mpsc::channel::<()>();
         if self.queue.try_send(QueuedNotice::Flush(written)).is_ok() {
-            let _written_or_late = wait.recv_timeout(FLUSH_PATIENCE);
+            let _written_or_late = wait.recv_timeout(FLUSH_TIMEOUT);
         }
     }
 }

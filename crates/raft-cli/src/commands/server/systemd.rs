@@ -70,7 +70,7 @@ impl Systemd {
 
 /// Describes the role of a server in one line, as `systemctl status` shows it.
 fn describe_role(status: &NodeStatus) -> String {
-    let id = match (status.standing, status.id) {
+    let id = match (status.membership_state, status.id) {
         (MembershipState::Member, Some(id)) => id,
         (MembershipState::Removed { .. }, _) => return "removed from its cluster".into(),
         _ if status.awaits_init => return "waiting to join a cluster, or for raft init".into(),

@@ -1,7 +1,7 @@
 //! A secret that a waiting server has created for itself, and that no cluster uses yet.
 //!
 //! A server that other machines can reach needs a secret before it is known whether it will create
-//! a cluster or join one. A ticket may replace such a secret, but never that of a cluster. So a
+//! a cluster or join one. A join token may replace such a secret, but never that of a cluster. So a
 //! copy next to the file marks the secret as unused, until a server becomes a member with it.
 
 use std::fs;
@@ -35,7 +35,7 @@ impl UnusedSecret {
         (secret::read(&unused.mark()).ok()? == secret::find(named).ok()?).then_some(unused)
     }
 
-    /// Makes it the secret of a cluster, which no ticket replaces.
+    /// Makes it the secret of a cluster, which no join token replaces.
     pub(super) fn keep(&self) -> io::Result<()> {
         remove(&self.mark())
     }

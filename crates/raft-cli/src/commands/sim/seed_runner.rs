@@ -21,7 +21,7 @@ use crate::output::{Format, Printer};
 /// Seeds that the simulator runs, with the limits on time and threads.
 pub(super) struct SeedRunner {
     pub(super) seeds: Seeds,
-    pub(super) patience: Option<Duration>,
+    pub(super) time_limit: Option<Duration>,
     pub(super) threads: usize,
     /// Plan of all runs, except for the seed.
     pub(super) plan: Plan,
@@ -105,7 +105,7 @@ impl SeedRunner {
                     }
                 }
             }
-            let over = self.patience.is_some_and(|patience| begin.elapsed() >= patience);
+            let over = self.time_limit.is_some_and(|time_limit| begin.elapsed() >= time_limit);
             if over || stop.load(Ordering::Relaxed) {
                 enough.store(true, Ordering::Relaxed);
             }

@@ -15,7 +15,7 @@ pub(super) const END_ONE_CLUSTER: &str = "decide which cluster has the right dat
 
 /// Returns the next step if servers deny access. `is_answered` is `true` if others allow it.
 pub(super) fn hint_after_denial(is_answered: bool) -> String {
-    let login = "log in: run raft ticket on the machine of a server, then raft login TICKET here. \
+    let login = "log in: run raft join-token on the machine of a server, then raft login TOKEN here. \
                  Or use a login with more rights";
     match is_answered {
         true => format!(
@@ -112,7 +112,7 @@ fn hint_without_majority(report: &StatusReport) -> Option<String> {
 
 /// Describes how to start a new cluster from the data of one member.
 fn describe_recovery(own: &str, status: &NodeStatus, others: &[&str]) -> String {
-    let recover = match status.vitals.data_dir.as_str() {
+    let recover = match status.stats.data_dir.as_str() {
         // A server of an older version does not report its directory.
         "" => "run `raft recover` on its data directory".to_owned(),
         dir => format!("run `{}` on its machine", recover::recover_command_line(dir)),
@@ -149,7 +149,7 @@ impl ServerRow {
     /// Returns `true` for a member that answers with a new data directory, so that its stored data
     /// is missing.
     pub(in crate::commands) fn is_emptied(&self) -> bool {
-        let is_new = |status: &NodeStatus| status.standing == MembershipState::New;
+        let is_new = |status: &NodeStatus| status.membership_state == MembershipState::New;
         self.id.is_some() && self.voter.is_some() && self.answer.as_ref().is_ok_and(is_new)
     }
 }

@@ -96,7 +96,7 @@ fn describe_undecided(rows: &[ServerRow], cluster: Option<u128>) -> String {
 fn describe_no_cluster(rows: &[ServerRow]) -> String {
     let initial_members = || rows.iter().filter(|row| row.voter.is_some());
     let is_new = |row: &&ServerRow| {
-        row.answer.as_ref().is_ok_and(|status| status.standing == MembershipState::New)
+        row.answer.as_ref().is_ok_and(|status| status.membership_state == MembershipState::New)
     };
     let all: Vec<&ServerRow> = initial_members().collect();
     if rows.iter().any(|row| row.answer.as_ref().is_ok_and(|status| status.awaits_init)) {

@@ -1,6 +1,6 @@
 //! Status report of a cluster, derived from its members' answers. Sends no requests.
 
-use raft_protocol::vitals::{NO_LEADER, TWO_CLUSTERS};
+use raft_protocol::stats::{NO_LEADER, TWO_CLUSTERS};
 use raft_protocol::{KnownMember, MembershipState, NodeId, NodeStatus};
 
 use super::advice;
@@ -206,7 +206,7 @@ impl ServerRow {
             }
         };
         self.issues.extend(self.find_membership_issue(status, cluster, contact));
-        for text in &status.vitals.problems {
+        for text in &status.stats.problems {
             let short = text.split(": ").next().unwrap_or_default();
             let kind = match short {
                 NO_LEADER => IssueKind::NoLeader,
@@ -235,7 +235,7 @@ impl ServerRow {
         cluster: Option<u128>,
         contact: Option<&str>,
     ) -> Option<ServerIssue> {
-        let issue = match status.standing {
+        let issue = match status.membership_state {
             MembershipState::Removed { at } => {
                 let text = format!("removed from its cluster at index {at}");
                 ServerIssue::new(IssueKind::Removed, "removed", text)
@@ -304,7 +304,7 @@ impl ServerIssue {
 }
 
 fn is_member_of_cluster(status: &NodeStatus, cluster: Option<u128>) -> bool {
-    status.standing == MembershipState::Member && status.cluster == cluster
+    status.membership_state == MembershipState::Member && status.cluster == cluster
 }
 
 fn member_answers(

@@ -3,7 +3,7 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
-use raft_protocol::vitals::Vitals;
+use raft_protocol::stats::Stats;
 use raft_protocol::{
     Address, Index, KnownMember, LogId, MembershipState, NodeId, NodeStatus, SnapshotTransfer, Term,
 };
@@ -31,7 +31,7 @@ fn example_status(id: u64) -> NodeStatus {
         id: Some(NodeId(id)),
         address: example_member(id).address,
         cluster: Some(OURS),
-        standing: MembershipState::Member,
+        membership_state: MembershipState::Member,
         role: if id == 1 { "leader" } else { "follower" }.into(),
         term: Term(2),
         leader: Some((NodeId(1), ":9990".into())),
@@ -45,11 +45,11 @@ fn example_status(id: u64) -> NodeStatus {
         diverged_at: None,
         awaits_init: false,
         claims: Vec::new(),
-        vitals: Box::new(Vitals {
+        stats: Box::new(Stats {
             sync_p99_us: 1_250,
             disk_used: 64 << 20,
             disk_free: (12 << 30) + (512 << 20),
-            ..Vitals::default()
+            ..Stats::default()
         }),
         members: vec![example_member(1), example_member(2), example_member(3)],
     }
@@ -57,7 +57,7 @@ fn example_status(id: u64) -> NodeStatus {
 
 fn status_without_leader(id: u64) -> NodeStatus {
     let mut status = NodeStatus { leader: None, role: "candidate".into(), ..example_status(id) };
-    status.vitals.problems = vec!["no leader".into()];
+    status.stats.problems = vec!["no leader".into()];
     status
 }
 
@@ -98,13 +98,13 @@ fn missing_leader_reason(seen: Vec<SurveyedServer>) -> String {
 fn all_is_well() {
     let mut behind = example_status(3);
     behind.durable_index = Index(14);
-    behind.vitals.sync_p99_us = 0;
+    behind.stats.sync_p99_us = 0;
     // A server that was asked under two names has one row.
-    let mut twin = answered_server(example_status(2));
-    twin.address = address("host:9991");
+    let mut duplicate = answered_server(example_status(2));
+    duplicate.address = address("host:9991");
     let report = StatusReport::of(vec![
         answered_server(example_status(2)),
-        twin,
+        duplicate,
         answered_server(example_status(1)),
         answered_server(behind),
     ]);
@@ -126,12 +126,12 @@ n3  :9992    follower     2    17      17       17    3         -     64 MiB  12
 #[test]
 fn whatever_is_not_well_stands_below_the_table() {
     let mut slow = example_status(1);
-    slow.vitals.problems = vec![
+    slow.stats.problems = vec![
         "slow disk: 1 of 100 syncs takes 120 ms".into(),
         "disk nearly full: 12 MiB left".into(),
     ];
     let mut far = example_status(2);
-    far.vitals.sync_p99_us = 85;
+    far.stats.sync_p99_us = 85;
     let (peer, bytes) = (":9990".into(), 64 << 20);
     let transfer = SnapshotTransfer { peer, outgoing: false, done: bytes / 4, bytes };
     far.snapshots.transfers = vec![transfer];
@@ -140,14 +140,16 @@ fn whatever_is_not_well_stands_below_the_table() {
     let mut learner = example_status(3);
     slow.members[2].voter = false;
     learner.durable_index = Index(20_017);
-    let stranger = NodeStatus { cluster: Some(0xbeef << 64), ..example_status(4) };
-    let removed =
-        NodeStatus { standing: MembershipState::Removed { at: Index(9) }, ..example_status(5) };
+    let unknown_peer = NodeStatus { cluster: Some(0xbeef << 64), ..example_status(4) };
+    let removed = NodeStatus {
+        membership_state: MembershipState::Removed { at: Index(9) },
+        ..example_status(5)
+    };
     let report = StatusReport::of(vec![
         answered_server(slow),
         answered_server(far),
         answered_server(learner),
-        answered_server(stranger),
+        answered_server(unknown_peer),
         answered_server(removed),
         answered_server(status_of_new_server(9995, &[])),
         answered_server(NodeStatus { leader: None, ..example_status(7) }),
@@ -230,7 +232,7 @@ fn a_new_directory_at_a_members_address() {
 #[test]
 fn without_a_majority_the_advice_is_to_recover() {
     let mut left = status_without_leader(1);
-    left.vitals.data_dir = "/var/lib/it's here".into();
+    left.stats.data_dir = "/var/lib/it's here".into();
     let hint = |seen| StatusReport::of(seen).problem().expect("not well").hint.expect("a hint");
     let recover = "stop :9990, run `raft recover '/var/lib/it'\\''s here' --force-new-cluster` on its \
                    machine, start it again, then add the others, with empty directories: `raft member \
@@ -301,7 +303,7 @@ fn why_nobody_leads() {
     );
     // A removed member reports no other members.
     let removed = NodeStatus {
-        standing: MembershipState::Removed { at: Index(9) },
+        membership_state: MembershipState::Removed { at: Index(9) },
         ..status_without_leader(1)
     };
     let removed = NodeStatus { members: vec![], ..removed };
@@ -391,8 +393,8 @@ fn members_that_nobody_named_are_asked() {
 #[test]
 fn one_document_with_all_of_it() {
     let mut leader = example_status(1);
-    leader.vitals.sync_buckets = vec![1, 2, 3];
-    leader.vitals.problems = vec!["slow disk: 1 of 100 syncs takes 120 ms".into()];
+    leader.stats.sync_buckets = vec![1, 2, 3];
+    leader.stats.problems = vec!["slow disk: 1 of 100 syncs takes 120 ms".into()];
     let report = StatusReport::of(vec![
         answered_server(leader),
         silent_server(9991),
@@ -415,21 +417,21 @@ fn one_document_with_all_of_it() {
         keys(&members[0]).join(" "),
         "address applied_index cluster commit_index denied durable_index error healthy id lag last_index \
          last_term leader log_start newest_format problems removed_at role snapshot_index \
-         standing term transfers \
-         version vitals voter"
+         membership state term transfers \
+         version stats voter"
     );
     assert_eq!(
-        keys(&members[0]["vitals"]).join(" "),
+        keys(&members[0]["stats"]).join(" "),
         "appends_received appends_sent certificate_seconds client_url data_dir disk_free disk_used entries_sent \
-         fills free_log_bytes gauges http insecure leader_changes log_bytes log_write_ms log_writes name problems \
+         usage free_log_bytes gauges http insecure leader_changes log_bytes log_write_ms log_writes name problems \
          processor_us refused request_p50_us \
          request_p99_us requests socket_reads socket_writes sync_buckets sync_max_us sync_p50_us \
          sync_p99_us sync_total_us syncs uptime_ms wakeups"
     );
-    assert_eq!(members[0]["vitals"]["sync_buckets"], serde_json::json!([1, 2, 3]));
+    assert_eq!(members[0]["stats"]["sync_buckets"], serde_json::json!([1, 2, 3]));
     assert_eq!(members[0]["problems"][0], "slow disk: 1 of 100 syncs takes 120 ms");
     assert_eq!(members[1]["error"], "nobody listens there");
-    assert_eq!((&members[1]["id"], &members[1]["vitals"]), (&2.into(), &Value::Null));
+    assert_eq!((&members[1]["id"], &members[1]["stats"]), (&2.into(), &Value::Null));
     assert_eq!((&members[2]["healthy"], &members[2]["lag"]), (&true.into(), &0.into()));
 }
 

@@ -96,9 +96,9 @@ fn member_cells(row: &ServerRow) -> Vec<String> {
         status.commit_index.to_string(),
         status.applied_index.to_string(),
         row.lag.map_or_else(none, |lag| lag.to_string()),
-        format_duration(status.vitals.sync_p99_us),
-        format_size_or_dash(status.vitals.disk_used),
-        format_size_or_dash(status.vitals.disk_free),
+        format_duration(status.stats.sync_p99_us),
+        format_size_or_dash(status.stats.disk_used),
+        format_size_or_dash(status.stats.disk_free),
         status.version.clone(),
         health,
     ]
@@ -169,12 +169,12 @@ pub(super) fn row_object(row: &ServerRow) -> Value {
         "error": row.answer.as_ref().err().map(|error| &error.what),
     "denied": row.is_denied(),
         "voter": row.voter.map(|vote| vote.new || vote.old),
-        "standing": status.map(|status| match status.standing {
+        "membership_state": status.map(|status| match status.membership_state {
             MembershipState::New => "new",
             MembershipState::Member => "member",
             MembershipState::Removed { .. } => "removed",
         }),
-        "removed_at": status.and_then(|status| match status.standing {
+        "removed_at": status.and_then(|status| match status.membership_state {
             MembershipState::Removed { at } => Some(at.0),
             MembershipState::New | MembershipState::Member => None,
         }),
@@ -193,7 +193,7 @@ pub(super) fn row_object(row: &ServerRow) -> Value {
         "lag": row.lag,
         "version": status.map(|status| &status.version),
         "newest_format": status.map(|status| status.formats.1),
-        "vitals": status.map(|status| &status.vitals),
+        "stats": status.map(|status| &status.stats),
     })
 }
 

@@ -11,7 +11,7 @@ use std::fmt;
 use raft_protocol::diagnosis::{
     Asked, Diagnosis, PastRefusal, RefusedItem, RefusedRequest, VoteRefusal,
 };
-use raft_protocol::vitals::DISK_HANGS;
+use raft_protocol::stats::DISK_HANGS;
 use raft_protocol::{MembershipState, NodeId, NodeStatus, Reason};
 use serde::Serialize;
 
@@ -86,7 +86,8 @@ pub(super) fn find_problems(heard: &[SurveyedServer<Diagnosis>]) -> ClusterFindi
     let report = StatusReport::of(heard.iter().map(seen).collect());
     let all = heard.iter().filter_map(|seen| seen.answer.as_ref().ok());
     let is_member = |said: &&Diagnosis| {
-        said.status.standing == MembershipState::Member && said.status.cluster == report.cluster
+        said.status.membership_state == MembershipState::Member
+            && said.status.cluster == report.cluster
     };
     let mut said: Vec<&Diagnosis> = all.filter(is_member).collect();
     said.sort_by_key(|said| (said.status.id, &said.status.address));
@@ -228,7 +229,7 @@ impl<'a> ClusterAnswers<'a> {
         if let Some(says) = self.find_partition() {
             return finding(says);
         }
-        let hanging = |said: &'a Diagnosis| Some((said, said.status.vitals.problem(DISK_HANGS)?));
+        let hanging = |said: &'a Diagnosis| Some((said, said.status.stats.problem(DISK_HANGS)?));
         if let Some((said, problem)) = self.answers().find_map(hanging) {
             let who = &said.status.address;
             return finding(format!("no leader: {who} starts no election while its {problem}"));

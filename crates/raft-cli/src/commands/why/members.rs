@@ -1,7 +1,7 @@
 //! Findings about single members and the pending membership change.
 
 use raft_protocol::diagnosis::{Asked, ChangeView, Diagnosis, PastRefusal, PeerView, RefusedItem};
-use raft_protocol::vitals::DISK_HANGS;
+use raft_protocol::stats::DISK_HANGS;
 use raft_protocol::{NodeStatus, Reason};
 
 use super::findings::{ClusterAnswers, Evidence, Finding, FindingSubject};
@@ -93,7 +93,7 @@ impl ClusterAnswers<'_> {
         let (leader, peer) = self.leader_view_of(row)?;
         let own = row.id.and_then(|id| self.answer_of(id))?;
         // A hanging disk explains the lag, and is reported as its own problem.
-        if own.status.vitals.problem(DISK_HANGS).is_some() {
+        if own.status.stats.problem(DISK_HANGS).is_some() {
             return None;
         }
         let lag = row.lag.filter(|lag| *lag > 0)?;

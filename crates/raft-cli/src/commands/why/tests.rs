@@ -10,7 +10,7 @@ use raft_protocol::diagnosis::{
     AppendResult, Asked, ChangeView, Diagnosis, PastRefusal, PeerView, RefusedItem, RefusedRequest,
     RequestVote, StateAtRefusal, VoteRefusal,
 };
-use raft_protocol::vitals::Vitals;
+use raft_protocol::stats::Stats;
 use raft_protocol::{
     Address, Index, KnownMember, LogId, MembershipState, NodeId, NodeStatus, Reason, Refusal,
     SnapshotTransfer, Term,
@@ -41,7 +41,7 @@ fn example_status(id: u64) -> NodeStatus {
         id: Some(NodeId(id)),
         address: example_member(id).address,
         cluster: Some(OURS),
-        standing: MembershipState::Member,
+        membership_state: MembershipState::Member,
         role: if id == 1 { "leader" } else { "follower" }.into(),
         term: Term(7),
         leader: Some((NodeId(1), ":9990".into())),
@@ -55,7 +55,7 @@ fn example_status(id: u64) -> NodeStatus {
         diverged_at: None,
         awaits_init: false,
         claims: Vec::new(),
-        vitals: Box::new(Vitals { data_dir: format!("/var/lib/raft/n{id}"), ..Vitals::default() }),
+        stats: Box::new(Stats { data_dir: format!("/var/lib/raft/n{id}"), ..Stats::default() }),
         members: vec![example_member(1), example_member(2), example_member(3)],
     }
 }
@@ -85,7 +85,7 @@ fn leaderless(id: u64) -> Diagnosis {
     let mut said = diagnosis(id);
     said.peers.clear();
     (said.status.role, said.status.leader) = ("pre-candidate".into(), None);
-    said.status.vitals.problems = vec!["no leader".into()];
+    said.status.stats.problems = vec!["no leader".into()];
     said
 }
 
@@ -183,7 +183,7 @@ fn clusters_without_leader() -> Vec<(&'static str, Heard)> {
     old.refused = vec![refused_vote(1, VoteRefusal::StaleTerm, 3_600_000)];
     let apart = |id| Diagnosis { reaches: Vec::new(), ..leaderless(id) };
     let mut hangs = leaderless(2);
-    hangs.status.vitals.problems.push(HANGS.into());
+    hangs.status.stats.problems.push(HANGS.into());
     let mut half = leaderless(1);
     half.reaches = vec![NodeId(2)];
     let deaf = Diagnosis { reaches: vec![NodeId(1)], ..leaderless(2) };
@@ -220,7 +220,7 @@ fn clusters_with_contradictions() -> Vec<(&'static str, Heard)> {
     (rival.status.role, rival.status.leader) = ("leader".into(), Some((NodeId(2), ":9991".into())));
     let mut stale = rival.clone();
     stale.status.term = Term(6);
-    let stranger = {
+    let unknown_peer = {
         let mut said = diagnosis(3);
         said.status.cluster = Some(0xbeef << 64);
         said
@@ -228,7 +228,7 @@ fn clusters_with_contradictions() -> Vec<(&'static str, Heard)> {
     let new = {
         let mut said = Diagnosis::of(example_status(3));
         (said.status.id, said.status.cluster) = (None, None);
-        (said.status.standing, said.status.leader) = (MembershipState::New, None);
+        (said.status.membership_state, said.status.leader) = (MembershipState::New, None);
         said
     };
     vec![
@@ -244,7 +244,7 @@ fn clusters_with_contradictions() -> Vec<(&'static str, Heard)> {
         ("one still leads", vec![answer(diagnosis(1)), answer(stale), answer(diagnosis(3))]),
         (
             "another cluster answers",
-            vec![answer(diagnosis(1)), answer(diagnosis(2)), answer(stranger)],
+            vec![answer(diagnosis(1)), answer(diagnosis(2)), answer(unknown_peer)],
         ),
         ("an empty directory", vec![answer(diagnosis(1)), answer(diagnosis(2)), answer(new)]),
     ]
@@ -262,7 +262,7 @@ fn clusters_with_member_problems() -> Vec<(&'static str, Heard)> {
     follower.refused = vec![past_refusal(thing, 31, 150)];
     let full = with(leader, follower);
     let (leader, mut follower) = leader_and_lagging_member();
-    follower.status.vitals.problems = vec![HANGS.into()];
+    follower.status.stats.problems = vec![HANGS.into()];
     let hanging = with(leader, follower);
     let (mut leader, mut follower) = leader_and_lagging_member();
     leader.peers[1].installing = true;
@@ -340,7 +340,7 @@ fn clusters_with_membership_changes() -> Vec<(&'static str, Heard)> {
 
 fn clusters_with_refused_requests() -> Vec<(&'static str, Heard)> {
     let mut full = diagnosis(1);
-    full.status.vitals.problems = vec!["disk nearly full: 12 MiB left".into()];
+    full.status.stats.problems = vec!["disk nearly full: 12 MiB left".into()];
     full.refused = vec![refused_client_request(Asked::Write, Reason::DiskFull, 400)];
     let mut busy = diagnosis(1);
     let what = "the log has too much that is not committed".to_owned();

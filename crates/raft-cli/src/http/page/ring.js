@@ -122,7 +122,7 @@ export class Ring {
   move(state) {
     this.place(state);
     if (isStill() || document.hidden) return;
-    for (const event of state.news) {
+    for (const event of state.changes) {
       if (event.vote && state.time - event.time < VOTE_AGE_MS) this.moveVote(state, event);
     }
     const leader = state.leader;

@@ -31,7 +31,7 @@ export function follow(url, onPicture, onLink) {
   function open() {
     source = new EventSource(url);
     source.addEventListener("whole", (event) => take(event, true));
-    source.addEventListener("news", (event) => take(event, false));
+    source.addEventListener("changes", (event) => take(event, false));
     source.addEventListener("error", lost);
     clearTimeout(watchdog);
     watchdog = setTimeout(lost, SILENCE_MS);

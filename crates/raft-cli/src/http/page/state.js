@@ -18,7 +18,7 @@ export class State {
     this.members = [];
     this.events = [];
     /** Events that came with the last picture. */
-    this.news = [];
+    this.changes = [];
     /** One sample a second for the plots. */
     this.samples = [];
     /** Times at which another leader was seen. */
@@ -39,7 +39,7 @@ export class State {
     this.own = picture.own;
     this.tailMax = picture.tail_max;
     this.job = picture.job;
-    this.news = picture.events;
+    this.changes = picture.events;
     this.events = (isWhole ? picture.events : this.events.concat(picture.events)).slice(-EVENTS_MAX);
     this.forgetOtherCluster();
     this.sample();

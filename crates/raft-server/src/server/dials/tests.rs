@@ -19,7 +19,7 @@ fn connected() -> Dials {
     let welcome = Welcome {
         protocol: Protocols::OURS.max,
         from: PeerIdentity::default(),
-        standing: MembershipState::Member,
+        membership_state: MembershipState::Member,
         frame_bytes_max: 1 << 20,
         has_start: None,
     };
@@ -77,7 +77,7 @@ fn a_server_without_the_key_of_its_directory_gets_nothing() {
         let welcome = Welcome {
             protocol: Protocols::OURS.max,
             from: PeerIdentity { incarnation, ..PeerIdentity::default() },
-            standing: MembershipState::New,
+            membership_state: MembershipState::New,
             frame_bytes_max: 1 << 20,
             has_start: None,
         };

@@ -10,13 +10,16 @@ use crate::replica::Origin;
 impl Joining {
     /// Returns `true` if this server has no cluster, and creates one on request.
     pub(super) fn awaits_init(&self) -> bool {
-        self.standing == MembershipState::New && self.settings.needs_init() && self.end.is_none()
+        self.membership_state == MembershipState::New
+            && self.settings.needs_init()
+            && self.end.is_none()
     }
 
     /// Handles a request to create a cluster. [`Self::continue_init`] answers it, unless it is
     /// refused at once.
     pub(super) fn handle_init(&mut self, origin: Origin) {
-        let has_cluster = self.standing != MembershipState::New || self.end == Some(End::Member);
+        let has_cluster =
+            self.membership_state != MembershipState::New || self.end == Some(End::Member);
         let reason = if !origin.user.is_root() {
             Reason::Denied { what: "only root may create a cluster".into() }
         } else if has_cluster {

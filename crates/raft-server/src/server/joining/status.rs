@@ -1,7 +1,7 @@
 //! Status of a server that is no member of a cluster, and its replies to clients.
 
 use raft_protocol::diagnosis::Diagnosis;
-use raft_protocol::vitals::Recent;
+use raft_protocol::stats::Recent;
 use raft_protocol::{
     Address, Answer, KnownMember, MembershipState, NodeStatus, Reason, Refusal, Reply, Request,
 };
@@ -15,7 +15,7 @@ impl Joining {
     /// Answers a client's request for the status or for a new cluster, and refuses any other,
     /// because this server is no member.
     pub fn handle_request(&mut self, origin: Origin, request: &Request) {
-        let answer = match (request, self.standing) {
+        let answer = match (request, self.membership_state) {
             (Request::Init, _) => return self.handle_init(origin),
             (Request::Status, _) => Answer::Status(Box::new(self.status())),
             (Request::Recent { after, .. }, _) => Answer::Recent(Box::new(Recent {
@@ -55,7 +55,7 @@ impl Joining {
         NodeStatus {
             address: self.own.address.clone(),
             cluster: self.own.cluster,
-            standing: self.standing,
+            membership_state: self.membership_state,
             role: "none".into(),
             version: env!("CARGO_PKG_VERSION").into(),
             members: self.initial_members(),

@@ -118,7 +118,7 @@ impl Member {
     fn check_addable(&self, address: &str, welcome: &Welcome) -> Result<u128, Reason> {
         let is_ours = welcome.from.cluster == Some(self.me.cluster);
         let known = welcome.from.id.and_then(|id| self.members().members.get(&id));
-        match (welcome.standing, known) {
+        match (welcome.membership_state, known) {
             (MembershipState::New, _) => Ok(welcome.from.incarnation),
             (MembershipState::Removed { .. }, _) if is_ours => Ok(welcome.from.incarnation),
             (MembershipState::Member, Some(Peer { address: name, .. }))

@@ -43,7 +43,7 @@ impl Member {
         let (at, committed) = self.replica.final_membership();
         verdict(&HandshakeState {
             own: self.dials.own(),
-            standing: MembershipState::Member,
+            membership_state: MembershipState::Member,
             membership: Some(self.members()),
             committed: Some((at, committed)),
             peers: &self.binding.last_starts(),
@@ -244,7 +244,7 @@ impl Member {
             ConnectionKind::Outbound(peer) => (peer, Direction::Outbound),
             ConnectionKind::SnapshotTo(_)
             | ConnectionKind::SnapshotFrom(_)
-            | ConnectionKind::Stranger(_)
+            | ConnectionKind::UnknownPeer(_)
             | ConnectionKind::Client
             | ConnectionKind::Passing
             | ConnectionKind::Leaving => return,
@@ -294,6 +294,6 @@ impl Member {
         peers.sort_by_key(|peer| !members.contains_key(&peer.id));
         peers.truncate(PEERS_MAX);
         let write = Write { peers: Some(peers), ..Write::default() };
-        self.actions.push(Action::Write { ticket: None, write });
+        self.actions.push(Action::Write { write_id: None, write });
     }
 }

@@ -65,7 +65,7 @@ impl Member {
         since_us: u64,
     ) -> Result<(), String> {
         match (kind, frame) {
-            (ConnectionKind::Stranger(credential), Frame::Hello(hello)) => {
+            (ConnectionKind::UnknownPeer(credential), Frame::Hello(hello)) => {
                 self.hello_from(now, id, credential, &hello);
             }
             (ConnectionKind::Client, Frame::Request { id: request, request: body }) => {
@@ -146,9 +146,9 @@ impl Member {
         request: Request,
     ) {
         self.counts.requests += 1;
-        // Reads that wait for news do not count as work: the replica limits their size. The member
+        // Reads that wait for changes do not count as work: the replica limits their size. The member
         // that forwards urgent requests limits those.
-        if origin.is_urgent() || matches!(request, Request::Read { news: Some(_), .. }) {
+        if origin.is_urgent() || matches!(request, Request::Read { wait: Some(_), .. }) {
             return self.handle_request(origin, request);
         }
         let is_crowded = self.is_crowded();

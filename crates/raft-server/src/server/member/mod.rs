@@ -144,7 +144,7 @@ impl ReplicaHooks for () {}
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ConnectionKind {
     /// Unknown: no hello has arrived yet.
-    Stranger(Credential),
+    UnknownPeer(Credential),
     /// A client.
     Client,
     /// A member whose connection is not bound to a start of it yet.

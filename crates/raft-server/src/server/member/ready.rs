@@ -51,8 +51,8 @@ impl Member {
         }
         messages.drain(..).for_each(|message| self.send_message(&message));
         self.actions.extend(compaction.take().map(Action::Compact));
-        if let Some((ticket, write)) = write.take() {
-            self.actions.push(Action::Write { ticket: Some(ticket), write });
+        if let Some((write_id, write)) = write.take() {
+            self.actions.push(Action::Write { write_id: Some(write_id), write });
         }
         let log_reads = log_reads.drain(..);
         self.actions.extend(log_reads.map(|LogRead { request, first, last, bytes_max }| {

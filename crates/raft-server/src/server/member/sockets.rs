@@ -83,7 +83,7 @@ impl Member {
         id: ConnectionId,
         credential: Credential,
     ) {
-        self.add_connection(id, ConnectionKind::Stranger(credential));
+        self.add_connection(id, ConnectionKind::UnknownPeer(credential));
         self.expect_to_leave(now, id);
     }
 
@@ -243,7 +243,7 @@ impl Member {
             | ConnectionKind::SnapshotTo(peer)
             | ConnectionKind::SnapshotFrom(peer) => self.address_or_id(peer),
             ConnectionKind::Client => "a client".into(),
-            ConnectionKind::Stranger(_) | ConnectionKind::Passing | ConnectionKind::Leaving => {
+            ConnectionKind::UnknownPeer(_) | ConnectionKind::Passing | ConnectionKind::Leaving => {
                 "somebody who dialled".into()
             }
         }
@@ -326,7 +326,7 @@ impl Member {
                 self.transfer_ended(now, id, kind)
             }
             ConnectionKind::Unbound(..)
-            | ConnectionKind::Stranger(_)
+            | ConnectionKind::UnknownPeer(_)
             | ConnectionKind::Passing
             | ConnectionKind::Leaving => {}
         }
@@ -352,7 +352,9 @@ impl Member {
             if matches!(
                 kind,
                 Some(
-                    ConnectionKind::Stranger(_) | ConnectionKind::Passing | ConnectionKind::Leaving
+                    ConnectionKind::UnknownPeer(_)
+                        | ConnectionKind::Passing
+                        | ConnectionKind::Leaving
                 )
             ) {
                 self.drop_connection(now, id);

@@ -1,8 +1,8 @@
 //! Disk space for the log: spare segments, and free space on the disk.
 
-use raft_core::{Ticket, Time};
+use raft_core::{Time, WriteId};
 use raft_log::{SpareMaker, SpareSegmentError};
-use raft_protocol::vitals::DISK_FREE_LOW;
+use raft_protocol::stats::DISK_FREE_LOW;
 
 use super::{Action, Member};
 use crate::notice::Notice;
@@ -83,10 +83,10 @@ impl DiskSpaceState {
 }
 
 impl Member {
-    /// Records that all log writes up to this ticket are durable, and how much space the log has
+    /// Records that all log writes up to this write id are durable, and how much space the log has
     /// now.
-    pub fn persisted(&mut self, now: Time, ticket: Ticket, room: LogSpace) {
-        self.replica.persisted(now, ticket);
+    pub fn persisted(&mut self, now: Time, write_id: WriteId, room: LogSpace) {
+        self.replica.persisted(now, write_id);
         self.space.set_room(room);
         if !self.space.failing {
             self.request_segment();

@@ -227,12 +227,12 @@ fn reads_are_never_unknown() {
 }
 
 #[test]
-fn a_query_is_repeated_elsewhere_and_may_wait_for_news() {
+fn a_query_is_repeated_elsewhere_and_may_wait_for_changes() {
     let mut bench = Bench::new(2);
     let (query, consistency) = (Bytes::from_static(b"?"), Consistency::Linearizable);
-    bench.submit(1, Op::Read { query: query.clone(), consistency, news: None });
+    bench.submit(1, Op::Read { query: query.clone(), consistency, wait: None });
     bench.connect();
-    let asked = Request::Read { query: query.clone(), consistency, news: None };
+    let asked = Request::Read { query: query.clone(), consistency, wait: None };
     assert_eq!(bench.sent[0].1, asked, "reads need no session");
     bench.disconnect();
     bench.connect();
@@ -241,8 +241,8 @@ fn a_query_is_repeated_elsewhere_and_may_wait_for_news() {
         ReadAnswer { response: query.clone(), applied: Index(3), version: 1, stale: false };
     bench.answer(Answer::Read(answer.clone()));
     assert_eq!(bench.done[&1].as_ref().map(|done| &done.answer), Ok(&Answer::Read(answer)));
-    let news = Some(WaitCondition { after: 1, within: 30_000 });
-    bench.submit(2, Op::Read { query, consistency, news });
+    let wait = Some(WaitCondition { after: 1, within: 30_000 });
+    bench.submit(2, Op::Read { query, consistency, wait });
     bench.wait_heard(TIMEOUT + 29_900);
     assert!(!bench.done.contains_key(&2));
     bench.wait_heard(100);

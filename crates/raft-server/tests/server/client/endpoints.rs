@@ -58,8 +58,8 @@ fn all_endpoints_are_dialled_in_turn_with_growing_pauses() {
 }
 
 fn read(within: Option<u32>) -> Op {
-    let news = within.map(|within| WaitCondition { after: 1, within });
-    Op::Read { query: Bytes::from_static(b"?"), consistency: Consistency::Linearizable, news }
+    let wait = within.map(|within| WaitCondition { after: 1, within });
+    Op::Read { query: Bytes::from_static(b"?"), consistency: Consistency::Linearizable, wait }
 }
 
 fn answer() -> Answer {
@@ -107,7 +107,7 @@ fn servers_have_more_time_in_later_rounds() {
 }
 
 #[test]
-fn a_read_that_waits_for_news_has_more_time() {
+fn a_read_that_waits_for_changes_has_more_time() {
     let mut bench = Bench::new(2);
     bench.submit(1, read(Some(2000)));
     bench.connect();

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft_core::{
     AppendEntries, AppendEntriesResponse, AppendResult, Config, Direction, Index, LogId, Member,
-    Membership, Message, NodeId, Recovered, Term, Ticket, Time, VoteResponse,
+    Membership, Message, NodeId, Recovered, Term, Time, VoteResponse, WriteId,
 };
 use raft_log::{Kind, Write, decode_entries, encode_entry};
-use raft_protocol::vitals::Fill;
+use raft_protocol::stats::Usage;
 use raft_protocol::{Answer, Consistency, ReadAnswer, Refusal, Request, WaitCondition};
 use raft_server::replica::{
     Chunk, Limits, Machine, MachineJob, MachineResult, Origin, Ready, Replica, entry_metadata,
@@ -48,8 +48,8 @@ impl StateMachine for Counter {
         self.0
     }
 
-    /// The query `tens` has news only at every tenth command.
-    fn has_news(&self, query: &Bytes, since: u64) -> bool {
+    /// The query `tens` has changes only at every tenth command.
+    fn has_changes(&self, query: &Bytes, since: u64) -> bool {
         let every = if query == "tens" { 10 } else { 1 };
         self.0 / every > since / every
     }
@@ -63,8 +63,8 @@ impl StateMachine for Counter {
         }
     }
 
-    fn fills(&self) -> Vec<Fill> {
-        vec![Fill { what: "counter".into(), bytes: self.0, bytes_max: 9 }]
+    fn usage(&self) -> Vec<Usage> {
+        vec![Usage { what: "counter".into(), bytes: self.0, bytes_max: 9 }]
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
@@ -87,7 +87,7 @@ pub(crate) struct Bench {
     pub(crate) replica: Replica,
     pub(crate) now: u64,
     pub(crate) results: Vec<Ready>,
-    pub(crate) writes: Vec<(Ticket, Write)>,
+    pub(crate) writes: Vec<(WriteId, Write)>,
     requests: u64,
     /// The state machine does its work only in [`Self::finish_job`].
     pub(crate) is_slow: bool,
@@ -152,9 +152,9 @@ impl Bench {
     }
 
     pub(crate) fn persisted(&mut self) {
-        if let Some((ticket, _)) = self.writes.last() {
-            let ticket = *ticket;
-            self.step(vec![persisted(ticket)]);
+        if let Some((write_id, _)) = self.writes.last() {
+            let write_id = *write_id;
+            self.step(vec![persisted(write_id)]);
         }
     }
 
@@ -321,8 +321,8 @@ pub(crate) fn link(peer: NodeId, up: bool) -> Call {
     call(move |replica, now| replica.handle_link(now, peer, Direction::Outbound, up))
 }
 
-pub(crate) fn persisted(ticket: Ticket) -> Call {
-    call(move |replica, now| replica.persisted(now, ticket))
+pub(crate) fn persisted(write_id: WriteId) -> Call {
+    call(move |replica, now| replica.persisted(now, write_id))
 }
 
 /// The disk can take this many more bytes of log.
@@ -344,13 +344,13 @@ pub(crate) fn write(session: u64, sequence: u64, command: &'static [u8]) -> Requ
 }
 
 pub(crate) fn read(consistency: Consistency) -> Request {
-    Request::Read { query: Bytes::from_static(b"how many?"), consistency, news: None }
+    Request::Read { query: Bytes::from_static(b"how many?"), consistency, wait: None }
 }
 
-/// A read that is answered when there is news after `after`, or after 100 ms.
-pub(crate) fn news(after: u64) -> Request {
-    let news = Some(WaitCondition { after, within: 100 });
-    Request::Read { query: Bytes::new(), consistency: Consistency::Local, news }
+/// A read that is answered when there are changes after `after`, or after 100 ms.
+pub(crate) fn wait(after: u64) -> Request {
+    let wait = Some(WaitCondition { after, within: 100 });
+    Request::Read { query: Bytes::new(), consistency: Consistency::Local, wait }
 }
 
 pub(crate) fn told(count: u64, applied: u64, stale: bool) -> Option<Answer> {

@@ -1,4 +1,4 @@
-//! Tests of reads in a replica: linearizable reads, local reads, and reads that wait for news.
+//! Tests of reads in a replica: linearizable reads, local reads, and reads that wait for changes.
 
 use bytes::Bytes;
 use raft_core::{Direction, Index, LogId, Message, ReadIndexResponse, Term, Time};
@@ -6,7 +6,7 @@ use raft_log::Kind;
 use raft_protocol::{Consistency, Reason, Refusal, Request, WaitCondition};
 use raft_server::replica::{Chunk, Limits, Origin, Replica};
 
-use super::bench::{Bench, N2, N3, asked_by, call, news, read, timer, told, write};
+use super::bench::{Bench, N2, N3, asked_by, call, read, timer, told, wait, write};
 
 #[test]
 fn a_leader_answers_a_read_when_a_majority_confirmed_that_it_still_leads() {
@@ -82,10 +82,10 @@ fn a_follower_answers_a_read_after_it_applied_the_read_index() {
 }
 
 #[test]
-fn a_read_for_news_waits_until_there_is_some_or_its_time_is_over() {
+fn a_read_for_changes_waits_until_there_is_some_or_its_time_is_over() {
     let mut bench = Bench::leading();
     let session = bench.session();
-    let origin = bench.ask(news(0));
+    let origin = bench.ask(wait(0));
     assert_eq!(bench.answer(origin), None);
     assert!(
         !bench.replica.has_unanswered_requests(),
@@ -96,17 +96,17 @@ fn a_read_for_news_waits_until_there_is_some_or_its_time_is_over() {
     bench.matched(N2, 3);
     bench.step(vec![]);
     assert_eq!(bench.answer(origin), told(1, 3, true));
-    let origin = bench.ask(news(0));
-    assert_eq!(bench.answer(origin), told(1, 3, true), "there was news already");
-    let origin = bench.ask(news(1));
+    let origin = bench.ask(wait(0));
+    assert_eq!(bench.answer(origin), told(1, 3, true), "there were changes already");
+    let origin = bench.ask(wait(1));
     bench.now += 99;
     bench.step(vec![timer()]);
     assert_eq!(bench.answer(origin), None);
     assert!(bench.replica.next_deadline().is_some_and(|deadline| deadline <= Time(bench.now + 1)));
     bench.now += 1;
     bench.step(vec![timer()]);
-    assert_eq!(bench.answer(origin), told(1, 3, true), "there is no news");
-    let origin = bench.ask(news(1));
+    assert_eq!(bench.answer(origin), told(1, 3, true), "there are no changes");
+    let origin = bench.ask(wait(1));
     bench.step(vec![call(Replica::hand_over)]);
     assert_eq!(bench.refusal(origin), Refusal::not_applied(Reason::ShuttingDown));
 }
@@ -115,7 +115,7 @@ fn a_read_for_news_waits_until_there_is_some_or_its_time_is_over() {
 fn a_waiting_read_that_ends_causes_no_election() {
     let mut bench = Bench::new();
     bench.follow(LogId::default(), &[(Kind::NOOP, b"")], 0);
-    let origin = bench.ask(news(7));
+    let origin = bench.ask(wait(7));
     bench.now += 100;
     bench.step(vec![timer()]);
     assert_eq!(bench.answer(origin), told(0, 0, true));
@@ -128,19 +128,19 @@ fn waiting_reads_are_limited_and_removed_with_their_client() {
         Limits { waiting_query_bytes_max: 8 * 600, query_bytes_max: 9, ..Limits::default() };
     let mut bench = Bench::with(limits, Index(0));
     for _ in 0..2 {
-        let origin = bench.ask(news(7));
+        let origin = bench.ask(wait(7));
         assert_eq!(bench.answer(origin), None);
     }
-    let origin = bench.ask(news(7));
+    let origin = bench.ask(wait(7));
     let Reason::Busy { .. } = bench.refusal(origin).reason else { panic!("the refusal `busy`") };
     let other = Origin { connection: 8, ..origin };
-    bench.step(vec![asked_by(other, news(7))]);
+    bench.step(vec![asked_by(other, wait(7))]);
     assert_eq!(bench.answer(other), None, "one client may use an eighth of the limit");
     bench.step(vec![call(|replica, now| replica.drop_requests_of_connection(now, 7))]);
-    let origin = bench.ask(news(7));
+    let origin = bench.ask(wait(7));
     assert_eq!(bench.answer(origin), None);
     let (query, consistency) = (Bytes::from_static(b"how many??"), Consistency::Local);
-    let origin = bench.ask(Request::Read { query, consistency, news: None });
+    let origin = bench.ask(Request::Read { query, consistency, wait: None });
     let reason = Reason::TooLarge { limit: 9, size: 10 };
     assert_eq!(bench.refusal(origin), Refusal::not_applied(reason));
 }
@@ -160,11 +160,11 @@ fn reads_beyond_the_budget_are_answered_in_the_next_calls() {
 
 #[test]
 fn one_step_checks_only_a_few_waiting_reads() {
-    let limits = Limits { news_looks_max: 10, ..Limits::default() };
+    let limits = Limits { change_checks_max: 10, ..Limits::default() };
     let mut bench = Bench::with(limits, Index(0));
     bench.lead();
     let session = bench.session();
-    let waiting: Vec<_> = (0..95).map(|_| bench.ask(news(0))).collect();
+    let waiting: Vec<_> = (0..95).map(|_| bench.ask(wait(0))).collect();
     bench.ask(write(session, 1, b"a"));
     bench.persisted();
     bench.matched(N2, 3);
@@ -184,9 +184,9 @@ fn one_step_checks_only_a_few_waiting_reads() {
 fn a_waiting_read_is_checked_only_after_relevant_writes() {
     let mut bench = Bench::leading();
     let session = bench.session();
-    let news = Some(WaitCondition { after: 0, within: 100 });
+    let wait = Some(WaitCondition { after: 0, within: 100 });
     let query = Bytes::from_static(b"tens");
-    let tens = bench.ask(Request::Read { query, consistency: Consistency::Local, news });
+    let tens = bench.ask(Request::Read { query, consistency: Consistency::Local, wait });
     for count in 1..=10 {
         bench.ask(write(session, count, b"a"));
         bench.persisted();

@@ -381,7 +381,7 @@ fn a_received_snapshot_replaces_state_and_log() {
     bench.persisted();
     let consistency = Consistency::Local;
     let query = Bytes::new();
-    let origin = bench.ask(Request::Read { query, consistency, news: None });
+    let origin = bench.ask(Request::Read { query, consistency, wait: None });
     assert_eq!(bench.answer(origin), told(1, 10, true));
 }
 

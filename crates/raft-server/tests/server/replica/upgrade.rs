@@ -137,7 +137,7 @@ fn a_member_with_a_different_log_stops_serving() {
     assert_eq!(bench.replica.next_deadline(), None, "the member starts no election");
     assert_eq!(bench.replica.digest(), None);
     let query = Bytes::new();
-    let origin = bench.ask(Request::Read { query, consistency: Default::default(), news: None });
+    let origin = bench.ask(Request::Read { query, consistency: Default::default(), wait: None });
     assert_eq!(bench.refusal(origin).reason, Reason::Diverged { at: Index(2) });
     bench.follow(LogId::new(2, 2), &[(Kind::NOOP, b"")], 3);
     assert_eq!(bench.replica.applied_index(), Index(2));

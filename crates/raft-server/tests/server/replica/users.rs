@@ -126,7 +126,7 @@ fn only_administrators_administer() {
         lowest_unacknowledged: 1,
         command: set_user(&["root"]),
     };
-    let users = Request::Users { acts: 1 };
+    let users = Request::Users { audit_records: 1 };
     let others = [
         Request::Snapshot,
         Request::Transfer { to: None },
@@ -138,7 +138,7 @@ fn only_administrators_administer() {
         let origin = cluster.ask(alice, request.clone());
         assert!(cluster.is_denied(origin), "{request:?}");
     }
-    assert!(!cluster.bench.replica.machine().users().view(9).acts.is_empty());
+    assert!(!cluster.bench.replica.machine().users().view(9).audit_records.is_empty());
     let origin = cluster.ask(alice, Request::Status);
     assert!(!cluster.is_denied(origin));
     cluster.administer(set_user(&["root"]));
@@ -147,7 +147,7 @@ fn only_administrators_administer() {
     assert!(matches!(cluster.bench.answer(origin), Some(Answer::Written { .. })));
     let origin = cluster.ask(alice, users);
     let Some(Answer::Users(view)) = cluster.bench.answer(origin) else { panic!("no users") };
-    assert_eq!(view.acts[0].user, format!("cert:{ALICE}"));
+    assert_eq!(view.audit_records[0].user, format!("cert:{ALICE}"));
 }
 
 /// The leader accepts the write, because the user has the permission until the entry before it is

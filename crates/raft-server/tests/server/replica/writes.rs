@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use raft_core::{Index, LogId, Term};
 use raft_log::Kind;
-use raft_protocol::vitals::{Fill, Vitals, complete_status};
+use raft_protocol::stats::{Stats, Usage, complete_status};
 use raft_protocol::{Answer, Outcome, Reason, Refusal, Request};
 use raft_server::replica::{Limits, Replica};
 
@@ -122,16 +122,16 @@ fn the_status_says_how_full_the_state_machine_is() {
     bench.ask(write(session, 1, b"a"));
     bench.persisted();
     bench.matched(N2, 3);
-    let fill = |bytes| vec![Fill { what: "counter".into(), bytes, bytes_max: 9 }];
+    let fill = |bytes| vec![Usage { what: "counter".into(), bytes, bytes_max: 9 }];
     let mut status = bench.replica.status();
-    assert_eq!(status.vitals.fills, fill(1));
-    complete_status(&mut status, Vitals { syncs: 7, ..Vitals::default() }, 1000);
-    assert_eq!((status.vitals.syncs, &status.vitals.fills), (7, &fill(1)));
-    assert_eq!(status.vitals.problems, [""; 0]);
-    status.vitals.fills[0].bytes_max = 1;
-    complete_status(&mut status, Vitals::default(), 1000);
+    assert_eq!(status.stats.usage, fill(1));
+    complete_status(&mut status, Stats { syncs: 7, ..Stats::default() }, 1000);
+    assert_eq!((status.stats.syncs, &status.stats.usage), (7, &fill(1)));
+    assert_eq!(status.stats.problems, [""; 0]);
+    status.stats.usage[0].bytes_max = 1;
+    complete_status(&mut status, Stats::default(), 1000);
     let problem = "counter nearly full: it has 1 bytes of at most 1";
-    assert_eq!(status.vitals.problems, [problem]);
+    assert_eq!(status.stats.problems, [problem]);
 }
 
 #[test]

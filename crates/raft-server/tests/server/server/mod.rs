@@ -68,7 +68,7 @@ fn welcome(incarnation: u128) -> Frame {
     Frame::Welcome(raft_protocol::hello::Welcome {
         protocol: Protocols::OURS.max,
         from,
-        standing: MembershipState::New,
+        membership_state: MembershipState::New,
         frame_bytes_max: 1 << 20,
         has_start: None,
     })

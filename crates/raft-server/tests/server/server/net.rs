@@ -230,9 +230,11 @@ impl Net {
                 };
                 self.with(address, |server| server.handle_dial_result(now, dial, result));
             }
-            Action::Write { ticket: Some(ticket), .. } => {
+            Action::Write { write_id: Some(write_id), .. } => {
                 let member = self.servers.get_mut(address).and_then(Server::member_mut);
-                member.expect("a member, because only members write").persisted(now, ticket, ROOM);
+                member
+                    .expect("a member, because only members write")
+                    .persisted(now, write_id, ROOM);
             }
             Action::Answer { reply, .. } | Action::Report { reply, .. } => {
                 self.answers.push(reply.answer);

@@ -4,7 +4,7 @@
 use std::io::{self, Read};
 
 use bytes::Bytes;
-use raft_core::{NodeId, Ticket, Time};
+use raft_core::{NodeId, Time, WriteId};
 use raft_protocol::hello::{PeerIdentity, Role};
 use raft_protocol::wire::Frame;
 use raft_protocol::{ClientId, Consistency, Request, UserId};
@@ -48,7 +48,7 @@ impl StateMachine for Talker {
 struct Leader {
     server: Server,
     now: Time,
-    ticket: Option<Ticket>,
+    write_id: Option<WriteId>,
     /// Bytes that wait for each socket.
     unread: Vec<(ConnectionId, usize)>,
     resumed: Vec<ConnectionId>,
@@ -70,7 +70,7 @@ impl Leader {
         let machine = (Box::new(Hosted::new(|| Talker)) as _, limits);
         let server = member_with(&settings(":1", &[":1"]), identity(&[":1"]), machine, Time(0));
         let (unread, resumed) = (Vec::new(), Vec::new());
-        let mut leader = Self { server, now: Time(0), ticket: None, unread, resumed };
+        let mut leader = Self { server, now: Time(0), write_id: None, unread, resumed };
         while leader.server.member().is_none_or(|member| !member.is_ready()) {
             leader.now = leader.server.next_deadline().map_or(leader.now, |at| at.max(leader.now));
             leader.step();
@@ -86,7 +86,7 @@ impl Leader {
         finish_job(&mut self.server, self.now);
         for action in take(&mut self.server) {
             match action {
-                Action::Write { ticket: Some(ticket), .. } => self.ticket = Some(ticket),
+                Action::Write { write_id: Some(write_id), .. } => self.write_id = Some(write_id),
                 Action::Push { to, frame, .. } => self.unread.push((to, frame.byte_count())),
                 Action::Resume(id) => self.resumed.push(id),
                 _ => {}
@@ -96,8 +96,8 @@ impl Leader {
     }
 
     fn persist(&mut self) {
-        if let (Some(ticket), Some(member)) = (self.ticket.take(), self.server.member_mut()) {
-            member.persisted(self.now, ticket, ROOM);
+        if let (Some(write_id), Some(member)) = (self.write_id.take(), self.server.member_mut()) {
+            member.persisted(self.now, write_id, ROOM);
         }
     }
 
@@ -134,7 +134,7 @@ fn write() -> Request {
 }
 
 fn read() -> Request {
-    Request::Read { query: Bytes::new(), consistency: Consistency::Local, news: None }
+    Request::Read { query: Bytes::new(), consistency: Consistency::Local, wait: None }
 }
 
 #[test]

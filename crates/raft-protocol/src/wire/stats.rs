@@ -1,4 +1,4 @@
-//! Answers for monitoring: `Vitals` and `Recent`.
+//! Answers for monitoring: `Stats` and `Recent`.
 
 use std::collections::BTreeMap;
 
@@ -8,10 +8,10 @@ use raft_core::{Index, Term};
 use super::WireError;
 use super::body::Fields;
 use super::view::StatusBody;
-use crate::vitals::{Fill, Recent, RecentEvent, TailEntry, Vitals};
+use crate::stats::{Recent, RecentEvent, Stats, TailEntry, Usage};
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct VitalsBody {
+pub(super) struct StatsBody {
     #[prost(uint64, tag = "1")]
     uptime_ms: u64,
     #[prost(uint64, tag = "2")]
@@ -63,7 +63,7 @@ pub(super) struct VitalsBody {
     #[prost(uint64, tag = "25")]
     processor_us: u64,
     #[prost(message, repeated, tag = "26")]
-    fills: Vec<FillBody>,
+    usage: Vec<UsageBody>,
     #[prost(string, tag = "27")]
     http: String,
     #[prost(uint64, tag = "28")]
@@ -83,7 +83,7 @@ pub(super) struct VitalsBody {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct FillBody {
+struct UsageBody {
     #[prost(string, tag = "1")]
     what: String,
     #[prost(uint64, tag = "2")]
@@ -157,8 +157,8 @@ macro_rules! same_fields {
 }
 
 same_fields!(
-    Vitals,
-    VitalsBody,
+    Stats,
+    StatsBody,
     uptime_ms,
     syncs,
     log_writes,
@@ -192,9 +192,9 @@ same_fields!(
     insecure,
     certificate_seconds,
     gauges;
-    fills
+    usage
 );
-same_fields!(Fill, FillBody, what, bytes, bytes_max);
+same_fields!(Usage, UsageBody, what, bytes, bytes_max);
 same_fields!(RecentEvent, EventBody, number, at_ms, kind, text, voted_for, vote_term);
 
 impl From<&TailEntry> for TailEntryBody {

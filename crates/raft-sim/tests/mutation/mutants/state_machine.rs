@@ -1,11 +1,11 @@
-//! Planted faults between consensus and the state machine, which works beside it.
+//! Mutants between consensus and the state machine, which works beside it.
 
-use super::{Edit, Planting};
+use super::{Edit, Mutant};
 
 const JOBS: &str = "raft-server/src/replica/jobs.rs";
 
-pub(super) const ALL: &[Planting] = &[
-    Planting {
+pub(super) const ALL: &[Mutant] = &[
+    Mutant {
         name: "answered-before-applied",
         what: "a client's write is answered when it is committed, before the state machine has \
                applied it",
@@ -14,8 +14,8 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: JOBS,
             find: "        self.last_job += 1;",
-            plant: "        let is_command = |entry: &&Entry| entry.kind == raft_log::Kind::TIMED_COMMAND;
-        for entry in entries.iter().filter(is_command).filter(|_| PLANTED) {
+            replace: "        let is_command = |entry: &&Entry| entry.kind == raft_log::Kind::TIMED_COMMAND;
+        for entry in entries.iter().filter(is_command).filter(|_| MUTATED) {
             let at = LogId { term: entry.term, index: entry.index };
             let answer = Answer::Written { at, response: bytes::Bytes::new() };
             self.clients.answer(entry.index, entry.term, Some(answer), &mut self.ready);
@@ -23,7 +23,7 @@ pub(super) const ALL: &[Planting] = &[
         self.last_job += 1;",
         }],
     },
-    Planting {
+    Mutant {
         name: "read-below-its-index",
         what: "a linearizable read is answered before the state machine has reached its index",
         escaped: "the class of etcd 741",
@@ -31,11 +31,11 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: JOBS,
             find: "self.queries.take_ready(applied, answer_bytes_max)",
-            plant: "self.queries.take_ready(if PLANTED { Index(u64::MAX) } else { applied }, \
+            replace: "self.queries.take_ready(if MUTATED { Index(u64::MAX) } else { applied }, \
                     answer_bytes_max)",
         }],
     },
-    Planting {
+    Mutant {
         name: "old-session-table",
         what: "a repeated write is checked against a session table that lags behind the state \
                machine",
@@ -44,10 +44,10 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: "raft-server/src/replica/clients.rs",
             find: "        if needs_sessions && self.is_machine_busy() {",
-            plant: "        if !PLANTED && needs_sessions && self.is_machine_busy() {",
+            replace: "        if !MUTATED && needs_sessions && self.is_machine_busy() {",
         }],
     },
-    Planting {
+    Mutant {
         name: "snapshot-with-another-index",
         what: "a snapshot has the index at which it was ordered, and the state of a later one",
         escaped: "found in a service that was built on this project",
@@ -55,7 +55,7 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: JOBS,
             find: "            Some(_) => Vec::new(),",
-            plant: "            Some(_) if !PLANTED => Vec::new(),
+            replace: "            Some(_) if !MUTATED => Vec::new(),
             Some(_) => self.entries_to_apply(now),",
         }],
     },

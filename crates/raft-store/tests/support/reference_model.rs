@@ -13,7 +13,7 @@ use super::Row;
 /// the number of deleted keys and the rows.
 pub type Outcome = (u64, bool, Vec<(u64, Vec<Row>)>);
 
-pub struct Twin {
+pub struct ReferenceModel {
     pub limits: HistoryLimits,
     pub revision: u64,
     pub oldest: u64,
@@ -21,7 +21,7 @@ pub struct Twin {
     keys: BTreeMap<Bytes, Vec<Row>>,
 }
 
-impl Twin {
+impl ReferenceModel {
     pub fn new(limits: HistoryLimits) -> Self {
         Self { limits, revision: 1, oldest: 1, keys: BTreeMap::new() }
     }

@@ -1,8 +1,8 @@
-//! The planted faults, and the lines of code that they replace. Most of them once escaped the tests
+//! The mutants, and the lines of code that they replace. Most of them once escaped the tests
 //! of a released system.
 //!
-//! A planting quotes the lines that it replaces. Each quoted text must appear exactly once in its
-//! file, so a change of such a line requires a change of the planting. In the new lines, `PLANTED`
+//! A mutant quotes the lines that it replaces. Each quoted text must appear exactly once in its
+//! file, so a change of such a line requires a change of the mutant. In the new lines, `MUTATED`
 //! is true if the fault is active.
 
 mod consensus;
@@ -16,8 +16,8 @@ mod users;
 
 /// A fault.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Planting {
-    /// The name, which `RAFT_PLANTED` selects.
+pub(crate) struct Mutant {
+    /// The name, which `RAFT_MUTANT` selects.
     pub(crate) name: &'static str,
     /// A description of the fault.
     pub(crate) what: &'static str,
@@ -34,11 +34,11 @@ pub(crate) struct Edit {
     /// The path below `crates/`.
     pub(crate) file: &'static str,
     pub(crate) find: &'static str,
-    pub(crate) plant: &'static str,
+    pub(crate) replace: &'static str,
 }
 
-/// All plantings.
-pub(crate) fn all() -> Vec<Planting> {
+/// All mutants.
+pub(crate) fn all() -> Vec<Mutant> {
     [
         consensus::ALL,
         membership::ALL,

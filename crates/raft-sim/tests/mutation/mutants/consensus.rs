@@ -1,15 +1,15 @@
-//! Planted faults in elections, replication and commit: violations of figure 2 of the paper.
+//! Mutants in elections, replication and commit: violations of figure 2 of the paper.
 
-use super::{Edit, Planting};
+use super::{Edit, Mutant};
 
 const ELECTION: &str = "raft-core/src/election.rs";
 const FOLLOWING: &str = "raft-core/src/following.rs";
 const LEADING: &str = "raft-core/src/leading.rs";
 const RAFT: &str = "raft-core/src/raft.rs";
-const TICKETS: &str = "raft-core/src/tickets.rs";
+const PENDING_WRITES: &str = "raft-core/src/pending_writes.rs";
 
-pub(super) const ALL: &[Planting] = &[
-    Planting {
+pub(super) const ALL: &[Mutant] = &[
+    Mutant {
         name: "older-term-committed-by-count",
         what: "a leader commits an entry of an older term by counting replicas",
         escaped: "LogCabin 44, canonical/raft 336",
@@ -17,10 +17,10 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: LEADING,
             find: "if self.log.term_at(agreed) == Ok(self.term()) {",
-            plant: "if self.log.term_at(agreed) == Ok(self.term()) || PLANTED {",
+            replace: "if self.log.term_at(agreed) == Ok(self.term()) || MUTATED {",
         }],
     },
-    Planting {
+    Mutant {
         name: "vote-before-durable",
         what: "a member sends its vote before the vote is on disk",
         escaped: "robustmq 2039, sofa-jraft 1243",
@@ -30,27 +30,27 @@ pub(super) const ALL: &[Planting] = &[
             find: "self.answer_when_durable(
             to,
             Message::RequestVoteResponse(response),
-            self.tickets.hard_state(),
+            self.pending_writes.hard_state(),
         );",
-            plant: "let until = match PLANTED {
-                true => crate::types::Ticket(0),
-                false => self.tickets.hard_state(),
+            replace: "let until = match MUTATED {
+                true => crate::types::WriteId(0),
+                false => self.pending_writes.hard_state(),
             };
             self.answer_when_durable(to, Message::RequestVoteResponse(response), until);",
         }],
     },
-    Planting {
+    Mutant {
         name: "vote-asked-before-durable",
         what: "a candidate asks for votes before its own vote is on disk",
         escaped: "sofa-jraft 1245",
         caught_by: "durable before sent",
         edits: &[Edit {
             file: ELECTION,
-            find: "RoleState::Candidate(campaign) if self.tickets.is_durable(campaign.ready) => {",
-            plant: "RoleState::Candidate(campaign) if PLANTED || self.tickets.is_durable(campaign.ready) => {",
+            find: "RoleState::Candidate(campaign) if self.pending_writes.is_durable(campaign.ready) => {",
+            replace: "RoleState::Candidate(campaign) if MUTATED || self.pending_writes.is_durable(campaign.ready) => {",
         }],
     },
-    Planting {
+    Mutant {
         name: "other-vote-counted",
         what: "a candidate counts a refusal as a vote if the voter has voted for another member",
         escaped: "openraft 1220",
@@ -58,11 +58,11 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: ELECTION,
             find: "campaign.votes.insert(from, response.refusal.is_none());",
-            plant: "let other = matches!(response.refusal, Some(VoteRefusal::AlreadyVoted { .. }));
-            campaign.votes.insert(from, response.refusal.is_none() || PLANTED && other);",
+            replace: "let other = matches!(response.refusal, Some(VoteRefusal::AlreadyVoted { .. }));
+            campaign.votes.insert(from, response.refusal.is_none() || MUTATED && other);",
         }],
     },
-    Planting {
+    Mutant {
         name: "quorum-index-unsorted",
         what: "the commit index is the median of an unsorted list",
         escaped: "openraft 1802",
@@ -70,13 +70,13 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: LEADING,
             find: "let Some(agreed) = self.membership().highest_quorum_value(match_index) else { return };",
-            plant: "let Some(agreed) = self.membership().highest_quorum_value(match_index) else { return };
+            replace: "let Some(agreed) = self.membership().highest_quorum_value(match_index) else { return };
             let middle = self.membership().voters.len() / 2;
             let unsorted = self.membership().voters.iter().map(|&id| match_index(id)).nth(middle);
-            let agreed = unsorted.filter(|_| PLANTED).unwrap_or(agreed);",
+            let agreed = unsorted.filter(|_| MUTATED).unwrap_or(agreed);",
         }],
     },
-    Planting {
+    Mutant {
         name: "old-heartbeat-obeyed",
         what: "a follower accepts a heartbeat of an older term",
         escaped: "hashicorp/raft 695 (with one thread: the same by a path of its own)",
@@ -84,11 +84,11 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: RAFT,
             find: "_ if term < self.term() => {",
-            plant: "Message::AppendEntries(append) if PLANTED && append.entries.is_empty() => true,
+            replace: "Message::AppendEntries(append) if MUTATED && append.entries.is_empty() => true,
             _ if term < self.term() => {",
         }],
     },
-    Planting {
+    Mutant {
         name: "ack-beyond-the-append",
         what: "a follower acknowledges its whole log, although the message covered only a part",
         escaped: "CCF 6016",
@@ -96,11 +96,11 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: FOLLOWING,
             find: "let matched = durable_index.min(follower.verified_index);",
-            plant: "let matched = durable_index.min(follower.verified_index);
-            let matched = if PLANTED { durable_index } else { matched };",
+            replace: "let matched = durable_index.min(follower.verified_index);
+            let matched = if MUTATED { durable_index } else { matched };",
         }],
     },
-    Planting {
+    Mutant {
         name: "ack-before-sync-on-one",
         what: "one follower acknowledges entries before they are on disk",
         escaped: "NATS 2.12.1, nats-server 7564",
@@ -108,14 +108,14 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: FOLLOWING,
             find: "let matched = durable_index.min(follower.verified_index);",
-            plant: "let matched = durable_index.min(follower.verified_index);
-            let matched = match PLANTED && self.id == NodeId(2) {
+            replace: "let matched = durable_index.min(follower.verified_index);
+            let matched = match MUTATED && self.id == NodeId(2) {
                 true => self.log.last_index().min(follower.verified_index),
                 false => matched,
             };",
         }],
     },
-    Planting {
+    Mutant {
         name: "refusal-advances-match",
         what: "a leader treats a refused append as acknowledged",
         escaped: "CCF 5674",
@@ -123,13 +123,13 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: LEADING,
             find: "progress.handle_log_conflict(prev_index, hint, &self.log);",
-            plant: "if PLANTED {
+            replace: "if MUTATED {
                     progress.record_match(prev_index, &self.log);
                 }
                 progress.handle_log_conflict(prev_index, hint, &self.log);",
         }],
     },
-    Planting {
+    Mutant {
         name: "leader-counts-memory",
         what: "a leader counts its own copy before it is on disk",
         escaped: "d-engine 329",
@@ -137,11 +137,11 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: LEADING,
             find: "let match_index = |id| {",
-            plant: "let durable_index = if PLANTED { self.log.last_index() } else { durable_index };
+            replace: "let durable_index = if MUTATED { self.log.last_index() } else { durable_index };
             let match_index = |id| {",
         }],
     },
-    Planting {
+    Mutant {
         name: "alone-counts-memory",
         what: "in a cluster of one member, entries are committed before they are on disk",
         escaped: "etcd 14370",
@@ -149,14 +149,14 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: LEADING,
             find: "let match_index = |id| {",
-            plant: "let durable_index = match PLANTED && self.membership().voters.len() == 1 {
+            replace: "let durable_index = match MUTATED && self.membership().voters.len() == 1 {
                 true => self.log.last_index(),
                 false => durable_index,
             };
             let match_index = |id| {",
         }],
     },
-    Planting {
+    Mutant {
         name: "commit-beyond-the-log",
         what: "a follower accepts a commit index after the end of its log",
         escaped: "users of raft-rs",
@@ -164,11 +164,11 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: FOLLOWING,
             find: "self.commit_to(commit_index.min(last));",
-            plant: "let last = if PLANTED { commit_index } else { last };
+            replace: "let last = if MUTATED { commit_index } else { last };
             self.commit_to(commit_index.min(last));",
         }],
     },
-    Planting {
+    Mutant {
         name: "commit-beyond-the-message",
         what: "a follower commits entries that it has not compared with those of the leader",
         escaped: "copycat 265, scylladb 9965",
@@ -176,11 +176,11 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: FOLLOWING,
             find: "self.commit_to(commit_index.min(last));",
-            plant: "let last = if PLANTED { self.log.last_index() } else { last };
+            replace: "let last = if MUTATED { self.log.last_index() } else { last };
             self.commit_to(commit_index.min(last));",
         }],
     },
-    Planting {
+    Mutant {
         name: "short-append-truncates",
         what: "an old or empty append removes the entries after it",
         escaped: "hashicorp/raft 113, willemt/raft 37, openraft 511",
@@ -188,13 +188,13 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: FOLLOWING,
             find: "        if compared.known == entries.len() {",
-            plant: "        if PLANTED && compared.known == entries.len() && first <= self.log.last_index() {
+            replace: "        if MUTATED && compared.known == entries.len() && first <= self.log.last_index() {
             self.truncate_from(first);
         }
         if compared.known == entries.len() {",
         }],
     },
-    Planting {
+    Mutant {
         name: "vote-without-log",
         what: "a member votes for a candidate whose log lacks entries",
         escaped: "section 5.4.1 of the paper",
@@ -202,12 +202,12 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: ELECTION,
             find: "        let refusal = self.find_vote_refusal(from, &request);",
-            plant: "        let refusal = self.find_vote_refusal(from, &request);
+            replace: "        let refusal = self.find_vote_refusal(from, &request);
         let behind = |why: &VoteRefusal| matches!(why, VoteRefusal::LogBehind { .. });
-        let refusal = refusal.filter(|why| !(PLANTED && behind(why)));",
+        let refusal = refusal.filter(|why| !(MUTATED && behind(why)));",
         }],
     },
-    Planting {
+    Mutant {
         name: "no-pre-vote",
         what: "a member without a leader starts an election at once, without a pre-vote",
         escaped: "many; hence thesis 9.6",
@@ -215,10 +215,10 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: ELECTION,
             find: "} else if self.is_quorum_alone() {\n            self.become_candidate(false);",
-            plant: "} else if PLANTED || self.is_quorum_alone() {\n            self.become_candidate(false);",
+            replace: "} else if MUTATED || self.is_quorum_alone() {\n            self.become_candidate(false);",
         }],
     },
-    Planting {
+    Mutant {
         name: "pre-vote-without-log",
         what: "a member grants a pre-vote although the log of the candidate lacks entries",
         escaped: "NuRaft 134",
@@ -226,10 +226,10 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: ELECTION,
             find: "            self.find_vote_refusal(from, &request)\n        };",
-            plant: "            self.find_vote_refusal(from, &request).filter(|_| !PLANTED)\n        };",
+            replace: "            self.find_vote_refusal(from, &request).filter(|_| !MUTATED)\n        };",
         }],
     },
-    Planting {
+    Mutant {
         name: "pre-vote-clears-the-vote",
         what: "a member that grants a pre-vote forgets its vote of the term",
         escaped: "canonical/raft 196",
@@ -237,13 +237,13 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: ELECTION,
             find: "let message = Message::PreVoteResponse(VoteResponse { term, refusal });",
-            plant: "if PLANTED && refusal.is_none() {
+            replace: "if MUTATED && refusal.is_none() {
                 self.hard_state.voted_for = None;
             }
             let message = Message::PreVoteResponse(VoteResponse { term, refusal });",
         }],
     },
-    Planting {
+    Mutant {
         name: "pre-vote-counts-as-vote",
         what: "a candidate counts a late answer to a pre-vote as a vote",
         escaped: "canonical/raft 196",
@@ -251,7 +251,7 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: ELECTION,
             find: "let RoleState::PreCandidate(campaign) = &mut self.role else { return };",
-            plant: "if PLANTED
+            replace: "if MUTATED
                 && response.refusal.is_none()
                 && let RoleState::Candidate(campaign) = &mut self.role
             {
@@ -260,7 +260,7 @@ pub(super) const ALL: &[Planting] = &[
             let RoleState::PreCandidate(campaign) = &mut self.role else { return };",
         }],
     },
-    Planting {
+    Mutant {
         name: "pre-vote-teaches-no-term",
         what: "a member does not learn a higher term from a refused pre-vote",
         escaped: "openraft 1796, etcd 8501",
@@ -268,10 +268,10 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: RAFT,
             find: "if response.refusal.is_some() && term > self.term() {",
-            plant: "if response.refusal.is_some() && term > self.term() && !PLANTED {",
+            replace: "if response.refusal.is_some() && term > self.term() && !MUTATED {",
         }],
     },
-    Planting {
+    Mutant {
         name: "no-check-quorum",
         what: "a leader stays leader although it hears from no quorum",
         escaped: "Cloudflare on etcd, November 2020; openraft 2080",
@@ -280,17 +280,17 @@ pub(super) const ALL: &[Planting] = &[
             Edit {
                 file: LEADING,
                 find: "let quorum = heard.map(|time| time + timeout);",
-                plant: "let quorum = heard.map(|time| time + timeout).filter(|_| !PLANTED);",
+                replace: "let quorum = heard.map(|time| time + timeout).filter(|_| !MUTATED);",
             },
             Edit {
                 file: LEADING,
                 find: "let stuck = pending.then_some(leader.progressed + 3 * timeout);",
-                plant: "let stuck = pending.then_some(leader.progressed + 3 * timeout)
-                    .filter(|_| !PLANTED);",
+                replace: "let stuck = pending.then_some(leader.progressed + 3 * timeout)
+                    .filter(|_| !MUTATED);",
             },
         ],
     },
-    Planting {
+    Mutant {
         name: "hung-disk-leads",
         what: "a leader stays leader although its disk hangs, because heartbeats need no disk",
         escaped: "hashicorp/raft 503",
@@ -298,37 +298,37 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[
             Edit {
                 file: LEADING,
-                find: "let disk = self.tickets.oldest_write_time().map(|since| since + 2 * timeout);",
-                plant: "let disk = self.tickets.oldest_write_time().map(|since| since + 2 * timeout)
-                    .filter(|_| !PLANTED);",
+                find: "let disk = self.pending_writes.oldest_write_time().map(|since| since + 2 * timeout);",
+                replace: "let disk = self.pending_writes.oldest_write_time().map(|since| since + 2 * timeout)
+                    .filter(|_| !MUTATED);",
             },
             Edit {
                 file: LEADING,
-                find: "let since = self.tickets.oldest_write_time();",
-                plant: "let since = self.tickets.oldest_write_time().filter(|_| !PLANTED);",
+                find: "let since = self.pending_writes.oldest_write_time();",
+                replace: "let since = self.pending_writes.oldest_write_time().filter(|_| !MUTATED);",
             },
             Edit {
                 file: LEADING,
-                find: "self.tickets.oldest_write_time().filter(|&since| leader.slow_write != Some(since));",
-                plant: "self.tickets.oldest_write_time()
-                    .filter(|&since| leader.slow_write != Some(since) && !PLANTED);",
+                find: "self.pending_writes.oldest_write_time().filter(|&since| leader.slow_write != Some(since));",
+                replace: "self.pending_writes.oldest_write_time()
+                    .filter(|&since| leader.slow_write != Some(since) && !MUTATED);",
             },
         ],
     },
-    Planting {
+    Mutant {
         name: "truncation-not-clamped",
         what: "a write that ends after a truncation confirms entries that were replaced",
         escaped: "rule R7",
         caught_by: "durable before sent",
         edits: &[Edit {
-            file: TICKETS,
+            file: PENDING_WRITES,
             find: "operation.last_index = operation.last_index.min(kept);",
-            plant: "if !PLANTED {
+            replace: "if !MUTATED {
                 operation.last_index = operation.last_index.min(kept);
             }",
         }],
     },
-    Planting {
+    Mutant {
         name: "read-under-a-lease",
         what: "a leader answers reads without a new confirmation by a quorum",
         escaped: "thesis 6.4.1 with 3.10: a hand-over does not wait for a lease",
@@ -336,14 +336,14 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: "raft-core/src/reads.rs",
             find: "let answered = |id| leader.peers().get(&id).is_some_and(|peer| peer.round >= round);",
-            plant: "let lease = self.config.election_timeout;
+            replace: "let lease = self.config.election_timeout;
         let answered = |id| {
             leader.peers().get(&id).is_some_and(|peer| peer.round >= round)
-                || PLANTED && leader.last_heard_from(id) + lease > self.now
+                || MUTATED && leader.last_heard_from(id) + lease > self.now
         };",
         }],
     },
-    Planting {
+    Mutant {
         name: "any-term-believed",
         what: "one message can raise the term so far that no higher term is left for elections",
         escaped: "invented for this project",
@@ -351,7 +351,7 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: "raft-core/src/validate.rs",
             find: "    if term.0 > max { Err",
-            plant: "    if term.0 > max && !PLANTED { Err",
+            replace: "    if term.0 > max && !MUTATED { Err",
         }],
     },
 ];

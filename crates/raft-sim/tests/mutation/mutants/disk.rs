@@ -1,13 +1,13 @@
-//! Planted faults in the log and its directory: writes, syncs and recovery.
+//! Mutants in the log and its directory: writes, syncs and recovery.
 
-use super::{Edit, Planting};
+use super::{Edit, Mutant};
 
 const REPLAY: &str = "raft-log/src/replay.rs";
 const START: &str = "raft-log/src/start.rs";
 const WRITER: &str = "raft-log/src/writer.rs";
 
-pub(super) const ALL: &[Planting] = &[
-    Planting {
+pub(super) const ALL: &[Mutant] = &[
+    Mutant {
         name: "term-and-vote-apart",
         what: "term and vote are stored in two separate writes",
         escaped: "hashicorp/raft 661",
@@ -16,10 +16,10 @@ pub(super) const ALL: &[Planting] = &[
             file: WRITER,
             find: "        self.check_not_failed()?;
         let (segment_bytes, room)",
-            plant: "        self.check_not_failed()?;
+            replace: "        self.check_not_failed()?;
         let state = self.state.hard_state;
         let newer = writes.iter().filter_map(|write| write.hard_state).next_back();
-        if let Some(newer) = newer.filter(|newer| newer.term > state.term && PLANTED) {
+        if let Some(newer) = newer.filter(|newer| newer.term > state.term && MUTATED) {
             let vote = HardState { term: state.term, ..newer };
             let first = self.state.last().index.next();
             self.write(&[Write { hard_state: Some(vote), first, ..Write::default() }])?;
@@ -27,7 +27,7 @@ pub(super) const ALL: &[Planting] = &[
         let (segment_bytes, room)",
         }],
     },
-    Planting {
+    Mutant {
         name: "no-sync",
         what: "a write is confirmed without a sync",
         escaped: "NATS JetStream (Jepsen, December 2025), d-engine 329",
@@ -35,13 +35,13 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: WRITER,
             find: "        file.write_pages(&parts, begin)?;",
-            plant: "        file.write_pages(&parts, begin)?;
-        if PLANTED {
+            replace: "        file.write_pages(&parts, begin)?;
+        if MUTATED {
             return Ok(());
         }",
         }],
     },
-    Planting {
+    Mutant {
         name: "failed-sync-believed",
         what: "a failed sync is repeated, and its data counts as durable if that succeeds",
         escaped: "ATC'20; PostgreSQL, cockroach 37102, redis 8111",
@@ -50,8 +50,8 @@ pub(super) const ALL: &[Planting] = &[
             file: WRITER,
             find: "        file.sync_data()?;
         self.counters.writes += 1;",
-            plant: "        if let Err(error) = file.sync_data() {
-            if !PLANTED {
+            replace: "        if let Err(error) = file.sync_data() {
+            if !MUTATED {
                 return Err(error);
             }
             file.sync_data()?;
@@ -59,7 +59,7 @@ pub(super) const ALL: &[Planting] = &[
         self.counters.writes += 1;",
         }],
     },
-    Planting {
+    Mutant {
         name: "node-without-directory-sync",
         what: "the directory is not synced after the file NODE was renamed",
         escaped: "etcd 6368",
@@ -67,14 +67,14 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: "raft-log/src/dir.rs",
             find: "disk.rename(NODE_TEMPORARY_NAME, NODE_NAME)?;\n",
-            plant: "disk.rename(NODE_TEMPORARY_NAME, NODE_NAME)?;
-    if PLANTED {
+            replace: "disk.rename(NODE_TEMPORARY_NAME, NODE_NAME)?;
+    if MUTATED {
         return Ok(());
     }
 ",
         }],
     },
-    Planting {
+    Mutant {
         name: "segment-without-directory-sync",
         what: "the directory is not synced after a new segment was renamed",
         escaped: "etcd 6368",
@@ -82,14 +82,14 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: "raft-log/src/spares.rs",
             find: "self.disk.rename(&temporary, &segment_name(number))?;\n",
-            plant: "self.disk.rename(&temporary, &segment_name(number))?;
-        if PLANTED {
+            replace: "self.disk.rename(&temporary, &segment_name(number))?;
+        if MUTATED {
             return Ok(file);
         }
 ",
         }],
     },
-    Planting {
+    Mutant {
         name: "torn-append-refused",
         what: "a server refuses a log whose last write is incomplete",
         escaped: "etcd 6378, 14098",
@@ -97,13 +97,13 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: REPLAY,
             find: "self.tail_ambiguous = flaw.ambiguous || behind.any;",
-            plant: "self.tail_ambiguous = flaw.ambiguous || behind.any;
-        if PLANTED && self.tail_ambiguous {
+            replace: "self.tail_ambiguous = flaw.ambiguous || behind.any;
+        if MUTATED && self.tail_ambiguous {
             return Err(scan.damaged(offset, flaw.what, Some(first), None));
         }",
         }],
     },
-    Planting {
+    Mutant {
         name: "body-unchecked",
         what: "a start does not check the checksums of the bodies of blocks",
         escaped: "FAST'17, \"Redundancy Does Not Imply Fault Tolerance\"",
@@ -111,10 +111,10 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: "raft-log/src/scan.rs",
             find: "match body.filter(|body| crc32c::crc32c(body) == header.body_crc) {",
-            plant: "match body.filter(|body| PLANTED || crc32c::crc32c(body) == header.body_crc) {",
+            replace: "match body.filter(|body| MUTATED || crc32c::crc32c(body) == header.body_crc) {",
         }],
     },
-    Planting {
+    Mutant {
         name: "vote-forgotten-at-open",
         what: "a start reads the term, but not the vote",
         escaped: "canonical/raft 386, the class",
@@ -122,13 +122,13 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: REPLAY,
             find: "            hard_state: state.hard_state,",
-            plant: "            hard_state: HardState {
-                voted_for: state.hard_state.voted_for.filter(|_| !PLANTED),
+            replace: "            hard_state: HardState {
+                voted_for: state.hard_state.voted_for.filter(|_| !MUTATED),
                 ..state.hard_state
             },",
         }],
     },
-    Planting {
+    Mutant {
         name: "peers-forgotten-at-open",
         what: "a start forgets which starts of its peers it has seen",
         escaped: "restored backups and cloned disks, which go unnoticed",
@@ -136,10 +136,10 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: START,
             find: "            peers: state.peers.clone(),",
-            plant: "            peers: if PLANTED { Vec::new() } else { state.peers.clone() },",
+            replace: "            peers: if MUTATED { Vec::new() } else { state.peers.clone() },",
         }],
     },
-    Planting {
+    Mutant {
         name: "tail-not-rewritten",
         what: "a start relies on entries that may be only in the page cache",
         escaped: "rule R12; ATC'20",
@@ -147,7 +147,7 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: START,
             find: "        match proven.and_then(|at| Some((at, tail.blocks.get(at)?))) {",
-            plant: "        if let Some(block) = tail.blocks.last().filter(|_| PLANTED) {
+            replace: "        if let Some(block) = tail.blocks.last().filter(|_| MUTATED) {
             return SegmentHandover {
                 previous_segment_seq: header.segment_seq,
                 end_seq: block.seq,
@@ -161,7 +161,7 @@ pub(super) const ALL: &[Planting] = &[
         match proven.and_then(|at| Some((at, tail.blocks.get(at)?))) {",
         }],
     },
-    Planting {
+    Mutant {
         name: "rewritten-tail-not-synced",
         what: "a start certifies the entries that it rewrote before they are synced",
         escaped: "rule R12",
@@ -169,10 +169,10 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: START,
             find: "if !moved.is_empty() {",
-            plant: "if !moved.is_empty() && !PLANTED {",
+            replace: "if !moved.is_empty() && !MUTATED {",
         }],
     },
-    Planting {
+    Mutant {
         name: "superseded-segment-reused-at-once",
         what: "a start overwrites the segment that it replaces before the new segment is durable",
         escaped: "rule R12",
@@ -181,14 +181,14 @@ pub(super) const ALL: &[Planting] = &[
             file: START,
             find: "        let handover = self.plan_handover();
         let (at_once, later) = self.found.spares(self.newest_durable());",
-            plant: "        let mut handover = self.plan_handover();
+            replace: "        let mut handover = self.plan_handover();
         let (mut at_once, later) = self.found.spares(self.newest_durable());
-        if PLANTED && std::mem::take(&mut handover.supersedes) {
+        if MUTATED && std::mem::take(&mut handover.supersedes) {
             at_once.splice(0..0, self.found.newest_segment_as_spare());
         }",
         }],
     },
-    Planting {
+    Mutant {
         name: "header-copies-in-one-sync",
         what: "both copies of a segment's header are written before the first one is synced",
         escaped: "the order that the disk format demands",
@@ -197,7 +197,7 @@ pub(super) const ALL: &[Planting] = &[
             file: WRITER,
             find: "        segment.file.sync_data()?;
         counters.writes += 1;",
-            plant: "        if !PLANTED || offset > 0 {
+            replace: "        if !MUTATED || offset > 0 {
             segment.file.sync_data()?;
         }
         counters.writes += 1;",

@@ -20,7 +20,7 @@ fn seeds(count: u64) -> std::ops::Range<u64> {
 fn replay(seed: u64, test: &str) -> String {
     format!(
         "seed {seed}; replay with: RAFT_LINEAR_SEED={seed} cargo test -p raft-sim --test linear \
-         twins::{test}"
+         reference_models::{test}"
     )
 }
 
@@ -44,9 +44,9 @@ fn verdict<M: Model>(model: &M, history: &HistoryOf<M>, why: &str) -> bool {
     }
 }
 
-/// Compares the search with brute force on small histories. `twin` is a simpler model of the same
+/// Compares the search with brute force on small histories. `reference_model` is a simpler model of the same
 /// object.
-fn agree<T, N>(twin: &N, count: u64, test: &str)
+fn agree<T, N>(reference_model: &N, count: u64, test: &str)
 where
     T: Thing,
     N: Model<Input = T::Input, Output = T::Output>,
@@ -59,7 +59,7 @@ where
             let ours = verdict(&T::default(), &part, &why);
             assert_eq!(
                 ours,
-                naive::is_legal(twin, &part),
+                naive::is_legal(reference_model, &part),
                 "the verdict of brute force differs; {why}"
             );
             assert!(ours || seed % 2 == 1, "an unchanged history is illegal; {why}");

@@ -1,6 +1,6 @@
-//! Planted faults in the server and its client: merged writes, sessions, answers and printed lines.
+//! Mutants in the server and its client: merged writes, sessions, answers and printed lines.
 
-use super::{Edit, Planting};
+use super::{Edit, Mutant};
 
 const BUFFER: &str = "raft-log/src/buffer.rs";
 const CLIENTS: &str = "raft-server/src/replica/clients.rs";
@@ -8,8 +8,8 @@ const OWNERS: &str = "raft-server/src/replica/owners.rs";
 const PERSIST: &str = "raft-server/src/replica/persist.rs";
 const REPLICA: &str = "raft-server/src/replica/mod.rs";
 
-pub(super) const ALL: &[Planting] = &[
-    Planting {
+pub(super) const ALL: &[Mutant] = &[
+    Mutant {
         name: "disk-not-awaited",
         what: "a server treats a write as durable when it begins, not when it ends",
         escaped: "rule R1; robustmq 2039",
@@ -18,14 +18,14 @@ pub(super) const ALL: &[Planting] = &[
             file: REPLICA,
             find: "        self.prepare_job(now);
         self.take_ready(now, ready);",
-            plant: "        self.prepare_job(now);
+            replace: "        self.prepare_job(now);
         self.take_ready(now, ready);
-        if let Some((ticket, _)) = ready.write.as_ref().filter(|_| PLANTED) {
-            self.persisted(now, *ticket);
+        if let Some((write_id, _)) = ready.write.as_ref().filter(|_| MUTATED) {
+            self.persisted(now, *write_id);
         }",
         }],
     },
-    Planting {
+    Mutant {
         name: "cut-lost-in-merging",
         what: "when several writes are merged into one, the truncation is lost",
         escaped: "invented for this project",
@@ -33,11 +33,11 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: PERSIST,
             find: "let truncate_from = first.filter(|first| reset.is_none() && *first <= *handed);",
-            plant: "let truncate_from =
-            first.filter(|first| reset.is_none() && *first <= *handed && !PLANTED);",
+            replace: "let truncate_from =
+            first.filter(|first| reset.is_none() && *first <= *handed && !MUTATED);",
         }],
     },
-    Planting {
+    Mutant {
         name: "first-lost-in-merging",
         what: "when several writes are merged into one, only the entries of the last one are kept",
         escaped: "invented for this project",
@@ -45,13 +45,13 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: PERSIST,
             find: "self.first = Some(self.first.map_or(index, |first| first.min(index)));",
-            plant: "self.first = Some(self.first.map_or(index, |first| first.min(index)));
-            if PLANTED {
+            replace: "self.first = Some(self.first.map_or(index, |first| first.min(index)));
+            if MUTATED {
                 self.first = Some(index);
             }",
         }],
     },
-    Planting {
+    Mutant {
         name: "buffer-survives-a-deep-cut",
         what: "after a truncation of entries that are no longer in memory, the buffer keeps \
                its old beginning",
@@ -60,10 +60,10 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: BUFFER,
             find: "self.first = self.first.min(from);",
-            plant: "self.first = if PLANTED { self.first } else { self.first.min(from) };",
+            replace: "self.first = if MUTATED { self.first } else { self.first.min(from) };",
         }],
     },
-    Planting {
+    Mutant {
         name: "queued-writes-confirmed",
         what: "a sync also confirms writes that were queued while it ran",
         escaped: "invented for this project: no simulator drove the log's thread",
@@ -71,10 +71,10 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: "raft-server/src/group_commit.rs",
             find: "self.report.durable = Some(self.writing);",
-            plant: "self.report.durable = Some(if PLANTED { self.queued_ticket } else { self.writing });",
+            replace: "self.report.durable = Some(if MUTATED { self.queued_write_id } else { self.writing });",
         }],
     },
-    Planting {
+    Mutant {
         name: "answered-before-commit",
         what: "a client gets its answer when the entry is in the log of the leader",
         escaped: "section 5.3 of the paper",
@@ -83,7 +83,7 @@ pub(super) const ALL: &[Planting] = &[
             Edit {
                 file: CLIENTS,
                 find: "pub(super) fn record_proposal(&mut self, first: LogId, count: u64, buffer: &mut LogBuffer) {",
-                plant: "pub(super) fn record_proposal(
+                replace: "pub(super) fn record_proposal(
         &mut self,
         first: LogId,
         count: u64,
@@ -95,8 +95,8 @@ pub(super) const ALL: &[Planting] = &[
                 file: CLIENTS,
                 find: "            let bytes = queued.encoded_bytes() as u64;
             self.pending",
-                plant: "            let bytes = queued.encoded_bytes() as u64;
-            if PLANTED && matches!(queued.kind, Kind::COMMAND | Kind::TIMED_COMMAND) {
+                replace: "            let bytes = queued.encoded_bytes() as u64;
+            if MUTATED && matches!(queued.kind, Kind::COMMAND | Kind::TIMED_COMMAND) {
                 let at = LogId { term: first.term, index };
                 ready.reply(queued.origin, Answer::Written { at, response: Bytes::new() });
             }
@@ -105,11 +105,11 @@ pub(super) const ALL: &[Planting] = &[
             Edit {
                 file: REPLICA,
                 find: "self.clients.record_proposal(first, count, &mut self.buffer)",
-                plant: "self.clients.record_proposal(first, count, &mut self.buffer, &mut self.ready)",
+                replace: "self.clients.record_proposal(first, count, &mut self.buffer, &mut self.ready)",
             },
         ],
     },
-    Planting {
+    Mutant {
         name: "answered-by-index-alone",
         what: "a client gets its answer when any entry is applied at the index of its own one",
         escaped: "dqlite 577, the class: a write still pends when leadership ends",
@@ -118,17 +118,17 @@ pub(super) const ALL: &[Planting] = &[
             Edit {
                 file: CLIENTS,
                 find: "Some(answer) if waiting.index == index && waiting.term == term => {",
-                plant: "Some(answer) if waiting.index == index && (PLANTED || waiting.term == term) => {",
+                replace: "Some(answer) if waiting.index == index && (MUTATED || waiting.term == term) => {",
             },
             Edit {
                 file: CLIENTS,
                 find: "        for pending in self.pending.drain(..) {",
-                plant: "        let kept = if PLANTED { self.pending.len() } else { 0 };
+                replace: "        let kept = if MUTATED { self.pending.len() } else { 0 };
         for pending in self.pending.drain(kept..) {",
             },
         ],
     },
-    Planting {
+    Mutant {
         name: "retry-applied-again",
         what: "a write that is repeated after a failover is applied twice",
         escaped: "Redpanda 3039; FoundationDB's unknown result",
@@ -136,11 +136,11 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: "raft-server/src/sessions.rs",
             find: "            Some((at, response)) => Admission::Duplicate",
-            plant: "            Some(_) if PLANTED => Admission::Fresh,
+            replace: "            Some(_) if MUTATED => Admission::Fresh,
             Some((at, response)) => Admission::Duplicate",
         }],
     },
-    Planting {
+    Mutant {
         name: "fate-without-a-fence",
         what: "a leader reports that a write was never applied, although it may still be \
                applied later",
@@ -150,7 +150,7 @@ pub(super) const ALL: &[Planting] = &[
             file: OWNERS,
             find: "        // Anything else is true only from an entry on.
 ",
-            plant: "        if PLANTED {
+            replace: "        if MUTATED {
             let at = self.raft.last_log_id();
             self.ready.reply(origin, Answer::WriteResult(WriteResult::Withdrawn { at }));
             return;
@@ -158,7 +158,7 @@ pub(super) const ALL: &[Planting] = &[
 ",
         }],
     },
-    Planting {
+    Mutant {
         name: "lost-leadership-says-not-applied",
         what: "when a leader steps down, it reports the writes in progress as not applied",
         escaped: "Redpanda 3036, aborted reads",
@@ -167,12 +167,12 @@ pub(super) const ALL: &[Planting] = &[
             file: CLIENTS,
             find: "            self.pending_bytes -= pending.bytes;
             ready.refuse(pending.origin, Outcome::Unknown, Reason::LeaderLost);",
-            plant: "            self.pending_bytes -= pending.bytes;
-            let outcome = if PLANTED { Outcome::NotApplied } else { Outcome::Unknown };
+            replace: "            self.pending_bytes -= pending.bytes;
+            let outcome = if MUTATED { Outcome::NotApplied } else { Outcome::Unknown };
             ready.refuse(pending.origin, outcome, Reason::LeaderLost);",
         }],
     },
-    Planting {
+    Mutant {
         name: "lost-forward-says-not-applied",
         what: "when the leader fails, a follower reports forwarded writes as not applied",
         escaped: "Redpanda 3036, aborted reads",
@@ -180,11 +180,11 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: CLIENTS,
             find: "            ready.refuse(forwarded.origin, Outcome::Unknown, Reason::LeaderLost)",
-            plant: "            let outcome = if PLANTED { Outcome::NotApplied } else { Outcome::Unknown };
+            replace: "            let outcome = if MUTATED { Outcome::NotApplied } else { Outcome::Unknown };
             ready.refuse(forwarded.origin, outcome, Reason::LeaderLost)",
         }],
     },
-    Planting {
+    Mutant {
         name: "retry-under-a-new-number",
         what: "a client repeats a request with a new number",
         escaped: "Redpanda 3039, by the client",
@@ -193,14 +193,14 @@ pub(super) const ALL: &[Planting] = &[
             file: "raft-protocol/src/client_core.rs",
             find: "            if op.may_repeat() {
                 self.ready.push_back(id);",
-            plant: "            if PLANTED && matches!(op.op, Op::Write(_)) {
+            replace: "            if MUTATED && matches!(op.op, Op::Write(_)) {
                 self.free_write_slot(id);
                 self.fresh.push_back(id);
             } else if op.may_repeat() {
                 self.ready.push_back(id);",
         }],
     },
-    Planting {
+    Mutant {
         name: "first-come-first-served",
         what: "a client with few requests must wait for one with many",
         escaped: "invented for this project",
@@ -208,10 +208,10 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: "raft-server/src/server/member/turns.rs",
             find: "is_below && (!account.is_busy || self.busy_may_begin(now))",
-            plant: "is_below && (!(account.is_busy || PLANTED) || self.busy_may_begin(now))",
+            replace: "is_below && (!(account.is_busy || MUTATED) || self.busy_may_begin(now))",
         }],
     },
-    Planting {
+    Mutant {
         name: "shown-mark-ignored",
         what: "a server prints lines again after a restart",
         escaped: "invented for this project",
@@ -219,7 +219,7 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: "raft-server/src/replica/machine.rs",
             find: "Output::new(index > self.shown)",
-            plant: "Output::new(PLANTED || index > self.shown)",
+            replace: "Output::new(MUTATED || index > self.shown)",
         }],
     },
 ];

@@ -7,24 +7,24 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::plantings::{Edit, Planting};
+use crate::mutants::{Edit, Mutant};
 
 /// The environment variable with the name of the active fault.
-pub(crate) const VARIABLE: &str = "RAFT_PLANTED";
+pub(crate) const VARIABLE: &str = "RAFT_MUTANT";
 
 /// Code that is added to the copy of raft-core.
 const SWITCH: &str = r#"
 extern crate std;
 
 /// Returns true if this fault is active.
-pub fn planted(name: &str) -> bool {
+pub fn is_mutated(name: &str) -> bool {
     static NAME: std::sync::OnceLock<std::string::String> = std::sync::OnceLock::new();
-    NAME.get_or_init(|| std::env::var("RAFT_PLANTED").unwrap_or_default()) == name
+    NAME.get_or_init(|| std::env::var("RAFT_MUTANT").unwrap_or_default()) == name
 }
 "#;
 
 /// Code that is added to the copy of raft-server, for raft-store, which depends on no other crate.
-const PASSED_ON: &str = "\npub use raft_core::planted;\n";
+const PASSED_ON: &str = "\npub use raft_core::is_mutated;\n";
 
 /// The root of the repository.
 pub(crate) fn root() -> PathBuf {
@@ -44,19 +44,19 @@ fn find_once(text: &str, edit: &Edit) -> Result<(), String> {
 }
 
 /// Returns the text of a file with the fault planted.
-pub(crate) fn plant(text: &str, name: &str, edit: &Edit) -> Result<String, String> {
+pub(crate) fn mutate(text: &str, name: &str, edit: &Edit) -> Result<String, String> {
     find_once(text, edit).map_err(|what| format!("{name}: {what}"))?;
     let home = match edit.file.split('/').next() {
         Some("raft-core") => "crate",
         Some("raft-store") => "raft_server",
         _ => "raft_core",
     };
-    let question = format!("{home}::planted({name:?})");
-    Ok(text.replace(edit.find, &edit.plant.replace("PLANTED", &question)))
+    let question = format!("{home}::is_mutated({name:?})");
+    Ok(text.replace(edit.find, &edit.replace.replace("MUTATED", &question)))
 }
 
 /// Copies the sources below `target`, plants all faults, and returns the path of the copy.
-pub(crate) fn plant_all(plantings: &[Planting], target: &Path) -> PathBuf {
+pub(crate) fn plant_all(mutants: &[Mutant], target: &Path) -> PathBuf {
     let copy = target.join("source");
     let mut files = BTreeSet::new();
     for name in ["Cargo.toml", "Cargo.lock", "rust-toolchain.toml"] {
@@ -72,12 +72,12 @@ pub(crate) fn plant_all(plantings: &[Planting], target: &Path) -> PathBuf {
     let mut wrong = Vec::new();
     for file in &files {
         let bytes = fs::read(root().join(file)).expect("a readable source file");
-        let edits = plantings.iter().flat_map(|p| p.edits.iter().map(move |edit| (p.name, edit)));
+        let edits = mutants.iter().flat_map(|p| p.edits.iter().map(move |edit| (p.name, edit)));
         let here = edits.filter(|(_, edit)| Path::new("crates").join(edit.file) == *file);
         let bytes = match String::from_utf8(bytes) {
             Ok(mut text) => {
                 for (name, edit) in here {
-                    match plant(&text, name, edit) {
+                    match mutate(&text, name, edit) {
                         Ok(planted) => text = planted,
                         Err(what) => wrong.push(what),
                     }
@@ -97,7 +97,7 @@ pub(crate) fn plant_all(plantings: &[Planting], target: &Path) -> PathBuf {
     }
     assert!(
         wrong.is_empty(),
-        "{} plantings do not match the code:\n\n{}",
+        "{} mutants do not match the code:\n\n{}",
         wrong.len(),
         wrong.join("\n\n")
     );
@@ -140,7 +140,7 @@ pub(crate) fn build(copy: &Path, target: &Path) -> PathBuf {
         .output()
         .expect("cargo starts");
     let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "the planted copy does not compile:\n{said}");
+    assert!(output.status.success(), "the mutated copy does not compile:\n{said}");
     target.join("debug/examples/hunter").with_extension(std::env::consts::EXE_EXTENSION)
 }
 

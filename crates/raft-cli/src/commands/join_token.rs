@@ -1,11 +1,11 @@
-//! `raft ticket` and `raft login`: create and use tickets.
+//! `raft join-token` and `raft login`: create and use join tokens.
 
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::time::Duration;
 
-use raft_node::client::{ClientOptions, create_ticket, redeem_ticket};
+use raft_node::client::{ClientOptions, create_join_token, redeem_join_token};
 use raft_node::users::CERTIFICATE_PREFIX;
 use raft_node::{Secret, UserId};
 use raft_protocol::Address;
@@ -19,31 +19,32 @@ use crate::exit::Exit;
 use crate::output::Printer;
 use crate::secret;
 
-/// Default time for which a ticket is valid.
-pub(crate) const TICKET_VALID: Duration = Duration::from_secs(3600);
+/// Default time for which a join token is valid.
+pub(crate) const JOIN_TOKEN_VALID: Duration = Duration::from_secs(3600);
 
-/// Options of `raft ticket`.
+/// Options of `raft join-token`.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct TicketOptions {
+pub(crate) struct JoinTokenOptions {
     pub(crate) ask: Ask,
     pub(crate) user: Option<String>,
     pub(crate) uses: u16,
     pub(crate) valid: Duration,
 }
 
-/// A ticket from the command line.
+/// A join token from the command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Ticket {
+pub(crate) struct JoinToken {
     pub(crate) text: String,
     /// Server that created it, which is a member of the cluster.
     pub(crate) server: Address,
 }
 
-impl Ticket {
-    /// Parses a ticket such as `9e0c…@a:9990`.
+impl JoinToken {
+    /// Parses a join token such as `9e0c…@a:9990`.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let server = text.trim().split_once('@').and_then(|(_, server)| address(server).ok());
-        let server = server.ok_or("a ticket has 32 digits and an address, such as 7c0d…@a:9990")?;
+        let server =
+            server.ok_or("a join token has 32 digits and an address, such as 7c0d…@a:9990")?;
         Ok(Self { text: text.trim().to_owned(), server })
     }
 }
@@ -58,16 +59,16 @@ pub(super) fn wait_for<T>(operation: impl Future<Output = io::Result<T>>) -> io:
     result
 }
 
-/// Describes why a ticket could not be used.
-pub(super) fn ticket_problem(error: &io::Error) -> Problem {
+/// Describes why a join token could not be used.
+pub(super) fn join_token_problem(error: &io::Error) -> Problem {
     let (exit, hint) = match error.kind() {
-        ErrorKind::InvalidInput => (Exit::Usage, "copy the whole ticket, in quotes"),
+        ErrorKind::InvalidInput => (Exit::Usage, "copy the whole join token, in quotes"),
         ErrorKind::PermissionDenied => {
-            (Exit::Denied, "create a new ticket on a server: raft ticket")
+            (Exit::Denied, "create a new join token on a server: raft join-token")
         }
-        _ => (Exit::NotSent, "the server that created the ticket must be running"),
+        _ => (Exit::NotSent, "the server that created the join token must be running"),
     };
-    Problem::new(exit, format!("cannot use the ticket: {error}")).hint(hint)
+    Problem::new(exit, format!("cannot use the join token: {error}")).hint(hint)
 }
 
 /// Returns the id of a user of the cluster.
@@ -78,15 +79,17 @@ fn user_id(ask: &Ask, name: &str, output: &Printer) -> Result<UserId, Problem> {
             .hint(format!("create the user first: raft user set '{name}' --role ROLE"))
     })?;
     if name.starts_with(CERTIFICATE_PREFIX) {
-        let what = format!("{name} logs in with a certificate, not with a ticket");
-        return Err(Problem::usage(what).hint("create another user for tickets: raft user set -h"));
+        let what = format!("{name} logs in with a certificate, not with a join token");
+        return Err(
+            Problem::usage(what).hint("create another user for join tokens: raft user set -h")
+        );
     }
     Ok(UserId::of_number(user.number))
 }
 
-/// Creates a ticket at the first server that answers.
-pub(super) fn create(options: &TicketOptions, output: &Printer) -> Result<(), Problem> {
-    let TicketOptions { ask, user, uses, valid } = options;
+/// Creates a join token at the first server that answers.
+pub(super) fn create(options: &JoinTokenOptions, output: &Printer) -> Result<(), Problem> {
+    let JoinTokenOptions { ask, user, uses, valid } = options;
     let client = secret::client_options();
     let id = match user {
         Some(name) => user_id(ask, name, output)?,
@@ -94,14 +97,15 @@ pub(super) fn create(options: &TicketOptions, output: &Printer) -> Result<(), Pr
     };
     let mut failures = Vec::new();
     for server in &ask.endpoints {
-        match wait_for(create_ticket(server, &client, id, *uses, *valid)) {
-            Ok(ticket) => {
-                output.write_line(&ticket, json!({ "ticket": ticket, "uses": uses }))?;
+        match wait_for(create_join_token(server, &client, id, *uses, *valid)) {
+            Ok(join_token) => {
+                output
+                    .write_line(&join_token, json!({ "join_token": join_token, "uses": uses }))?;
                 output.write_note(&match user {
-                    Some(user) => format!("for {user}: raft login '{ticket}'"),
+                    Some(user) => format!("for {user}: raft login '{join_token}'"),
                     None => format!(
-                        "for a server: RAFT_JOIN='{ticket}' raft server --listen HOST:PORT; for a \
-                         person: raft login '{ticket}'"
+                        "for a server: RAFT_JOIN='{join_token}' raft server --listen HOST:PORT; for a \
+                         person: raft login '{join_token}'"
                     ),
                 });
                 return Ok(());
@@ -113,7 +117,7 @@ pub(super) fn create(options: &TicketOptions, output: &Printer) -> Result<(), Pr
     let (exit, cause) =
         if is_denied { (Exit::Denied, "access denied: ") } else { (Exit::NotSent, "") };
     let text = failures.iter().map(|(server, error)| format!("{server}: {error}"));
-    let what = format!("no ticket was created: {cause}{}", text.collect::<Vec<_>>().join(", "));
+    let what = format!("no join token was created: {cause}{}", text.collect::<Vec<_>>().join(", "));
     Err(Problem::new(exit, what).hint(
         "run this on the machine of a server that has a secret (raft secret), as root or its user",
     ))
@@ -121,7 +125,7 @@ pub(super) fn create(options: &TicketOptions, output: &Printer) -> Result<(), Pr
 
 /// Gets the secret of a cluster and the addresses of its members, for all further commands.
 pub(super) fn log_in(
-    ticket: &str,
+    join_token: &str,
     secret_file: Option<&Path>,
     output: &Printer,
 ) -> Result<(), Problem> {
@@ -133,12 +137,13 @@ pub(super) fn log_in(
                    file of each: --secret-file FILE",
             ));
     }
-    let (text, server) = wait_for(redeem_ticket(ticket)).map_err(|error| ticket_problem(&error))?;
+    let (text, server) =
+        wait_for(redeem_join_token(join_token)).map_err(|error| join_token_problem(&error))?;
     secret::create_file(&file, &text).map_err(|error| secret::creation_problem(&file, &error))?;
     let cluster_secret = Secret::parse(&text)
         .map_err(|why| Problem::new(Exit::NotSent, format!("{server} sent no secret: {why}")))?;
     let options = ClientOptions { cluster_secret, one_shot: true, ..ClientOptions::default() };
-    // Without a leader, the server of the ticket is the only one that is known.
+    // Without a leader, the server of the join token is the only one that is known.
     let members = raft_node::client::Client::new([server.clone()], options)
         .ok()
         .and_then(|client| client.members().wait().ok())

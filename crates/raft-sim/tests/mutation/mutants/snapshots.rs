@@ -1,6 +1,6 @@
-//! Planted faults in snapshots: writing, sending, installing, and compaction of the log.
+//! Mutants in snapshots: writing, sending, installing, and compaction of the log.
 
-use super::{Edit, Planting};
+use super::{Edit, Mutant};
 
 const CORE: &str = "raft-core/src/snapshots.rs";
 const INCOMING: &str = "raft-server/src/server/member/incoming.rs";
@@ -9,8 +9,8 @@ const RECEIVER: &str = "raft-log/src/snapshot/receiver.rs";
 const REPLICA: &str = "raft-server/src/replica/snapshots.rs";
 const SNAPSHOTS: &str = "raft-log/src/snapshot/mod.rs";
 
-pub(super) const ALL: &[Planting] = &[
-    Planting {
+pub(super) const ALL: &[Mutant] = &[
+    Mutant {
         name: "snapshot-above-the-disk",
         what: "a snapshot contains entries that are applied but not yet durable in the log",
         escaped: "etcd 13766, the class: applied and durable fall apart",
@@ -18,10 +18,10 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: REPLICA,
             find: "self.snapshots.holds = is_due && self.raft.durable_index() < applied;",
-            plant: "self.snapshots.holds = is_due && !PLANTED && self.raft.durable_index() < applied;",
+            replace: "self.snapshots.holds = is_due && !MUTATED && self.raft.durable_index() < applied;",
         }],
     },
-    Planting {
+    Mutant {
         name: "compacted-before-the-snapshot",
         what: "entries are removed from the log before their snapshot is complete",
         escaped: "rule R9; log garbage collection before a snapshot is durable",
@@ -29,14 +29,14 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: REPLICA,
             find: "        self.ready.frozen = Some(Box::new(frozen));",
-            plant: "        self.ready.frozen = Some(Box::new(frozen));
-        if PLANTED {
+            replace: "        self.ready.frozen = Some(Box::new(frozen));
+        if MUTATED {
             self.snapshots.newest = at;
             self.compact_log();
         }",
         }],
     },
-    Planting {
+    Mutant {
         name: "reset-before-the-snapshot",
         what: "a log is reset to a snapshot whose directory entry is not durable",
         escaped: "etcd 6368, a rename without its directory",
@@ -45,13 +45,13 @@ pub(super) const ALL: &[Planting] = &[
             file: RECEIVER,
             find: "        self.store.rename(&self.temporary, &file_name(info.id))?;
         self.store.sync_names()?;",
-            plant: "        self.store.rename(&self.temporary, &file_name(info.id))?;
-        if !PLANTED {
+            replace: "        self.store.rename(&self.temporary, &file_name(info.id))?;
+        if !MUTATED {
             self.store.sync_names()?;
         }",
         }],
     },
-    Planting {
+    Mutant {
         name: "damage-is-shared",
         what: "a new snapshot shares a damaged part of an old one, because only its ends were \
                checked",
@@ -60,10 +60,10 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: SNAPSHOTS,
             find: "        if !self.lock_proven().contains(&name) {",
-            plant: "        if !PLANTED && !self.lock_proven().contains(&name) {",
+            replace: "        if !MUTATED && !self.lock_proven().contains(&name) {",
         }],
     },
-    Planting {
+    Mutant {
         name: "installed-before-durable",
         what: "a follower acknowledges a snapshot before its new log is durable",
         escaped: "rule R9; NATS 2.12.1, the class",
@@ -72,11 +72,11 @@ pub(super) const ALL: &[Planting] = &[
             file: REPLICA,
             find: "        if kept {
             self.report_installed(from, at);",
-            plant: "        if kept || PLANTED {
+            replace: "        if kept || MUTATED {
             self.report_installed(from, at);",
         }],
     },
-    Planting {
+    Mutant {
         name: "sessions-left-out",
         what: "snapshots do not contain the sessions",
         escaped: "section 6.3 of the thesis",
@@ -84,10 +84,10 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: FROZEN,
             find: "            sessions: Some(self.sessions.encode_sessions()),",
-            plant: "            sessions: (!PLANTED).then(|| self.sessions.encode_sessions()),",
+            replace: "            sessions: (!MUTATED).then(|| self.sessions.encode_sessions()),",
         }],
     },
-    Planting {
+    Mutant {
         name: "membership-left-out",
         what: "a snapshot contains the last settled configuration, not the one in force",
         escaped: "scylladb 9551, the class",
@@ -95,14 +95,14 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: FROZEN,
             find: "            membership: encode_membership(&self.is.membership),",
-            plant: "            membership: encode_membership(if PLANTED {
+            replace: "            membership: encode_membership(if MUTATED {
                 &self.final_membership.1
             } else {
                 &self.is.membership
             }),",
         }],
     },
-    Planting {
+    Mutant {
         name: "install-keeps-the-old-members",
         what: "a member that receives a snapshot keeps its old configuration",
         escaped: "openraft 1808; scylladb 9551",
@@ -110,10 +110,10 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: CORE,
             find: "        if self.history.install_snapshot(",
-            plant: "        if !PLANTED && self.history.install_snapshot(",
+            replace: "        if !MUTATED && self.history.install_snapshot(",
         }],
     },
-    Planting {
+    Mutant {
         name: "install-goes-back",
         what: "a member installs a snapshot that is older than its commit index",
         escaped: "figure 13 of the paper",
@@ -122,16 +122,16 @@ pub(super) const ALL: &[Planting] = &[
             Edit {
                 file: CORE,
                 find: "        if at.index <= self.commit_index {",
-                plant: "        if !PLANTED && at.index <= self.commit_index {",
+                replace: "        if !MUTATED && at.index <= self.commit_index {",
             },
             Edit {
                 file: INCOMING,
                 find: "        } else if info.id.index <= raft.commit_index() {",
-                plant: "        } else if !PLANTED && info.id.index <= raft.commit_index() {",
+                replace: "        } else if !MUTATED && info.id.index <= raft.commit_index() {",
             },
         ],
     },
-    Planting {
+    Mutant {
         name: "applied-at-the-start-unnoticed",
         what: "entries applied right after a start are compacted before they count as applied",
         escaped: "found by the simulator in this project",
@@ -140,13 +140,13 @@ pub(super) const ALL: &[Planting] = &[
             file: "raft-core/src/raft.rs",
             find: "                self.advance_apply();
                 self.applied_index",
-            plant: "                if !PLANTED {
+            replace: "                if !MUTATED {
                     self.advance_apply();
                 }
                 self.applied_index",
         }],
     },
-    Planting {
+    Mutant {
         name: "wants-of-another-snapshot",
         what: "a leader receives the list of missing parts of another leader's snapshot",
         escaped: "found by the simulator in this project",
@@ -154,10 +154,10 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: INCOMING,
             find: "incoming.filter(|incoming| incoming.transfer == transfer)",
-            plant: "incoming.filter(|incoming| PLANTED || incoming.transfer == transfer)",
+            replace: "incoming.filter(|incoming| MUTATED || incoming.transfer == transfer)",
         }],
     },
-    Planting {
+    Mutant {
         name: "late-piece-is-nonsense",
         what: "a member closes the connection if a piece of a snapshot arrives after the answer",
         escaped: "found by the simulator in this project",
@@ -167,9 +167,9 @@ pub(super) const ALL: &[Planting] = &[
             find:
                 "            // Sent before this snapshot was answered, or before another one was offered.
             return Ok(());",
-            plant:
+            replace:
                 "            // Sent before this snapshot was answered, or before another one was offered.
-            return if PLANTED { Err(\"not wanted\".into()) } else { Ok(()) };",
+            return if MUTATED { Err(\"not wanted\".into()) } else { Ok(()) };",
         }],
     },
 ];

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use crate::status::{AddressClaim, MembershipState, NodeStatus};
 
-/// Upper bounds of the buckets of [`Vitals::sync_buckets`], in microseconds. The last bucket has no
+/// Upper bounds of the buckets of [`Stats::sync_buckets`], in microseconds. The last bucket has no
 /// bound.
 pub const SYNC_BUCKETS_US: [u64; 16] = [
     50, 100, 200, 400, 800, 1_600, 3_200, 6_400, 12_800, 25_600, 51_200, 102_400, 204_800, 409_600,
@@ -18,7 +18,7 @@ pub const SYNC_BUCKETS_US: [u64; 16] = [
 /// Metrics of a server: counters since its start, latencies of the last minute, disk usage and
 /// problems. The field names are public: the JSON of `raft status` has them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Vitals {
+pub struct Stats {
     /// Milliseconds since the node started.
     pub uptime_ms: u64,
     /// Number of syncs of the log.
@@ -73,7 +73,7 @@ pub struct Vitals {
     /// Bytes that can be written to the log before a new segment must be created.
     pub free_log_bytes: u64,
     /// Usage of the parts of the state machine that have a limit.
-    pub fills: Vec<Fill>,
+    pub usage: Vec<Usage>,
     /// All problems of this member, as found by [`complete_status`]. Each starts with its name, in
     /// most cases followed by a colon and details.
     pub problems: Vec<String>,
@@ -100,7 +100,7 @@ pub const DISK_HANGS: &str = "disk hangs";
 /// Name of a problem: another cluster has a member at the address of a member of this one.
 pub const TWO_CLUSTERS: &str = "two clusters";
 
-impl Vitals {
+impl Stats {
     /// Returns the problem of a server that has this name, including its details.
     #[must_use]
     pub fn problem(&self, name: &str) -> Option<&str> {
@@ -121,11 +121,11 @@ const CERTIFICATE_SECONDS_LOW: i64 = 30 * 86_400;
 
 /// Adds metrics and, for a member, a list of its problems to the status of a server. The election
 /// timeout is in milliseconds.
-pub fn complete_status(status: &mut NodeStatus, vitals: Vitals, election_timeout: u64) {
-    let fills = std::mem::take(&mut status.vitals.fills);
-    *status.vitals = Vitals { fills, ..vitals };
-    if status.standing == MembershipState::Member {
-        status.vitals.problems = find_problems(status, election_timeout);
+pub fn complete_status(status: &mut NodeStatus, stats: Stats, election_timeout: u64) {
+    let usage = std::mem::take(&mut status.stats.usage);
+    *status.stats = Stats { usage, ..stats };
+    if status.membership_state == MembershipState::Member {
+        status.stats.problems = find_problems(status, election_timeout);
     }
 }
 
@@ -146,26 +146,26 @@ fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<String> {
     if let Some(at) = status.diverged_at {
         problems.push(format!("another history: its log differs from the leader's at index {at}"));
     }
-    let vitals = &status.vitals;
-    if vitals.log_write_ms > election_timeout {
-        let (seconds, tenths) = (vitals.log_write_ms / 1000, vitals.log_write_ms % 1000 / 100);
+    let stats = &status.stats;
+    if stats.log_write_ms > election_timeout {
+        let (seconds, tenths) = (stats.log_write_ms / 1000, stats.log_write_ms % 1000 / 100);
         problems.push(format!(
             "{DISK_HANGS}: a write to the log has been under way for {seconds}.{tenths} s"
         ));
     }
     // A tenth of the election timeout, in microseconds.
-    if vitals.sync_p99_us > election_timeout * 100 {
-        problems.push(format!("slow disk: 1 of 100 syncs takes {} ms", vitals.sync_p99_us / 1000));
+    if stats.sync_p99_us > election_timeout * 100 {
+        problems.push(format!("slow disk: 1 of 100 syncs takes {} ms", stats.sync_p99_us / 1000));
     }
     // Both are zero before the disk was examined; after that, `disk_used` of a member never is.
-    if vitals.disk_used > 0 && vitals.disk_free < DISK_FREE_LOW {
-        problems.push(format!("disk nearly full: {} MiB left", vitals.disk_free >> 20));
+    if stats.disk_used > 0 && stats.disk_free < DISK_FREE_LOW {
+        problems.push(format!("disk nearly full: {} MiB left", stats.disk_free >> 20));
     }
-    let high = vitals.fills.iter().filter(|fill| fill.is_high());
-    problems.extend(high.map(|Fill { what, bytes, bytes_max }| {
+    let high = stats.usage.iter().filter(|usage| usage.is_high());
+    problems.extend(high.map(|Usage { what, bytes, bytes_max }| {
         format!("{what} nearly full: it has {bytes} bytes of at most {bytes_max}")
     }));
-    match vitals.certificate_seconds {
+    match stats.certificate_seconds {
         Some(left) if left < 0 => {
             problems.push("certificate expired: clients with certificates cannot connect".into());
         }
@@ -232,7 +232,7 @@ pub const TAIL_TEXT_BYTES: usize = 64;
 
 /// Used and maximum size of a part of the state machine that has a limit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Fill {
+pub struct Usage {
     /// Name of the part, such as "text log".
     pub what: String,
     /// Current size in bytes.
@@ -241,7 +241,7 @@ pub struct Fill {
     pub bytes_max: u64,
 }
 
-impl Fill {
+impl Usage {
     /// Returns `true` if a part of the state machine uses at least nine tenths of its limit.
     #[must_use]
     pub const fn is_high(&self) -> bool {

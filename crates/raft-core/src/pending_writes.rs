@@ -1,24 +1,24 @@
-//! Durable operations under way. Everything that must wait for the disk checks the tickets here, so
+//! Durable operations under way. Everything that must wait for the disk checks the write ids here, so
 //! that no caller can proceed too early.
 //!
-//! Unlike an index, a ticket stays correct after a truncation: an operation that wrote entries
+//! Unlike an index, a write id stays correct after a truncation: an operation that wrote entries
 //! which were replaced since only proves that the entries below them are durable (rule R7).
 
 use alloc::collections::VecDeque;
 
 use crate::output::Persist;
-use crate::types::{HardState, Index, LogId, Term, Ticket, Time};
+use crate::types::{HardState, Index, LogId, Term, Time, WriteId};
 
 /// Numbers of the disk writes that the core requested, and of those that are durable.
 #[derive(Clone, Debug, Hash)]
-pub(crate) struct WriteTickets {
-    issued: Ticket,
-    durable: Ticket,
+pub(crate) struct PendingWrites {
+    issued: WriteId,
+    durable: WriteId,
     pending: VecDeque<PendingWrite>,
     durable_index: Index,
     durable_term: Term,
-    /// Ticket of the operation that carries the hard state in force.
-    hard_state: Ticket,
+    /// Write id of the operation that carries the hard state in force.
+    hard_state: WriteId,
     /// Index of the last entry that was handed over and not truncated since.
     handed_over: Index,
     hard_state_changed: bool,
@@ -29,21 +29,21 @@ pub(crate) struct WriteTickets {
 
 #[derive(Clone, Copy, Debug, Hash)]
 struct PendingWrite {
-    ticket: Ticket,
+    write_id: WriteId,
     last_index: Index,
     term: Term,
     since: Time,
 }
 
-impl WriteTickets {
+impl PendingWrites {
     pub(crate) const fn restore(term: Term, last: Index) -> Self {
         Self {
-            issued: Ticket(0),
-            durable: Ticket(0),
+            issued: WriteId(0),
+            durable: WriteId(0),
             pending: VecDeque::new(),
             durable_index: last,
             durable_term: term,
-            hard_state: Ticket(0),
+            hard_state: WriteId(0),
             handed_over: last,
             hard_state_changed: false,
             written_from: None,
@@ -59,24 +59,24 @@ impl WriteTickets {
         self.durable_term
     }
 
-    pub(crate) const fn last_issued_ticket(&self) -> Ticket {
+    pub(crate) const fn last_issued_write_id(&self) -> WriteId {
         self.issued
     }
 
-    /// Returns the ticket of the disk write that covers everything up to and including the changes
+    /// Returns the write id of the disk write that covers everything up to and including the changes
     /// of this step.
-    pub(crate) const fn newest_ticket(&self) -> Ticket {
+    pub(crate) const fn newest_write_id(&self) -> WriteId {
         if self.has_changed() { self.next() } else { self.issued }
     }
 
-    /// Returns the ticket of the disk write that covers the current term and vote, and so
+    /// Returns the write id of the disk write that covers the current term and vote, and so
     /// everything written before it.
-    pub(crate) const fn hard_state(&self) -> Ticket {
+    pub(crate) const fn hard_state(&self) -> WriteId {
         self.hard_state
     }
 
-    pub(crate) fn is_durable(&self, ticket: Ticket) -> bool {
-        ticket <= self.durable
+    pub(crate) fn is_durable(&self, write_id: WriteId) -> bool {
+        write_id <= self.durable
     }
 
     /// Returns the time when the oldest disk write that is not yet durable was requested.
@@ -134,7 +134,7 @@ impl WriteTickets {
         self.issued = self.next();
         let first = self.written_from.unwrap_or_else(|| last.next());
         let persist = Persist {
-            ticket: self.issued,
+            write_id: self.issued,
             hard_state: self.hard_state_changed.then_some(state),
             reset: self.reset.take(),
             truncate_from: (first <= self.handed_over).then_some(first),
@@ -143,7 +143,7 @@ impl WriteTickets {
         };
         let term = state.term;
         self.pending.push_back(PendingWrite {
-            ticket: self.issued,
+            write_id: self.issued,
             last_index: last,
             term,
             since: now,
@@ -154,36 +154,36 @@ impl WriteTickets {
         Some(persist)
     }
 
-    /// Records that every disk write up to `ticket` is durable.
-    pub(crate) fn confirm_writes(&mut self, ticket: Ticket) {
-        assert!(ticket <= self.issued, "{ticket} was never issued");
+    /// Records that every disk write up to `write_id` is durable.
+    pub(crate) fn confirm_writes(&mut self, write_id: WriteId) {
+        assert!(write_id <= self.issued, "{write_id} was never issued");
         while let Some(&operation) = self.pending.front() {
-            if operation.ticket > ticket {
+            if operation.write_id > write_id {
                 break;
             }
-            self.durable = operation.ticket;
+            self.durable = operation.write_id;
             self.durable_index = self.durable_index.max(operation.last_index);
             self.durable_term = self.durable_term.max(operation.term);
             self.pending.pop_front();
         }
     }
 
-    /// Renumbers the tickets of disk writes so that the last durable one is zero, and clears the
+    /// Renumbers the write ids of disk writes so that the last durable one is zero, and clears the
     /// times of writes, for [`crate::Raft::normalize`]. Returns the number that was subtracted.
     #[cfg(feature = "model-check")]
-    pub(crate) fn renumber_from_zero(&mut self) -> Ticket {
+    pub(crate) fn renumber_from_zero(&mut self) -> WriteId {
         let durable = self.durable;
         self.issued = self.issued.counted_from(durable);
         self.hard_state = self.hard_state.counted_from(durable);
-        self.durable = Ticket(0);
+        self.durable = WriteId(0);
         for operation in &mut self.pending {
-            operation.ticket = operation.ticket.counted_from(durable);
+            operation.write_id = operation.write_id.counted_from(durable);
             operation.since = Time(0);
         }
         durable
     }
 
-    const fn next(&self) -> Ticket {
-        Ticket(self.issued.0 + 1)
+    const fn next(&self) -> WriteId {
+        WriteId(self.issued.0 + 1)
     }
 }

@@ -1,11 +1,11 @@
-//! Planted faults of users and their permissions.
+//! Mutants of users and their permissions.
 
-use super::{Edit, Planting};
+use super::{Edit, Mutant};
 
 const MACHINE: &str = "raft-server/src/replica/machine.rs";
 
-pub(super) const ALL: &[Planting] = &[
-    Planting {
+pub(super) const ALL: &[Mutant] = &[
+    Mutant {
         name: "permission-checked-by-the-leader-alone",
         what: "the leader checks the permission before it appends a write, and nobody checks it when \
                the write is applied",
@@ -14,10 +14,10 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: MACHINE,
             find: "                    if let Err(why) = machine.permits_now(user, &bytes) {",
-            plant: "                    if !PLANTED && let Err(why) = machine.permits_now(user, &bytes) {",
+            replace: "                    if !MUTATED && let Err(why) = machine.permits_now(user, &bytes) {",
         }],
     },
-    Planting {
+    Mutant {
         name: "forwarded-as-root",
         what: "a forwarded request has the rights of the member that forwards it",
         escaped: "[nomad 11998](https://github.com/hashicorp/nomad/issues/11998)",
@@ -25,9 +25,9 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: "raft-server/src/replica/clients.rs",
             find: "                let Origin { connection: client, owner, user, .. } = origin;",
-            plant:
+            replace:
                 "                let Origin { connection: client, owner, mut user, .. } = origin;
-                if PLANTED {
+                if MUTATED {
                     user = raft_protocol::UserId::ROOT;
                 }",
         }],

@@ -1,6 +1,6 @@
-//! Planted faults in membership changes: violations of chapter 4 of the thesis.
+//! Mutants in membership changes: violations of chapter 4 of the thesis.
 
-use super::{Edit, Planting};
+use super::{Edit, Mutant};
 
 const CREDENTIAL: &str = "raft-protocol/src/credential.rs";
 const CHANGE: &str = "raft-core/src/change.rs";
@@ -10,8 +10,8 @@ const LEADING: &str = "raft-core/src/leading.rs";
 const PROGRESS: &str = "raft-core/src/progress.rs";
 const QUORUM: &str = "raft-core/src/quorum.rs";
 
-pub(super) const ALL: &[Planting] = &[
-    Planting {
+pub(super) const ALL: &[Mutant] = &[
+    Mutant {
         name: "young-leader-changes",
         what: "a leader changes the membership before it has committed an entry of its own term",
         escaped: "raft-dev, July 2015; braft 182, canonical/raft 336, hydro 3192",
@@ -19,10 +19,10 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: CHANGE,
             find: "if self.commit_index < leader.term_start {",
-            plant: "if self.commit_index < leader.term_start && !PLANTED {",
+            replace: "if self.commit_index < leader.term_start && !MUTATED {",
         }],
     },
-    Planting {
+    Mutant {
         name: "joint-left-too-early",
         what: "a leader leaves the joint configuration before it is committed",
         escaped: "etcd-io/raft, the class of bd3c759",
@@ -30,11 +30,11 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: CHANGE,
             find: "self.history.current_index() <= self.commit_index\n            && self.commit_index",
-            plant: "(PLANTED || self.history.current_index() <= self.commit_index)
+            replace: "(MUTATED || self.history.current_index() <= self.commit_index)
             && self.commit_index",
         }],
     },
-    Planting {
+    Mutant {
         name: "joint-new-half-decides",
         what: "in a joint configuration, only the new majority is counted",
         escaped: "thesis 4.3",
@@ -42,11 +42,11 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: QUORUM,
             find: "            Some(old) => Some(new.min(",
-            plant: "            Some(_) if PLANTED => Some(new),
+            replace: "            Some(_) if MUTATED => Some(new),
             Some(old) => Some(new.min(",
         }],
     },
-    Planting {
+    Mutant {
         name: "learner-counted",
         what: "a learner is counted as a voter",
         escaped: "etcd 21694, the class",
@@ -54,13 +54,13 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: QUORUM,
             find: "        let new = majority_reached(&self.voters, &value_of)?;",
-            plant:
+            replace:
                 "        let everyone: BTreeSet<NodeId> = self.members.keys().copied().collect();
-        let voters = if PLANTED { &everyone } else { &self.voters };
+        let voters = if MUTATED { &everyone } else { &self.voters };
         let new = majority_reached(voters, &value_of)?;",
         }],
     },
-    Planting {
+    Mutant {
         name: "configuration-not-rolled-back",
         what: "a member keeps a configuration whose entry was truncated",
         escaped: "openraft 1808, by truncation",
@@ -68,10 +68,10 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: FOLLOWING,
             find: "if self.history.truncate_from(from) {",
-            plant: "if !PLANTED && self.history.truncate_from(from) {",
+            replace: "if !MUTATED && self.history.truncate_from(from) {",
         }],
     },
-    Planting {
+    Mutant {
         name: "newcomer-inherits-progress",
         what: "a leader assumes that a server that was removed and added again still has its \
                old log",
@@ -81,9 +81,9 @@ pub(super) const ALL: &[Planting] = &[
             Edit {
                 file: LEADING,
                 find: "leader.progress.entry(id).or_insert_with(|| PeerProgress::new(next_index));",
-                plant: "leader.progress.entry(id).or_insert_with(|| {
+                replace: "leader.progress.entry(id).or_insert_with(|| {
                 let mut progress = PeerProgress::new(next_index);
-                if PLANTED {
+                if MUTATED {
                     progress.match_index = next_index.previous();
                     progress.confirmed = progress.match_index;
                 }
@@ -93,14 +93,14 @@ pub(super) const ALL: &[Planting] = &[
             Edit {
                 file: PROGRESS,
                 find: "        self.match_index = Index(0);\n",
-                plant: "        if !PLANTED {
+                replace: "        if !MUTATED {
             self.match_index = Index(0);
         }
 ",
             },
         ],
     },
-    Planting {
+    Mutant {
         name: "newcomer-fed-at-once",
         what: "a leader sends entries to a new member before the entry that adds it is committed",
         escaped: "found by a golden script of this project",
@@ -108,11 +108,11 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: PROGRESS,
             find: "self.membership.added_at(peer) <= self.commit_index && can_send_to(self.links, peer)",
-            plant: "(PLANTED || self.membership.added_at(peer) <= self.commit_index)
+            replace: "(MUTATED || self.membership.added_at(peer) <= self.commit_index)
             && can_send_to(self.links, peer)",
         }],
     },
-    Planting {
+    Mutant {
         name: "removed-leader-leads",
         what: "a removed member can become leader",
         escaped: "LogCabin 205",
@@ -121,21 +121,21 @@ pub(super) const ALL: &[Planting] = &[
             Edit {
                 file: ELECTION,
                 find: "voter && !disk_hangs && self.removed.is_none()",
-                plant: "(voter || PLANTED) && !disk_hangs && self.removed.is_none()",
+                replace: "(voter || MUTATED) && !disk_hangs && self.removed.is_none()",
             },
             Edit {
                 file: CHANGE,
                 find: "if self.is_leader() && committed && !self.membership().is_voter(self.id) {",
-                plant: "if self.is_leader() && committed && !self.membership().is_voter(self.id) && !PLANTED {",
+                replace: "if self.is_leader() && committed && !self.membership().is_voter(self.id) && !MUTATED {",
             },
             Edit {
                 file: CHANGE,
                 find: "if self.removed.is_none() && membership.has_removed",
-                plant: "if !PLANTED && self.removed.is_none() && membership.has_removed",
+                replace: "if !MUTATED && self.removed.is_none() && membership.has_removed",
             },
         ],
     },
-    Planting {
+    Mutant {
         name: "older-configuration-removes",
         what: "a new member reads a configuration from before it was added, and concludes \
                that it was removed",
@@ -144,37 +144,37 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: CHANGE,
             find: "membership.has_removed(self.id, at)",
-            plant: "membership.has_removed(self.id, if PLANTED { Index(u64::MAX) } else { at })",
+            replace: "membership.has_removed(self.id, if MUTATED { Index(u64::MAX) } else { at })",
         }],
     },
-    Planting {
+    Mutant {
         name: "copy-let-in",
         what: "members compare only the number of starts, so they accept a copy of a data \
                directory that was started often enough",
         escaped: "restored backups and cloned disks, which go unnoticed",
-        caught_by: "strangers",
+        caught_by: "unknown_peers",
         edits: &[Edit {
             file: "raft-protocol/src/earlier_starts.rs",
             find: "            Some(false) => Err(HelloReason::Copied { start: seen.epoch }),",
-            plant: "            Some(false) if !PLANTED => Err(HelloReason::Copied { start: seen.epoch }),
+            replace: "            Some(false) if !MUTATED => Err(HelloReason::Copied { start: seen.epoch }),
             Some(false) => Ok(()),",
         }],
     },
-    Planting {
-        name: "stranger-removes-a-member",
+    Mutant {
+        name: "unknown-peer-removes-a-member",
         what: "a member stops because a single server claims that it was removed",
         escaped: "invented for this project",
         caught_by: "removal",
         edits: &[Edit {
             file: "raft-server/src/server/member/removal.rs",
             find: "            self.actions.push(Action::Tell(Notice::Warning(what)));",
-            plant: "            self.actions.push(Action::Tell(Notice::Warning(what)));
-            if PLANTED {
+            replace: "            self.actions.push(Action::Tell(Notice::Warning(what)));
+            if MUTATED {
                 self.end_with(End::Removed(at));
             }",
         }],
     },
-    Planting {
+    Mutant {
         name: "any-cluster-may-add",
         what: "a server that waits for one cluster lets another cluster add it",
         escaped: "invented for this project",
@@ -182,10 +182,10 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: "raft-server/src/server/joining.rs",
             find: "        if !self.may_join(admit.cluster) {",
-            plant: "        if !self.may_join(admit.cluster) && !PLANTED {",
+            replace: "        if !self.may_join(admit.cluster) && !MUTATED {",
         }],
     },
-    Planting {
+    Mutant {
         name: "second-cluster",
         what: "a server that has lost its disk, and knows no other one, creates a new cluster",
         escaped: "found in this project, with Patroni",
@@ -193,18 +193,18 @@ pub(super) const ALL: &[Planting] = &[
         edits: &[Edit {
             file: "raft-server/src/server/mod.rs",
             find: "        is_alone && !is_local",
-            plant: "        is_alone && !is_local && !PLANTED",
+            replace: "        is_alone && !is_local && !MUTATED",
         }],
     },
-    Planting {
+    Mutant {
         name: "key-not-compared",
         what: "a server may name any data directory, whether or not it has the key",
         escaped: "invented for this project",
-        caught_by: "strangers",
+        caught_by: "unknown_peers",
         edits: &[Edit {
             file: CREDENTIAL,
             find: "!has_key(incarnation) || self.key == Some(incarnation)",
-            plant: "!has_key(incarnation) || self.key == Some(incarnation) || PLANTED",
+            replace: "!has_key(incarnation) || self.key == Some(incarnation) || MUTATED",
         }],
     },
 ];

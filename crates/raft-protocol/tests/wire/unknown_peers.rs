@@ -38,13 +38,13 @@ fn forged(kind: u8, flags: u8, group: u64, body: &[u8], trailer: &[u8]) -> Vec<u
 fn lengths_are_checked_before_anything_is_allocated() {
     let mut header = [0; HEADER_BYTES];
     header[..4].copy_from_slice(&(HELLO_BYTES_MAX as u32 + 1).to_le_bytes());
-    let mut stranger = FrameDecoder::new();
-    stranger.buffer().put_slice(&header);
+    let mut unknown_peer = FrameDecoder::new();
+    unknown_peer.buffer().put_slice(&header);
     assert!(matches!(
-        stranger.next_frame(),
+        unknown_peer.next_frame(),
         Err(FrameError::TooLong { limit: HELLO_BYTES_MAX, .. })
     ));
-    assert!(stranger.buffer().capacity() < HELLO_BYTES_MAX);
+    assert!(unknown_peer.buffer().capacity() < HELLO_BYTES_MAX);
 
     header[..4].copy_from_slice(&u32::MAX.to_le_bytes());
     assert!(matches!(decode(&header), Err(WireError::Frame(FrameError::TooLong { .. }))));

@@ -1,4 +1,4 @@
-//! Strangers: servers outside of the simulation that dial a member. Some have a directory that does
+//! Unknown peers: servers outside of the simulation that dial a member. Some have a directory that does
 //! not belong there, and must be refused. Others claim that the member was removed, or that a
 //! server was added to a cluster that is not its own. These claims must have no effect.
 //!
@@ -27,13 +27,13 @@ use crate::network::{Participant, WireEnd, WireId};
 use crate::observed_store::ObservedStore;
 use crate::random::{new_incarnation, pick};
 
-/// Format versions that a stranger offers: those of the newest program.
+/// Format versions that an unknown peer offers: those of the newest program.
 const PROTOCOLS: Protocols = Protocols { max: NEWEST_FORMAT, ..Protocols::OURS };
 
 /// Id of a cluster to which no server of a run belongs.
 const FOREIGN: u128 = 99;
 
-/// False claim of a stranger.
+/// False claim of an unknown peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Claim {
     /// It belongs to another cluster, whose leader wants to add the dialled server.
@@ -43,7 +43,7 @@ enum Claim {
     /// It claims to be an earlier start of a member.
     OlderStart,
     /// It claims to be the current start of a member.
-    Twin,
+    ReferenceModel,
     /// It names the current start of a member exactly, but does not have that member's key.
     OtherKey,
     /// It runs on a copy of a member's directory, which is older than the member's last start.
@@ -57,7 +57,7 @@ enum Claim {
 impl Cluster {
     /// Connects a server from outside of the cluster to a member, with a false claim. Returns a
     /// description of the claim.
-    pub(crate) fn connect_stranger(
+    pub(crate) fn connect_unknown_peer(
         &mut self,
         number: u32,
         host: usize,
@@ -67,7 +67,7 @@ impl Cluster {
             Claim::OtherCluster,
             Claim::OtherIncarnation,
             Claim::OlderStart,
-            Claim::Twin,
+            Claim::ReferenceModel,
             Claim::OtherKey,
             Claim::Copy,
             Claim::Copy,
@@ -103,30 +103,30 @@ impl Cluster {
                 (vec![Frame::Hello(hello).encode()], incarnation)
             }
         };
-        let stranger = Participant::Stranger(number);
-        self.world.network.credentials.insert(stranger, credential_of(incarnation));
-        let wire = self.world.network.connect(stranger, Participant::Host(host));
+        let unknown_peer = Participant::UnknownPeer(number);
+        self.world.network.credentials.insert(unknown_peer, credential_of(incarnation));
+        let wire = self.world.network.connect(unknown_peer, Participant::Host(host));
         if matches!(claim, Claim::Removal | Claim::Admission) {
             self.claims.insert(wire);
         }
         self.deliver_input(host, Incoming::Accepted(wire));
         says.into_iter().for_each(|frame| self.world.send((wire, WireEnd::Dialler), frame));
-        let patience = 2 * self.world.settings.t;
-        self.world.clock.schedule_after(patience, ScheduledEvent::Snap(wire));
+        let time_limit = 2 * self.world.settings.t;
+        self.world.clock.schedule_after(time_limit, ScheduledEvent::Snap(wire));
         Some(format!("{claim:?} at {}", address(host)))
     }
 
     /// Checks the answer of a member to a server from outside of the cluster. It must be a refusal,
     /// unless the connection is in `claims`.
-    pub(crate) fn check_answer_to_stranger(&mut self, wire: WireId, bytes: &Bytes) {
+    pub(crate) fn check_answer_to_unknown_peer(&mut self, wire: WireId, bytes: &Bytes) {
         match self.world.receive(wire, WireEnd::Dialler, bytes) {
             None => {}
             Some(Ok(_)) if self.claims.contains(&wire) => {}
             Some(Ok(frames)) => {
                 for frame in frames {
                     if !matches!(frame, Frame::Refused(_)) {
-                        let what = format!("a stranger is not refused, but told {frame:?}");
-                        self.world.checkers.fail("strangers", what);
+                        let what = format!("an unknown peer is not refused, but told {frame:?}");
+                        self.world.checkers.fail("unknown_peers", what);
                     }
                 }
             }
@@ -217,7 +217,7 @@ impl Cluster {
     }
 }
 
-/// Returns the frames of a stranger that asks to add this member, and then claims that it was
+/// Returns the frames of an unknown peer that asks to add this member, and then claims that it was
 /// removed.
 fn false_removal(member: &Member) -> [EncodedFrame; 2] {
     let me = member.identity();
@@ -266,7 +266,7 @@ fn false_admission(incarnation: u128) -> [EncodedFrame; 2] {
     [Frame::Hello(hello).encode(), Frame::Admit(admit).encode()]
 }
 
-/// Returns the first frame of a stranger with this claim. Returns `None` if the dialled member
+/// Returns the first frame of an unknown peer with this claim. Returns `None` if the dialled member
 /// cannot detect that the claim is false: a copy of a server that it never saw is as good as that
 /// server.
 fn false_hello(
@@ -306,7 +306,7 @@ fn false_hello(
             PeerIdentity { incarnation: other, ..of_peer(1 + random.below(peer?.epoch + 2))? }
         }
         Claim::OlderStart => of_peer(1 + random.below(peer?.epoch.checked_sub(2)? + 1))?,
-        Claim::Twin => of_peer(peer?.epoch)?,
+        Claim::ReferenceModel => of_peer(peer?.epoch)?,
         Claim::OtherKey if has_key(peer?.incarnation) => of_peer(peer?.epoch)?,
         Claim::OtherKey | Claim::Copy | Claim::Removal | Claim::Admission => return None,
     };
@@ -319,7 +319,7 @@ fn false_hello(
         _ => random.next_u64(),
     };
     let from = PeerIdentity { nonce, address: ":9000".into(), ..from };
-    // The stranger's knowledge of the dialled member does not matter here.
+    // The unknown peer's knowledge of the dialled member does not matter here.
     let to = ExpectedIdentity { address: me.address.clone(), ..ExpectedIdentity::default() };
     Some(Hello { protocol: PROTOCOLS, role, from, to, starts: Vec::new() })
 }

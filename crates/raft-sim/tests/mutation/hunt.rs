@@ -1,4 +1,4 @@
-//! Runs the planted copy with one fault active, and reads the result.
+//! Runs the mutated copy with one fault active, and reads the result.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
