@@ -18,10 +18,10 @@ class Programs:
     def __init__(self, build):
         if build:
             found = {
-                "raft": made(machine.ROOT, "build", "-p", "raft-bin", "--bin", "raft"),
-                "floor": optional("raft-log", "examples", "floor", "--example"),
-                "core": optional("raft-core", "benches", "step", "--bench"),
-                "process": optional("raft-server", "benches", "in_process", "--bench"),
+                "raft": made(machine.ROOT, "build", "-p", "raftwright-bin", "--bin", "raft"),
+                "floor": optional("raftwright-log", "examples", "floor", "--example"),
+                "core": optional("raftwright-core", "benches", "step", "--bench"),
+                "process": optional("raftwright-server", "benches", "in_process", "--bench"),
                 "etcd": str(etcd.build()),
                 "drivers": made(DRIVERS, "build", "--bins"),
             }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use bench_drivers::grpc::Etcd;
 use bench_drivers::{Outcome, flag, quantile, worked};
-use raft_core::Random;
+use raftwright_core::Random;
 use tokio::runtime::Builder;
 use tokio::sync::Mutex;
 use tokio::sync::mpsc::{self, UnboundedReceiver};

@@ -2,7 +2,7 @@
 //!
 //! `log --dir PATH --batch N --rounds N`: so many batches of entries of 256 B, each batch one
 //! write and one sync. Each takes its turn for a few rounds, so that all see the same minutes.
-//! Making room beforehand is outside of the time that counts, for all. `raft_log` encodes its
+//! Making room beforehand is outside of the time that counts, for all. `raftwright_log` encodes its
 //! entries within its time, as raft-engine does; `raft_log_write` is its writing alone.
 
 use std::fs::{self, File};
@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 
 use bench_drivers::{Outcome, flag, quantile, tell};
 use protobuf::well_known_types::BytesValue;
-use raft_core::{Index, NodeId, Term};
+use raftwright_core::{Index, NodeId, Term};
 use raft_engine::{Config, Engine, LogBatch, MessageExt, ReadableSize};
-use raft_log::{
+use raftwright_log::{
     DataDir, InitialMember, Kind, LockHolder, Log, LogBuffer, MemberIdentity, NodeState, Options,
     RealDisk, Write,
 };
@@ -32,7 +32,7 @@ fn main() -> Outcome<()> {
     let (batch, rounds): (usize, usize) = (flag("batch", 1), flag("rounds", 2_000));
     let bytes = (rounds * (batch * (ENTRY_BYTES + HEADER_BYTES) + PAGE_BYTES)) as u64;
     let mut bare = Bare::new(&directory, bytes)?;
-    let mut ours = Ours::new(&directory.join("raft-log"), bytes)?;
+    let mut ours = Ours::new(&directory.join("raftwright-log"), bytes)?;
     let mut engine = RaftEngine::new(&directory.join("raft-engine"))?;
     let mut times = [const { Vec::new() }; 4];
     for _ in 0..rounds / TURN {

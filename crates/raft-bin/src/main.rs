@@ -1,7 +1,0 @@
-//! The `raft` program.
-
-use std::process::ExitCode;
-
-fn main() -> ExitCode {
-    raft_cli::run()
-}

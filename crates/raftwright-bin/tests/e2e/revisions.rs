@@ -1,0 +1,230 @@
+//! Tests of what clients see after `raft snapshot restore` and `raft recover`: revisions never go back.
+
+use std::fs;
+use std::io::{BufRead, Read};
+
+use raftwright::client::{Client, ClientOptions};
+use raftwright_protocol::Consistency;
+use raftwright_store::{Command, Query, Txn};
+use serde_json::{Value, json};
+
+use crate::etcd::{ask, open};
+use crate::support::{Cluster, Ended, Process, TIMEOUT, address_list, raft, run};
+
+/// A cluster with a backup that lacks its last writes.
+struct Disaster {
+    cluster: Cluster,
+    http: Vec<u16>,
+    /// Revision in the backup.
+    saved: u64,
+    /// Last revision that a client has seen.
+    seen: u64,
+}
+
+impl Disaster {
+    fn new(members: usize) -> Self {
+        let mut cluster = Cluster::new(members);
+        let http = cluster.add_http_addresses();
+        cluster.start_all();
+        cluster.leader();
+        let mut disaster = Self { cluster, http, saved: 0, seen: 0 };
+        disaster.saved = disaster.put("saved");
+        // This member has applied the write once it has answered the read.
+        disaster.ask("get config").exits(0);
+        disaster.ask("snapshot now").exits(0);
+        disaster.run(&format!("snapshot save {} backup", disaster.dir(0))).exits(0);
+        for _ in 0..3 {
+            disaster.seen = disaster.put("lost");
+        }
+        disaster
+    }
+
+    fn dir(&self, member: usize) -> String {
+        format!("data-{}", self.cluster.port(member))
+    }
+
+    /// Runs a command line whose arguments contain no spaces.
+    fn run(&self, line: &str) -> Ended {
+        let mut command = raft(line.split_whitespace());
+        command.current_dir(self.cluster.scene.path());
+        run(&self.cluster.scene, command)
+    }
+
+    /// Sends a command to the first member.
+    fn ask(&self, line: &str) -> Ended {
+        self.run(&format!("{line} --endpoints :{} --timeout 60s", self.cluster.port(0)))
+    }
+
+    /// Writes the key `config`, and returns the revision.
+    fn put(&self, value: &str) -> u64 {
+        let out = self.ask(&format!("put config {value} -o json")).exits(0).out;
+        serde_json::from_str::<Value>(&out).expect("JSON")["revision"].as_u64().expect("a revision")
+    }
+
+    /// Replaces the data directory of a member, which must not run, by the backup.
+    fn restore(&self, member: usize, options: &str) -> Ended {
+        fs::remove_dir_all(self.cluster.servers[member].dir()).expect("removed");
+        let (dir, port) = (self.dir(member), self.cluster.port(member));
+        self.run(&format!("snapshot restore backup --data-dir {dir} --listen :{port} {options}"))
+            .exits(0)
+    }
+
+    fn restart_from_backup(&mut self, options: &str) -> Ended {
+        self.cluster.kill_all();
+        let ended = self.restore(0, options);
+        self.cluster.start_all();
+        self.cluster.leader();
+        ended
+    }
+
+    /// Returns the options that restore a member of a cluster with all the old addresses.
+    fn all_members(&self) -> String {
+        let ports: Vec<u16> =
+            (0..self.http.len()).map(|member| self.cluster.port(member)).collect();
+        format!("--cluster {} --token new", address_list(&ports))
+    }
+
+    fn start(&mut self, member: usize) -> &Process {
+        let server = &mut self.cluster.servers[member];
+        server.start(&self.cluster.scene).wait_err("listening at");
+        server.process()
+    }
+
+    /// Returns the revision in the header of etcd's API.
+    fn revision(&self, member: usize) -> u64 {
+        let response = ask(self.http[member], "kv/range", r#"{"key":"config"}"#);
+        number(&response["header"]["revision"])
+    }
+
+    /// Returns the first response of a watch of etcd's API, after the one that confirms it.
+    fn watch(&self, start: u64) -> Value {
+        let request = json!({ "create_request": { "key": "config", "start_revision": start } });
+        let lines = open(self.http[0], "watch", &request.to_string()).lines();
+        let mut responses =
+            lines.map(|line| line.expect("a line")).filter(|line| line.starts_with('{'));
+        let response: Value =
+            serde_json::from_str(&responses.nth(1).expect("a response")).expect("JSON");
+        response["result"].clone()
+    }
+}
+
+/// Parses a number of etcd's API, which is a string in JSON.
+fn number(value: &Value) -> u64 {
+    value
+        .as_str()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or_else(|| panic!("no number: {value}"))
+}
+
+#[test]
+fn watchers_are_told_of_a_restore() {
+    let mut disaster = Disaster::new(1);
+    let endpoint = disaster.cluster.servers[0].address();
+    let from = disaster.seen.to_string();
+    let watch = raft(["watch", "config", "--from", &from, "--endpoints", &endpoint]);
+    let watch = Process::spawn(watch, "watch", &disaster.cluster.scene.record("watch"));
+    watch.wait("the last change", |seen| (!seen.out.is_empty()).then_some(()));
+    disaster.restart_from_backup("").says(["at least a billion", "compacted"]);
+    watch.wait_err("the cluster was restored");
+    assert_eq!(watch.wait_end().code(), Some(3));
+
+    let bumped = disaster.revision(0);
+    assert!((disaster.seen + 1_000_000_000..1 << 53).contains(&bumped), "{bumped}");
+    for start in [disaster.saved, disaster.seen, disaster.seen + 1, bumped - 1] {
+        assert_eq!(number(&disaster.watch(start)["compact_revision"]), bumped, "from {start}");
+    }
+    disaster.ask(&format!("get config --rev {}", disaster.seen)).exits(3);
+    assert_eq!(disaster.ask(&format!("get config --rev {bumped}")).exits(0).out, "saved\n");
+    assert_eq!(disaster.put("new"), bumped + 1);
+    for start in [bumped, bumped + 1] {
+        assert_eq!(number(&disaster.watch(start)["events"][0]["kv"]["mod_revision"]), bumped + 1);
+    }
+
+    // A restart keeps the revision. Another restore of the same file continues above it.
+    disaster.ask("snapshot now").exits(0);
+    disaster.cluster.kill_all();
+    disaster.cluster.start_all();
+    assert_eq!(disaster.put("newer"), bumped + 2);
+    disaster.restart_from_backup("");
+    assert!(disaster.revision(0) > bumped + 2);
+}
+
+#[test]
+fn a_restored_member_serves_nothing_before_the_first_leader() {
+    let mut disaster = Disaster::new(3);
+    disaster.cluster.kill_all();
+    (0..3).for_each(|member| drop(disaster.restore(member, &disaster.all_members())));
+    disaster.start(0);
+    let endpoint = disaster.cluster.servers[0].address();
+    let local = format!("get config --consistency local --timeout 1s --endpoints {endpoint}");
+    disaster.run(&local).exits(4).shows_nothing();
+    let early =
+        [("kv/range", r#"{"key":"config","serializable":true}"#), ("maintenance/status", "{}")];
+    for mut call in early.map(|(path, request)| open(disaster.http[0], path, request)) {
+        let mut response = String::new();
+        call.read_to_string(&mut response).expect("a response");
+        assert!(
+            response.starts_with("HTTP/1.1 503") && !response.contains("revision"),
+            "{response}"
+        );
+    }
+
+    disaster.start(1);
+    let revision = disaster.put("new");
+    assert!(revision > disaster.seen + 1_000_000_000);
+    disaster.start(2);
+    disaster
+        .run(&format!("get config --endpoints :{} --timeout 60s", disaster.cluster.port(2)))
+        .exits(0);
+    assert_eq!([0, 1, 2].map(|member| disaster.revision(member)), [revision; 3]);
+}
+
+#[test]
+fn members_that_differ_in_keeping_revisions_refuse_each_other() {
+    let mut disaster = Disaster::new(2);
+    disaster.cluster.kill_all();
+    disaster.restore(0, &disaster.all_members());
+    disaster.restore(1, &format!("{} --keep-revisions", disaster.all_members()));
+    disaster.start(0);
+    disaster.start(1).wait_err("two clusters (");
+}
+
+#[test]
+fn a_move_keeps_the_revisions_and_the_history() {
+    let mut disaster = Disaster::new(1);
+    let saved = disaster.saved;
+    disaster.restart_from_backup("--keep-revisions").says([format!("revision stays {saved}")]);
+    assert_eq!(number(&disaster.watch(saved)["events"][0]["kv"]["mod_revision"]), saved);
+    assert_eq!(disaster.put("new"), saved + 1);
+}
+
+#[test]
+fn recovery_bumps_the_revision_unless_it_is_kept() {
+    let mut disaster = Disaster::new(1);
+    let recover = |disaster: &mut Disaster, all_options: &[&str]| {
+        disaster.cluster.kill_all();
+        for options in all_options {
+            let line = format!("recover {} --force-new-cluster --yes {options}", disaster.dir(0));
+            disaster.run(&line).exits(0);
+        }
+        disaster.cluster.start_all();
+        disaster.put("new")
+    };
+    assert_eq!(recover(&mut disaster, &["--keep-revisions"]), disaster.seen + 1);
+    // The bump of the first recovery is still due after the second.
+    assert!(recover(&mut disaster, &["", "--keep-revisions"]) > disaster.seen + 1_000_000_000);
+}
+
+#[test]
+fn a_client_whose_session_was_lost_continues() {
+    let mut disaster = Disaster::new(1);
+    let endpoint = disaster.cluster.servers[0].address().parse().expect("an address");
+    let options = ClientOptions { timeout: TIMEOUT, ..ClientOptions::default() };
+    let client = Client::new([endpoint], options).expect("a client");
+    let put = || client.write(Command::from(Txn::put("config", "mine")).encode()).wait();
+    put().expect("written");
+    disaster.restart_from_backup("");
+    // A write that is sent before the client notices the restart has an unknown outcome.
+    client.read(Query::Count.encode(), Consistency::Linearizable).wait().expect("read");
+    put().expect("written in a new session");
+}

@@ -1,0 +1,140 @@
+//! Tests of the program with the data and the servers of another state machine. Each command either
+//! works without understanding the data, or refuses it by name and changes nothing.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use raftwright::{
+    Address, Codec, Consistency, Entry, FailureClass, Node, Snapshot, StateMachine, block_on,
+};
+use raftwright_store::Store;
+use serde_json::Value;
+
+use crate::support::{Cluster, Ended, Scene, Server, TIMEOUT, add, free_ports, raft, run};
+
+/// The command 1 of this state machine is also a command of the built-in store.
+#[derive(Default)]
+struct Counter(u64);
+
+impl StateMachine for Counter {
+    const NAME: &str = "counter";
+    type Command = u64;
+    type Response = u64;
+
+    fn apply(&mut self, entry: Entry<'_, u64>) -> io::Result<u64> {
+        self.0 = self.0.wrapping_add(entry.command);
+        Ok(self.0)
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(self.0.encode()))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        self.0 = u64::read_from(from)?;
+        Ok(())
+    }
+}
+
+const BOTH_NAMES: [&str; 2] = ["\"counter\"", "\"raft-store\""];
+
+fn address(port: u16) -> Address {
+    format!(":{port}").parse().expect("an address")
+}
+
+/// Starts a counter that is the only member of its cluster, and adds one. Returns the sum too.
+fn count(dir: &Path, port: u16) -> (Node<Counter>, u64) {
+    let builder = raftwright::node(dir).listen(address(port)).cluster([address(port)]);
+    let node = builder.start(Counter::default).expect("a node").with_timeout(TIMEOUT);
+    let sum = node.write(1).wait().expect("written");
+    (node, sum)
+}
+
+/// Runs a command line whose arguments contain no spaces.
+fn run_line(scene: &Scene, line: &str) -> Ended {
+    let mut command = raft(line.split(' '));
+    command.current_dir(scene.path());
+    run(scene, command)
+}
+
+/// Returns all files below a directory, with their contents.
+fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let paths = fs::read_dir(dir).expect("listed").map(|entry| entry.expect("listed").path());
+    let read = |path: PathBuf| match path.is_dir() {
+        true => files(&path),
+        false => [(path.clone(), fs::read(path).expect("read"))].into(),
+    };
+    paths.flat_map(read).collect()
+}
+
+#[test]
+fn tools_do_not_change_the_data_of_another_state_machine() {
+    let (scene, [port]) = (Scene::new(), free_ports());
+    let dir = scene.join("all/counter");
+    let (node, _) = count(&dir, port);
+    run_line(&scene, &format!("snapshot now --endpoints :{port}")).exits(0);
+    node.write(1).wait().expect("written");
+    block_on(node.shutdown()).expect("a clean stop");
+    run_line(&scene, "snapshot save all/counter counter.snap").exits(0);
+
+    let before = files(&scene.join("all"));
+    for line in [
+        "recover all/counter --force-new-cluster --yes",
+        "snapshot inspect all/counter",
+        "snapshot inspect counter.snap",
+        "snapshot restore counter.snap --data-dir all/new --listen :7000",
+        &format!("server --listen :{port} --data-dir all/counter"),
+    ] {
+        run_line(&scene, line).exits(10).says(BOTH_NAMES).says(["nothing was changed"]);
+    }
+    run_line(&scene, "log verify all/counter").exits(0);
+    run_line(&scene, "snapshot ls all/counter").exits(0);
+    let stat = run_line(&scene, "log stat all/counter -o json").exits(0).out;
+    assert_eq!(serde_json::from_str::<Value>(&stat).expect("JSON")["state_machine"], "counter");
+    let dump = run_line(&scene, "log dump all/counter -o jsonl").exits(0).out;
+    assert!(dump.contains("\"command_base64\"") && !dump.contains("\"text"), "{dump}");
+    assert!(files(&scene.join("all")) == before, "a file was changed");
+    assert_eq!(count(&dir, port).1, 3);
+}
+
+#[test]
+fn a_node_refuses_the_directory_of_another_state_machine() {
+    let (scene, [port]) = (Scene::new(), free_ports());
+    let dir = scene.join("counter");
+    block_on(count(&dir, port).0.shutdown()).expect("a clean stop");
+    let started = raftwright::node(&dir).listen(address(port)).start(Store::default);
+    assert_eq!(started.expect_err("refused").class, FailureClass::OtherStateMachine);
+}
+
+#[test]
+fn commands_of_the_store_are_not_sent_to_another_state_machine() {
+    let (scene, [port]) = (Scene::new(), free_ports());
+    let (node, _) = count(&scene.join("counter"), port);
+    // This message has the length of a command of the counter.
+    for line in ["append 1234567", "count", "put a b", "del a", "get a", "watch a"] {
+        let ended = run_line(&scene, &format!("{line} --endpoints :{port}"));
+        ended.exits(4).says(["\"counter\"", "only with the built-in store"]);
+    }
+    for line in ["status", "member list"] {
+        run_line(&scene, &format!("{line} --endpoints :{port}")).exits(0);
+    }
+    assert_eq!(block_on(node.read(Consistency::Linearizable, |counter| counter.0)), Ok(1));
+}
+
+#[test]
+fn servers_of_different_state_machines_form_no_cluster() {
+    let (cluster, [port, first, second]) = (Cluster::start(1), free_ports());
+    let scene = &cluster.scene;
+    let waiting = raftwright::node(scene.join("waiting")).listen(address(port));
+    let _waiting = waiting.start(Counter::default).expect("a node");
+    add(scene, port, cluster.port(0)).exits(1).says(BOTH_NAMES);
+
+    let initial = raftwright::node(scene.join("initial")).listen(address(first));
+    let initial = initial.cluster([first, second].map(address)).start(Counter::default);
+    let initial = initial.expect("a node").with_timeout(TIMEOUT);
+    let mut store = Server::new(scene, &format!(":{first},:{second}"), second);
+    store.start(scene).wait_err("runs \"counter\"");
+    assert_eq!(initial.status().wait().expect("a status").cluster, None);
+}

@@ -1,0 +1,233 @@
+//! Samples for each rule: small projects that break it, and similar ones that do not.
+
+use crate::source;
+use crate::tree::{Finding, Tree};
+use crate::{documents, shape, words};
+
+type Rule = fn(&Tree) -> Vec<Finding>;
+
+const CORE: &str = "crates/raftwright-core/src/lib.rs";
+const SERVER: &str = "crates/raftwright-server/src/server/dials.rs";
+const CLI_TEST: &str = "crates/raftwright-cli/tests/cluster.rs";
+
+/// Fails unless the rule finds exactly one violation in the files, at `place`.
+fn red(rule: Rule, files: &[(&str, &str)], place: &str) {
+    let findings = rule(&Tree::sample(files));
+    let text: Vec<_> = findings.iter().map(ToString::to_string).collect();
+    assert_eq!(findings.len(), 1, "of {files:?}: {text:#?}");
+    assert!(text[0].starts_with(&format!("{place}: ")), "not at {place}: {}", text[0]);
+}
+
+/// Fails if the rule finds a violation in the files.
+fn green(rule: Rule, files: &[(&str, &str)]) {
+    let findings = rule(&Tree::sample(files));
+    assert!(findings.is_empty(), "of {files:?}: {}", findings[0]);
+}
+
+#[test]
+fn forbidden_dependencies() {
+    let rule = shape::crates_depend_only_on_allowed_crates;
+    let core = "crates/raftwright-core/Cargo.toml";
+    let server = "crates/raftwright-server/Cargo.toml";
+    let store = "crates/raftwright-store/Cargo.toml";
+    let cli = "crates/raftwright-cli/Cargo.toml";
+    let unknown = "crates/raft-new/Cargo.toml";
+    red(rule, &[(core, "[dependencies]\nbytes.workspace = true")], &format!("{core}:2"));
+    red(rule, &[(core, "[dependencies.bytes]\nworkspace = true")], &format!("{core}:1"));
+    for name in ["tokio", "rand", "socket2", "rustix"] {
+        let manifest = format!("[dependencies]\n{name} = {{ workspace = true }}");
+        red(rule, &[(server, &manifest)], &format!("{server}:2"));
+    }
+    red(rule, &[(server, "[build-dependencies]\nrand.workspace = true")], &format!("{server}:2"));
+    red(
+        rule,
+        &[(server, "[dev-dependencies]\nraft-node.workspace = true")],
+        &format!("{server}:2"),
+    );
+    red(rule, &[(store, "[dependencies]\nraft-core.workspace = true")], &format!("{store}:2"));
+    red(rule, &[(cli, "[dependencies]\nraft-core.workspace = true")], &format!("{cli}:2"));
+    red(rule, &[(unknown, "[dependencies]")], &format!("{unknown}:1"));
+    green(rule, &[(core, "[dependencies]\n\n[dev-dependencies]\ngoldenscript.workspace = true")]);
+    green(rule, &[(server, "[dependencies]\nraft-core.workspace = true\nbytes.workspace = true")]);
+    green(rule, &[(store, "[dev-dependencies]\nraft-core.workspace = true")]);
+    green(rule, &[(cli, "[dependencies]\ntokio.workspace = true")]);
+}
+
+#[test]
+fn foreign_words() {
+    let rule = words::code_uses_the_glossary;
+    red(rule, &[(CORE, "struct ConfState;")], &format!("{CORE}:1"));
+    red(rule, &[(CORE, "fn f(ballot_number: u64) {}")], &format!("{CORE}:1"));
+    red(rule, &[(CORE, "struct LeadTransferee;")], &format!("{CORE}:1"));
+    green(rule, &[(CORE, "// etcd calls it ConfState.\nstruct Masterful;")]);
+}
+
+#[test]
+fn unfinished_work() {
+    let rule = words::nothing_is_left_for_later;
+    red(rule, &[(CORE, "fn f() {}\n// TODO: g")], &format!("{CORE}:2"));
+    red(rule, &[("README.md", "FIXME")], "README.md:1");
+    red(rule, &[(CLI_TEST, "#[test]\n#[ignore = \"slow\"]\nfn f() {}")], &format!("{CLI_TEST}:2"));
+    red(rule, &[(CORE, "/// ```rust,ignore\n/// f();\n/// ```")], &format!("{CORE}:1"));
+    green(rule, &[(CORE, "// ignore what is to do\nfn ignore(todos: u8) { f(todos, XXXL) }")]);
+}
+
+#[test]
+fn sleeps_in_tests() {
+    let rule: Rule = |tree| words::tests_sleep_only_in(tree, &[]);
+    red(rule, &[(CLI_TEST, "use std::thread::sleep;")], &format!("{CLI_TEST}:1"));
+    red(rule, &[(CLI_TEST, "fn f() {\n    thread::sleep(d);\n}")], &format!("{CLI_TEST}:2"));
+    red(
+        rule,
+        &[(SERVER, "#[cfg(test)]\nmod tests {\nfn f() { tokio::time::sleep(d) }\n}")],
+        &format!("{SERVER}:3"),
+    );
+    green(rule, &[(SERVER, "async fn f() { tokio::time::sleep(d).await }")]);
+    let except: Rule = |tree| words::tests_sleep_only_in(tree, &[(CLI_TEST, "it measures")]);
+    green(except, &[(CLI_TEST, "fn f() { thread::sleep(d) }")]);
+    red(except, &[(CLI_TEST, "fn f() {}")], &format!("{CLI_TEST}:1"));
+}
+
+#[test]
+fn paths_of_one_machine() {
+    let rule = words::no_file_names_a_machine;
+    for name in ["home", "root", "Users", "tmp"] {
+        red(rule, &[("README.md", &format!("\nsee /{name}/me/raft"))], "README.md:2");
+        red(rule, &[(CORE, &format!("// \"/{name}/x\""))], &format!("{CORE}:1"));
+        let harmless = format!("~/.goraft, docs/{name}/x, https://example.org/{name}/x");
+        green(rule, &[("README.md", &harmless)]);
+    }
+}
+
+#[test]
+fn manifests_with_their_own_settings() {
+    let rule = shape::manifests_follow_the_root;
+    let path = "crates/raftwright-core/Cargo.toml";
+    let good = "[package]\nname = \"raftwright-core\"\nversion.workspace = true\n\
+                edition.workspace = true\nlicense.workspace = true\npublish.workspace = true\n\
+                [dependencies]\nbytes.workspace = true\n\
+                tokio = { workspace = true, features = [\"rt\"] }\n[lints]\nworkspace = true\n";
+    green(rule, &[(path, good)]);
+    let place = format!("{path}:1");
+    red(rule, &[(path, &good.replace("[lints]\nworkspace = true\n", ""))], &place);
+    red(rule, &[(path, &good.replace("publish.workspace = true\n", ""))], &place);
+    red(
+        rule,
+        &[(path, &good.replace("bytes.workspace = true", "bytes = \"1\""))],
+        &format!("{path}:8"),
+    );
+}
+
+#[test]
+fn a_root_without_a_lint() {
+    let rule = shape::the_root_is_strict;
+    let good = "[workspace.package]\npublish = false\n[workspace.lints.rust]\n\
+                unsafe_code = \"forbid\"\nmissing_docs = \"warn\"\n[workspace.lints.clippy]\n\
+                too_many_lines = \"warn\"\n";
+    green(rule, &[("Cargo.toml", good)]);
+    red(rule, &[("Cargo.toml", &good.replace("forbid", "warn"))], "Cargo.toml:1");
+}
+
+#[test]
+fn links_without_a_target() {
+    let rule = documents::links_resolve;
+    let other = ("docs/b.md", "# One, two\n");
+    red(rule, &[("README.md", "[b](docs/c.md)"), other], "README.md:1");
+    red(rule, &[("README.md", "[`b`](docs/c.md)"), other], "README.md:1");
+    red(rule, &[("README.md", "[b](docs/b.md#three)"), other], "README.md:1");
+    red(rule, &[("README.md", "text\n\n[b]: docs/c.md"), other], "README.md:3");
+    red(rule, &[("docs/a.md", "[b](docs/b.md)"), other], "docs/a.md:1");
+    green(rule, &[("README.md", "# A\n[b](docs/b.md#one-two), [a](#a), [x](https://x)"), other]);
+    green(rule, &[("docs/a.md", "[b](b.md), [d](../docs), `[n](o)`\n```\n[n](o)\n```"), other]);
+}
+
+#[test]
+fn names_that_are_not_in_their_file() {
+    let rule = documents::the_paper_leads_to_code;
+    let path = "docs/paper-to-code.md";
+    let code = (CORE, "// lost\nimpl Raft { fn campaign() {} }");
+    let table =
+        |cell: &str| format!("| a | b |\n|---|---|\n| 5.2 | {cell} |\n\n[lib.rs]: ../{CORE}\n");
+    let at = format!("{path}:3");
+    red(rule, &[(path, &table("[lib.rs] `Raft::campaign`, `lost`")), code], &at);
+    red(rule, &[(path, &table("[lib.rs] `Raft`; [gone.rs] `x`")), code], &at);
+    red(rule, &[(path, "nothing"), code], &format!("{path}:1"));
+    red(rule, &[code], &format!("{path}:1"));
+    green(rule, &[(path, &table("[lib.rs] `Raft::campaign`, `Raft`")), code]);
+    let rule = documents::security_statements_are_tested;
+    let table = |name: &str| format!("| a | [b] `{name}` |\n\n[b]: {CORE}\n");
+    red(rule, &[("SECURITY.md", &table("lost")), code], "SECURITY.md:1");
+    green(rule, &[("SECURITY.md", &table("campaign")), code]);
+}
+
+#[test]
+fn rules_without_an_explanation() {
+    let rule = documents::quoted_rules_are_explained;
+    let table = ("docs/paper-to-code.md", "| rule | says |\n|---|---|\n| R7 | only above |\n");
+    red(rule, &[table, (CORE, "fn f() {}\n// Not here (R8): it waits.")], &format!("{CORE}:2"));
+    red(rule, &[(CLI_TEST, "const A: &str = \"R7\";")], &format!("{CLI_TEST}:1"));
+    green(rule, &[table, (CORE, "// R7: struct R, fn r8(), R2D2, R100, XR9.")]);
+}
+
+#[test]
+fn examples_that_differ() {
+    let rule = documents::the_readme_shows_the_example;
+    let example = "crates/raftwright/examples/counter.rs";
+    let code = (example, "//! Counts.\n\nuse a::B;\n\nfn main() {}\n");
+    let readme = |text: &'static str| ("README.md", text);
+    let good = readme("# R\n```rust\nuse a::B;\n\nfn main() {}\n```\n");
+    green(rule, &[code, good]);
+    red(rule, &[good], "README.md:1");
+    red(rule, &[code, readme("# R\n```console\n$ r\n```\n")], "README.md:1");
+    red(rule, &[code, readme("```rust\nuse a::B;\n\nfn main() { b }\n```\n")], "README.md:4");
+    red(rule, &[code, readme("```rust\nuse a::B;\n```\n")], "README.md:3");
+}
+
+#[test]
+fn commands_that_do_not_exist() {
+    let rule = documents::documented_commands_exist;
+    let files =
+        [(CORE, "env(\"RAFT_E2E_SEED\")"), ("crates/raftwright-log/tests/fuzz/main.rs", "")];
+    let [core, fuzz] = files;
+    red(rule, &[("README.md", "a\n`RAFT_TEST_SEED=3`"), core], "README.md:2");
+    red(rule, &[("README.md", "RAFT_E2E"), core], "README.md:1");
+    red(
+        rule,
+        &[("README.md", "`cargo test -p raftwright-log --test crash a`"), fuzz],
+        "README.md:1",
+    );
+    red(rule, &[("README.md", "`cargo test -p raftwright-log --test fuz`"), fuzz], "README.md:1");
+    red(rule, &[("docs/a.md", "`raftwright-log/tests/crash/`"), fuzz], "docs/a.md:1");
+    green(rule, &[("README.md", "A=1 cargo test -p raftwright-log --test fuzz -- x"), fuzz]);
+    green(rule, &[("README.md", "`RAFT_E2E_SEED=1 cargo test -p raftwright-core`: RAFT_"), core]);
+    green(rule, &[("docs/a.md", "`raftwright-log/tests/fuzz/`, `raft-x`, `raft -C a/b`"), fuzz]);
+}
+
+#[test]
+fn files_that_are_not_in_the_map() {
+    let rule = documents::the_code_map_is_complete;
+    let map = "# Map\n### raftwright-core\n- `lib.rs`: the crate\n";
+    let files = [(CORE, "fn f() {}"), (SERVER, "fn f() {}")];
+    let [core, server] = files;
+    red(rule, &[("ARCHITECTURE.md", map), core, server], &format!("{SERVER}:1"));
+    red(rule, &[("ARCHITECTURE.md", map)], "ARCHITECTURE.md:3");
+    red(rule, &[], "ARCHITECTURE.md:1");
+    let whole = format!("{map}### raftwright-server\n- `server/`: decisions\n## Else\n- `x.rs`\n");
+    let types = ("crates/raftwright-core/src/types.rs", "fn f() {}");
+    let both = whole.replace("`lib.rs`:", "`lib.rs`, `types.rs`:");
+    green(rule, &[("ARCHITECTURE.md", &both), core, types, server]);
+    red(rule, &[("ARCHITECTURE.md", &both), core, server], "ARCHITECTURE.md:3");
+    green(rule, &[("ARCHITECTURE.md", &whole), core, server]);
+}
+
+#[test]
+fn code_without_comments_and_strings() {
+    let code = |text: &str| source::code_of(text).split_whitespace().collect::<Vec<_>>().join(" ");
+    assert_eq!(code("a /* b /* c */ d */ e // f\ng"), "a e g");
+    assert_eq!(code(r##"a("b\"c", r#"d"e"#, br"f", b"g") h"##), "a( , , b , b ) h");
+    assert_eq!(
+        code(r"fn a<'b>(c: &'b str) { 'd' '\'' '\\' b'e' '\u{e9}' } f"),
+        "fn a<'b>(c: &'b str) { b } f"
+    );
+    assert_eq!(code("parser\"x\" y"), "parser y");
+}

@@ -1,0 +1,185 @@
+//! The files of the project, and violations of rules.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::fs;
+use std::path::Path;
+
+use crate::source;
+
+/// The folder of these rules. It contains the words that the rules forbid.
+const TIDY: &str = "crates/raftwright-cli/tests/tidy/";
+
+/// All files of the project, by path from its root. The text of a binary file is empty.
+#[derive(Debug, Default)]
+pub(crate) struct Tree {
+    files: BTreeMap<String, String>,
+}
+
+/// One Rust file, without comments and strings.
+#[derive(Debug)]
+pub(crate) struct RustFile {
+    /// Path from the root.
+    pub(crate) path: String,
+    /// Name of its crate.
+    pub(crate) krate: String,
+    /// Path below `src/`, if the file is there.
+    pub(crate) in_src: Option<String>,
+    /// Code of the program, with spaces in place of the tests.
+    pub(crate) shipped: String,
+    /// Code of the tests, with spaces in place of the program.
+    pub(crate) tests: String,
+}
+
+/// One violation of a rule.
+#[derive(Clone, Debug)]
+pub(crate) struct Finding {
+    /// Path of the file.
+    pub(crate) path: String,
+    /// Line, counted from 1.
+    pub(crate) line: usize,
+    /// Description of the violation.
+    pub(crate) what: String,
+    /// Reason for the rule.
+    pub(crate) why: &'static str,
+    /// Correction of the violation.
+    pub(crate) remedy: String,
+}
+
+impl RustFile {
+    /// Returns `true` if the file contains only tests.
+    pub(crate) fn has_only_tests(&self) -> bool {
+        self.shipped.trim().is_empty() && !self.tests.trim().is_empty()
+    }
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { path, line, what, why, remedy } = self;
+        write!(f, "{path}:{line}: {what}\n    why: {why}\n    do:  {remedy}")
+    }
+}
+
+impl Tree {
+    /// Reads the files of this project.
+    pub(crate) fn of_the_project() -> Self {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+        let ignored = fs::read_to_string(root.join(".gitignore")).unwrap_or_default();
+        let ignored: BTreeSet<_> =
+            ignored.lines().map(|line| line.trim().trim_matches('/').to_owned()).collect();
+        let mut tree = Self::default();
+        tree.read(&root, "", &ignored);
+        assert!(tree.text("Cargo.toml").is_some(), "no project at {}", root.display());
+        tree
+    }
+
+    /// Creates a project with these paths and texts, to test a rule.
+    pub(crate) fn sample(files: &[(&str, &str)]) -> Self {
+        let own = |(path, text): &(&str, &str)| ((*path).to_owned(), (*text).to_owned());
+        Self { files: files.iter().map(own).collect() }
+    }
+
+    /// Returns the text of one file.
+    pub(crate) fn text(&self, path: &str) -> Option<&str> {
+        self.files.get(path).map(String::as_str)
+    }
+
+    /// Returns the paths and texts of all files.
+    pub(crate) fn files(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.files.iter().map(|(path, text)| (path.as_str(), text.as_str()))
+    }
+
+    /// Returns the paths and texts of all files except these rules.
+    pub(crate) fn files_but_tidy(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.files().filter(|(path, _)| !path.starts_with(TIDY))
+    }
+
+    /// Returns `true` if the file or folder exists.
+    pub(crate) fn exists(&self, path: &str) -> bool {
+        let folder = format!("{}/", path.trim_end_matches('/'));
+        path.is_empty()
+            || self.files.contains_key(path)
+            || self.files.keys().any(|file| file.starts_with(&folder))
+    }
+
+    /// Returns the names of all crates.
+    pub(crate) fn crates(&self) -> BTreeSet<String> {
+        let name = |path: &String| {
+            let (name, rest) = path.strip_prefix("crates/")?.split_once('/')?;
+            (rest == "Cargo.toml").then(|| name.to_owned())
+        };
+        self.files.keys().filter_map(name).collect()
+    }
+
+    /// Returns the Rust files of all crates.
+    pub(crate) fn rust(&self) -> Vec<RustFile> {
+        let test_homes = self.test_homes();
+        let rust = |(path, text): (&str, &str)| {
+            let (krate, rest) = path.strip_prefix("crates/")?.split_once('/')?;
+            if !has_extension(path, "rs") {
+                return None;
+            }
+            let in_src = rest.strip_prefix("src/").map(str::to_owned);
+            let stem = path.trim_end_matches(".rs");
+            let only_tests = in_src.is_none()
+                || test_homes
+                    .iter()
+                    .any(|home| stem == home || path.starts_with(&format!("{home}/")));
+            let code = source::code_of(text);
+            let (shipped, tests) =
+                if only_tests { (String::new(), code) } else { source::split_tests(&code) };
+            Some(RustFile {
+                path: path.to_owned(),
+                krate: krate.to_owned(),
+                in_src,
+                shipped,
+                tests,
+            })
+        };
+        self.files().filter_map(rust).collect()
+    }
+
+    /// Returns the paths of all test modules that are in their own files, without `.rs`.
+    fn test_homes(&self) -> BTreeSet<String> {
+        let mut homes = BTreeSet::new();
+        for (path, text) in self.files().filter(|(path, _)| has_extension(path, "rs")) {
+            let stem = path.trim_end_matches(".rs");
+            let (folder, name) = stem.rsplit_once('/').unwrap_or(("", stem));
+            let home = if matches!(name, "lib" | "main" | "mod") { folder } else { stem };
+            for module in source::test_modules(&source::code_of(text)) {
+                homes.insert(format!("{home}/{module}"));
+            }
+        }
+        homes
+    }
+
+    fn read(&mut self, folder: &Path, prefix: &str, ignored: &BTreeSet<String>) {
+        let entries = fs::read_dir(folder)
+            .unwrap_or_else(|error| panic!("cannot list {}: {error}", folder.display()));
+        for entry in entries {
+            let entry = entry.expect("a folder entry");
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let path = format!("{prefix}{name}");
+            let hidden = name.starts_with('.') && !matches!(&*name, ".ci" | ".gitignore");
+            if hidden || ignored.contains(&path) || name == "target" {
+                continue;
+            }
+            let kind = entry.file_type().expect("the kind of a folder entry");
+            if kind.is_dir() {
+                self.read(&entry.path(), &format!("{path}/"), ignored);
+            } else if kind.is_file() {
+                self.files.insert(path, read_text(&entry.path()).unwrap_or_default());
+            }
+        }
+    }
+}
+
+/// Returns `true` if the path has this extension.
+pub(crate) fn has_extension(path: &str, extension: &str) -> bool {
+    Path::new(path).extension().is_some_and(|found| found == extension)
+}
+
+/// Returns the text of a file; `None` if it is not text.
+fn read_text(path: &Path) -> Option<String> {
+    String::from_utf8(fs::read(path).ok()?).ok()
+}

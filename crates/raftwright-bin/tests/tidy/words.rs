@@ -1,0 +1,198 @@
+//! Rules for words: names from the glossary, unfinished work, sleeps, and paths of one machine.
+
+use std::path::Path;
+
+use crate::source;
+use crate::tree::{Finding, Tree, has_extension};
+
+/// Identifiers of other projects and papers, with the names that are used here.
+const FOREIGN_NAMES: &[(&str, &str)] = &[
+    ("RawNode", "Raft"),
+    ("MsgApp", "AppendEntries"),
+    ("MsgHup", "Timer"),
+    ("MsgBeat", "AppendEntries without entries"),
+    ("LogTerm", "LogId"),
+    ("ConfState", "Membership"),
+    ("ConfChange", "Change"),
+    ("VerifyLeader", "ReadIndex"),
+    ("ReadState", "ReadReady"),
+    ("base_index", "prev_log_id"),
+    ("searching_end", "next_index"),
+    ("read_seq", "ReadIndex"),
+    ("blank_log", "no-op entry"),
+];
+
+/// Words that must not be part of an identifier, with the words that are used here.
+const FOREIGN_WORDS: &[(&str, &str)] = &[
+    ("ballot", "term"),
+    ("zxid", "LogId"),
+    ("suffrage", "voter, learner"),
+    ("slave", "follower"),
+    ("master", "leader"),
+    ("transferee", "target of a leadership transfer"),
+];
+
+/// Files whose tests may sleep, with the reason.
+const SLEEPERS: &[(&str, &str)] = &[
+    (
+        "crates/raftwright-cli/tests/e2e/etcd_leases.rs",
+        "its clients renew their leases at intervals",
+    ),
+    ("crates/raftwright-log/examples/floor.rs", "it measures for a given time"),
+    ("crates/raftwright/src/connection.rs", "it tests the order of events after a deadline"),
+];
+
+/// Code uses the words of the Raft paper and of the glossary.
+pub(crate) fn code_uses_the_glossary(tree: &Tree) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for file in tree.rust() {
+        for code in [&file.shipped, &file.tests] {
+            for token in source::tokens(code) {
+                let whole = FOREIGN_NAMES.iter().find(|(name, _)| *name == token.text);
+                let part = || {
+                    let words = source::subwords(token.text);
+                    FOREIGN_WORDS.iter().find(|(word, _)| words.iter().any(|w| w == word))
+                };
+                if let Some((_, ours)) = whole.or_else(part) {
+                    findings.push(Finding {
+                        path: file.path.clone(),
+                        line: token.line,
+                        what: format!("`{}` is not a word of this project", token.text),
+                        why: "each thing has one name, that of the paper if it has one",
+                        remedy: format!("use `{ours}`"),
+                    });
+                }
+            }
+        }
+    }
+    findings
+}
+
+/// There are no marks of unfinished work, and no ignored tests and examples.
+pub(crate) fn nothing_is_left_for_later(tree: &Tree) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let mut report = |path: &str, line: usize, what: String| {
+        findings.push(Finding {
+            path: path.to_owned(),
+            line,
+            what,
+            why: "everything in the project must work",
+            remedy: "finish it or remove it".to_owned(),
+        });
+    };
+    for (path, text) in tree.files_but_tidy() {
+        for (number, line) in text.lines().enumerate() {
+            let marks = ["TODO", "FIXME", "XXX"];
+            if let Some(mark) = marks.iter().find(|mark| has_word(line, mark)) {
+                report(path, number + 1, format!("a mark of unfinished work: `{mark}`"));
+            }
+            let fence = line.trim_start_matches(['/', '!', ' ']);
+            if has_extension(path, "rs") && fence.starts_with("```") && has_word(fence, "ignore") {
+                report(path, number + 1, "an ignored example".to_owned());
+            }
+        }
+    }
+    for file in tree.rust() {
+        for pair in source::tokens(&file.tests).windows(2) {
+            if pair[0].text == "[" && pair[1].text == "ignore" {
+                report(&file.path, pair[1].line, "an ignored test".to_owned());
+            }
+        }
+    }
+    findings
+}
+
+/// Tests do not sleep: they wait for an event.
+pub(crate) fn tests_do_not_sleep(tree: &Tree) -> Vec<Finding> {
+    tests_sleep_only_in(tree, SLEEPERS)
+}
+
+/// Tests sleep only in these files, and each of these files has a test that sleeps.
+pub(crate) fn tests_sleep_only_in(tree: &Tree, sleepers: &[(&str, &str)]) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let mut sleepers_seen = Vec::new();
+    for file in tree.rust() {
+        let tokens = source::tokens(&file.tests);
+        let sleeps = tokens.iter().filter(|token| matches!(token.text, "sleep" | "sleep_until"));
+        let lines: Vec<_> = sleeps.map(|token| token.line).collect();
+        if sleepers.iter().any(|(path, _)| *path == file.path) {
+            if !lines.is_empty() {
+                sleepers_seen.push(file.path);
+            }
+            continue;
+        }
+        for line in lines {
+            findings.push(Finding {
+                path: file.path.clone(),
+                line,
+                what: "a sleep in a test".to_owned(),
+                why: "a fixed time is too long on a fast machine and too short on a busy one",
+                remedy: "wait for an event, such as a line, an answer or an exit; if that is \
+                         impossible, add the file to SLEEPERS in tidy/words.rs"
+                    .to_owned(),
+            });
+        }
+    }
+    for (path, _) in sleepers {
+        if !sleepers_seen.iter().any(|seen| seen == path) {
+            findings.push(Finding {
+                path: (*path).to_owned(),
+                line: 1,
+                what: "no test in this file sleeps".to_owned(),
+                why: "with this exception, a later sleep would not be reported",
+                remedy: "remove its row from SLEEPERS in tidy/words.rs".to_owned(),
+            });
+        }
+    }
+    findings
+}
+
+/// No file contains a path that exists only on one machine.
+pub(crate) fn no_file_names_a_machine(tree: &Tree) -> Vec<Finding> {
+    let mut folders: Vec<String> =
+        ["home", "root", "Users", "tmp"].map(|name| format!("/{name}/")).into();
+    folders.extend(parent_of_this_project());
+    let mut findings = Vec::new();
+    for (path, text) in tree.files_but_tidy() {
+        for (number, line) in text.lines().enumerate() {
+            if let Some(folder) = folders.iter().find(|folder| names_folder(line, folder)) {
+                findings.push(Finding {
+                    path: path.to_owned(),
+                    line: number + 1,
+                    what: format!("a path below `{folder}`"),
+                    why: "the path does not exist on other machines",
+                    remedy: "use a path from the root of the project, a temporary directory, or \
+                             /var/lib/raft in an example"
+                        .to_owned(),
+                });
+            }
+        }
+    }
+    findings
+}
+
+/// Returns `true` if the line contains the whole word.
+fn has_word(line: &str, word: &str) -> bool {
+    let outside = |c: Option<char>| c.is_none_or(|c| !c.is_alphanumeric() && c != '_');
+    line.match_indices(word).any(|(at, _)| {
+        outside(line[..at].chars().next_back()) && outside(line[at + word.len()..].chars().next())
+    })
+}
+
+/// Returns the parent folder of this checkout, unless it exists on every machine.
+fn parent_of_this_project() -> Option<String> {
+    const EVERYWHERE: &[&str] = &["/etc", "/mnt", "/opt", "/srv", "/usr", "/var"];
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2)?;
+    let folder = root.parent()?;
+    let is_special =
+        folder.parent().is_some() && !EVERYWHERE.iter().any(|at| folder.starts_with(at));
+    is_special.then(|| format!("{}/", folder.display()))
+}
+
+/// Returns `true` if the line contains an absolute path that begins with this folder.
+fn names_folder(line: &str, folder: &str) -> bool {
+    line.match_indices(folder).any(|(at, _)| {
+        let before = line[..at].chars().next_back();
+        before.is_none_or(|c| !c.is_alphanumeric() && !matches!(c, '.' | '_' | '-' | '>' | '}'))
+    })
+}

@@ -1,0 +1,52 @@
+//! `raft init`: creates a cluster at a server that waits for one.
+
+use raftwright::UserId;
+use raftwright::client::create_join_token;
+use raftwright_protocol::Address;
+use serde_json::json;
+
+use super::ask::Ask;
+use super::join_token::{JOIN_TOKEN_VALID, wait_for};
+use crate::errors::Problem;
+use crate::output::Printer;
+use crate::secret;
+
+/// Number of servers that can join with the printed join token: with the first one they are three.
+const JOINERS: u16 = 2;
+
+pub(super) fn run(ask: &Ask, output: &Printer) -> Result<(), Problem> {
+    // With several, a second run could reach another server, and create a second cluster.
+    let [server] = &ask.endpoints[..] else {
+        return Err(Problem::usage("raft init needs the address of exactly one server")
+            .hint("start the first server, and name it: raft init --endpoints HOST:PORT"));
+    };
+    let created = ask.client(output)?.init().wait();
+    let cluster = created.map_err(|error| ask.problem(&error, "created"))?;
+    let options = secret::client_options();
+    let join_token =
+        wait_for(create_join_token(server, &options, UserId::ROOT, JOINERS, JOIN_TOKEN_VALID));
+    let mut text = format!("created cluster {:016x} at {server}", cluster >> 64);
+    if let Ok(join_token) = &join_token {
+        text += &describe_join(join_token, server);
+    }
+    let object =
+        json!({ "cluster": format!("{cluster:032x}"), "join_token": join_token.as_ref().ok() });
+    output.write_line(&text, object)?;
+    if let Err(error) = join_token {
+        output.write_note(&format!(
+            "no join token was created ({error}); to add a server, start it with the access settings of \
+             this one, and run: raft member add HOST:{} --endpoints '{server}'",
+            server.port()
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the lines that say how other machines join the cluster of `server`.
+fn describe_join(join_token: &str, server: &Address) -> String {
+    format!(
+        "\nto add two servers within an hour, start each with:\n  RAFT_JOIN='{join_token}' raft server \
+         --listen HOST:{}",
+        server.port()
+    )
+}

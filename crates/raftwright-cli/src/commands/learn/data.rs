@@ -1,0 +1,108 @@
+//! Lessons and their runs as JSON, for the page. Long lists have arrays instead of objects, to keep it small.
+
+use std::collections::BTreeMap;
+
+use raftwright_sim::story::{
+    Flight, LESSONS, Lesson, LogEntry, MessageKind, Recording, Rule, Sentence, ServerState,
+};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::source::function_source;
+
+/// Request of the page for a run.
+#[derive(Deserialize)]
+struct RunRequest {
+    lesson: String,
+    seed: u64,
+    actions: Vec<(u64, String)>,
+}
+
+/// Returns all lessons and rules. `can_run` tells the page that it may ask for other runs.
+pub(super) fn lessons(can_run: bool) -> Result<Value, String> {
+    let lessons = LESSONS.iter().map(lesson_object).collect::<Result<Vec<_>, _>>()?;
+    Ok(
+        json!({ "can_run": can_run, "lessons": lessons, "rules": Rule::all().map(rule_object).collect::<Value>() }),
+    )
+}
+
+/// Answers the page's request for a run.
+pub(super) fn run(request: &[u8]) -> Result<Value, String> {
+    let request: RunRequest =
+        serde_json::from_slice(request).map_err(|error| format!("invalid request: {error}"))?;
+    let lesson = LESSONS
+        .iter()
+        .find(|lesson| lesson.name == request.lesson)
+        .ok_or("no lesson has this name")?;
+    let actions = request.actions.iter().map(|(at, action)| Ok((*at, action.parse()?)));
+    let actions = actions.collect::<Result<Vec<_>, String>>()?;
+    Ok(run_object(&lesson.run(request.seed, &actions)?))
+}
+
+fn lesson_object(lesson: &Lesson) -> Result<Value, String> {
+    let recorded = lesson.record()?;
+    let branch = |(question, run): &(&str, Recording)| json!({ "question": question, "run": run_object(run) });
+    Ok(json!({
+        "name": lesson.name,
+        "title": lesson.title,
+        "servers": lesson.servers(),
+        "seed": recorded.seed,
+        "run": run_object(&recorded.main),
+        "branches": recorded.branches.iter().map(branch).collect::<Value>(),
+    }))
+}
+
+fn rule_object(rule: Rule) -> Value {
+    let text = rule.text();
+    let (line, source) = function_source(text.file, text.function).unwrap_or_default();
+    json!({
+        "statement": text.statement,
+        "section": text.section,
+        "function": text.function,
+        "place": format!("crates/raftwright-core/src/{}:{line}", text.file),
+        "source": source,
+    })
+}
+
+fn run_object(run: &Recording) -> Value {
+    // Most changes of a state leave its log as it is, so each log is there once.
+    let mut logs: BTreeMap<&[LogEntry], usize> =
+        run.states.iter().map(|(.., state)| (&*state.log, 0)).collect();
+    logs.values_mut().enumerate().for_each(|(place, number)| *number = place);
+    let log = |log: &&[LogEntry]| {
+        log.iter().map(|entry| json!([entry.term, entry.kind, entry.text])).collect::<Value>()
+    };
+    let state = |(at, host, state): &(u64, usize, ServerState)| {
+        json!([
+            at,
+            host,
+            state.role,
+            state.term,
+            state.commit,
+            state.timeout,
+            logs.get(&*state.log)
+        ])
+    };
+    let event = |(at, Sentence { host, rule, text }): &(u64, Sentence)| json!({ "at": at, "host": host, "rule": rule.map(|rule| rule as usize), "text": text });
+    json!({
+        "begin": run.begin,
+        "end": run.end,
+        "actions": run.actions.iter().map(|(at, action)| json!([at, action.to_string()])).collect::<Value>(),
+        "events": run.sentences.iter().map(event).collect::<Value>(),
+        "states": run.states.iter().map(state).collect::<Value>(),
+        "logs": logs.keys().map(log).collect::<Value>(),
+        "messages": run.flights.iter().map(message_array).collect::<Value>(),
+    })
+}
+
+fn message_array(flight: &Flight) -> Value {
+    let kind = match flight.kind {
+        MessageKind::VoteRequest => "ask",
+        MessageKind::Vote => "vote",
+        MessageKind::Heartbeat => "beat",
+        MessageKind::Entries => "entry",
+        MessageKind::Ack => "ack",
+        MessageKind::Refusal => "no",
+    };
+    json!([flight.sent.0, flight.arrived.0, flight.hosts.0, flight.hosts.1, kind, flight.term.0])
+}

@@ -1,0 +1,424 @@
+//! `raft log dump`: shows the log's segments, blocks and entries.
+
+use std::io::{self, Write};
+
+use bytes::Bytes;
+use raftwright_log::{
+    InspectedBlock, InspectedEntry, InspectedSegment, Inspection, Kind, OpenError,
+};
+use raftwright_protocol::format::FormatChange;
+use raftwright_protocol::payload::{EntryTime, Payload};
+use raftwright_protocol::{LogId, UserId};
+use raftwright_server::StateMachine;
+use raftwright_store::{Command, Store};
+use serde_json::{Map, Value, json};
+
+use super::{stat, text};
+use crate::errors::Problem;
+use crate::output::{self, Format, Printer, with_format_version};
+
+/// Maximum number of characters of a text. The JSON formats contain all of it.
+const TEXT_CHARACTERS_MAX: usize = 200;
+
+/// Selection of the log entries that `raft log dump` shows.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct EntrySelection {
+    pub(super) from: u64,
+    pub(super) to: u64,
+    /// Leaves out the entries of each block.
+    pub(super) blocks: bool,
+}
+
+pub(super) fn dump_log(
+    inspection: &Inspection,
+    choice: &EntrySelection,
+    output: &Printer,
+) -> Result<(), Problem> {
+    let mut problem = None;
+    output.write_stream(|to| {
+        let is_store = inspection.state_machine.as_deref() == Some(Store::NAME);
+        let mut dump = LogDumper {
+            choice: *choice,
+            format: output.format,
+            is_store,
+            to,
+            problem: &mut problem,
+        };
+        dump.write_segments(inspection)
+    })?;
+    match problem {
+        None => Ok(()),
+        Some(error) => Err(Problem::of_log(&error)),
+    }
+}
+
+impl EntrySelection {
+    const fn contains_entry(&self, index: u64) -> bool {
+        self.from <= index && index <= self.to
+    }
+
+    /// Returns `true` if all log entries are selected. Segments and blocks without entries are
+    /// shown only then.
+    const fn is_all(&self) -> bool {
+        self.from <= 1 && self.to == u64::MAX
+    }
+
+    fn overlaps_block(&self, block: &InspectedBlock) -> bool {
+        let (first, count) = (block.first.0, u64::from(block.count));
+        self.is_all() || (count > 0 && first <= self.to && first + count > self.from)
+    }
+}
+
+/// Writer of the output of `raft log dump`.
+struct LogDumper<'a> {
+    choice: EntrySelection,
+    format: Format,
+    /// The commands are those of the built-in store. Others are shown as bytes.
+    is_store: bool,
+    to: &'a mut dyn Write,
+    /// Error that ended the dump early.
+    problem: &'a mut Option<OpenError>,
+}
+
+impl LogDumper<'_> {
+    fn write_segments(&mut self, inspection: &Inspection) -> io::Result<()> {
+        if self.format == Format::Json {
+            write!(self.to, "{{\"v\":1,\"segments\":[")?;
+        }
+        let choice = self.choice;
+        let wanted = |segment: &&InspectedSegment| {
+            choice.is_all() || segment.blocks.iter().any(|block| choice.overlaps_block(block))
+        };
+        for (number, segment) in inspection.segments.iter().filter(wanted).enumerate() {
+            self.write_segment(inspection, segment, number == 0)?;
+            if self.problem.is_some() {
+                break;
+            }
+        }
+        if self.format == Format::Json {
+            writeln!(self.to, "]}}")?;
+        }
+        Ok(())
+    }
+
+    fn write_segment(
+        &mut self,
+        inspection: &Inspection,
+        segment: &InspectedSegment,
+        is_first: bool,
+    ) -> io::Result<()> {
+        match self.format {
+            Format::Table => writeln!(self.to, "{}", segment_line(segment))?,
+            Format::Plain => {}
+            Format::Jsonl => writeln!(self.to, "{}", with_format_version(segment_object(segment)))?,
+            Format::Json => begin_json_list(self.to, is_first, segment_object(segment), "blocks")?,
+        }
+        let mut contents = inspection.contents(segment);
+        let choice = self.choice;
+        let wanted = segment.blocks.iter().filter(|block| choice.overlaps_block(block));
+        for (number, block) in wanted.enumerate() {
+            let mut entries = Vec::new();
+            if let Some(contents) = contents.as_mut().filter(|_| !choice.blocks) {
+                match contents.entries(block) {
+                    Ok(found) => entries = found,
+                    Err(error) => *self.problem = Some(error),
+                }
+            }
+            entries.retain(|entry| choice.contains_entry(entry.entry.index.0));
+            self.write_block(segment, block, &entries, number == 0)?;
+            if self.problem.is_some() {
+                break;
+            }
+        }
+        if self.format == Format::Json {
+            write!(self.to, "]}}")?;
+        }
+        Ok(())
+    }
+
+    fn write_block(
+        &mut self,
+        segment: &InspectedSegment,
+        block: &InspectedBlock,
+        entries: &[InspectedEntry],
+        is_first: bool,
+    ) -> io::Result<()> {
+        let (file, is_store) = (stat::segment_file_name(segment), self.is_store);
+        match self.format {
+            Format::Table => {
+                writeln!(self.to, "  {}", block_line(block))?;
+                entries
+                    .iter()
+                    .try_for_each(|entry| writeln!(self.to, "    {}", entry_line(entry, is_store)))
+            }
+            Format::Plain if self.choice.blocks => {
+                writeln!(self.to, "{file}\t{}", block_columns(block).join("\t"))
+            }
+            Format::Plain => entries.iter().try_for_each(|entry| {
+                writeln!(self.to, "{}", entry_columns(entry, is_store).join("\t"))
+            }),
+            Format::Jsonl => {
+                let place = |mut object: Map<String, Value>, kind: &str| {
+                    object.insert("type".into(), kind.into());
+                    object.insert("file".into(), file.clone().into());
+                    with_format_version(object.into())
+                };
+                writeln!(self.to, "{}", place(block_object(block), "block"))?;
+                entries.iter().try_for_each(|entry| {
+                    let mut object = entry_object(entry, is_store);
+                    object.insert("block".into(), block.number.into());
+                    writeln!(self.to, "{}", place(object, "entry"))
+                })
+            }
+            Format::Json => {
+                begin_json_list(self.to, is_first, block_object(block), "entries")?;
+                for (number, entry) in entries.iter().enumerate() {
+                    let comma = if number == 0 { "" } else { "," };
+                    write!(self.to, "{comma}{}", Value::from(entry_object(entry, is_store)))?;
+                }
+                write!(self.to, "]}}")
+            }
+        }
+    }
+}
+
+/// Writes an object without its closing brace, and opens a list as its last field.
+fn begin_json_list(
+    to: &mut dyn Write,
+    is_first: bool,
+    object: impl Into<Value>,
+    name: &str,
+) -> io::Result<()> {
+    let text = object.into().to_string();
+    let comma = if is_first { "" } else { "," };
+    write!(to, "{comma}{},\"{name}\":[", text.strip_suffix('}').unwrap_or(&text))
+}
+
+fn segment_line(segment: &InspectedSegment) -> String {
+    format!(
+        "{}: segment {}, start {}, {} of {} used, blocks from {} on",
+        stat::segment_file_name(segment),
+        segment.order,
+        segment.boot.epoch,
+        text::format_size(segment.bytes_used),
+        text::format_size(segment.bytes),
+        segment.base
+    )
+}
+
+fn segment_object(segment: &InspectedSegment) -> Value {
+    json!({
+        "type": "segment",
+        "file": stat::segment_file_name(segment),
+        "order": segment.order,
+        "start": segment.boot.epoch,
+        "bytes": segment.bytes,
+        "bytes_used": segment.bytes_used,
+        "first_block": segment.base,
+    })
+}
+
+fn block_line(block: &InspectedBlock) -> String {
+    let mut parts = Vec::new();
+    if let Some(hard_state) = block.hard_state {
+        let vote = hard_state.voted_for.map_or("no vote".into(), |id| format!("vote for {id}"));
+        parts.push(format!("term {}, {vote}", hard_state.term));
+    }
+    if let Some(from) = block.truncate_from {
+        parts.push(format!("truncate from {from}"));
+    }
+    if block.count > 0 {
+        parts.push(format!("entries {}", describe_index_range(block)));
+    }
+    let told = ["hard state", "truncate", "entries"];
+    parts.extend(block.kinds.iter().filter(|kind| !told.contains(kind)).map(ToString::to_string));
+    let durable = if block.durable { "" } else { ", not proven durable" };
+    format!(
+        "block {} at {}, {}: {}; synced {}, commit {}{durable}",
+        block.number,
+        block.offset,
+        text::format_size(block.bytes),
+        parts.join(", "),
+        block.synced,
+        block.commit_hint
+    )
+}
+
+fn describe_index_range(block: &InspectedBlock) -> String {
+    let last = block.first.0 + u64::from(block.count) - 1;
+    if block.count == 1 { last.to_string() } else { format!("{} to {last}", block.first) }
+}
+
+fn block_columns(block: &InspectedBlock) -> Vec<String> {
+    vec![
+        block.number.to_string(),
+        block.offset.to_string(),
+        block.bytes.to_string(),
+        block.kinds.join(","),
+        block.first.to_string(),
+        block.count.to_string(),
+        block.synced.to_string(),
+        block.commit_hint.to_string(),
+        if block.durable { "durable" } else { "-" }.into(),
+    ]
+}
+
+fn block_object(block: &InspectedBlock) -> Map<String, Value> {
+    let mut object = Map::new();
+    let mut put = |name: &str, value: Value| drop(object.insert(name.into(), value));
+    put("number", block.number.into());
+    put("offset", block.offset.into());
+    put("bytes", block.bytes.into());
+    put("kinds", block.kinds.clone().into());
+    put("first_index", block.first.0.into());
+    put("count", block.count.into());
+    put("synced", block.synced.into());
+    put("commit_hint", block.commit_hint.0.into());
+    put("durable", block.durable.into());
+    if let Some(hard_state) = block.hard_state {
+        put("term", hard_state.term.0.into());
+        put("voted_for", hard_state.voted_for.map(|id| id.0).into());
+    }
+    if let Some(from) = block.truncate_from {
+        put("truncate_from", from.0.into());
+    }
+    object
+}
+
+/// Returns the kind of a log entry, its session, and its text.
+fn describe_entry(entry: &InspectedEntry, is_store: bool) -> (&'static str, String, String) {
+    let entry = &entry.entry;
+    match Payload::decode(entry.kind, &entry.payload) {
+        Ok(Payload::Noop) => ("noop", "-".into(), String::new()),
+        Ok(Payload::Format(FormatChange { version, program })) => {
+            ("format", "-".into(), format!("version {version} from here on, by raft {program}"))
+        }
+        Ok(Payload::Membership(membership)) => {
+            ("membership", "-".into(), text::format_members(&membership).join(", "))
+        }
+        Ok(Payload::Command { session, sequence, bytes, .. }) => {
+            ("command", format!("{session}/{sequence}"), describe_command(&bytes, is_store))
+        }
+        Ok(Payload::Admin { session, sequence, command, .. }) => {
+            ("admin", format!("{session}/{sequence}"), command.to_string())
+        }
+        Ok(Payload::Time(time)) => ("time", "-".into(), format!("{} ms", time.cluster_ms)),
+        Ok(Payload::Register { one_shot, .. }) => {
+            let for_what = if one_shot { ", for one command" } else { "" };
+            ("session", entry.index.to_string(), format!("begins{for_what}"))
+        }
+        Ok(Payload::EndSession { session }) => ("session", session.to_string(), "ends".into()),
+        Ok(Payload::Withdraw(request)) => {
+            ("session", request.to_string(), "withdrawn, unless already applied".into())
+        }
+        Err(what) => {
+            let kind = if entry.kind == Kind::MEMBERSHIP { "membership" } else { "unknown" };
+            (kind, "-".into(), format!("not understood: {what}"))
+        }
+    }
+}
+
+/// Decodes a command, if it is one of the built-in store.
+fn store_command(bytes: &Bytes, is_store: bool) -> Option<Command> {
+    is_store.then(|| Command::decode(bytes).ok()).flatten()
+}
+
+fn describe_command(bytes: &Bytes, is_store: bool) -> String {
+    match store_command(bytes, is_store) {
+        Some(Command::Message(text)) => text::escape_for_terminal(&text, TEXT_CHARACTERS_MAX),
+        Some(txn) => text::escape_for_terminal(txn.to_string().as_bytes(), TEXT_CHARACTERS_MAX),
+        None => text::escape_for_terminal(bytes, TEXT_CHARACTERS_MAX),
+    }
+}
+
+fn entry_line(entry: &InspectedEntry, is_store: bool) -> String {
+    let (kind, session, text) = describe_entry(entry, is_store);
+    let void = if entry.void { "(void) " } else { "" };
+    let at = LogId { term: entry.entry.term, index: entry.entry.index }.to_string();
+    let size = text::format_size(entry.entry.payload.len() as u64);
+    let line = format!("{at:<10} {kind:<10} {size:>10}  {session:<8} {void}{text}");
+    line.trim_end().to_owned()
+}
+
+fn entry_columns(entry: &InspectedEntry, is_store: bool) -> Vec<String> {
+    let (kind, session, text) = describe_entry(entry, is_store);
+    vec![
+        entry.entry.index.to_string(),
+        entry.entry.term.to_string(),
+        kind.into(),
+        if entry.void { "void" } else { "-" }.into(),
+        entry.entry.payload.len().to_string(),
+        session,
+        text,
+    ]
+}
+
+fn put_time(time: EntryTime, put: &mut impl FnMut(&str, Value)) {
+    put("cluster_time_ms", time.cluster_ms.into());
+    put("date_ms", time.date_ms.into());
+}
+
+fn entry_object(entry: &InspectedEntry, is_store: bool) -> Map<String, Value> {
+    let (kind, _, _) = describe_entry(entry, is_store);
+    let mut object = Map::new();
+    let mut put = |name: &str, value: Value| drop(object.insert(name.into(), value));
+    let payload = &entry.entry.payload;
+    put("index", entry.entry.index.0.into());
+    put("term", entry.entry.term.0.into());
+    put("kind", kind.into());
+    put("void", entry.void.into());
+    put("size", payload.len().into());
+    match Payload::decode(entry.entry.kind, payload) {
+        Ok(Payload::Command { session, sequence, lowest_unacknowledged, time, user, bytes }) => {
+            if let Some(time) = time {
+                put_time(time, &mut put);
+            }
+            put("session", session.into());
+            put("sequence", sequence.into());
+            put("lowest_unacknowledged", lowest_unacknowledged.into());
+            match user {
+                UserId::ROOT => {}
+                UserId::ANONYMOUS => put("user", "anonymous".into()),
+                user => put("user", user.to_string().into()),
+            }
+            match store_command(&bytes, is_store) {
+                Some(Command::Message(text)) => {
+                    output::insert_text_and_base64("text", &text, &mut object)
+                }
+                Some(txn @ (Command::Txn(_) | Command::FullTxn(_))) => {
+                    drop(object.insert("transaction".into(), txn.to_string().into()));
+                }
+                Some(other) => drop(object.insert("change".into(), other.to_string().into())),
+                None => output::insert_base64("command", &bytes, &mut object),
+            }
+        }
+        Ok(Payload::Admin { session, sequence, time, user, command, .. }) => {
+            put_time(time, &mut put);
+            put("session", session.into());
+            put("sequence", sequence.into());
+            put("user", user.to_string().into());
+            put("change", command.to_string().into());
+        }
+        Ok(Payload::Time(time)) => put_time(time, &mut put),
+        Ok(Payload::Register { one_shot, .. }) => {
+            put("session", entry.entry.index.0.into());
+            put("one_shot", one_shot.into());
+        }
+        Ok(Payload::EndSession { session }) => put("ends", session.into()),
+        Ok(Payload::Withdraw(request)) => put("withdraws", request.to_string().into()),
+        Ok(Payload::Membership(membership)) => {
+            put("members", text::format_members(&membership).into());
+            output::insert_base64("payload", payload, &mut object);
+        }
+        Ok(Payload::Noop) => {}
+        Ok(Payload::Format(FormatChange { version, program })) => {
+            put("format", version.into());
+            put("program", program.into());
+        }
+        Err(what) => {
+            put("unknown", what.into());
+            output::insert_base64("payload", payload, &mut object);
+        }
+    }
+    object
+}

@@ -1,0 +1,240 @@
+//! `raft log stat`: shows the log's owner, its segments, and its last entry.
+
+use std::fmt::Write as _;
+use std::path::Path;
+
+use raftwright_log::{InspectedSegment, Inspection, PeerBoot, Shown};
+use raftwright_protocol::wire::decode_membership;
+use raftwright_protocol::{Index, LogId, Membership};
+use raftwright_server::replica::decode_configuration;
+use serde_json::{Value, json};
+
+use super::{damage_objects, incomplete_write_object, shown_index, snapshots, text};
+use crate::errors::Problem;
+use crate::output::{Format, Printer, Table};
+
+pub(super) fn show_log_stat(
+    inspection: &Inspection,
+    dir: &Path,
+    output: &Printer,
+) -> Result<(), Problem> {
+    let mut table = Table::new(&[
+        "file", "size", "order", "start", "blocks", "first", "last", "terms", "used%",
+    ]);
+    inspection.segments.iter().for_each(|segment| table.add_row(segment_row(segment)));
+    match output.format {
+        Format::Plain => output.write_table(&table, "segments", Vec::new(), Value::Null),
+        Format::Json | Format::Jsonl => output.write_line("", log_stat_object(inspection, dir)),
+        Format::Table => {
+            let mut text = String::new();
+            for (name, value) in log_facts(inspection, dir) {
+                let _ = writeln!(text, "{name:<11}  {value}");
+            }
+            if !inspection.segments.is_empty() {
+                let _ = write!(text, "\n{}", table.format_aligned());
+            }
+            if !inspection.snapshots.is_empty() {
+                let _ = write!(
+                    text,
+                    "\n{}",
+                    snapshots::snapshot_table(&inspection.snapshots).format_aligned()
+                );
+            }
+            output.write_line(text.trim_end(), Value::Null)
+        }
+    }
+}
+
+fn log_facts(inspection: &Inspection, dir: &Path) -> Vec<(&'static str, String)> {
+    let Inspection { identity, log, .. } = inspection;
+    let membership_state = match inspection.removed_at {
+        None => "member".to_owned(),
+        Some(at) => format!("removed at index {at}"),
+    };
+    let vote = log.hard_state.voted_for.map_or("no vote".into(), |id| format!("voted for {id}"));
+    let shown = match &inspection.shown {
+        Shown::At(index) => format!("lines up to index {index}"),
+        Shown::Lost(why) => format!("unknown: {why}"),
+    };
+    let used: u64 = inspection.segments.iter().map(|segment| segment.bytes_used).sum();
+    let all: u64 = inspection.segments.iter().map(|segment| segment.bytes).sum();
+    let spare: u64 = inspection.spares.iter().map(|(_, bytes)| bytes).sum();
+    let blocks: usize = inspection.segments.iter().map(|segment| segment.blocks.len()).sum();
+    let peers: Vec<String> = log.peers.iter().map(describe_peer_start).collect();
+    vec![
+        ("directory", dir.display().to_string()),
+        ("node", format!("{}, {}, {membership_state}", identity.id, identity.address)),
+        ("data of", inspection.state_machine.clone().unwrap_or_else(|| "no state machine".into())),
+        ("cluster", format!("{:032x}", identity.cluster)),
+        ("incarnation", format!("{:032x}", identity.incarnation)),
+        ("starts", inspection.starts.to_string()),
+        ("members", describe_members(inspection).join(", ")),
+        ("peers", if peers.is_empty() { "none".into() } else { peers.join(", ") }),
+        ("term", format!("{}, {vote}", log.hard_state.term)),
+        ("begins", describe_log_start(inspection)),
+        ("last entry", inspection.last().to_string()),
+        ("committed", format!("at least up to index {}", log.commit_hint)),
+        ("printed", shown),
+        (
+            "log",
+            format!(
+                "{} in {}, {} of {} in total",
+                text::format_size(used),
+                text::format_count(blocks, "block"),
+                text::format_count(inspection.segments.len(), "segment"),
+                text::format_size(all)
+            ),
+        ),
+        (
+            "spare",
+            format!(
+                "{}, {}",
+                text::format_count(inspection.spares.len(), "segment"),
+                text::format_size(spare)
+            ),
+        ),
+    ]
+}
+
+fn describe_log_start(inspection: &Inspection) -> String {
+    match inspection.log.start {
+        start if start.index.0 > 0 => format!("after entry {start}"),
+        _ => "with the first entry".into(),
+    }
+}
+
+fn describe_peer_start(peer: &PeerBoot) -> String {
+    format!("{} in start {}", peer.id, peer.epoch)
+}
+
+/// Returns the members in the log's newest configuration. Before the first change, these are the
+/// initial members.
+fn describe_members(inspection: &Inspection) -> Vec<String> {
+    let newest = inspection.log.memberships.last();
+    let decoded = newest.map(|(at, payload)| match decode_membership(payload) {
+        Ok(membership) => Ok((*at, membership)),
+        Err(error) => Err(format!("not understood, entry {at}: {error}")),
+    });
+    let base = inspection.log.snapshot.map(|id| configuration_in_snapshot(inspection, id));
+    let of_log = decoded.filter(|decoded| match (decoded, &base) {
+        (Ok((at, _)), Some(Ok((base, _)))) => at > base,
+        _ => true,
+    });
+    match of_log.or(base) {
+        Some(Ok((_, membership))) => text::format_members(&membership),
+        Some(Err(why)) => vec![why],
+        None => {
+            let initial_members = (1..).zip(&inspection.identity.initial_members);
+            initial_members
+                .map(|(id, initial_member)| format!("n{id} {}", initial_member.address))
+                .collect()
+        }
+    }
+}
+
+/// Returns the configuration that is stored in the snapshot at `id`.
+fn configuration_in_snapshot(
+    inspection: &Inspection,
+    id: LogId,
+) -> Result<(Index, Membership), String> {
+    let opened = inspection.open_snapshot(id).map_err(|error| error.to_string())?;
+    let mut contents = opened.contents().map_err(|error| error.to_string())?;
+    let found = decode_configuration(&contents.take_server_bytes());
+    found.map_err(|error| format!("not understood, snapshot {id}: {error}"))
+}
+
+fn segment_row(segment: &InspectedSegment) -> Vec<String> {
+    let dash = || "-".to_owned();
+    let indexes = segment_index_range(segment);
+    let terms =
+        segment_term_range(segment).map_or_else(dash, |(first, last)| match first == last {
+            true => first.to_string(),
+            false => format!("{first}..{last}"),
+        });
+    vec![
+        segment_file_name(segment),
+        text::format_size(segment.bytes),
+        segment.order.to_string(),
+        segment.boot.epoch.to_string(),
+        segment.blocks.len().to_string(),
+        indexes.map_or_else(dash, |(first, _)| first.to_string()),
+        indexes.map_or_else(dash, |(_, last)| last.to_string()),
+        terms,
+        (segment.bytes_used * 100 / segment.bytes.max(1)).to_string(),
+    ]
+}
+
+/// Returns the name of a segment's file, as in `wal/07.seg`.
+pub(super) fn segment_file_name(segment: &InspectedSegment) -> String {
+    let name = segment.file.file_name().unwrap_or_default();
+    format!("wal/{}", name.to_string_lossy())
+}
+
+/// Returns the lowest and highest index in a segment of the log, void entries included.
+fn segment_index_range(segment: &InspectedSegment) -> Option<(u64, u64)> {
+    let blocks = || segment.blocks.iter().filter(|block| block.count > 0);
+    let first = blocks().map(|block| block.first.0).min()?;
+    let last = blocks().map(|block| block.first.0 + u64::from(block.count) - 1).max()?;
+    Some((first, last))
+}
+
+fn segment_term_range(segment: &InspectedSegment) -> Option<(u64, u64)> {
+    let terms = || segment.blocks.iter().filter_map(|block| block.terms);
+    let first = terms().map(|(first, _)| first.0).min()?;
+    Some((first, terms().map(|(_, last)| last.0).max()?))
+}
+
+fn log_stat_object(inspection: &Inspection, dir: &Path) -> Value {
+    let Inspection { identity, log, .. } = inspection;
+    let segment = |segment: &InspectedSegment| {
+        let (indexes, terms) = (segment_index_range(segment), segment_term_range(segment));
+        json!({
+            "file": segment_file_name(segment),
+            "bytes": segment.bytes,
+            "bytes_used": segment.bytes_used,
+            "order": segment.order,
+            "start": segment.boot.epoch,
+            "first_block": segment.base,
+            "blocks": segment.blocks.len(),
+            "first_index": indexes.map(|(first, _)| first),
+            "last_index": indexes.map(|(_, last)| last),
+            "first_term": terms.map(|(first, _)| first),
+            "last_term": terms.map(|(_, last)| last),
+        })
+    };
+    let peer = |peer: &PeerBoot| {
+        json!({
+            "id": peer.id.0,
+            "incarnation": format!("{:032x}", peer.incarnation),
+            "start": peer.epoch,
+        })
+    };
+    json!({
+        "directory": dir.display().to_string(),
+        "state_machine": inspection.state_machine,
+        "state": if inspection.removed_at.is_some() { "removed" } else { "member" },
+        "id": identity.id.0,
+        "address": identity.address,
+        "cluster": format!("{:032x}", identity.cluster),
+        "incarnation": format!("{:032x}", identity.incarnation),
+        "removed_at": inspection.removed_at.map(|index| index.0),
+        "starts": inspection.starts,
+        "members": describe_members(inspection),
+        "peers": log.peers.iter().map(peer).collect::<Vec<_>>(),
+        "term": log.hard_state.term.0,
+        "voted_for": log.hard_state.voted_for.map(|id| id.0),
+        "last_index": log.last_index.0,
+        "last_term": inspection.last().term.0,
+        "commit_hint": log.commit_hint.0,
+        "shown": shown_index(inspection),
+        "log_start": inspection.log.start.index.0,
+        "snapshots": snapshots::snapshot_objects(inspection),
+        "segments": inspection.segments.iter().map(segment).collect::<Vec<_>>(),
+        "spares": inspection.spares.iter().map(|(file, bytes)| json!({
+            "file": file.display().to_string(),
+            "bytes": bytes,
+        })).collect::<Vec<_>>(),
+        "torn_end": incomplete_write_object(inspection),
+        "damages": damage_objects(inspection),
+    })
+}

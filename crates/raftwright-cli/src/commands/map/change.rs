@@ -1,0 +1,247 @@
+//! `raft put`, `del`, `cas` and `txn`, which all send transactions.
+
+use std::path::Path;
+
+use bytes::Bytes;
+use raftwright::client::Written;
+use raftwright_store::{Answer, Command, Done, Found, Keys, Op, Range, Refusal, Txn};
+use serde_json::{Value, json};
+
+use super::get::no_such_key_problem;
+use super::records::{format_bytes, record_object};
+use super::script::parse_transaction;
+use super::{refusal_problem, unexpected_answer_problem};
+use crate::commands::ask::{self, Ask};
+use crate::commands::input;
+use crate::errors::Problem;
+use crate::exit::Exit;
+use crate::output::{Format, Printer, Table};
+
+/// Maximum size of a transaction's text in bytes. The largest values fit in, even as escapes.
+const SCRIPT_BYTES_MAX: u64 = 64 << 20;
+
+/// Result of a transaction on the map.
+struct TxnOutcome {
+    revision: u64,
+    succeeded: bool,
+    done: Vec<Done>,
+    written: Written,
+}
+
+impl TxnOutcome {
+    fn object(&self, mut fields: Value) -> Value {
+        fields["revision"] = self.revision.into();
+        fields["index"] = self.written.at.index.0.into();
+        fields["term"] = self.written.at.term.0.into();
+        fields["contacted"] = self.written.served.contacted.clone().into();
+        fields["forwarded_to"] = self.written.served.forwarded_to.clone().into();
+        fields
+    }
+}
+
+pub(super) fn put_key(
+    ask: &Ask,
+    key: Bytes,
+    value: Bytes,
+    output: &Printer,
+) -> Result<(), Problem> {
+    let outcome = submit_transaction(ask, Txn::put(key, value), "put", output)?;
+    output.write_line(&format!("put at revision {}", outcome.revision), outcome.object(json!({})))
+}
+
+pub(super) fn delete_keys(ask: &Ask, keys: Keys, output: &Printer) -> Result<(), Problem> {
+    let outcome = submit_transaction(ask, Txn::delete(keys.clone()), "deleted", output)?;
+    let Some(Done::Deleted(count)) = outcome.done.first().cloned() else {
+        return Err(undecodable_answer_problem("no number of deleted keys"));
+    };
+    if count == 0 {
+        return Err(no_such_key_problem(&Range::of(keys)));
+    }
+    let text = format!("deleted {} at revision {}", describe_key_count(count), outcome.revision);
+    output.write_line(&text, outcome.object(json!({ "deleted": count })))
+}
+
+pub(super) fn compare_and_swap(
+    ask: &Ask,
+    key: Bytes,
+    old: Bytes,
+    new: Bytes,
+    output: &Printer,
+) -> Result<(), Problem> {
+    let outcome =
+        submit_transaction(ask, Txn::cas(key.clone(), Some(old), new), "changed", output)?;
+    if outcome.succeeded {
+        let text = format!("changed at revision {}", outcome.revision);
+        return output.write_line(&text, outcome.object(json!({})));
+    }
+    match outcome.done.first() {
+        Some(Done::Got(Found { records, .. })) => Err(match records.first() {
+            None => no_such_key_problem(&Range::of(Keys::One(key))),
+            Some(record) => {
+                let what = format!("{} has a different value", format_bytes(&key));
+                let now = format!("the value is {} since revision", format_bytes(record.value()));
+                let hint = format!("nothing was changed; {now} {}", record.mod_revision());
+                Problem::new(Exit::Refused, what).hint(hint)
+            }
+        }),
+        _ => Err(undecodable_answer_problem("no current value")),
+    }
+}
+
+pub(super) fn run_transaction(ask: &Ask, path: &Path, output: &Printer) -> Result<(), Problem> {
+    let txn = parse_transaction(&input::read_file_or_stdin(path, "transaction", SCRIPT_BYTES_MAX)?)
+        .map_err(|error| {
+            let what = format!("{}: {error}", path.display());
+            Problem::usage(what).hint("for the syntax: raft txn -h")
+        })?;
+    txn.check().map_err(refusal_problem)?;
+    let (success, failure) = (txn.success.clone(), txn.failure.clone());
+    let outcome = submit_transaction(ask, txn, "done", output)?;
+    let steps = if outcome.succeeded { success } else { failure };
+    if !outcome.succeeded && steps.is_empty() {
+        let what = "a condition is false: nothing was changed";
+        return Err(Problem::new(Exit::Refused, what)
+            .hint("to see the current value, add a line: else get KEY"));
+    }
+    // The JSON document contains this fact, the other formats do not.
+    if output.format != Format::Json {
+        let held =
+            if outcome.succeeded { "all conditions are true" } else { "a condition is false" };
+        output.write_note(&format!("{held}, revision {}", outcome.revision));
+    }
+    let mut table = Table::new(&["step", "key", "result"]);
+    for (step, done) in steps.iter().zip(&outcome.done) {
+        add_operation_rows(step, done, &mut table);
+    }
+    let objects = outcome.done.iter().map(operation_result_object).collect();
+    let document = outcome.object(json!({ "succeeded": outcome.succeeded }));
+    output.write_table(&table, "steps", objects, document)?;
+    incomplete_answer_problem(&outcome).map_or(Ok(()), Err)
+}
+
+/// Returns an error if the answer to a transaction contains only some of the requested records,
+/// because its size is limited.
+fn incomplete_answer_problem(outcome: &TxnOutcome) -> Option<Problem> {
+    let cut = |done: &Done| match done {
+        Done::Got(found) if found.more => Some((found.records.len(), found.count)),
+        _ => None,
+    };
+    let (got, count) = outcome.done.iter().find_map(cut)?;
+    let revision = outcome.revision;
+    let what = format!("the transaction was applied, but only {got} of {count} keys are shown");
+    let hint = format!("to read all of them: raft get KEY --prefix --rev {revision}");
+    Some(Problem::new(Exit::Io, what).hint(hint))
+}
+
+fn submit_transaction(
+    ask: &Ask,
+    txn: Txn,
+    action: &str,
+    output: &Printer,
+) -> Result<TxnOutcome, Problem> {
+    let client = ask.store_client(output)?;
+    ask::exit_on_interrupt("interrupted: the change may have been applied", output)?;
+    let write = |command: Command| {
+        client.write(command.encode()).wait().map_err(|error| ask.problem(&error, action))
+    };
+    // Older servers know only this command, which deletes a limited number of keys.
+    let mut written = write(Command::Txn(txn.clone()))?;
+    if let Ok(Answer::Refused(Refusal::TooManyChanges | Refusal::TooLarge)) =
+        Answer::decode(&written.response)
+    {
+        written = write(Command::FullTxn(txn))?;
+    }
+    ask::note_forwarded(&written.served, output);
+    decode_transaction_outcome(written)
+}
+
+fn decode_transaction_outcome(written: Written) -> Result<TxnOutcome, Problem> {
+    match Answer::decode(&written.response) {
+        Ok(Answer::Txn { revision, succeeded, done }) => {
+            Ok(TxnOutcome { revision, succeeded, done, written })
+        }
+        Ok(Answer::Refused(refusal)) => Err(refusal_problem(refusal)),
+        Ok(_) => Err(undecodable_answer_problem("no result of a transaction")),
+        Err(error) => Err(undecodable_answer_problem(&error.to_string())),
+    }
+}
+
+/// Describes an answer to a change of the map that cannot be decoded. The change was applied, but
+/// its result is unknown.
+fn undecodable_answer_problem(why: &str) -> Problem {
+    let hint = "the change may have been applied: check before you repeat it, with the same \
+                program version as the servers";
+    Problem::new(Exit::Unknown, unexpected_answer_problem(why).what).hint(hint)
+}
+
+fn add_operation_rows(step: &Op, done: &Done, table: &mut Table) {
+    let mut row = |name: &str, key: &[u8], result: String| {
+        table.add_row(vec![name.into(), format_bytes(key), result]);
+    };
+    match (step, done) {
+        (Op::Put(key, _), _) => row("put", key, "done".into()),
+        (Op::Delete(keys), Done::Deleted(count)) => {
+            row("del", first_key(keys), format!("{} deleted", describe_key_count(*count)));
+        }
+        (Op::Get(range), Done::Got(found)) if found.records.is_empty() => {
+            row("get", first_key(&range.keys), "-".into());
+        }
+        (_, Done::Got(found)) => {
+            for record in &found.records {
+                row("get", record.key(), format_bytes(record.value()));
+            }
+        }
+        (step, _) => row("?", b"", step.to_string()),
+    }
+}
+
+fn operation_result_object(done: &Done) -> Value {
+    match done {
+        Done::Put => json!({ "done": "put" }),
+        Done::Deleted(count) => json!({ "done": "deleted", "deleted": count }),
+        Done::Got(found) => {
+            let records = found.records.iter().map(|record| record_object(record, false));
+            let records: Vec<Value> = records.collect();
+            json!({ "done": "got", "count": found.count, "more": found.more, "records": records })
+        }
+        Done::Txn { succeeded, done } => {
+            let done: Vec<Value> = done.iter().map(operation_result_object).collect();
+            json!({ "done": "txn", "succeeded": succeeded, "operations": done })
+        }
+    }
+}
+
+fn first_key(keys: &Keys) -> &[u8] {
+    let (Keys::One(key) | Keys::Between(key, _) | Keys::From(key)) = keys;
+    key
+}
+
+fn describe_key_count(count: u64) -> String {
+    if count == 1 { "1 key".into() } else { format!("{count} keys") }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftwright::client::Served;
+    use raftwright_protocol::LogId;
+
+    use super::*;
+
+    #[test]
+    fn an_answer_that_is_not_understood_is_no_refusal() {
+        let exit = |response: Vec<u8>| {
+            let served = Served { contacted: ":9990".into(), forwarded_to: None };
+            let written = Written { at: LogId::new(7, 2), response: response.into(), served };
+            decode_transaction_outcome(written)
+                .map(|outcome| outcome.revision)
+                .map_err(|problem| problem.exit)
+        };
+        let done = Answer::Txn { revision: 3, succeeded: true, done: vec![Done::Put] };
+        assert_eq!(exit(done.encode().into()), Ok(3));
+        let refused = Answer::Refused(Refusal::Compacted { oldest: 2 });
+        assert_eq!(exit(refused.encode().into()), Err(Exit::NotFound));
+        for strange in [vec![], vec![0xff; 9]] {
+            assert_eq!(exit(strange), Err(Exit::Unknown));
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! `raft get`. If the result does not fit into one answer, the rest is requested at the same
+//! revision. With exit code 0 the result is complete.
+
+use std::fs;
+use std::io::{self, BufWriter, IsTerminal, Write};
+use std::path::{Path, PathBuf};
+
+use raftwright::client::{Client, Served};
+use raftwright_protocol::{Consistency, ReadAnswer};
+use raftwright_store::{Answer, Found, Keys, Only, Query, Range, Record};
+use serde_json::{Value, json};
+
+use super::records::{format_bytes, record_cells, record_headings, record_object};
+use super::{decode_answer, unexpected_answer_problem};
+use crate::commands::ask::Ask;
+use crate::commands::progress_line::ProgressLine;
+use crate::errors::{Problem, READ};
+use crate::exit::Exit;
+use crate::output::{Format, Printer, Table, with_format_version};
+
+/// Options of `raft get`.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Get {
+    pub(crate) range: Range,
+    pub(crate) consistency: Consistency,
+    /// File for the unchanged value; `-` is standard output.
+    pub(crate) file: Option<PathBuf>,
+}
+
+/// Reader that requests the records of a key range in as many parts as necessary.
+struct RangeReader<'a> {
+    ask: &'a Ask,
+    client: Client,
+    consistency: Consistency,
+    /// Part of the range that was not requested yet.
+    rest: Option<Range>,
+    meter: ProgressLine,
+    got: u64,
+    /// Total number of keys to read.
+    wanted: u64,
+}
+
+pub(super) fn run(ask: &Ask, get: Get, output: &Printer) -> Result<(), Problem> {
+    let Get { range, consistency, file } = get;
+    let streams = !matches!(range.keys, Keys::One(_))
+        && matches!(output.format, Format::Plain | Format::Jsonl);
+    // Rows that appear on the same terminal show the progress themselves.
+    let meter = ProgressLine::new("reading").show_only_if(!streams || !io::stdout().is_terminal());
+    let client = ask.store_client(output)?;
+    let mut pages = RangeReader { ask, client, consistency, rest: None, meter, got: 0, wanted: 0 };
+    let (answer, served) = pages.request_range(&range)?;
+    let (revision, first) = decode_range_answer(&answer)?;
+    pages.record_answer(&range, revision, &first);
+    // The JSON document contains these facts, the other formats do not.
+    let is_told = output.format == Format::Json;
+    if answer.stale && !is_told {
+        let Served { contacted, .. } = &served;
+        let applied = answer.applied;
+        output.write_note(&format!(
+            "state of {contacted} at index {applied}; others may have newer data"
+        ));
+    }
+    if first.records.is_empty() {
+        return Err(no_such_key_problem(&range));
+    }
+    if pages.wanted < first.count && !is_told {
+        output.write_note(&format!("{} of {} keys", pages.wanted, first.count));
+    }
+    let keys_only = range.only == Only::Keys;
+    match &range.keys {
+        Keys::One(_) if file.is_some() || !output.format.is_json() => {
+            write_value(&first, keys_only, file.as_deref(), output)
+        }
+        _ if streams => write_piece_by_piece(first, pages, keys_only, output),
+        _ => {
+            let document = json!({
+                "revision": revision,
+                "count": first.count,
+                "more": pages.wanted < first.count,
+                "applied_index": answer.applied.0,
+                "stale": answer.stale,
+                "contacted": served.contacted,
+            });
+            write_all_at_once(first, pages, keys_only, document, output)
+        }
+    }
+}
+
+impl RangeReader<'_> {
+    fn request_range(&self, range: &Range) -> Result<(ReadAnswer, Served), Problem> {
+        let query = Query::Range(range.clone()).encode();
+        let asked = self.client.read(query, self.consistency).wait();
+        asked.map_err(|error| self.ask.problem(&error, READ))
+    }
+
+    /// Updates the remaining key range and the progress line after an answer.
+    fn record_answer(&mut self, asked: &Range, revision: u64, found: &Found) {
+        if self.wanted == 0 {
+            let limit = if asked.limit == 0 { u64::MAX } else { asked.limit };
+            self.wanted = found.count.min(limit);
+        }
+        self.rest = asked.rest(revision, found);
+        self.got += found.records.len() as u64;
+        self.meter.show_count(self.got, self.wanted, &format!("{} keys", self.wanted));
+    }
+
+    /// Returns the next records of the key range, or `None` at the end.
+    fn next(&mut self) -> Result<Option<Found>, Problem> {
+        let Some(range) = self.rest.take() else {
+            self.meter.clear();
+            return Ok(None);
+        };
+        let answer =
+            self.request_range(&range).and_then(|(answer, _)| decode_range_answer(&answer));
+        let (revision, found) = answer.map_err(|problem| {
+            self.meter.clear();
+            incomplete_range_problem(problem, range.revision, self.got, self.wanted)
+        })?;
+        self.record_answer(&range, revision, &found);
+        Ok(Some(found))
+    }
+}
+
+fn decode_range_answer(answer: &ReadAnswer) -> Result<(u64, Found), Problem> {
+    match decode_answer(&answer.response)? {
+        Answer::Range { revision, found } => Ok((revision, found)),
+        _ => Err(unexpected_answer_problem("no keys")),
+    }
+}
+
+/// Describes a range of keys that was read only in part. This is an error, but must not look as if
+/// there were no keys.
+fn incomplete_range_problem(problem: Problem, revision: u64, got: u64, wanted: u64) -> Problem {
+    let what = format!(
+        "incomplete, {got} of {wanted} keys at revision {revision} were read: {}",
+        problem.what
+    );
+    if problem.exit != Exit::NotFound {
+        return problem.with_description(what);
+    }
+    Problem::new(Exit::Refused, what).hint(
+        "that revision was compacted during the read: try again, or read fewer keys at a time with \
+         a longer prefix",
+    )
+}
+
+/// Writes the value of one key: unchanged into a file, otherwise with a line feed.
+fn write_value(
+    found: &Found,
+    keys_only: bool,
+    file: Option<&Path>,
+    output: &Printer,
+) -> Result<(), Problem> {
+    let bytes = |record: &Record| {
+        if keys_only { record.key().to_vec() } else { record.value().to_vec() }
+    };
+    let bytes: Vec<u8> = found.records.iter().flat_map(bytes).collect();
+    match file {
+        None => output.write_raw(|to| to.write_all(&bytes).and_then(|()| to.write_all(b"\n"))),
+        Some(path) if path == Path::new("-") => output.write_raw(|to| to.write_all(&bytes)),
+        Some(path) => fs::write(path, bytes).map_err(|error| {
+            Problem::new(Exit::Io, format!("cannot write {}: {error}", path.display()))
+                .hint("use another file, or - for standard output")
+        }),
+    }
+}
+
+/// Writes each part of a key range when it arrives, because the map may be larger than this
+/// machine's memory.
+fn write_piece_by_piece(
+    first: Found,
+    mut pages: RangeReader<'_>,
+    keys_only: bool,
+    output: &Printer,
+) -> Result<(), Problem> {
+    let mut failed = None;
+    output.write_raw(|stdout| {
+        let to = &mut BufWriter::with_capacity(64 * 1024, stdout);
+        let mut page = Some(first);
+        while let Some(found) = page {
+            for record in &found.records {
+                let line = if output.format.is_json() {
+                    with_format_version(record_object(record, keys_only)).to_string()
+                } else {
+                    record_cells(record, keys_only, usize::MAX).join("\t")
+                };
+                writeln!(to, "{line}")?;
+            }
+            page = pages.next().unwrap_or_else(|problem| {
+                failed = Some(problem);
+                None
+            });
+        }
+        to.flush()
+    })?;
+    failed.map_or(Ok(()), Err)
+}
+
+/// Writes a key range as a table or one JSON document, after all records have arrived.
+fn write_all_at_once(
+    first: Found,
+    mut pages: RangeReader<'_>,
+    keys_only: bool,
+    document: Value,
+    output: &Printer,
+) -> Result<(), Problem> {
+    /// Maximum number of characters of a value in a table.
+    const VALUE_CHARACTERS_MAX: usize = 256;
+
+    let (mut table, mut objects) = (Table::new(record_headings(keys_only)), Vec::new());
+    let mut page = Some(first);
+    while let Some(found) = page {
+        for record in &found.records {
+            if output.format.is_json() {
+                objects.push(record_object(record, keys_only));
+            } else {
+                table.add_row(record_cells(record, keys_only, VALUE_CHARACTERS_MAX));
+            }
+        }
+        page = pages.next()?;
+    }
+    output.write_table(&table, "records", objects, document)
+}
+
+pub(super) fn no_such_key_problem(range: &Range) -> Problem {
+    let what = match &range.keys {
+        Keys::One(key) => format!("there is no key {}", format_bytes(key)),
+        Keys::From(first) if first.is_empty() => "there are no keys".into(),
+        Keys::Between(first, _) | Keys::From(first) => {
+            format!("there is no key that begins with {}", format_bytes(first))
+        }
+    };
+    let then = if range.revision == 0 { String::new() } else { format!(" at {}", range.revision) };
+    Problem::new(Exit::NotFound, what + &then).hint("raft get '' --prefix shows all keys")
+}
+
+#[cfg(test)]
+mod tests {
+    use raftwright_store::Refusal;
+
+    use super::*;
+
+    #[test]
+    fn a_part_is_neither_a_success_nor_an_absence() {
+        let gone = super::super::refusal_problem(Refusal::Compacted { oldest: 9 });
+        assert_eq!(gone.exit, Exit::NotFound);
+        let problem = incomplete_range_problem(gone, 7, 255, 388);
+        assert_eq!(problem.exit, Exit::Refused);
+        let what = "incomplete, 255 of 388 keys at revision 7 were read: the history begins at \
+                    revision 9";
+        assert_eq!(problem.what, what);
+        let lost = incomplete_range_problem(Problem::new(Exit::NotSent, "no answer"), 7, 255, 388);
+        assert_eq!(lost.exit, Exit::NotSent);
+    }
+}

@@ -1,0 +1,43 @@
+//! Formatting of the map's records, for people and for programs.
+
+use raftwright_store::Record;
+use serde_json::{Map, Value};
+
+use crate::commands::log::text::escape_for_terminal;
+use crate::output;
+
+/// Formats a key or a value on one line, with escapes, so that it is unambiguous.
+pub(super) fn format_bytes(bytes: &[u8]) -> String {
+    escape_for_terminal(bytes, usize::MAX)
+}
+
+pub(super) const fn record_headings(keys_only: bool) -> &'static [&'static str] {
+    if keys_only {
+        &["key", "mod_revision", "version"]
+    } else {
+        &["key", "value", "mod_revision", "version"]
+    }
+}
+
+/// Returns the table cells of a key's record, with at most `value_max` characters of the value.
+pub(super) fn record_cells(record: &Record, keys_only: bool, value_max: usize) -> Vec<String> {
+    let mut cells = vec![format_bytes(record.key())];
+    if !keys_only {
+        cells.push(escape_for_terminal(record.value(), value_max));
+    }
+    cells.push(record.mod_revision().to_string());
+    cells.push(record.version().to_string());
+    cells
+}
+
+pub(super) fn record_object(record: &Record, keys_only: bool) -> Value {
+    let mut object = Map::new();
+    output::insert_text_and_base64("key", record.key(), &mut object);
+    if !keys_only {
+        output::insert_text_and_base64("value", record.value(), &mut object);
+    }
+    object.insert("create_revision".into(), record.create_revision().into());
+    object.insert("mod_revision".into(), record.mod_revision().into());
+    object.insert("version".into(), record.version().into());
+    object.into()
+}

@@ -1,0 +1,300 @@
+//! `--dry-run`: shows the majorities that a change would need before, during and after it, and the
+//! servers whose crash would stop it. It only reads the members' state.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raftwright_protocol::{Address, MemberRow, MembersView, MembershipState, NodeStatus, Reason};
+use serde_json::{Value, json};
+
+use super::change::{MemberJob, unreachable_server_problem};
+use crate::commands::ask::Ask;
+use crate::errors::{Problem, READ};
+use crate::exit::Exit;
+use crate::output::{Printer, Table};
+
+/// Maximum time to wait for the new server. If it runs, it answers at once.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Member with a vote, in the dry run of a membership change.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Voter {
+    name: String,
+    answers: bool,
+}
+
+/// Step of a membership change in its dry run, with its voters: one set, or two for a joint
+/// configuration, which must both agree.
+#[derive(Debug, PartialEq, Eq)]
+struct Phase {
+    name: &'static str,
+    halves: Vec<BTreeSet<Voter>>,
+}
+
+pub(super) fn show_dry_run(
+    ask: &Ask,
+    job: &MemberJob,
+    members: &MembersView,
+    output: &Printer,
+) -> Result<(), Problem> {
+    if let Some(running) = &members.job {
+        let what = format!("another membership change is in progress: {running}");
+        return Err(Problem::new(Exit::Refused, what).hint("wait until it is finished"));
+    }
+    let comes = match job {
+        MemberJob::Add(address) if find_member_at(members, address).is_none() => Some(address),
+        MemberJob::Replace { new, .. } => Some(new),
+        _ => None,
+    };
+    if let Some(address) = comes {
+        check_new_server(ask, address, members)?;
+    }
+    let phases = change_phases(job, members)?;
+    let mut table = Table::new(&["phase", "voters", "majority", "answer", "stopped by a crash of"]);
+    phases.iter().for_each(|phase| table.add_row(phase.phase_cells()));
+    let objects = phases.iter().map(Phase::object).collect();
+    output.write_table(&table, "phases", objects, json!({ "dry_run": true }))?;
+    match phases.iter().find(|phase| !phase.has_majority_without(None)) {
+        Some(phase) => {
+            let what =
+                format!("it would be refused: no majority answers {} the change", phase.name);
+            let silent: Vec<String> = phase.silent_voters().collect();
+            let hint = format!("start {} first", silent.join(", "));
+            Err(Problem::failed_check(Exit::Refused, what).hint(hint))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Checks that the server to be added runs, and that it can become a member.
+fn check_new_server(ask: &Ask, address: &Address, members: &MembersView) -> Result<(), Problem> {
+    let timeout = Some(ask.timeout.map_or(TIMEOUT, |timeout| timeout.min(TIMEOUT)));
+    let itself = Ask { endpoints: vec![address.clone()], timeout };
+    let status = itself.client_without_notices()?.status().wait();
+    let status = status.map_err(|error| match error.reason {
+        Some(Reason::Denied { .. }) => itself.problem(&error, READ),
+        _ => unreachable_server_problem(&address.to_string(), "no answer", members),
+    })?;
+    check_can_be_added(&status, members).map_err(|what| {
+        Problem::new(Exit::Refused, format!("{address} {what}"))
+            .hint("start it there with an empty data directory (--data-dir)")
+    })
+}
+
+fn check_can_be_added(status: &NodeStatus, members: &MembersView) -> Result<(), String> {
+    let known = members.members.iter().find(|row| Some(row.id) == status.id);
+    match (status.membership_state, status.id, known) {
+        (MembershipState::New | MembershipState::Removed { .. }, ..) => Ok(()),
+        // A learner can become a voter.
+        (MembershipState::Member, _, Some(row)) if !row.voter => Ok(()),
+        (MembershipState::Member, Some(id), _) => Err(format!("already runs as member {}", id.0)),
+        (MembershipState::Member, None, _) => Err("is already a member".into()),
+    }
+}
+
+fn find_member_at<'a>(members: &'a MembersView, address: &Address) -> Option<&'a MemberRow> {
+    let at = address.to_string();
+    members.members.iter().find(|row| row.address == at)
+}
+
+/// Returns the configurations before, during and after a membership change.
+fn change_phases(job: &MemberJob, members: &MembersView) -> Result<Vec<Phase>, Problem> {
+    let voter = |row: &MemberRow| Voter { name: row.address.clone(), answers: row.connected };
+    let rows = || members.members.iter().filter(|row| row.voter);
+    let before: BTreeSet<Voter> = rows().map(voter).collect();
+    let mut after = before.clone();
+    if let Some(target) = job.existing_member().filter(|_| !matches!(job, MemberJob::Update { .. }))
+    {
+        let gone = target.find(members)?;
+        if let (MemberJob::Replace { .. }, false) = (job, gone.voter) {
+            let what = format!("{} is a learner, and only a voter can be replaced", gone.address);
+            return Err(Problem::new(Exit::Refused, what).hint("remove it, then add the new one"));
+        }
+        after.remove(&voter(gone));
+    }
+    if let MemberJob::Add(address) | MemberJob::Replace { new: address, .. } = job {
+        let known = find_member_at(members, address);
+        let in_place = known.is_some() && matches!(job, MemberJob::Replace { .. });
+        let is_voter = known.is_some_and(|row| row.voter);
+        let name = match in_place && is_voter {
+            true => format!("{address} (new)"),
+            false => address.to_string(),
+        };
+        if in_place || !is_voter {
+            after.insert(Voter { name, answers: true });
+        }
+    }
+    if after.is_empty() {
+        let what = "the last voter can be neither removed nor demoted";
+        return Err(Problem::new(Exit::Refused, what).hint("add another one first"));
+    }
+    let mut phases = vec![Phase { name: "before", halves: vec![before.clone()] }];
+    if after != before {
+        phases.push(Phase { name: "during", halves: vec![before, after.clone()] });
+    }
+    phases.push(Phase { name: "after", halves: vec![after] });
+    Ok(phases)
+}
+
+impl Phase {
+    /// Returns `true` if a majority of each set of voters answers, even without the voter
+    /// `without`.
+    fn has_majority_without(&self, without: Option<&str>) -> bool {
+        self.halves.iter().all(|half| {
+            let answers = |voter: &&Voter| voter.answers && Some(voter.name.as_str()) != without;
+            half.iter().filter(answers).count() >= majority_size(half)
+        })
+    }
+
+    /// Returns the voters whose crash alone would leave no majority.
+    fn indispensable_voters(&self) -> Vec<&str> {
+        let all = self.halves.iter().flatten().filter(|voter| voter.answers);
+        let all: BTreeSet<&str> = all.map(|voter| voter.name.as_str()).collect();
+        all.into_iter().filter(|name| !self.has_majority_without(Some(name))).collect()
+    }
+
+    fn silent_voters(&self) -> impl Iterator<Item = String> {
+        let silent = self.halves.iter().flatten().filter(|voter| !voter.answers);
+        silent.map(|voter| voter.name.clone()).collect::<BTreeSet<_>>().into_iter()
+    }
+
+    fn format_halves(&self, cell: impl Fn(&BTreeSet<Voter>) -> String) -> String {
+        self.halves.iter().map(cell).collect::<Vec<_>>().join(" and ")
+    }
+
+    fn phase_cells(&self) -> Vec<String> {
+        let voters = match self.halves.as_slice() {
+            [half] => half.iter().map(|voter| voter.name.as_str()).collect::<Vec<_>>().join(" "),
+            _ => "both".into(),
+        };
+        let stopped = match (self.has_majority_without(None), self.indispensable_voters()) {
+            (false, _) => "no majority answers".into(),
+            (true, indispensable) if indispensable.is_empty() => "none".into(),
+            (true, indispensable) => indispensable.join(" or "),
+        };
+        vec![
+            self.name.into(),
+            voters,
+            self.format_halves(|half| format!("{} of {}", majority_size(half), half.len())),
+            self.format_halves(|half| count_answering(half).to_string()),
+            stopped,
+        ]
+    }
+
+    fn object(&self) -> Value {
+        let half = |half: &BTreeSet<Voter>| {
+            json!({
+                "voters": half.iter().map(|voter| voter.name.as_str()).collect::<Vec<_>>(),
+                "majority": majority_size(half),
+                "answering": count_answering(half),
+            })
+        };
+        json!({
+            "phase": self.name,
+            "sets": self.halves.iter().map(half).collect::<Vec<_>>(),
+            "has_majority": self.has_majority_without(None),
+            "stopped_by_a_crash_of": self.indispensable_voters(),
+        })
+    }
+}
+
+fn majority_size(half: &BTreeSet<Voter>) -> usize {
+    half.len() / 2 + 1
+}
+
+fn count_answering(half: &BTreeSet<Voter>) -> usize {
+    half.iter().filter(|voter| voter.answers).count()
+}
+
+#[cfg(test)]
+mod tests {
+    use raftwright_protocol::NodeId;
+
+    use super::*;
+    use crate::args::address;
+    use crate::commands::ask::Target;
+
+    /// Returns a cluster with the voters `:1 :2 :3` and a learner at `:4`. Those in `silent` do not
+    /// answer.
+    fn members(silent: &[u64]) -> MembersView {
+        let row = |id: u64| MemberRow {
+            id: NodeId(id),
+            address: format!(":{id}"),
+            voter: id < 4,
+            outgoing: false,
+            leader: id == 1,
+            match_index: None,
+            connected: !silent.contains(&id),
+        };
+        MembersView { members: (1..=4).map(row).collect(), ..MembersView::default() }
+    }
+
+    fn parse_test_address(text: &str) -> Address {
+        address(text).expect("an address")
+    }
+
+    /// Returns the table that a dry run of a membership change shows, one line for each phase. The
+    /// members in `silent` do not answer.
+    fn dry_run_table(job: &MemberJob, silent: &[u64]) -> Vec<String> {
+        let phases = change_phases(job, &members(silent)).expect("phases");
+        phases.iter().map(|phase| phase.phase_cells().join(" | ")).collect()
+    }
+
+    #[test]
+    fn one_more_and_one_less() {
+        assert_eq!(
+            dry_run_table(&MemberJob::Add(parse_test_address(":5")), &[]),
+            [
+                "before | :1 :2 :3 | 2 of 3 | 3 | none",
+                "during | both | 2 of 3 and 3 of 4 | 3 and 4 | none",
+                "after | :1 :2 :3 :5 | 3 of 4 | 4 | none",
+            ]
+        );
+        assert_eq!(
+            dry_run_table(&MemberJob::Remove(Target::Id(3)), &[]),
+            [
+                "before | :1 :2 :3 | 2 of 3 | 3 | none",
+                "during | both | 2 of 3 and 2 of 2 | 3 and 2 | :1 or :2",
+                "after | :1 :2 | 2 of 2 | 2 | :1 or :2",
+            ]
+        );
+        let demoted = dry_run_table(&MemberJob::Demote(Target::Id(3)), &[2]);
+        assert_eq!(demoted[0], "before | :1 :2 :3 | 2 of 3 | 2 | :1 or :3");
+        assert_eq!(demoted[2], "after | :1 :2 | 2 of 2 | 1 | no majority answers");
+    }
+
+    #[test]
+    fn a_lost_disk_is_refilled_at_its_address_and_elsewhere() {
+        let replace = |new| MemberJob::Replace { old: Target::Id(3), new: parse_test_address(new) };
+        assert_eq!(
+            dry_run_table(&replace(":3"), &[3]),
+            [
+                "before | :1 :2 :3 | 2 of 3 | 2 | :1 or :2",
+                "during | both | 2 of 3 and 2 of 3 | 2 and 3 | :1 or :2",
+                "after | :1 :2 :3 (new) | 2 of 3 | 3 | none",
+            ]
+        );
+        // A learner can be the new member, too.
+        assert_eq!(dry_run_table(&replace(":4"), &[3])[2], "after | :1 :2 :4 | 2 of 3 | 3 | none");
+    }
+
+    #[test]
+    fn what_changes_no_vote_has_nothing_in_between() {
+        for job in [MemberJob::Remove(Target::Id(4)), MemberJob::Add(parse_test_address(":2"))] {
+            assert_eq!(dry_run_table(&job, &[]).len(), 2, "{job:?}");
+        }
+        let promoted = dry_run_table(&MemberJob::Add(parse_test_address(":4")), &[]);
+        assert_eq!(promoted[2], "after | :1 :2 :3 :4 | 3 of 4 | 4 | none");
+    }
+
+    #[test]
+    fn what_would_be_refused_is_refused() {
+        let jobs = [
+            MemberJob::Replace { old: Target::Id(4), new: parse_test_address(":5") },
+            MemberJob::Demote(Target::Id(9)),
+        ];
+        for job in jobs {
+            assert!(change_phases(&job, &members(&[])).is_err(), "{job:?}");
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! `raft result`: shows the outcome of a write for which it was unknown.
+//!
+//! The query also decides the outcome: a write that is not applied by then never will be. The exit
+//! code is that of the write, as if its answer had arrived: 0 applied, 1 not applied, 5 still
+//! unknown. If the query itself is refused, the outcome stays unknown.
+
+use raftwright_protocol::client_core::ClientError;
+use raftwright_protocol::{RequestName, RequestToken, WriteResult};
+use serde_json::{Map, Value};
+
+use super::ask::{self, Ask};
+use crate::errors::{Problem, READ};
+use crate::exit::Exit;
+use crate::output::{self, Printer};
+
+pub(crate) fn run(ask: &Ask, token: RequestToken, output: &Printer) -> Result<(), Problem> {
+    let request = token.name;
+    let client =
+        ask.client_of_request(&token).map_err(|problem| problem.with_unknown_outcome(token))?;
+    let answer = client
+        .result(request)
+        .wait()
+        .map_err(|error| outcome_unknown_problem(ask, token, &error))?;
+    let (write_result, served) = answer;
+    ask::note_forwarded(&served, output);
+    output.write_line(
+        &describe_write_result(request, &write_result),
+        write_result_object(request, &write_result),
+    )?;
+    write_result_problem(&write_result).map_or(Ok(()), Err)
+}
+
+/// Describes a failed query for the outcome of a write. That outcome stays unknown, for whatever
+/// reason the query failed.
+fn outcome_unknown_problem(ask: &Ask, request: RequestToken, error: &ClientError) -> Problem {
+    ask.problem(error, READ).with_unknown_outcome(request)
+}
+
+fn describe_write_result(request: RequestName, write_result: &WriteResult) -> String {
+    match write_result {
+        WriteResult::Applied { at, .. } => {
+            format!("{request} was applied at index {}, term {}", at.index, at.term)
+        }
+        WriteResult::Withdrawn { at } => {
+            format!("{request} was not applied and never will be (decided at index {})", at.index)
+        }
+        WriteResult::Forgotten => {
+            format!("{request} may have been applied, and its answer is no longer stored")
+        }
+        WriteResult::Expired => format!(
+            "{request} may have been applied, and its session {} no longer exists",
+            request.session
+        ),
+    }
+}
+
+/// Returns the error for a write that was not applied, or whose outcome stays unknown; `None` if it
+/// was applied.
+fn write_result_problem(write_result: &WriteResult) -> Option<Problem> {
+    let (exit, what, hint) = match write_result {
+        WriteResult::Applied { .. } => return None,
+        WriteResult::Withdrawn { .. } => {
+            (Exit::Refused, "not applied", "send it again as a new request")
+        }
+        WriteResult::Forgotten => (
+            Exit::Unknown,
+            "outcome unknown: the answer was deleted, because the client no longer needed it",
+            "check if the write is there before you repeat it: raft print, or raft get KEY",
+        ),
+        WriteResult::Expired => (
+            Exit::Unknown,
+            "outcome unknown: its session was closed, or expired",
+            "check if the write is there before you repeat it: raft print, or raft get KEY",
+        ),
+    };
+    Some(Problem::new(exit, what).hint(hint))
+}
+
+fn write_result_object(request: RequestName, write_result: &WriteResult) -> Value {
+    let mut object = Map::new();
+    object.insert("request".into(), request.to_string().into());
+    let (outcome, at) = match write_result {
+        WriteResult::Applied { at, .. } => ("applied", Some(at)),
+        WriteResult::Withdrawn { at } => ("never_applied", Some(at)),
+        WriteResult::Forgotten => ("forgotten", None),
+        WriteResult::Expired => ("session_gone", None),
+    };
+    object.insert("outcome".into(), outcome.into());
+    object.insert("index".into(), at.map(|at| at.index.0).into());
+    object.insert("term".into(), at.map(|at| at.term.0).into());
+    if let WriteResult::Applied { response, .. } = write_result {
+        output::insert_text_and_base64("response", response, &mut object);
+    }
+    object.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use raftwright_protocol::Outcome;
+    use raftwright_protocol::{Index, LogId, Reason};
+
+    use super::*;
+
+    const NAME: RequestName = RequestName { session: 17, sequence: 1 };
+
+    #[test]
+    fn each_fate_in_words_and_as_an_exit_code() {
+        let at = LogId::new(21, 3);
+        let cases = [
+            (
+                WriteResult::Applied { at, response: Bytes::from_static(b"3") },
+                "17/1 was applied at index 21, term 3",
+                0,
+            ),
+            (
+                WriteResult::Withdrawn { at },
+                "17/1 was not applied and never will be (decided at index 21)",
+                1,
+            ),
+            (
+                WriteResult::Forgotten,
+                "17/1 may have been applied, and its answer is no longer stored",
+                5,
+            ),
+            (
+                WriteResult::Expired,
+                "17/1 may have been applied, and its session 17 no longer exists",
+                5,
+            ),
+        ];
+        for (write_result, words, code) in cases {
+            assert_eq!(describe_write_result(NAME, &write_result), words);
+            assert_eq!(
+                write_result_problem(&write_result).map_or(0, |problem| problem.exit.code()),
+                code,
+                "{write_result:?}"
+            );
+        }
+        let applied = write_result_object(
+            NAME,
+            &WriteResult::Applied { at, response: Bytes::from_static(b"3") },
+        );
+        assert_eq!((&applied["request"], &applied["outcome"]), (&"17/1".into(), &"applied".into()));
+        assert_eq!((&applied["index"], &applied["response"]), (&21.into(), &"3".into()));
+        assert_eq!(write_result_object(NAME, &WriteResult::Expired)["index"], Value::Null);
+    }
+
+    #[test]
+    fn a_refused_question_says_nothing_of_the_write() {
+        let ask = Ask { endpoints: vec![":9990".parse().expect("an address")], timeout: None };
+        let reasons = [
+            None,
+            Some(Reason::NoLeader),
+            Some(Reason::Removed { at: Index(7) }),
+            Some(Reason::DiskFull),
+            Some(Reason::NotMember { address: ":9990".into() }),
+            Some(Reason::Invalid("no session of that number has been opened yet".into())),
+        ];
+        for reason in reasons {
+            for outcome in [Outcome::NotApplied, Outcome::NotSent, Outcome::Unknown] {
+                let (reason, what) = (reason.clone(), "it failed".into());
+                let error = ClientError { outcome, reason, what, request: None };
+                let problem =
+                    outcome_unknown_problem(&ask, RequestToken { name: NAME, secret: 0 }, &error);
+                assert_eq!(problem.exit, Exit::Unknown, "{error:?}");
+                let told = &problem.object()["error"];
+                assert_eq!(
+                    (&told["outcome"], &told["request"]),
+                    (&"unknown".into(), &"17/1".into())
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,323 @@
+//! `raft server`, and `-c ... -p ...`.
+
+mod invitation;
+mod joining;
+mod notices;
+mod show;
+mod stdin;
+mod systemd;
+mod unused_secret;
+
+use std::io::{self, IsTerminal};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::time::Duration;
+use std::{env, process, thread};
+
+use raftwright::{Builder, CertificateFiles, Node, ServerCertificates, block_on};
+use raftwright_protocol::Address;
+use raftwright_server::replica::SnapshotLimits;
+use raftwright_store::{COMMANDS_VERSION, HistoryLimits, Limits, Store};
+use tracing::subscriber::with_default;
+
+use crate::args::Tuning;
+use crate::commands::JoinToken;
+use crate::errors::Problem;
+use crate::exit::Exit;
+use crate::http::HttpListeners;
+use crate::machine::{self, is_wildcard};
+use crate::output::Printer;
+use crate::select::{FlagNames, Selection, find_own_address};
+use crate::{datadir, http, secret, signals};
+use notices::Notices;
+use systemd::Systemd;
+
+/// Default number of bytes that `print` shows on a terminal.
+pub(super) const PRINT_BYTES_ON_TERMINAL: u64 = 4096;
+
+/// Divisor of the memory that messages and keys may use. It is a third, because small ones take
+/// twice their size, and a member that receives a snapshot holds its state twice for a while.
+const STATE_SHARE: u64 = 3;
+
+/// Maximum time to write the last error, in case standard error is blocked.
+const LAST_ERROR_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Options of `raft server`.
+#[derive(Debug, PartialEq)]
+pub(crate) struct ServerOptions {
+    /// Names of the flags, for messages.
+    pub(crate) flags: FlagNames,
+    pub(crate) listen: Address,
+    pub(crate) cluster: Option<Vec<Address>>,
+    pub(crate) tuning: Tuning,
+    /// Join token with which the server joins a cluster.
+    pub(crate) join: Option<JoinToken>,
+    /// File with the secret of the cluster, if it is given.
+    pub(crate) secret_file: Option<PathBuf>,
+    pub(crate) until_stdin_closes: bool,
+}
+
+/// Runs a server until it is stopped, or must stop.
+pub(crate) fn run(options: ServerOptions, output: &Printer) -> Result<(), Problem> {
+    let notices = Notices::start(*output)?;
+    let served = run_node(options, output, &notices);
+    notices.flush();
+    served.or_else(|problem| exit_with_problem(problem, output))
+}
+
+/// Reports the server's error and ends the process, even if standard error is blocked.
+fn exit_with_problem(problem: Problem, output: &Printer) -> Result<(), Problem> {
+    let (reported, wait) = mpsc::channel::<()>();
+    let (output, error) = (*output, problem.clone());
+    let report = move || {
+        output.write_problem(&error);
+        drop(reported);
+    };
+    if thread::Builder::new().name("last-error".into()).spawn(report).is_err() {
+        return Err(problem);
+    }
+    let _reported_or_late = wait.recv_timeout(LAST_ERROR_TIMEOUT);
+    process::exit(problem.exit.code().into())
+}
+
+fn run_node(options: ServerOptions, output: &Printer, notices: &Notices) -> Result<(), Problem> {
+    let selection = match (&options.join, &options.cluster) {
+        (Some(join_token), _) => joining::select_address(join_token, &options.listen)?,
+        (None, None) => Selection::InitialMember(options.listen.clone()),
+        (None, Some(cluster)) => {
+            find_own_address(cluster, &options.listen, options.flags, machine::locate_host)?
+        }
+    };
+    let dir = server_data_dir(&options)?;
+    let faults = options.until_stdin_closes.then(stdin::follow_parent).transpose()?;
+    if !options.until_stdin_closes && datadir::is_in_memory(&dir) {
+        notices.note(format!(
+            "warning: {} is in memory (tmpfs): a power cut loses what it holds",
+            dir.display()
+        ));
+    }
+    let is_new = !dir.join("NODE").exists();
+    let unused_secret = joining::prepare_secret(&options, is_new, notices)?;
+    if is_new && joining::is_alone(&options) && !joining::is_reachable(&options) {
+        notices.note(format!("a cluster of one, because {} is not given", options.flags.cluster));
+    }
+    machine::raise_open_files_limit();
+    // From here on no signal is lost: before the server has started, a signal ends the program.
+    let stop = Arc::new(Mutex::new(None));
+    let systemd = Systemd::connect(notices);
+    stop_on_signal(Arc::clone(&stop), notices.clone(), systemd.clone())?;
+    let certificates = load_certificates(&options.tuning)?;
+    let listeners = listen_for_http(&options.tuning, notices)?;
+    let known = options.cluster.as_deref().unwrap_or_default();
+    let others: Vec<Address> =
+        known.iter().filter(|address| *address != selection.address()).cloned().collect();
+    let problem = |failure| Problem::of_server(&failure, selection.address(), &others);
+    let limits = store_limits(&options.tuning, notices, output);
+    let store = move || Store::new(limits, HistoryLimits::DEFAULT);
+    let mut builder = node_builder(&options, &selection, &dir, output);
+    if let Some(certificates) = &certificates {
+        builder = builder.certificates(Arc::clone(certificates));
+    }
+    if let Some(http) = listeners.first().filter(|_| options.tuning.http.is_some()) {
+        let own = || http.client_url(selection.address());
+        builder = builder.client_url(options.tuning.client_url.clone().unwrap_or_else(own));
+    }
+    let node = with_default(notices.clone(), || builder.start(store)).map_err(problem)?;
+    faults.inspect(|faults| stdin::give_faults_to(faults, &node));
+    *stop.lock().unwrap_or_else(PoisonError::into_inner) = Some(node.clone());
+    if let Some(secret) = unused_secret {
+        joining::keep_secret_once_member(&node, secret, notices.clone())?;
+    }
+    if let Some(join_token) = options.join.clone() {
+        let own = selection.address().clone();
+        joining::ask_to_be_added(node.clone(), join_token.server, own, notices.clone())?;
+    } else if let Selection::Joiner(own) = &selection {
+        invitation::accept_when_invited(
+            node.clone(),
+            others.clone(),
+            own.clone(),
+            notices.clone(),
+        )?;
+    }
+    if let Some(systemd) = systemd {
+        systemd.report_role(node.clone()).map_err(|error| thread_problem(&error))?;
+    }
+    if !listeners.is_empty() {
+        let serve =
+            || serve_http(listeners, &options, selection.address(), &node, certificates, output);
+        with_default(notices.clone(), serve)?;
+    }
+    block_on(node.ended()).map_err(problem)
+}
+
+fn serve_http(
+    listeners: Vec<HttpListeners>,
+    options: &ServerOptions,
+    own: &Address,
+    node: &Node<Store>,
+    certificates: Option<Arc<ServerCertificates>>,
+    output: &Printer,
+) -> Result<(), Problem> {
+    let tuning = &options.tuning;
+    let endpoint = tuning.bind.as_ref().map_or_else(|| own.clone(), local_address);
+    let common_name_users = tuning.common_name_users;
+    let source = http::HttpSource {
+        own: Some((own, &endpoint)),
+        node: Some(node.clone()),
+        known: options.cluster.as_deref().unwrap_or_default(),
+        backup_dir: tuning.backup_dir.clone(),
+        tls: certificates.map(|certificates| http::Tls { certificates, common_name_users }),
+        dev: None,
+    };
+    http::start_http_server(listeners, source, output)
+}
+
+/// Loads the certificates for clients, if there are any.
+fn load_certificates(tuning: &Tuning) -> Result<Option<Arc<ServerCertificates>>, Problem> {
+    if (tuning.client_crl.is_some() || tuning.common_name_users) && tuning.client_ca.is_none() {
+        return Err(Problem::usage("--client-crl and --common-name-users need --client-ca"));
+    }
+    let files = match (tuning.cert.clone(), tuning.key.clone(), tuning.client_ca.clone()) {
+        (None, None, None) => return Ok(None),
+        (Some(certificate), Some(key), client_ca) => {
+            CertificateFiles { certificate, key, client_ca, client_crl: tuning.client_crl.clone() }
+        }
+        _ => {
+            return Err(Problem::usage("--cert and --key belong together")
+                .hint("give both of them; --client-ca needs them, too"));
+        }
+    };
+    let loaded = ServerCertificates::load(files);
+    let problem = |why| Problem::usage(format!("cannot use the certificates for clients: {why}"));
+    loaded.map(Arc::new).map(Some).map_err(problem)
+}
+
+/// Listens at the HTTP addresses of `--http` and `--health`, and notes their URLs.
+fn listen_for_http(tuning: &Tuning, notices: &Notices) -> Result<Vec<HttpListeners>, Problem> {
+    let mut all = Vec::new();
+    if let Some(address) = &tuning.http {
+        let access = http::AccessOptions {
+            has_certificate: tuning.cert.is_some(),
+            has_client_ca: tuning.client_ca.is_some(),
+            allows_plaintext: tuning.http_allow_plaintext,
+            insecure: tuning.insecure,
+            local_users: tuning.local_users.clone().unwrap_or_default(),
+        };
+        let listeners = http::bind(address, access)?;
+        let url = listeners.url();
+        notices.note(format!("the live page is {url}, metrics are at {url}metrics"));
+        all.push(listeners);
+    }
+    if let Some(address) = &tuning.health {
+        let listeners = http::bind_health(address)?;
+        notices.note(format!("health checks and metrics are at {}", listeners.url()));
+        all.push(listeners);
+    }
+    Ok(all)
+}
+
+fn thread_problem(error: &io::Error) -> Problem {
+    Problem::new(Exit::Io, format!("cannot start a thread: {error}"))
+}
+
+fn node_builder(
+    options: &ServerOptions,
+    selection: &Selection,
+    dir: &Path,
+    output: &Printer,
+) -> Builder {
+    let (address, initial_members) = match (selection, &options.cluster) {
+        (Selection::InitialMember(address), Some(cluster)) => (address, cluster.clone()),
+        (Selection::InitialMember(address), None) => (address, vec![address.clone()]),
+        (Selection::Joiner(address), list) => (address, list.clone().unwrap_or_default()),
+    };
+    let output = *output;
+    let mut builder = raftwright::node(dir)
+        .listen(address.clone())
+        .cluster(initial_members)
+        .secret(secret::cluster_secret())
+        .local_users(options.tuning.local_users.clone().unwrap_or_default())
+        .insecure(options.tuning.insecure)
+        .name(options.tuning.name.clone().unwrap_or_default())
+        .moved(options.tuning.moved)
+        .commands_version(COMMANDS_VERSION)
+        .lines(Box::new(move |line| show::show_line(&line, &output)));
+    if let Some(file) = secret::file_in_use(options.secret_file.as_deref()) {
+        builder = builder.secret_file(file);
+    }
+    if let Some(address) = &options.tuning.bind {
+        builder = builder.bind(address.clone());
+    }
+    if let Some(timeout) = options.tuning.election_timeout {
+        builder = builder.election_timeout(timeout);
+    }
+    if let Some(http) = &options.tuning.http {
+        builder = builder.http(http);
+    }
+    let bytes = options.tuning.snapshot_bytes;
+    let mut snapshots = bytes.map_or_else(SnapshotLimits::default, SnapshotLimits::every);
+    snapshots.entries = options.tuning.snapshot_entries.unwrap_or(snapshots.entries);
+    builder.snapshots(snapshots)
+}
+
+/// Returns the address at which this machine reaches a server that listens at `bind`.
+fn local_address(bind: &Address) -> Address {
+    match is_wildcard(bind.host().unwrap_or_default()) {
+        true => Address::local(bind.port()),
+        false => bind.clone(),
+    }
+}
+
+/// Returns the limits of the state machine, which depend on this machine's memory.
+fn store_limits(tuning: &Tuning, notices: &Notices, output: &Printer) -> Limits {
+    let mut limits = Limits::default();
+    let room = machine::available_memory() / STATE_SHARE;
+    limits.memory_bytes_max = Some(room);
+    limits.text_bytes_max = tuning.text_log_max.unwrap_or(limits.text_bytes_max.min(room));
+    limits.map_bytes_max = tuning.quota.unwrap_or(limits.map_bytes_max.min(room));
+    let sizes = [("--text-log-max", limits.text_bytes_max), ("--quota", limits.map_bytes_max)];
+    for (flag, bytes) in sizes.into_iter().filter(|(_, bytes)| *bytes > room) {
+        notices.note(format!(
+            "warning: {flag} is {bytes}, but messages and keys may take {} MiB, a third of the \
+             memory of this process: beyond, writes are refused",
+            room >> 20
+        ));
+    }
+    let is_read_by_people = io::stdout().is_terminal() && !output.format.is_json();
+    let print_max = is_read_by_people.then_some(PRINT_BYTES_ON_TERMINAL);
+    limits.print_bytes_max = tuning.print_max.or(print_max).unwrap_or(limits.print_bytes_max);
+    limits
+}
+
+fn server_data_dir(options: &ServerOptions) -> Result<PathBuf, Problem> {
+    let home = env::var_os("HOME").map(PathBuf::from);
+    datadir::choose_data_dir(
+        options.tuning.data_dir.as_deref(),
+        home.as_deref(),
+        &machine::hostname(),
+        options.listen.port(),
+    )
+}
+
+/// Stops the server on the first signal, after handing over leadership, and ends the process on the
+/// second. An immediate end is safe, as a power cut is.
+fn stop_on_signal(
+    stop: Arc<Mutex<Option<Node<Store>>>>,
+    notices: Notices,
+    systemd: Option<Systemd>,
+) -> Result<(), Problem> {
+    let on_signal = move |number| {
+        systemd.iter().for_each(Systemd::report_stopping);
+        let node = stop.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        match node {
+            Some(node) if number == 1 => {
+                notices.note("stopping; a second signal stops at once");
+                node.stop();
+            }
+            None if number == 1 => process::exit(0),
+            _ => process::exit(Exit::Interrupted.code().into()),
+        }
+    };
+    signals::watch_signals(on_signal)
+        .map_err(|error| Problem::new(Exit::Io, format!("cannot watch signals: {error}")))
+}

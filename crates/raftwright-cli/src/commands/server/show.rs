@@ -1,0 +1,170 @@
+//! Output of the state machine's lines on standard output. A line may be as long as the whole log,
+//! so it is written piece by piece and never held in memory as a whole.
+
+use std::io::{self, BufWriter, Write};
+
+use base64::prelude::BASE64_STANDARD;
+use base64::write::EncoderWriter;
+use jiff::{Timestamp, Zoned};
+use raftwright::state_machine::Line;
+use raftwright_server::Show;
+
+use crate::escaping::{EscapingWriter, incomplete_character_length};
+use crate::output::Printer;
+use crate::time_format::format_timestamp;
+
+/// Maximum number of a line's bytes that are buffered and written at once.
+const PIECE_BYTES: usize = 64 * 1024;
+
+/// Writes one line of the state machine's output with the time, and flushes it at once.
+pub(super) fn show_line(line: &Line, output: &Printer) -> io::Result<()> {
+    let now = Zoned::now();
+    let mut to = BufWriter::with_capacity(PIECE_BYTES, io::stdout().lock());
+    if output.format.is_json() {
+        write_json(line, now.timestamp(), &mut to)?;
+    } else {
+        write!(to, "{} ", format_timestamp(&now))?;
+        let mut visible = EscapingWriter::stdout(&mut to);
+        write_text(&line.show, &mut visible)?;
+        visible.end()?;
+        writeln!(to)?;
+    }
+    to.flush()?;
+    to.get_mut().flush()
+}
+
+fn write_text(show: &Show, to: &mut dyn Write) -> io::Result<()> {
+    match show {
+        Show::Text(text) => to.write_all(text),
+        Show::View(view) => view.render(to),
+    }
+}
+
+/// Writes a line of the state machine's output as JSON, twice: as text, with invalid UTF-8
+/// replaced, and exactly, in base64.
+fn write_json(line: &Line, time: Timestamp, to: &mut dyn Write) -> io::Result<()> {
+    write!(to, "{{\"index\":{},\"line\":\"", line.index.0)?;
+    let mut string = BufWriter::with_capacity(PIECE_BYTES, JsonString { to, begun: Vec::new() });
+    write_text(&line.show, &mut string)?;
+    let to = string.into_inner()?.end()?;
+    write!(to, "\",\"line_base64\":\"")?;
+    let mut exact = EncoderWriter::new(&mut *to, &BASE64_STANDARD);
+    write_text(&line.show, &mut exact)?;
+    exact.finish()?;
+    drop(exact);
+    writeln!(to, "\",\"time\":\"{time}\",\"v\":1}}")
+}
+
+/// Writer of a JSON string's content, from bytes that arrive in pieces.
+struct JsonString<'a> {
+    to: &'a mut dyn Write,
+    /// Beginning of a character whose other bytes were not written yet.
+    begun: Vec<u8>,
+}
+
+impl<'a> JsonString<'a> {
+    /// Replaces an incomplete UTF-8 character at the end of a JSON string.
+    fn end(self) -> io::Result<&'a mut dyn Write> {
+        if !self.begun.is_empty() {
+            write!(self.to, "{}", char::REPLACEMENT_CHARACTER)?;
+        }
+        Ok(self.to)
+    }
+}
+
+impl Write for JsonString<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let taken = bytes.len().min(PIECE_BYTES);
+        self.begun.extend_from_slice(&bytes[..taken]);
+        let whole = self.begun.len() - incomplete_character_length(&self.begun);
+        let quoted = serde_json::to_string(&String::from_utf8_lossy(&self.begun[..whole]))?;
+        self.to.write_all(&quoted.as_bytes()[1..quoted.len() - 1])?;
+        self.begun.drain(..whole);
+        Ok(taken)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.to.flush()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use raftwright_protocol::Index;
+    use raftwright_server::Render;
+    use serde_json::{Map, Value};
+
+    use super::*;
+    use crate::output;
+
+    /// Pieces, and the number of times that they are written.
+    struct Pieces(Vec<&'static [u8]>, usize);
+
+    impl Render for Pieces {
+        fn render(&self, to: &mut dyn Write) -> io::Result<()> {
+            (0..self.1).try_for_each(|_| self.0.iter().try_for_each(|piece| to.write_all(piece)))
+        }
+    }
+
+    fn line_of_pieces(pieces: Pieces) -> Line {
+        Line { index: Index(7), show: Show::View(Arc::new(pieces)) }
+    }
+
+    /// Returns the same object, created at once.
+    fn expected_json(bytes: &[u8]) -> String {
+        let mut object = Map::new();
+        object.insert("v".into(), 1.into());
+        object.insert("index".into(), 7.into());
+        object.insert("time".into(), Timestamp::UNIX_EPOCH.to_string().into());
+        output::insert_text_and_base64("line", bytes, &mut object);
+        Value::from(object).to_string() + "\n"
+    }
+
+    #[test]
+    fn a_line_in_pieces_is_the_line_as_a_whole() {
+        let pieces: [&[u8]; 12] = [
+            b"a",
+            b"\"",
+            b"\\",
+            b"\n\x01\x7f",
+            b"\xc3",
+            b"\xa9",
+            b"\xe2\x82",
+            b"\xac",
+            b"\xf0\x9f",
+            b"\x98\x80",
+            b"\xff",
+            b"",
+        ];
+        for one in pieces {
+            for two in pieces {
+                for three in pieces {
+                    let bytes = [one, two, three].concat();
+                    let mut string = Vec::new();
+                    let mut to = JsonString { to: &mut string, begun: Vec::new() };
+                    [one, two, three].iter().for_each(|piece| to.write_all(piece).expect("room"));
+                    to.end().expect("room");
+                    let string = String::from_utf8(string).expect("text");
+                    let lossy = Value::from(String::from_utf8_lossy(&bytes)).to_string();
+                    assert_eq!(format!("\"{string}\""), lossy, "{bytes:?}");
+                    let mut whole = Vec::new();
+                    let line = line_of_pieces(Pieces(vec![one, two, three], 1));
+                    write_json(&line, Timestamp::UNIX_EPOCH, &mut whole).expect("room");
+                    assert_eq!(String::from_utf8_lossy(&whole), expected_json(&bytes));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_long_line_is_never_there_as_a_whole() {
+        let message: &[u8] = "I like \u{1f37a}. ".as_bytes();
+        let long = line_of_pieces(Pieces(vec![message], 1 << 17));
+        let used = allocation_counter::measure(|| {
+            write_json(&long, Timestamp::UNIX_EPOCH, &mut io::sink()).expect("room");
+        });
+        assert!(used.bytes_max < 8 * PIECE_BYTES as u64, "{used:?}");
+    }
+}

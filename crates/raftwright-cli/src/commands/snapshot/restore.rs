@@ -1,0 +1,152 @@
+//! `raft snapshot restore`: creates the data directory of a new cluster from a saved snapshot.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use jiff::Timestamp;
+use raftwright_protocol::Address;
+use raftwright_server::recovery::{InitialMembers, Origin, Revisions};
+use serde_json::json;
+
+use super::super::new_data_dir::{NewDataDir, describe_revisions, new_unique_token, sync_parent};
+use super::inspect::{ItemCounts, load_state_machine};
+use super::open_saved;
+use crate::errors::Problem;
+use crate::exit::Exit;
+use crate::machine;
+use crate::output::Printer;
+use crate::select::{MODERN, Selection, find_own_address};
+
+/// Options of `raft snapshot restore`.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct RestoreOptions {
+    pub(crate) file: PathBuf,
+    pub(crate) dir: PathBuf,
+    pub(crate) listen: Address,
+    /// All members of the new cluster; `None` if this is the only one.
+    pub(crate) cluster: Option<Vec<Address>>,
+    /// Text that is the same for all members of the new cluster, and was never used for another.
+    pub(crate) token: Option<String>,
+    pub(crate) revisions: Revisions,
+}
+
+pub(super) fn run(options: &RestoreOptions, output: &Printer) -> Result<(), Problem> {
+    let RestoreOptions { file, dir, .. } = options;
+    // The path may be `.`: the directory's own name and its parent are needed.
+    let dir = &dir.canonicalize().unwrap_or_else(|_| dir.clone());
+    let own = own_address(options)?;
+    check_unused(dir)?;
+    let reader = open_saved(file)?;
+    let initial_members = initial_members(options, &own, &Origin::of(&reader, options.revisions))?;
+    let machine = load_state_machine(&reader)?;
+    let id = reader.info().id;
+    let making = NewDataDir::make(dir, &initial_members, &machine, (id, id.term))?;
+    put_in_place(making, dir)?;
+
+    let me = initial_members.me();
+    let members: Vec<&str> =
+        me.initial_members.iter().map(|initial_member| &*initial_member.address).collect();
+    let object = json!({
+        "directory": dir.display().to_string(),
+        "cluster": format!("{:032x}", me.cluster),
+        "id": me.id.0,
+        "address": own,
+        "members": members,
+        "index": id.index.0,
+        "term": id.term.0,
+        "keeps_revisions": machine.revisions_of_new_cluster(options.revisions) == Revisions::Keep,
+    });
+    let text = format!(
+        "restored {id} into {}: {}, member {} {own} of the new cluster {:032x}",
+        dir.display(),
+        ItemCounts::of(&machine),
+        me.id,
+        me.cluster
+    );
+    output.write_line(&text, object)?;
+    output.write_note(&describe_revisions(&machine, options.revisions));
+    write_next_steps(dir, &own, &members, output);
+    Ok(())
+}
+
+fn write_next_steps(dir: &Path, own: &str, members: &[&str], output: &Printer) {
+    output
+        .write_note(&format!("next: raft server --listen '{own}' --data-dir '{}'", dir.display()));
+    output.write_note(&if members.len() == 1 {
+        format!(
+            "then add members with empty directories: raft member add ADDRESS --endpoints '{own}'"
+        )
+    } else {
+        format!(
+            "restore the same file for each of {}, changing only --listen and --data-dir, and start \
+             them. The cluster works as soon as a majority runs",
+            members.join(", ")
+        )
+    });
+}
+
+/// Returns the address by which the other members reach the server that is restored.
+fn own_address(options: &RestoreOptions) -> Result<String, Problem> {
+    let Some(cluster) = &options.cluster else { return Ok(options.listen.to_string()) };
+    match find_own_address(cluster, &options.listen, MODERN, machine::locate_host)? {
+        Selection::InitialMember(address) => Ok(address.to_string()),
+        Selection::Joiner(address) => Err(not_an_initial_member_problem(&address.to_string())),
+    }
+}
+
+fn not_an_initial_member_problem(address: &str) -> Problem {
+    Problem::usage(format!("--listen '{address}' is not one of --cluster"))
+        .hint("start it with an empty directory, and add it later: raft member add")
+}
+
+fn initial_members(
+    options: &RestoreOptions,
+    own: &str,
+    origin: &Origin,
+) -> Result<InitialMembers, Problem> {
+    let (addresses, word) = match &options.cluster {
+        // No other member has to derive the same cluster id.
+        None => (vec![own.to_owned()], new_unique_token()),
+        Some(cluster) => {
+            let token = options.token.clone().filter(|token| !token.is_empty());
+            let token = token.ok_or_else(|| {
+                let new = Timestamp::now().as_second();
+                let what = "--cluster needs --token, which distinguishes this cluster from others \
+                            that are restored from the same snapshot";
+                let hint = "use a new, unique word, the same for all members";
+                Problem::usage(what).hint(format!("{hint}: --token {new}"))
+            })?;
+            (cluster.iter().map(ToString::to_string).collect(), token)
+        }
+    };
+    InitialMembers::of(own, &addresses, &word, origin)
+        .ok_or_else(|| not_an_initial_member_problem(own))
+}
+
+/// Returns an error if the directory for the restored data exists and is not empty.
+fn check_unused(dir: &Path) -> Result<(), Problem> {
+    let used = match fs::read_dir(dir) {
+        Ok(mut names) => names.next().is_some(),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => false,
+        Err(error) => return Err(cannot_create_problem(dir, &error)),
+    };
+    if !used {
+        return Ok(());
+    }
+    let what = format!("{}: not empty; nothing was changed", dir.display());
+    Err(Problem::new(Exit::Identity, what)
+        .hint("a restored cluster needs an empty directory: --data-dir DIR"))
+}
+
+/// Renames the restored data directory to its final path, durably.
+fn put_in_place(making: NewDataDir, dir: &Path) -> Result<(), Problem> {
+    fs::rename(making.path(), dir).map_err(|error| cannot_create_problem(dir, &error))?;
+    making.release();
+    sync_parent(dir).map_err(|error| cannot_create_problem(dir, &error))
+}
+
+fn cannot_create_problem(dir: &Path, error: &io::Error) -> Problem {
+    let what = format!("cannot create the data directory {}: {error}", dir.display());
+    Problem::new(Exit::Io, what)
+        .hint("use another with --data-dir, in a directory that you can write to")
+}

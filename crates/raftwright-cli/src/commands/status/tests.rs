@@ -1,0 +1,472 @@
+//! Tests of the status report's exact text.
+
+use std::sync::mpsc;
+use std::time::Duration;
+
+use raftwright_protocol::stats::Stats;
+use raftwright_protocol::{
+    Address, Index, KnownMember, LogId, MembershipState, NodeId, NodeStatus, SnapshotTransfer, Term,
+};
+use serde_json::Value;
+
+use super::report::StatusReport;
+use super::survey::{NoAnswer, SurveyedServer, members_not_asked};
+use super::{view, watch};
+use crate::exit::Exit;
+
+const OURS: u128 = 0xc1 << 64;
+
+fn address(text: &str) -> Address {
+    text.parse().expect("an address")
+}
+
+fn example_member(id: u64) -> KnownMember {
+    let address = format!(":{}", 9989 + id);
+    KnownMember { id: Some(NodeId(id)), address, voter: true, old_voter: false }
+}
+
+/// Returns the test status of one of three members. n1 leads.
+fn example_status(id: u64) -> NodeStatus {
+    NodeStatus {
+        id: Some(NodeId(id)),
+        address: example_member(id).address,
+        cluster: Some(OURS),
+        membership_state: MembershipState::Member,
+        role: if id == 1 { "leader" } else { "follower" }.into(),
+        term: Term(2),
+        leader: Some((NodeId(1), ":9990".into())),
+        last_log_id: LogId::new(17, 2),
+        durable_index: Index(17),
+        commit_index: Index(17),
+        applied_index: Index(17),
+        snapshots: Box::default(),
+        version: "0.1.0".into(),
+        formats: (2, 2),
+        diverged_at: None,
+        awaits_init: false,
+        claims: Vec::new(),
+        stats: Box::new(Stats {
+            sync_p99_us: 1_250,
+            disk_used: 64 << 20,
+            disk_free: (12 << 30) + (512 << 20),
+            ..Stats::default()
+        }),
+        members: vec![example_member(1), example_member(2), example_member(3)],
+    }
+}
+
+fn status_without_leader(id: u64) -> NodeStatus {
+    let mut status = NodeStatus { leader: None, role: "candidate".into(), ..example_status(id) };
+    status.stats.problems = vec!["no leader".into()];
+    status
+}
+
+fn status_of_new_server(port: u16, initial_members: &[KnownMember]) -> NodeStatus {
+    NodeStatus {
+        address: format!(":{port}"),
+        role: "none".into(),
+        members: initial_members.to_vec(),
+        version: "0.1.0".into(),
+        formats: (2, 2),
+        ..NodeStatus::default()
+    }
+}
+
+fn answered_server(status: NodeStatus) -> SurveyedServer {
+    SurveyedServer { address: address(&status.address), answer: Ok(status) }
+}
+
+fn silent_server(port: u16) -> SurveyedServer {
+    SurveyedServer {
+        address: Address::local(port),
+        answer: Err(NoAnswer::silence("nobody listens there")),
+    }
+}
+
+fn report_text(report: &StatusReport) -> String {
+    anstream::adapter::strip_str(&view::format_report(report)).to_string()
+}
+
+/// Returns the reason why there is no leader.
+fn missing_leader_reason(seen: Vec<SurveyedServer>) -> String {
+    let report = StatusReport::of(seen);
+    assert_eq!(report.problem().expect("not well").exit, Exit::NotFound);
+    report.why.expect("a reason")
+}
+
+#[test]
+fn all_is_well() {
+    let mut behind = example_status(3);
+    behind.durable_index = Index(14);
+    behind.stats.sync_p99_us = 0;
+    // A server that was asked under two names has one row.
+    let mut duplicate = answered_server(example_status(2));
+    duplicate.address = address("host:9991");
+    let report = StatusReport::of(vec![
+        answered_server(example_status(2)),
+        duplicate,
+        answered_server(example_status(1)),
+        answered_server(behind),
+    ]);
+    assert_eq!(
+        report_text(&report),
+        "\
+id  address  role      term  last  commit  applied  lag  sync p99  disk used    free  version  health
+n1  :9990    leader       2    17      17       17    0    1.2 ms     64 MiB  12 GiB  0.1.0    ok
+n2  :9991    follower     2    17      17       17    0    1.2 ms     64 MiB  12 GiB  0.1.0    ok
+n3  :9992    follower     2    17      17       17    3         -     64 MiB  12 GiB  0.1.0    ok
+"
+    );
+    assert_eq!(report.problem(), None);
+    let plain = view::member_table(&report).format_plain();
+    let first = "n1\t:9990\tleader\t2\t17\t17\t17\t0\t1.2 ms\t64 MiB\t12 GiB\t0.1.0\tok\n";
+    assert!(plain.starts_with(first), "{plain}");
+}
+
+#[test]
+fn whatever_is_not_well_stands_below_the_table() {
+    let mut slow = example_status(1);
+    slow.stats.problems = vec![
+        "slow disk: 1 of 100 syncs takes 120 ms".into(),
+        "disk nearly full: 12 MiB left".into(),
+    ];
+    let mut far = example_status(2);
+    far.stats.sync_p99_us = 85;
+    let (peer, bytes) = (":9990".into(), 64 << 20);
+    let transfer = SnapshotTransfer { peer, outgoing: false, done: bytes / 4, bytes };
+    far.snapshots.transfers = vec![transfer];
+    (slow.commit_index, slow.durable_index) = (Index(20_018), Index(20_018));
+    far.members[2].voter = false;
+    let mut learner = example_status(3);
+    slow.members[2].voter = false;
+    learner.durable_index = Index(20_017);
+    let unknown_peer = NodeStatus { cluster: Some(0xbeef << 64), ..example_status(4) };
+    let removed = NodeStatus {
+        membership_state: MembershipState::Removed { at: Index(9) },
+        ..example_status(5)
+    };
+    let report = StatusReport::of(vec![
+        answered_server(slow),
+        answered_server(far),
+        answered_server(learner),
+        answered_server(unknown_peer),
+        answered_server(removed),
+        answered_server(status_of_new_server(9995, &[])),
+        answered_server(NodeStatus { leader: None, ..example_status(7) }),
+    ]);
+    assert_eq!(
+        report_text(&report),
+        "\
+id  address  role      term  last  commit  applied    lag  sync p99  disk used    free  version  health
+n1  :9990    leader       2    17   20018       17      0    1.2 ms     64 MiB  12 GiB  0.1.0    slow disk
+n2  :9991    follower     2    17      17       17  20001     85 µs     64 MiB  12 GiB  0.1.0    behind
+n3  :9992    learner      2    17      17       17      1    1.2 ms     64 MiB  12 GiB  0.1.0    ok
+n4  :9993    follower     2    17      17       17      -    1.2 ms     64 MiB  12 GiB  0.1.0    another cluster
+n5  :9994    removed      2    17      17       17      -    1.2 ms     64 MiB  12 GiB  0.1.0    removed
+-   :9995    waiting      0     0       0        0      -         -          -       -  0.1.0    no cluster
+n7  :9996    follower     2    17      17       17      -    1.2 ms     64 MiB  12 GiB  0.1.0    no member
+
+:9990: slow disk: 1 of 100 syncs takes 120 ms
+:9990: disk nearly full: 12 MiB left
+:9991: behind the leader by 20001 entries; it has received 25% of a snapshot of 64 MiB
+:9993: a member of another cluster (000000000000beef)
+:9994: removed from its cluster at index 9
+:9995: in no cluster: it waits to be added
+:9996: not in the configuration of the others: it was removed and does not know, or it has just been added
+"
+    );
+    let problem = report.problem().expect("not well");
+    assert_eq!(
+        (problem.exit, problem.what.as_str()),
+        (Exit::NotFound, "6 of 7 servers are not well")
+    );
+    assert_eq!(problem.object()["error"]["outcome"], Value::Null, "a question");
+    let hint = "to add :9994: raft -C addserver -m ':9994' -S ':9990'";
+    assert_eq!(problem.hint.as_deref(), Some(hint));
+}
+
+#[test]
+fn a_member_that_is_silent() {
+    let report = StatusReport::of(vec![
+        answered_server(example_status(1)),
+        silent_server(9991),
+        answered_server(example_status(3)),
+    ]);
+    assert_eq!(
+        report_text(&report),
+        "\
+id  address  role      term  last  commit  applied  lag  sync p99  disk used    free  version  health
+n1  :9990    leader       2    17      17       17    0    1.2 ms     64 MiB  12 GiB  0.1.0    ok
+n2  :9991    -            -     -       -        -    -         -          -       -  -        no answer
+n3  :9992    follower     2    17      17       17    0    1.2 ms     64 MiB  12 GiB  0.1.0    ok
+
+:9991: no answer (nobody listens there)
+"
+    );
+    let problem = report.problem().expect("not well");
+    assert_eq!(problem.what, "1 of 3 servers is not well");
+    let hint = "start :9991, or check the network to it";
+    assert_eq!(problem.hint.as_deref(), Some(hint));
+}
+
+#[test]
+fn a_new_directory_at_a_members_address() {
+    let report = StatusReport::of(vec![
+        answered_server(example_status(1)),
+        answered_server(status_of_new_server(9991, &[])),
+        answered_server(example_status(3)),
+    ]);
+    let line = ":9991: its data directory is a new one, not the member's; if that is lost, refill \
+                it from the others: raft member replace 'n2' ':9991' --endpoints ':9990'";
+    assert_eq!(view::problem_lines(&report), [line]);
+    // Even if this machine cannot reach the leader, any member forwards the command.
+    let report = StatusReport::of(vec![
+        silent_server(9990),
+        answered_server(status_of_new_server(9991, &[])),
+        answered_server(example_status(3)),
+    ]);
+    let lines = view::problem_lines(&report);
+    assert!(lines[1].ends_with("--endpoints ':9992'"), "{lines:?}");
+}
+
+#[test]
+fn without_a_majority_the_advice_is_to_recover() {
+    let mut left = status_without_leader(1);
+    left.stats.data_dir = "/var/lib/it's here".into();
+    let hint = |seen| StatusReport::of(seen).problem().expect("not well").hint.expect("a hint");
+    let recover = "stop :9990, run `raft recover '/var/lib/it'\\''s here' --force-new-cluster` on its \
+                   machine, start it again, then add the others, with empty directories: `raft member \
+                   add ':9991' --endpoints ':9990'`, `raft member add ':9992' --endpoints ':9990'`";
+    let [second, third] = [9991, 9992].map(|port| answered_server(status_of_new_server(port, &[])));
+    let emptied = StatusReport::of(vec![answered_server(left.clone()), second.clone(), third]);
+    assert_eq!(
+        emptied.problem().expect("not well").hint.expect("a hint"),
+        format!(
+            "2 of 3 members have lost their data. If their old disks are permanently lost: \
+             {recover}"
+        )
+    );
+    let lines = view::problem_lines(&emptied);
+    assert!(lines.iter().all(|line| !line.contains("member replace")), "{lines:?}");
+    assert!(lines[0].ends_with("; :9991 and :9992 have lost all data"), "{lines:?}");
+    assert_eq!(
+        hint(vec![answered_server(left.clone()), silent_server(9991), silent_server(9992)]),
+        format!(
+            "start :9991 and :9992, or check the network to them. Only if their disks are \
+             permanently lost: {recover}"
+        )
+    );
+    // The silent member may return and form a majority with the remaining one.
+    let one = hint(vec![answered_server(left.clone()), second, silent_server(9992)]);
+    assert!(one.starts_with("start :9992, or check"), "{one}");
+    // The member with the newest log starts the new cluster.
+    let newer = NodeStatus { last_log_id: LogId::new(18, 2), ..status_without_leader(2) };
+    let five = |mut status: NodeStatus| {
+        status.members = (1..=5).map(example_member).collect();
+        answered_server(status)
+    };
+    let others = [9992, 9993, 9994].map(|port| answered_server(status_of_new_server(port, &[])));
+    let all = [five(left), five(newer)].into_iter().chain(others).collect();
+    let five = hint(all);
+    assert!(five.starts_with("3 of 5 members have lost") && five.contains("stop :9991"), "{five}");
+}
+
+#[test]
+fn why_nobody_leads() {
+    let answers =
+        vec![answered_server(status_without_leader(1)), silent_server(9991), silent_server(9992)];
+    let report = StatusReport::of(answers.clone());
+    let lines = view::problem_lines(&report);
+    assert_eq!(
+        lines,
+        [
+            "no leader: 2 of 3 voters are needed, but only :9990 is available; :9991 and :9992 do \
+             not answer",
+            ":9991: no answer (nobody listens there)",
+            ":9992: no answer (nobody listens there)",
+        ]
+    );
+    assert_eq!(missing_leader_reason(answers), lines[0]);
+    assert_eq!(
+        missing_leader_reason(vec![
+            answered_server(status_without_leader(1)),
+            answered_server(status_without_leader(2)),
+            silent_server(9992)
+        ]),
+        "no leader, although 2 of 3 voters answer: an election is in progress, or the voters \
+         cannot reach each other; try again in a moment"
+    );
+    // No server of the cluster answers.
+    assert_eq!(
+        missing_leader_reason(vec![silent_server(9990)]),
+        "no leader is known: no server answers"
+    );
+    // A removed member reports no other members.
+    let removed = NodeStatus {
+        membership_state: MembershipState::Removed { at: Index(9) },
+        ..status_without_leader(1)
+    };
+    let removed = NodeStatus { members: vec![], ..removed };
+    assert_eq!(
+        missing_leader_reason(vec![answered_server(removed)]),
+        "no leader is known: the servers that answer were removed from the cluster; contact a \
+         member"
+    );
+}
+
+#[test]
+fn both_halves_of_a_joint_configuration_have_to_elect() {
+    let mut status = NodeStatus { last_log_id: LogId::new(18, 2), ..status_without_leader(1) };
+    status.members = (1..=4).map(example_member).collect();
+    for member in &mut status.members {
+        member.old_voter = member.id != Some(NodeId(4));
+        member.voter = member.id != Some(NodeId(2));
+    }
+    let answers = vec![
+        answered_server(status.clone()),
+        silent_server(9991),
+        silent_server(9992),
+        answered_server(status_without_leader(4)),
+    ];
+    assert_eq!(
+        missing_leader_reason(answers),
+        "no leader: 2 of 3 old voters are needed, but only :9990 is available; :9991 and :9992 do \
+         not answer"
+    );
+    let answers = vec![
+        answered_server(status),
+        answered_server(status_without_leader(2)),
+        silent_server(9992),
+        silent_server(9993),
+    ];
+    assert_eq!(
+        missing_leader_reason(answers),
+        "no leader: 2 of 3 new voters are needed, but only :9990 is available; :9992 and :9993 do \
+         not answer"
+    );
+}
+
+#[test]
+fn a_cluster_that_is_not_bootstrapped_yet() {
+    let initial_members: Vec<KnownMember> =
+        (1..=3).map(|id| KnownMember { id: None, ..example_member(id) }).collect();
+    let bootstrap = "no cluster yet: :9990, :9991 and :9992 must all run to create it";
+    let [first, second, third] = [9990, 9991, 9992]
+        .map(|port| answered_server(status_of_new_server(port, &initial_members)));
+    let wanted = members_not_asked(std::slice::from_ref(&first));
+    assert_eq!(wanted, [Address::local(9991), Address::local(9992)]);
+    assert_eq!(
+        missing_leader_reason(vec![first.clone(), second.clone(), silent_server(9992)]),
+        format!("{bootstrap}; :9992 does not answer")
+    );
+    assert_eq!(
+        missing_leader_reason(vec![first, second, third]),
+        format!("{bootstrap}; all answer, try again in a moment")
+    );
+    assert_eq!(
+        missing_leader_reason(vec![answered_server(status_of_new_server(9995, &[]))]),
+        "no cluster: the servers that answer wait to be added to one, or were removed from it"
+    );
+}
+
+#[test]
+fn members_that_nobody_named_are_asked() {
+    let mut one = answered_server(example_status(1));
+    // The other members list it under another name.
+    one.address = address("localhost:9990");
+    assert_eq!(members_not_asked(&[one.clone()]), [Address::local(9991), Address::local(9992)]);
+    assert_eq!(members_not_asked(&[one.clone(), silent_server(9991)]), [Address::local(9992)]);
+    // Members of another cluster are not asked.
+    let mut foreign = NodeStatus { cluster: Some(7), ..example_status(4) };
+    foreign.members = vec![example_member(8)];
+    assert_eq!(
+        members_not_asked(&[
+            one,
+            silent_server(9991),
+            silent_server(9992),
+            answered_server(foreign)
+        ]),
+        []
+    );
+}
+
+#[test]
+fn one_document_with_all_of_it() {
+    let mut leader = example_status(1);
+    leader.stats.sync_buckets = vec![1, 2, 3];
+    leader.stats.problems = vec!["slow disk: 1 of 100 syncs takes 120 ms".into()];
+    let report = StatusReport::of(vec![
+        answered_server(leader),
+        silent_server(9991),
+        answered_server(example_status(3)),
+    ]);
+    let line = view::report_json_line(&report);
+    assert_eq!(line.lines().count(), 1);
+    let document: Value = serde_json::from_str(&line).expect("JSON");
+    assert_eq!(document["v"], 1);
+    assert_eq!(document["healthy"], false);
+    assert_eq!(document["cluster"], "00000000000000c10000000000000000");
+    assert_eq!((&document["leader"], &document["leader_address"]), (&1.into(), &":9990".into()));
+    assert_eq!(document["no_leader"], Value::Null);
+    let members = document["members"].as_array().expect("a list");
+    let keys = |object: &Value| -> Vec<String> {
+        object.as_object().expect("an object").keys().cloned().collect()
+    };
+    assert!(members.iter().all(|member| keys(member) == keys(&members[0])));
+    assert_eq!(
+        keys(&members[0]).join(" "),
+        "address applied_index cluster commit_index denied durable_index error healthy id lag last_index \
+         last_term leader log_start newest_format problems removed_at role snapshot_index \
+         membership state term transfers \
+         version stats voter"
+    );
+    assert_eq!(
+        keys(&members[0]["stats"]).join(" "),
+        "appends_received appends_sent certificate_seconds client_url data_dir disk_free disk_used entries_sent \
+         usage free_log_bytes gauges http insecure leader_changes log_bytes log_write_ms log_writes name problems \
+         processor_us refused request_p50_us \
+         request_p99_us requests socket_reads socket_writes sync_buckets sync_max_us sync_p50_us \
+         sync_p99_us sync_total_us syncs uptime_ms wakeups"
+    );
+    assert_eq!(members[0]["stats"]["sync_buckets"], serde_json::json!([1, 2, 3]));
+    assert_eq!(members[0]["problems"][0], "slow disk: 1 of 100 syncs takes 120 ms");
+    assert_eq!(members[1]["error"], "nobody listens there");
+    assert_eq!((&members[1]["id"], &members[1]["stats"]), (&2.into(), &Value::Null));
+    assert_eq!((&members[2]["healthy"], &members[2]["lag"]), (&true.into(), &0.into()));
+}
+
+#[test]
+fn colours_tell_who_leads_and_who_is_ill() {
+    let text = view::format_report(&StatusReport::of(vec![
+        answered_server(example_status(1)),
+        silent_server(9991),
+        answered_server(example_status(3)),
+    ]));
+    for painted in ["\u{1b}[1m\u{1b}[36mleader\u{1b}[0m", "\u{1b}[32mok\u{1b}[0m"] {
+        assert!(text.contains(painted), "{text:?}");
+    }
+    assert!(text.contains("\u{1b}[1m\u{1b}[31mno answer\u{1b}[0m\n"), "{text:?}");
+}
+
+#[test]
+fn watching_ends_when_told_or_when_nobody_reads() {
+    let (stop, stopped) = mpsc::channel();
+    let (mut looked, mut drawn) = (0, 0);
+    let look = || {
+        looked += 1;
+        if looked == 3 {
+            stop.send(()).expect("the loop listens");
+        }
+        Ok(looked)
+    };
+    let draw = |_: &i32| {
+        drawn += 1;
+        Ok(true)
+    };
+    assert_eq!(watch::repeat_report(look, draw, &stopped, Duration::ZERO), Ok(3));
+    assert_eq!(drawn, 3);
+    let (_stop, stopped) = mpsc::channel();
+    assert_eq!(watch::repeat_report(|| Ok(7), |_| Ok(false), &stopped, Duration::MAX), Ok(7));
+    assert_eq!(watch::full_screen_text("a\n", "end"), "\x1b[H\x1b[2Ja\n\nend\n");
+    assert_eq!(watch::format_interval(Duration::from_millis(1500)), "1.5 s");
+}

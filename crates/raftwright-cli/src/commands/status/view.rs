@@ -1,0 +1,212 @@
+//! Output of the status report: a table and lines for people, one document for programs.
+
+use anstyle::{AnsiColor, Style};
+use raftwright_protocol::{MembershipState, NodeStatus, SnapshotsView};
+use serde_json::{Value, json};
+
+use super::report::{IssueKind, ServerRow, StatusReport};
+use crate::output::{Table, with_format_version};
+
+const HEADINGS: [&str; 13] = [
+    "id",
+    "address",
+    "role",
+    "term",
+    "last",
+    "commit",
+    "applied",
+    "lag",
+    "sync p99",
+    "disk used",
+    "free",
+    "version",
+    "health",
+];
+
+const WELL: &str = "ok";
+
+/// Returns the report of `raft status` as text: the table, followed by the problems.
+pub(super) fn format_report(report: &StatusReport) -> String {
+    let mut text = member_table(report).format_aligned();
+    let lines = problem_lines(report);
+    if !lines.is_empty() {
+        text.push('\n');
+    }
+    lines.iter().for_each(|line| text.push_str(&format!("{line}\n")));
+    if let Some(upgrade) = unfinished_upgrade(report) {
+        text.push_str(&format!("\n{upgrade}\n"));
+    }
+    text
+}
+
+/// Returns a notice if a server supports a newer format version than the cluster uses.
+fn unfinished_upgrade(report: &StatusReport) -> Option<String> {
+    let statuses = || report.rows.iter().filter_map(|row| row.answer.as_ref().ok());
+    let (format, newest) = (report.format()?, statuses().map(|status| status.formats.1).max()?);
+    (format < newest).then(|| {
+        format!(
+            "An upgrade is not finished: the cluster uses format version {format} of {newest}. When \
+             every server runs the new program: raft upgrade finish"
+        )
+    })
+}
+
+pub(super) fn member_table(report: &StatusReport) -> Table {
+    let mut table = Table::new(&HEADINGS);
+    table.set_column_colour("role", |role| match role {
+        "leader" => AnsiColor::Cyan.on_default().bold(),
+        "candidate" | "pre-candidate" => AnsiColor::Yellow.on_default(),
+        _ => Style::new(),
+    });
+    table.set_column_colour("health", |health| match health {
+        WELL => AnsiColor::Green.on_default(),
+        _ => AnsiColor::Red.on_default().bold(),
+    });
+    report.rows.iter().for_each(|row| table.add_row(member_cells(row)));
+    table
+}
+
+/// Returns the reason why there is no leader, then all other problems, one a line.
+pub(super) fn problem_lines(report: &StatusReport) -> Vec<String> {
+    let mut lines: Vec<String> = report.why.clone().into_iter().collect();
+    for row in &report.rows {
+        // A missing leader is reported once, not for each member.
+        let told = |kind| kind != IssueKind::NoLeader || report.why.is_none();
+        let issues = row.issues.iter().filter(|issue| told(issue.kind));
+        lines.extend(issues.map(|issue| format!("{}: {}", row.address, issue.text)));
+    }
+    lines
+}
+
+fn member_cells(row: &ServerRow) -> Vec<String> {
+    let none = || "-".to_owned();
+    let id = row.id.map_or_else(none, |id| id.to_string());
+    let health = row.issues.first().map_or_else(|| WELL.into(), |first| first.short.clone());
+    let Ok(status) = &row.answer else {
+        let mut cells = vec![none(); HEADINGS.len()];
+        (cells[0], cells[1], cells[12]) = (id, row.address.clone(), health);
+        return cells;
+    };
+    vec![
+        id,
+        row.address.clone(),
+        describe_role(row, status).into(),
+        status.term.to_string(),
+        status.last_log_id.index.to_string(),
+        status.commit_index.to_string(),
+        status.applied_index.to_string(),
+        row.lag.map_or_else(none, |lag| lag.to_string()),
+        format_duration(status.stats.sync_p99_us),
+        format_size_or_dash(status.stats.disk_used),
+        format_size_or_dash(status.stats.disk_free),
+        status.version.clone(),
+        health,
+    ]
+}
+
+fn describe_role<'a>(row: &ServerRow, status: &'a NodeStatus) -> &'a str {
+    let votes = row.voter.is_none_or(|vote| vote.new || vote.old);
+    match status.state() {
+        "follower" if !votes => "learner",
+        state => state,
+    }
+}
+
+/// Formats microseconds, with a dash for 0, which means that nothing was measured.
+fn format_duration(micros: u64) -> String {
+    match micros {
+        0 => "-".into(),
+        1..1_000 => format!("{micros} µs"),
+        1_000..10_000 => format!("{}.{} ms", micros / 1000, micros % 1000 / 100),
+        10_000..10_000_000 => format!("{} ms", micros / 1000),
+        _ => format!("{} s", micros / 1_000_000),
+    }
+}
+
+/// Formats bytes, with a dash for 0, which means that nothing was measured.
+pub(in crate::commands) fn format_size_or_dash(bytes: u64) -> String {
+    let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
+    match units.iter().find(|(shift, _)| bytes >> shift > 0) {
+        Some((shift, unit)) if bytes >> shift < 10 => {
+            let tenths = (bytes >> (shift - 10)) * 10 / 1024;
+            format!("{}.{} {unit}", tenths / 10, tenths % 10)
+        }
+        Some((shift, unit)) => format!("{} {unit}", bytes >> shift),
+        None if bytes == 0 => "-".into(),
+        None => format!("{bytes} B"),
+    }
+}
+
+/// Returns the report of `raft status` as one line of JSON.
+pub(super) fn report_json_line(report: &StatusReport) -> String {
+    with_format_version(report_object(report)).to_string() + "\n"
+}
+
+fn report_object(report: &StatusReport) -> Value {
+    let leader = report.leader.as_ref();
+    json!({
+        "healthy": report.has_no_problem(),
+        "cluster": report.cluster.map(format_cluster_id),
+        "leader": leader.map(|(id, _)| id.0),
+        "leader_address": leader.map(|(_, address)| address),
+        "no_leader": report.why,
+        "format": report.format(),
+        "members": report.rows.iter().map(row_object).collect::<Vec<_>>(),
+    })
+}
+
+/// Returns one server's row of the status report as a JSON object. All keys are always present;
+/// unknown values are null.
+pub(super) fn row_object(row: &ServerRow) -> Value {
+    let status = row.answer.as_ref().ok();
+    let index = |of: fn(&NodeStatus) -> u64| status.map(of);
+    let problems: Vec<&str> = row.issues.iter().map(|issue| issue.text.as_str()).collect();
+    json!({
+        "id": row.id.map(|id| id.0),
+        "address": row.address,
+        "healthy": row.issues.is_empty(),
+        "problems": problems,
+        "error": row.answer.as_ref().err().map(|error| &error.what),
+    "denied": row.is_denied(),
+        "voter": row.voter.map(|vote| vote.new || vote.old),
+        "membership_state": status.map(|status| match status.membership_state {
+            MembershipState::New => "new",
+            MembershipState::Member => "member",
+            MembershipState::Removed { .. } => "removed",
+        }),
+        "removed_at": status.and_then(|status| match status.membership_state {
+            MembershipState::Removed { at } => Some(at.0),
+            MembershipState::New | MembershipState::Member => None,
+        }),
+        "cluster": status.and_then(|status| status.cluster).map(format_cluster_id),
+        "role": status.map(|status| describe_role(row, status)),
+        "term": index(|status| status.term.0),
+        "leader": status.and_then(|status| status.leader.as_ref()).map(|(id, _)| id.0),
+        "last_index": index(|status| status.last_log_id.index.0),
+        "last_term": index(|status| status.last_log_id.term.0),
+        "durable_index": index(|status| status.durable_index.0),
+        "commit_index": index(|status| status.commit_index.0),
+        "applied_index": index(|status| status.applied_index.0),
+        "log_start": index(|status| status.snapshots.log_start.index.0),
+        "snapshot_index": index(|status| status.snapshots.newest.index.0),
+        "transfers": status.map(|status| &status.snapshots.transfers),
+        "lag": row.lag,
+        "version": status.map(|status| &status.version),
+        "newest_format": status.map(|status| status.formats.1),
+        "stats": status.map(|status| &status.stats),
+    })
+}
+
+/// Describes how much of a snapshot this server has received, if it is receiving one.
+pub(in crate::commands) fn describe_incoming_snapshot(view: &SnapshotsView) -> Option<String> {
+    let transfer = view.transfers.iter().find(|transfer| !transfer.outgoing)?;
+    let percent = transfer.done * 100 / transfer.bytes.max(1);
+    Some(format!(
+        "it has received {percent}% of a snapshot of {}",
+        format_size_or_dash(transfer.bytes)
+    ))
+}
+
+fn format_cluster_id(cluster: u128) -> String {
+    format!("{cluster:032x}")
+}

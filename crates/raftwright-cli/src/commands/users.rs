@@ -1,0 +1,161 @@
+//! `raft user`, `raft role` and `raft audit`: users, their permissions, and what administrators did.
+
+use std::io::{self, BufRead as _};
+
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use raftwright::users::{
+    AdminCommand, AuditRecord, CERTIFICATE_PREFIX, Permission, Permissions, Scope, User, UsersView,
+};
+use raftwright_etcd::hash_password;
+use serde_json::json;
+
+use super::ask::{self, Ask};
+use crate::errors::{Problem, READ};
+use crate::exit::Exit;
+use crate::output::{Printer, Table};
+use crate::time_format::format_timestamp;
+
+/// Work of the commands for users and roles.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum UserJob {
+    ListUsers,
+    ListRoles,
+    Change(AdminCommand),
+    /// Set the password of this user to the one in standard input.
+    SetPassword(String),
+    /// Show this many of the last audit records.
+    Audit(u32),
+}
+
+/// Returns the permissions of a role that may read and write this data.
+pub(crate) fn permissions(reads: &[Scope], writes: Vec<Scope>) -> Vec<Permission> {
+    let mut scopes: Vec<Scope> = reads.iter().cloned().chain(writes.iter().cloned()).collect();
+    scopes.sort();
+    scopes.dedup();
+    let permission = |scope: Scope| {
+        let (read, write) = (reads.contains(&scope), writes.contains(&scope));
+        Permission { scope, read, write }
+    };
+    scopes.into_iter().map(permission).collect()
+}
+
+pub(super) fn run(ask: &Ask, job: UserJob, output: &Printer) -> Result<(), Problem> {
+    match job {
+        UserJob::ListUsers => list_users(&view(ask, 0, output)?, output),
+        UserJob::ListRoles => list_roles(&view(ask, 0, output)?, output),
+        UserJob::Audit(last) => list_audit_records(&view(ask, last, output)?.audit_records, output),
+        UserJob::Change(command) => change(ask, command, output),
+        UserJob::SetPassword(name) => {
+            let hash = hash_password(&read_password()?).map_err(|why| {
+                Problem::new(Exit::Io, format!("cannot hash the password: {why}"))
+            })?;
+            change(ask, AdminCommand::SetPassword { name, hash }, output)
+        }
+    }
+}
+
+/// Reads a password from the first line of standard input.
+fn read_password() -> Result<String, Problem> {
+    let mut password = String::new();
+    let read = io::stdin().lock().read_line(&mut password);
+    read.map_err(|error| Problem::new(Exit::Io, format!("cannot read the password: {error}")))?;
+    match password.trim_end_matches(['\r', '\n']) {
+        "" => Err(Problem::usage("the password is empty")
+            .hint("write it to standard input: raft user password NAME <FILE")),
+        password => Ok(password.to_owned()),
+    }
+}
+
+/// Returns the users and roles of the cluster, and some of the last audit records.
+pub(super) fn view(ask: &Ask, audit_records: u32, output: &Printer) -> Result<UsersView, Problem> {
+    ask.client(output)?.users(audit_records).wait().map_err(|error| ask.problem(&error, READ))
+}
+
+fn change(ask: &Ask, command: AdminCommand, output: &Printer) -> Result<(), Problem> {
+    let (text, next) = (command.to_string(), next_step(&command));
+    let client = ask.client(output)?;
+    let (result, served) =
+        client.administer(command).wait().map_err(|error| ask.problem(&error, "changed"))?;
+    ask::note_forwarded(&served, output);
+    result.map_err(|why| {
+        Problem::new(Exit::Refused, format!("nothing was changed: {why}"))
+            .hint("see the users and roles: raft user list, raft role list")
+    })?;
+    output.write_line(&format!("done: {text}"), json!({ "done": text }))?;
+    next.into_iter().for_each(|next| output.write_note(&next));
+    Ok(())
+}
+
+fn next_step(command: &AdminCommand) -> Option<String> {
+    match command {
+        AdminCommand::SetUser { name, .. } => Some(match name.strip_prefix(CERTIFICATE_PREFIX) {
+            Some(name) => format!("programs with a certificate for {name} have these roles now"),
+            None => format!(
+                "to let {name} log in, create a join token on a server: raft join-token --user '{name}'"
+            ),
+        }),
+        AdminCommand::SetRole { name, .. } => {
+            Some(format!("to give it to a user: raft user set USER --role '{name}'"))
+        }
+        _ => None,
+    }
+}
+
+fn list_users(view: &UsersView, output: &Printer) -> Result<(), Problem> {
+    let mut table = Table::new(&["user", "roles"]);
+    let mut objects = Vec::new();
+    for (name, User { roles, .. }) in &view.users {
+        let all: Vec<&str> = roles.iter().map(String::as_str).collect();
+        table.add_row(vec![name.clone(), or_dash(&all)]);
+        objects.push(json!({ "user": name, "roles": roles }));
+    }
+    output.write_table(&table, "users", objects, json!({}))
+}
+
+fn list_roles(view: &UsersView, output: &Printer) -> Result<(), Problem> {
+    let mut table = Table::new(&["role", "read", "write"]);
+    let mut objects = Vec::new();
+    for (name, Permissions(permissions)) in &view.roles {
+        let texts = |allows: fn(&Permission) -> bool| -> Vec<String> {
+            permissions.iter().filter(|one| allows(one)).map(|one| one.scope.to_string()).collect()
+        };
+        let [read, write] = [texts(|one| one.read), texts(|one| one.write)];
+        let cell =
+            |texts: &[String]| or_dash(&texts.iter().map(String::as_str).collect::<Vec<_>>());
+        table.add_row(vec![name.clone(), cell(&read), cell(&write)]);
+        objects.push(json!({ "role": name, "read": read, "write": write }));
+    }
+    output.write_table(&table, "roles", objects, json!({}))
+}
+
+fn list_audit_records(audit_records: &[AuditRecord], output: &Printer) -> Result<(), Problem> {
+    let mut table = Table::new(&["date", "index", "user", "change"]);
+    let mut objects = Vec::new();
+    for AuditRecord { at, date_ms, user, command } in audit_records {
+        let date = i64::try_from(*date_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+        let local = date.map(|date| format_timestamp(&date.to_zoned(TimeZone::system())));
+        let what = command.to_string();
+        let index = at.0.to_string();
+        table.add_row(vec![local.unwrap_or("-".into()), index, user.clone(), what.clone()]);
+        objects.push(json!({ "date_ms": date_ms, "index": at.0, "user": user, "change": what }));
+    }
+    output.write_table(&table, "changes", objects, json!({}))
+}
+
+fn or_dash(texts: &[&str]) -> String {
+    if texts.is_empty() { "-".into() } else { texts.join(", ") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_permission_for_each_scope() {
+        let scope = |text: &str| -> Scope { text.parse().expect("a scope") };
+        let made = permissions(&[scope("a"), scope("log")], vec![scope("b*"), scope("a")]);
+        let texts: Vec<String> = made.iter().map(ToString::to_string).collect();
+        assert_eq!(texts, ["read log", "read and write a", "write b*"]);
+    }
+}

@@ -1,0 +1,433 @@
+//! Tests of the texts that follow from the servers' answers. All situations and their texts are in
+//! one table, `tests.txt`, so that a changed text can be compared with the others.
+//!
+//! `UPDATE_GOLDENFILES=1 cargo test -p raftwright-cli why` writes the table again.
+
+use std::fmt::Write as _;
+use std::{env, fs};
+
+use raftwright_protocol::diagnosis::{
+    AppendResult, Asked, ChangeView, Diagnosis, PastRefusal, PeerView, RefusedItem, RefusedRequest,
+    RequestVote, StateAtRefusal, VoteRefusal,
+};
+use raftwright_protocol::stats::Stats;
+use raftwright_protocol::{
+    Address, Index, KnownMember, LogId, MembershipState, NodeId, NodeStatus, Reason, Refusal,
+    SnapshotTransfer, Term,
+};
+use serde_json::Value;
+
+use super::findings::{ClusterFindings, find_problems};
+use super::view;
+use crate::commands::status::survey::{NoAnswer, SurveyedServer};
+use crate::exit::Exit;
+
+const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/commands/why/tests.txt");
+
+const HANGS: &str = "disk hangs: a write to the log has been under way for 4.2 s";
+
+const OURS: u128 = 0xc1 << 64;
+
+type Heard = Vec<SurveyedServer<Diagnosis>>;
+
+fn example_member(id: u64) -> KnownMember {
+    let address = format!(":{}", 9989 + id);
+    KnownMember { id: Some(NodeId(id)), address, voter: true, old_voter: false }
+}
+
+/// Returns the test status of one of three members. n1 leads term 7.
+fn example_status(id: u64) -> NodeStatus {
+    NodeStatus {
+        id: Some(NodeId(id)),
+        address: example_member(id).address,
+        cluster: Some(OURS),
+        membership_state: MembershipState::Member,
+        role: if id == 1 { "leader" } else { "follower" }.into(),
+        term: Term(7),
+        leader: Some((NodeId(1), ":9990".into())),
+        last_log_id: LogId::new(12, 7),
+        durable_index: Index(12),
+        commit_index: Index(12),
+        applied_index: Index(12),
+        snapshots: Box::default(),
+        version: "0.1.0".into(),
+        formats: (2, 2),
+        diverged_at: None,
+        awaits_init: false,
+        claims: Vec::new(),
+        stats: Box::new(Stats { data_dir: format!("/var/lib/raft/n{id}"), ..Stats::default() }),
+        members: vec![example_member(1), example_member(2), example_member(3)],
+    }
+}
+
+fn example_peer_view(id: u64) -> PeerView {
+    PeerView {
+        id: NodeId(id),
+        match_index: Index(12),
+        next_index: Index(13),
+        installing: false,
+        connected: true,
+        answered_ms: Some(80),
+    }
+}
+
+fn diagnosis(id: u64) -> Diagnosis {
+    let others = || (1..=3).filter(move |other| *other != id);
+    Diagnosis {
+        peers: if id == 1 { others().map(example_peer_view).collect() } else { Vec::new() },
+        reaches: others().map(NodeId).collect(),
+        ..Diagnosis::of(example_status(id))
+    }
+}
+
+/// Returns the test answer of a member that knows no leader.
+fn leaderless(id: u64) -> Diagnosis {
+    let mut said = diagnosis(id);
+    said.peers.clear();
+    (said.status.role, said.status.leader) = ("pre-candidate".into(), None);
+    said.status.stats.problems = vec!["no leader".into()];
+    said
+}
+
+fn answer(said: Diagnosis) -> SurveyedServer<Diagnosis> {
+    let address = said.status.address.parse().expect("an address");
+    SurveyedServer { address, answer: Ok(said) }
+}
+
+fn silent(id: u64) -> SurveyedServer<Diagnosis> {
+    let port = u16::try_from(9989 + id).expect("a port");
+    SurveyedServer {
+        address: Address::local(port),
+        answer: Err(NoAnswer::silence("nobody listens there")),
+    }
+}
+
+fn past_refusal(what: RefusedItem, count: u64, last_ms: u64) -> PastRefusal {
+    let knew = StateAtRefusal { term: Term(7), last_log_id: LogId::new(12, 6), leader: None };
+    PastRefusal { what, count, first_ms: 60_000, last_ms, knew }
+}
+
+fn refused_vote(from: u64, why: VoteRefusal, last_ms: u64) -> PastRefusal {
+    let request = RequestVote { term: Term(7), last_log_id: LogId::new(9, 5), transfer: false };
+    let request = RefusedRequest::Vote { pre: false, request, why };
+    past_refusal(RefusedItem::Peer { from: NodeId(from), request }, 4, last_ms)
+}
+
+fn refused_client_request(asked: Asked, reason: Reason, last_ms: u64) -> PastRefusal {
+    let refusal = Refusal::not_applied(reason);
+    past_refusal(RefusedItem::Client { asked, refusal }, 12, last_ms)
+}
+
+/// Returns the test answers of the leader and of n3, which lacks entries 4 to 12.
+fn leader_and_lagging_member() -> (Diagnosis, Diagnosis) {
+    let (mut leader, mut follower) = (diagnosis(1), diagnosis(3));
+    follower.status.last_log_id = LogId::new(3, 7);
+    (follower.status.durable_index, leader.peers[1].match_index) = (Index(3), Index(3));
+    (leader, follower)
+}
+
+fn change_that_adds_member(joint: bool) -> ChangeView {
+    ChangeView {
+        what: "adding n16".into(),
+        about: NodeId(16),
+        index: Index(12),
+        joint,
+        stuck_ms: (!joint).then_some(14_000),
+    }
+}
+
+/// Adds n16 at :10005 to a test answer, as a member that is being added.
+fn with_joining_member(mut said: Diagnosis, joint: bool) -> Diagnosis {
+    said.status.members.push(KnownMember { voter: joint, ..example_member(16) });
+    said.change = Some(change_that_adds_member(joint));
+    said
+}
+
+// ---- the situations -----------------------------------------------------------------------------
+
+fn healthy_clusters() -> Vec<(&'static str, Heard)> {
+    let mut noted = diagnosis(2);
+    noted.refused = vec![
+        refused_vote(3, VoteRefusal::LeaderAlive { leader: NodeId(1) }, 7_500_000),
+        refused_client_request(Asked::Write, Reason::TooLarge { limit: 16, size: 17 }, 300),
+        refused_client_request(Asked::Write, Reason::DiskFull, 180_000),
+    ];
+    let mut alone = diagnosis(1);
+    alone.status.members.truncate(1);
+    alone.peers.clear();
+    let on_its_way = {
+        let (leader, follower) = leader_and_lagging_member();
+        vec![answer(leader), answer(diagnosis(2)), answer(follower)]
+    };
+    vec![
+        ("all is well", vec![answer(diagnosis(1)), answer(diagnosis(2)), answer(diagnosis(3))]),
+        (
+            "all is well, and was not always",
+            vec![answer(diagnosis(1)), answer(noted), answer(diagnosis(3))],
+        ),
+        ("a cluster of one", vec![answer(alone)]),
+        ("entries on their way are no lag", on_its_way),
+    ]
+}
+
+fn clusters_without_leader() -> Vec<(&'static str, Heard)> {
+    let mut refuses = leaderless(1);
+    refuses.refused = vec![
+        refused_vote(3, VoteRefusal::AlreadyVoted { candidate: NodeId(1) }, 200),
+        refused_vote(2, VoteRefusal::LogBehind { last_log_id: LogId::new(12, 6) }, 2_300),
+    ];
+    let mut split = leaderless(2);
+    split.refused =
+        vec![refused_vote(1, VoteRefusal::AlreadyVoted { candidate: NodeId(2) }, 1_200)];
+    let mut old = leaderless(2);
+    old.refused = vec![refused_vote(1, VoteRefusal::StaleTerm, 3_600_000)];
+    let apart = |id| Diagnosis { reaches: Vec::new(), ..leaderless(id) };
+    let mut hangs = leaderless(2);
+    hangs.status.stats.problems.push(HANGS.into());
+    let mut half = leaderless(1);
+    half.reaches = vec![NodeId(2)];
+    let deaf = Diagnosis { reaches: vec![NodeId(1)], ..leaderless(2) };
+    let mut joint = leaderless(1);
+    for known in &mut joint.status.members {
+        known.old_voter = known.id != Some(NodeId(3));
+    }
+    let mut third = leaderless(3);
+    third.status.members.clone_from(&joint.status.members);
+    vec![
+        ("nobody answers", vec![silent(1), silent(2), silent(3)]),
+        ("two of three are stopped", vec![answer(leaderless(1)), silent(2), silent(3)]),
+        (
+            "one is stopped, the rest elects",
+            vec![answer(leaderless(1)), answer(leaderless(2)), silent(3)],
+        ),
+        ("a log is behind", vec![answer(refuses), answer(leaderless(2)), silent(3)]),
+        ("votes are split", vec![answer(leaderless(1)), answer(split), silent(3)]),
+        (
+            "old refusals explain nothing",
+            vec![answer(leaderless(1)), answer(old), answer(leaderless(3))],
+        ),
+        ("the net is cut", vec![answer(apart(1)), answer(apart(2)), answer(apart(3))]),
+        ("two that meet are enough", vec![answer(half), answer(deaf), answer(apart(3))]),
+        ("a disk hangs", vec![answer(leaderless(1)), answer(hangs), silent(3)]),
+        ("the old half is not there", vec![answer(joint), silent(2), answer(third)]),
+    ]
+}
+
+fn clusters_with_contradictions() -> Vec<(&'static str, Heard)> {
+    let mut later = leaderless(2);
+    later.status.term = Term(9);
+    let mut rival = diagnosis(2);
+    (rival.status.role, rival.status.leader) = ("leader".into(), Some((NodeId(2), ":9991".into())));
+    let mut stale = rival.clone();
+    stale.status.term = Term(6);
+    let unknown_peer = {
+        let mut said = diagnosis(3);
+        said.status.cluster = Some(0xbeef << 64);
+        said
+    };
+    let new = {
+        let mut said = Diagnosis::of(example_status(3));
+        (said.status.id, said.status.cluster) = (None, None);
+        (said.status.membership_state, said.status.leader) = (MembershipState::New, None);
+        said
+    };
+    vec![
+        (
+            "the others speak for a leader that does not answer",
+            vec![silent(1), answer(diagnosis(2)), answer(diagnosis(3))],
+        ),
+        (
+            "a later term has no leader",
+            vec![answer(diagnosis(1)), answer(later), answer(diagnosis(3))],
+        ),
+        ("two lead one term", vec![answer(diagnosis(1)), answer(rival), answer(diagnosis(3))]),
+        ("one still leads", vec![answer(diagnosis(1)), answer(stale), answer(diagnosis(3))]),
+        (
+            "another cluster answers",
+            vec![answer(diagnosis(1)), answer(diagnosis(2)), answer(unknown_peer)],
+        ),
+        ("an empty directory", vec![answer(diagnosis(1)), answer(diagnosis(2)), answer(new)]),
+    ]
+}
+
+fn clusters_with_member_problems() -> Vec<(&'static str, Heard)> {
+    let with = |leader: Diagnosis, third: Diagnosis| {
+        vec![answer(leader), answer(diagnosis(2)), answer(third)]
+    };
+    let (mut cut, follower) = leader_and_lagging_member();
+    cut.peers[1].connected = false;
+    let unheard = with(cut, follower);
+    let (leader, mut follower) = leader_and_lagging_member();
+    let thing = RefusedItem::Entries { from: NodeId(1), bytes: 65_536, free: 4_096 };
+    follower.refused = vec![past_refusal(thing, 31, 150)];
+    let full = with(leader, follower);
+    let (leader, mut follower) = leader_and_lagging_member();
+    follower.status.stats.problems = vec![HANGS.into()];
+    let hanging = with(leader, follower);
+    let (mut leader, mut follower) = leader_and_lagging_member();
+    leader.peers[1].installing = true;
+    let waits = with(leader.clone(), follower.clone());
+    let (peer, bytes) = (":9990".into(), 64 << 20);
+    let transfer = SnapshotTransfer { peer, outgoing: false, done: bytes / 4, bytes };
+    follower.status.snapshots.transfers = vec![transfer];
+    let installing = with(leader, follower);
+    let (mut leader, follower) = leader_and_lagging_member();
+    leader.status.commit_index = Index(20_000);
+    let far = with(leader, follower);
+    let (mut leader, mut follower) = leader_and_lagging_member();
+    leader.peers[1].answered_ms = Some(5_000);
+    let result = AppendResult::Conflict { prev_index: Index(12), hint: LogId::new(3, 2) };
+    let request = RefusedRequest::Append { term: Term(7), prev_log_id: LogId::new(12, 7), result };
+    follower.refused = vec![past_refusal(RefusedItem::Peer { from: NodeId(1), request }, 2, 1_500)];
+    let conflict = with(leader, follower);
+    let (mut leader, follower) = leader_and_lagging_member();
+    leader.peers[1].connected = false;
+    let why = "another running process has the same identity (start 3, nonce 0b, against start 2, \
+               nonce 0a)";
+    let hello = RefusedItem::Hello { from: NodeId(3), why: why.into() };
+    leader.refused = vec![past_refusal(hello.clone(), 9, 200), past_refusal(hello, 4, 3_600_000)];
+    let twice = with(leader, follower);
+    let mut gone = diagnosis(1);
+    (gone.peers[1].connected, gone.peers[1].answered_ms) = (false, Some(12_000));
+    vec![
+        ("a member is stopped", vec![answer(gone), answer(diagnosis(2)), silent(3)]),
+        (
+            "one answers the leader, not us",
+            vec![answer(diagnosis(1)), answer(diagnosis(2)), silent(3)],
+        ),
+        ("the leader does not reach one", unheard),
+        ("a disk is full", full),
+        ("a disk hangs, and its member lags", hanging),
+        ("a snapshot is wanted", waits),
+        ("a snapshot comes", installing),
+        ("one catches up", far),
+        ("one refuses what it is sent", conflict),
+        ("one is there twice", twice),
+    ]
+}
+
+fn clusters_with_membership_changes() -> Vec<(&'static str, Heard)> {
+    let all = |leader: Diagnosis, new| {
+        vec![answer(leader), answer(diagnosis(2)), answer(diagnosis(3)), new]
+    };
+    let newcomer = PeerView { match_index: Index(3), ..example_peer_view(16) };
+    let gone = PeerView { connected: false, ..newcomer };
+    let mut slow = with_joining_member(diagnosis(1), false);
+    slow.peers.push(newcomer);
+    let mut learner = Diagnosis { reaches: Vec::new(), ..diagnosis(3) };
+    (learner.status.id, learner.status.address) = (Some(NodeId(16)), example_member(16).address);
+    let mut stopped = with_joining_member(diagnosis(1), false);
+    stopped.peers.push(gone);
+    let mut joint = with_joining_member(diagnosis(1), true);
+    joint.peers.push(gone);
+    let orphan = with_joining_member(leaderless(2), false);
+    let mut refused = diagnosis(1);
+    let silent_ones = vec![":9992".into(), ":9993".into()];
+    refused.refused = vec![
+        refused_client_request(Asked::Change, Reason::NoNewQuorum { silent: silent_ones }, 5_000),
+        refused_client_request(Asked::Change, Reason::ChangeInProgress, 4_000),
+    ];
+    let three =
+        |leader: Diagnosis| vec![answer(leader), answer(diagnosis(2)), answer(diagnosis(3))];
+    vec![
+        ("a newcomer is slow", all(slow, answer(learner))),
+        ("a newcomer is stopped", all(stopped, silent(16))),
+        ("two majorities", all(joint, silent(16))),
+        ("a change without a leader", vec![silent(1), answer(orphan), silent(3), silent(16)]),
+        ("a change was refused", three(refused)),
+    ]
+}
+
+fn clusters_with_refused_requests() -> Vec<(&'static str, Heard)> {
+    let mut full = diagnosis(1);
+    full.status.stats.problems = vec!["disk nearly full: 12 MiB left".into()];
+    full.refused = vec![refused_client_request(Asked::Write, Reason::DiskFull, 400)];
+    let mut busy = diagnosis(1);
+    let what = "the log has too much that is not committed".to_owned();
+    busy.refused = vec![refused_client_request(Asked::Write, Reason::Busy { what }, 90)];
+    let mut also = diagnosis(2);
+    let what = "too many reads wait for their answers".to_owned();
+    also.refused = vec![
+        refused_client_request(Asked::Read, Reason::Busy { what }, 1_900),
+        refused_client_request(Asked::Write, Reason::NoLeader, 100),
+    ];
+    vec![
+        ("disks are full", vec![answer(full), answer(diagnosis(2)), answer(diagnosis(3))]),
+        ("too much at once", vec![answer(busy), answer(also), answer(diagnosis(3))]),
+    ]
+}
+
+fn all_test_clusters() -> Vec<(&'static str, Heard)> {
+    [
+        healthy_clusters(),
+        clusters_without_leader(),
+        clusters_with_contradictions(),
+        clusters_with_member_problems(),
+        clusters_with_membership_changes(),
+        clusters_with_refused_requests(),
+    ]
+    .concat()
+}
+
+#[test]
+fn what_a_person_reads() {
+    let mut table = String::new();
+    for (name, heard) in all_test_clusters() {
+        let verdict = find_problems(&heard);
+        writeln!(table, "# {name}: exit {}", exit_code_of(&verdict)).expect("written");
+        table.push_str(&view::format_findings(&verdict));
+        if let Some(problem) = &verdict.problem {
+            writeln!(table, "error: {}", problem.what).expect("written");
+            let hint = problem.hint.as_ref().map(|hint| format!("hint: {hint}\n"));
+            table.push_str(&hint.unwrap_or_default());
+        }
+        table.push('\n');
+    }
+    if env::var_os("UPDATE_GOLDENFILES").is_some() {
+        fs::write(GOLDEN, &table).expect("written");
+    }
+    let golden = fs::read_to_string(GOLDEN).expect("the table");
+    assert!(table == golden, "{GOLDEN} says otherwise; look at the difference:\n{table}");
+}
+
+fn exit_code_of(verdict: &ClusterFindings) -> u8 {
+    verdict.problem.as_ref().map_or(0, |problem| problem.exit.code())
+}
+
+/// The findings depend neither on the order of the answers nor on which server is asked first.
+#[test]
+fn the_order_of_the_answers_does_not_matter() {
+    for (name, heard) in all_test_clusters() {
+        let mut sorted = finding_texts(&find_problems(&heard));
+        sorted.sort();
+        let mut turned = heard;
+        turned.reverse();
+        let mut other = finding_texts(&find_problems(&turned));
+        other.sort();
+        assert_eq!(sorted, other, "{name}");
+    }
+}
+
+fn finding_texts(verdict: &ClusterFindings) -> Vec<String> {
+    verdict.findings.iter().map(|finding| finding.says.clone()).collect()
+}
+
+#[test]
+fn for_programs() {
+    let (_, heard) = clusters_without_leader().swap_remove(3);
+    let verdict = find_problems(&heard);
+    assert_eq!(exit_code_of(&verdict), Exit::NotFound.code());
+    let line = view::findings_json_line(&verdict, &heard);
+    let document: Value = serde_json::from_str(&line).expect("one line of JSON");
+    assert_eq!((&document["v"], &document["healthy"]), (&1.into(), &false.into()));
+    assert_eq!(document["findings"][0]["about"], "leader");
+    let refused = &document["servers"][0]["refused"][1];
+    assert_eq!(refused["what"], "vote");
+    assert_eq!(
+        (&refused["from"], &refused["term"], &refused["last_index"], &refused["times"]),
+        (&2.into(), &7.into(), &12.into(), &4.into())
+    );
+    assert_eq!(document["servers"][2]["error"], "nobody listens there");
+    let plain = view::format_findings_plain(&verdict);
+    assert!(plain.starts_with("leader\t\t\t\tno leader: :9990 refused to vote"), "{plain}");
+}

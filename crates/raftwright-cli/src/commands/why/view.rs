@@ -1,0 +1,134 @@
+//! Output of the findings: for people, each conclusion with its evidence below; for programs, one
+//! document.
+
+use raftwright_protocol::NodeId;
+use raftwright_protocol::diagnosis::{
+    Asked, Diagnosis, PastRefusal, PeerView, RefusedItem, RefusedRequest,
+};
+use serde_json::{Value, json};
+
+use super::findings::{ClusterFindings, Evidence, Finding};
+use super::wording;
+use crate::commands::status::survey::SurveyedServer;
+use crate::output::with_format_version;
+
+/// Formats the findings of `raft why` for people. The evidence has aligned columns: server, age,
+/// count, text.
+pub(super) fn format_findings(verdict: &ClusterFindings) -> String {
+    let rows = || verdict.findings.iter().flat_map(|finding| &finding.evidence).map(evidence_cells);
+    let width = |column: usize| rows().map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let widths = [width(0), width(1), width(2)];
+    let mut text = String::new();
+    for finding in &verdict.findings {
+        text.push_str(&finding.says);
+        text.push('\n');
+        for evidence in &finding.evidence {
+            let [who, when, times, says] = evidence_cells(evidence);
+            let mut line = String::from("  ");
+            for (cell, width) in [(who, widths[0]), (when, widths[1]), (times, widths[2])] {
+                if width > 0 {
+                    line.push_str(&format!("{cell:width$}  "));
+                }
+            }
+            text.push_str(&format!("{line}{says}\n"));
+        }
+    }
+    text
+}
+
+fn evidence_cells(evidence: &Evidence) -> [String; 4] {
+    let Evidence { who, ago, times, says } = evidence;
+    let often = if *times > 1 { format!("{times} times") } else { String::new() };
+    [who.clone(), ago.map(wording::format_age).unwrap_or_default(), often, says.clone()]
+}
+
+/// Formats the findings of `raft why` with columns separated by tabs: subject, server, age in
+/// milliseconds, count, text. In a conclusion, the three columns in the middle are empty.
+pub(super) fn format_findings_plain(verdict: &ClusterFindings) -> String {
+    let mut text = String::new();
+    for Finding { about, says, evidence } in &verdict.findings {
+        text.push_str(&format!("{about}\t\t\t\t{says}\n"));
+        for Evidence { who, ago, times, says } in evidence {
+            let ago = ago.map(|ms| ms.to_string()).unwrap_or_default();
+            text.push_str(&format!("{about}\t{who}\t{ago}\t{times}\t{says}\n"));
+        }
+    }
+    text
+}
+
+/// Returns the findings of `raft why` and the servers' answers as one line of JSON.
+pub(super) fn findings_json_line(
+    verdict: &ClusterFindings,
+    heard: &[SurveyedServer<Diagnosis>],
+) -> String {
+    let document = json!({
+        "healthy": verdict.problem.is_none(),
+        "findings": verdict.findings,
+        "servers": heard.iter().map(server_answer_object).collect::<Vec<_>>(),
+    });
+    with_format_version(document).to_string() + "\n"
+}
+
+/// Returns a server's answer as a JSON object.
+fn server_answer_object(seen: &SurveyedServer<Diagnosis>) -> Value {
+    let said = seen.answer.as_ref().ok();
+    json!({
+        "address": seen.address.to_string(),
+        "error": seen.answer.as_ref().err().map(|error| &error.what),
+        "id": said.and_then(|said| said.status.id).map(|id| id.0),
+        "role": said.map(|said| &said.status.role),
+        "term": said.map(|said| said.status.term.0),
+        "last_index": said.map(|said| said.status.last_log_id.index.0),
+        "last_term": said.map(|said| said.status.last_log_id.term.0),
+        "leader": said.and_then(|said| said.status.leader.as_ref()).map(|(id, _)| id.0),
+        "peers": said.map(|said| said.peers.iter().map(peer_view_object).collect::<Vec<_>>()),
+        "reaches": said.map(|said| said.reaches.iter().map(|id| id.0).collect::<Vec<_>>()),
+        "change": said.and_then(|said| said.change.as_ref()).map(|change| &change.what),
+        "write_out_ms": said.and_then(|said| said.write_out_ms),
+        "refused": said.map(|said| said.refused.iter().map(refusal_object).collect::<Vec<_>>()),
+    })
+}
+
+/// Returns the leader's view of another member as a JSON object.
+fn peer_view_object(peer: &PeerView) -> Value {
+    json!({
+        "id": peer.id.0,
+        "match_index": peer.match_index.0,
+        "connected": peer.connected,
+        "installing": peer.installing,
+        "answered_ms": peer.answered_ms,
+    })
+}
+
+/// Returns a recent refusal as a JSON object, with the details of its latest occurrence.
+fn refusal_object(past: &PastRefusal) -> Value {
+    let (kind, from) = match &past.what {
+        RefusedItem::Peer { from, request } => {
+            let kind = match request {
+                RefusedRequest::Vote { pre: true, .. } => "pre-vote",
+                RefusedRequest::Vote { pre: false, .. } => "vote",
+                RefusedRequest::Append { .. } => "append",
+                RefusedRequest::Read { .. } => "read of a peer",
+            };
+            (kind, Some(from.0))
+        }
+        RefusedItem::Entries { from, .. } => ("append", Some(from.0)),
+        RefusedItem::Hello { from, .. } => ("connection", Some(from.0)),
+        // This value is part of the document's format.
+        RefusedItem::Client { asked: Asked::Change, .. } => ("changes of members", None),
+        RefusedItem::Client { asked, .. } => (wording::describe_requests(*asked), None),
+    };
+    let ids = |id: NodeId| id.to_string();
+    json!({
+        "what": kind,
+        "from": from,
+        "says": wording::describe_refusal(past, &ids),
+        "times": past.count,
+        "first_ms": past.first_ms,
+        "last_ms": past.last_ms,
+        "term": past.knew.term.0,
+        "last_index": past.knew.last_log_id.index.0,
+        "last_term": past.knew.last_log_id.term.0,
+        "leader": past.knew.leader.map(|id| id.0),
+    })
+}

@@ -1,0 +1,130 @@
+//! Texts for refusals.
+
+use raftwright_protocol::NodeId;
+use raftwright_protocol::diagnosis::{
+    AppendResult, Asked, PastRefusal, ReadRefused, RefusedItem, RefusedRequest, RequestVote,
+    StateAtRefusal, VoteRefusal,
+};
+
+use super::members::format_size;
+
+/// Describes a request that a server refused, as in `refused to vote for :9991 in term 7: its log
+/// ends at 12@3, ...`.
+pub(super) fn describe_refusal(past: &PastRefusal, named: &dyn Fn(NodeId) -> String) -> String {
+    let knew = &past.knew;
+    match &past.what {
+        RefusedItem::Peer { from, request } => match request {
+            RefusedRequest::Vote { pre, request, why } => {
+                describe_refused_vote(*from, *pre, request, *why, knew, named)
+            }
+            RefusedRequest::Append { term, prev_log_id, result } => {
+                let why = match result {
+                    AppendResult::StaleTerm => format!("it was already in term {}", knew.term),
+                    AppendResult::Conflict { hint, .. } => {
+                        format!("its log lacks that entry; the logs may match up to {hint}")
+                    }
+                    AppendResult::Match(_) => "nothing".into(),
+                };
+                let from = named(*from);
+                format!(
+                    "refused entries after {prev_log_id} from {from}, the leader of term {term}: \
+                     {why}"
+                )
+            }
+            RefusedRequest::Read { why } => {
+                let why = match why {
+                    ReadRefused::NotLeader { leader: None } => "it was not the leader".into(),
+                    ReadRefused::NotLeader { leader: Some(id) } => {
+                        format!("the leader was {}", named(*id))
+                    }
+                    ReadRefused::HandingOver { to } => {
+                        format!("it was transferring leadership to {}", named(*to))
+                    }
+                };
+                format!("did not confirm reads for {}: {why}", named(*from))
+            }
+        },
+        RefusedItem::Entries { from, bytes: wanted, free } => format!(
+            "has no disk space for {} of entries from {}: {} free",
+            format_size(*wanted),
+            named(*from),
+            format_size(*free)
+        ),
+        RefusedItem::Hello { from, why } => {
+            format!("refused a connection from {}: {why}", named(*from))
+        }
+        RefusedItem::Client { asked, .. } => {
+            format!("refused {}: {}", describe_request(*asked), describe_refusal_reason(past))
+        }
+    }
+}
+
+fn describe_refused_vote(
+    from: NodeId,
+    pre: bool,
+    request: &RequestVote,
+    why: VoteRefusal,
+    knew: &StateAtRefusal,
+    named: &dyn Fn(NodeId) -> String,
+) -> String {
+    let who = named(from);
+    let why = match why {
+        VoteRefusal::StaleTerm => format!("it is already in term {}", knew.term),
+        VoteRefusal::AlreadyVoted { candidate } => {
+            format!("it already voted for {}", named(candidate))
+        }
+        VoteRefusal::LogBehind { last_log_id: own } => {
+            let last = request.last_log_id;
+            format!("its log ends at {own}, the log of {who} at {last}")
+        }
+        VoteRefusal::LeaderAlive { leader } => {
+            format!("it is in contact with {}, the leader of term {}", named(leader), knew.term)
+        }
+    };
+    let what = if pre { "refused to pre-vote for" } else { "refused to vote for" };
+    format!("{what} {who} in term {}: {why}", request.term)
+}
+
+/// Returns the reason why a client's request was refused.
+pub(super) fn describe_refusal_reason(past: &PastRefusal) -> String {
+    match &past.what {
+        RefusedItem::Client { refusal, .. } => refusal.reason.to_string(),
+        RefusedItem::Peer { .. } | RefusedItem::Entries { .. } | RefusedItem::Hello { .. } => {
+            String::new()
+        }
+    }
+}
+
+const fn describe_request(asked: Asked) -> &'static str {
+    match asked {
+        Asked::Write => "a write",
+        Asked::Read => "a read",
+        Asked::Change => "a membership change",
+        Asked::Request => "a request",
+    }
+}
+
+pub(super) const fn describe_requests(asked: Asked) -> &'static str {
+    match asked {
+        Asked::Write => "writes",
+        Asked::Read => "reads",
+        Asked::Change => "membership changes",
+        Asked::Request => "requests",
+    }
+}
+
+/// Formats the age of an event.
+pub(super) fn format_age(ms: u64) -> String {
+    if ms < 1_000 { "just now".into() } else { format!("{} ago", format_span(ms)) }
+}
+
+/// Formats a duration that is given in milliseconds.
+pub(super) fn format_span(ms: u64) -> String {
+    match ms / 1_000 {
+        0 => format!("{ms} ms"),
+        seconds @ 1..120 => format!("{seconds} s"),
+        seconds @ 120..7_200 => format!("{} min", seconds / 60),
+        seconds @ 7_200..172_800 => format!("{} h", seconds / 3_600),
+        seconds => format!("{} d", seconds / 86_400),
+    }
+}

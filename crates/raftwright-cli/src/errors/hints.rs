@@ -1,0 +1,235 @@
+//! The next step after an error, as a command where there is one. It follows from the data of the
+//! error, never from its text.
+
+use std::io;
+
+use raftwright::FailureClass;
+use raftwright_log::OpenError;
+use raftwright_protocol::{Address, InitObstacle, Reason};
+
+use crate::select::join_addresses;
+
+/// How a server that waits gets the secret of an existing cluster, and asks to be added.
+pub(crate) const HOW_TO_JOIN: &str =
+    "run raft join-token on one of its servers, and restart this one with RAFT_JOIN=TOKEN";
+
+/// Returns both ways in which the server at `address`, which waits, gets a cluster.
+pub(crate) fn init_or_join(address: &str) -> String {
+    format!(
+        "to join an existing cluster, {HOW_TO_JOIN}; to create a new one, run once: raft init \
+         --endpoints '{address}'"
+    )
+}
+
+/// Next step for the user of a tool that found the data of another state machine.
+pub(crate) const OTHER_STATE_MACHINE_HINT: &str =
+    "nothing was changed; only the program that wrote this data can use it";
+
+/// Returns the command that adds the server at `address`, sent to the member at `member`.
+pub(crate) fn add_command(address: &str, member: &str) -> String {
+    format!("raft -C addserver -m '{address}' -S '{member}'")
+}
+
+/// Returns the command that replaces the member `old`, given by id or address, by the server at
+/// `address`. The command is sent to the member at `member`.
+pub(crate) fn replace_command(old: &str, address: &str, member: &str) -> String {
+    format!("raft member replace '{old}' '{address}' --endpoints '{member}'")
+}
+
+/// Returns the next step for the user if no server answers, or none that leads.
+pub(super) fn hint_without_leader(endpoints: &str) -> String {
+    format!(
+        "check that a majority of the servers is running: raft status --endpoints '{endpoints}'"
+    )
+}
+
+/// Returns the next step for the user after a refused request. `action` is the effect of the
+/// request, and `endpoints` are the servers that were asked.
+pub(super) fn hint_after_refusal(reason: &Reason, action: &str, endpoints: &str) -> String {
+    let status = format!("raft status --endpoints '{endpoints}'");
+    let list = format!("raft member list --endpoints '{endpoints}'");
+    let text = match reason {
+        Reason::NoLeader | Reason::NotLeader { .. } | Reason::LeaderLost => {
+            return hint_without_leader(endpoints);
+        }
+        Reason::Busy { .. }
+        | Reason::LeaderNotReady
+        | Reason::HandingOver { .. }
+        | Reason::ShuttingDown
+        | Reason::SessionExpired { .. } => "send it again in a moment",
+        Reason::DiskFull => "free some space there",
+        Reason::Full { .. } if action == "appended" => {
+            "messages are kept for good: start the servers with a larger --text-log-max, or with \
+             more memory if that is full"
+        }
+        Reason::Full { .. } => {
+            "delete keys, then run etcdctl compact; or raise --quota, or the memory"
+        }
+        Reason::TooLarge { .. } => "split it",
+        Reason::AnswerForgotten { .. } => "read the state to see what it did",
+        Reason::Withdrawn { .. } => "send it again as a new request",
+        Reason::OtherClient { .. } => {
+            "use the whole request id from the error message, with the secret: \
+             SESSION/REQUEST/SECRET"
+        }
+        Reason::OtherStateMachine { .. } => {
+            "this command works only with the built-in store: correct --endpoints, or use a client of \
+             that state machine"
+        }
+        Reason::Diverged { .. } => "ask another member",
+        Reason::ChangeInProgress => return format!("wait until it is finished: {list}"),
+        Reason::NoNewQuorum { .. } => "start the servers that do not answer, or remove them first",
+        Reason::NotMember { .. } => return format!("the members are: {list}"),
+        Reason::NotVoter { .. } => "remove it, then add the other one",
+        Reason::LastMember => "add another one first, or stop the server",
+        Reason::AddressTaken { address } => {
+            let replace = replace_command(address, address, endpoints);
+            return format!(
+                "choose another address, or replace the member by the server: {replace}"
+            );
+        }
+        Reason::Denied { .. } => {
+            "log in as a user who has permission: raft login -h; or, on the server's machine, run the \
+             command as the user of the server, or with its --secret-file"
+        }
+        Reason::HasData { .. } => {
+            "stop it, start it with an empty data directory (--data-dir), then ask again"
+        }
+        Reason::Unreachable { .. } => "start the server there, or correct the address",
+        Reason::HostlessCluster { .. } => {
+            "create a cluster whose members have addresses with hosts (-c)"
+        }
+        Reason::Removed { .. } => {
+            let own = if endpoints.contains(',') { "ITS ADDRESS" } else { endpoints };
+            let add = add_command(own, "ADDRESS OF A MEMBER");
+            return format!("ask a member, or add it again: {add}");
+        }
+        Reason::NotReady => return format!("to see what it waits for: {status}"),
+        Reason::CannotInit(obstacle) => return hint_cannot_init(obstacle, &status),
+        Reason::Invalid(_) if ["handed over", "upgraded"].contains(&action) => {
+            return format!("check that all members run and are up to date: {status}");
+        }
+        Reason::Invalid(_) => "raft -h describes the commands",
+    };
+    text.into()
+}
+
+/// Returns the next step for the user after the failure of the server at `address`. `others` are
+/// the cluster's other servers by its command line.
+pub(super) fn hint_after_server_failure(
+    class: FailureClass,
+    address: &Address,
+    others: &[Address],
+) -> String {
+    let text = match class {
+        FailureClass::Usage => "raft server -h describes the options",
+        FailureClass::Exposed => {
+            "create one, and copy it to each machine of the cluster: raft secret; or use an address \
+             without a host for this machine only"
+        }
+        FailureClass::Address(error) => return hint_cannot_listen(error, address.port()),
+        FailureClass::Damaged => return hint_after_damage(address, others),
+        FailureClass::Directory => {
+            "check its owner and permissions, or use another directory with --data-dir"
+        }
+        FailureClass::Disk => {
+            "check the disk, its free space and the limits of the system, then start the server \
+             again, once"
+        }
+        FailureClass::Locked => "stop that process first, or use another directory with --data-dir",
+        FailureClass::Identity => {
+            "nothing was changed; use an empty directory with --data-dir, or put back the files \
+             that belong there"
+        }
+        FailureClass::OtherStateMachine => {
+            "nothing was changed; use another directory with --data-dir, or start the program that \
+             wrote this one"
+        }
+        FailureClass::OtherAddress => {
+            "start it at that address, or use another directory with --data-dir; if the member \
+             moved to the new address, start it with --moved"
+        }
+        FailureClass::InitialMembers => {
+            "start all initial members with the same list (-c or --cluster), each with an address \
+             of its own"
+        }
+        FailureClass::TooNew => "nothing was changed; use the newer program",
+        FailureClass::StateMachine => {
+            "nothing was lost; start a repaired program, which continues at the same entry"
+        }
+    };
+    text.into()
+}
+
+/// Returns the next step if a server creates no cluster. `status` is the command that shows its state.
+fn hint_cannot_init(obstacle: &InitObstacle, status: &str) -> String {
+    match obstacle {
+        InitObstacle::HasCluster => {
+            format!(
+                "a cluster is created only once. To let more servers join: raft join-token; to see it: {status}"
+            )
+        }
+        InitObstacle::Joining => {
+            "wait for that; for a cluster of its own, restart it without --cluster and RAFT_JOIN"
+                .into()
+        }
+        InitObstacle::Claimed { .. } => format!(
+            "this server has lost its data: put it back into that cluster, as {status} says. To give \
+             that cluster up instead, stop all its servers first"
+        ),
+    }
+}
+
+/// Returns the next step if a server cannot listen at its address.
+fn hint_cannot_listen(error: io::ErrorKind, port: u16) -> String {
+    let text = match error {
+        io::ErrorKind::AddrInUse => {
+            "another process listens there: stop it, or choose another port"
+        }
+        io::ErrorKind::AddrNotAvailable => {
+            return format!(
+                "this machine does not have that address: correct it, or, if others connect to it \
+                 (NAT, containers), add the local address: --bind 0.0.0.0:{port}"
+            );
+        }
+        io::ErrorKind::PermissionDenied => {
+            "this user may not listen there: choose a port above 1023"
+        }
+        _ => "check the network of this machine",
+    };
+    text.into()
+}
+
+/// Returns the next step for a server with damaged data. The other members still have what it lost.
+fn hint_after_damage(address: &Address, others: &[Address]) -> String {
+    if others.is_empty() {
+        return "keep the directory, and do not start it again: no other server has its data; \
+                restore the file from the disk that it came from"
+            .into();
+    }
+    let own = address.to_string();
+    format!(
+        "keep the directory, and do not start it again. While a majority of the members is up \
+         without this one: start this server with an empty directory (--data-dir), then {}",
+        replace_command(&own, &own, &join_addresses(others))
+    )
+}
+
+/// Returns the next step for the user if a data directory cannot be read.
+pub(super) fn hint_unreadable_dir(error: &OpenError) -> &'static str {
+    match error {
+        OpenError::Damaged { .. } => {
+            "do not start this member again: replace it, or restore the file from the disk that it \
+             came from"
+        }
+        OpenError::Io { .. } => "check the disk, and the permissions of the directory",
+        OpenError::NoSpace { .. } => "free some space on its disk",
+        OpenError::Locked { .. } => "stop that process first",
+        OpenError::ForeignFiles { .. } | OpenError::NotMember { .. } => {
+            "use the data directory of a member"
+        }
+        OpenError::OtherIdentity { .. } => "put back the file that belongs there",
+        OpenError::OtherStateMachine(_) => OTHER_STATE_MACHINE_HINT,
+        OpenError::TooNew { .. } => "use the newer program",
+    }
+}

@@ -1,0 +1,186 @@
+//! Exit codes of the program. They are a permanent interface for scripts.
+
+use std::process::ExitCode;
+
+use raftwright::FailureClass;
+use raftwright_log::OpenError;
+use raftwright_protocol::client_core::ClientError;
+use raftwright_protocol::{Outcome, Reason};
+
+/// Exit codes, the side that returns them, and their meaning: the table of `docs/cli.md`.
+#[cfg(test)]
+pub(crate) const TABLE: &[(u8, &str, &str)] = &[
+    (0, "both", "done"),
+    (1, "client", "refused, certainly not applied; `raft sim`: a run failed"),
+    (2, "both", "the command line is wrong; nothing was tried"),
+    (3, "client", "not found, or unhealthy"),
+    (4, "client", "no leader was reached in time; nothing was sent"),
+    (5, "client", "the outcome is unknown: it may have been applied, or still be"),
+    (6, "client", "access denied: another user or machine, or another secret"),
+    (7, "both", "damaged data, or a failed state machine: do not restart, look first"),
+    (8, "both", "a write or a sync failed, or the server cannot listen: restart once"),
+    (9, "server", "the data directory is held by another process"),
+    (10, "server", "the data directory belongs to another cluster, identity or program"),
+    (11, "server", "the data has a format that this version does not know"),
+    (130, "both", "interrupted"),
+];
+
+/// Exit codes of `raft` for failures.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub(crate) enum Exit {
+    Refused = 1,
+    Usage = 2,
+    NotFound = 3,
+    NotSent = 4,
+    Unknown = 5,
+    Denied = 6,
+    Damaged = 7,
+    Io = 8,
+    Locked = 9,
+    Identity = 10,
+    TooNew = 11,
+    Interrupted = 130,
+}
+
+impl Exit {
+    /// All failure codes.
+    const ALL: [Self; 12] = [
+        Self::Refused,
+        Self::Usage,
+        Self::NotFound,
+        Self::NotSent,
+        Self::Unknown,
+        Self::Denied,
+        Self::Damaged,
+        Self::Io,
+        Self::Locked,
+        Self::Identity,
+        Self::TooNew,
+        Self::Interrupted,
+    ];
+
+    /// Returns the exit code with this number, if the program uses it.
+    pub(crate) fn of_code(code: u64) -> Option<Self> {
+        Self::ALL.into_iter().find(|exit| u64::from(exit.code()) == code)
+    }
+
+    /// Returns the exit code for a failed client request. A read without an answer in time counts
+    /// as not sent, because it changed nothing.
+    pub(crate) fn of_request(error: &ClientError, is_read: bool) -> Self {
+        match (error.outcome, &error.reason) {
+            (Outcome::NotApplied | Outcome::NotSent, Some(Reason::Denied { .. })) => Self::Denied,
+            (_, reason) if is_read && reason.as_ref().is_none_or(Reason::retryable) => {
+                Self::NotSent
+            }
+            (Outcome::NotApplied, Some(Reason::NotMember { .. })) => Self::NotFound,
+            (Outcome::NotApplied, _) => Self::Refused,
+            (Outcome::NotSent, _) => Self::NotSent,
+            (Outcome::Unknown, _) => Self::Unknown,
+        }
+    }
+
+    /// Returns the exit code for a server that could not start, or had to stop.
+    pub(crate) const fn of_server(class: FailureClass) -> Self {
+        match class {
+            // A restart would fail in the same way.
+            FailureClass::Damaged | FailureClass::StateMachine => Self::Damaged,
+            FailureClass::Disk | FailureClass::Directory | FailureClass::Address(_) => Self::Io,
+            FailureClass::Locked => Self::Locked,
+            FailureClass::Identity
+            | FailureClass::OtherStateMachine
+            | FailureClass::OtherAddress
+            | FailureClass::InitialMembers => Self::Identity,
+            FailureClass::TooNew => Self::TooNew,
+            FailureClass::Usage | FailureClass::Exposed => Self::Usage,
+        }
+    }
+
+    /// Returns the exit code for a data directory or log that cannot be read.
+    pub(crate) const fn of_log(error: &OpenError) -> Self {
+        match error {
+            OpenError::Damaged { .. } => Self::Damaged,
+            OpenError::Io { .. } | OpenError::NoSpace { .. } => Self::Io,
+            OpenError::Locked { .. } => Self::Locked,
+            OpenError::ForeignFiles { .. }
+            | OpenError::OtherIdentity { .. }
+            | OpenError::OtherStateMachine(_) => Self::Identity,
+            OpenError::TooNew { .. } => Self::TooNew,
+            OpenError::NotMember { .. } => Self::NotFound,
+        }
+    }
+
+    /// Returns the number of the exit code, which the shell receives.
+    pub(crate) const fn code(self) -> u8 {
+        self as u8
+    }
+
+    /// Returns the outcome of a failed request (such as not sent, or unknown) that belongs to this
+    /// exit code, as a word for JSON.
+    pub(crate) const fn outcome(self) -> &'static str {
+        match self {
+            Self::Refused | Self::Denied | Self::NotFound => "not_applied",
+            Self::NotSent | Self::Usage => "nothing_sent",
+            Self::Unknown | Self::Interrupted => "unknown",
+            Self::Damaged | Self::Io | Self::Locked | Self::Identity | Self::TooNew => "failed",
+        }
+    }
+}
+
+impl From<Exit> for ExitCode {
+    fn from(exit: Exit) -> Self {
+        Self::from(exit.code())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::ErrorKind;
+
+    use super::*;
+
+    #[test]
+    fn the_numbers_are_fixed() {
+        let numbers = [
+            (Exit::Refused, 1),
+            (Exit::Usage, 2),
+            (Exit::NotFound, 3),
+            (Exit::NotSent, 4),
+            (Exit::Unknown, 5),
+            (Exit::Denied, 6),
+            (Exit::Damaged, 7),
+            (Exit::Io, 8),
+            (Exit::Locked, 9),
+            (Exit::Identity, 10),
+            (Exit::TooNew, 11),
+            (Exit::Interrupted, 130),
+        ];
+        for (exit, number) in numbers {
+            assert_eq!(exit.code(), number, "{exit:?}");
+            assert_eq!(Exit::of_code(number.into()), Some(exit));
+        }
+        assert_eq!(numbers.len(), Exit::ALL.len());
+        assert_eq!(Exit::of_code(12), None);
+    }
+
+    #[test]
+    fn what_a_server_ends_with() {
+        let classes = [
+            (FailureClass::Damaged, 7),
+            (FailureClass::StateMachine, 7),
+            (FailureClass::Disk, 8),
+            (FailureClass::Directory, 8),
+            (FailureClass::Address(ErrorKind::AddrInUse), 8),
+            (FailureClass::Locked, 9),
+            (FailureClass::Identity, 10),
+            (FailureClass::OtherAddress, 10),
+            (FailureClass::InitialMembers, 10),
+            (FailureClass::TooNew, 11),
+            (FailureClass::Usage, 2),
+            (FailureClass::Exposed, 2),
+        ];
+        for (class, number) in classes {
+            assert_eq!(Exit::of_server(class).code(), number, "{class:?}");
+        }
+    }
+}

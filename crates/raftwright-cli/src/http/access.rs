@@ -1,0 +1,194 @@
+//! Who may use an HTTP address. Each address has one [`Gate`], which finds out what a connection proves about its
+//! client. etcd's API then finds the user. The live page shows all data and has no login of its own, so it needs an
+//! administrator.
+
+use std::future::ready;
+use std::sync::Arc;
+
+use axum::body::{Body, HttpBody};
+use axum::response::Response;
+use futures_util::StreamExt;
+use http_body_util::{BodyStream, StreamBody};
+use raftwright::{LocalUsers, UserId};
+use raftwright_etcd::{Client, Code, Etcd, Status};
+use raftwright_protocol::Address;
+
+use super::connection_limit::RequestConnection;
+use crate::errors::Problem;
+
+/// Options of a server that decide who may use `--http`.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct AccessOptions {
+    pub(crate) has_certificate: bool,
+    pub(crate) has_client_ca: bool,
+    pub(crate) allows_plaintext: bool,
+    pub(crate) insecure: bool,
+    pub(crate) local_users: LocalUsers,
+}
+
+/// Condition for the clients of an HTTP address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Gate {
+    /// There is none.
+    Open,
+    /// These users of this machine need no password until logins are required.
+    LocalUsers(LocalUsers),
+    /// Nobody gets in until logins are required.
+    Password { needs_tls: bool },
+    /// Everybody needs a client certificate.
+    Certificate,
+}
+
+impl Gate {
+    /// Chooses the gate for the address of `--http`.
+    pub(super) fn choose(address: &Address, options: AccessOptions) -> Result<Self, Problem> {
+        Ok(match options {
+            AccessOptions { has_client_ca: true, allows_plaintext: true, .. } => {
+                return Err(Problem::usage(
+                    "--client-ca requires certificates, and plain HTTP has none",
+                )
+                .hint("leave out --client-ca or --http-allow-plaintext"));
+            }
+            AccessOptions { has_client_ca: true, .. } => Self::Certificate,
+            AccessOptions { insecure: true, .. } => Self::Open,
+            AccessOptions { local_users, .. } if address.is_loopback() => {
+                Self::LocalUsers(local_users)
+            }
+            AccessOptions { allows_plaintext: true, .. } => Self::Password { needs_tls: false },
+            AccessOptions { has_certificate: true, .. } => Self::Password { needs_tls: true },
+            _ => {
+                return Err(Problem::usage(format!(
+                    "--http {address} can be reached from other machines, and there are no certificates for it"
+                ))
+                .hint(format!(
+                    "use --http :{} for this machine only, or give --cert and --key; for passwords over plain \
+                     HTTP on a private network, give --http-allow-plaintext",
+                    address.port()
+                )));
+            }
+        })
+    }
+
+    pub(super) const fn needs_tls(&self) -> bool {
+        matches!(self, Self::Certificate | Self::Password { needs_tls: true })
+    }
+
+    /// Returns what a connection proves about its client, or refuses all its requests.
+    pub(super) async fn identify(
+        &self,
+        connection: &RequestConnection,
+        etcd: Option<&Etcd>,
+    ) -> Result<Client, Status> {
+        let tls_client = connection.tls_client();
+        if self.needs_tls() && tls_client.is_none() {
+            let text = match self {
+                Self::Certificate => {
+                    "this address needs https and a client certificate (--client-ca)"
+                }
+                _ => {
+                    "other machines need https; for plain HTTP, start the server with --http-allow-plaintext"
+                }
+            };
+            return Err(Status::refusal(Code::Unauthenticated, text));
+        }
+        match self {
+            Self::Open => Ok(Client::Trusted),
+            Self::LocalUsers(users) => Ok(match connection.refusal_of_local_user(users).await {
+                Some(why) => {
+                    Client::Untrusted(format!("{why}; see --local-users, or use a password"))
+                }
+                None => Client::Trusted,
+            }),
+            Self::Password { .. } => {
+                check_logins_required(etcd).await?;
+                let why =
+                    "this address needs a name and a password, which only etcd clients can send";
+                Ok(Client::Untrusted(why.into()))
+            }
+            Self::Certificate => tls_client.cloned().ok_or_else(not_ready),
+        }
+    }
+}
+
+async fn check_logins_required(etcd: Option<&Etcd>) -> Result<(), Status> {
+    let etcd = etcd.ok_or_else(not_ready)?;
+    if !etcd.requires_logins() && !etcd.wait_for_users().await {
+        return Err(not_ready());
+    }
+    let text = "other machines need a password, and the cluster has none yet; start one member with --http :2379, \
+                and run on its machine: etcdctl auth enable";
+    etcd.requires_logins().then_some(()).ok_or_else(|| Status::refusal(Code::Unauthenticated, text))
+}
+
+fn not_ready() -> Status {
+    Status::refusal(
+        Code::Unavailable,
+        "this server does not know the users yet; try again, or run: raft why",
+    )
+}
+
+/// Returns the user of a request for the live page or its API, who must be an administrator.
+pub(super) async fn find_administrator(
+    etcd: Option<&Etcd>,
+    client: &Client,
+    path: &str,
+) -> Result<UserId, Status> {
+    let etcd = match (client, etcd) {
+        (Client::Untrusted(why), _) => return Err(Status::refusal(Code::PermissionDenied, why)),
+        // The page of `raft dev` has no server of its own.
+        (_, None) => return Ok(UserId::ROOT),
+        (_, Some(etcd)) => etcd,
+    };
+    let is_trusted = *client == Client::Trusted;
+    let needs_users = !is_trusted || path.starts_with("/v1/");
+    // Without a leader, people need the page to find the reason.
+    if needs_users && !etcd.wait_for_users().await && (!is_trusted || etcd.has_leader()) {
+        return Err(not_ready());
+    }
+    if is_trusted && etcd.requires_logins() {
+        let text = "the cluster requires logins (etcdctl auth enable), and this page has none; use the command \
+                    raft, or https and a certificate";
+        return Err(Status::refusal(Code::PermissionDenied, text));
+    }
+    let user = etcd.user_of(client)?;
+    etcd.check_administrator(user).map(|()| user)
+}
+
+/// Ends the events for the live page when their user is no administrator any more.
+pub(super) fn end_when_denied(response: Response, etcd: Arc<Etcd>, user: UserId) -> Response {
+    if response.body().size_hint().exact().is_some() {
+        return response;
+    }
+    let is_allowed = move |_: &_| ready(etcd.check_administrator(user).is_ok());
+    response.map(|body| Body::new(StreamBody::new(BodyStream::new(body).take_while(is_allowed))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn choose(address: &str, options: AccessOptions) -> Result<Gate, Problem> {
+        Gate::choose(&address.parse().expect("an address"), options)
+    }
+
+    #[test]
+    fn a_client_ca_holds_on_every_address_and_with_every_option() {
+        for address in [":2379", "127.0.0.1:2379", "0.0.0.0:2379", "a:2379"] {
+            let options = AccessOptions {
+                has_client_ca: true,
+                insecure: true,
+                local_users: LocalUsers::everybody(),
+                ..AccessOptions::default()
+            };
+            assert_eq!(choose(address, options.clone()).ok(), Some(Gate::Certificate));
+            assert!(choose(address, AccessOptions { allows_plaintext: true, ..options }).is_err());
+        }
+    }
+
+    #[test]
+    fn beyond_this_machine_only_when_asked_for() {
+        let problem = choose("0.0.0.0:19990", AccessOptions::default()).expect_err("refused");
+        let hint = problem.hint.expect("there is one");
+        assert!(hint.contains("--http :19990") && hint.contains("--http-allow-plaintext"));
+    }
+}

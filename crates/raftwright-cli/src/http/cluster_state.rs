@@ -1,0 +1,360 @@
+//! State of the cluster for the live page, combined from the answers of all members.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use raftwright_protocol::stats::{Recent, TailEntry};
+use raftwright_protocol::{MemberRow, MembersView, NodeStatus};
+use serde_json::{Value, json};
+
+use crate::output::with_format_version;
+
+/// Maximum number of events that a new page receives.
+const EVENTS_MAX: usize = 300;
+
+/// Number of entries at the end of each log that the page receives. It shows fewer, because it
+/// leaves out session entries, and a load test ends with one for each client.
+pub(super) const TAIL: u32 = 128;
+
+/// New data for the live page: the list of members, or the answer of one of them.
+pub(super) enum StateUpdate {
+    /// List of the members, from the leader.
+    Members(MembersView),
+    /// Answer of a member, or the error instead of one.
+    Member { address: String, answer: Result<Box<Recent>, String> },
+}
+
+/// State of the cluster that the live page shows, combined from the answers of all members.
+pub(super) struct ClusterState {
+    /// Address of the server that serves the page, unless the page shows a whole cluster.
+    own: Option<String>,
+    view: Option<MembersView>,
+    members: Vec<ObservedMember>,
+    /// Latest events, and the number of new ones among them.
+    events: VecDeque<Value>,
+    new_events: usize,
+}
+
+struct ObservedMember {
+    address: String,
+    row: Option<MemberRow>,
+    status: Option<NodeStatus>,
+    /// Estimated start time in milliseconds since 1970.
+    started: Option<i64>,
+    /// Error of the last request, if it failed.
+    error: Option<String>,
+    tail: Vec<TailEntry>,
+    tail_is_new: bool,
+}
+
+impl ClusterState {
+    /// Creates the live page's state, without any data except for these addresses.
+    pub(super) fn new(own: Option<String>, known: &[String]) -> Self {
+        let mut cluster = Self {
+            own: own.clone(),
+            view: None,
+            members: Vec::new(),
+            events: VecDeque::new(),
+            new_events: 0,
+        };
+        for address in known.iter().chain(&own) {
+            cluster.find_or_add_member(address);
+        }
+        cluster
+    }
+
+    /// Returns the addresses of all servers whose status the live page shows.
+    pub(super) fn addresses(&self) -> BTreeSet<String> {
+        self.members.iter().map(|member| member.address.clone()).collect()
+    }
+
+    /// Applies new data to the live page's state. `now` is in milliseconds since 1970.
+    pub(super) fn apply_update(&mut self, update: StateUpdate, now: i64) {
+        match update {
+            StateUpdate::Members(view) => self.apply_members(view),
+            StateUpdate::Member { address, answer: Ok(recent) } => {
+                self.apply_answer(&address, *recent, now)
+            }
+            StateUpdate::Member { address, answer: Err(error) } => {
+                let Some(member) = self.find_member(&address) else { return };
+                let changes = member.error.is_none();
+                member.error = Some(error.clone());
+                if changes {
+                    self.add_event(
+                        &address,
+                        now,
+                        "watch",
+                        &format!("{address} does not answer: {error}"),
+                    );
+                }
+            }
+        }
+    }
+
+    fn apply_members(&mut self, view: MembersView) {
+        for row in &view.members {
+            self.find_or_add_member(&row.address).row = Some(row.clone());
+        }
+        let own = self.own.clone();
+        let is_in = |member: &ObservedMember| {
+            Some(&member.address) == own.as_ref()
+                || view.members.iter().any(|row| row.address == member.address)
+        };
+        self.members.retain(is_in);
+        for member in &mut self.members {
+            member.row = view.members.iter().find(|row| row.address == member.address).cloned();
+        }
+        // Sorted by id; members without one come last.
+        self.members.sort_by_key(|member| member.row.as_ref().map_or(u64::MAX, |row| row.id.0));
+        self.view = Some(view);
+    }
+
+    fn apply_answer(&mut self, address: &str, mut recent: Recent, now: i64) {
+        let Some(member) = self.find_member(address) else { return };
+        let known = std::mem::take(&mut recent.status.members);
+        let again = member
+            .status
+            .as_ref()
+            .is_some_and(|before| before.stats.uptime_ms > recent.status.stats.uptime_ms);
+        // The fastest answer gives the most exact start time.
+        let started = now - i64::try_from(recent.status.stats.uptime_ms).unwrap_or(0);
+        let known_start = member.started.filter(|_| !again);
+        let started = known_start.map_or(started, |known| known.min(started));
+        member.started = Some(started);
+        let back = member.error.take().is_some() && member.status.is_some() && !again;
+        if member.tail != recent.tail {
+            member.tail = recent.tail;
+            member.tail_is_new = true;
+        }
+        member.status = Some(recent.status);
+        if again {
+            self.add_event(address, now, "watch", &format!("{address} was started again"));
+        } else if back {
+            self.add_event(address, now, "watch", &format!("{address} answers again"));
+        }
+        // Without a leader, the other members' addresses come from this answer.
+        if self.view.is_none() {
+            for other in &known {
+                self.find_or_add_member(&other.address);
+            }
+        }
+        for event in recent.events {
+            let at = started + i64::try_from(event.at_ms).unwrap_or(0);
+            self.add_event(address, at.min(now), &event.kind, &event.text);
+            if let (Some(id), Some(last)) = (event.voted_for, self.events.back_mut()) {
+                last["vote"] = json!({ "for": id, "term": event.vote_term });
+            }
+        }
+    }
+
+    fn add_event(&mut self, member: &str, time: i64, kind: &str, text: &str) {
+        self.events.push_back(json!({
+            "member": member, "time": time, "kind": kind, "text": text,
+        }));
+        self.new_events += 1;
+        if self.events.len() > EVENTS_MAX {
+            self.events.pop_front();
+        }
+    }
+
+    fn find_member(&mut self, address: &str) -> Option<&mut ObservedMember> {
+        self.members.iter_mut().find(|member| member.address == address)
+    }
+
+    fn find_or_add_member(&mut self, address: &str) -> &mut ObservedMember {
+        let at = self.members.iter().position(|member| member.address == address);
+        let at = at.unwrap_or_else(|| {
+            self.members.push(ObservedMember {
+                address: address.to_owned(),
+                row: None,
+                status: None,
+                started: None,
+                error: None,
+                tail: Vec::new(),
+                tail_is_new: false,
+            });
+            self.members.len() - 1
+        });
+        &mut self.members[at]
+    }
+
+    /// Returns the live page's whole state as JSON, for a page that was just opened.
+    pub(super) fn render_whole_state(&self, now: i64) -> String {
+        let members = self.members.iter().map(|member| member.object(self.own.as_deref(), true));
+        self.render_document(now, members.collect(), self.events.iter().cloned().collect())
+    }
+
+    /// Returns the changes of the live page's state since the last call as JSON: all figures, and
+    /// logs and events if there are new ones.
+    pub(super) fn render_changes(&mut self, now: i64) -> String {
+        let object =
+            |member: &ObservedMember| member.object(self.own.as_deref(), member.tail_is_new);
+        let members = self.members.iter().map(object).collect();
+        let new = self.new_events.min(self.events.len());
+        let events = self.events.iter().skip(self.events.len() - new).cloned().collect();
+        let text = self.render_document(now, members, events);
+        self.new_events = 0;
+        self.members.iter_mut().for_each(|member| member.tail_is_new = false);
+        text
+    }
+
+    fn render_document(&self, now: i64, members: Vec<Value>, events: Vec<Value>) -> String {
+        let view = self.view.as_ref();
+        with_format_version(json!({
+            "time": now,
+            "own": self.own,
+            "tail_max": TAIL,
+            "joint": view.is_some_and(|view| view.joint),
+            "job": view.and_then(|view| view.job.as_deref()),
+            "members": members,
+            "events": events,
+        }))
+        .to_string()
+    }
+}
+
+impl ObservedMember {
+    fn object(&self, own: Option<&str>, with_tail: bool) -> Value {
+        let row = self.row.as_ref();
+        let mut object = json!({
+            "address": self.address,
+            "own": Some(&*self.address) == own,
+            "error": self.error,
+            "voter": row.is_none_or(|row| row.voter || row.outgoing),
+            "leaving": row.is_some_and(|row| row.outgoing && !row.voter),
+            "id": row.map(|row| row.id.0),
+        });
+        if let Some(status) = &self.status {
+            object["status"] = status_object(status);
+        }
+        if with_tail {
+            object["tail"] = self.tail.iter().map(log_entry_object).collect();
+        }
+        object
+    }
+}
+
+fn status_object(status: &NodeStatus) -> Value {
+    let stats = &status.stats;
+    json!({
+        "id": status.id.map(|id| id.0),
+        "cluster": status.cluster.map(|id| format!("{id:032x}")),
+        "role": status.state(),
+        "term": status.term.0,
+        "leader": status.leader.as_ref().map(|(_, address)| address),
+        "log_start": status.snapshots.log_start.index.0,
+        "last_index": status.last_log_id.index.0,
+        "durable_index": status.durable_index.0,
+        "commit_index": status.commit_index.0,
+        "applied_index": status.applied_index.0,
+        "version": status.version,
+        "uptime_ms": stats.uptime_ms,
+        "appends_sent": stats.appends_sent,
+        "appends_received": stats.appends_received,
+        "sync_p50_us": stats.sync_p50_us,
+        "sync_p99_us": stats.sync_p99_us,
+        "request_p50_us": stats.request_p50_us,
+        "request_p99_us": stats.request_p99_us,
+        "disk_used": stats.disk_used,
+        "disk_free": stats.disk_free,
+        "problems": stats.problems,
+        "http": stats.http,
+        "gauges": stats.gauges,
+    })
+}
+
+/// Returns the index, term, kind, text and size of a log entry as JSON.
+fn log_entry_object(entry: &TailEntry) -> Value {
+    let text = match &*entry.kind {
+        "command" => raftwright_store::outline(&entry.text),
+        _ => String::from_utf8_lossy(&entry.text).into_owned(),
+    };
+    json!([entry.index.0, entry.term.0, entry.kind, text, entry.size])
+}
+
+#[cfg(test)]
+mod tests {
+    use raftwright_protocol::stats::{RecentEvent, Stats};
+    use raftwright_protocol::{Index, MembershipState, NodeId, Term};
+
+    use super::*;
+
+    fn answer_with_events(uptime_ms: u64, events: &[&str], tail: &[u64]) -> StateUpdate {
+        let event = |text: &&str| RecentEvent {
+            number: 1,
+            at_ms: uptime_ms,
+            kind: "role".into(),
+            text: (*text).into(),
+            voted_for: None,
+            vote_term: None,
+        };
+        let entry = |index: &u64| TailEntry {
+            index: Index(*index),
+            term: Term(1),
+            kind: "command".into(),
+            // The text ends in the middle of a letter.
+            text: raftwright_store::message(&"I like caf\u{e9}".as_bytes()[..11]),
+            size: 36,
+        };
+        let status = NodeStatus {
+            id: Some(NodeId(1)),
+            address: ":9990".into(),
+            cluster: Some(7),
+            membership_state: MembershipState::Member,
+            role: "leader".into(),
+            stats: Box::new(Stats { uptime_ms, ..Stats::default() }),
+            ..NodeStatus::default()
+        };
+        let events = events.iter().map(event).collect();
+        let tail = tail.iter().map(entry).collect();
+        let answer = Ok(Box::new(Recent { status, after: 0, events, tail }));
+        StateUpdate::Member { address: ":9990".into(), answer }
+    }
+
+    fn failed_answer() -> StateUpdate {
+        StateUpdate::Member { address: ":9990".into(), answer: Err("nobody listens there".into()) }
+    }
+
+    fn take_changes(cluster: &mut ClusterState) -> Value {
+        serde_json::from_str(&cluster.render_changes(9_000)).expect("JSON")
+    }
+
+    fn event_texts(document: &Value) -> Vec<&str> {
+        let events = document["events"].as_array().expect("a list");
+        events.iter().filter_map(|event| event["text"].as_str()).collect()
+    }
+
+    #[test]
+    fn changes_are_told_once() {
+        let mut cluster =
+            ClusterState::new(Some(":9990".into()), &[":9990".into(), ":9991".into()]);
+        cluster.apply_update(answer_with_events(1_000, &["it leads"], &[1, 2]), 9_000);
+        let first = take_changes(&mut cluster);
+        assert_eq!(event_texts(&first), ["it leads"]);
+        assert_eq!(first["members"][0]["tail"][0], json!([1, 1, "command", "I like caf", 36]));
+        cluster.apply_update(answer_with_events(1_200, &[], &[1, 2]), 9_200);
+        let second = take_changes(&mut cluster);
+        assert_eq!(event_texts(&second), Vec::<&str>::new());
+        assert_eq!(second["members"][0].get("tail"), None);
+        // A page that connects later receives everything.
+        let whole: Value = serde_json::from_str(&cluster.render_whole_state(9_200)).expect("JSON");
+        assert_eq!(event_texts(&whole), ["it leads"]);
+        assert_eq!(whole["members"][0]["tail"].as_array().map(Vec::len), Some(2));
+    }
+
+    #[test]
+    fn silence_and_new_starts_are_events() {
+        let mut cluster = ClusterState::new(Some(":9990".into()), &[]);
+        cluster.apply_update(answer_with_events(5_000, &[], &[]), 5_000);
+        cluster.apply_update(failed_answer(), 6_000);
+        cluster.apply_update(failed_answer(), 7_000);
+        cluster.apply_update(answer_with_events(7_500, &[], &[]), 7_500);
+        cluster.apply_update(failed_answer(), 8_000);
+        cluster.apply_update(answer_with_events(10, &["it follows"], &[]), 9_000);
+        let all = take_changes(&mut cluster);
+        let silent = ":9990 does not answer: nobody listens there";
+        let expected =
+            [silent, ":9990 answers again", silent, ":9990 was started again", "it follows"];
+        assert_eq!(event_texts(&all), expected);
+        assert_eq!(all["events"][4]["time"], 9_000);
+    }
+}

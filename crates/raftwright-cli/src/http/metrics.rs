@@ -1,0 +1,421 @@
+//! `/metrics`: metrics for Prometheus, in its text format.
+//!
+//! The names are those of etcd's metrics that people use for alerts, with the prefix `raft_`; they
+//! include the unit. The format is written by hand, because the server itself counts, and a metrics
+//! library would only have to print.
+
+use std::fmt::{Display, Write};
+use std::time::Duration;
+
+use raftwright_etcd::Counts;
+use raftwright_protocol::NodeStatus;
+use raftwright_protocol::stats::{SYNC_BUCKETS_US, Usage};
+
+/// Content type of the text format.
+pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+/// Returns all metrics of a server in the text format of Prometheus.
+pub(super) fn render_metrics(status: &NodeStatus) -> String {
+    let mut page = MetricsPage(String::new());
+    add_consensus_metrics(status, &mut page);
+    add_log_metrics(status, &mut page);
+    add_state_machine_metrics(status, &mut page);
+    add_client_and_peer_metrics(status, &mut page);
+    let stats = &status.stats;
+    page.gauge(
+        "uptime_seconds",
+        "Time since the server started.",
+        micros_to_seconds(stats.uptime_ms * 1000),
+    );
+    page.gauge(
+        "problems",
+        "Problems of this server, as `raft status` names them.",
+        stats.problems.len(),
+    );
+    page.gauge(
+        "conflicting_clusters",
+        "Other clusters that have a member at the address of this member, or of one of its peers.",
+        status.conflicting_clusters(),
+    );
+    page.gauge(
+        "insecure",
+        "Whether everybody who reaches the server may use it, without encryption: 1 or 0.",
+        u8::from(stats.insecure),
+    );
+    if let Some(left) = stats.certificate_seconds {
+        page.gauge(
+            "certificate_valid_seconds",
+            "Time until the certificate for clients expires; negative afterwards.",
+            left,
+        );
+    }
+    page.write_header("info", "gauge", "Always 1; the labels say what runs.");
+    let cluster = status.cluster.map(|id| format!("{id:032x}")).unwrap_or_default();
+    page.write_sample(
+        &format!(
+            "info{{version=\"{}\",address=\"{}\",cluster=\"{cluster}\"}}",
+            escape_label(&status.version),
+            escape_label(&status.address)
+        ),
+        1,
+    );
+    page.0
+}
+
+/// Returns the metric of a server with a directory of backups.
+pub(super) fn render_backup_age(newest: Option<Duration>) -> String {
+    let mut page = MetricsPage(String::new());
+    let age = newest.map_or_else(|| "+Inf".into(), |age| age.as_secs().to_string());
+    page.gauge(
+        "backup_age_seconds",
+        "Time since the newest backup was written; +Inf if there is none.",
+        age,
+    );
+    page.0
+}
+
+/// Returns the metrics of a server with etcd's API.
+pub(super) fn render_counts(counts: Counts) -> String {
+    let mut page = MetricsPage(String::new());
+    page.gauge("keys", "Keys in the map.", counts.keys);
+    page.gauge("leases", "Leases that have not ended.", counts.leases);
+    page.gauge("watchers", "Watchers of etcd's API at this server.", counts.watchers);
+    page.0
+}
+
+/// Returns the metric of the process's memory. It has the usual name without the prefix, which `etcdctl check
+/// datascale` reads.
+pub(super) fn render_memory(bytes: u64) -> String {
+    let name = "process_resident_memory_bytes";
+    format!("# HELP {name} Memory of the server in RAM.\n# TYPE {name} gauge\n{name} {bytes}\n")
+}
+
+fn add_consensus_metrics(status: &NodeStatus, page: &mut MetricsPage) {
+    let last = status.last_log_id.index.0;
+    let own = status.id.is_some() && status.leader.as_ref().map(|(id, _)| *id) == status.id;
+    page.gauge(
+        "has_leader",
+        "Whether a leader is known: 1 or 0.",
+        u8::from(status.leader.is_some()),
+    );
+    page.gauge("is_leader", "Whether this server leads: 1 or 0.", u8::from(own));
+    page.counter(
+        "leader_changes_seen_total",
+        "Times that another leader, or none, was seen.",
+        status.stats.leader_changes,
+    );
+    page.gauge("term", "The current term.", status.term.0);
+    page.gauge("last_index", "The last entry of the log.", last);
+    page.gauge("durable_index", "The last entry that is on this disk.", status.durable_index.0);
+    page.gauge(
+        "commit_index",
+        "The last committed entry that is known here.",
+        status.commit_index.0,
+    );
+    page.gauge("applied_index", "The last entry that is applied here.", status.applied_index.0);
+    page.counter(
+        "proposals_committed_total",
+        "Entries committed since the cluster began.",
+        status.commit_index.0,
+    );
+    page.counter(
+        "proposals_applied_total",
+        "Entries applied since the cluster began.",
+        status.applied_index.0,
+    );
+    page.gauge(
+        "proposals_pending",
+        "Entries in the log that are not committed yet.",
+        last.saturating_sub(status.commit_index.0),
+    );
+    page.counter(
+        "proposals_failed_total",
+        "Requests of clients that were refused.",
+        status.stats.refused,
+    );
+}
+
+fn add_log_metrics(status: &NodeStatus, page: &mut MetricsPage) {
+    let stats = &status.stats;
+    let name = "wal_fsync_duration_seconds";
+    page.write_header(name, "histogram", "How long syncs of the log took.");
+    let mut sum = 0;
+    let counts = stats.sync_buckets.iter().chain(std::iter::repeat(&0));
+    for (bound, count) in SYNC_BUCKETS_US.iter().zip(counts) {
+        sum += count;
+        page.write_sample(&format!("{name}_bucket{{le=\"{}\"}}", micros_to_seconds(*bound)), sum);
+    }
+    // The count must equal the last bucket, so both come from the same numbers.
+    let all: u64 = stats.sync_buckets.iter().sum();
+    page.write_sample(&format!("{name}_bucket{{le=\"+Inf\"}}"), all);
+    page.write_sample(&format!("{name}_sum"), micros_to_seconds(stats.sync_total_us));
+    page.write_sample(&format!("{name}_count"), all);
+    page.gauge(
+        "wal_write_pending_seconds",
+        "How long the write to the log that is under way has taken so far; 0 if there is none.",
+        micros_to_seconds(stats.log_write_ms * 1000),
+    );
+    page.counter("wal_writes_total", "Writes to the log.", stats.log_writes);
+    page.counter(
+        "wal_written_bytes_total",
+        "Bytes written to the log, padding included.",
+        stats.log_bytes,
+    );
+    page.gauge(
+        "wal_free_bytes",
+        "Bytes of log for which there is room already.",
+        stats.free_log_bytes,
+    );
+    page.gauge("db_total_size_in_bytes", "Bytes that the data directory takes.", stats.disk_used);
+    page.gauge("disk_free_bytes", "Bytes that its file system has left.", stats.disk_free);
+}
+
+fn add_state_machine_metrics(status: &NodeStatus, page: &mut MetricsPage) {
+    let mut each = |name: &str, help: &str, of: fn(&Usage) -> u64| {
+        page.write_header(name, "gauge", help);
+        for usage in &status.stats.usage {
+            page.write_sample(
+                &format!("{name}{{what=\"{}\"}}", escape_label(&usage.what)),
+                of(usage),
+            );
+        }
+    };
+    each("state_bytes", "Bytes that the state machine keeps.", |usage| usage.bytes);
+    each("state_max_bytes", "Bytes at which it takes no more.", |usage| usage.bytes_max);
+}
+
+fn add_client_and_peer_metrics(status: &NodeStatus, page: &mut MetricsPage) {
+    let stats = &status.stats;
+    page.counter(
+        "client_requests_total",
+        "Requests of clients, forwarded ones included.",
+        stats.requests,
+    );
+    page.write_header(
+        "client_request_duration_seconds",
+        "summary",
+        "How long requests took at the leader in the last minute.",
+    );
+    for (quantile, micros) in [("0.5", stats.request_p50_us), ("0.99", stats.request_p99_us)] {
+        let name = format!("client_request_duration_seconds{{quantile=\"{quantile}\"}}");
+        page.write_sample(&name, micros_to_seconds(micros));
+    }
+    page.counter(
+        "peer_appends_sent_total",
+        "AppendEntries with entries that were sent.",
+        stats.appends_sent,
+    );
+    page.counter(
+        "peer_appends_received_total",
+        "AppendEntries with entries that were received.",
+        stats.appends_received,
+    );
+    page.counter("peer_entries_sent_total", "Entries in those that were sent.", stats.entries_sent);
+    page.counter(
+        "network_reads_total",
+        "Reads from sockets that brought something.",
+        stats.socket_reads,
+    );
+    page.counter(
+        "network_writes_total",
+        "Writes to sockets that took something.",
+        stats.socket_writes,
+    );
+    page.counter("wakeups_total", "Times that the server woke up.", stats.wakeups);
+    page.counter(
+        "processor_seconds_total",
+        "What the server's process has worked, all its threads together.",
+        micros_to_seconds(stats.processor_us),
+    );
+}
+
+/// Formats microseconds as seconds.
+fn micros_to_seconds(micros: u64) -> String {
+    let text = format!("{}.{:06}", micros / 1_000_000, micros % 1_000_000);
+    text.trim_end_matches('0').trim_end_matches('.').to_owned()
+}
+
+/// Escapes the value of a Prometheus label.
+fn escape_label(text: &str) -> String {
+    text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
+}
+
+/// Text of the response to `/metrics`, while it is written.
+struct MetricsPage(String);
+
+impl MetricsPage {
+    fn write_header(&mut self, name: &str, kind: &str, help: &str) {
+        // Writing to a string cannot fail.
+        let _ = write!(self.0, "# HELP raft_{name} {help}\n# TYPE raft_{name} {kind}\n");
+    }
+
+    fn write_sample(&mut self, name: &str, value: impl Display) {
+        let _ = writeln!(self.0, "raft_{name} {value}");
+    }
+
+    fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
+        self.write_header(name, "gauge", help);
+        self.write_sample(name, value);
+    }
+
+    fn counter(&mut self, name: &str, help: &str, value: impl Display) {
+        self.write_header(name, "counter", help);
+        self.write_sample(name, value);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use raftwright_protocol::stats::Stats;
+    use raftwright_protocol::{Index, LogId, MembershipState, NodeId, Term};
+
+    use super::*;
+
+    fn example_status() -> NodeStatus {
+        NodeStatus {
+            id: Some(NodeId(2)),
+            address: "a\"b\\:9990".into(),
+            cluster: Some(7),
+            membership_state: MembershipState::Member,
+            role: "leader".into(),
+            term: Term(4),
+            leader: Some((NodeId(2), ":9990".into())),
+            last_log_id: LogId { term: Term(4), index: Index(12) },
+            durable_index: Index(12),
+            commit_index: Index(10),
+            applied_index: Index(9),
+            snapshots: Box::default(),
+            version: "0.1.0".into(),
+            formats: (2, 2),
+            diverged_at: None,
+            awaits_init: false,
+            claims: Vec::new(),
+            stats: Box::new(Stats {
+                uptime_ms: 1_500,
+                sync_buckets: [vec![0, 3, 4], vec![0; 13], vec![1]].concat(),
+                sync_total_us: 2_500_000,
+                refused: 5,
+                usage: vec![Usage { what: "text log".into(), bytes: 7, bytes_max: 9 }],
+                certificate_seconds: Some(86_400),
+                ..Stats::default()
+            }),
+            members: Vec::new(),
+        }
+    }
+
+    /// Parses metrics, and returns each sample with the kind of its family. Panics on anything that
+    /// Prometheus would not accept.
+    fn parse_metrics(text: &str) -> BTreeMap<String, (String, f64)> {
+        let (mut help, mut kinds, mut samples) =
+            (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        for line in text.lines() {
+            if let Some(rest) = line.strip_prefix("# HELP ") {
+                let (name, words) = rest.split_once(' ').expect("a help text");
+                assert!(help.insert(name, words).is_none(), "two help texts: {line}");
+            } else if let Some(rest) = line.strip_prefix("# TYPE ") {
+                let (name, kind) = rest.split_once(' ').expect("a type");
+                assert!(help.contains_key(name) && kinds.insert(name, kind).is_none(), "{line}");
+            } else {
+                let (name, value) = line.rsplit_once(' ').expect("a value");
+                let bare = name.split('{').next().expect("a name");
+                assert!(
+                    bare.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_'),
+                    "{bare}"
+                );
+                let ends = ["_bucket", "_sum", "_count", ""];
+                let family = ends.iter().find_map(|end| kinds.get(bare.strip_suffix(end)?));
+                let kind = (*family.expect("a type before each sample")).to_owned();
+                let value = value.parse().expect("a number");
+                assert!(samples.insert(name.to_owned(), (kind, value)).is_none(), "twice: {name}");
+            }
+        }
+        assert_eq!(help.len(), kinds.len());
+        samples
+    }
+
+    #[test]
+    fn prometheus_can_read_it() {
+        let samples = parse_metrics(&render_metrics(&example_status()));
+        let gauge = |value| ("gauge".to_owned(), value);
+        let counter = |value| ("counter".to_owned(), value);
+        assert_eq!(samples["raft_has_leader"], gauge(1.0));
+        assert_eq!(samples["raft_is_leader"], gauge(1.0));
+        assert_eq!(samples["raft_term"], gauge(4.0));
+        assert_eq!(samples["raft_proposals_committed_total"], counter(10.0));
+        assert_eq!(samples["raft_proposals_pending"], gauge(2.0));
+        assert_eq!(samples["raft_proposals_failed_total"], counter(5.0));
+        assert_eq!(samples["raft_uptime_seconds"], gauge(1.5));
+        assert_eq!(samples["raft_state_bytes{what=\"text log\"}"], gauge(7.0));
+        assert_eq!(samples["raft_state_max_bytes{what=\"text log\"}"], gauge(9.0));
+        let info = "raft_info{version=\"0.1.0\",address=\"a\\\"b\\\\:9990\",\
+                    cluster=\"00000000000000000000000000000007\"}";
+        assert_eq!(samples[info], gauge(1.0));
+    }
+
+    #[test]
+    fn documents_alerts_and_the_dashboard_name_only_existing_metrics() {
+        let metrics = render_metrics(&example_status()) + &render_backup_age(None);
+        let samples = parse_metrics(&metrics);
+        for (file, text, least) in [
+            ("docs/operations.md", include_str!("../../../../docs/operations.md"), 3),
+            ("packaging/alerts.yml", include_str!("../../../../packaging/alerts.yml"), 14),
+            ("packaging/dashboard.json", include_str!("../../../../packaging/dashboard.json"), 15),
+        ] {
+            let words = text.split(|c: char| !c.is_ascii_lowercase() && c != '_');
+            let names: Vec<&str> = words.filter(|word| word.starts_with("raft_")).collect();
+            assert!(names.len() >= least, "{file}: {names:?}");
+            for name in names {
+                let is = |sample: &String| sample.split('{').next() == Some(name);
+                assert!(samples.keys().any(is), "{file} names {name}");
+            }
+        }
+    }
+
+    #[test]
+    fn every_alert_is_in_the_operations_guide() {
+        let alerts = include_str!("../../../../packaging/alerts.yml").lines();
+        let guide = include_str!("../../../../docs/operations.md");
+        let names: Vec<_> = alerts.filter_map(|line| line.split_once("alert: ")).collect();
+        assert!(names.len() > 10, "{names:?}");
+        for (_, name) in names {
+            assert!(guide.contains(&format!("`{name}`")), "{name}");
+        }
+    }
+
+    #[test]
+    fn the_age_of_a_missing_backup_is_infinite() {
+        let age = |newest| parse_metrics(&render_backup_age(newest))["raft_backup_age_seconds"].1;
+        assert!(age(None) > 1e300);
+        assert_eq!(age(Some(Duration::from_secs(7_200))) as u64, 7_200);
+    }
+
+    #[test]
+    fn the_memory_has_its_usual_name() {
+        let bytes = crate::machine::resident_memory().expect("Linux reports it");
+        assert!(parse_metrics(&render_memory(bytes))["process_resident_memory_bytes"].1 > 1e6);
+    }
+
+    #[test]
+    fn the_histogram_adds_up() {
+        let samples = parse_metrics(&render_metrics(&example_status()));
+        let bucket = |le: &str| {
+            samples[&format!("raft_wal_fsync_duration_seconds_bucket{{le=\"{le}\"}}")].1 as u64
+        };
+        assert_eq!((bucket("0.00005"), bucket("0.0001"), bucket("0.0002")), (0, 3, 7));
+        assert_eq!((bucket("1.6384"), bucket("+Inf")), (7, 8));
+        assert_eq!(samples["raft_wal_fsync_duration_seconds_count"].1 as u64, 8);
+        assert_eq!(samples["raft_wal_fsync_duration_seconds_sum"], ("histogram".into(), 2.5));
+    }
+
+    #[test]
+    fn a_server_without_a_cluster_has_figures_too() {
+        let mut status = example_status();
+        (status.id, status.leader, status.cluster) = (None, None, None);
+        *status.stats = Stats::default();
+        let samples = parse_metrics(&render_metrics(&status));
+        assert_eq!(samples["raft_is_leader"].1 as u64, 0);
+        assert_eq!(samples["raft_wal_fsync_duration_seconds_count"].1 as u64, 0);
+    }
+}

@@ -1,0 +1,203 @@
+//! Shared monitor of the cluster for all live pages. It requests every member's status while a page
+//! is open.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use jiff::Timestamp;
+use raftwright::client::{Client, ClientOptions};
+use raftwright_protocol::Address;
+use raftwright_protocol::client_core::ClientNotice;
+use tokio::sync::{broadcast, mpsc};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{MissedTickBehavior, interval};
+
+use super::cluster_state::{ClusterState, StateUpdate, TAIL};
+use crate::secret::client_options;
+
+/// Interval at which each member is asked, and at which pages receive updates.
+const PERIOD: Duration = Duration::from_millis(200);
+
+/// Interval at which the list of members is requested.
+const MEMBERS_PERIOD: Duration = Duration::from_secs(1);
+
+/// Timeout after which a member counts as silent.
+const TIMEOUT: Duration = Duration::from_millis(900);
+
+/// Number of periods without an open page after which the requests stop. A page that is reloaded in
+/// the meantime still finds its data.
+const IDLE_MAX: u32 = 10;
+
+/// Number of updates buffered for a slow reader, before it has to start again with the whole
+/// state.
+const CHANGES_MAX: usize = 16;
+
+/// Maximum number of updates that wait to be applied to the state.
+const UPDATES_MAX: usize = 64;
+
+/// Update with the time at which it was received, because members report the times of events by
+/// their own clocks.
+type TimedUpdate = (i64, StateUpdate);
+
+/// Monitor that keeps the live page's state of the cluster up to date while a page is open.
+pub(super) struct ClusterMonitor {
+    /// Address of the server that serves the page, unless the page shows a whole cluster.
+    own: Option<String>,
+    /// Endpoints that are asked for the members: that server, where this machine reaches it, or
+    /// any.
+    asked: Vec<Address>,
+    known: Vec<String>,
+    shared: Mutex<MonitorState>,
+}
+
+struct MonitorState {
+    cluster: ClusterState,
+    changes: broadcast::Sender<Arc<str>>,
+    running: bool,
+}
+
+impl ClusterMonitor {
+    pub(super) fn new(own: Option<&Address>, asked: Vec<Address>, known: &[Address]) -> Self {
+        let own = own.map(ToString::to_string);
+        let known: Vec<String> = known.iter().map(ToString::to_string).collect();
+        let shared = MonitorState {
+            cluster: ClusterState::new(own.clone(), &known),
+            changes: broadcast::channel(CHANGES_MAX).0,
+            running: false,
+        };
+        Self { own, asked, known, shared: Mutex::new(shared) }
+    }
+
+    /// Returns the live page's current state and a channel for updates. Starts the monitor if it
+    /// does not run.
+    pub(super) fn subscribe(self: &Arc<Self>) -> (String, broadcast::Receiver<Arc<str>>) {
+        let mut shared = self.lock_state();
+        let changes = shared.changes.subscribe();
+        if !shared.running {
+            shared.running = true;
+            shared.cluster = ClusterState::new(self.own.clone(), &self.known);
+            tokio::spawn(Arc::clone(self).run());
+        }
+        (shared.cluster.render_whole_state(milliseconds_since_1970()), changes)
+    }
+
+    fn lock_state(&self) -> MutexGuard<'_, MonitorState> {
+        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn run(self: Arc<Self>) {
+        let (updates, mut seen) = mpsc::channel(UPDATES_MAX);
+        // Dropping the set ends all tasks.
+        let mut tasks = JoinSet::new();
+        let mut looked_at = BTreeMap::<String, AbortHandle>::new();
+        tasks.spawn(poll_members(self.asked.clone(), updates.clone()));
+        let mut ticks = interval(PERIOD);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut idle = 0;
+        loop {
+            ticks.tick().await;
+            while tasks.try_join_next().is_some() {}
+            let mut shared = self.lock_state();
+            while let Ok((at, update)) = seen.try_recv() {
+                shared.cluster.apply_update(update, at);
+            }
+            let addresses = shared.cluster.addresses();
+            looked_at.retain(|address, task| {
+                let stays = addresses.contains(address);
+                if !stays {
+                    task.abort();
+                }
+                stays
+            });
+            for address in addresses {
+                looked_at.entry(address).or_insert_with_key(|at| {
+                    let own = self.own.as_ref().filter(|own| *own == at).and(self.asked.first());
+                    tasks.spawn(poll_member_status(at.clone(), own.cloned(), updates.clone()))
+                });
+            }
+            let text = shared.cluster.render_changes(milliseconds_since_1970());
+            // An error means that no page is open.
+            idle = if shared.changes.send(text.into()).is_ok() { 0 } else { idle + 1 };
+            if idle > IDLE_MAX {
+                shared.running = false;
+                return;
+            }
+        }
+    }
+}
+
+/// Requests a member's status repeatedly, one request at a time, at its address or at `endpoint`.
+async fn poll_member_status(
+    address: String,
+    endpoint: Option<Address>,
+    updates: mpsc::Sender<TimedUpdate>,
+) {
+    let Some(endpoint) = endpoint.or_else(|| address.parse().ok()) else { return };
+    let Some(client) = create_member_client(&address, endpoint, &updates) else { return };
+    let mut ticks = interval(PERIOD);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut after, mut uptime) = (0, 0);
+    loop {
+        ticks.tick().await;
+        let answer = client.recent(after, TAIL).await;
+        if let Ok(recent) = &answer {
+            let now = recent.status.stats.uptime_ms;
+            let last = recent.events.last().map_or(after, |event| event.number);
+            // After a restart its events are numbered from 1 again.
+            after = if now < uptime { 0 } else { last };
+            uptime = now;
+        }
+        let answer = answer.map(Box::new).map_err(|error| last_part_of_error(&error.what));
+        let update = StateUpdate::Member { address: address.clone(), answer };
+        if updates.send((milliseconds_since_1970(), update)).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Returns the last part of an error's text. The rest names the server, which is shown elsewhere.
+fn last_part_of_error(what: &str) -> String {
+    what.rsplit(": ").next().unwrap_or(what).to_owned()
+}
+
+/// Creates a client that reports an unreachable server at once, and keeps trying.
+fn create_member_client(
+    address: &str,
+    endpoint: Address,
+    updates: &mpsc::Sender<TimedUpdate>,
+) -> Option<Client> {
+    let (address, updates) = (address.to_owned(), updates.clone());
+    let notice = move |notice| {
+        if let ClientNotice::Unreachable { error, .. } = notice {
+            // If the channel is full, the failed request reports the error later.
+            let update = StateUpdate::Member { address: address.clone(), answer: Err(error) };
+            let _ = updates.try_send((milliseconds_since_1970(), update));
+        }
+    };
+    let notices: Option<Box<dyn FnMut(ClientNotice) + Send>> = Some(Box::new(notice));
+    let options = ClientOptions { timeout: TIMEOUT, notices, ..client_options() };
+    Client::new([endpoint], options).ok()
+}
+
+/// Requests the list of members repeatedly. Without a leader the request fails, and the old list
+/// stays.
+async fn poll_members(asked: Vec<Address>, updates: mpsc::Sender<TimedUpdate>) {
+    let options = ClientOptions { timeout: TIMEOUT, ..client_options() };
+    let Ok(client) = Client::new(asked, options) else { return };
+    let mut ticks = interval(MEMBERS_PERIOD);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        if let Ok(view) = client.members().await
+            && updates.send((milliseconds_since_1970(), StateUpdate::Members(view))).await.is_err()
+        {
+            return;
+        }
+    }
+}
+
+/// Returns the time in milliseconds since 1970.
+fn milliseconds_since_1970() -> i64 {
+    Timestamp::now().as_millisecond()
+}

@@ -1,0 +1,350 @@
+//! Output of results and errors. Standard output carries results only; everything else goes to
+//! standard error, one fact a line.
+//!
+//! Each result exists in two forms: a line or an aligned table for people, and an object for
+//! programs (`"v": 1`, snake_case keys). In the JSON formats standard error is JSON as well.
+
+use std::ffi::OsString;
+use std::io::{self, ErrorKind, Write};
+
+use anstream::stream::RawStream;
+use anstream::{AutoStream, ColorChoice};
+use anstyle::{AnsiColor, Style};
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use clap::ValueEnum;
+use raftwright_server::notice::escaped;
+use serde_json::{Map, Value, json};
+
+use crate::errors::Problem;
+use crate::escaping::EscapingWriter;
+use crate::exit::Exit;
+
+/// Output format of results.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Format {
+    /// Aligned columns
+    #[default]
+    Table,
+    /// One JSON document
+    Json,
+    /// One JSON object a line
+    Jsonl,
+    /// Columns separated by tabs, without a heading
+    Plain,
+}
+
+impl Format {
+    /// Returns `true` for the JSON formats.
+    pub(crate) const fn is_json(self) -> bool {
+        matches!(self, Self::Json | Self::Jsonl)
+    }
+
+    /// Returns the output format in a command line that could not be parsed, if it names one, so
+    /// that the error is written in that format.
+    pub(crate) fn of_unparsed(args: impl Iterator<Item = OsString>) -> Option<Self> {
+        let mut previous = String::new();
+        let mut found = None;
+        for arg in args {
+            let arg = arg.to_string_lossy().into_owned();
+            let value = match arg.strip_prefix("--output=").or_else(|| arg.strip_prefix("-o=")) {
+                Some(value) => value,
+                None if previous == "-o" || previous == "--output" => &arg,
+                None => arg.strip_prefix("-o").unwrap_or_default(),
+            };
+            found = Self::from_str(value, false).ok().or(found);
+            previous = arg;
+        }
+        found
+    }
+}
+
+/// Writer of a command's results to standard output, and of its messages and errors to standard
+/// error.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Printer {
+    pub(crate) format: Format,
+}
+
+/// Table of text cells, which a command shows as its result.
+#[derive(Clone, Debug)]
+pub(crate) struct Table {
+    headings: Vec<&'static str>,
+    rows: Vec<Vec<String>>,
+    /// Colours of cells on a terminal, by column heading.
+    painters: Vec<(&'static str, Painter)>,
+}
+
+type Painter = fn(&str) -> Style;
+
+const HEADING: Style = Style::new().bold();
+const ERROR: Style = AnsiColor::Red.on_default().bold();
+const HINT: Style = AnsiColor::Cyan.on_default().bold();
+
+impl Printer {
+    /// Writes one result in one line.
+    pub(crate) fn write_line(&self, text: &str, object: Value) -> Result<(), Problem> {
+        let text = if self.format.is_json() {
+            with_format_version(object).to_string()
+        } else {
+            text.into()
+        };
+        ignore_closed_pipe(writeln!(self.with_colours(io::stdout()), "{text}"))
+    }
+
+    /// Writes a list of results. `objects` are the rows for the JSON formats; in a single document
+    /// they are in the field `name`, next to the fields of `document`.
+    pub(crate) fn write_table(
+        &self,
+        table: &Table,
+        name: &str,
+        objects: Vec<Value>,
+        mut document: Value,
+    ) -> Result<(), Problem> {
+        let mut text = String::new();
+        match self.format {
+            Format::Table => text = table.format_aligned(),
+            Format::Plain => text = table.format_plain(),
+            Format::Jsonl => {
+                let lines = objects
+                    .into_iter()
+                    .map(|object| with_format_version(object).to_string() + "\n");
+                text.extend(lines);
+            }
+            Format::Json => {
+                document[name] = objects.into();
+                text = with_format_version(document).to_string() + "\n";
+            }
+        }
+        self.write_text(&text)
+    }
+
+    /// Writes text that is already formatted, line feeds included.
+    pub(crate) fn write_text(&self, text: &str) -> Result<(), Problem> {
+        let mut stdout = self.with_colours(io::stdout());
+        ignore_closed_pipe(stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()))
+    }
+
+    /// Writes a long result piece by piece.
+    pub(crate) fn write_stream(
+        &self,
+        write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> Result<(), Problem> {
+        let mut to =
+            io::BufWriter::with_capacity(64 * 1024, self.with_colours(io::stdout().lock()));
+        ignore_closed_pipe(write(&mut to).and_then(|()| to.flush()))
+    }
+
+    /// Writes bytes unchanged; on a terminal, control characters appear as escapes.
+    #[expect(clippy::unused_self, reason = "only code with a printer writes results")]
+    pub(crate) fn write_raw(
+        &self,
+        write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> Result<(), Problem> {
+        let mut to = io::stdout().lock();
+        let mut visible = EscapingWriter::stdout(&mut to);
+        ignore_closed_pipe(
+            write(&mut visible).and_then(|()| visible.end()).and_then(|()| to.flush()),
+        )
+    }
+
+    /// Writes a fact to standard error. Write errors are ignored.
+    pub(crate) fn write_note(&self, fact: &str) {
+        self.write_styled_note(&[(Style::new(), fact)]);
+    }
+
+    /// Writes a fact to standard error, whose parts have these styles on a terminal.
+    pub(crate) fn write_styled_note(&self, parts: &[(Style, &str)]) {
+        // The fact may contain names from outside, with control characters.
+        let parts = parts.iter().map(|(style, text)| (style, escaped(text)));
+        let line: String = if self.format.is_json() {
+            let fact: String = parts.map(|(_, text)| text).collect();
+            with_format_version(json!({ "notice": fact })).to_string()
+        } else {
+            parts.map(|(style, text)| format!("{style}{text}{style:#}")).collect()
+        };
+        let _ = writeln!(self.with_colours(io::stderr()), "{line}");
+    }
+
+    /// Writes an error message with its hint to standard error, as text or JSON.
+    pub(crate) fn write_problem(&self, problem: &Problem) {
+        let mut stderr = self.with_colours(io::stderr());
+        if self.format.is_json() {
+            let _ = writeln!(stderr, "{}", with_format_version(problem.object()));
+            return;
+        }
+        let _ = writeln!(stderr, "{ERROR}error:{ERROR:#} {}", problem.what);
+        if let Some(hint) = &problem.hint {
+            let _ = writeln!(stderr, "{HINT}hint:{HINT:#} {hint}");
+        }
+    }
+
+    /// Keeps colours on a terminal only, and strips escape sequences for all other outputs. JSON
+    /// has no colours, and must stay unchanged.
+    fn with_colours<S: RawStream>(&self, to: S) -> AutoStream<S> {
+        let plain = self.format.is_json();
+        let choice = if plain { ColorChoice::AlwaysAnsi } else { AutoStream::choice(&to) };
+        AutoStream::new(to, choice)
+    }
+}
+
+impl Table {
+    pub(crate) fn new(headings: &[&'static str]) -> Self {
+        Self { headings: headings.to_vec(), rows: Vec::new(), painters: Vec::new() }
+    }
+
+    pub(crate) fn add_row(&mut self, cells: Vec<String>) {
+        self.rows.push(cells);
+    }
+
+    /// Sets the function that colours the cells of a table's column on a terminal.
+    pub(crate) fn set_column_colour(&mut self, heading: &'static str, painter: Painter) {
+        self.painters.push((heading, painter));
+    }
+
+    /// Returns the table's rows with cells separated by tabs, without a heading.
+    pub(crate) fn format_plain(&self) -> String {
+        self.rows.iter().map(|row| row.join("\t") + "\n").collect()
+    }
+
+    /// Returns the table as text, with two spaces between columns and none at the end of a line.
+    /// Columns of numbers are aligned to the right.
+    pub(crate) fn format_aligned(&self) -> String {
+        let columns: Vec<Column> = (self.headings.iter().enumerate())
+            .map(|(place, heading)| {
+                let cells = || self.rows.iter().filter_map(|row| row.get(place));
+                let width = cells().map(|cell| cell.chars().count()).max().unwrap_or(0);
+                let painter = self.painters.iter().find(|(name, _)| name == heading);
+                Column {
+                    width: width.max(heading.len()),
+                    right: cells().all(|cell| cell == "-" || is_quantity(cell))
+                        && cells().any(|cell| is_quantity(cell)),
+                    painter: painter.map(|(_, painter)| *painter),
+                }
+            })
+            .collect();
+        let line = |cells: &mut dyn Iterator<Item = &str>, painted: bool| {
+            let cells = cells.zip(&columns).map(|(cell, column)| column.format_cell(cell, painted));
+            cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
+        };
+        let heading = line(&mut self.headings.iter().copied(), false);
+        let mut text = format!("{HEADING}{heading}{HEADING:#}\n");
+        for row in &self.rows {
+            text.push_str(&line(&mut row.iter().map(String::as_str), true));
+            text.push('\n');
+        }
+        text
+    }
+}
+
+/// Width, alignment and colour of a table's column.
+struct Column {
+    width: usize,
+    right: bool,
+    painter: Option<Painter>,
+}
+
+impl Column {
+    fn format_cell(&self, text: &str, painted: bool) -> String {
+        let padding = " ".repeat(self.width.saturating_sub(text.chars().count()));
+        let style = self.painter.filter(|_| painted).map_or(Style::new(), |painter| painter(text));
+        let text = format!("{style}{text}{style:#}");
+        if self.right { padding + &text } else { text + &padding }
+    }
+}
+
+/// Returns `true` if a table cell is a number, with or without a unit, and is therefore aligned to
+/// the right.
+fn is_quantity(cell: &str) -> bool {
+    cell.trim_end_matches(char::is_alphabetic).trim_end().parse::<f64>().is_ok()
+}
+
+/// Adds bytes to a JSON object twice: as text, with invalid UTF-8 replaced, and exactly, in base64.
+pub(crate) fn insert_text_and_base64(name: &str, bytes: &[u8], object: &mut Map<String, Value>) {
+    object.insert(name.into(), String::from_utf8_lossy(bytes).into());
+    insert_base64(name, bytes, object);
+}
+
+/// Adds bytes to a JSON object, in base64.
+pub(crate) fn insert_base64(name: &str, bytes: &[u8], object: &mut Map<String, Value>) {
+    object.insert(format!("{name}_base64"), BASE64_STANDARD.encode(bytes).into());
+}
+
+/// Adds the version of the output format (`"v": 1`) to a JSON object.
+pub(crate) fn with_format_version(mut object: Value) -> Value {
+    if let Value::Object(fields) = &mut object {
+        fields.insert("v".into(), 1.into());
+    }
+    object
+}
+
+/// Ignores a closed pipe, because its reader has read enough; returns any other write error.
+fn ignore_closed_pipe(result: io::Result<()>) -> Result<(), Problem> {
+    match result {
+        Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(Problem::new(
+            Exit::Io,
+            format!("the command succeeded, but its output cannot be written: {error}"),
+        )),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_table_is_aligned() {
+        let mut table = Table::new(&["id", "address", "match"]);
+        table.add_row(vec!["n1".into(), ":9990".into(), "7".into()]);
+        table.add_row(vec!["n12".into(), "host:9991".into(), "-".into()]);
+        table.add_row(vec!["n13".into(), "ü:1".into(), "123456".into()]);
+        let text = anstream::adapter::strip_str(&table.format_aligned()).to_string();
+        let lines: Vec<&str> = text.lines().collect();
+        assert_eq!(
+            lines,
+            [
+                "id   address     match",
+                "n1   :9990           7",
+                "n12  host:9991       -",
+                "n13  ü:1        123456",
+            ]
+        );
+    }
+
+    #[test]
+    fn quantities_stand_to_the_right_and_colours_take_no_room() {
+        let mut table = Table::new(&["who", "size", "what"]);
+        table.set_column_colour("who", |_| AnsiColor::Red.on_default());
+        table.add_row(vec!["a".into(), "12 MiB".into(), "-".into()]);
+        table.add_row(vec!["bcd".into(), "-".into(), "0.1.0".into()]);
+        table.add_row(vec!["e".into(), "85 µs".into(), "-".into()]);
+        let red = |text: &str| format!("\u{1b}[31m{text}\u{1b}[0m");
+        let lines = [
+            format!("{HEADING}who    size  what{HEADING:#}"),
+            format!("{}    12 MiB  -", red("a")),
+            format!("{}       -  0.1.0", red("bcd")),
+            format!("{}     85 µs  -", red("e")),
+        ];
+        assert_eq!(table.format_aligned(), lines.join("\n") + "\n");
+        assert_eq!(table.format_plain(), "a\t12 MiB\t-\nbcd\t-\t0.1.0\ne\t85 µs\t-\n");
+    }
+
+    #[test]
+    fn bytes_come_exactly_and_readable() {
+        let mut object = Map::new();
+        insert_text_and_base64("text", b"a\xff", &mut object);
+        assert_eq!(Value::from(object), json!({ "text": "a\u{fffd}", "text_base64": "Yf8=" }));
+    }
+
+    #[test]
+    fn the_format_of_a_line_that_does_not_parse() {
+        let format = |line: &str| Format::of_unparsed(line.split(' ').map(OsString::from));
+        assert_eq!(format("raft apend x -o json"), Some(Format::Json));
+        assert_eq!(format("raft apend x --output=jsonl"), Some(Format::Jsonl));
+        assert_eq!(format("raft apend -ojson"), Some(Format::Json));
+        assert_eq!(format("raft apend -o=plain"), Some(Format::Plain));
+        assert_eq!(format("raft apend json"), None);
+        assert_eq!(format("raft apend -o"), None);
+    }
+}

@@ -1,0 +1,123 @@
+//! Limits of requests, which are checked on the encoded bytes. Two bytes of an empty list element become hundreds
+//! when they are decoded, so a check after that would be too late.
+
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use raftwright_store::{NESTED_OPS_MAX, NESTING_MAX, Refusal};
+
+use crate::status::{Code, Status};
+
+/// Maximum bytes of a request that writes, as in etcd. Kubernetes limits the size of its objects by this error.
+const WRITE_BYTES_MAX: usize = 1536 * 1024;
+
+/// Maximum bytes of a request about members, users or roles.
+const ADMIN_BYTES_MAX: usize = 64 * 1024;
+
+/// Maximum number of values in a JSON request: enough for the largest transaction.
+const JSON_VALUES_MAX: usize = 16 * NESTED_OPS_MAX;
+
+/// Numbers of the fields with the operations of a `TxnRequest`, and with the transaction of a `RequestOp`.
+const BRANCHES: [u32; 2] = [2, 3];
+const INNER_TXN: u32 = 4;
+
+/// Checks the encoded request of a call with one request.
+pub(crate) fn check_request(call: &str, request: &[u8]) -> Result<(), Status> {
+    let bytes_max = match call.split_once('/').unwrap_or_default() {
+        ("KV", "Range") => return Ok(()),
+        ("Auth" | "Cluster", _) => ADMIN_BYTES_MAX,
+        _ => WRITE_BYTES_MAX,
+    };
+    if call == "KV/Txn" {
+        count_operations(request, 0, &mut 0)?;
+    }
+    match request.len() > bytes_max {
+        true => Err(Status::too_large(format_args!("{call} takes at most {bytes_max} bytes"))),
+        false => Ok(()),
+    }
+}
+
+/// Checks the body of a JSON request. Each value but the first follows one of the counted bytes, which base64 does
+/// not have.
+pub(crate) fn check_json(body: &[u8]) -> Result<(), Status> {
+    match body.iter().filter(|byte| matches!(byte, b'{' | b'[' | b',')).nth(JSON_VALUES_MAX) {
+        Some(_) => {
+            Err(Status::too_large(format_args!("JSON has at most {JSON_VALUES_MAX} values")))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Adds the compares and operations of an encoded transaction to `count`, with those of inner ones.
+fn count_operations(txn: &[u8], depth: usize, count: &mut usize) -> Result<(), Status> {
+    if depth > NESTING_MAX {
+        let text =
+            format!("not applied: transactions nest more than {NESTING_MAX} deep; split them");
+        return Err(Status::refusal(Code::InvalidArgument, text));
+    }
+    visit_messages(txn, |number, operation| {
+        *count += 1;
+        if *count > NESTED_OPS_MAX {
+            return Err(Refusal::TooManyOps.into());
+        }
+        if !BRANCHES.contains(&number) {
+            return Ok(());
+        }
+        visit_messages(operation, |number, txn| match number {
+            INNER_TXN => count_operations(txn, depth + 1, count),
+            _ => Ok(()),
+        })
+    })
+}
+
+/// Calls `visit` with the number and the bytes of each field of a message that has a length.
+fn visit_messages(
+    mut message: &[u8],
+    mut visit: impl FnMut(u32, &[u8]) -> Result<(), Status>,
+) -> Result<(), Status> {
+    while !message.is_empty() {
+        let (number, kind) = decode_key(&mut message).map_err(Status::malformed)?;
+        if kind == WireType::LengthDelimited {
+            let length = decode_varint(&mut message).map_err(Status::malformed)?;
+            let field = usize::try_from(length).ok().and_then(|length| message.split_off(..length));
+            visit(number, field.ok_or_else(|| Status::malformed("a field is cut short"))?)?;
+        } else {
+            let skipped = skip_field(kind, number, &mut message, DecodeContext::default());
+            skipped.map_err(Status::malformed)?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+
+    use super::*;
+    use crate::messages::request_op::Request;
+    use crate::messages::{RequestOp, TxnRequest};
+
+    /// Checks a transaction whose innermost one has this many empty operations.
+    fn check_nested(depth: usize, operations: usize) -> Result<(), String> {
+        let mut txn =
+            TxnRequest { failure: vec![RequestOp::default(); operations], ..Default::default() };
+        for _ in 0..depth {
+            let success = vec![RequestOp { request: Some(Request::RequestTxn(txn)) }];
+            txn = TxnRequest { success, ..Default::default() };
+        }
+        check_request("KV/Txn", &txn.encode_to_vec()).map_err(|status| status.text)
+    }
+
+    #[test]
+    fn depth_and_number_of_operations_are_checked_before_decoding() {
+        assert_eq!(check_nested(NESTING_MAX, NESTED_OPS_MAX - NESTING_MAX), Ok(()));
+        let too_many = check_nested(NESTING_MAX, NESTED_OPS_MAX - NESTING_MAX + 1);
+        assert_eq!(too_many.unwrap_err(), "etcdserver: too many operations in txn request");
+        assert!(check_nested(NESTING_MAX + 1, 0).unwrap_err().contains("more than 16 deep"));
+    }
+
+    #[test]
+    fn lists_in_other_requests_are_short() {
+        assert!(check_request("Cluster/MemberAdd", &b"\x0a\0".repeat(500_000)).is_err());
+        assert!(check_json(&b"{},".repeat(500_000)).is_err());
+        assert!(check_json(&[b'A'; 2_000_000]).is_ok());
+    }
+}

@@ -1,0 +1,273 @@
+//! Tests with a real node: random transactions, and clients that read at different speeds.
+
+use std::collections::BTreeMap;
+use std::net::TcpListener;
+
+use futures_util::future::join_all;
+use futures_util::stream::BoxStream;
+use raftwright::Address;
+use tempfile::TempDir;
+use tokio::sync::mpsc;
+
+use super::*;
+use crate::messages::event::EventType;
+use crate::messages::request_op::Request;
+use crate::messages::{
+    CompactionRequest, DeleteRangeRequest, Event, PutRequest, RequestOp, TxnRequest,
+    WatchCancelRequest, WatchProgressRequest,
+};
+
+/// Limit for every wait. Nothing takes this long on a working system.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A client of a stream of watchers.
+struct Client {
+    requests: mpsc::UnboundedSender<Result<WatchRequest, Status>>,
+    responses: BoxStream<'static, Result<Vec<Response>, Status>>,
+    ready: std::vec::IntoIter<Response>,
+}
+
+impl Client {
+    fn new(etcd: &Arc<Etcd>) -> Self {
+        let (requests, receiver) = mpsc::unbounded_channel();
+        let receiver =
+            stream::unfold(receiver, async |mut receiver| Some((receiver.recv().await?, receiver)));
+        let responses = serve(Arc::clone(etcd), receiver).boxed();
+        Self { requests, responses, ready: Vec::new().into_iter() }
+    }
+
+    fn send(&self, request: RequestUnion) {
+        self.requests.send(Ok(WatchRequest { request_union: Some(request) })).expect("it is open");
+    }
+
+    fn ask_for_progress(&self) {
+        self.send(RequestUnion::ProgressRequest(WatchProgressRequest {}));
+    }
+
+    async fn next(&mut self) -> WatchResponse {
+        loop {
+            if let Some(response) = self.ready.next() {
+                return WatchResponse::decode(response.into_bytes()).expect("a response");
+            }
+            let next = timeout(TIMEOUT, self.responses.next()).await.expect("a response in time");
+            self.ready = next.expect("the stream is open").expect("no error").into_iter();
+        }
+    }
+
+    /// Creates a watcher. Returns its id, and the revision of the store.
+    async fn create(&mut self, request: WatchCreateRequest) -> (i64, i64) {
+        self.send(RequestUnion::CreateRequest(request));
+        let response = self.next().await;
+        assert!(response.created && !response.canceled && response.events.is_empty());
+        (response.watch_id, revision(&response))
+    }
+
+    /// Returns all events until the client has everything up to a revision, and checks what has to be true of
+    /// each response.
+    async fn read(&mut self, end: i64) -> Vec<Event> {
+        let (mut events, mut last): (Vec<Event>, _) = (Vec::new(), 0);
+        let mut is_fragment = false;
+        self.ask_for_progress();
+        loop {
+            let response = self.next().await;
+            if response.events.is_empty() {
+                assert_eq!(response.watch_id, NO_WATCHER);
+                // Progress is neither ahead of events nor older than them.
+                assert!(revision(&response) >= last);
+                last = revision(&response);
+                if last >= end {
+                    return events;
+                }
+                self.ask_for_progress();
+                continue;
+            }
+            let first = changed_at(response.events.first().expect("an event"));
+            assert!(first > last || is_fragment, "a revision is whole, and comes once");
+            last = response.events.iter().map(changed_at).max().expect("an event");
+            assert!(revision(&response) >= last);
+            is_fragment = response.fragment;
+            events.extend(response.events);
+        }
+    }
+}
+
+fn revision(response: &WatchResponse) -> i64 {
+    response.header.as_ref().expect("a header").revision
+}
+
+fn changed_at(event: &Event) -> i64 {
+    event.kv.as_ref().expect("a key").mod_revision
+}
+
+fn key(event: &Event) -> &[u8] {
+    &event.kv.as_ref().expect("a key").key
+}
+
+/// Starts a node. It ends with the directory.
+async fn start() -> (TempDir, Arc<Etcd>) {
+    let dir = tempfile::tempdir().expect("a directory");
+    let port = TcpListener::bind(("127.0.0.1", 0)).and_then(|socket| socket.local_addr());
+    let address = Address::local(port.expect("a port").port());
+    let node = raftwright::node(dir.path())
+        .listen(address.clone())
+        .cluster([address])
+        .commands_version(raftwright_store::COMMANDS_VERSION)
+        .start(Store::default)
+        .expect("it starts");
+    (dir, Etcd::start(node, |_| Err(std::io::ErrorKind::Unsupported.into())))
+}
+
+/// Changes some of the keys `a` to `h` at one revision, which is returned.
+async fn change(etcd: &Etcd, number: u64) -> i64 {
+    let mut operations = Vec::new();
+    // Keys are different within a transaction, and not in order.
+    for step in 0..=number % 3 {
+        let key = Bytes::from(vec![b'a' + ((number * 5 + step * 3) % 8) as u8]);
+        let request = if (number + step).is_multiple_of(4) {
+            Request::RequestDeleteRange(DeleteRangeRequest { key, ..Default::default() })
+        } else {
+            let value = vec![b'0' + (number % 10) as u8; (number * 37 % 400) as usize].into();
+            Request::RequestPut(PutRequest { key, value, ..Default::default() })
+        };
+        operations.push(RequestOp { request: Some(request) });
+    }
+    let txn = TxnRequest { success: operations, ..Default::default() };
+    let response = etcd.txn(txn).await.expect("it is done");
+    response.header.expect("a header").revision
+}
+
+/// Checks the events of all keys since the first revision against each other.
+fn check_history(events: &[Event]) {
+    let mut keys = BTreeMap::new();
+    for event in events {
+        let kv = event.kv.clone().expect("a key");
+        let before = match event.r#type() {
+            EventType::Put => {
+                let before: Option<&crate::messages::KeyValue> = keys.get(&kv.key);
+                let (created, version) =
+                    before.map_or((kv.mod_revision, 1), |kv| (kv.create_revision, kv.version + 1));
+                assert_eq!((kv.create_revision, kv.version), (created, version));
+                keys.insert(kv.key.clone(), kv)
+            }
+            EventType::Delete => keys.remove(&kv.key),
+        };
+        assert_eq!(event.prev_kv, before);
+    }
+}
+
+fn all_keys(start_revision: i64) -> WatchCreateRequest {
+    let range_end = Bytes::from_static(&[0]);
+    WatchCreateRequest { range_end, start_revision, prev_kv: true, ..Default::default() }
+}
+
+/// Each watcher gets every change that it wants once, in order and in whole revisions, with the state before it,
+/// wherever it starts and however slowly it reads.
+#[tokio::test]
+async fn every_watcher_gets_its_changes() {
+    let (_dir, etcd) = start().await;
+    let mut fast = Client::new(&etcd);
+    fast.create(all_keys(1)).await;
+    let mut slow = Client::new(&etcd);
+    slow.create(WatchCreateRequest { fragment: true, ..all_keys(1) }).await;
+    let single = WatchCreateRequest { key: "c".into(), ..all_keys(1) };
+    let single = WatchCreateRequest { range_end: Bytes::new(), ..single };
+    let mut one = Client::new(&etcd);
+    one.create(single.clone()).await;
+    let deletions = vec![FilterType::Noput.into()];
+    let range = WatchCreateRequest { key: "b".into(), range_end: "e".into(), ..all_keys(1) };
+    let mut filtered = Client::new(&etcd);
+    filtered.create(WatchCreateRequest { filters: deletions, prev_kv: false, ..range }).await;
+
+    let (mut events, mut end) = (Vec::new(), 0);
+    for round in 0..20 {
+        let changes = join_all((0..20).map(|step| change(&etcd, round * 20 + step))).await;
+        end = changes.into_iter().max().expect("some");
+        events.extend(fast.read(end).await);
+    }
+    check_history(&events);
+    assert!(events.is_sorted_by_key(changed_at) && events.len() > 400);
+    let is_in_order = |pair: &[Event]| {
+        changed_at(&pair[0]) != changed_at(&pair[1]) || key(&pair[0]) < key(&pair[1])
+    };
+    assert!(!events.windows(2).all(is_in_order), "the order of the operations is kept");
+
+    assert_eq!(slow.read(end).await, events);
+    let of_c: Vec<Event> = events.iter().filter(|event| key(event) == b"c").cloned().collect();
+    assert_eq!(one.read(end).await, of_c);
+    let is_deletion = |event: &&Event| event.r#type() == EventType::Delete;
+    let deleted =
+        events.iter().filter(is_deletion).filter(|event| (&b"b"[..]..b"e").contains(&key(event)));
+    let deleted = deleted.map(|event| Event { prev_kv: None, ..event.clone() });
+    assert_eq!(filtered.read(end).await, deleted.collect::<Vec<_>>());
+
+    for start in [2, 3, end / 2, end - 1, end, end + 1] {
+        let mut resumed = Client::new(&etcd);
+        resumed.create(all_keys(start)).await;
+        let rest: Vec<Event> =
+            events.iter().filter(|event| changed_at(event) >= start).cloned().collect();
+        assert_eq!(resumed.read(end).await, rest, "from {start}");
+    }
+}
+
+#[tokio::test]
+async fn a_watcher_that_misses_changes_is_cancelled() {
+    let (_dir, etcd) = start().await;
+    let mut end = 0;
+    for number in 0..100 {
+        end = change(&etcd, number).await.max(end);
+    }
+    let revision = end - 1;
+    etcd.compact(CompactionRequest { revision, physical: false }).await.expect("it is done");
+    let mut client = Client::new(&etcd);
+    client.create(all_keys(revision - 1)).await;
+    let cancelled = client.next().await;
+    assert!(cancelled.canceled && cancelled.compact_revision == revision);
+    // The changes of the compacted revision itself are there.
+    client.create(all_keys(revision)).await;
+    let events = client.read(end).await;
+    assert_eq!(events.first().map(changed_at), Some(revision));
+}
+
+#[tokio::test]
+async fn ids_and_future_revisions() {
+    let (_dir, etcd) = start().await;
+    let mut client = Client::new(&etcd);
+    let (first, revision) = client.create(all_keys(0)).await;
+    let (second, _) = client.create(WatchCreateRequest { watch_id: 1, ..all_keys(0) }).await;
+    let future = revision + 3;
+    let (third, _) = client.create(all_keys(future)).await;
+    assert_eq!((first, second, third), (0, 1, 2));
+    for watch_id in [first, second] {
+        client.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }));
+        let response = client.next().await;
+        assert!(response.canceled && response.watch_id == watch_id);
+    }
+    let mut end = 0;
+    while end < future {
+        end = change(&etcd, 1).await;
+    }
+    let events = client.read(end).await;
+    assert_eq!(events.first().map(changed_at), Some(future));
+    // An id is not used again.
+    assert_eq!(client.create(all_keys(0)).await.0, 3);
+    assert_eq!(etcd.feed().watchers(), 2);
+    drop(client);
+    assert_eq!(etcd.feed().watchers(), 0);
+}
+
+#[tokio::test]
+async fn an_idle_watcher_gets_progress_after_the_first_interval() {
+    let (_dir, etcd) = start().await;
+    let mut stream = WatchStream::new(etcd, stream::empty());
+    for progress_notify in [false, true] {
+        let request = WatchCreateRequest { progress_notify, ..all_keys(0) };
+        stream.create(request).await.expect("it is created");
+    }
+    stream.send_changes().await.expect("there are none");
+    stream.responses.clear();
+    stream.notify_idle().await.expect("it is sent");
+    let decode = |response: Response| WatchResponse::decode(response.into_bytes());
+    let responses = stream.responses.drain(..).flat_map(decode);
+    let progress = responses.map(|response| (response.watch_id, revision(&response)));
+    assert_eq!(progress.collect::<Vec<_>>(), [(1, 1)]);
+}

@@ -1,0 +1,155 @@
+//! Reads entries back from the disk during writes. Every block is verified as at open: data that
+//! fails verification is an error, and never becomes an append to a peer.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftwright_core::Index;
+
+use crate::block::{BLOCK_HEADER_BYTES, BlockHeader};
+use crate::catalog::{BlockLocation, SegmentUse};
+use crate::entry::{Entry, RawEntries};
+use crate::error::ReadError;
+use crate::segment::segment_name;
+use crate::spares::SharedLogState;
+
+/// Reads entries from the log on disk, also while the log is written. Cloning is cheap.
+#[derive(Clone, Debug)]
+pub struct LogReader {
+    pub(crate) shared: Arc<SharedLogState>,
+}
+
+/// Consecutive entries that were read from the log on disk, decoded and encoded.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LogRange {
+    /// The entries; payloads share the slices' memory.
+    pub entries: Vec<Entry>,
+    /// The same entries, encoded, in order.
+    pub encoded: Vec<Bytes>,
+}
+
+impl LogReader {
+    /// Reads log entries from `first` up to `last` from the disk, limited by the end of the log and
+    /// by about `bytes_max` encoded bytes; returns at least one. The caller checks terms, because a
+    /// truncation may happen at the same time.
+    pub fn read(&self, first: Index, last: Index, bytes_max: u64) -> Result<LogRange, ReadError> {
+        let mut range = LogRange::default();
+        let mut next = first;
+        let mut bytes_left = bytes_max;
+        while next <= last {
+            let found = {
+                let catalog = self.shared.catalog();
+                catalog
+                    .find_block(next)
+                    .and_then(|at| Some((at, catalog.segments.get(&at.number)?.clone())))
+            };
+            let Some((at, segment)) = found else { break };
+            let body = match self.read_block(&at, &segment) {
+                Err(error) if self.is_current(&segment) => return Err(error),
+                // The segment was compacted meanwhile, and taken into use again.
+                Err(_) => break,
+                Ok(body) => body,
+            };
+            let done = self.take_entries(&at, &body, (next, last), &mut bytes_left, &mut range)?;
+            next = Index(first.0 + range.entries.len() as u64);
+            if done {
+                break;
+            }
+        }
+        if range.entries.is_empty() {
+            return Err(ReadError::Missing { index: first });
+        }
+        Ok(range)
+    }
+
+    fn is_current(&self, segment: &SegmentUse) -> bool {
+        let catalog = self.shared.catalog();
+        catalog
+            .segments
+            .get(&segment.file.number)
+            .is_some_and(|now| now.segment_seq == segment.segment_seq)
+    }
+
+    /// Adds the requested entries of a log block to the result; returns `true` once the byte limit
+    /// is reached.
+    fn take_entries(
+        &self,
+        at: &BlockLocation,
+        body: &Bytes,
+        (first, last): (Index, Index),
+        bytes_left: &mut u64,
+        range: &mut LogRange,
+    ) -> Result<bool, ReadError> {
+        let (mut begin, mut end) = (body.len(), 0);
+        let mut done = false;
+        for (place, raw) in (0..at.count).zip(RawEntries::new(body)) {
+            let raw = raw.map_err(|error| self.corrupt_block_error(at, error.to_string()))?;
+            let index = raw.head.index;
+            if index != Index(at.first.0 + u64::from(place)) {
+                return Err(
+                    self.corrupt_block_error(at, format!("holds entry {index} in a wrong place"))
+                );
+            }
+            if index < first || index > last {
+                continue;
+            }
+            let size = raw.head.encoded_len as u64;
+            if size > *bytes_left && !range.entries.is_empty() {
+                done = true;
+                break;
+            }
+            *bytes_left = bytes_left.saturating_sub(size);
+            let start = raw.payload_at - crate::entry::ENTRY_HEADER_BYTES;
+            begin = begin.min(start);
+            end = start + raw.head.encoded_len;
+            range.entries.push(Entry {
+                index,
+                term: raw.head.term,
+                kind: raw.head.kind,
+                flags: raw.head.flags,
+                payload: body.slice(raw.payload_at..raw.payload_at + raw.payload.len()),
+            });
+        }
+        if begin < end {
+            range.encoded.push(body.slice(begin..end));
+        } else if !done {
+            return Err(self.corrupt_block_error(at, format!("does not hold entry {first}")));
+        }
+        Ok(done)
+    }
+
+    /// Reads a block of log entries from its segment file and verifies its checksums.
+    fn read_block(&self, at: &BlockLocation, segment: &SegmentUse) -> Result<Bytes, ReadError> {
+        let mut block = vec![0; at.bytes()];
+        let count = segment.file.file.read_at(&mut block, at.offset()).map_err(|source| {
+            ReadError::Io { file: self.shared.disk.path(&segment_name(at.number)), source }
+        })?;
+        if count != block.len() {
+            return Err(self.corrupt_block_error(at, "the file ends within this block".into()));
+        }
+        let header = BlockHeader::decode(&block, at.offset())
+            .map(|(header, _)| header)
+            .filter(|header| {
+                header.segment_seq == segment.segment_seq && header.salt == segment.salt
+            })
+            .filter(|header| header.first == at.first)
+            .ok_or_else(|| {
+                self.corrupt_block_error(at, "not the block that was written here".into())
+            })?;
+        let block = Bytes::from(block);
+        let end = BLOCK_HEADER_BYTES.saturating_add(header.body_len as usize);
+        if end > block.len() {
+            return Err(self.corrupt_block_error(at, "the block is longer than it was".into()));
+        }
+        let body = block.slice(BLOCK_HEADER_BYTES..end);
+        if crc32c::crc32c(&body) != header.body_crc {
+            return Err(self.corrupt_block_error(at, "body checksum mismatch".into()));
+        }
+        Ok(body)
+    }
+
+    fn corrupt_block_error(&self, at: &BlockLocation, what: String) -> ReadError {
+        let file = self.shared.disk.path(&segment_name(at.number));
+        ReadError::Corrupt { file, offset: at.offset(), what }
+    }
+}

@@ -1,0 +1,293 @@
+//! Snapshots: the state of the state machine and of the server at one log entry, so that the log
+//! below it can be removed.
+//!
+//! `snap/<index>-<term>` contains the server's own bytes, the parts that change, and a list of all
+//! parts. A part that never changes again has a name and a file of its own, `snap/<name>.part`:
+//! snapshots with the same part share the file, so it is written once, and removed with the last of
+//! them. Files are written under temporary names, synced, and renamed. A snapshot's own name comes
+//! last, so that every file it refers to is durable before it.
+
+mod gradual;
+mod look;
+mod prune;
+mod reader;
+mod receiver;
+mod save;
+mod section;
+mod streamed;
+mod writer;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use raftwright_core::{Index, LogId};
+
+use crate::disk::Disk;
+use crate::error::{SnapshotError, is_full};
+use crate::le;
+use crate::shown::remove_file_if_exists;
+use section::{EndSection, FileId, FileKind, SectionReader};
+
+pub use look::InspectedSnapshot;
+pub use reader::{SnapshotReader, StateReader};
+pub use receiver::SnapshotReceiver;
+pub use writer::SnapshotWriter;
+
+/// Directory of the snapshots.
+pub(crate) const SNAPSHOT_DIR: &str = "snap";
+/// Size of a row in the list of parts, in bytes.
+const ROW_BYTES: usize = 24;
+
+/// A part of a state machine's snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SnapshotPart {
+    /// A part whose contents may differ in the next snapshot.
+    Changing,
+    /// A part that never changes. The number is its name, which is the same on every member.
+    Sealed(u64),
+}
+
+/// Identity and size of a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SnapshotInfo {
+    /// Last log entry that the snapshot covers.
+    pub id: LogId,
+    /// Size of the snapshot's own file in bytes. This file is sent first.
+    pub file_bytes: u64,
+    /// Size of all its files in bytes.
+    pub bytes: u64,
+    /// Checksum of the whole snapshot. Two snapshots that agree in all fields are the same.
+    pub checksum: u32,
+}
+
+/// The snapshots in a data directory: lists, writes, opens, receives and removes them. Cloning is
+/// cheap; all clones share their state.
+#[derive(Clone, Debug)]
+pub struct Snapshots {
+    store: Arc<SnapshotDirectory>,
+}
+
+#[derive(Debug)]
+struct SnapshotDirectory {
+    disk: Arc<dyn Disk>,
+    cluster: u128,
+    /// Files that are being read or made, with their number of users: they are not removed.
+    held: Mutex<BTreeMap<String, usize>>,
+    /// Sealed parts that this process wrote, or read to their ends: reading all of them again for
+    /// each snapshot would take too long.
+    proven: Mutex<BTreeSet<u64>>,
+}
+
+/// Prevents the removal of snapshot files that are being read or written, until it is dropped.
+#[derive(Debug)]
+struct FileRemovalGuard {
+    store: Arc<SnapshotDirectory>,
+    names: Vec<String>,
+}
+
+/// A part of the state machine in a snapshot, with its size and checksum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct PartRow {
+    part: SnapshotPart,
+    bytes: u64,
+    /// Checksum at the end of a sealed part's file; zero for other parts.
+    checksum: u32,
+}
+
+impl Snapshots {
+    pub(crate) fn new(disk: Arc<dyn Disk>, cluster: u128) -> Self {
+        let (held, proven) = (Mutex::default(), Mutex::default());
+        Self { store: Arc::new(SnapshotDirectory { disk, cluster, held, proven }) }
+    }
+
+    /// Returns the index and term of each snapshot in the data directory, newest first, without
+    /// verifying the files.
+    pub fn list(&self) -> Result<Vec<LogId>, SnapshotError> {
+        let names = self.store.names()?;
+        let mut ids: Vec<LogId> = names.iter().filter_map(|name| parse_id(name)).collect();
+        ids.sort_by_key(|id| std::cmp::Reverse((id.index, id.term)));
+        Ok(ids)
+    }
+
+    /// Begins to write a snapshot of the state at log entry `id`, which must be durable in the log.
+    /// `own` contains the bytes that the server adds to those of the state machine.
+    pub fn write(&self, id: LogId, own: &[u8]) -> Result<SnapshotWriter, SnapshotError> {
+        SnapshotWriter::begin(&self.store, id, own)
+    }
+
+    /// Opens a snapshot for reading. Checks the headers and ends of its files; the rest is verified
+    /// when it is read.
+    pub fn open(&self, id: LogId) -> Result<SnapshotReader, SnapshotError> {
+        SnapshotReader::open(&self.store, id)
+    }
+
+    /// Begins to receive a snapshot from the leader, or continues an interrupted transfer.
+    pub fn receive(&self, info: SnapshotInfo) -> Result<SnapshotReceiver, SnapshotError> {
+        SnapshotReceiver::begin(&self.store, info)
+    }
+
+    /// Makes the next snapshot read every file that it shares with older ones to its end. Called
+    /// when damage was found in the data directory.
+    pub fn require_full_part_checks(&self) {
+        self.store.lock_proven().clear();
+    }
+
+    /// Removes old snapshots once the log continues from the snapshot `newest`. Keeps one undamaged
+    /// older snapshot, and all files that are being read or written.
+    pub fn prune(&self, newest: LogId) -> Result<(), SnapshotError> {
+        self.store.prune(newest)
+    }
+}
+
+/// Returns the snapshots from which a log that begins after `start` can continue, newest first, and
+/// notes on the others. `term_at` returns the term of a log entry.
+pub(crate) fn select_snapshots(
+    snapshots: &Snapshots,
+    start: LogId,
+    term_at: impl Fn(Index) -> Option<raftwright_core::Term>,
+) -> Result<(Vec<LogId>, Vec<String>), SnapshotError> {
+    let (mut sound, mut notes) = (Vec::new(), Vec::new());
+    for id in snapshots.list()?.into_iter().filter(|id| id.index >= start.index) {
+        if term_at(id.index) != Some(id.term) {
+            let path = snapshots.store.disk.path(&file_name(id));
+            notes.push(format!("{}: not used: the log was not reset to it", path.display()));
+            continue;
+        }
+        match snapshots.open(id) {
+            // Read errors of the contents are handled when the contents are read.
+            Ok(_) | Err(SnapshotError::Io { .. }) => sound.push(id),
+            Err(error) => notes.push(format!("{error}; not used")),
+        }
+    }
+    Ok((sound, notes))
+}
+
+impl SnapshotDirectory {
+    fn lock_held(&self) -> MutexGuard<'_, BTreeMap<String, usize>> {
+        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn lock_proven(&self) -> MutexGuard<'_, BTreeSet<u64>> {
+        self.proven.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the last section of a sealed part's file, if the file exists and is undamaged.
+    fn read_sealed_part_end(&self, name: u64) -> Result<EndSection, SnapshotError> {
+        let mut file = SectionReader::open(&*self.disk, &sealed_name(name), self.sealed_id(name))?;
+        if !self.lock_proven().contains(&name) {
+            while file.next()?.is_some() {}
+            self.lock_proven().insert(name);
+        }
+        Ok(file.end)
+    }
+
+    fn names(&self) -> Result<Vec<String>, SnapshotError> {
+        self.disk.list(SNAPSHOT_DIR).map_err(|source| self.error(SNAPSHOT_DIR, "list", source))
+    }
+
+    fn error(&self, name: &str, doing: &'static str, source: io::Error) -> SnapshotError {
+        let path = self.disk.path(name);
+        if is_full(&source) {
+            SnapshotError::NoSpace { path }
+        } else {
+            SnapshotError::Io { doing, path, source }
+        }
+    }
+
+    fn snapshot_id(&self, id: LogId) -> FileId {
+        let (kind, cluster) = (FileKind::Snapshot, self.cluster);
+        FileId { kind, cluster, numbers: (id.index.0, id.term.0) }
+    }
+
+    fn sealed_id(&self, name: u64) -> FileId {
+        FileId { kind: FileKind::Sealed, cluster: self.cluster, numbers: (name, 0) }
+    }
+
+    /// Creates the directory of the snapshots and makes its name durable.
+    fn make_dir(&self) -> Result<(), SnapshotError> {
+        let made = self.disk.create_dir(SNAPSHOT_DIR).and_then(|()| self.disk.sync_dir("."));
+        made.map_err(|source| self.error(SNAPSHOT_DIR, "make", source))
+    }
+
+    fn sync_names(&self) -> Result<(), SnapshotError> {
+        let synced = self.disk.sync_dir(SNAPSHOT_DIR);
+        synced.map_err(|source| self.error(SNAPSHOT_DIR, "sync", source))
+    }
+
+    /// Removes a snapshot file if it exists.
+    fn remove(&self, name: &str) -> Result<(), SnapshotError> {
+        let removed = remove_file_if_exists(&*self.disk, name);
+        removed.map_err(|source| self.error(name, "remove", source))
+    }
+
+    fn rename(&self, from: &str, to: &str) -> Result<(), SnapshotError> {
+        self.disk
+            .rename(from, to)
+            .map_err(|source| self.error(to, "move the finished file here", source))
+    }
+}
+
+impl FileRemovalGuard {
+    fn new(store: &Arc<SnapshotDirectory>) -> Self {
+        Self { store: Arc::clone(store), names: Vec::new() }
+    }
+
+    fn add(&mut self, name: String) {
+        *self.store.lock_held().entry(name.clone()).or_default() += 1;
+        self.names.push(name);
+    }
+}
+
+impl Drop for FileRemovalGuard {
+    fn drop(&mut self) {
+        let mut held = self.store.lock_held();
+        for name in &self.names {
+            if let Some(count) = held.get_mut(name) {
+                *count -= 1;
+                if *count == 0 {
+                    held.remove(name);
+                }
+            }
+        }
+    }
+}
+
+impl PartRow {
+    fn encode(&self) -> [u8; ROW_BYTES] {
+        let mut bytes = [0; ROW_BYTES];
+        if let SnapshotPart::Sealed(name) = self.part {
+            le::put_u32(&mut bytes, 0, 1);
+            le::put_u64(&mut bytes, 8, name);
+        }
+        le::put_u32(&mut bytes, 4, self.checksum);
+        le::put_u64(&mut bytes, 16, self.bytes);
+        bytes
+    }
+
+    fn decode(bytes: &[u8; ROW_BYTES]) -> Option<Self> {
+        let part = match le::u32_at(bytes, 0) {
+            0 => SnapshotPart::Changing,
+            1 => SnapshotPart::Sealed(le::u64_at(bytes, 8)),
+            _ => return None,
+        };
+        Some(Self { part, checksum: le::u32_at(bytes, 4), bytes: le::u64_at(bytes, 16) })
+    }
+}
+
+/// Returns the name of a snapshot's own file, such as `snap/120-3`.
+fn file_name(id: LogId) -> String {
+    format!("{SNAPSHOT_DIR}/{}-{}", id.index.0, id.term.0)
+}
+
+/// Parses the name of a snapshot's own file, which is given without its directory.
+fn parse_id(name: &str) -> Option<LogId> {
+    let (index, term) = name.split_once('-')?;
+    let id = LogId::new(index.parse().ok()?, term.parse().ok()?);
+    (id.index.0 > 0 && file_name(id).ends_with(&format!("/{name}"))).then_some(id)
+}
+
+/// Returns the name of a sealed part's file, such as `snap/00000000000000a1.part`.
+fn sealed_name(name: u64) -> String {
+    format!("{SNAPSHOT_DIR}/{name:016x}.part")
+}

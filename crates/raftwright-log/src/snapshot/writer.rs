@@ -1,0 +1,192 @@
+//! Writes a snapshot part by part, on any thread that may block on the disk.
+
+use std::io::{self, Write};
+use std::sync::Arc;
+
+use raftwright_core::{Index, LogId};
+
+use super::reader::SnapshotReader;
+use super::section::{EndSection, FileId, SectionKind, SectionWriter};
+use super::{
+    FileRemovalGuard, PartRow, SnapshotDirectory, SnapshotInfo, SnapshotPart, file_name,
+    sealed_name,
+};
+use crate::error::SnapshotError;
+use crate::shown::remove_file_if_exists;
+
+/// Writes a new snapshot to the disk. If it is dropped before it is finished, only complete sealed
+/// parts remain.
+#[derive(Debug)]
+pub struct SnapshotWriter {
+    store: Arc<SnapshotDirectory>,
+    id: LogId,
+    file: SectionWriter,
+    rows: Vec<PartRow>,
+    own_bytes: u64,
+    temporary: TemporaryFile,
+    hold: FileRemovalGuard,
+}
+
+/// A temporary snapshot file. It is removed on drop, unless it was renamed.
+#[derive(Debug)]
+struct TemporaryFile {
+    store: Arc<SnapshotDirectory>,
+    name: String,
+}
+
+/// Implements [`Write`] for the data of one part of the state machine: writes it to the snapshot in
+/// sections, and counts the bytes.
+struct PartWriter<'a> {
+    file: &'a mut SectionWriter,
+    part: u32,
+    bytes: u64,
+}
+
+impl SnapshotWriter {
+    pub(super) fn begin(
+        store: &Arc<SnapshotDirectory>,
+        id: LogId,
+        own: &[u8],
+    ) -> Result<Self, SnapshotError> {
+        assert!(id.index > Index(0), "a snapshot stands for an entry");
+        store.make_dir()?;
+        let mut hold = FileRemovalGuard::new(store);
+        let (temporary, mut file) =
+            TemporaryFile::create(store, file_name(id), store.snapshot_id(id), &mut hold)?;
+        let written = file.add(SectionKind::Own, 0, own);
+        written
+            .and_then(|()| file.flush(SectionKind::Own, 0))
+            .map_err(|source| store.error(&temporary.name, "write", source))?;
+        let (store, own_bytes) = (Arc::clone(store), own.len() as u64);
+        Ok(Self { store, id, file, rows: Vec::new(), own_bytes, temporary, hold })
+    }
+
+    /// Adds the next part of the state machine to the snapshot; `write` supplies its bytes. `write`
+    /// is not called for a sealed part that exists already.
+    pub fn part(
+        &mut self,
+        part: SnapshotPart,
+        write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> Result<(), SnapshotError> {
+        let row = match part {
+            SnapshotPart::Changing => {
+                let number = u32::try_from(self.rows.len()).unwrap_or(u32::MAX);
+                let error = |source| self.store.error(&self.temporary.name, "write", source);
+                let bytes = write_part(&mut self.file, number, write).map_err(error)?;
+                PartRow { part, bytes, checksum: 0 }
+            }
+            SnapshotPart::Sealed(name) => {
+                let end = self.reuse_or_write_part(name, write)?;
+                PartRow { part, bytes: end.part_bytes, checksum: end.checksum }
+            }
+        };
+        self.rows.push(row);
+        Ok(())
+    }
+
+    /// Makes the snapshot durable and gives it its final name.
+    pub fn finish(self) -> Result<SnapshotInfo, SnapshotError> {
+        let Self { store, id, file, rows, own_bytes, temporary, hold: _hold } = self;
+        let ended = write_part_list(file, &rows, own_bytes);
+        ended.map_err(|source| store.error(&temporary.name, "write", source))?;
+        // The names of new sealed parts must be durable before that of the snapshot that uses them.
+        store.sync_names()?;
+        store.rename(&temporary.name, &file_name(id))?;
+        store.sync_names()?;
+        Ok(SnapshotReader::open(&store, id)?.info())
+    }
+
+    /// Uses the file of a sealed part from an earlier snapshot if it is intact. Otherwise writes a
+    /// new one in its place, which also repairs the earlier snapshots. Returns the last section of
+    /// the file.
+    fn reuse_or_write_part(
+        &mut self,
+        name: u64,
+        write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> Result<EndSection, SnapshotError> {
+        let (file, id) = (sealed_name(name), self.store.sealed_id(name));
+        self.hold.add(file.clone());
+        if let Ok(there) = self.store.read_sealed_part_end(name) {
+            return Ok(there);
+        }
+        let (temporary, mut new) = TemporaryFile::create(&self.store, file, id, &mut self.hold)?;
+        let written = write_part(&mut new, 0, write).and_then(|part_bytes| {
+            let parts = 1;
+            new.finish(EndSection { parts, part_bytes, ..EndSection::default() })
+        });
+        let error = |source| self.store.error(&temporary.name, "write", source);
+        let end = written.map_err(error)?;
+        self.store.rename(&temporary.name, &sealed_name(name))?;
+        self.store.lock_proven().insert(name);
+        Ok(end)
+    }
+}
+
+/// Writes the list of the state machine's parts and the last section of the snapshot file.
+fn write_part_list(
+    mut file: SectionWriter,
+    rows: &[PartRow],
+    own_bytes: u64,
+) -> io::Result<EndSection> {
+    for row in rows {
+        file.add(SectionKind::Table, 0, &row.encode())?;
+    }
+    file.flush(SectionKind::Table, 0)?;
+    let part_bytes = rows.iter().map(|row| row.bytes).sum();
+    file.finish(EndSection {
+        own_bytes,
+        parts: rows.len() as u64,
+        part_bytes,
+        ..EndSection::default()
+    })
+}
+
+fn write_part(
+    file: &mut SectionWriter,
+    part: u32,
+    write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> io::Result<u64> {
+    let mut writer = PartWriter { file, part, bytes: 0 };
+    write(&mut writer)?;
+    let bytes = writer.bytes;
+    file.flush(SectionKind::Part, part)?;
+    Ok(bytes)
+}
+
+impl Write for PartWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.file.add(SectionKind::Part, self.part, bytes)?;
+        self.bytes += bytes.len() as u64;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl TemporaryFile {
+    fn create(
+        store: &Arc<SnapshotDirectory>,
+        name: String,
+        id: FileId,
+        hold: &mut FileRemovalGuard,
+    ) -> Result<(Self, SectionWriter), SnapshotError> {
+        let name = format!("{name}.tmp");
+        hold.add(name.clone());
+        let temporary = Self { store: Arc::clone(store), name };
+        let removed = remove_file_if_exists(&*store.disk, &temporary.name);
+        let file = removed.and_then(|()| SectionWriter::create(&*store.disk, &temporary.name, id));
+        match file {
+            Ok(file) => Ok((temporary, file)),
+            Err(source) => Err(store.error(&temporary.name, "make", source)),
+        }
+    }
+}
+
+impl Drop for TemporaryFile {
+    fn drop(&mut self) {
+        // Best effort: it is removed again before the next attempt.
+        drop(remove_file_if_exists(&*self.store.disk, &self.name));
+    }
+}

@@ -1,0 +1,135 @@
+//! Tests every disk state that a crash can leave behind. The log runs scripts on a disk that
+//! records all operations. For each moment, the test builds the possible states after a power cut,
+//! a killed process or a failed sync, and opens the log on each of them. It also simulates a second
+//! crash during the recovery.
+#![allow(missing_docs, unreachable_pub, clippy::print_stdout)]
+
+mod contents;
+mod disk;
+mod explore;
+mod life;
+mod picks;
+mod recover;
+#[path = "../support/mod.rs"]
+mod support;
+mod workloads;
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use disk::Kept;
+use explore::{Case, Explorer, Failure, Known, Tally};
+use life::{Workload, live};
+use picks::Effort;
+use workloads::{DRAWN, drawn, workloads};
+
+const PLAIN: Effort =
+    Effort { all: 4096, drawn: 48, garbage: 6, again_one_in: 300, kill_one_in: 5 };
+/// For scripts with a failing sync, of which there are many.
+const FAILING: Effort =
+    Effort { all: 32, drawn: 4, garbage: 1, again_one_in: 500, kill_one_in: usize::MAX };
+
+/// For the random scripts of a long run: more cases with a second crash.
+const LONG: Effort = Effort { again_one_in: 40, kill_one_in: 2, ..PLAIN };
+
+/// A script to explore: the effort, and the sync that fails.
+struct Job<'a> {
+    workload: &'a Workload,
+    effort: Effort,
+    failing: Option<(u64, Kept)>,
+}
+
+/// The results of all threads.
+#[derive(Default)]
+struct Total {
+    tally: Tally,
+    lives: u64,
+    failure: Option<Failure>,
+}
+
+fn work(jobs: &[Job<'_>], known: &Known, total: &mut Total) {
+    let (next, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let total = Mutex::new(total);
+    let threads = std::thread::available_parallelism().map_or(2, usize::from);
+    std::thread::scope(|scope| {
+        for _ in 0..threads {
+            scope.spawn(|| {
+                while let Some(job) = jobs.get(next.fetch_add(1, Ordering::Relaxed)) {
+                    if stop.load(Ordering::Relaxed) {
+                        break;
+                    }
+                    let mut explorer = Explorer::new(job.workload, job.effort, known);
+                    let explored = explorer.explore(job.failing);
+                    let mut total = total.lock().unwrap();
+                    total.lives += 1;
+                    total.tally.moments += explorer.tally.moments;
+                    total.tally.built += explorer.tally.built;
+                    total.tally.ambiguous += explorer.tally.ambiguous;
+                    if let Err(failure) = explored {
+                        stop.store(true, Ordering::Relaxed);
+                        total.failure.get_or_insert(failure);
+                    }
+                }
+            });
+        }
+    });
+}
+
+/// The jobs for a script: one without a failure, and one for each sync that fails.
+fn jobs(workload: &Workload, effort: Effort) -> Vec<Job<'_>> {
+    let mut jobs = vec![Job { workload, effort, failing: None }];
+    let syncs = live(workload, None).map_or(0, |story| story.syncs);
+    for number in 0..syncs {
+        let kept = [Kept::Nothing, Kept::Some, Kept::All][usize::try_from(number % 3).unwrap()];
+        jobs.push(Job { workload, effort: FAILING, failing: Some((number, kept)) });
+    }
+    jobs
+}
+
+/// Explores all scripts. If a promise is broken, prints the command that repeats the case.
+fn explore(workloads: &[Workload], effort: Effort, known: &Known, total: &mut Total) {
+    let jobs: Vec<Job<'_>> = workloads.iter().flat_map(|life| jobs(life, effort)).collect();
+    work(&jobs, known, total);
+    println!(
+        "{} lives, cut at {} moments: {} disks, {} of them distinct and recovered, {} with an \
+         ambiguous end",
+        total.lives,
+        total.tally.moments,
+        total.tally.built,
+        known.disks(),
+        total.tally.ambiguous,
+    );
+    if let Some(Failure { case, what }) = total.failure.take() {
+        let command = "cargo test -p raftwright-log --test enumerate every_disk -- --nocapture";
+        panic!("{what}\nRAFT_LOG_CASE='{case}' {command}");
+    }
+}
+
+/// `RAFT_LOG_CASE` selects a single disk. A failed run prints its value.
+#[test]
+fn every_disk_state_after_a_crash_can_be_opened() {
+    if let Ok(case) = std::env::var("RAFT_LOG_CASE") {
+        return replay(&case.parse().expect("a case as it was printed"));
+    }
+    let (known, mut total) = (Known::default(), Total::default());
+    explore(&workloads(), PLAIN, &known, &mut total);
+    assert!(known.disks() >= 100_000, "too few distinct disks");
+    assert!(total.tally.ambiguous >= 10_000, "too few disks with a torn end");
+    let long = std::env::var_os("RAFT_TEST_LONG").is_some();
+    let mut seeds = DRAWN..;
+    while long && known.disks() < 5_000_000 {
+        let more: Vec<Workload> = seeds.by_ref().take(20).map(drawn).collect();
+        explore(&more, LONG, &known, &mut total);
+    }
+}
+
+fn replay(case: &Case) {
+    let mut all = workloads();
+    let seed = case.workload.strip_prefix("drawn_").and_then(|seed| seed.parse().ok());
+    all.extend(seed.map(drawn));
+    let workload = all.iter().find(|w| w.name == case.workload).expect("a known workload");
+    match Explorer::new(workload, PLAIN, &Known::default()).replay(case) {
+        Ok(outcome) => println!("{case}: {outcome:#?}"),
+        Err(failure) => panic!("{case}: {}", failure.what),
+    }
+}

@@ -1,0 +1,266 @@
+//! Tests of a log that begins after the first entry, because it was compacted or reset to a
+//! snapshot.
+
+use crate::support::model::{entries, vote};
+use crate::support::{Crash, MemDisk, Random, format, open, read_all};
+use raftwright_core::{Index, LogId};
+use raftwright_log::{
+    DataDir, Log, OpenError, ReadError, RecoveredLog, SnapshotPart, Write, WriteError,
+};
+
+fn snapshot(dir: &DataDir, index: u64, term: u64) -> LogId {
+    let id = LogId::new(index, term);
+    let mut writer = dir.snapshots().unwrap().write(id, b"own").unwrap();
+    writer.part(SnapshotPart::Changing, |to| to.write_all(&[7; 100])).unwrap();
+    writer.part(SnapshotPart::Sealed(1), |to| to.write_all(&[8; 100])).unwrap();
+    writer.finish().unwrap();
+    id
+}
+
+/// A log of twenty committed entries, three or four in each segment.
+fn filled(disk: &MemDisk) -> (DataDir, Log) {
+    let (dir, mut log) = open(disk, 1).unwrap();
+    log.writer.write(&[vote(1, Some(1))]).unwrap();
+    for index in 1..=20 {
+        let mut write = entries(index, 1, 1, 14_000);
+        write.commit_hint = Index(index);
+        log.writer.write(&[write]).unwrap();
+    }
+    (dir, log)
+}
+
+fn after_power_cut(disk: &MemDisk, opened: (DataDir, Log)) -> MemDisk {
+    drop(opened);
+    disk.crash(Crash::PowerNothing, &mut Random(1))
+}
+
+fn recovered(disk: &MemDisk) -> RecoveredLog {
+    let (_dir, log) = open(&disk.fork(), 9).unwrap();
+    let all = read_all(&log, log.recovered.last_index);
+    assert_eq!(all.len() as u64, log.recovered.last_index.0 - log.recovered.start.index.0);
+    log.recovered
+}
+
+fn damage(disk: &MemDisk) -> String {
+    match open(&disk.fork(), 9).map(drop) {
+        Err(error @ OpenError::Damaged { .. }) => error.to_string(),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn compaction_frees_segments_for_reuse() {
+    let disk = MemDisk::default();
+    let (dir, mut log) = filled(&disk);
+    let id = snapshot(&dir, 15, 1);
+    let (segments, free) = (format::segments(&disk).len(), log.spares.free_bytes());
+    let before = disk.operations();
+    let start = log.writer.compact(id, 0);
+    assert_eq!(disk.operations(), before, "compaction writes nothing");
+    assert!((10..=15).contains(&start.index.0), "{start}");
+    assert!(log.spares.free_bytes() > free + 3 * 40_000, "the removed segments can be reused");
+    assert_eq!(log.writer.compact(id, 0), start);
+    let missing = log.reader.read(start.index, Index(20), 1).unwrap_err();
+    assert!(matches!(missing, ReadError::Missing { .. }), "{missing}");
+    assert!(log.reader.read(start.index.next(), Index(20), 1).is_ok());
+    log.writer.write(&[entries(21, 12, 1, 14_000)]).unwrap();
+    assert_eq!(format::segments(&disk).len(), segments, "no segment was created");
+    let disk = after_power_cut(&disk, (dir, log));
+    let found = recovered(&disk);
+    assert_eq!((found.start, found.snapshot), (start, Some(id)));
+    assert_eq!(
+        (found.last_index, &*found.term_starts),
+        (Index(32), &[(start.index, start.term)][..])
+    );
+    assert_eq!(found.commit_hint, Index(20));
+}
+
+#[test]
+fn entries_for_members_that_are_behind_are_kept() {
+    let disk = MemDisk::default();
+    let (dir, mut log) = filled(&disk);
+    let id = snapshot(&dir, 20, 1);
+    let more = log.writer.compact(id, 3 * 65_536).index;
+    let less = log.writer.compact(id, 65_536).index;
+    let none = log.writer.compact(id, 0).index;
+    assert!(Index(0) < more && more < less && less < none, "{more} {less} {none}");
+}
+
+/// Entries that were truncated do not affect the place where a log can begin.
+#[test]
+fn the_log_does_not_begin_with_a_segment_that_truncates_older_entries() {
+    let disk = MemDisk::default();
+    let (dir, mut log) = open(&disk, 1).unwrap();
+    log.writer.write(&[vote(1, Some(1)), entries(1, 2, 1, 14_000)]).unwrap();
+    log.writer.write(&[entries(3, 4, 1, 14_000)]).unwrap();
+    let mut cut = entries(2, 1, 2, 100);
+    (cut.truncate_from, cut.hard_state) = (Some(Index(2)), vote(2, None).hard_state);
+    log.writer.write(&[cut, entries(3, 9, 2, 14_000)]).unwrap();
+    for through in 1..=11 {
+        let term = if through == 1 { 1 } else { 2 };
+        let id = snapshot(&dir, through, term);
+        let start = log.writer.compact(id, 0);
+        assert!(start.index <= id.index && start.index != Index(1), "{start}");
+        log.writer.write(&[vote(2 + through, None)]).unwrap();
+        let found = recovered(&disk.crash(Crash::PowerNothing, &mut Random(1)));
+        assert!(found.start.index <= start.index);
+        assert_eq!(found.last_index, Index(11));
+    }
+    let start = log.writer.compact(LogId::new(11, 2), 0);
+    assert!(start.index > Index(3), "{start}");
+}
+
+/// On a full disk without a spare segment, the segments that compaction frees are sufficient.
+#[test]
+fn a_compaction_allows_writes_on_a_full_disk() {
+    let disk = MemDisk::default();
+    let (dir, mut log) = filled(&disk);
+    disk.set_free(Some(2000));
+    let more = [entries(21, 9, 1, 14_000)];
+    assert!(matches!(log.writer.write(&more), Err(WriteError::NoSpace { .. })));
+    let id = snapshot(&dir, 20, 1);
+    let start = log.writer.compact(id, 0);
+    log.writer.write(&more).unwrap();
+    let disk = after_power_cut(&disk, (dir, log));
+    disk.set_free(None);
+    let found = recovered(&disk);
+    assert_eq!((found.start, found.last_index), (start, Index(29)));
+}
+
+#[test]
+fn a_log_continues_after_a_reset_to_a_snapshot() {
+    let disk = MemDisk::default();
+    let (dir, mut log) = filled(&disk);
+    let id = snapshot(&dir, 100, 3);
+    let before = recovered(&disk.crash(Crash::PowerNothing, &mut Random(1)));
+    assert_eq!((before.start, before.snapshot), (LogId::default(), None));
+    assert_eq!(before.last_index, Index(20));
+    assert!(before.notes.iter().any(|note| note.contains("snap/100-3: not used")), "{before:?}");
+
+    let mut write = entries(101, 2, 4, 50);
+    write.reset = Some(id);
+    let synced = log.writer.write(&[vote(4, Some(2)), write]).unwrap();
+    assert_eq!(synced.last_index, Index(102));
+    assert!(matches!(log.reader.read(Index(20), Index(99), 1), Err(ReadError::Missing { .. })));
+    assert_eq!(log.reader.read(Index(101), Index(200), 9999).unwrap().entries.len(), 2);
+    let disk = after_power_cut(&disk, (dir, log));
+    let after = recovered(&disk);
+    assert_eq!((after.start, after.snapshot, after.last_index), (id, Some(id), Index(102)));
+    assert_eq!(Some(after.hard_state), vote(4, Some(2)).hard_state);
+    assert_eq!(after.commit_hint, Index(100));
+    // The start of the log stays the same after each restart.
+    let mut disk = disk;
+    for seed in 10..14 {
+        let (dir, mut log) = open(&disk, seed).unwrap();
+        assert_eq!(log.recovered.start, id);
+        log.writer.write(&[entries(93 + seed, 1, 4, 14_000)]).unwrap();
+        disk = after_power_cut(&disk, (dir, log));
+    }
+}
+
+#[test]
+fn an_empty_log_is_reset() {
+    let disk = MemDisk::default();
+    let (dir, mut log) = open(&disk, 1).unwrap();
+    let id = snapshot(&dir, 7, 3);
+    let write = Write { reset: Some(id), first: Index(8), ..Write::default() };
+    log.writer.write(&[write]).unwrap();
+    let found = recovered(&after_power_cut(&disk, (dir, log)));
+    assert_eq!((found.start, found.last_index, found.snapshot), (id, Index(7), Some(id)));
+    assert_eq!(found.term_starts, [(Index(7), id.term)]);
+}
+
+#[test]
+fn a_gap_between_snapshot_and_log_is_damage() {
+    let disk = MemDisk::default();
+    let (dir, mut log) = filled(&disk);
+    let (older, id) = (snapshot(&dir, 14, 1), snapshot(&dir, 18, 1));
+    let start = log.writer.compact(older, 0);
+    log.writer.write(&[entries(21, 12, 1, 14_000)]).unwrap();
+    let disk = after_power_cut(&disk, (dir, log));
+    assert_eq!(recovered(&disk).snapshot, Some(id));
+
+    // The newest snapshot is damaged, but the log reaches back to the older one.
+    let whole = disk.read("snap/18-1");
+    disk.damage("snap/18-1", |bytes| bytes.truncate(300));
+    let found = recovered(&disk);
+    assert_eq!(found.snapshot, Some(older));
+    assert!(found.notes.iter().any(|note| note.contains("snap/18-1: damaged")), "{found:?}");
+
+    disk.take_away("snap/14-1");
+    let what = damage(&disk);
+    let gap = format!("/disk/snap: damaged at byte 0: the log begins after entry {start}");
+    assert!(what.starts_with(&gap), "{what}");
+    assert!(what.contains("snap/18-1: damaged at byte"), "{what}");
+    disk.take_away("snap/18-1");
+    assert!(damage(&disk).contains("no snapshot goes so far: there is none"));
+    disk.put("snap/18-1", whole);
+    assert_eq!(recovered(&disk).snapshot, Some(id));
+
+    // Both snapshots need the shared part.
+    disk.take_away("snap/0000000000000001.part");
+    assert!(damage(&disk).contains("a part of a snapshot is missing"));
+}
+
+/// Opening the log does not read whole snapshots. A reader finds out which of them is valid.
+#[test]
+fn a_log_opens_although_a_snapshot_is_unreadable() {
+    let disk = MemDisk::default();
+    let opened = filled(&disk);
+    let (older, id) = (snapshot(&opened.0, 14, 1), snapshot(&opened.0, 18, 1));
+    let disk = after_power_cut(&disk, opened);
+    disk.lose_sector("snap/18-1", 0);
+    let found = recovered(&disk);
+    assert_eq!((found.snapshot, found.older_snapshots), (Some(id), vec![older]));
+}
+
+#[test]
+fn a_missing_first_segment_of_a_compacted_log_is_detected() {
+    let disk = MemDisk::default();
+    let (dir, mut log) = filled(&disk);
+    let id = snapshot(&dir, 10, 1);
+    log.writer.compact(id, 0);
+    log.writer.write(&[entries(21, 8, 1, 14_000)]).unwrap();
+    let start = log.writer.compact(id, 0);
+    let disk = after_power_cut(&disk, (dir, log));
+    for name in format::segments(&disk) {
+        let used = recovered(&disk);
+        assert_eq!(used.start, start);
+        let lost = disk.fork();
+        lost.take_away(&name);
+        let spare = match open(&lost, 9) {
+            Ok((_, log)) => log.recovered.start == start && log.recovered.last_index == Index(28),
+            Err(error) => {
+                assert!(error.to_string().contains("missing"), "{error}");
+                true
+            }
+        };
+        assert!(spare, "{name} contains entries, but its loss is not reported");
+    }
+}
+
+/// The header of a new segment, which frees older ones, is only in the page cache. Until another
+/// header is durable, the older segments must not be overwritten.
+#[test]
+fn a_compaction_frees_no_segments_before_it_is_durable() {
+    for lost_syncs in 0..6 {
+        let disk = MemDisk::default();
+        let (dir, mut log) = filled(&disk);
+        let id = snapshot(&dir, 20, 1);
+        log.writer.compact(id, 0);
+        disk.fail_sync_after(lost_syncs);
+        let failed = log.writer.write(&[entries(21, 9, 1, 14_000)]).is_err();
+        drop((dir, log));
+        let disk = disk.crash(Crash::Process, &mut Random(1));
+        for cut in 0..40 {
+            let disk = disk.fork();
+            disk.cut_after(cut);
+            drop(open(&disk, 5));
+            for crash in [Crash::PowerNothing, Crash::PowerTorn(512), Crash::PowerTorn(4096)] {
+                let found = recovered(&disk.crash(crash, &mut Random(cut)));
+                assert!(found.last_index >= Index(20), "cut at {cut}: {found:?}");
+            }
+        }
+        assert!(failed || lost_syncs > 3, "no sync failed");
+    }
+}

@@ -1,0 +1,233 @@
+//! Random tests with many crashes and failed syncs. Acknowledged data is always found. Other data
+//! is found in order, or not at all. Some tests cover data that is in the page cache but not on
+//! disk.
+//!
+//! The tests in `enumerate/` build every single state that a crash can leave.
+
+use crate::support::model::Model;
+use crate::support::{self, Crash, MemDisk, Random, format, open, open_with, read_all, small};
+use raftwright_core::{Index, NodeId};
+use raftwright_log::{Log, OpenError, PeerBoot, Write};
+
+const CRASHES: [Crash; 4] =
+    [Crash::Process, Crash::PowerNothing, Crash::PowerTorn(512), Crash::PowerTorn(4096)];
+
+/// The acknowledged data, and the writes in progress when the machine stopped.
+#[derive(Clone, Debug, Default)]
+struct Promise {
+    acked: Model,
+    attempted: Model,
+    writes: Vec<Write>,
+    /// The number of the last start that another server knows.
+    epoch: u64,
+}
+
+impl Promise {
+    /// Makes a random group commit. Returns false if the machine stopped during it.
+    fn write(&mut self, log: &mut Log, random: &mut Random) -> bool {
+        self.acked.clone_from(&self.attempted);
+        let count = 1 + random.below(3);
+        self.writes = (0..count).map(|_| self.attempted.random_write(random, 6000)).collect();
+        if log.writer.write(&self.writes).is_err() {
+            assert!(log.writer.write(&[]).is_err(), "a failed writer does not work again");
+            return false;
+        }
+        self.acked.clone_from(&self.attempted);
+        self.writes.clear();
+        !random.chance(3) || log.writer.attest().is_ok()
+    }
+
+    /// Checks the recovered log against the promise. Afterwards, the recovered data is promised.
+    fn check_and_renew(&mut self, log: &Log) {
+        let recovered = &log.recovered;
+        assert!(recovered.boot.epoch > self.epoch, "two starts have the same number");
+        self.epoch = recovered.boot.epoch;
+        let votes = [self.acked.hard_state, self.attempted.hard_state];
+        assert!(votes.contains(&recovered.hard_state), "{recovered:?} of {votes:?}");
+        let peers = [&self.acked.peers, &self.attempted.peers];
+        assert!(peers.contains(&&recovered.peers));
+        let entries: Vec<_> = read_all(log, recovered.last_index)
+            .iter()
+            .map(|entry| (entry.term, entry.kind, entry.payload.to_vec()))
+            .collect();
+        let allowed = self.acked.steps(&self.writes);
+        assert!(
+            allowed.contains(&entries),
+            "recovered {} entries; acknowledged {}, attempted {}",
+            entries.len(),
+            self.acked.last(),
+            self.attempted.last()
+        );
+        let hint = usize::try_from(recovered.commit_hint.0).unwrap();
+        assert_eq!(
+            entries[..hint],
+            self.attempted.entries[..hint],
+            "the commit hint covers wrong entries"
+        );
+        self.acked.hard_state = recovered.hard_state;
+        self.acked.peers.clone_from(&recovered.peers);
+        self.acked.commit = self.acked.commit.max(hint as u64);
+        self.acked.entries = entries;
+        self.acked.commit = self.acked.commit.min(self.acked.last());
+        self.attempted.clone_from(&self.acked);
+        self.writes.clear();
+        self.acked.check_recovered(recovered);
+    }
+}
+
+/// `RAFT_LOG_SEED` selects a single seed.
+#[test]
+fn a_long_life_of_crashes_and_failing_syncs() {
+    let seeds = match std::env::var("RAFT_LOG_SEED") {
+        Ok(seed) => vec![seed.parse().expect("RAFT_LOG_SEED is a number")],
+        Err(_) if std::env::var_os("RAFT_TEST_LONG").is_some() => (1..=1000).collect(),
+        Err(_) => (1..=40).collect::<Vec<u64>>(),
+    };
+    for seed in seeds {
+        println!("RAFT_LOG_SEED={seed} cargo test -p raftwright-log --test log a_long_life");
+        let mut random = Random(seed);
+        let mut disk = MemDisk::default();
+        let mut promise = Promise::default();
+        for life in 0..30 {
+            match random.below(3) {
+                0 => disk.cut_after(random.below(40)),
+                1 => disk.fail_sync_after(random.below(12)),
+                _ => {}
+            }
+            match open(&disk, random.next()) {
+                Ok((_dir, mut log)) => {
+                    promise.check_and_renew(&log);
+                    let calls = random.below(20);
+                    while promise.write(&mut log, &mut random) && !random.chance(calls + 1) {}
+                }
+                Err(OpenError::Io { .. }) => {}
+                Err(error) => panic!("life {life}: {error}"),
+            }
+            let crash = CRASHES[usize::try_from(random.below(4)).unwrap()];
+            disk = disk.crash(crash, &mut random);
+        }
+        let segments = disk.names().iter().filter(|name| name.starts_with("wal/")).count();
+        let bytes: usize =
+            promise.acked.entries.iter().map(|(_, _, payload)| payload.len() + 40).sum();
+        assert!(segments < 12 + bytes / 5_000, "{segments} segments for {bytes} bytes");
+    }
+}
+
+/// The page cache has a commit whose sync failed. The next process reads it and continues. The data
+/// becomes durable only if it is written again, because the kernel considers its pages clean (R12).
+#[test]
+fn a_restart_makes_data_of_the_page_cache_durable() {
+    let mut random = Random(1);
+    let disk = MemDisk::default();
+    let (dir, mut log) = open(&disk, 1).unwrap();
+    log.writer.write(&[support::model::entries(1, 3, 1, 100)]).unwrap();
+    disk.fail_sync_after(0);
+    assert!(log.writer.write(&[support::model::entries(4, 2, 1, 100)]).is_err());
+    drop((dir, log));
+
+    let disk = disk.crash(Crash::Process, &mut random);
+    let (dir, log) = open(&disk, 2).unwrap();
+    assert_eq!(log.recovered.last_index, Index(5));
+    drop((dir, log));
+
+    let disk = disk.crash(Crash::PowerNothing, &mut random);
+    let (_dir, log) = open(&disk, 3).unwrap();
+    assert_eq!(log.recovered.last_index, Index(5));
+}
+
+/// When the process ends, the header of the new segment is only in the page cache. The old segment
+/// is the only durable copy, and must not be reused for the next segment.
+#[test]
+fn a_new_segment_frees_no_segments_before_it_is_durable() {
+    let mut random = Random(1);
+    for failing in 0..8 {
+        let disk = MemDisk::default();
+        let (dir, mut log) = open(&disk, 1).unwrap();
+        log.writer.write(&[support::model::entries(1, 3, 1, 100)]).unwrap();
+        log.writer.attest().unwrap();
+        drop((dir, log));
+
+        disk.fail_sync_after(failing);
+        let failed = open(&disk, 2).is_err();
+        let disk = disk.crash(Crash::Process, &mut random);
+        let whole = disk.fork();
+        let before = whole.operations();
+        drop(open(&whole, 3).unwrap());
+        for cut in 0..whole.operations() - before {
+            let disk = disk.fork();
+            disk.cut_after(cut);
+            assert!(open(&disk, 3).is_err());
+            let disk = disk.crash(Crash::PowerNothing, &mut random);
+            let (_dir, log) = open(&disk, 4).unwrap();
+            let case = format!("sync {failing} ({failed}), cut {cut}");
+            assert_eq!(log.recovered.last_index, Index(3), "{case}");
+        }
+    }
+}
+
+/// Rewritten blocks must not prove anything about their new segment. Its header may be only in the
+/// page cache.
+#[test]
+fn rewritten_blocks_do_not_prove_their_new_segment() {
+    let mut random = Random(1);
+    for failing in 0..10 {
+        let disk = MemDisk::default();
+        let large = raftwright_log::Options { segment_bytes_start: 256 << 10, ..small(1) };
+        let large = raftwright_log::Options { segment_bytes_max: 256 << 10, ..large };
+        let (dir, mut log) = open_with(&disk, large).unwrap();
+        for index in 1..=9 {
+            log.writer.write(&[support::model::entries(index, 1, 1, 3000)]).unwrap();
+        }
+        drop((dir, log));
+        // A small part of a large segment fills a large part of the smaller one after it.
+        disk.fail_sync_after(failing);
+        let failed = open(&disk, 2).is_err();
+        let disk = disk.crash(Crash::Process, &mut random);
+        drop(open(&disk, 3).unwrap());
+        let disk = disk.crash(Crash::PowerNothing, &mut random);
+        let (_dir, log) = open(&disk, 4)
+            .unwrap_or_else(|error| panic!("sync {failing} failed ({failed}): {error}"));
+        assert_eq!(log.recovered.last_index, Index(9));
+    }
+}
+
+/// A crash damaged the second copy of a header, and the segment became a spare. When it is reused,
+/// a crash may damage the first copy too. One of the copies must be valid at any time.
+#[test]
+fn a_torn_copy_of_a_header_is_cleared_before_its_segment_is_used_again() {
+    let peers = |epoch| {
+        let peer = |id| PeerBoot { id: NodeId(id), incarnation: 3, epoch, nonce: id };
+        Write { peers: Some((1..=40).map(peer).collect()), ..Write::default() }
+    };
+    let before = MemDisk::default();
+    let (dir, mut log) = open(&before, 1).unwrap();
+    log.writer.write(&[peers(1), support::model::entries(1, 3, 1, 100)]).unwrap();
+    drop((dir, log));
+    let node = before.read("NODE");
+    drop(open(&before, 2).unwrap());
+    before.put("NODE", node);
+    before.damage("wal/01.seg", |segment| {
+        format::flip(segment, format::PAGE);
+        let attest = format::blocks(segment).last().unwrap().offset;
+        segment[attest..].fill(0);
+    });
+    let mut taken = false;
+    for cut in 0..60 {
+        let (mut random, disk) = (Random(cut), before.fork());
+        let (dir, mut log) = open(&disk, 3).unwrap();
+        log.writer.write(&[peers(2)]).unwrap();
+        disk.cut_after(cut);
+        let mut last = 3;
+        while log.writer.write(&[support::model::entries(last + 1, 1, 1, 7000)]).is_ok() {
+            last += 1;
+        }
+        drop((dir, log));
+        taken |= format::segments(&disk).last().is_some_and(|name| name == "wal/01.seg");
+        for _ in 0..8 {
+            let disk = disk.crash(Crash::PowerTorn(512), &mut random);
+            let (_dir, log) = open(&disk, 4).unwrap_or_else(|error| panic!("cut {cut}: {error}"));
+            assert!(log.recovered.last_index >= Index(last), "cut {cut}");
+        }
+    }
+    assert!(taken, "the segment was not reused");
+}

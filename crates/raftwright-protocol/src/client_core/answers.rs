@@ -1,0 +1,165 @@
+//! Handling of answers, refusals and timeouts.
+
+use raftwright_core::Time;
+
+use super::link::backoff;
+use super::operation::AnswerVerdict;
+use super::{ClientCore, ClientError, ClientNotice, Op, OpId, Output, Session, Success};
+use crate::request::{Answer, Outcome, Reason, Refusal, Reply};
+use crate::session::{RequestName, RequestToken};
+
+impl ClientCore {
+    pub(super) fn handle_registration_answer(
+        &mut self,
+        now: Time,
+        attempts: u32,
+        answer: Answer,
+        out: &mut Vec<Output>,
+    ) {
+        match answer {
+            Answer::Registered { session } => {
+                (self.session, self.next_sequence) = (Session::Open(session), 1);
+            }
+            Answer::Refused(refusal) if self.is_worth_retrying(&refusal.reason) => {
+                let from = self.wait_for(now, attempts, refusal.reason, out);
+                self.session = Session::Wanted { from, attempts: attempts + 1 };
+            }
+            other => {
+                // Without a session, none of the waiting writes was sent.
+                self.session = Session::None;
+                let error = match other {
+                    Answer::Refused(refusal) => ClientError::refused(refusal.reason),
+                    _ => ClientError::unexpected_answer(Outcome::NotApplied),
+                };
+                for id in std::mem::take(&mut self.fresh) {
+                    self.finish_operation(id, Err(error.clone()), out);
+                }
+            }
+        }
+    }
+
+    pub(super) fn answered(&mut self, now: Time, id: OpId, reply: Reply, out: &mut Vec<Output>) {
+        let worth_waiting = match &reply.answer {
+            Answer::Refused(refusal) => self.is_worth_retrying(&refusal.reason),
+            _ => false,
+        };
+        if let Answer::Refused(Refusal { reason: Reason::SessionExpired { session }, .. }) =
+            reply.answer
+            && self.session == Session::Open(session)
+        {
+            self.session = Session::None;
+        }
+        let Some(op) = self.ops.get_mut(&id) else { return };
+        match op.decide_after_answer(reply.answer, worth_waiting) {
+            AnswerVerdict::Success(answer) => {
+                let (contacted, forwarded_to) = (self.endpoint(), reply.forwarded_to);
+                self.finish_operation(id, Ok(Success { answer, contacted, forwarded_to }), out);
+            }
+            AnswerVerdict::Failure(error) => self.finish_operation(id, Err(error), out),
+            AnswerVerdict::NewSession => {
+                self.free_write_slot(id);
+                self.fresh.push_front(id);
+            }
+            AnswerVerdict::Again(reason) => {
+                let attempts = op.attempts - 1;
+                if matches!(reason, Reason::ChangeInProgress) {
+                    self.restart_operation_timeout(now, id);
+                }
+                let at = self.wait_for(now, attempts, reason, out);
+                self.retries.insert((at, id));
+            }
+        }
+    }
+
+    /// Returns `true` if the client should repeat a request that was refused for this reason.
+    pub(super) fn is_worth_retrying(&self, reason: &Reason) -> bool {
+        reason.retryable()
+            || (matches!(reason, Reason::Removed { .. }) && self.settings.endpoints.len() > 1)
+    }
+
+    /// Returns the time at which the client repeats a refused request. Some refusals also make it
+    /// change to another server.
+    fn wait_for(
+        &mut self,
+        now: Time,
+        attempts: u32,
+        reason: Reason,
+        out: &mut Vec<Output>,
+    ) -> Time {
+        let elsewhere = match reason {
+            Reason::NotLeader { .. }
+            | Reason::NotReady
+            | Reason::ShuttingDown
+            | Reason::Removed { .. } => true,
+            // This server may be cut off from the others.
+            Reason::NoLeader => attempts >= 3,
+            _ => false,
+        };
+        if elsewhere && self.settings.endpoints.len() > 1 {
+            self.link.leave_server_when_idle();
+        }
+        if attempts == 0 {
+            let endpoint = self.endpoint();
+            out.push(Output::Notice(ClientNotice::Waiting { endpoint, reason }));
+        }
+        now + backoff(attempts, &mut self.random)
+    }
+
+    /// Restarts the timeout of a client's operation that a server is working on, or that waits for
+    /// another change.
+    pub(super) fn restart_operation_timeout(&mut self, now: Time, id: OpId) {
+        let Some(op) = self.ops.get_mut(&id).filter(|op| op.is_patient()) else {
+            return;
+        };
+        self.deadlines.remove(&(op.deadline, id));
+        op.deadline = now + op.timeout;
+        self.deadlines.insert((op.deadline, id));
+    }
+
+    pub(super) fn time_out_operation(&mut self, id: OpId, out: &mut Vec<Output>) {
+        let Some(op) = self.ops.get(&id) else {
+            self.deadlines.retain(|(_, other)| *other != id);
+            return;
+        };
+        let error = op.timeout_error(&self.contacts);
+        self.finish_operation(id, Err(error), out);
+    }
+
+    pub(super) fn finish_operation(
+        &mut self,
+        id: OpId,
+        mut result: Result<Success, ClientError>,
+        out: &mut Vec<Output>,
+    ) {
+        if let Err(error) = &mut result
+            && error.outcome == Outcome::Unknown
+        {
+            let slot = self.ops.get(&id).and_then(|op| op.slot);
+            error.request = slot.map(|(session, sequence)| {
+                let name = RequestName { session, sequence };
+                Box::new(RequestToken { name, secret: self.settings.secret })
+            });
+        }
+        self.free_write_slot(id);
+        self.end_server_time_limit(id);
+        if let Some(op) = self.ops.remove(&id) {
+            self.deadlines.remove(&(op.deadline, id));
+            if let Some(request) = op.request {
+                self.in_flight.remove(&request);
+            }
+            if op.op == Op::EndSession && result.is_ok() {
+                self.session = Session::None;
+            }
+            out.push(Output::Done(id, result.map(Box::new)));
+        }
+    }
+
+    pub(super) fn free_write_slot(&mut self, id: OpId) {
+        if let Some(op) = self.ops.get_mut(&id)
+            && let Some(slot) = op.slot.take()
+        {
+            self.slots.remove(&slot);
+            self.slot_bytes -= op.command_bytes();
+        }
+    }
+}

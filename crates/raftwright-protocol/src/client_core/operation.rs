@@ -1,0 +1,296 @@
+//! Operation of a client, and interpretation of its answers.
+
+use bytes::Bytes;
+use raftwright_core::{RequestId, Time};
+
+use super::contacts::EndpointResults;
+use super::{ClientError, Session};
+use crate::request::{Answer, Consistency, MemberChange, Outcome, Reason, Request, WaitCondition};
+use crate::session::RequestName;
+use crate::users::AdminCommand;
+
+/// Operation that an application requests from the Raft client, such as a write or a read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Op {
+    /// Apply a command to the state machine.
+    Write(Bytes),
+    /// Close the session. Submit this only when all writes are done.
+    EndSession,
+    /// Query the state machine.
+    Read {
+        /// Query, opaque to the client.
+        query: Bytes,
+        /// Required consistency of the answer.
+        consistency: Consistency,
+        /// Condition to wait for before the answer, if any. Its time limit is added to the timeout.
+        wait: Option<WaitCondition>,
+    },
+    /// List the members of the cluster.
+    Members,
+    /// Change the membership.
+    Change(MemberChange),
+    /// Transfer leadership, to the member at this address if one is given.
+    Transfer(Option<String>),
+    /// Take a snapshot.
+    Snapshot,
+    /// Get the contacted server's status.
+    Status,
+    /// Get the server's status, its recent events and its last log entries.
+    Recent {
+        /// Number of the last event already known; only later ones are returned.
+        after: u64,
+        /// Maximum number of log entries.
+        tail: u32,
+    },
+    /// Get the outcome of a write. If it is not applied yet, it is withdrawn and never will be.
+    Result(RequestName),
+    /// Get the server's diagnosis of why something makes no progress.
+    Why,
+    /// Switch the cluster to the newest format version.
+    FinishUpgrade,
+    /// Change the users and roles.
+    Administer(AdminCommand),
+    /// List the users and roles, and at most this many of the last audit records.
+    Users(u32),
+    /// Create a new cluster at the contacted server.
+    Init,
+}
+
+impl Op {
+    /// Returns `true` if the operation has a number in the session, so that it takes effect once.
+    pub(super) const fn is_write(&self) -> bool {
+        matches!(self, Self::Write(_) | Self::Administer(_))
+    }
+
+    /// Returns the milliseconds for which a server may hold back the answer to this operation.
+    pub(crate) const fn server_wait_ms(&self) -> u64 {
+        match self {
+            Self::Read { wait: Some(wait), .. } => wait.within as u64,
+            _ => 0,
+        }
+    }
+}
+
+/// An operation of the client that is not done, with its attempts so far.
+#[derive(Debug)]
+pub(super) struct PendingOperation {
+    pub(super) op: Op,
+    /// Time limit in milliseconds.
+    pub(super) timeout: u64,
+    pub(super) deadline: Time,
+    /// Request id of a membership change, the same in every attempt.
+    change: RequestId,
+    /// Session and sequence number of a write, the same in every attempt.
+    pub(super) slot: Option<(u64, u64)>,
+    /// Number of the request in flight.
+    pub(super) request: Option<u64>,
+    /// `true` if the operation was sent at least once.
+    pub(super) sent: bool,
+    /// `true` if an attempt ended with an unknown outcome.
+    pub(super) unknown: bool,
+    /// Number of refusals.
+    pub(super) attempts: u32,
+    pub(super) last_reason: Option<Reason>,
+    /// Time at which a read in flight is moved to the next endpoint.
+    pub(super) share_end: Option<Time>,
+    /// Number of servers that did not answer in time.
+    pub(super) moves: u64,
+}
+
+/// The client's next step after a server's answer: end the operation, or send it again.
+pub(super) enum AnswerVerdict {
+    Success(Answer),
+    Failure(ClientError),
+    /// Send the write again in a new session.
+    NewSession,
+    /// Send the request again unchanged, after a pause.
+    Again(Reason),
+}
+
+impl PendingOperation {
+    pub(super) fn new(now: Time, timeout: u64, op: Op, change: RequestId) -> Self {
+        let deadline = now + timeout + op.server_wait_ms();
+        Self {
+            op,
+            timeout,
+            deadline,
+            change,
+            slot: None,
+            request: None,
+            sent: false,
+            unknown: false,
+            attempts: 0,
+            last_reason: None,
+            share_end: None,
+            moves: 0,
+        }
+    }
+
+    pub(super) fn command_bytes(&self) -> usize {
+        match &self.op {
+            Op::Write(command) => command.len(),
+            _ => 0,
+        }
+    }
+
+    /// Returns `true` if the client's operation can be repeated without harm, such as a read. Its
+    /// outcome never counts as unknown.
+    pub(super) const fn is_read(&self) -> bool {
+        matches!(
+            self.op,
+            Op::Read { .. }
+                | Op::Members
+                | Op::Snapshot
+                | Op::Status
+                | Op::Recent { .. }
+                | Op::Why
+                | Op::Result(_)
+                | Op::FinishUpgrade
+                | Op::Users(_)
+        )
+    }
+
+    /// Returns `true` if the timeout does not run while a server works on the operation.
+    pub(super) const fn is_patient(&self) -> bool {
+        matches!(self.op, Op::Change(_) | Op::Transfer(_) | Op::Snapshot | Op::Init)
+    }
+
+    /// Returns `true` if the operation can be sent again after an unknown outcome. A transfer
+    /// without a named target cannot: it would transfer leadership twice. Neither can the
+    /// creation of a cluster: another server would create a second one.
+    pub(super) const fn may_repeat(&self) -> bool {
+        !matches!(self.op, Op::Transfer(None) | Op::Init)
+    }
+
+    /// Returns the request to send for this operation. Apart from `lowest_unacknowledged`, it is
+    /// the same in every attempt. Returns `None` for the end of a session that does not exist.
+    pub(super) fn to_request(
+        &self,
+        lowest_unacknowledged: u64,
+        session: Session,
+    ) -> Option<Request> {
+        Some(match &self.op {
+            Op::Write(command) => {
+                let (session, sequence) = self.slot?;
+                let command = command.clone();
+                Request::Write { session, sequence, lowest_unacknowledged, command }
+            }
+            Op::Administer(command) => {
+                let (session, sequence) = self.slot?;
+                let command = command.clone();
+                Request::Administer { session, sequence, lowest_unacknowledged, command }
+            }
+            Op::Users(audit_records) => Request::Users { audit_records: *audit_records },
+            Op::EndSession => match session {
+                Session::Open(session) => Request::EndSession { session },
+                _ => return None,
+            },
+            Op::Read { query, consistency, wait } => {
+                Request::Read { query: query.clone(), consistency: *consistency, wait: *wait }
+            }
+            Op::Members => Request::Members,
+            Op::Change(change) => Request::Change { request: self.change, change: change.clone() },
+            Op::Transfer(to) => Request::Transfer { to: to.clone() },
+            Op::Snapshot => Request::Snapshot,
+            Op::Status => Request::Status,
+            Op::Result(name) => Request::Result(*name),
+            Op::Why => Request::Why,
+            Op::Init => Request::Init,
+            Op::FinishUpgrade => Request::FinishUpgrade,
+            Op::Recent { after, tail } => Request::Recent { after: *after, tail: *tail },
+        })
+    }
+
+    /// Decides after a server's answer if the client's operation ends or is sent again.
+    pub(super) fn decide_after_answer(
+        &mut self,
+        answer: Answer,
+        worth_waiting: bool,
+    ) -> AnswerVerdict {
+        let refusal = match answer {
+            Answer::Refused(refusal) => refusal,
+            answer if self.is_answered_by(&answer) => return AnswerVerdict::Success(answer),
+            _ => {
+                let outcome = if self.is_read() { Outcome::NotApplied } else { Outcome::Unknown };
+                return AnswerVerdict::Failure(ClientError::unexpected_answer(outcome));
+            }
+        };
+        self.attempts += 1;
+        self.last_reason = Some(refusal.reason.clone());
+        self.unknown |= refusal.outcome == Outcome::Unknown && !self.is_read();
+        match refusal.reason {
+            // The withdrawal is in the log and holds for every attempt.
+            reason @ Reason::Withdrawn { .. } => {
+                AnswerVerdict::Failure(ClientError::refused(reason))
+            }
+            Reason::SessionExpired { .. } if self.op == Op::EndSession => {
+                AnswerVerdict::Success(Answer::SessionEnded)
+            }
+            Reason::SessionExpired { .. } if !self.unknown => AnswerVerdict::NewSession,
+            reason if worth_waiting && (self.may_repeat() || !self.unknown) => {
+                AnswerVerdict::Again(reason)
+            }
+            // An earlier attempt may have been carried out, so the outcome of the operation is
+            // unknown.
+            reason if self.unknown => AnswerVerdict::Failure(ClientError::unknown(
+                &reason.to_string(),
+                Some(reason.clone()),
+            )),
+            reason => AnswerVerdict::Failure(ClientError::refused(reason)),
+        }
+    }
+
+    /// Returns the error for an operation that timed out: its possible outcome and the cause.
+    pub(super) fn timeout_error(&self, contacts: &EndpointResults) -> ClientError {
+        let timeout = self.timeout;
+        let outcome = if !self.sent {
+            Outcome::NotSent
+        } else if !self.is_read() && (self.unknown || self.request.is_some()) {
+            Outcome::Unknown
+        } else {
+            Outcome::NotApplied
+        };
+        let within = if timeout.is_multiple_of(1000) {
+            format!("within {} s", timeout / 1000)
+        } else {
+            format!("within {timeout} ms")
+        };
+        let own = || self.last_reason.clone().map(|reason| (reason.clone(), reason.to_string()));
+        let (reason, what) = match (contacts.refusal().or_else(own), contacts.describe_failures()) {
+            (
+                Some((
+                    reason @ (Reason::NoLeader
+                    | Reason::Denied { .. }
+                    | Reason::OtherStateMachine { .. }),
+                    why,
+                )),
+                _,
+            ) => (Some(reason), why),
+            (Some((reason, why)), _) => (Some(reason), format!("no success {within}: {why}")),
+            (None, Some(why)) if self.sent => (None, format!("no answer {within}: {why}")),
+            (None, Some(why)) => (None, format!("no server was reached {within}: {why}")),
+            (None, None) => (None, format!("no answer {within}")),
+        };
+        ClientError { outcome, reason, what, request: None }
+    }
+
+    fn is_answered_by(&self, answer: &Answer) -> bool {
+        matches!(
+            (&self.op, answer),
+            (Op::Write(_) | Op::Administer(_), Answer::Written { .. })
+                | (Op::Users(_), Answer::Users(_))
+                | (Op::EndSession, Answer::SessionEnded)
+                | (Op::Read { .. }, Answer::Read(_))
+                | (Op::Members, Answer::Members(_))
+                | (Op::Change(_), Answer::Changed(_))
+                | (Op::Transfer(_), Answer::Transferred { .. })
+                | (Op::Snapshot, Answer::Snapshot { .. })
+                | (Op::Status, Answer::Status(_))
+                | (Op::Recent { .. }, Answer::Recent(_))
+                | (Op::Result(_), Answer::WriteResult(_))
+                | (Op::Why, Answer::Why(_))
+                | (Op::Init, Answer::Initialized { .. })
+                | (Op::FinishUpgrade, Answer::UpgradeFinished { .. })
+        )
+    }
+}

@@ -1,0 +1,38 @@
+//! Messages between members and clients of a cluster.
+//!
+//! [`Request`] and [`Answer`] are the requests of clients, [`wire`] encodes all messages as frames,
+//! and [`hello`] decides which connections are allowed. [`client_core`] is the logic of a client:
+//! sessions, retries and the choice of a server. Nothing here has a socket, a thread or a clock.
+
+#![warn(clippy::disallowed_types, clippy::disallowed_methods)]
+
+pub mod address;
+pub mod bootstrap;
+pub mod client_core;
+pub mod credential;
+pub mod diagnosis;
+pub mod earlier_starts;
+pub mod format;
+pub mod hello;
+pub mod payload;
+pub mod refused;
+pub mod request;
+pub mod session;
+pub mod stats;
+pub mod status;
+pub mod users;
+pub mod wire;
+
+pub use raftwright_core::{Index, LogId, Membership, NodeId, Random, RequestId, Term, Time};
+
+pub use address::{Address, AddressError, AddressList};
+pub use request::{
+    Answer, Changed, Consistency, InitObstacle, MemberChange, MemberName, Outcome, ReadAnswer,
+    Reason, Refusal, Reply, Request, WaitCondition,
+};
+pub use session::{ClientId, RequestName, RequestToken, WINDOW_MAX, WriteResult};
+pub use status::{
+    AddressClaim, KnownMember, MemberRow, MembersView, MembershipState, NodeStatus,
+    SnapshotTransfer, SnapshotsView,
+};
+pub use users::UserId;

@@ -1,0 +1,262 @@
+//! Payloads of log entries, by the kind of the entry.
+//!
+//! A command is `session u64 | sequence u64 | lowest unacknowledged u64 | the client's bytes`. From
+//! format version 3 on, the cluster time and the leader's date (u64 each, in milliseconds) precede the
+//! client's bytes. A time entry contains only these two numbers. Commands of users other than root, and
+//! changes of the users and roles, have the user (u128) after the times.
+//!
+//! A session entry begins with one byte: 0 registers a session, 1 registers one for a single write, 2
+//! ends a session (followed by the session, u64), 3 withdraws a request (followed by session and
+//! sequence, u64), 4 and 5 are 0 and 1 with an owner (u128). All numbers are little-endian.
+
+use bytes::Bytes;
+use raftwright_core::Membership;
+use raftwright_log::Kind;
+
+use crate::format::FormatChange;
+use crate::users::{AdminCommand, UserId};
+use crate::wire::{decode_admin_command, decode_membership};
+use crate::{ClientId, RequestName};
+
+/// Number of bytes before the client's bytes in the payload of a command.
+pub const COMMAND_HEADER_BYTES: usize = 24;
+
+/// Number of bytes before the client's bytes in the payload of a command with a time.
+pub const TIMED_COMMAND_HEADER_BYTES: usize = 40;
+
+/// Number of bytes before the client's bytes in the payload of a command with a user.
+pub const USER_COMMAND_HEADER_BYTES: usize = 56;
+
+/// Time of a log entry.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct EntryTime {
+    /// Cluster time in milliseconds. It never goes back.
+    pub cluster_ms: u64,
+    /// Date of the leader in milliseconds since 1970, for display. It may jump.
+    pub date_ms: u64,
+}
+
+/// Decoded payload of a log entry, such as a command, a configuration or the start of a session.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Payload {
+    /// Empty first entry of a leader.
+    Noop,
+    /// A configuration.
+    Membership(Box<Membership>),
+    /// Command for the state machine.
+    Command {
+        /// The client's session.
+        session: u64,
+        /// Sequence of the request in the session.
+        sequence: u64,
+        /// Lowest sequence whose answer the client still needs.
+        lowest_unacknowledged: u64,
+        /// Time of the command, from format version 3 on.
+        time: Option<EntryTime>,
+        /// User who sent the command.
+        user: UserId,
+        /// The client's bytes.
+        bytes: Bytes,
+    },
+    /// Change of the users and roles, or a note about another administrative change.
+    Admin {
+        /// The client's session; zero for a note of the leader.
+        session: u64,
+        /// Sequence of the request in the session.
+        sequence: u64,
+        /// Lowest sequence whose answer the client still needs.
+        lowest_unacknowledged: u64,
+        /// Time of the command.
+        time: EntryTime,
+        /// The administrator.
+        user: UserId,
+        /// The change.
+        command: AdminCommand,
+    },
+    /// Wakes the state machine.
+    Time(EntryTime),
+    /// Opens a session, whose id is the entry's index.
+    Register {
+        /// `true` if the session is for a single write.
+        one_shot: bool,
+        /// Client that owns the session.
+        owner: ClientId,
+    },
+    /// Ends a session.
+    EndSession {
+        /// Id of the session.
+        session: u64,
+    },
+    /// Withdraws a request: if it is not applied yet, it never will be.
+    Withdraw(RequestName),
+    /// Changes the cluster's format version.
+    Format(FormatChange),
+}
+
+impl Payload {
+    /// Decodes the payload of a log entry.
+    ///
+    /// # Errors
+    /// A description of the unknown entry, which completes "entry 7 is ...". An entry that is not
+    /// understood is never skipped.
+    pub fn decode(kind: Kind, payload: &Bytes) -> Result<Self, String> {
+        match kind {
+            Kind::NOOP if payload.is_empty() => Ok(Self::Noop),
+            // The first no-op of a cluster contains its initial format version.
+            Kind::NOOP | Kind::FORMAT => match FormatChange::decode(payload) {
+                Some(change) => Ok(Self::Format(change)),
+                None => Err("a format entry of unknown form".into()),
+            },
+            Kind::MEMBERSHIP => match decode_membership(payload) {
+                Ok(membership) => Ok(Self::Membership(Box::new(membership))),
+                Err(error) => Err(error.to_string()),
+            },
+            Kind::COMMAND | Kind::TIMED_COMMAND | Kind::USER_COMMAND => {
+                decode_command(kind, payload).ok_or_else(|| "a command without its header".into())
+            }
+            Kind::ADMIN => decode_admin(payload)
+                .ok_or_else(|| "a change of the users and roles of unknown form".into()),
+            Kind::TIME => {
+                let time = decode_time(payload, 0).filter(|_| payload.len() == 16);
+                time.map(Self::Time).ok_or_else(|| "a time entry of unknown form".into())
+            }
+            Kind::SESSION => {
+                decode_session(payload).ok_or_else(|| "a session entry of unknown form".into())
+            }
+            Kind(other) => Err(format!("an entry of kind {other}")),
+        }
+    }
+}
+
+fn decode_command(kind: Kind, payload: &Bytes) -> Option<Payload> {
+    let (session, sequence) = (decode_number(payload, 0)?, decode_number(payload, 8)?);
+    let lowest_unacknowledged = decode_number(payload, 16)?;
+    let (time, header_bytes) = match kind {
+        Kind::TIMED_COMMAND => {
+            (Some(decode_time(payload, COMMAND_HEADER_BYTES)?), TIMED_COMMAND_HEADER_BYTES)
+        }
+        Kind::USER_COMMAND => {
+            (Some(decode_time(payload, COMMAND_HEADER_BYTES)?), USER_COMMAND_HEADER_BYTES)
+        }
+        _ => (None, COMMAND_HEADER_BYTES),
+    };
+    let user = match kind {
+        Kind::USER_COMMAND => decode_user(payload)?,
+        _ => UserId::ROOT,
+    };
+    let bytes = payload.slice(header_bytes..);
+    Some(Payload::Command { session, sequence, lowest_unacknowledged, time, user, bytes })
+}
+
+fn decode_admin(payload: &Bytes) -> Option<Payload> {
+    let (session, sequence) = (decode_number(payload, 0)?, decode_number(payload, 8)?);
+    let (lowest_unacknowledged, user) = (decode_number(payload, 16)?, decode_user(payload)?);
+    let time = decode_time(payload, COMMAND_HEADER_BYTES)?;
+    let command = decode_admin_command(&payload.slice(USER_COMMAND_HEADER_BYTES..))?;
+    Some(Payload::Admin { session, sequence, lowest_unacknowledged, time, user, command })
+}
+
+fn decode_user(payload: &Bytes) -> Option<UserId> {
+    let bytes = payload.get(TIMED_COMMAND_HEADER_BYTES..USER_COMMAND_HEADER_BYTES)?;
+    Some(UserId(u128::from_le_bytes(bytes.try_into().ok()?)))
+}
+
+fn decode_time(payload: &Bytes, from: usize) -> Option<EntryTime> {
+    let (cluster_ms, date_ms) = (decode_number(payload, from)?, decode_number(payload, from + 8)?);
+    Some(EntryTime { cluster_ms, date_ms })
+}
+
+fn decode_session(payload: &Bytes) -> Option<Payload> {
+    match payload.first()? {
+        kind @ (0 | 1) => {
+            Some(Payload::Register { one_shot: *kind == 1, owner: ClientId::default() })
+        }
+        kind @ (4 | 5) => {
+            let owner = payload.get(1..17)?.try_into().ok()?;
+            let owner =
+                Some(ClientId(u128::from_le_bytes(owner))).filter(|owner| owner.is_known())?;
+            Some(Payload::Register { one_shot: *kind == 5, owner })
+        }
+        2 => Some(Payload::EndSession { session: decode_number(payload, 1)? }),
+        3 => {
+            let (session, sequence) = (decode_number(payload, 1)?, decode_number(payload, 9)?);
+            Some(Payload::Withdraw(RequestName { session, sequence }))
+        }
+        _ => None,
+    }
+}
+
+fn decode_number(payload: &Bytes, from: usize) -> Option<u64> {
+    let bytes = payload.get(from..from + 8)?;
+    Some(u64::from_le_bytes(bytes.try_into().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::encode_admin_command;
+
+    fn decode(kind: Kind, payload: &[u8]) -> Result<Payload, String> {
+        Payload::decode(kind, &Bytes::copy_from_slice(payload))
+    }
+
+    #[test]
+    fn every_kind() {
+        let command: Vec<u8> =
+            [[3_u64, 1, 1].map(u64::to_le_bytes).concat(), b"beer".to_vec()].concat();
+        let bytes = Bytes::from_static(b"beer");
+        let command_of = |user, time| {
+            let (bytes, session, sequence, lowest_unacknowledged) = (bytes.clone(), 3, 1, 1);
+            Payload::Command { session, sequence, lowest_unacknowledged, time, user, bytes }
+        };
+        let command_at = |time| command_of(UserId::ROOT, time);
+        assert_eq!(decode(Kind::COMMAND, &command), Ok(command_at(None)));
+        let timed = [[3_u64, 1, 1, 70, 80].map(u64::to_le_bytes).concat(), b"beer".to_vec()];
+        let time = EntryTime { cluster_ms: 70, date_ms: 80 };
+        assert_eq!(decode(Kind::TIMED_COMMAND, &timed.concat()), Ok(command_at(Some(time))));
+        let numbers = [3_u64, 1, 1, 70, 80].map(u64::to_le_bytes).concat();
+        let header = [&numbers[..], &9_u128.to_le_bytes()].concat();
+        let of_user = [&header[..], b"beer"].concat();
+        let user = UserId::of_number(9);
+        assert_eq!(decode(Kind::USER_COMMAND, &of_user), Ok(command_of(user, Some(time))));
+        let command = AdminCommand::RemoveUser { name: "alice".into() };
+        let admin = [&header[..], &encode_admin_command(&command)].concat();
+        let (session, sequence, lowest_unacknowledged) = (3, 1, 1);
+        let admin_payload =
+            Payload::Admin { session, sequence, lowest_unacknowledged, time, user, command };
+        assert_eq!(decode(Kind::ADMIN, &admin), Ok(admin_payload));
+        let alone = [70_u64, 80].map(u64::to_le_bytes).concat();
+        assert_eq!(decode(Kind::TIME, &alone), Ok(Payload::Time(time)));
+        assert_eq!(decode(Kind::NOOP, b""), Ok(Payload::Noop));
+        let owner = ClientId::default();
+        assert_eq!(decode(Kind::SESSION, &[1]), Ok(Payload::Register { one_shot: true, owner }));
+        let owned = [&[4][..], &7_u128.to_le_bytes()].concat();
+        let register = Payload::Register { one_shot: false, owner: ClientId(7) };
+        assert_eq!(decode(Kind::SESSION, &owned), Ok(register));
+        let end = [&[2][..], &9_u64.to_le_bytes()].concat();
+        assert_eq!(decode(Kind::SESSION, &end), Ok(Payload::EndSession { session: 9 }));
+        let withdraw = [&[3][..], &9_u64.to_le_bytes(), &2_u64.to_le_bytes()].concat();
+        let request = RequestName { session: 9, sequence: 2 };
+        assert_eq!(decode(Kind::SESSION, &withdraw), Ok(Payload::Withdraw(request)));
+    }
+
+    #[test]
+    fn unknown_payloads_are_named_in_the_error() {
+        let cases = [
+            (Kind::COMMAND, &[0; 23][..], "a command without its header"),
+            (Kind::TIMED_COMMAND, &[0; 39], "a command without its header"),
+            (Kind::USER_COMMAND, &[0; 55], "a command without its header"),
+            (Kind::ADMIN, &[0; 56], "a change of the users and roles of unknown form"),
+            (Kind::TIME, &[0; 17], "a time entry of unknown form"),
+            (Kind::SESSION, &[], "a session entry of unknown form"),
+            (Kind::SESSION, &[2, 0], "a session entry of unknown form"),
+            (Kind::SESSION, &[3; 16], "a session entry of unknown form"),
+            (Kind::SESSION, &[4], "a session entry of unknown form"),
+            (Kind(9), &[], "an entry of kind 9"),
+        ];
+        for (kind, payload, what) in cases {
+            assert_eq!(decode(kind, payload), Err(what.into()), "{payload:?}");
+        }
+        assert!(decode(Kind::MEMBERSHIP, b"").is_err());
+    }
+}

@@ -1,0 +1,457 @@
+//! Requests of clients to a server, and the answers.
+//!
+//! A refusal has two parts: the outcome of the request ([`Outcome`]) and the cause ([`Reason`]).
+
+mod change;
+mod text;
+
+use bytes::Bytes;
+use raftwright_core::{Index, LogId, RequestId, SameKind};
+
+use crate::diagnosis::Diagnosis;
+use crate::session::{RequestName, WriteResult};
+use crate::stats::Recent;
+use crate::status::{MembersView, NodeStatus};
+use crate::users::{AdminCommand, UsersView};
+
+pub use change::{Changed, MemberChange, MemberName};
+
+/// A client's request to a server, such as a write or a read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Request {
+    /// Opens a session, which gives a client exactly-once semantics.
+    Register {
+        /// `true` if the session is for a single write. Such sessions have a quota of their own.
+        one_shot: bool,
+    },
+    /// Proposes a command for the state machine.
+    Write {
+        /// The client's session.
+        session: u64,
+        /// The request within the session, from 1 on; the same in every attempt.
+        sequence: u64,
+        /// Lowest sequence whose answer the client still needs.
+        lowest_unacknowledged: u64,
+        /// Command, opaque to all but the state machine.
+        command: Bytes,
+    },
+    /// Closes a session.
+    EndSession {
+        /// Session to close.
+        session: u64,
+    },
+    /// Queries the state machine. Changes nothing, so it may always be repeated.
+    Read {
+        /// Query, opaque to all but the state machine.
+        query: Bytes,
+        /// Required freshness of the answer.
+        consistency: Consistency,
+        /// Condition to wait for before the answer; `None` for an answer at once.
+        wait: Option<WaitCondition>,
+    },
+    /// Lists the members of the cluster.
+    Members,
+    /// Adds, removes, demotes, replaces or moves a member.
+    Change {
+        /// Id of the request, the same in every attempt.
+        request: RequestId,
+        /// The change.
+        change: MemberChange,
+    },
+    /// Transfers leadership.
+    Transfer {
+        /// Address of the new leader; `None` leaves the choice to the current leader.
+        to: Option<String>,
+    },
+    /// Takes a snapshot at the contacted server.
+    Snapshot,
+    /// Returns the status of the contacted server.
+    Status,
+    /// Returns the status of the contacted server, its recent events and the end of its log.
+    Recent {
+        /// Number of the last event that the client has; only later ones are returned.
+        after: u64,
+        /// Maximum number of log entries to return.
+        tail: u32,
+    },
+    /// Returns the outcome of a write. If the write is not applied yet, it never will be.
+    Result(RequestName),
+    /// Returns what the contacted server can contribute to a diagnosis of the cluster.
+    Why,
+    /// Switches the cluster to the newest format version, which every member must understand.
+    FinishUpgrade,
+    /// Changes the users and roles. Numbered like a write, so it takes effect once.
+    Administer {
+        /// The client's session.
+        session: u64,
+        /// The request within the session, from 1 on; the same in every attempt.
+        sequence: u64,
+        /// Lowest sequence whose answer the client still needs.
+        lowest_unacknowledged: u64,
+        /// The change.
+        command: AdminCommand,
+    },
+    /// Lists the users and roles, and the last audit records.
+    Users {
+        /// Maximum number of audit records to return.
+        audit_records: u32,
+    },
+    /// Creates a new cluster, whose only member is the contacted server.
+    Init,
+}
+
+/// Required consistency of a read: linearizable, or local and possibly stale.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Consistency {
+    /// The answer includes every write that was acknowledged before the query: the leader has a
+    /// majority confirm that it still leads.
+    #[default]
+    Linearizable,
+    /// The answer reflects what the contacted member has applied, which may lag by any time.
+    Local,
+}
+
+/// Condition until which a server holds back the answer to a read: a newer version of the state
+/// machine, or the end of a time limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WaitCondition {
+    /// Version of the state machine that the client has seen; a later one may end the wait.
+    pub after: u64,
+    /// Milliseconds after which the answer is sent even if there is no later version.
+    pub within: u32,
+}
+
+/// A server's answer to a client's [`Request`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Answer {
+    /// Answer to `Register`.
+    Registered {
+        /// Id of the session: the index of the registration.
+        session: u64,
+    },
+    /// Answer to `Write` and `Administer`: the command is committed and applied.
+    Written {
+        /// Position of the command in the log.
+        at: LogId,
+        /// Response of the state machine. For `Administer`, the reason why nothing was changed; empty
+        /// after a success.
+        response: Bytes,
+    },
+    /// Answer to `EndSession`.
+    SessionEnded,
+    /// Answer to `Read`.
+    Read(ReadAnswer),
+    /// Answer to `Members`.
+    Members(Box<MembersView>),
+    /// Answer to `Change`: the change has ended.
+    Changed(Changed),
+    /// Answer to `Transfer`: the new leader is in office.
+    Transferred {
+        /// Address of the new leader.
+        to: String,
+    },
+    /// Answer to `Snapshot`: the snapshot is durable.
+    Snapshot {
+        /// Last entry that the snapshot covers.
+        at: LogId,
+        /// Size on disk in bytes; zero if there was nothing new to write.
+        bytes: u64,
+    },
+    /// Answer to `Status`.
+    Status(Box<NodeStatus>),
+    /// Answer to [`Request::Recent`].
+    Recent(Box<Recent>),
+    /// Answer to [`Request::Result`].
+    WriteResult(WriteResult),
+    /// Answer to [`Request::Why`].
+    Why(Box<Diagnosis>),
+    /// Answer to [`Request::FinishUpgrade`].
+    UpgradeFinished {
+        /// New format version of the cluster.
+        format: u32,
+    },
+    /// Answer to [`Request::Users`].
+    Users(Box<UsersView>),
+    /// Answer to [`Request::Init`]: the new cluster is durable.
+    Initialized {
+        /// Id of the cluster.
+        cluster: u128,
+    },
+    /// Answer to any request that was not carried out.
+    Refused(Refusal),
+}
+
+/// Answer of the state machine to a query.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReadAnswer {
+    /// Response of the state machine.
+    pub response: Bytes,
+    /// Last applied index at the time of the answer.
+    pub applied: Index,
+    /// Version of the state machine, for [`WaitCondition::after`] of the next read.
+    pub version: u64,
+    /// `true` if the read was [`Consistency::Local`]: other members may have newer data.
+    pub stale: bool,
+}
+
+/// A server's answer to a client, with the leader's address if the request was forwarded to it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Reply {
+    /// The answer.
+    pub answer: Answer,
+    /// Address of the leader, if the contacted server forwarded the request to it.
+    pub forwarded_to: Option<String>,
+}
+
+/// Outcome of a request that was not answered with success. It covers all attempts of the request:
+/// after one attempt with an unknown outcome, the outcome of the request stays unknown, unless it
+/// turns out to be applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// The request is not applied, and never will be.
+    NotApplied,
+    /// The request is not applied, because it was never sent. Only a client concludes this.
+    NotSent,
+    /// The request may have been applied, or may still be.
+    Unknown,
+}
+
+/// A server's refusal of a client's request: the reason, and whether the request may have been
+/// applied.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refusal {
+    /// Outcome of the request.
+    pub outcome: Outcome,
+    /// Cause of the refusal.
+    pub reason: Reason,
+}
+
+/// Reason why a server refused a client's request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Reason {
+    /// No leader is known at the moment.
+    NoLeader,
+    /// The contacted server does not lead and could not pass the request on.
+    NotLeader {
+        /// The leader's address, if known.
+        leader: Option<String>,
+    },
+    /// The leader was lost while the request was in progress.
+    LeaderLost,
+    /// The server has too much work in progress.
+    Busy {
+        /// The limit that was reached, as text for people.
+        what: String,
+    },
+    /// The disk is full at this server, or at so many members that no majority has room.
+    DiskFull,
+    /// The state machine does not admit the command, in most cases because it would grow too large.
+    Full {
+        /// Explanation of the state machine, as text for people.
+        what: String,
+    },
+    /// The command is too large.
+    TooLarge {
+        /// Maximum size in bytes.
+        limit: u64,
+        /// Size of the command in bytes.
+        size: u64,
+    },
+    /// The session does not exist: it expired after long disuse, was ended, or was never opened.
+    SessionExpired {
+        /// Id of the session.
+        session: u64,
+    },
+    /// The answer to this request is not stored any more, because the client had declared that it
+    /// needs no answer below a later request.
+    AnswerForgotten {
+        /// Id of the session.
+        session: u64,
+        /// Sequence of the request in the session.
+        sequence: u64,
+    },
+    /// The request was withdrawn: a client asked for its outcome before it was applied. It never
+    /// will be applied.
+    Withdrawn {
+        /// Index of the entry that withdrew it.
+        at: Index,
+    },
+    /// The session belongs to another client.
+    OtherClient {
+        /// Id of the session.
+        session: u64,
+    },
+    /// The log of the contacted server differs from the leader's at a committed index.
+    Diverged {
+        /// Committed index at which the difference was detected.
+        at: Index,
+    },
+    /// The contacted server runs another state machine than the one that the client is made for.
+    OtherStateMachine {
+        /// Name of the server's state machine.
+        name: String,
+    },
+    /// Another membership change is in progress.
+    ChangeInProgress,
+    /// No entry of the leader's own term is committed yet (thesis 4.1, as amended in 2015).
+    LeaderNotReady,
+    /// Leadership is being transferred.
+    HandingOver {
+        /// Address of the new leader.
+        to: String,
+    },
+    /// The new configuration would have no majority of members that respond.
+    NoNewQuorum {
+        /// Addresses of the members that do not respond.
+        silent: Vec<String>,
+    },
+    /// The cluster has no such member.
+    NotMember {
+        /// Address or id that the request named.
+        address: String,
+    },
+    /// The member is a learner: it has no vote that another server could take over.
+    NotVoter {
+        /// Address or id that the request named.
+        address: String,
+    },
+    /// The last voter can be neither removed nor demoted.
+    LastMember,
+    /// The address belongs to a member other than the server that the request means.
+    AddressTaken {
+        /// The address.
+        address: String,
+    },
+    /// The user may not do this, or the server does not accept the user at all.
+    Denied {
+        /// Cause, as text for people.
+        what: String,
+    },
+    /// The server to be added has the data of a member, of this cluster or of another one.
+    HasData {
+        /// Address of that server.
+        address: String,
+    },
+    /// The server to be added, or the designated leader, cannot be reached.
+    Unreachable {
+        /// Address of that server.
+        address: String,
+        /// Error of the connection attempt.
+        error: String,
+    },
+    /// The members' addresses have no hosts, so no server on another machine can join.
+    HostlessCluster {
+        /// Address of the server on another machine.
+        address: String,
+    },
+    /// The contacted server was removed from its cluster.
+    Removed {
+        /// Index of the configuration that removed it.
+        at: Index,
+    },
+    /// The contacted server belongs to no cluster yet.
+    NotReady,
+    /// The contacted server does not create a cluster.
+    CannotInit(InitObstacle),
+    /// The request is invalid; the text says why.
+    Invalid(String),
+    /// The contacted server is stopping.
+    ShuttingDown,
+}
+
+/// Reason why a server refuses [`Request::Init`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum InitObstacle {
+    /// Its data directory belongs to a cluster already.
+    HasCluster,
+    /// It was started to join a cluster, or to create one together with other servers.
+    Joining,
+    /// An existing cluster has a member at its address.
+    Claimed {
+        /// A server of that cluster, as in [`AddressClaim::by`](crate::AddressClaim::by).
+        by: String,
+    },
+}
+
+impl Refusal {
+    /// Creates a refusal of a request that is not applied and never will be.
+    #[must_use]
+    pub const fn not_applied(reason: Reason) -> Self {
+        Self { outcome: Outcome::NotApplied, reason }
+    }
+
+    /// Creates a refusal of a request that may have been applied or may still be.
+    #[must_use]
+    pub const fn unknown(reason: Reason) -> Self {
+        Self { outcome: Outcome::Unknown, reason }
+    }
+}
+
+impl From<Refusal> for Answer {
+    fn from(refusal: Refusal) -> Self {
+        Self::Refused(refusal)
+    }
+}
+
+impl SameKind for Reason {
+    fn is_same_kind(&self, other: &Self) -> bool {
+        std::mem::discriminant(self) == std::mem::discriminant(other)
+    }
+}
+
+impl Reason {
+    /// Returns a fixed name for the reason of a refused request, which programs can rely on.
+    #[must_use]
+    pub const fn code(&self) -> &'static str {
+        match self {
+            Self::NoLeader => "no_leader",
+            Self::NotLeader { .. } => "not_leader",
+            Self::LeaderLost => "leader_lost",
+            Self::Busy { .. } => "busy",
+            Self::DiskFull => "disk_full",
+            Self::Full { .. } => "full",
+            Self::TooLarge { .. } => "too_large",
+            Self::SessionExpired { .. } => "session_expired",
+            Self::AnswerForgotten { .. } => "answer_forgotten",
+            Self::Withdrawn { .. } => "withdrawn",
+            Self::OtherClient { .. } => "other_client",
+            Self::Diverged { .. } => "diverged",
+            Self::OtherStateMachine { .. } => "other_state_machine",
+            Self::ChangeInProgress => "change_in_progress",
+            Self::LeaderNotReady => "leader_not_ready",
+            Self::HandingOver { .. } => "handing_over",
+            Self::NoNewQuorum { .. } => "no_new_quorum",
+            Self::NotMember { .. } => "not_member",
+            Self::NotVoter { .. } => "not_voter",
+            Self::LastMember => "last_member",
+            Self::AddressTaken { .. } => "address_taken",
+            Self::HasData { .. } => "has_data",
+            Self::Denied { .. } => "denied",
+            Self::Unreachable { .. } => "unreachable",
+            Self::HostlessCluster { .. } => "hostless_cluster",
+            Self::Removed { .. } => "removed",
+            Self::NotReady => "not_ready",
+            Self::CannotInit(_) => "cannot_init",
+            Self::Invalid(_) => "invalid",
+            Self::ShuttingDown => "shutting_down",
+        }
+    }
+
+    /// Returns `true` if a client's refused request may succeed when it is sent again later.
+    #[must_use]
+    pub const fn retryable(&self) -> bool {
+        matches!(
+            self,
+            Self::NoLeader
+                | Self::NotLeader { .. }
+                | Self::LeaderLost
+                | Self::Busy { .. }
+                | Self::LeaderNotReady
+                | Self::HandingOver { .. }
+                | Self::ChangeInProgress
+                | Self::NotReady
+                | Self::Diverged { .. }
+                | Self::ShuttingDown
+        )
+    }
+}

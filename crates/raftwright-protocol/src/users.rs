@@ -1,0 +1,490 @@
+//! Users and roles: who may read and write which data of a cluster.
+//!
+//! A user has roles, and a role has permissions for ranges of keys, as in etcd. The user of the cluster's
+//! secret is `root`, and may do everything.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::str::FromStr;
+
+use bytes::Bytes;
+use raftwright_core::Index;
+use sha2::{Digest, Sha256};
+
+use crate::format::{FORMAT_INVITATIONS, FORMAT_PASSWORDS, FORMAT_USERS};
+
+/// Role that allows everything, including the administration of the cluster. It always exists.
+pub const ROOT_ROLE: &str = "root";
+
+/// Longest name of a user or a role, in bytes.
+pub const NAME_BYTES_MAX: usize = 256;
+
+/// Prefix that separates these hashes from other hashes and from other versions.
+const CERTIFICATE_DOMAIN: &[u8] = b"raft user with a certificate, version 1\0";
+
+/// Text before the data of a user's number: separates this use of the hash from others.
+const NUMBER_DOMAIN: &[u8] = b"raft number of a user, version 1\0";
+
+/// Bit that distinguishes users with certificates from those with numbers.
+const CERTIFICATE_BIT: u128 = 1 << 127;
+
+/// First part of the name of a user who logs in with a certificate. The name in the certificate follows.
+pub const CERTIFICATE_PREFIX: &str = "cert:";
+
+/// Identifies the user of a connection, and of the requests on it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct UserId(pub u128);
+
+impl UserId {
+    /// User of the cluster's secret, and the one who runs the server.
+    pub const ROOT: Self = Self(0);
+
+    /// A client of etcd's API without a login. It may do everything until logins are required, and then nothing.
+    pub const ANONYMOUS: Self = Self(1 << 64);
+
+    /// Returns the id of a user with this number.
+    #[must_use]
+    pub fn of_number(number: u64) -> Self {
+        Self(number.into())
+    }
+
+    /// Returns the number of a new user, from the index and the date of the log entry that creates it. No two
+    /// users have the same, even if one was removed or belongs to another cluster with the same secret. So old
+    /// logins stay invalid.
+    #[must_use]
+    pub fn new_number(index: u64, date_ms: u64, name: &str) -> u64 {
+        let hash = Sha256::new()
+            .chain_update(NUMBER_DOMAIN)
+            .chain_update(index.to_be_bytes())
+            .chain_update(date_ms.to_be_bytes())
+            .chain_update(name);
+        let hash: [u8; 32] = hash.finalize().into();
+        u64::from_be_bytes(hash.first_chunk().copied().unwrap_or_default()).max(1)
+    }
+
+    /// Returns the id of a user with a certificate for this name.
+    #[must_use]
+    pub fn of_certificate(name: &str) -> Self {
+        let hash: [u8; 32] =
+            Sha256::new().chain_update(CERTIFICATE_DOMAIN).chain_update(name).finalize().into();
+        let half = hash.first_chunk().copied().unwrap_or_default();
+        Self(u128::from_be_bytes(half) | CERTIFICATE_BIT)
+    }
+
+    /// Returns the number of the user; `None` for a user with a certificate.
+    #[must_use]
+    pub fn number(self) -> Option<u64> {
+        u64::try_from(self.0).ok()
+    }
+
+    /// Returns `true` for [`Self::ROOT`].
+    #[must_use]
+    pub const fn is_root(self) -> bool {
+        self.0 == 0
+    }
+}
+
+/// Writes `root`, the number of the user, or the hash of the name in the certificate.
+impl fmt::Display for UserId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.number() {
+            Some(0) => f.write_str("root"),
+            Some(number) => write!(f, "{number}"),
+            None => write!(f, "{:032x}", self.0),
+        }
+    }
+}
+
+/// Kind of access to data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// Reading.
+    Read,
+    /// Writing.
+    Write,
+}
+
+/// Data that a permission allows to use.
+///
+/// As text: `log` for the messages, `/app/*` for all keys that begin with `/app/`, and any other word
+/// for one key. `key:log` is the key `log`, and `key:a*` the key `a*`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Scope {
+    /// The messages.
+    Log,
+    /// The keys from the first (included) to the second (excluded) in byte order, or to the end.
+    Keys(Bytes, Option<Bytes>),
+}
+
+/// Permission to read or write some data.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Permission {
+    /// The data.
+    pub scope: Scope,
+    /// Reading is allowed.
+    pub read: bool,
+    /// Writing is allowed.
+    pub write: bool,
+}
+
+/// All permissions of a user or a role.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Permissions(pub Vec<Permission>);
+
+/// Change of the users and roles, or a note about another administrative change. Carried out once, as
+/// an entry of the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AdminCommand {
+    /// Creates a user with these roles, or gives them to an existing one instead of the roles before.
+    SetUser {
+        /// Name of the user. For one with a certificate, [`CERTIFICATE_PREFIX`] and the name in it.
+        name: String,
+        /// Names of the roles.
+        roles: BTreeSet<String>,
+    },
+    /// Removes a user.
+    RemoveUser {
+        /// Name of the user.
+        name: String,
+    },
+    /// Creates a role with these permissions, or gives them to an existing one instead of those before.
+    SetRole {
+        /// Name of the role.
+        name: String,
+        /// The permissions.
+        permissions: Vec<Permission>,
+    },
+    /// Removes a role, also from all users who have it.
+    RemoveRole {
+        /// Name of the role.
+        name: String,
+    },
+    /// Adds an audit record, such as a membership change.
+    Note(String),
+    /// Carries out several commands, unless users or roles have changed since the entry at this index. Only here,
+    /// the user `root` can get a password and roles. Ends at the first command that is refused.
+    IfUnchanged {
+        /// Index of the last change that the administrator knows.
+        since: Index,
+        /// The commands.
+        commands: Vec<Self>,
+    },
+    /// Sets the password of a user.
+    SetPassword {
+        /// Name of the user.
+        name: String,
+        /// Salted hash of the password. Empty in the list of audit records.
+        hash: String,
+    },
+    /// Requires a login for etcd's API, or ends that.
+    RequireLogins {
+        /// New random key for the tokens of clients that have logged in; `None` if no login is required. Empty in
+        /// the list of audit records.
+        token_key: Option<Bytes>,
+    },
+    /// Invites a server, which then asks to be added when it starts.
+    Invite {
+        /// Address of the server.
+        address: String,
+        /// The server is to be a learner.
+        is_learner: bool,
+    },
+    /// Ends the invitation of the server at this address, if there is one.
+    EndInvitation(String),
+    /// Ends all tokens by deleting their key. The cluster does this itself when a member leaves.
+    RevokeTokens,
+    /// Sets a new random key for tokens, if logins are required. Empty in the list of audit records.
+    SetTokenKey(Bytes),
+}
+
+/// An audit record: a change that an administrator made.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AuditRecord {
+    /// Index of its log entry.
+    pub at: Index,
+    /// Date of the leader in milliseconds since 1970.
+    pub date_ms: u64,
+    /// Name of the administrator.
+    pub user: String,
+    /// The change.
+    pub command: AdminCommand,
+}
+
+/// A user, as clients see it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct User {
+    /// Number of the user, from [`UserId::new_number`].
+    pub number: u64,
+    /// Names of the roles.
+    pub roles: BTreeSet<String>,
+    /// Salted hash of the password, which clients never get. Empty if there is no password.
+    pub password_hash: String,
+}
+
+/// The users and roles of a cluster, and the last audit records.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UsersView {
+    /// Users by name.
+    pub users: BTreeMap<String, User>,
+    /// Permissions by the name of the role, without [`ROOT_ROLE`].
+    pub roles: BTreeMap<String, Permissions>,
+    /// Audit records, the oldest first.
+    pub audit_records: Vec<AuditRecord>,
+    /// Key for the tokens of clients that have logged in, which clients never get. `None` if etcd's API needs no
+    /// login, and empty from [`AdminCommand::RevokeTokens`] until the next login.
+    pub token_key: Option<Bytes>,
+    /// Addresses of the invited servers, with `true` for those that are to be learners.
+    pub invitations: BTreeMap<String, bool>,
+}
+
+impl User {
+    /// Returns the id of the user, who has this name.
+    #[must_use]
+    pub fn id(&self, name: &str) -> UserId {
+        match name.strip_prefix(CERTIFICATE_PREFIX) {
+            Some(name) => UserId::of_certificate(name),
+            None => UserId::of_number(self.number),
+        }
+    }
+}
+
+impl Scope {
+    /// Returns all keys.
+    #[must_use]
+    pub const fn all_keys() -> Self {
+        Self::Keys(Bytes::new(), None)
+    }
+
+    /// Returns one key.
+    #[must_use]
+    pub fn key(key: &[u8]) -> Self {
+        Self::Keys(Bytes::copy_from_slice(key), Some([key, b"\0"].concat().into()))
+    }
+
+    /// Returns all keys with this prefix.
+    #[must_use]
+    pub fn prefix(prefix: &[u8]) -> Self {
+        Self::Keys(Bytes::copy_from_slice(prefix), end_of_prefix(prefix))
+    }
+}
+
+/// Returns the lowest key above all keys with this prefix, if there is one.
+#[must_use]
+pub fn end_of_prefix(prefix: &[u8]) -> Option<Bytes> {
+    let last = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
+    let mut end = prefix[..=last].to_vec();
+    end[last] += 1;
+    Some(end.into())
+}
+
+impl Permission {
+    const fn allows(&self, access: Access) -> bool {
+        match access {
+            Access::Read => self.read,
+            Access::Write => self.write,
+        }
+    }
+}
+
+impl Permissions {
+    /// Returns `true` if this access to all of the data is allowed. Several permissions can allow it
+    /// together.
+    #[must_use]
+    pub fn allow(&self, access: Access, scope: &Scope) -> bool {
+        let scopes = self.0.iter().filter(|one| one.allows(access)).map(|one| &one.scope);
+        let Scope::Keys(first, end) = scope else {
+            return scopes.into_iter().any(|allowed| allowed == scope);
+        };
+        let ranges: Vec<(&Bytes, &Option<Bytes>)> = scopes
+            .filter_map(|allowed| match allowed {
+                Scope::Keys(from, until) => Some((from, until)),
+                Scope::Log => None,
+            })
+            .collect();
+        // All keys below `covered` are allowed.
+        let mut covered = first;
+        loop {
+            if end.as_ref().is_some_and(|end| end <= covered) {
+                return true;
+            }
+            let next = ranges.iter().filter(|(from, _)| *from <= covered).map(|(_, until)| *until);
+            // No end is above all ends.
+            match next.max_by_key(|until| (until.is_none(), until.as_ref())) {
+                Some(None) => return true,
+                Some(Some(until)) if until > covered => covered = until,
+                _ => return false,
+            }
+        }
+    }
+}
+
+impl FromStr for Scope {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text.strip_prefix("key:") {
+            Some("") => Err("a key is empty".into()),
+            Some(key) => Ok(Self::key(key.as_bytes())),
+            None if text == "log" => Ok(Self::Log),
+            None if text.is_empty() => Err("it names no data; * stands for all keys".into()),
+            None => {
+                let prefix = text.strip_suffix('*');
+                if prefix.unwrap_or(text).contains('*') {
+                    return Err(
+                        "* is only possible at the end; for a key with a *, write key:KEY".into()
+                    );
+                }
+                let key = || Self::key(text.as_bytes());
+                Ok(prefix.map_or_else(key, |prefix| Self::prefix(prefix.as_bytes())))
+            }
+        }
+    }
+}
+
+impl fmt::Display for Scope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self::Keys(from, until) = self else { return f.write_str("log") };
+        let text = String::from_utf8_lossy(from);
+        if *self == Self::key(from) && !from.is_empty() {
+            let is_plain = text.parse().as_ref() == Ok(self);
+            return write!(f, "{}{text}", if is_plain { "" } else { "key:" });
+        }
+        if *until == end_of_prefix(from) {
+            return write!(f, "{text}*");
+        }
+        let until = until.as_deref().map(String::from_utf8_lossy).unwrap_or_default();
+        write!(f, "{text}..{until}")
+    }
+}
+
+impl AdminCommand {
+    /// Returns the format version that all members must know before this command may be in the log.
+    #[must_use]
+    pub fn needed_format(&self) -> u32 {
+        match self {
+            Self::IfUnchanged { commands, .. } => {
+                commands.iter().map(Self::needed_format).fold(FORMAT_PASSWORDS, u32::max)
+            }
+            Self::SetPassword { .. } | Self::RequireLogins { .. } => FORMAT_PASSWORDS,
+            Self::Invite { .. } | Self::EndInvitation(_) => FORMAT_INVITATIONS,
+            _ => FORMAT_USERS,
+        }
+    }
+}
+
+impl fmt::Display for AdminCommand {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::SetUser { name, roles } => {
+                let roles: Vec<&str> = roles.iter().map(String::as_str).collect();
+                write!(f, "set user {name}, roles: {}", join_or_none(&roles))
+            }
+            Self::RemoveUser { name } => write!(f, "remove user {name}"),
+            Self::SetRole { name, permissions } => {
+                let texts: Vec<String> = permissions.iter().map(ToString::to_string).collect();
+                let texts: Vec<&str> = texts.iter().map(String::as_str).collect();
+                write!(f, "set role {name}, may {}", join_or_none(&texts))
+            }
+            Self::RemoveRole { name } => write!(f, "remove role {name}"),
+            Self::Note(what) => f.write_str(what),
+            Self::IfUnchanged { commands, .. } => {
+                let texts: Vec<String> = commands.iter().map(ToString::to_string).collect();
+                f.write_str(&texts.join("; "))
+            }
+            Self::SetPassword { name, .. } => write!(f, "set the password of user {name}"),
+            Self::RequireLogins { token_key: Some(_) } => {
+                f.write_str("require logins for etcd's API")
+            }
+            Self::RequireLogins { token_key: None } => {
+                f.write_str("require no logins for etcd's API")
+            }
+            Self::RevokeTokens => f.write_str("end all tokens, because a member has left"),
+            Self::SetTokenKey(_) => f.write_str("create a new key for tokens"),
+            Self::Invite { address, is_learner: false } => write!(f, "invite {address}"),
+            Self::Invite { address, .. } => write!(f, "invite {address} as a learner"),
+            Self::EndInvitation(address) => write!(f, "end the invitation of {address}"),
+        }
+    }
+}
+
+impl fmt::Display for Permission {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let access = match (self.read, self.write) {
+            (true, true) => "read and write",
+            (true, false) => "read",
+            (false, true) => "write",
+            (false, false) => "not use",
+        };
+        write!(f, "{access} {}", self.scope)
+    }
+}
+
+fn join_or_none(texts: &[&str]) -> String {
+    if texts.is_empty() { "none".into() } else { texts.join(", ") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn permissions(texts: &[&str]) -> Permissions {
+        let permission = |text: &&str| Permission {
+            scope: text.parse().expect("a scope"),
+            read: true,
+            write: false,
+        };
+        Permissions(texts.iter().map(permission).collect())
+    }
+
+    #[test]
+    fn a_permission_covers_its_data_alone() {
+        let role = permissions(&["/app/*", "beer", "log"]);
+        let reads = |scope: Scope| role.allow(Access::Read, &scope);
+        for allowed in ["/app/*", "/app/a", "/app/a*", "beer", "log"] {
+            assert!(reads(allowed.parse().unwrap()), "{allowed}");
+        }
+        for denied in ["*", "/app*", "/apq", "beers", "beer*", "bee", "key:log"] {
+            assert!(!reads(denied.parse().unwrap()), "{denied}");
+        }
+        assert!(!role.allow(Access::Write, &Scope::Log) && !reads(Scope::all_keys()));
+        assert!(!Permissions::default().allow(Access::Read, &Scope::key(b"a")));
+    }
+
+    #[test]
+    fn several_permissions_cover_a_range_together() {
+        let keys = |from: &'static str, until: &'static str| {
+            Scope::Keys(from.into(), (!until.is_empty()).then(|| until.into()))
+        };
+        let permission = |scope| Permission { scope, read: true, write: true };
+        let mut role = Permissions(vec![
+            permission(keys("m", "")),
+            permission(keys("a", "f")),
+            permission(keys("c", "k")),
+        ]);
+        assert!(role.allow(Access::Write, &keys("b", "k")));
+        assert!(!role.allow(Access::Write, &keys("b", "l")), "k is missing");
+        role.0.push(permission(keys("k", "m")));
+        assert!(role.allow(Access::Write, &keys("b", "")));
+        assert!(!role.allow(Access::Write, &Scope::all_keys()), "the keys below a are missing");
+        role.0.push(permission(keys("", "b")));
+        assert!(role.allow(Access::Write, &Scope::all_keys()));
+    }
+
+    #[test]
+    fn scopes_have_one_text() {
+        for text in ["log", "*", "/app/*", "beer", "key:log", "key:a*", "key:key:a"] {
+            assert_eq!(text.parse::<Scope>().unwrap().to_string(), text);
+        }
+        assert_eq!("key:beer".parse::<Scope>().unwrap().to_string(), "beer");
+        assert!("".parse::<Scope>().is_err() && "key:".parse::<Scope>().is_err());
+        assert_eq!(Scope::Keys("a".into(), Some("c".into())).to_string(), "a..c");
+    }
+
+    #[test]
+    fn ids_of_users_differ() {
+        let certificate = UserId::of_certificate("alice");
+        assert!(certificate != UserId::of_certificate("bob") && certificate.number().is_none());
+        assert_eq!(UserId::of_number(7).number(), Some(7));
+        assert!(UserId::ROOT.is_root() && !certificate.is_root());
+    }
+}

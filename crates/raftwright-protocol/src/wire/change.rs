@@ -1,0 +1,123 @@
+//! Membership changes in a `Request` and a `Reply`.
+
+use bytes::Bytes;
+use raftwright_core::RequestId;
+
+use super::WireError;
+use super::body::{Fields, encode_u128};
+use crate::request::{Changed, MemberChange, MemberName, Request};
+
+/// Encoding of a client's request for a membership change. The kind of change follows from the
+/// field of the request that contains it.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct ChangeBody {
+    #[prost(bytes = "bytes", tag = "1")]
+    request: Bytes,
+    /// Address of the server to add, or of the member if it is not named by its id.
+    #[prost(string, tag = "2")]
+    address: String,
+    #[prost(uint64, optional, tag = "3")]
+    id: Option<u64>,
+    /// Address of the replacement, or new address of the member.
+    #[prost(string, tag = "4")]
+    to: String,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct ChangedBody {
+    /// 1 added, 2 already a member, 3 removed, 4 undone, 5 demoted, 6 already a learner,
+    /// 7 replaced, 8 updated.
+    #[prost(uint32, tag = "1")]
+    kind: u32,
+    #[prost(uint64, tag = "2")]
+    id: u64,
+    #[prost(string, tag = "3")]
+    address: String,
+    /// Id of the replaced member.
+    #[prost(uint64, tag = "4")]
+    old: u64,
+    /// Address of the replaced member.
+    #[prost(string, tag = "5")]
+    old_address: String,
+}
+
+impl ChangeBody {
+    pub(super) fn of(request: RequestId, change: &MemberChange) -> Self {
+        let (name, to) = match change {
+            MemberChange::Add(address) => (MemberName::Address(address.clone()), ""),
+            MemberChange::Remove(name) | MemberChange::Demote(name) => (name.clone(), ""),
+            MemberChange::Replace { old, new } => (old.clone(), new.as_str()),
+            MemberChange::Update { member, address } => (member.clone(), address.as_str()),
+        };
+        let (address, id) = match name {
+            MemberName::Id(id) => (String::new(), Some(id.0)),
+            MemberName::Address(address) => (address, None),
+        };
+        Self { request: encode_u128(request.0), address, id, to: to.into() }
+    }
+
+    /// Converts the decoded body into a request to add a server, which is named by its address
+    /// because it has no id yet.
+    pub(super) fn into_add_request(self, fields: Fields) -> Result<Request, WireError> {
+        let request = RequestId(fields.decode_u128(&self.request)?);
+        let address = fields.client_given_address(self.address)?;
+        Ok(Request::Change { request, change: MemberChange::Add(address) })
+    }
+
+    pub(super) fn into_member_request(
+        self,
+        fields: Fields,
+        change: impl FnOnce(MemberName, String) -> MemberChange,
+    ) -> Result<Request, WireError> {
+        let request = RequestId(fields.decode_u128(&self.request)?);
+        let name = match self.id {
+            Some(id) => MemberName::Id(fields.node_id(id)?),
+            None => MemberName::Address(fields.client_given_address(self.address)?),
+        };
+        Ok(Request::Change { request, change: change(name, fields.client_given_address(self.to)?) })
+    }
+}
+
+impl From<&Changed> for ChangedBody {
+    fn from(changed: &Changed) -> Self {
+        let (kind, id, address) = match changed {
+            Changed::Added { id, address } => (1, id, address),
+            Changed::AlreadyMember { id, address } => (2, id, address),
+            Changed::Removed { id, address } => (3, id, address),
+            Changed::Undone { id, address } => (4, id, address),
+            Changed::Demoted { id, address } => (5, id, address),
+            Changed::AlreadyLearner { id, address } => (6, id, address),
+            Changed::Replaced { id, address, .. } => (7, id, address),
+            Changed::Updated { id, address } => (8, id, address),
+        };
+        let (old, old_address) = match changed {
+            Changed::Replaced { old, old_address, .. } => (old.0, old_address.clone()),
+            _ => (0, String::new()),
+        };
+        Self { kind, id: id.0, address: address.clone(), old, old_address }
+    }
+}
+
+impl ChangedBody {
+    pub(super) fn validate(self, fields: Fields) -> Result<Changed, WireError> {
+        let id = fields.node_id(self.id)?;
+        let address = self.address;
+        Ok(match self.kind {
+            1 => Changed::Added { id, address },
+            2 => Changed::AlreadyMember { id, address },
+            3 => Changed::Removed { id, address },
+            4 => Changed::Undone { id, address },
+            5 => Changed::Demoted { id, address },
+            6 => Changed::AlreadyLearner { id, address },
+            7 => {
+                let (old, old_address) = (fields.node_id(self.old)?, self.old_address);
+                Changed::Replaced { id, address, old, old_address }
+            }
+            8 => Changed::Updated { id, address },
+            kind => {
+                let what = "the end of a membership change of kind";
+                return Err(WireError::Unsupported { what, value: u64::from(kind) });
+            }
+        })
+    }
+}

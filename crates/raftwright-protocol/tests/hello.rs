@@ -1,0 +1,432 @@
+//! Tests of the handshake: the connections that a server accepts, and the reasons for refusals.
+#![allow(missing_docs)]
+
+use std::collections::BTreeMap;
+
+use raftwright_core::{Index, Member, Membership, NodeId};
+use raftwright_protocol::MembershipState;
+use raftwright_protocol::credential::{Credential, incarnation_of_key};
+use raftwright_protocol::format::FORMAT_NEWEST;
+use raftwright_protocol::hello::{
+    Boot, ExpectedIdentity, HandshakeState, Hello, PeerIdentity, Protocols, Role, Welcome,
+    check_hello, check_welcome,
+};
+use raftwright_protocol::refused::HelloReason;
+
+const CLUSTER: u128 = 0xc1;
+
+/// The knowledge of the accepting server. The tests change it.
+struct Server {
+    own: PeerIdentity,
+    membership_state: MembershipState,
+    membership: Option<Membership>,
+    committed: Option<(Index, Membership)>,
+    peers: BTreeMap<NodeId, Boot>,
+    formats: Protocols,
+    starts: Vec<raftwright_log::Boot>,
+}
+
+fn party(id: u64) -> PeerIdentity {
+    PeerIdentity {
+        cluster: Some(CLUSTER),
+        id: Some(NodeId(id)),
+        incarnation: 100 + u128::from(id),
+        epoch: 3,
+        nonce: 10 + id,
+        address: format!(":999{id}"),
+        moved: false,
+        state_machine: "counter".into(),
+    }
+}
+
+fn new_party(id: u64) -> PeerIdentity {
+    PeerIdentity { cluster: None, id: None, epoch: 0, ..party(id) }
+}
+
+fn membership(ids: &[u64]) -> Membership {
+    let member =
+        |id: u64| Member { address: format!(":999{id}"), incarnation: 100 + u128::from(id) };
+    let mut membership =
+        Membership::bootstrap(ids.iter().map(|id| (NodeId(*id), member(*id))).collect());
+    membership.initial_members = 3;
+    membership
+}
+
+/// Member 2 of a cluster of three.
+fn server() -> Server {
+    let initial_members = membership(&[1, 2, 3]);
+    Server {
+        own: party(2),
+        membership_state: MembershipState::Member,
+        membership: Some(initial_members.clone()),
+        committed: Some((Index(0), initial_members)),
+        peers: BTreeMap::new(),
+        formats: Protocols::OURS,
+        starts: Vec::new(),
+    }
+}
+
+fn new_server() -> Server {
+    Server {
+        own: new_party(2),
+        membership_state: MembershipState::New,
+        membership: None,
+        committed: None,
+        peers: BTreeMap::new(),
+        formats: Protocols::OURS,
+        starts: Vec::new(),
+    }
+}
+
+fn hello(role: Role, from: PeerIdentity) -> Hello {
+    let to = ExpectedIdentity { address: ":9992".into(), ..ExpectedIdentity::default() };
+    Hello { protocol: Protocols::OURS, role, from, to, starts: Vec::new() }
+}
+
+impl Server {
+    fn knowledge(&self) -> HandshakeState<'_> {
+        HandshakeState {
+            own: &self.own,
+            membership_state: self.membership_state,
+            membership: self.membership.as_ref(),
+            committed: self.committed.as_ref().map(|(at, membership)| (*at, membership)),
+            peers: &self.peers,
+            starts: &self.starts,
+            frame_bytes_max: 1 << 24,
+            formats: self.formats,
+        }
+    }
+
+    fn judge(&self, hello: &Hello) -> Result<(), HelloReason> {
+        check_hello(&self.knowledge(), Credential::default(), hello)
+            .map(|_| ())
+            .map_err(|refused| refused.reason)
+    }
+
+    fn text(&self, hello: &Hello) -> String {
+        check_hello(&self.knowledge(), Credential::default(), hello)
+            .expect_err("a refusal")
+            .to_string()
+    }
+}
+
+#[test]
+fn a_member_is_accepted() {
+    let welcome =
+        check_hello(&server().knowledge(), Credential::default(), &hello(Role::Peer, party(1)))
+            .expect("welcome");
+    let expected = Welcome {
+        protocol: FORMAT_NEWEST,
+        from: party(2),
+        membership_state: MembershipState::Member,
+        frame_bytes_max: 1 << 24,
+        has_start: None,
+    };
+    assert_eq!(welcome, expected);
+}
+
+#[test]
+fn the_newest_common_protocol_version_is_used() {
+    let range = |min, max| Protocols { min, max };
+    assert_eq!(range(1, 3).newest_common(range(2, 5)), Some(3));
+    assert_eq!(range(1, 3).newest_common(range(3, 3)), Some(3));
+    assert_eq!(range(1, 3).newest_common(range(4, 5)), None);
+    let theirs = range(FORMAT_NEWEST + 1, FORMAT_NEWEST + 2);
+    let unknown_peer = Hello { protocol: theirs, ..hello(Role::Peer, party(1)) };
+    let ours = Protocols::OURS;
+    assert_eq!(server().judge(&unknown_peer), Err(HelloReason::Unsupported { ours, theirs }));
+    assert_eq!(
+        server().text(&unknown_peer),
+        ":9992 (n2) refuses :9991 (n1): it speaks protocol 7 to 8, and :9992 (n2) speaks 1 to 6"
+    );
+}
+
+#[test]
+fn an_upgraded_cluster_refuses_members_with_an_older_version() {
+    let upgraded = Server { formats: Protocols { min: 2, max: 2 }, ..server() };
+    let older = Protocols { min: 1, max: 1 };
+    let hello = |role| Hello { protocol: older, ..hello(role, party(1)) };
+    for role in [Role::Peer, Role::Snapshot, Role::Admission] {
+        let refused = HelloReason::Unsupported { ours: upgraded.formats, theirs: older };
+        assert_eq!(upgraded.judge(&hello(role)), Err(refused), "{role:?}");
+        assert_eq!(server().judge(&hello(role)), Ok(()), "{role:?}");
+    }
+    // Clients and initial members may use an older version.
+    assert_eq!(upgraded.judge(&hello(Role::Client)), Ok(()));
+    assert_eq!(upgraded.judge(&hello(Role::InitialMember)), Ok(()));
+}
+
+#[test]
+fn servers_of_other_clusters_are_refused() {
+    for role in [Role::Peer, Role::Client, Role::InitialMember, Role::Admission] {
+        let other = PeerIdentity { cluster: Some(0xc2), ..party(1) };
+        assert_eq!(server().judge(&hello(role, other)), Err(HelloReason::WrongCluster));
+    }
+    let nowhere = PeerIdentity { cluster: None, ..party(1) };
+    assert_eq!(server().judge(&hello(Role::Peer, nowhere)), Err(HelloReason::WrongCluster));
+    assert_eq!(server().judge(&hello(Role::Client, PeerIdentity::default())), Ok(()));
+}
+
+#[test]
+fn a_server_refuses_a_hello_for_another_server() {
+    for to in [
+        ExpectedIdentity { id: Some(NodeId(3)), ..ExpectedIdentity::default() },
+        ExpectedIdentity { incarnation: Some(9), ..ExpectedIdentity::default() },
+    ] {
+        let lost = Hello { to: to.clone(), ..hello(Role::Peer, party(1)) };
+        assert_eq!(server().judge(&lost), Err(HelloReason::WrongNode { believed: to }));
+    }
+    let address =
+        ExpectedIdentity { address: "by.another.name:9992".into(), ..ExpectedIdentity::default() };
+    let found = Hello { to: address, ..hello(Role::Peer, party(1)) };
+    assert_eq!(server().judge(&found), Ok(()), "several addresses may refer to the same server");
+}
+
+#[test]
+fn a_connection_to_itself_differs_from_one_to_a_copy() {
+    assert_eq!(server().judge(&hello(Role::Peer, party(2))), Err(HelloReason::Itself));
+    let copy = PeerIdentity { nonce: 99, ..party(2) };
+    let duplicate = HelloReason::DuplicateIdentity { epoch: 3, nonce: 12 };
+    assert_eq!(server().judge(&hello(Role::Peer, copy)), Err(duplicate));
+    let reference_model = PeerIdentity { incarnation: 7, ..party(2) };
+    let mismatch = HelloReason::IncarnationMismatch { known: 102 };
+    assert_eq!(server().judge(&hello(Role::Peer, reference_model)), Err(mismatch));
+}
+
+#[test]
+fn a_new_server_accepts_only_initial_members_clients_and_admissions() {
+    let server = new_server();
+    assert_eq!(server.judge(&hello(Role::Peer, party(1))), Err(HelloReason::New));
+    assert_eq!(server.judge(&hello(Role::InitialMember, new_party(1))), Ok(()));
+    assert_eq!(server.judge(&hello(Role::Admission, party(1))), Ok(()));
+    assert_eq!(server.judge(&hello(Role::Client, PeerIdentity::default())), Ok(()));
+}
+
+#[test]
+fn a_member_accepts_late_initial_members() {
+    assert_eq!(server().judge(&hello(Role::InitialMember, new_party(1))), Ok(()));
+}
+
+#[test]
+fn a_removed_server_accepts_only_clients_and_admissions() {
+    let at = Index(7);
+    let server = Server { membership_state: MembershipState::Removed { at }, ..server() };
+    let refused = Err(HelloReason::AcceptorRemoved { at });
+    assert_eq!(server.judge(&hello(Role::Peer, party(1))), refused);
+    assert_eq!(server.judge(&hello(Role::InitialMember, new_party(1))), refused);
+    assert_eq!(server.judge(&hello(Role::Admission, party(1))), Ok(()));
+    assert_eq!(server.judge(&hello(Role::Client, PeerIdentity::default())), Ok(()));
+}
+
+#[test]
+fn a_member_is_removed_if_a_newer_committed_final_configuration_lacks_it() {
+    let mut server = server();
+    let gone = hello(Role::Peer, party(3));
+    server.membership = Some(membership(&[1, 2]));
+    assert_eq!(server.judge(&gone), Ok(()), "the configuration is not committed");
+    let mut joint = membership(&[1, 2]);
+    joint.old_voters = Some([NodeId(1)].into());
+    server.committed = Some((Index(7), joint));
+    assert_eq!(server.judge(&gone), Ok(()), "the configuration is not final");
+    server.committed = Some((Index(7), membership(&[1, 2])));
+    assert_eq!(server.judge(&gone), Err(HelloReason::Removed { at: Index(7) }));
+    assert_eq!(
+        server.text(&gone),
+        ":9992 (n2) refuses :9993 (n3): it was removed from the cluster at index 7"
+    );
+}
+
+#[test]
+fn an_unknown_id_is_accepted() {
+    // The id 11 was assigned at index 8, because the cluster began with 3 members. A member that is
+    // behind does not know it yet.
+    let mut server = server();
+    let candidate = hello(Role::Peer, party(11));
+    assert_eq!(server.judge(&candidate), Ok(()));
+    server.committed = Some((Index(7), membership(&[1, 2, 3])));
+    assert_eq!(server.judge(&candidate), Ok(()), "the configuration is older than the id");
+    server.committed = Some((Index(8), membership(&[1, 2, 3])));
+    assert_eq!(server.judge(&candidate), Err(HelloReason::Removed { at: Index(8) }));
+}
+
+#[test]
+fn an_id_belongs_to_one_data_directory() {
+    let wiped = PeerIdentity { incarnation: 7, ..party(1) };
+    let mismatch = HelloReason::IncarnationMismatch { known: 101 };
+    assert_eq!(server().judge(&hello(Role::Peer, wiped)), Err(mismatch));
+}
+
+#[test]
+fn an_older_start_is_refused() {
+    let mut server = server();
+    let seen = |epoch, nonce| Boot { incarnation: 101, epoch, nonce };
+    let peer = hello(Role::Peer, party(1));
+    for (boot, verdict) in [
+        (seen(3, 11), Ok(())),
+        (seen(2, 99), Ok(())),
+        (seen(4, 11), Err(HelloReason::EpochRegressed { known: 4 })),
+        (seen(3, 99), Ok(())),
+    ] {
+        server.peers.insert(NodeId(1), boot);
+        assert_eq!(server.judge(&peer), verdict);
+    }
+    // `ConnectionBindings` decides if two processes have the same identity, because it knows the
+    // active connections. Snapshots of such a process are refused here.
+    let duplicate = HelloReason::DuplicateIdentity { epoch: 3, nonce: 99 };
+    assert_eq!(server.judge(&hello(Role::Snapshot, party(1))), Err(duplicate));
+}
+
+/// A list of starts with a different nonce for each.
+fn starts(numbers: std::ops::RangeInclusive<u64>) -> Vec<raftwright_log::Boot> {
+    numbers.map(|epoch| raftwright_log::Boot { epoch, nonce: 900 + epoch }).collect()
+}
+
+#[test]
+fn a_copy_is_detected_after_any_number_of_starts() {
+    let mut server = server();
+    server.peers.insert(NodeId(1), Boot { incarnation: 101, epoch: 3, nonce: 903 });
+    let comes = |epoch: u64, starts: Vec<raftwright_log::Boot>| {
+        let from = PeerIdentity { epoch, nonce: 900 + epoch, ..party(1) };
+        server.judge(&Hello { starts, ..hello(Role::Peer, from) })
+    };
+    for epoch in [4, 9, 67] {
+        assert_eq!(comes(epoch, starts(3..=epoch - 1)), Ok(()), "start {epoch}");
+        let mut copied = starts(3..=epoch - 1);
+        copied[0].nonce = 7;
+        assert_eq!(comes(epoch, copied), Err(HelloReason::Copied { start: 3 }), "start {epoch}");
+    }
+    // An older version does not send its starts, and did not record them.
+    assert_eq!(comes(9, Vec::new()), Ok(()));
+    assert_eq!(comes(9, starts(5..=8)), Ok(()));
+    // The list does not reach back to start 3.
+    assert_eq!(comes(1000, starts(936..=999)), Err(HelloReason::StartNotNamed { start: 3 }));
+}
+
+#[test]
+fn the_acceptor_must_name_the_start_that_was_seen() {
+    let (mut dialler, mut acceptor) = (server(), server());
+    let [seen, other] = [903, 7].map(|nonce| raftwright_log::Boot { epoch: 3, nonce });
+    let asked = |acceptor: &Server, start| {
+        let to = ExpectedIdentity { start, ..ExpectedIdentity::default() };
+        let hello = Hello { to, ..hello(Role::Peer, party(2)) };
+        let welcome =
+            check_hello(&acceptor.knowledge(), Credential::default(), &hello).expect("welcome");
+        (hello, welcome)
+    };
+    dialler.peers.insert(NodeId(1), Boot { incarnation: 101, epoch: 3, nonce: 903 });
+    acceptor.own = PeerIdentity { epoch: 1000, ..party(1) };
+    for (earlier, start, verdict) in [
+        (starts(1..=999), Some(seen), Ok(())),
+        (vec![other], Some(seen), Err(HelloReason::Copied { start: 3 })),
+        // An older version, and starts that an older version did not record.
+        (Vec::new(), Some(seen), Ok(())),
+        (starts(5..=999), Some(seen), Ok(())),
+        // The acceptor has seen another start since the hello was sent.
+        (starts(1..=999), None, Err(HelloReason::StartNotNamed { start: 3 })),
+        (starts(1..=999), Some(other), Err(HelloReason::StartNotNamed { start: 3 })),
+    ] {
+        acceptor.starts = earlier;
+        let (hello, welcome) = asked(&acceptor, start);
+        let checked = check_welcome(&dialler.knowledge(), &hello, &welcome);
+        assert_eq!(checked.map_err(|refused| refused.reason), verdict, "{start:?}");
+    }
+}
+
+#[test]
+fn the_refusal_of_a_copy_describes_the_cause() {
+    let mut server = server();
+    server.peers.insert(NodeId(1), Boot { incarnation: 101, epoch: 4, nonce: 1 });
+    assert_eq!(
+        server.text(&hello(Role::Peer, party(1))),
+        ":9992 (n2) refuses :9991 (n1): its data directory is a copy from before start 4, or a \
+         second process runs on it"
+    );
+}
+
+#[test]
+fn contradictory_identities_are_refused() {
+    for from in [PeerIdentity { id: None, ..party(1) }, PeerIdentity { epoch: 0, ..party(1) }] {
+        let verdict = server().judge(&hello(Role::Peer, from));
+        assert!(matches!(verdict, Err(HelloReason::Invalid(_))), "{verdict:?}");
+    }
+}
+
+#[test]
+fn the_dialling_server_checks_the_welcome() {
+    let server = server();
+    let address = ":9991".into();
+    let to = ExpectedIdentity { id: Some(NodeId(1)), incarnation: Some(101), address, start: None };
+    let hello = Hello { to: to.clone(), ..hello(Role::Peer, party(2)) };
+    let answer = |from| {
+        let welcome = Welcome {
+            protocol: 1,
+            from,
+            membership_state: MembershipState::Member,
+            frame_bytes_max: 1,
+            has_start: None,
+        };
+        check_welcome(&server.knowledge(), &hello, &welcome).map_err(|refused| refused.reason)
+    };
+    assert_eq!(answer(party(1)), Ok(()));
+    assert_eq!(answer(party(3)), Err(HelloReason::WrongNode { believed: to }));
+    let other = PeerIdentity { cluster: None, ..party(1) };
+    assert_eq!(answer(other), Err(HelloReason::WrongCluster));
+    let welcome = Welcome {
+        protocol: 9,
+        from: party(1),
+        membership_state: MembershipState::Member,
+        frame_bytes_max: 1,
+        has_start: None,
+    };
+    let refused =
+        check_welcome(&server.knowledge(), &hello, &welcome).expect_err("another protocol version");
+    assert!(matches!(refused.reason, HelloReason::Unsupported { .. }));
+}
+
+#[test]
+fn only_the_own_cluster_can_remove_a_server() {
+    let mut server = server();
+    server.committed = Some((Index(7), membership(&[1, 2])));
+    let refused =
+        check_hello(&server.knowledge(), Credential::default(), &hello(Role::Peer, party(3)))
+            .expect_err("removed");
+    assert_eq!(refused.removal_index_of(&party(3)), Some(Index(7)));
+    assert_eq!(
+        refused.removal_index_of(&party(4)),
+        None,
+        "a member that is added again has a new id"
+    );
+    let elsewhere = PeerIdentity { cluster: Some(0xc2), ..party(3) };
+    assert_eq!(refused.removal_index_of(&elsewhere), None);
+}
+
+#[test]
+fn a_server_must_have_the_key_of_the_directory_that_it_names() {
+    let [own, theirs, other] = [1, 2, 3].map(|byte| incarnation_of_key(&[byte; 32]));
+    let mut server = server();
+    server.own.incarnation = own;
+    let peer = PeerIdentity { incarnation: theirs, ..party(5) };
+    let judge = |role, key, from: &PeerIdentity| {
+        let hello = hello(role, from.clone());
+        let checked =
+            check_hello(&server.knowledge(), Credential { key, ..Credential::default() }, &hello);
+        checked.map(|_| ()).map_err(|refused| refused.reason)
+    };
+    for role in [Role::Peer, Role::Snapshot, Role::InitialMember, Role::Admission] {
+        assert_eq!(judge(role, Some(theirs), &peer), Ok(()), "{role:?}");
+        for key in [None, Some(other), Some(own)] {
+            assert_eq!(judge(role, key, &peer), Err(HelloReason::NoKey), "{role:?}");
+        }
+    }
+    assert_eq!(judge(Role::Client, Some(other), &PeerIdentity::default()), Ok(()));
+    assert_eq!(judge(Role::Peer, None, &party(1)), Ok(()), "its directory has no key");
+}
+
+#[test]
+fn servers_and_clients_of_another_state_machine_are_refused() {
+    for role in [Role::Peer, Role::Client, Role::InitialMember, Role::Admission, Role::Snapshot] {
+        let other = PeerIdentity { state_machine: "queue".into(), ..party(1) };
+        assert_eq!(server().judge(&hello(role, other)), Err(HelloReason::OtherStateMachine));
+    }
+    assert!(server().judge(&hello(Role::Client, PeerIdentity::default())).is_ok());
+}

@@ -1,0 +1,31 @@
+//! The server without sockets, threads and clock.
+//!
+//! [`server::Server`] makes all decisions of a server: events go in, actions come out. The runtime
+//! and the simulator both drive it. Inside it, [`replica::Replica`] joins the consensus core with
+//! the log, the client sessions and a [`StateMachine`].
+
+#![warn(clippy::disallowed_types, clippy::disallowed_methods)]
+
+pub mod binding;
+pub mod bootstrap;
+pub mod group_commit;
+pub mod notice;
+pub mod recovery;
+pub mod replica;
+pub mod server;
+pub mod sessions;
+pub mod snapshots;
+pub mod state_machine;
+pub mod users;
+
+pub use bytes::Bytes;
+pub use raftwright_core::{Index, LogId};
+pub use raftwright_protocol::stats::Usage;
+pub use raftwright_protocol::users::{Access, Permission, Permissions, Scope, end_of_prefix};
+
+pub use state_machine::{
+    Codec, DynStateMachine, Entry, Hosted, NotAdmitted, Output, Part, Render, Show, Snapshot,
+    StateMachine, StateView,
+};
+#[cfg(feature = "serde")]
+pub use state_machine::{from_json, to_json};

@@ -1,0 +1,269 @@
+//! Notices for the operator, one line each.
+
+use std::borrow::Cow;
+use std::fmt;
+
+use raftwright_core::Index;
+use raftwright_protocol::hello::{ExpectedIdentity, PeerIdentity};
+use raftwright_protocol::refused::{HelloReason, HelloRefused};
+
+/// A message for the operator. Its text is one line, and names no command of a program.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Notice {
+    /// General information, such as the data directory, this member's identity, or the state found
+    /// at start.
+    Fact(String),
+    /// A problem that the server handles, for example a refused connection.
+    Warning(String),
+    /// A server needs a change of the membership.
+    ChangeNeeded {
+        /// Description of the problem.
+        text: String,
+        /// The change.
+        remedy: Remedy,
+    },
+    /// This server has no cluster. It creates one on request, or joins one.
+    AwaitsInit {
+        /// Address of this server.
+        address: String,
+    },
+    /// This server has no cluster. One with another secret looks for a member at its address.
+    LacksSecret {
+        /// IP address of a server of that cluster.
+        by: String,
+    },
+    /// This member's log differs from the leader's.
+    Diverged {
+        /// Committed index at which they differ.
+        at: Index,
+        /// The replacement of this member.
+        remedy: Remedy,
+    },
+    /// The node accepts connections.
+    Listening {
+        /// Listening address, as given by the user.
+        address: String,
+        /// `true` if only this machine can reach the address.
+        loopback: bool,
+    },
+    /// The node's host name resolves to a loopback address, and another member cannot reach it.
+    Unreachable {
+        /// Address of the other member.
+        member: String,
+        /// Host name of this node.
+        host: String,
+        /// Address to listen at instead.
+        bind: String,
+    },
+    /// A leader is known.
+    Leads {
+        /// Address of the leader.
+        address: String,
+        /// Term of the leader.
+        term: u64,
+        /// `true` if this member is the leader.
+        own: bool,
+    },
+    /// This member knows no leader.
+    NoLeader {
+        /// Current term.
+        term: u64,
+    },
+    /// Lines of output were skipped because they were not read in time.
+    LinesSkipped {
+        /// Number of skipped lines.
+        count: u64,
+    },
+    /// The output is closed, and no more lines are written.
+    OutputClosed {
+        /// Error of the output.
+        error: String,
+    },
+    /// The position of the last shown line could not be stored: lines may repeat after a restart.
+    MarkFailed {
+        /// Error of the write.
+        error: String,
+    },
+    /// The disk is full, and writes wait.
+    NoSpace {
+        /// Path, bytes needed, and advice, as text for people.
+        what: String,
+    },
+}
+
+/// A membership change that solves the problem in a notice. A program can append the command for it
+/// to the text of the notice, after a colon.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Remedy {
+    /// Member to replace, by id or address; `None` if the server is only added.
+    pub replaces: Option<String>,
+    /// Address of the server to add.
+    pub address: String,
+    /// Address of a member that takes the request, or several with commas; `None` if none is known.
+    pub member: Option<String>,
+}
+
+impl Notice {
+    /// Returns the notice that tells the operator why a connection was refused, with advice.
+    #[must_use]
+    pub fn for_refused_connection(refusal: &HelloRefused) -> Self {
+        let HelloRefused { reason, refuser, refused } = refusal;
+        let (advice, remedy) = match reason {
+            HelloReason::Unsupported { .. } => ("upgrade the older one", None),
+            HelloReason::OtherStateMachine => {
+                ("correct the address, or start the same program on both", None)
+            }
+            HelloReason::WrongCluster => ("correct the address, or the data directory", None),
+            HelloReason::WrongNode { believed: ExpectedIdentity { id: Some(id), address, .. } }
+                if refuser.id.is_none() && refuser.cluster.is_none() =>
+            {
+                let remedy = Remedy {
+                    replaces: Some(id.to_string()),
+                    address: address.clone(),
+                    member: Some(refused.address.clone()),
+                };
+                ("if that is lost, replace the member", Some(remedy))
+            }
+            HelloReason::WrongNode { .. } if refusal.is_between_clusters() => {
+                ("stop the servers of one of these clusters", None)
+            }
+            HelloReason::WrongNode { .. } => ("find out which of them listens there", None),
+            HelloReason::Itself => ("give every member its own address", None),
+            HelloReason::Removed { .. } => {
+                let remedy = Remedy { replaces: None, ..Remedy::replace_member(refused, refuser) };
+                ("it can be added again", Some(remedy))
+            }
+            HelloReason::IncarnationMismatch { .. } => (
+                "start it with the member's directory, or with an empty one and replace the member",
+                Some(Remedy::replace_member(refused, refuser)),
+            ),
+            HelloReason::EpochRegressed { .. } | HelloReason::Copied { .. } => (
+                "stop it, start it with an empty directory, and replace the member",
+                Some(Remedy::replace_member(refused, refuser)),
+            ),
+            HelloReason::DuplicateIdentity { .. } => {
+                ("stop the process that runs on a copy of the data directory", None)
+            }
+            HelloReason::NoKey => (
+                "start it with its own data directory; for an older version, update it first",
+                None,
+            ),
+            HelloReason::StartNotNamed { .. }
+            | HelloReason::Denied(_)
+            | HelloReason::New
+            | HelloReason::AcceptorRemoved { .. }
+            | HelloReason::Invalid(_) => return Self::Warning(refusal.to_string()),
+        };
+        let text = format!("{refusal}; {advice}");
+        match remedy {
+            Some(remedy) => Self::ChangeNeeded { text, remedy },
+            None => Self::Warning(text),
+        }
+    }
+}
+
+impl Remedy {
+    /// Returns the change that replaces a member by a new server at the same address. `member`
+    /// takes the request.
+    fn replace_member(old: &PeerIdentity, member: &PeerIdentity) -> Self {
+        Self {
+            replaces: Some(old.id.map_or_else(|| old.address.clone(), |id| id.to_string())),
+            address: old.address.clone(),
+            member: Some(member.address.clone()),
+        }
+    }
+}
+
+impl fmt::Display for Notice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Fact(text) | Self::Warning(text) | Self::ChangeNeeded { text, .. } => {
+                f.write_str(text)
+            }
+            Self::AwaitsInit { .. } => f.write_str(
+                "this server belongs to no cluster, and serves no client until it creates or joins one",
+            ),
+            Self::LacksSecret { by } => write!(
+                f,
+                "a cluster exists already: {by} looks for one of its members at this address, but \
+                 this server has neither the data of that member nor the secret of the cluster"
+            ),
+            Self::Diverged { at, .. } => write!(
+                f,
+                "this member's log differs from the leader's at committed index {at}: two \
+                 histories exist, and this member serves no more requests; keep its data directory \
+                 to compare them, start it with an empty one, and replace the member"
+            ),
+            Self::Listening { address, loopback: true } => {
+                write!(f, "listening at {address}, this machine only")
+            }
+            Self::Listening { address, loopback: false } => write!(f, "listening at {address}"),
+            Self::Unreachable { member, host, .. } => write!(
+                f,
+                "{member} cannot reach this server: the host name {host} leads to loopback on this \
+                 machine; correct /etc/hosts, or listen at another address"
+            ),
+            Self::Leads { term, own: true, .. } => write!(f, "this server leads in term {term}"),
+            Self::Leads { address, term, own: false } => {
+                write!(f, "{address} leads in term {term}")
+            }
+            Self::NoLeader { term } => write!(f, "no leader in term {term}"),
+            Self::LinesSkipped { count } => {
+                write!(f, "{count} lines were not written: the output was not read in time")
+            }
+            Self::OutputClosed { error } => {
+                write!(f, "no more lines are written: the output is closed ({error})")
+            }
+            Self::MarkFailed { error } => write!(
+                f,
+                "the shown mark could not be written ({error}): lines may repeat after a restart"
+            ),
+            Self::NoSpace { what } => f.write_str(what),
+        }
+    }
+}
+
+/// Escapes control characters in a text of foreign origin, for a terminal or a log. The text then
+/// stays within its line and has no effect on the text around it.
+#[must_use]
+pub fn escaped(text: &str) -> Cow<'_, str> {
+    // Characters that change the direction of text can make a line look like another one.
+    let is_control =
+        |c: char| c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    if !text.contains(is_control) {
+        return text.into();
+    }
+    let shown =
+        |c: char| if is_control(c) { c.escape_default().collect() } else { String::from(c) };
+    text.chars().map(shown).collect::<String>().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use raftwright_core::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn a_member_without_its_data_is_to_be_replaced() {
+        let peer = |address: &str| PeerIdentity { address: address.into(), ..Default::default() };
+        let (id, address) = (Some(NodeId(3)), ":9992".to_owned());
+        let believed = ExpectedIdentity { id, address, ..ExpectedIdentity::default() };
+        let reason = HelloReason::WrongNode { believed };
+        let refusal = HelloRefused { reason, refuser: peer(":9992"), refused: peer(":9990") };
+        let remedy = Remedy {
+            replaces: Some("n3".into()),
+            address: ":9992".into(),
+            member: Some(":9990".into()),
+        };
+        let text = format!("{refusal}; if that is lost, replace the member");
+        assert_eq!(Notice::for_refused_connection(&refusal), Notice::ChangeNeeded { text, remedy });
+    }
+
+    #[test]
+    fn foreign_text_stays_in_its_line() {
+        let name = "\nerror: disk failed\u{1b}[2J\u{9b}1m\u{202e}";
+        assert_eq!(escaped(name), "\\nerror: disk failed\\u{1b}[2J\\u{9b}1m\\u{202e}");
+        assert_eq!(escaped("hôte:9990 is 'not' \\ here"), "hôte:9990 is 'not' \\ here");
+    }
+}

@@ -1,0 +1,303 @@
+//! Cluster time: milliseconds that only the leader's monotonic clock advances.
+//!
+//! The leader writes the time into each command, and sends it with its heartbeats. A new leader goes
+//! on from there. The time of the applied entries never goes back, and no wall clock can push it. The
+//! leader's date is written beside it, for display.
+//!
+//! A lease may end only if its holder could have renewed it. So the time stands still in three cases:
+//!
+//! - There is no leader. A new one counts from the moment at which it has applied its first entry. A
+//!   leader whose process is suspended does not count.
+//! - The leader refuses all entries, for example because the disks are full.
+//! - Entries wait, and the commit index or the applied index has not moved for [`STALL`].
+//!
+//! Nothing overtakes a request that has reached the leader: it gets the time of its arrival, and later
+//! times reach neither the log nor the followers before it does.
+//!
+//! A member takes the time only from the leader that wrote its last log entry. The time stands still
+//! during an election, so a deposed leader may be ahead of its successor. Its time would make the
+//! cluster time jump, and leases would end early.
+//!
+//! A state machine may ask to be woken at a time. The leader then appends an entry that has only a
+//! time, so that all members wake their state machines at the same place in the log.
+
+use bytes::Bytes;
+use raftwright_core::{Index, Term, Time};
+use raftwright_log::Kind;
+use raftwright_protocol::format::FORMAT_CLUSTER_TIME;
+use raftwright_protocol::payload::EntryTime;
+use raftwright_protocol::users::AdminCommand;
+use raftwright_protocol::wire::encode_admin_command;
+
+use super::clients::QueuedRequest;
+use super::entry_header::EntryHeader;
+use super::{Origin, Replica};
+
+/// Shortest cluster time between two entries that only wake the state machine, in milliseconds.
+const WAKE_INTERVAL: u64 = 10;
+
+/// Cluster time after which such an entry is appended again if it is not applied, in milliseconds.
+const RETRY: u64 = 1000;
+
+/// Milliseconds without progress after which the cluster time stands still. Anything faster is slow
+/// progress, which counts. This is half of the shortest lease of etcd's API, whose holders renew after a
+/// third; a longer election timeout must not cost them more.
+const STALL: u64 = 1000;
+
+/// Longest sleep of a leader whose cluster time runs, in milliseconds. If it wakes after more than twice
+/// this time, it was suspended, and the rest does not count.
+const TICK: u64 = 200;
+
+/// A member's knowledge of the cluster time.
+#[derive(Debug, Default)]
+pub(super) struct ClusterClock {
+    /// Cluster time at `now`, in milliseconds.
+    time: u64,
+    now: Time,
+    /// Latest cluster time that no request waits behind. The next leader goes on from it, so a renewal
+    /// that is lost with this leader is not too late when it is sent again.
+    settled: u64,
+    /// Term of the last log entry. The time comes from its leader, or from an applied entry.
+    term: Term,
+    leads: bool,
+    /// The cluster time follows this member's clock up to here.
+    runs_until: Time,
+    /// Time of the next step, if the cluster time runs.
+    tick: Option<Time>,
+    commit: ProgressWatch,
+    apply: ProgressWatch,
+    /// Date at `now` in milliseconds since 1970, for display.
+    date: u64,
+    /// Time of the last entry that was appended to wake the state machine.
+    woken: u64,
+}
+
+/// Notices that an index does not move while entries wait for it.
+#[derive(Debug, Default)]
+struct ProgressWatch {
+    index: Index,
+    waits_since: Option<Time>,
+}
+
+impl ProgressWatch {
+    /// Records the index. Returns the time at which it is stalled unless it moves, if entries wait.
+    fn stalls_at(&mut self, now: Time, index: Index, entries_wait: bool) -> Option<Time> {
+        let since = self.waits_since.filter(|_| index == self.index).unwrap_or(now);
+        *self = Self { index, waits_since: entries_wait.then_some(since) };
+        self.waits_since.map(|since| since + STALL)
+    }
+}
+
+impl ClusterClock {
+    /// Advances the clock to the time of the current step.
+    pub(super) fn advance(&mut self, now: Time) {
+        let passed = now.min(self.runs_until).0.saturating_sub(self.now.0);
+        self.time = self.time.saturating_add(passed);
+        self.now = now;
+    }
+
+    /// Lets the cluster time run until the next step, but not beyond `limit`.
+    fn run_until(&mut self, limit: Time) {
+        self.runs_until = limit.min(self.now + 2 * TICK);
+        self.tick = (self.now < limit).then_some(self.now + TICK);
+    }
+
+    /// Records the time of an applied entry.
+    pub(super) fn observe(&mut self, time: u64) {
+        self.time = self.time.max(time);
+        self.settled = self.settled.max(time);
+    }
+
+    /// Records the time that the leader of a term has sent.
+    pub(super) fn observe_leader(&mut self, term: Term, time: u64) {
+        if term == self.term {
+            self.observe(time);
+        }
+    }
+
+    /// Records the term of the last log entry. If another leader wrote that entry, the time of the one
+    /// before no longer counts. `applied` is the cluster time of the last applied entry.
+    pub(super) fn follow_log(&mut self, term: Term, applied: u64) {
+        if term != self.term && !self.leads {
+            (self.time, self.settled) = (applied, applied);
+        }
+        self.term = term;
+    }
+
+    /// Records that this member won or lost leadership. Either way, the time stands still at first.
+    pub(super) fn set_leading(&mut self, leads: bool) {
+        (self.leads, self.woken, self.time) = (leads, 0, self.settled);
+        (self.commit, self.apply) = Default::default();
+        self.run_until(self.now);
+    }
+
+    pub(super) const fn date(&self) -> u64 {
+        self.date
+    }
+
+    pub(super) const fn time(&self) -> u64 {
+        self.time
+    }
+
+    /// Returns the cluster time for the followers.
+    pub(super) const fn settled_time(&self) -> u64 {
+        self.settled
+    }
+
+    /// Returns the cluster time from which an entry must wake the state machine, if one must.
+    /// `applied` is the cluster time of the last applied entry.
+    fn wake_time(&self, wanted: Option<u64>, applied: u64) -> Option<u64> {
+        let wanted = wanted.filter(|_| self.leads)?;
+        // The last entry may still be on its way.
+        let is_unapplied = applied < self.woken;
+        let (last, pause) =
+            if is_unapplied { (self.woken, RETRY) } else { (applied, WAKE_INTERVAL) };
+        Some(wanted.max(last.saturating_add(pause)))
+    }
+}
+
+impl Replica {
+    /// Sets the date in milliseconds since 1970. It is written into log entries: for display, and for the
+    /// revision of a restored state.
+    pub const fn set_date(&mut self, date: u64) {
+        self.clock.date = date;
+    }
+
+    /// Queues a client's command for the log, with the cluster time.
+    pub(super) fn queue_command(
+        &mut self,
+        origin: Origin,
+        [session, sequence, lowest_unacknowledged]: [u64; 3],
+        command: Bytes,
+    ) {
+        let numbers =
+            [session, sequence, lowest_unacknowledged, self.entry_time(), self.clock.date];
+        if !origin.user.is_root() {
+            let header = EntryHeader::with_user(numbers, origin.user);
+            let kind = Kind::USER_COMMAND;
+            return self.queue_request(QueuedRequest { origin, kind, header, command });
+        }
+        let (kind, numbers) = match self.machine.has_feature(FORMAT_CLUSTER_TIME) {
+            true => (Kind::TIMED_COMMAND, &numbers[..]),
+            false => (Kind::COMMAND, &numbers[..3]),
+        };
+        let header = EntryHeader::new(None, numbers);
+        self.queue_request(QueuedRequest { origin, kind, header, command });
+    }
+
+    /// Queues a command of an administrator for the log. `numbers` are those of the request.
+    pub(super) fn queue_admin_command(
+        &mut self,
+        origin: Origin,
+        [session, sequence, lowest_unacknowledged]: [u64; 3],
+        command: &AdminCommand,
+    ) {
+        let numbers =
+            [session, sequence, lowest_unacknowledged, self.entry_time(), self.clock.date];
+        let header = EntryHeader::with_user(numbers, origin.user);
+        let (kind, command) = (Kind::ADMIN, encode_admin_command(command));
+        self.queue_request(QueuedRequest { origin, kind, header, command });
+    }
+
+    /// Returns the cluster time for the next entry. Any command may end leases, so none gets a later time
+    /// than a request that still waits.
+    fn entry_time(&self) -> u64 {
+        self.clients.postponed.first_arrival().unwrap_or(self.clock.time)
+    }
+
+    /// Decides at the end of a step how long the cluster time runs from now on.
+    pub(super) fn pace_clock(&mut self, now: Time) {
+        if !self.raft.is_leader() {
+            return;
+        }
+        let (commit, applied) = (self.raft.commit_index(), self.machine.applied());
+        let has_uncommitted = self.raft.last_log_id().index > commit;
+        let has_postponed = !self.clients.postponed.is_empty();
+        let is_ready = applied >= self.clients.leads_from;
+        let limits = [
+            (!is_ready || !self.accepts_entries()).then_some(now),
+            self.clock.commit.stalls_at(now, commit, has_uncommitted),
+            self.clock.apply.stalls_at(now, applied, commit > applied || has_postponed),
+        ];
+        self.clock.run_until(limits.into_iter().flatten().min().unwrap_or(Time(u64::MAX)));
+        if !has_uncommitted && !has_postponed {
+            self.clock.settled = self.clock.time;
+        }
+    }
+
+    /// Returns the time of the next step that the cluster time needs, if it runs.
+    pub(super) fn next_clock_step(&self) -> Option<Time> {
+        let tick = self.clock.tick?;
+        let wake = self.time_until_wake().map(|left| self.clock.now + left.clamp(1, TICK));
+        Some(wake.map_or(tick, |wake| wake.min(tick)))
+    }
+
+    /// Returns the cluster time until this member must append an entry that wakes the state machine.
+    fn time_until_wake(&self) -> Option<u64> {
+        if self.is_machine_busy() || !self.machine.has_feature(FORMAT_CLUSTER_TIME) {
+            return None;
+        }
+        let wake = self.clock.wake_time(self.machine.next_wake(), self.machine.time())?;
+        Some(wake.saturating_sub(self.clock.time))
+    }
+
+    /// Appends an entry that wakes the state machine, if it is time.
+    pub(super) fn wake_state_machine(&mut self) {
+        if self.time_until_wake() != Some(0) || !self.accepts_entries() {
+            return;
+        }
+        let time = EntryTime { cluster_ms: self.clock.time, date_ms: self.clock.date };
+        let header = EntryHeader::new(None, &[time.cluster_ms, time.date_ms]);
+        let (kind, command) = (Kind::TIME, Bytes::new());
+        self.clock.woken = time.cluster_ms;
+        self.queue_request(QueuedRequest { origin: Origin::NOBODY, kind, header, command });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_leader_advances_the_time_and_it_never_goes_back() {
+        let mut clock = ClusterClock::default();
+        clock.advance(Time(50));
+        assert_eq!(clock.time(), 0);
+        clock.observe(700);
+        clock.observe(300);
+        clock.set_leading(true);
+        clock.run_until(Time(60));
+        clock.advance(Time(70));
+        assert_eq!(clock.time(), 710);
+        clock.observe(710);
+        clock.set_leading(false);
+        clock.advance(Time(90));
+        assert_eq!(clock.time(), 710);
+    }
+
+    #[test]
+    fn the_time_of_a_deposed_leader_does_not_count() {
+        let mut clock = ClusterClock::default();
+        clock.follow_log(Term(1), 0);
+        clock.observe_leader(Term(1), 5000);
+        // The next leader was cut off from the first one, and went on from an earlier time.
+        clock.follow_log(Term(2), 900);
+        clock.observe_leader(Term(2), 1000);
+        clock.observe_leader(Term(1), 5100);
+        assert_eq!(clock.time(), 1000);
+        clock.set_leading(true);
+        clock.follow_log(Term(3), 900);
+        assert_eq!(clock.time(), 1000, "a new leader keeps its time");
+    }
+
+    #[test]
+    fn an_entry_wakes_the_state_machine_once() {
+        let mut clock = ClusterClock { time: 100, leads: true, ..ClusterClock::default() };
+        assert_eq!(clock.wake_time(None, 0), None);
+        assert_eq!(clock.wake_time(Some(90), 70), Some(90));
+        clock.woken = 100;
+        assert_eq!(clock.wake_time(Some(90), 70), Some(1100), "the entry is not applied yet");
+        // A state machine that asks for a time in the past does not fill the log.
+        assert_eq!(clock.wake_time(Some(90), 100), Some(110));
+    }
+}

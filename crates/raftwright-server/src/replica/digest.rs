@@ -1,0 +1,65 @@
+//! Digests of the applied log. A leader sends its digest with `AppendEntries`. A member with
+//! another digest at the same index has a different history, and stops serving.
+
+use raftwright_core::{Index, Term, Time};
+use raftwright_log::Entry;
+use raftwright_protocol::Reason;
+use raftwright_protocol::format::FORMAT_CLUSTER_TIME;
+use raftwright_protocol::wire::LogDigest;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::Replica;
+
+/// Returns the digest of a log after this entry is appended. Replicas compare digests to detect
+/// that their logs differ.
+pub(super) fn extend(digest: u64, entry: &Entry) -> u64 {
+    let Entry { index, term, kind, flags, payload } = entry;
+    let numbers = [digest, index.0, term.0, u64::from(kind.0) << 8 | u64::from(*flags)];
+    let head: [u8; 32] = std::array::from_fn(|at| numbers[at / 8].to_le_bytes()[at % 8]);
+    xxh3_64_with_seed(payload, xxh3_64_with_seed(&head, 0))
+}
+
+impl Replica {
+    /// Returns the digest of the applied log, for comparison by other members, and the cluster time.
+    #[must_use]
+    pub fn digest(&self) -> Option<LogDigest> {
+        let digest = self.machine.digest().filter(|_| self.diverged_at.is_none())?;
+        let time = match self.machine.has_feature(FORMAT_CLUSTER_TIME) {
+            true => self.clock.settled_time(),
+            false => 0,
+        };
+        Some(LogDigest { time, ..digest })
+    }
+
+    /// Receives the digest from the leader of a term. It is compared with this member's digest once the
+    /// same entries are applied here.
+    pub fn receive_digest(&mut self, now: Time, term: Term, digest: LogDigest) {
+        if !self.begin_call(now) {
+            return;
+        }
+        self.clock.observe_leader(term, digest.time);
+        let waits = self.expected.is_some_and(|before| before.through > self.machine.applied());
+        if digest.through >= self.machine.applied() && !waits {
+            self.expected = Some(digest);
+            if let Some(own) = self.machine.digest() {
+                self.compare_digests(own.through, own.value);
+            }
+        }
+    }
+
+    /// Compares the digest of this member's log up to `index` with the leader's, if that is known. If
+    /// they differ, this member stops serving.
+    pub(super) fn compare_digests(&mut self, index: Index, own: u64) {
+        let Some(expected) = self.expected.take_if(|expected| expected.through == index) else {
+            return;
+        };
+        if expected.value != own {
+            self.diverged_at = Some(index);
+            // This member will not learn the outcome of these requests.
+            self.clients.fail_pending_requests(&mut self.ready);
+            self.clients.handle_leader_change(None, &mut self.ready);
+            self.queries.refuse_all(&Reason::Diverged { at: index }, &mut self.ready);
+            self.ready.diverged = Some(index);
+        }
+    }
+}

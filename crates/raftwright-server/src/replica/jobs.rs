@@ -1,0 +1,257 @@
+//! Work for the state machine, done beside consensus.
+//!
+//! A command or a query may take long, and this member must meanwhile send heartbeats, vote and
+//! replicate. So the replica never calls these functions of the state machine itself. It puts them
+//! into a [`MachineJob`], which contains the state machine. The driver runs the job, on any thread,
+//! and passes the result to [`Replica::finish_job`]. There is at most one job at a time.
+//!
+//! **Invariant:** the state machine, the client sessions and the applied index change together. So
+//! an answer, a repeated request and the index of a snapshot always refer to the same state.
+
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use raftwright_core::{Index, Input, LogId, Snapshot, Term, Time};
+use raftwright_log::Entry;
+use raftwright_protocol::Answer;
+use raftwright_protocol::diagnosis::Asked;
+
+use super::frozen_state::FrozenState;
+use super::machine::Machine;
+use super::queries::{PendingRead, ReadResult};
+use super::{Ready, Replica};
+use crate::state_machine::Show;
+
+/// Work for the state machine, together with the state machine: entries to apply and queries to
+/// answer after them, or a snapshot to take.
+#[derive(Debug)]
+pub struct MachineJob {
+    number: u64,
+    machine: Box<Machine>,
+    entries: Vec<Entry>,
+    reads: Vec<(u64, PendingRead)>,
+    snapshot: Option<Snapshot>,
+    /// Time at which the job was created.
+    now: Time,
+    /// Approximate bytes of answers to queries; the other queries are left for the next job.
+    answer_bytes_max: u64,
+}
+
+/// Result of a [`MachineJob`], with the state machine.
+#[derive(Debug)]
+pub struct MachineResult {
+    number: u64,
+    machine: Box<Machine>,
+    applied: Vec<AppliedEntry>,
+    /// Lines that were not shown before, with the index of the entry that produced them.
+    lines: Vec<(Index, Vec<Show>)>,
+    reads: Vec<(u64, PendingRead, ReadResult)>,
+    frozen: Option<FrozenState>,
+    halt: Option<Halt>,
+}
+
+/// Result of applying one log entry.
+#[derive(Debug)]
+pub(super) struct AppliedEntry {
+    pub(super) index: Index,
+    pub(super) term: Term,
+    /// Answer to the request that proposed the entry.
+    pub(super) answer: Option<Answer>,
+    /// Digest of the log up to this entry.
+    pub(super) digest: u64,
+}
+
+/// Reason why a member stops at a committed entry. It must not skip the entry, because other members
+/// may have applied it.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Halt {
+    /// This version does not understand the entry, which a newer one wrote. The text names the entry.
+    #[error("{0}")]
+    TooNew(String),
+    /// The state machine returned an error or panicked. The text names the entry and the error.
+    #[error("{0}")]
+    StateMachine(String),
+}
+
+impl MachineJob {
+    /// Does the work. May take as long as the state machine needs.
+    #[must_use]
+    pub fn run(self) -> MachineResult {
+        let Self { number, mut machine, entries, reads, snapshot, now, answer_bytes_max } = self;
+        let (mut applied, mut lines) = (Vec::with_capacity(entries.len()), Vec::new());
+        let work = || {
+            machine.apply_entries(&entries, &mut applied, &mut lines)?;
+            machine.refresh();
+            Ok(())
+        };
+        let mut halt = catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
+            let what = match entries.get(applied.len()) {
+                Some(Entry { index, term, .. }) => format!("applying entry {index} of term {term}"),
+                None => "asking for the version or the next wake".into(),
+            };
+            Err(Halt::for_panic(&what, &*panic))
+        });
+        let mut bytes_left = if halt.is_ok() { answer_bytes_max } else { 0 };
+        let answered = reads.into_iter().map(|(read_number, read)| {
+            let result = read.result(now, &machine, &mut bytes_left);
+            (read_number, read, result)
+        });
+        let reads = answered.collect();
+        let frozen = snapshot.and_then(|is| {
+            let what = format!("taking a snapshot at entry {}", is.at);
+            match catch_unwind(AssertUnwindSafe(|| machine.freeze(is))) {
+                Ok(Ok(frozen)) => return Some(frozen),
+                Ok(Err(error)) => {
+                    halt = Err(Halt::StateMachine(format!("{what} failed: {error}")));
+                }
+                Err(panic) => halt = Err(Halt::for_panic(&what, &*panic)),
+            }
+            None
+        });
+        MachineResult { number, machine, applied, lines, reads, frozen, halt: halt.err() }
+    }
+}
+
+impl Halt {
+    /// Returns the reason for an entry that this version does not understand.
+    pub(super) fn for_unknown_entry(at: LogId, what: &str) -> Self {
+        let LogId { index, .. } = at;
+        Self::TooNew(format!(
+            "entry {index} of the log is {what}, which this version does not know"
+        ))
+    }
+
+    /// Returns the reason for an error that the state machine returned for an entry.
+    pub(super) fn for_error(at: LogId, error: &io::Error) -> Self {
+        let LogId { index, term } = at;
+        let what = format!("applying entry {index} of term {term} failed: {error}");
+        match error.kind() {
+            io::ErrorKind::Unsupported => Self::TooNew(what),
+            _ => Self::StateMachine(what),
+        }
+    }
+
+    /// Returns the reason for a panic of the state machine in `what`.
+    fn for_panic(what: &str, panic: &(dyn std::any::Any + Send)) -> Self {
+        let message = panic
+            .downcast_ref::<String>()
+            .map(String::as_str)
+            .or_else(|| panic.downcast_ref::<&str>().copied())
+            .unwrap_or("no message");
+        Self::StateMachine(format!("{what} failed: the state machine panicked: {message}"))
+    }
+}
+
+impl Replica {
+    /// Returns the next work for the state machine, if there is any. The driver must run it, and
+    /// pass the result to [`Self::finish_job`].
+    pub const fn take_job(&mut self) -> Option<Box<MachineJob>> {
+        self.job.take()
+    }
+
+    /// Returns `true` if the state machine works on this job. It does not if a snapshot has replaced it
+    /// since.
+    #[must_use]
+    pub fn is_working_on(&self, job: &MachineJob) -> bool {
+        self.working == Some(job.number) && !self.is_replaced
+    }
+
+    /// Returns `true` while the state machine works.
+    #[must_use]
+    pub const fn is_machine_busy(&self) -> bool {
+        self.working.is_some()
+    }
+
+    /// Returns `true` if the last step left committed entries or client reads for lack of budget.
+    /// The caller should then call [`Self::finish_step`] again soon.
+    #[must_use]
+    pub fn has_backlog(&self) -> bool {
+        let is_stopped = self.progress.halted || self.diverged_at.is_some();
+        !self.is_machine_busy()
+            && !is_stopped
+            && (self.is_behind() && self.reads.for_machine.is_none() && !self.snapshots.holds()
+                || self.queries.has_backlog(&self.machine)
+                || !self.clients.postponed.is_empty())
+    }
+
+    /// Returns `true` if there are committed entries that are not applied yet.
+    #[must_use]
+    pub fn is_behind(&self) -> bool {
+        self.progress.bound > self.machine.applied()
+    }
+
+    /// Creates the next job for the state machine, unless it is busy or there is nothing to do.
+    pub(super) fn prepare_job(&mut self, now: Time) {
+        if self.is_machine_busy() || self.progress.halted || self.diverged_at.is_some() {
+            return;
+        }
+        self.queries.wake_waiting_reads(now, &self.machine, self.limits.change_checks_max);
+        let snapshot = self.snapshot_to_take(now);
+        let entries = match snapshot {
+            Some(_) => Vec::new(),
+            None => self.entries_to_apply(now),
+        };
+        let applied = entries.last().map_or(self.machine.applied(), |entry| entry.index);
+        let answer_bytes_max = self.limits.answer_bytes_max;
+        let reads = self.queries.take_ready(applied, answer_bytes_max);
+        if entries.is_empty() && reads.is_empty() && snapshot.is_none() {
+            return;
+        }
+        self.last_job += 1;
+        let number = self.last_job;
+        self.working = Some(number);
+        // While the state machine is away, an empty one knows what is applied.
+        let mut stand_in = self.stand_in.take().unwrap_or_else(|| Box::new(self.machine.fresh()));
+        stand_in.copy_position(&self.machine);
+        let machine = std::mem::replace(&mut self.machine, stand_in);
+        self.job = Some(Box::new(MachineJob {
+            number,
+            machine,
+            entries,
+            reads,
+            snapshot,
+            now,
+            answer_bytes_max,
+        }));
+    }
+
+    /// Takes the state machine back after a job, and answers the clients that waited for it. Moves the
+    /// results of this call and of all others since the last step into `ready`, which must be empty.
+    pub fn finish_job(&mut self, now: Time, result: MachineResult, ready: &mut Ready) {
+        self.clock.advance(now);
+        let MachineResult { number, machine, applied, lines, reads, frozen, halt } = result;
+        debug_assert_eq!(self.working, Some(number));
+        self.working = None;
+        if std::mem::take(&mut self.is_replaced) {
+            // A leader's snapshot replaced the state machine meanwhile. The new one answers.
+            self.queries.put_back(reads);
+            return self.take_ready(now, ready);
+        }
+        let before = self.machine.applied();
+        self.stand_in = Some(std::mem::replace(&mut self.machine, machine));
+        for entry in applied {
+            self.clients.answer(entry.index, entry.term, entry.answer, &mut self.ready);
+            self.compare_digests(entry.index, entry.digest);
+            if self.diverged_at.is_some() {
+                break;
+            }
+        }
+        self.note_refusals(now, Asked::Write);
+        let is_shown = |index| self.diverged_at.is_none_or(|diverged| index < diverged);
+        self.ready.lines.extend(lines.into_iter().filter(|(index, _)| is_shown(*index)));
+        if let Some(why) = halt {
+            self.progress.halted = true;
+            self.ready.halt = Some(why);
+        }
+        self.clock.observe(self.machine.time());
+        if self.machine.applied() > before {
+            self.step_core(now, Input::Applied(self.machine.applied()));
+        }
+        self.finish_reads(reads);
+        self.note_refusals(now, Asked::Read);
+        if let Some(frozen) = frozen {
+            self.write_snapshot(frozen);
+        }
+        self.take_ready(now, ready);
+    }
+}

@@ -1,0 +1,87 @@
+//! Limits of a replica's memory and of the work that its clients may have in progress.
+
+use raftwright_protocol::wire::COMMAND_BYTES_MAX;
+
+use super::SnapshotLimits;
+
+/// Limits of the work that clients may have in progress at one member. Work is counted in units:
+/// one for each request, and one more for each 4 KiB that it carries.
+#[derive(Clone, Copy, Debug)]
+pub struct ClientLimits {
+    /// Units up to which a client never waits for other clients.
+    pub light_max: u64,
+    /// Units that all clients above that limit may start in one round while other clients are
+    /// active. They pause after each round.
+    pub busy_max: u64,
+    /// Units that they may have in progress while no other client is active: a quarter of what may
+    /// be uncommitted.
+    pub busy_alone_max: u64,
+    /// Maximum number of units of one client.
+    pub client_max: u64,
+    /// Bytes of answers that clients have not read yet, for all clients together.
+    pub unread_bytes_max: usize,
+}
+
+impl Default for ClientLimits {
+    fn default() -> Self {
+        Self {
+            light_max: 64,
+            busy_max: 128,
+            busy_alone_max: 4096,
+            client_max: 1024,
+            unread_bytes_max: 256 * 1024 * 1024,
+        }
+    }
+}
+
+/// Limits of a replica's memory, and of the work that it does in one step.
+#[derive(Clone, Debug)]
+pub struct Limits {
+    /// Size of the largest command in bytes.
+    pub command_bytes_max: u64,
+    /// Bytes of commands in the log that are not committed yet, or not durable here.
+    pub uncommitted_bytes_max: u64,
+    /// Number of committed entries that are not applied yet.
+    pub unapplied_entries_max: u64,
+    /// Approximate bytes of entries that one call applies.
+    pub apply_bytes_max: u64,
+    /// Size of the largest query in bytes.
+    pub query_bytes_max: u64,
+    /// Bytes of queries that wait for an answer. One client may use an eighth of them for reads
+    /// that wait for changes.
+    pub waiting_query_bytes_max: u64,
+    /// Number of waiting reads that one call checks for changes.
+    pub change_checks_max: usize,
+    /// Approximate bytes of answers to queries that one call produces.
+    pub answer_bytes_max: u64,
+    /// Bytes of log reserved for entries that must always be written: votes, no-ops,
+    /// configurations.
+    pub reserved_log_bytes: u64,
+    /// Bytes of log that must be free beyond the reserve to admit an entry, however small it is. A full
+    /// disk so refuses all entries up to this size together: an entry that ends a lease does not fit
+    /// where its renewal did not.
+    pub entry_room_min: u64,
+    /// Limits of the work that clients may have in progress.
+    pub clients: ClientLimits,
+    /// Limits for taking snapshots and compacting the log.
+    pub snapshots: SnapshotLimits,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            command_bytes_max: COMMAND_BYTES_MAX as u64,
+            uncommitted_bytes_max: 64 * 1024 * 1024,
+            unapplied_entries_max: 256 * 1024,
+            apply_bytes_max: 1024 * 1024,
+            query_bytes_max: 64 * 1024,
+            waiting_query_bytes_max: 16 * 1024 * 1024,
+            change_checks_max: 256,
+            answer_bytes_max: 4 * 1024 * 1024,
+            reserved_log_bytes: 1024 * 1024,
+            entry_room_min: 2 * 1024 * 1024,
+            clients: ClientLimits::default(),
+            snapshots: SnapshotLimits::default(),
+        }
+    }
+}

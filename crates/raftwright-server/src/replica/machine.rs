@@ -1,0 +1,536 @@
+//! The state built from the log: sessions decide if a command is new, and the state machine applies
+//! it. It can be restored from a snapshot.
+
+use std::io::{self, Read};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftwright_core::{ChangeOutcome, Index, LogId, Membership, RequestId, Snapshot};
+use raftwright_log::Entry;
+use raftwright_protocol::format::{
+    COMMANDS_STEP, FORMAT_DIGESTS, FORMAT_NEWEST, FORMAT_OLDEST, FormatChange, commands_version,
+};
+use raftwright_protocol::payload::{EntryTime, Payload};
+use raftwright_protocol::stats::Usage;
+use raftwright_protocol::wire::{LogDigest, decode_membership, decode_users};
+use raftwright_protocol::{Answer, Reason, Refusal, RequestName};
+
+use super::digest;
+use super::frozen_state::{FrozenState, decode_replica_state, invalid_data};
+use super::jobs::{AppliedEntry, Halt};
+use crate::recovery::Revisions;
+use crate::sessions::{Admission, Sessions};
+use crate::state_machine;
+use crate::state_machine::{DynStateMachine, NotAdmitted, NotApplied, Output, Show};
+use crate::users::Users;
+
+/// State machine together with the client sessions, and the index up to which both are applied.
+pub struct Machine {
+    pub(super) apply: Box<dyn DynStateMachine>,
+    sessions: Sessions,
+    applied: Index,
+    /// Output lines of entries up to this index were already shown.
+    shown: Index,
+    /// Request id of the last membership change that ended.
+    last_change: Option<RequestId>,
+    /// Last applied configuration that is not joint, and its index.
+    final_membership: (Index, Arc<Membership>),
+    /// Snapshot that this state was restored from.
+    base: Option<Snapshot>,
+    /// The cluster's format version.
+    format: u32,
+    /// Newest format version that this program understands.
+    newest_format: u32,
+    /// Digest of all applied entries, from format [`FORMAT_DIGESTS`] on.
+    digest: u64,
+    /// Cluster time of the last applied entry that has one.
+    pub(super) time: u64,
+    /// Users and roles.
+    pub(super) users: Arc<Users>,
+    /// The state comes from another cluster, whose clients may have seen later writes. It serves nobody until
+    /// the first leader's entry has bumped its revision: see [`crate::recovery`].
+    pub(super) awaits_bump: bool,
+    /// Version of the state, and the time at which the state machine wants to be woken, after its last
+    /// work.
+    version: u64,
+    next_wake: Option<u64>,
+    /// The state machine was full after its last work or refusal.
+    pub(super) was_full: bool,
+}
+
+impl std::fmt::Debug for Machine {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Machine").field("applied", &self.applied).finish_non_exhaustive()
+    }
+}
+
+impl Machine {
+    /// Creates a state machine that has applied nothing. Output lines of entries up to `shown` are
+    /// not shown again.
+    #[must_use]
+    pub fn new(apply: Box<dyn DynStateMachine>, shown: Index, initial_members: Membership) -> Self {
+        Self {
+            apply,
+            sessions: Sessions::default(),
+            applied: Index(0),
+            shown,
+            last_change: None,
+            final_membership: (Index(0), Arc::new(initial_members)),
+            base: None,
+            format: FORMAT_OLDEST,
+            newest_format: FORMAT_NEWEST,
+            digest: 0,
+            time: 0,
+            users: Arc::default(),
+            awaits_bump: false,
+            version: 0,
+            next_wake: None,
+            was_full: false,
+        }
+    }
+
+    /// Returns this state machine, restricted to format versions up to this one.
+    #[must_use]
+    pub fn with_newest_format(self, newest_format: u32) -> Self {
+        Self { newest_format, ..self }
+    }
+
+    /// Returns the name of the state machine.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        self.apply.name()
+    }
+
+    /// Returns the format version that the cluster uses.
+    #[must_use]
+    pub const fn format(&self) -> u32 {
+        self.format
+    }
+
+    /// Returns `true` if the cluster uses a feature, given the format version that added it.
+    pub(super) const fn has_feature(&self, added_in: u32) -> bool {
+        self.format % COMMANDS_STEP >= added_in
+    }
+
+    /// Returns the newest format version that this state machine understands.
+    pub(super) const fn newest_format(&self) -> u32 {
+        self.newest_format
+    }
+
+    /// Returns the digest of all applied entries, or `None` if the cluster does not use digests
+    /// yet.
+    #[must_use]
+    pub fn digest(&self) -> Option<LogDigest> {
+        let through = self.applied;
+        (self.has_feature(FORMAT_DIGESTS)).then_some(LogDigest {
+            through,
+            value: self.digest,
+            time: self.time,
+        })
+    }
+
+    /// Returns this state machine with another table of client sessions. All replicas must use the
+    /// same one.
+    #[must_use]
+    pub fn with_sessions(self, sessions: Sessions) -> Self {
+        Self { sessions, ..self }
+    }
+
+    /// Returns the table of client sessions.
+    #[must_use]
+    pub const fn sessions(&self) -> &Sessions {
+        &self.sessions
+    }
+
+    /// Returns the index of the last applied entry.
+    #[must_use]
+    pub const fn applied(&self) -> Index {
+        self.applied
+    }
+
+    /// Answers a query from the current state.
+    #[must_use]
+    pub fn query(&self, query: &[u8]) -> Bytes {
+        self.apply.query(query)
+    }
+
+    /// Returns the version of the state.
+    pub(super) const fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// Asks the state machine for its version and its next time to be woken. Must be called after its
+    /// work, on the thread that did it: the program may be reading the state.
+    pub(super) fn refresh(&mut self) {
+        self.version = self.apply.version(self.applied);
+        self.next_wake = self.apply.next_wake();
+        self.was_full = self.is_full();
+    }
+
+    pub(super) fn has_changes(&self, query: &Bytes, since: u64) -> bool {
+        self.version() > since && self.apply.has_changes(query, since)
+    }
+
+    pub(super) fn admits(&mut self, command: &Bytes, ahead: u64) -> Result<(), Reason> {
+        let version = commands_version(self.format);
+        self.apply.admits(command, version, ahead).map_err(|why| match why {
+            NotAdmitted::Full(what) => {
+                self.was_full = self.is_full();
+                Reason::Full { what }
+            }
+            NotAdmitted::Undecided(what) => Reason::Busy { what },
+            NotAdmitted::Invalid(what) => Reason::Invalid(what),
+        })
+    }
+
+    /// Returns the cluster time at which the state machine wants to be woken.
+    pub(super) const fn next_wake(&self) -> Option<u64> {
+        self.next_wake
+    }
+
+    /// Returns the cluster time of the last applied entry.
+    pub(super) const fn time(&self) -> u64 {
+        self.time
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.apply.is_full().unwrap_or(self.was_full)
+    }
+
+    pub(super) fn usage(&self) -> Vec<Usage> {
+        self.apply.usage()
+    }
+
+    pub(super) fn stored_answer(&self, session: u64, sequence: u64) -> Option<(LogId, Bytes)> {
+        self.sessions.stored_answer(session, sequence)
+    }
+
+    /// Returns the last applied configuration that is not joint, and its index.
+    #[must_use]
+    pub fn final_membership(&self) -> (Index, &Membership) {
+        (self.final_membership.0, &self.final_membership.1)
+    }
+
+    /// Returns the snapshot from which the state machine was restored; `None` if its state was
+    /// built from the first entry.
+    #[must_use]
+    pub const fn restored_snapshot(&self) -> Option<&Snapshot> {
+        self.base.as_ref()
+    }
+
+    /// Returns the index up to which output lines were shown already.
+    pub(super) const fn shown_index(&self) -> Index {
+        self.shown
+    }
+
+    /// Suppresses the output lines of log entries up to this index.
+    pub(super) fn suppress_output_until(&mut self, shown: Index) {
+        self.shown = self.shown.max(shown);
+    }
+
+    /// Makes this the state machine that the program reads, with its users.
+    pub(super) fn make_current(&self) {
+        self.apply.make_current(&self.users, self.awaits_bump);
+    }
+
+    /// Returns an empty state machine of the same kind, to be restored from a snapshot.
+    #[must_use]
+    pub fn fresh(&self) -> Self {
+        Self {
+            apply: self.apply.fresh(),
+            sessions: self.sessions.empty_with_same_limits(),
+            applied: Index(0),
+            shown: self.shown,
+            last_change: None,
+            final_membership: self.final_membership.clone(),
+            base: None,
+            format: FORMAT_OLDEST,
+            newest_format: self.newest_format,
+            digest: 0,
+            time: 0,
+            users: Arc::default(),
+            awaits_bump: false,
+            version: 0,
+            next_wake: None,
+            was_full: false,
+        }
+    }
+
+    /// Takes over the position of `other`: the last applied entry, and what is known about the
+    /// cluster at that entry, with its users. Its state and its sessions are not copied.
+    pub(super) fn copy_position(&mut self, other: &Self) {
+        (self.applied, self.shown) = (other.applied, other.shown);
+        self.final_membership = other.final_membership.clone();
+        self.base.clone_from(&other.base);
+        (self.format, self.digest, self.time) = (other.format, other.digest, other.time);
+        self.users = Arc::clone(&other.users);
+        (self.was_full, self.awaits_bump) = (other.was_full, other.awaits_bump);
+    }
+
+    /// Copies the current state of the state machine, for a snapshot. `is` names the last applied
+    /// entry and the configuration at it.
+    pub(super) fn freeze(&self, is: Snapshot) -> io::Result<FrozenState> {
+        Ok(FrozenState {
+            is,
+            state_machine: self.name(),
+            state: self.apply.snapshot()?,
+            sessions: self.sessions.clone(),
+            last_change: self.last_change,
+            final_membership: self.final_membership.clone(),
+            format: self.format,
+            digest: self.digest,
+            time: self.time,
+            awaits_bump: self.awaits_bump,
+            users: Arc::clone(&self.users),
+        })
+    }
+
+    /// Returns the revisions with which a new cluster continues from this state. They cannot be kept if the
+    /// state is that of a restored cluster which never had a leader.
+    #[must_use]
+    pub const fn revisions_of_new_cluster(&self, wanted: Revisions) -> Revisions {
+        if self.awaits_bump { Revisions::Bump } else { wanted }
+    }
+
+    /// Copies the state machine's state as the start of a new cluster. The configuration at index 0
+    /// contains the initial members, and earlier membership changes are dropped. Sessions are kept,
+    /// so that a client that repeats a request gets the same answer as before.
+    ///
+    /// # Errors
+    /// The state machine cannot be copied.
+    pub fn freeze_for_new_cluster(
+        &self,
+        at: LogId,
+        initial_members: Membership,
+        revisions: Revisions,
+    ) -> io::Result<FrozenState> {
+        let membership = Arc::new(initial_members);
+        // The members of the old cluster are out.
+        let mut users = Arc::clone(&self.users);
+        Arc::make_mut(&mut users).revoke_tokens(at.index);
+        Ok(FrozenState {
+            is: Snapshot { at, membership_index: Index(0), membership: Arc::clone(&membership) },
+            state_machine: self.name(),
+            state: self.apply.snapshot()?,
+            sessions: self.sessions.clone(),
+            last_change: None,
+            final_membership: (Index(0), membership),
+            // No member of the new cluster runs an older program.
+            format: self.newest_format,
+            digest: 0,
+            time: self.time,
+            awaits_bump: self.revisions_of_new_cluster(revisions) == Revisions::Bump,
+            users,
+        })
+    }
+
+    /// Restores the state machine and the client sessions from a snapshot. `own` was written by
+    /// [`FrozenState::own`]; `state` contains the state machine's data.
+    ///
+    /// # Errors
+    /// Returns an error if `state` cannot be read or either part is invalid. The machine is
+    /// unusable then.
+    pub fn restore(&mut self, at: LogId, own: &[u8], state: &mut dyn Read) -> io::Result<()> {
+        let own = decode_replica_state(own)?;
+        if own.cluster_format > self.newest_format {
+            let (theirs, ours) = (own.cluster_format, self.newest_format);
+            let what = format!(
+                "a snapshot of a cluster with format version {theirs}; this program understands \
+                 up to {ours}: start the newer program"
+            );
+            return Err(io::Error::new(io::ErrorKind::Unsupported, what));
+        }
+        let configuration =
+            |bytes| decode_membership(bytes).map_err(|e| invalid_data(e.to_string()));
+        let membership = configuration(&own.membership)?;
+        let final_membership = configuration(&own.final_membership)?;
+        let (membership_index, final_membership_index) =
+            (Index(own.membership_index), Index(own.final_membership_index));
+        if final_membership_index > membership_index || membership_index > at.index {
+            return Err(invalid_data("configurations that are younger than their snapshot"));
+        }
+        let request = |bytes: Bytes| <[u8; 16]>::try_from(&*bytes);
+        let last_change = own.last_change.map(request).transpose();
+        let last_change =
+            last_change.map_err(|_| invalid_data("a request's name of not 16 bytes"))?;
+        let users =
+            decode_users(&own.users).ok_or_else(|| invalid_data("users of unknown form"))?;
+        let sessions = own.sessions.unwrap_or_default();
+        self.sessions = self.sessions.decode_sessions(sessions).map_err(invalid_data)?;
+        self.apply.restore(state)?;
+        self.applied = at.index;
+        // Lines of entries that the snapshot covers are not produced here.
+        self.suppress_output_until(at.index);
+        self.last_change = last_change.map(|bytes| RequestId(u128::from_be_bytes(bytes)));
+        self.final_membership = (final_membership_index, Arc::new(final_membership));
+        (self.format, self.digest) = (own.cluster_format.max(FORMAT_OLDEST), own.digest);
+        (self.time, self.users) = (own.time, Arc::new(Users::new(users)));
+        self.awaits_bump = own.awaits_bump;
+        self.base = Some(Snapshot { at, membership_index, membership: Arc::new(membership) });
+        self.refresh();
+        Ok(())
+    }
+
+    /// Applies the next log entries. Adds the result of each one, and the lines to show.
+    pub(super) fn apply_entries(
+        &mut self,
+        entries: &[Entry],
+        applied: &mut Vec<AppliedEntry>,
+        lines: &mut Vec<(Index, Vec<Show>)>,
+    ) -> Result<(), Halt> {
+        for entry in entries {
+            let Entry { index, term, .. } = *entry;
+            let mut output = Output::new(index > self.shown);
+            let answer = self.apply_entry(entry, &mut output)?;
+            applied.push(AppliedEntry { index, term, answer, digest: self.digest });
+            let shown = output.into_lines();
+            if !shown.is_empty() {
+                self.suppress_output_until(index);
+                lines.push((index, shown));
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies the next log entry. Returns the answer to the request that proposed it.
+    ///
+    /// # Errors
+    /// The reason why the entry cannot be applied. It must not be skipped.
+    pub fn apply_entry(
+        &mut self,
+        entry: &Entry,
+        output: &mut Output,
+    ) -> Result<Option<Answer>, Halt> {
+        let at = LogId { term: entry.term, index: entry.index };
+        let payload = Payload::decode(entry.kind, &entry.payload);
+        let answer = match payload.map_err(|what| Halt::for_unknown_entry(at, &what))? {
+            Payload::Noop => None,
+            Payload::Command { session, sequence, lowest_unacknowledged, time, user, bytes } => {
+                let EntryTime { cluster_ms, date_ms } = time.unwrap_or_default();
+                self.time = self.time.max(cluster_ms);
+                let time_ms = self.time;
+                let request = (RequestName { session, sequence }, lowest_unacknowledged);
+                Some(self.apply_once(at, request, |machine| {
+                    if let Err(why) = machine.permits_now(user, &bytes) {
+                        return Ok(Err(why));
+                    }
+                    let (id, command) = (at, bytes);
+                    let entry = state_machine::Entry { id, time_ms, date_ms, command, output };
+                    machine.apply.apply(entry).map(Ok).map_err(|why| match why {
+                        NotApplied::Unknown => Halt::for_unknown_entry(at, "a command"),
+                        NotApplied::Failed(error) => Halt::for_error(at, &error),
+                    })
+                })?)
+            }
+            Payload::Admin { session, sequence, lowest_unacknowledged, time, user, command } => {
+                let request = (RequestName { session, sequence }, lowest_unacknowledged);
+                self.apply_admin_command(at, time, request, (user, command))?
+            }
+            Payload::Time(time) => {
+                if std::mem::take(&mut self.awaits_bump) {
+                    self.apply.bump_revision(time.date_ms);
+                }
+                self.time = self.time.max(time.cluster_ms);
+                let (time_ms, date_ms) = (self.time, time.date_ms);
+                let entry = state_machine::Entry { id: at, time_ms, date_ms, command: (), output };
+                let woken = self.apply.wake(entry);
+                woken.map_err(|error| Halt::for_error(at, &error))?;
+                None
+            }
+            Payload::Register { one_shot, owner } => {
+                let session = self.sessions.register(at.index, one_shot);
+                self.sessions.set_owner(session, owner);
+                Some(Answer::Registered { session })
+            }
+            Payload::EndSession { session } => {
+                self.sessions.end(session);
+                Some(Answer::SessionEnded)
+            }
+            Payload::Withdraw(request) => Some(match self.sessions.withdraw(at, request) {
+                Ok(write_result) => Answer::WriteResult(write_result),
+                Err(what) => Refusal::not_applied(Reason::Invalid(what.into())).into(),
+            }),
+            Payload::Membership(membership) => {
+                self.apply_membership(at.index, *membership, output);
+                None
+            }
+            Payload::Format(FormatChange { version, program }) => {
+                if version > self.newest_format {
+                    let what = format!("a change to format version {version} by raft {program}");
+                    return Err(Halt::for_unknown_entry(at, &what));
+                }
+                self.format = self.format.max(version);
+                Some(Answer::UpgradeFinished { format: self.format })
+            }
+        };
+        if self.has_feature(FORMAT_DIGESTS) {
+            self.digest = digest::extend(self.digest, entry);
+        }
+        self.applied = entry.index;
+        Ok(answer)
+    }
+
+    /// Calls `apply` if a client's request is new, and stores its response. Otherwise returns the
+    /// stored answer or a refusal. `apply` returns the reason if the user may not do it.
+    pub(super) fn apply_once(
+        &mut self,
+        at: LogId,
+        (request, lowest_unacknowledged): (RequestName, u64),
+        apply: impl FnOnce(&mut Self) -> Result<Result<Bytes, Reason>, Halt>,
+    ) -> Result<Answer, Halt> {
+        let RequestName { session, sequence } = request;
+        let admission =
+            self.sessions.begin_write(at.index, session, sequence, lowest_unacknowledged);
+        Ok(match admission {
+            Admission::Fresh => match apply(self)? {
+                Ok(response) => {
+                    self.sessions.record_answer(session, sequence, at, response.clone());
+                    Answer::Written { at, response }
+                }
+                Err(reason) => {
+                    // A later copy must not be applied, even if the user gets the permission.
+                    let _withdrawn = self.sessions.withdraw(at, request);
+                    Refusal::not_applied(reason).into()
+                }
+            },
+            Admission::Duplicate { at, response } => Answer::Written { at, response },
+            // It is no longer known here if an earlier attempt was applied.
+            Admission::Expired => Refusal::not_applied(Reason::SessionExpired { session }).into(),
+            Admission::Forgotten => {
+                Refusal::unknown(Reason::AnswerForgotten { session, sequence }).into()
+            }
+            Admission::Withdrawn { at } => {
+                Refusal::not_applied(Reason::Withdrawn { at: at.index }).into()
+            }
+            Admission::Invalid(what) => Refusal::not_applied(Reason::Invalid(what.into())).into(),
+        })
+    }
+
+    /// Records an applied configuration. Shows a line if it ends a membership change that added,
+    /// removed or replaced a member.
+    fn apply_membership(&mut self, index: Index, membership: Membership, output: &mut Output) {
+        if let Some((request, outcome)) = membership.outcomes.last()
+            && self.last_change.replace(*request) != Some(*request)
+        {
+            let text = match outcome {
+                ChangeOutcome::Added { address, .. } | ChangeOutcome::Replaced { address, .. } => {
+                    Some(format!("Added new peer {address}"))
+                }
+                ChangeOutcome::Removed { address, .. } => Some(format!("Removed peer {address}")),
+                ChangeOutcome::Undone { .. }
+                | ChangeOutcome::Demoted { .. }
+                | ChangeOutcome::Updated { .. } => None,
+            };
+            if let Some(text) = text {
+                output.show(|| Show::Text(Bytes::from(text)));
+            }
+        }
+        if !membership.is_joint() {
+            let mut before = self.final_membership.1.members.keys();
+            if before.any(|id| !membership.members.contains_key(id)) {
+                self.change_users(|users| users.revoke_tokens(index));
+            }
+            self.final_membership = (index, Arc::new(membership));
+        }
+    }
+}

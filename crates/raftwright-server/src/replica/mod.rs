@@ -1,0 +1,476 @@
+//! Replica of one member: connects the Raft core, the log buffer, sessions and the state machine.
+//!
+//! **Invariant:** no clock, no socket, no file, no thread. The same calls at the same times give
+//! the same results.
+//!
+//! **Invariant:** each step gives at most one [`Ready::write`], built from the final state. The
+//! core's outputs are translated to bytes before the next call, so a later truncation cannot
+//! change them.
+
+use std::collections::BTreeMap;
+
+use raftwright_core::{
+    Config, Direction, Index, Input, Membership, Message, NodeId, Output, Raft, Recovered,
+    Refusals, Time, WriteId,
+};
+use raftwright_log::LogBuffer;
+use raftwright_protocol::NodeStatus;
+use raftwright_protocol::diagnosis::Asked;
+use raftwright_protocol::wire::LogDigest;
+
+use apply::ApplyProgress;
+use clients::Clients;
+use cluster_time::ClusterClock;
+use disk_space::UnwrittenLogBytes;
+use entries::{LogReads, ReferencedEntries};
+use persist::MergedPersist;
+use queries::Queries;
+use snapshots::{ReceivedSnapshot, ReplicaSnapshots};
+
+mod apply;
+mod clients;
+mod cluster_time;
+mod diagnosis;
+mod digest;
+mod disk_space;
+mod entries;
+mod entry_header;
+mod frozen_state;
+mod jobs;
+mod limits;
+mod machine;
+mod members;
+mod owners;
+mod permissions;
+mod persist;
+mod postponed;
+mod queries;
+mod ready;
+mod snapshots;
+mod start;
+mod upgrade;
+mod view;
+
+pub use apply::entry_metadata;
+pub(crate) use frozen_state::decode_state_machine_name;
+pub use frozen_state::{FrozenState, decode_configuration};
+pub use jobs::{Halt, MachineJob, MachineResult};
+pub use limits::{ClientLimits, Limits};
+pub use machine::Machine;
+pub use ready::{
+    Chunk, Forward, InstalledSnapshot, LogRead, Origin, OutgoingMessage, Ready, RoleChange, URGENT,
+};
+pub use snapshots::{Compaction, SnapshotLimits};
+pub use start::{Unusable, initial_membership, read_shown_mark, recovered};
+
+/// The replica of one member, which connects the Raft core with the log, the client sessions and
+/// the state machine.
+#[derive(Debug)]
+pub struct Replica {
+    raft: Raft,
+    buffer: LogBuffer,
+    /// The state machine. While it works, an empty one with the same position takes its place.
+    machine: Box<Machine>,
+    /// The empty state machine, while it is not needed.
+    stand_in: Option<Box<Machine>>,
+    /// Number of the job that the state machine works on.
+    working: Option<u64>,
+    /// A snapshot has replaced the state machine that works.
+    is_replaced: bool,
+    last_job: u64,
+    /// The next job, until the driver takes it.
+    job: Option<Box<MachineJob>>,
+    progress: ApplyProgress,
+    clock: ClusterClock,
+    clients: Clients,
+    queries: Queries,
+    merged: MergedPersist,
+    /// Highest index that was handed to the log for writing.
+    handed: Index,
+    limits: Limits,
+    reads: LogReads,
+    /// Election timeout in milliseconds.
+    election_timeout: u64,
+    /// Time of the last transfer of leadership from or to this member.
+    transferred: Option<Time>,
+    free: BTreeMap<NodeId, u64>,
+    own_free: u64,
+    unwritten: UnwrittenLogBytes,
+    snapshots: ReplicaSnapshots,
+    /// Refused client requests, and messages refused before they reached the core.
+    refusals: Refusals<diagnosis::ReplicaRefusal>,
+    /// Snapshot that the current call delivered.
+    arrived: Option<ReceivedSnapshot>,
+    outputs: Vec<Output>,
+    /// Results since the last step.
+    ready: Ready,
+    /// Number of the replies in `ready` that were searched for refusals.
+    noted: usize,
+    /// There were calls since the last step.
+    needs_step: bool,
+    /// Deadline of the core's timer after the last step or job.
+    core_due: Option<Time>,
+    /// Newest format version that each peer understands, from its last connection.
+    formats: BTreeMap<NodeId, u32>,
+    /// The leader's digest, kept until this member has applied as much of the log.
+    expected: Option<LogDigest>,
+    /// Committed index at which the log differs from the leader's.
+    diverged_at: Option<Index>,
+}
+
+impl Replica {
+    /// Creates a replica that continues from the recovered log and state machine.
+    #[must_use]
+    pub fn new(
+        config: Config,
+        mut recovered: Recovered,
+        machine: Machine,
+        limits: Limits,
+        seed: u64,
+        now: Time,
+    ) -> Self {
+        machine.make_current();
+        let mut clock = ClusterClock::default();
+        clock.advance(now);
+        clock.observe(machine.time());
+        let last = recovered.last_index;
+        // A machine kept from an earlier run may have applied more than the log's commit hint
+        // covers.
+        let applied = machine.applied().min(last);
+        recovered.commit_index = recovered.commit_index.max(applied);
+        recovered.snapshot_index = recovered.snapshot_index.max(applied);
+        let (id, election_timeout) = (config.id, config.election_timeout);
+        let newest = machine.restored_snapshot().map(|base| base.at);
+        let snapshots = ReplicaSnapshots::new(newest, &limits.snapshots);
+        let raft = Raft::restore(config, recovered, seed, now);
+        let progress = ApplyProgress::new(raft.commit_index());
+        Self {
+            core_due: raft.next_deadline(),
+            raft,
+            buffer: LogBuffer::new(last.next()),
+            machine: Box::new(machine),
+            stand_in: None,
+            working: None,
+            is_replaced: false,
+            last_job: 0,
+            job: None,
+            progress,
+            clock,
+            clients: Clients::new(id),
+            queries: Queries::default(),
+            merged: MergedPersist::default(),
+            handed: last,
+            limits,
+            reads: LogReads::default(),
+            election_timeout,
+            transferred: None,
+            free: BTreeMap::new(),
+            // Unlimited until the driver reports the free space.
+            own_free: u64::MAX,
+            unwritten: UnwrittenLogBytes::default(),
+            snapshots,
+            refusals: Refusals::default(),
+            arrived: None,
+            outputs: Vec::new(),
+            ready: Ready::default(),
+            noted: 0,
+            needs_step: false,
+            formats: BTreeMap::new(),
+            expected: None,
+            diverged_at: None,
+        }
+    }
+
+    /// Ends a step: proposes all queued writes of clients in one batch, confirms all their reads in
+    /// one round, and prepares the next work for the state machine (see [`Self::take_job`]). Then
+    /// moves the results of all calls since the last step into `ready`, which must be empty.
+    pub fn finish_step(&mut self, now: Time, ready: &mut Ready) {
+        self.begin_call(now);
+        self.needs_step = false;
+        self.continue_postponed_requests(now);
+        self.wake_state_machine();
+        self.propose_queued_requests(now);
+        self.note_refusals(now, Asked::Write);
+        self.confirm_reads(now);
+        self.note_refusals(now, Asked::Read);
+        self.transfer_for_space(now);
+        self.prepare_job(now);
+        self.take_ready(now, ready);
+    }
+
+    /// Moves all results into `ready`, with one write for everything that changed in the log. Frees
+    /// memory that is no longer needed.
+    fn take_ready(&mut self, now: Time, ready: &mut Ready) {
+        self.note_refusals(now, Asked::Request);
+        self.persist();
+        self.buffer.evict_below(self.raft.tail_start());
+        self.pace_clock(now);
+        // Cached because the deadline is read several times between steps, and a leader counts
+        // quorums to compute it.
+        self.core_due = self.raft.next_deadline();
+        std::mem::swap(&mut self.ready, ready);
+        self.noted = 0;
+    }
+
+    /// Returns `true` if [`Self::finish_step`] should be called at once: there were calls since the
+    /// last step, or that step left work for lack of budget. Reports of sent bytes can wait.
+    #[must_use]
+    pub fn has_work(&self) -> bool {
+        self.needs_step || self.has_backlog()
+    }
+
+    /// Returns the time at which [`Self::handle_timer`] and [`Self::finish_step`] must be called.
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<Time> {
+        if self.diverged_at.is_some() {
+            return None;
+        }
+        // A read that waits for changes is answered by the state machine, once it is back.
+        let reads = self.queries.next_deadline().filter(|_| !self.is_machine_busy());
+        self.core_due.into_iter().chain(reads).chain(self.next_clock_step()).min()
+    }
+
+    /// Returns `true` if clients still wait for an entry to be applied, for the leader's reply, or
+    /// for a read.
+    #[must_use]
+    pub fn has_unanswered_requests(&self) -> bool {
+        self.clients.has_unanswered_requests()
+            || self.queries.has_unanswered_requests()
+            || !self.ready.replies.is_empty()
+    }
+
+    /// Returns the limits of this replica.
+    #[must_use]
+    pub const fn limits(&self) -> &Limits {
+        &self.limits
+    }
+
+    /// Returns the Raft core for inspection.
+    #[must_use]
+    pub const fn raft(&self) -> &Raft {
+        &self.raft
+    }
+
+    /// Returns the index of the last applied entry.
+    #[must_use]
+    pub const fn applied_index(&self) -> Index {
+        self.machine.applied()
+    }
+
+    /// Returns the state machine with its sessions. While it works, only its position is known: see
+    /// [`Self::is_machine_busy`].
+    #[must_use]
+    pub const fn machine(&self) -> &Machine {
+        &self.machine
+    }
+
+    /// Returns the state machine with its sessions, for reuse when this member starts again.
+    #[must_use]
+    pub fn into_machine(self) -> Machine {
+        *self.machine
+    }
+
+    /// Returns the last applied configuration that is not joint, and its index. Only this one tells
+    /// reliably which members were removed.
+    #[must_use]
+    pub fn final_membership(&self) -> (Index, &Membership) {
+        self.machine.final_membership()
+    }
+
+    /// Returns the address of a member in the current configuration.
+    #[must_use]
+    pub fn address_of(&self, id: NodeId) -> Option<&str> {
+        self.raft.membership().members.get(&id).map(|member| member.address.as_str())
+    }
+
+    /// Returns this member's view of itself and the cluster.
+    #[must_use]
+    pub fn status(&self) -> NodeStatus {
+        view::status(self)
+    }
+
+    /// Begins a call that may change this replica. Returns `false` if the log has diverged: this
+    /// member then takes no part in the cluster, and only answers requests with the reason.
+    fn begin_call(&mut self, now: Time) -> bool {
+        self.clock.advance(now);
+        self.needs_step = true;
+        self.note_refusals(now, Asked::Request);
+        self.diverged_at.is_none()
+    }
+
+    /// Passes an input to the Raft core that concerns nothing else in the replica, such as
+    /// [`Input::Writable`].
+    pub fn handle_input(&mut self, now: Time, input: Input) {
+        let needs_step = self.needs_step || !matches!(input, Input::Sent { .. });
+        if self.begin_call(now) {
+            self.step_core(now, input);
+        }
+        self.needs_step = needs_step;
+    }
+
+    /// Handles the time returned by [`Self::next_deadline`].
+    pub fn handle_timer(&mut self, now: Time) {
+        // If the time is that of a read or of the state machine, `finish_step` handles it.
+        if self.raft.next_deadline().is_some_and(|deadline| deadline <= now) {
+            self.handle_input(now, Input::Timer);
+        }
+    }
+
+    /// Handles a connection between members that came up or went down.
+    pub fn handle_link(&mut self, now: Time, peer: NodeId, direction: Direction, up: bool) {
+        if !self.begin_call(now) {
+            return;
+        }
+        self.step_core(now, Input::Link { peer, direction, up });
+        match (direction, up) {
+            (Direction::Outbound, true) => self.clients.handle_peer_connection(peer),
+            (Direction::Outbound, false) => {
+                self.clients.fail_forwards_to(peer, &mut self.ready);
+            }
+            (Direction::Inbound, _) => {}
+        }
+    }
+
+    /// Handles a message from another member, as authenticated when the connection was opened. An
+    /// `AppendEntries` must describe exactly the entries of `chunk`. `free_log_bytes` is what the
+    /// sender's disk can still take.
+    pub fn receive_message(
+        &mut self,
+        now: Time,
+        from: NodeId,
+        message: Message,
+        chunk: Chunk,
+        free_log_bytes: u64,
+    ) {
+        if !self.begin_call(now) {
+            return;
+        }
+        self.free.insert(from, free_log_bytes);
+        if !self.check_space_for_entries(now, from, &chunk) {
+            return;
+        }
+        if matches!(message, Message::TimeoutNow { .. }) {
+            self.transferred = Some(now);
+        }
+        let context = ReferencedEntries { received: chunk, ..ReferencedEntries::default() };
+        self.step_core_with(now, Input::Receive { from, message }, &context);
+    }
+
+    /// Handles the end of log writes: all up to this write id are durable.
+    pub fn persisted(&mut self, now: Time, write_id: WriteId) {
+        if self.begin_call(now) {
+            self.unwritten.remove_durable_writes(write_id);
+            self.step_core(now, Input::Persisted(write_id));
+            self.reset_persisted(write_id);
+        }
+    }
+
+    /// Records the newest format version that both a peer and this program understand, known from a
+    /// new connection.
+    pub fn set_peer_format(&mut self, peer: NodeId, format: u32) {
+        self.formats.insert(peer, format);
+    }
+
+    /// Prepares this member's stop: transfers leadership, and refuses new requests.
+    pub fn hand_over(&mut self, now: Time) {
+        self.begin_call(now);
+        self.clients.stop();
+        self.queries.stop(&mut self.ready);
+        if self.raft.is_leader() {
+            self.step_core(now, Input::TransferLeadership { to: None });
+        }
+    }
+
+    /// Passes one input to the Raft core and collects the results.
+    fn step_core(&mut self, now: Time, input: Input) {
+        self.step_core_with(now, input, &ReferencedEntries::default());
+    }
+
+    /// Passes one input to the Raft core and collects the results. `context` contains the
+    /// entries that the outputs may refer to.
+    fn step_core_with(&mut self, now: Time, input: Input, context: &ReferencedEntries) {
+        let mut outputs = std::mem::take(&mut self.outputs);
+        self.raft.step(now, input, &mut outputs);
+        for output in outputs.drain(..) {
+            self.handle_core_output(output, context);
+        }
+        self.outputs = outputs;
+        self.clock.follow_log(self.raft.last_log_id().term, self.machine.time());
+    }
+
+    /// Handles one output of the Raft core.
+    fn handle_core_output(&mut self, output: Output, context: &ReferencedEntries) {
+        match output {
+            Output::Send { to, message } => {
+                let entries = self.encoded_entries_of_message(&message, context);
+                self.ready.messages.push(OutgoingMessage { to, message, entries });
+            }
+            Output::Persist(persist) => {
+                if persist.reset.is_some() {
+                    self.snapshots.note_log_reset(persist.write_id);
+                }
+                self.merged.add(persist);
+            }
+            Output::Proposed { first, count } => {
+                self.clients.record_proposal(first, count, &mut self.buffer)
+            }
+            Output::ProposeRefused(why) => {
+                let reason = self.proposal_refusal_reason(why);
+                self.clients.refuse_batch(&reason, &mut self.ready);
+            }
+            Output::ReadReady { request, index } => self.queries.mark_confirmed(request, index),
+            Output::ReadRefused { request, why } => {
+                let reason = self.read_refusal_reason(why);
+                self.queries.refused(request, reason, &mut self.ready);
+            }
+            Output::SendSnapshot { peer, at_least: _, term } => {
+                self.snapshots.note_transfer_start(peer);
+                self.ready.snapshot_receivers.push((peer, term));
+            }
+            Output::SnapshotInstalled { at, kept } => self.install_snapshot(at, kept),
+            Output::SnapshotRefused { at: _, why } => self.snapshot_refused(why),
+            Output::Appended { at, entry } => self.encode(at, &entry),
+            Output::Received { first, last } => {
+                self.buffer_received_entries(first, last, &context.received)
+            }
+            Output::Apply { through } => self.progress.bound = self.progress.bound.max(through),
+            Output::ReadLog { request, peer: _, first, last, bytes_max } => {
+                let number = self.reads.next();
+                self.reads.for_peers.insert(number, request);
+                self.ready.log_reads.push(LogRead { request: number, first, last, bytes_max });
+            }
+            Output::RoleChanged { role, term, leader } => {
+                self.clock.set_leading(role == raftwright_core::RoleKind::Leader);
+                if role != raftwright_core::RoleKind::Leader {
+                    self.clients.fail_pending_requests(&mut self.ready);
+                }
+                let named =
+                    leader.map(|id| (id, self.address_of(id).unwrap_or_default().to_owned()));
+                self.clients.handle_leader_change(named, &mut self.ready);
+                self.ready.role_changes.push(RoleChange { role, term, leader });
+            }
+            Output::MembershipChanged { membership, .. } => {
+                self.ready.memberships.push(membership);
+            }
+            Output::ChangeEnded { request, result } => self.answer_change(request, result),
+            Output::ChangeUnknown { request, .. } => {
+                self.clients.fail_change(request, &mut self.ready)
+            }
+            Output::TransferEnded { to, told } => {
+                let address = to.and_then(|id| self.address_of(id)).map(str::to_owned);
+                self.clients.answer_transfers(
+                    address,
+                    (self.raft.is_leader(), told),
+                    &mut self.ready,
+                );
+            }
+            Output::Removed { at } => self.ready.removed = Some(at),
+            Output::Alarm { peer, what } => self.ready.alarms.push((peer, what)),
+        }
+    }
+
+    /// Returns the cluster configuration in force.
+    fn membership(&self) -> &Membership {
+        self.raft.membership()
+    }
+}

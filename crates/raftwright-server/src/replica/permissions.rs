@@ -1,0 +1,165 @@
+//! Requests that need permission, and those of administrators.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftwright_core::LogId;
+use raftwright_log::Kind;
+use raftwright_protocol::format::{FORMAT_PASSWORDS, FORMAT_USERS};
+use raftwright_protocol::payload::EntryTime;
+use raftwright_protocol::users::{AdminCommand, Permissions};
+use raftwright_protocol::{Answer, Outcome, Reason, Request, RequestName, UserId};
+
+use super::{Halt, Machine, Origin, Replica};
+use crate::users::Users;
+
+impl Replica {
+    /// Checks that the user may make this request, unless the leader is going to check it. Reads are
+    /// checked with the state from which they are answered, and writes again when they are applied.
+    pub(super) fn check_user(&self, origin: &Origin, request: &Request) -> Result<(), Reason> {
+        let is_for_this_server = matches!(
+            request,
+            Request::Status | Request::Recent { .. } | Request::Why | Request::Snapshot
+        );
+        if origin.user.is_root() || !(is_for_this_server || self.raft.is_leader()) {
+            return Ok(());
+        }
+        // A new leader may not know the latest users yet.
+        let is_current = self.machine.applied() >= self.clients.leads_from;
+        let checked = match request {
+            Request::Write { command, .. } => self.machine.permits(origin.user, command),
+            Request::Status
+            | Request::Members
+            | Request::EndSession { .. }
+            | Request::Result(_) => self.machine.check_permission(origin.user, |_| true),
+            // A session is of use only for writes.
+            Request::Register { .. } => self.machine.check_permission(origin.user, |permissions| {
+                permissions.0.iter().any(|permission| permission.write)
+            }),
+            Request::Read { .. } => Ok(()),
+            Request::Recent { .. }
+            | Request::Why
+            | Request::Snapshot
+            | Request::Change { .. }
+            | Request::Transfer { .. }
+            | Request::FinishUpgrade
+            | Request::Init
+            | Request::Administer { .. }
+            | Request::Users { .. } => self.machine.check_administrator(origin.user),
+        };
+        match checked {
+            _ if self.raft.is_leader() && !is_current => Err(Reason::LeaderNotReady),
+            checked => checked,
+        }
+    }
+
+    /// Gives a client of etcd's API all rights if the cluster uses a format version without passwords. Only the
+    /// leader does this, because other members may not know the present version yet.
+    pub(super) fn with_known_user(&self, origin: Origin) -> Origin {
+        let is_known = self.raft.is_leader() && self.machine.applied() >= self.clients.leads_from;
+        match origin.user {
+            UserId::ANONYMOUS if is_known && !self.machine.has_feature(FORMAT_PASSWORDS) => {
+                Origin { user: UserId::ROOT, ..origin }
+            }
+            _ => origin,
+        }
+    }
+
+    /// Handles a change of the users and roles.
+    pub(super) fn administer(&mut self, origin: Origin, numbers: [u64; 3], command: &AdminCommand) {
+        if self.machine.has_feature(command.needed_format()) {
+            return self.queue_admin_command(origin, numbers, command);
+        }
+        let what = "the cluster uses an older format version, which does not have this yet: finish the upgrade".into();
+        self.ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(what));
+    }
+
+    /// Writes an administrative change into the log.
+    pub(super) fn audit(&mut self, origin: Origin, what: String) {
+        if self.machine.has_feature(FORMAT_USERS) {
+            let origin = Origin { user: origin.user, ..Origin::NOBODY };
+            self.queue_admin_command(origin, [0; 3], &AdminCommand::Note(what));
+        }
+    }
+
+    /// Lists the users and roles, and the last audit records.
+    pub(super) fn list_users(&mut self, origin: Origin, audit_records: u32) {
+        let view = self.machine.users().view(audit_records as usize);
+        self.ready.reply(origin, Answer::Users(Box::new(view)));
+    }
+}
+
+impl Machine {
+    /// Returns the users and roles.
+    #[must_use]
+    pub fn users(&self) -> &Users {
+        &self.users
+    }
+
+    /// Checks that a user may apply a command.
+    pub(super) fn permits(&self, user: UserId, command: &Bytes) -> Result<(), Reason> {
+        self.check_permission(user, |permissions| self.apply.permits(permissions, command))
+    }
+
+    /// Checks that a user may apply a command to the present state. May wait for the state machine.
+    pub(super) fn permits_now(&self, user: UserId, command: &Bytes) -> Result<(), Reason> {
+        self.check_permission(user, |permissions| self.apply.permits_now(permissions, command))
+    }
+
+    /// Checks that a user may ask a query.
+    pub(super) fn permits_query(&self, user: UserId, query: &[u8]) -> Result<(), Reason> {
+        self.check_permission(user, |permissions| self.apply.permits_query(permissions, query))
+    }
+
+    /// Checks that a user may administer the cluster.
+    pub(super) fn check_administrator(&self, user: UserId) -> Result<(), Reason> {
+        self.check_permission(user, |_| false)
+    }
+
+    /// Checks that a user may do everything, or has the permissions that `permits` needs.
+    pub(super) fn check_permission(
+        &self,
+        user: UserId,
+        permits: impl FnOnce(&Permissions) -> bool,
+    ) -> Result<(), Reason> {
+        self.users.check(user, permits)
+    }
+
+    /// Changes the users and tells the program, which must not read later data with earlier rights.
+    pub(super) fn change_users<T>(&mut self, change: impl FnOnce(&mut Users) -> T) -> T {
+        let result = change(Arc::make_mut(&mut self.users));
+        self.apply.set_users(&self.users);
+        result
+    }
+
+    /// Changes the users and roles, or adds a note of the leader to the audit records.
+    pub(super) fn apply_admin_command(
+        &mut self,
+        at: LogId,
+        time: EntryTime,
+        request: (RequestName, u64),
+        (user, command): (UserId, AdminCommand),
+    ) -> Result<Option<Answer>, Halt> {
+        self.time = self.time.max(time.cluster_ms);
+        let change = |machine: &mut Self| {
+            machine.change_users(|users| users.apply(at.index, time.date_ms, user, command))
+        };
+        if request.0.session == 0 {
+            // Nobody waits for an answer to a note.
+            let _noted = change(self);
+            return Ok(None);
+        }
+        let answer = self.apply_once(at, request, |machine| {
+            Ok(machine.check_administrator(user).map(|()| {
+                // The answer to a command that changed something is empty.
+                change(machine).err().unwrap_or_default().into()
+            }))
+        });
+        answer.map(Some)
+    }
+}
+
+/// Returns `true` if an entry of this kind contains a command for the state machine.
+pub(super) const fn is_command(kind: Kind) -> bool {
+    matches!(kind, Kind::COMMAND | Kind::TIMED_COMMAND | Kind::USER_COMMAND)
+}

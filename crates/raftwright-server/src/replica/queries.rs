@@ -1,0 +1,429 @@
+//! Reads: queries that the state machine answers without a log entry. The core determines the index
+//! that must be applied before a linearizable read is answered. A read for changes then also waits
+//! until there are some.
+//!
+//! **Invariant:** a read leaves no trace in the state, so every refusal here is definite.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use bytes::Bytes;
+use raftwright_core::{Index, Input, ReadRefused, Time};
+use raftwright_protocol::wire::RESPONSE_BYTES_MAX;
+use raftwright_protocol::{
+    Answer, Consistency, Outcome, ReadAnswer, Reason, Refusal, WaitCondition,
+};
+
+use super::{Machine, Origin, Ready, Replica};
+use crate::server::LOCAL;
+
+/// Approximate memory that a pending read takes besides its query, in bytes.
+const READ_BYTES: u64 = 256;
+
+/// Divisor of the memory for pending reads: one client may use at most this part of it for reads
+/// that wait for changes.
+const WAITING_SHARE: u64 = 8;
+
+/// Longest time that a read waits for changes, in milliseconds. A client that wants to wait longer asks again,
+/// and its permission is checked again.
+const WAIT_MS_MAX: u32 = 60_000;
+
+/// Client reads in progress at this member, by a number of its own.
+#[derive(Debug, Default)]
+pub(super) struct Queries {
+    last: u64,
+    /// Reads of the current step; one round of the core confirms them all.
+    batch: Vec<u64>,
+    /// Reads that the core has to confirm.
+    asked: BTreeMap<u64, PendingRead>,
+    /// Confirmed reads, by the index that must be applied before the answer, and their number.
+    ready: BTreeMap<(Index, u64), PendingRead>,
+    /// Reads that wait for changes, by the time at which they are answered in any case.
+    waiting: BTreeMap<(Time, u64), PendingRead>,
+    /// Version of the state machine up to which all waiting reads were checked for changes.
+    version: u64,
+    /// Unfinished check of the waiting reads: the version that it covers, and the last read that
+    /// was checked.
+    comparing: Option<(u64, Option<(Time, u64)>)>,
+    /// Connections whose clients do not read the answers already sent to them.
+    unread: BTreeSet<u64>,
+    /// Reads held back for these connections, by connection and number.
+    held: BTreeMap<(u64, u64), PendingRead>,
+    /// Connections that were closed while the state machine worked, which may have some of their reads.
+    closed: BTreeSet<u64>,
+    bytes: u64,
+    /// Bytes of reads for changes, by connection and all together.
+    waiting_bytes: BTreeMap<u64, u64>,
+    all_waiting_bytes: u64,
+}
+
+/// Result of a client's read at the state machine.
+#[derive(Debug)]
+pub(super) enum ReadResult {
+    Answer(ReadAnswer),
+    Refused(Reason),
+    /// The read waits for changes, and there are none yet.
+    NoChanges,
+    /// The answers of this job have too many bytes already.
+    Postponed,
+}
+
+/// A client's query with its options, such as the consistency.
+#[derive(Debug)]
+pub(super) struct QueryRequest {
+    pub(super) query: Bytes,
+    pub(super) consistency: Consistency,
+    pub(super) wait: Option<WaitCondition>,
+}
+
+/// A client's read that waits for confirmation, for entries to be applied, or for changes.
+#[derive(Debug)]
+pub(super) struct PendingRead {
+    origin: Origin,
+    question: QueryRequest,
+    /// Latest time of the answer, with or without changes.
+    until: Time,
+}
+
+impl PendingRead {
+    /// Returns the bytes that a pending read counts towards the limit for reads.
+    const fn bytes(&self) -> u64 {
+        self.question.query.len() as u64 + READ_BYTES
+    }
+
+    /// Answers the read from the current state. `bytes_left` is the budget for further answers.
+    pub(super) fn result(&self, now: Time, machine: &Machine, bytes_left: &mut u64) -> ReadResult {
+        if *bytes_left == 0 {
+            return ReadResult::Postponed;
+        }
+        if machine.awaits_bump {
+            return ReadResult::Refused(Reason::NoLeader);
+        }
+        // The program itself reads the state, and only asks when.
+        let is_barrier = self.origin.connection == LOCAL && self.question.query.is_empty();
+        if !is_barrier
+            && let Err(reason) = machine.permits_query(self.origin.user, &self.question.query)
+        {
+            return ReadResult::Refused(reason);
+        }
+        let query = || {
+            let must_wait = self.must_wait(now, machine, 0);
+            (!must_wait).then(|| match is_barrier {
+                true => Bytes::new(),
+                false => machine.query(&self.question.query),
+            })
+        };
+        let Ok(response) = catch_unwind(AssertUnwindSafe(query)) else {
+            let what = "the state machine panicked; the server's error output says why";
+            return ReadResult::Refused(Reason::Invalid(what.into()));
+        };
+        let Some(response) = response else { return ReadResult::NoChanges };
+        let size = response.len();
+        *bytes_left = bytes_left.saturating_sub(size as u64 + READ_BYTES);
+        if size > RESPONSE_BYTES_MAX {
+            let what = format!("the answer has {size} bytes, at most {RESPONSE_BYTES_MAX}");
+            return ReadResult::Refused(Reason::Invalid(what));
+        }
+        let (applied, version) = (machine.applied(), machine.version());
+        let stale = self.question.consistency == Consistency::Local;
+        ReadResult::Answer(ReadAnswer { response, applied, version, stale })
+    }
+
+    /// Returns `true` if a client's read must wait longer for changes: its time is not over, and there
+    /// are no changes since the version `since` or the one that the client knows, whichever is later.
+    fn must_wait(&self, now: Time, machine: &Machine, since: u64) -> bool {
+        self.question.wait.is_some_and(|wait| {
+            now < self.until && !machine.has_changes(&self.question.query, since.max(wait.after))
+        })
+    }
+}
+
+impl Replica {
+    /// Accepts a client's read. Every member answers reads itself; they are not forwarded.
+    pub(super) fn read(&mut self, now: Time, origin: Origin, question: QueryRequest) {
+        let (size, limit) = (question.query.len() as u64, self.limits.query_bytes_max);
+        let is_local = question.consistency == Consistency::Local;
+        let within = question.wait.map_or(0, |wait| wait.within.min(WAIT_MS_MAX));
+        let until = now + u64::from(within);
+        let read = PendingRead { origin, question, until };
+        let queries = &mut self.queries;
+        let bytes_max = self.limits.waiting_query_bytes_max;
+        let refusal = if size > limit {
+            Reason::TooLarge { limit, size }
+        } else if queries.bytes + read.bytes() > bytes_max {
+            Reason::Busy { what: "too many reads wait for their answers".into() }
+        } else if queries.waiting_bytes_with(&read) > bytes_max / WAITING_SHARE {
+            Reason::Busy { what: "too many reads of this client wait for changes".into() }
+        } else if read.question.wait.is_some()
+            && queries.all_waiting_bytes + read.bytes() > bytes_max / 2
+        {
+            // Other reads must always be possible.
+            Reason::Busy { what: "too many reads wait for changes".into() }
+        } else {
+            queries.add_read_bytes(&read);
+            queries.last += 1;
+            let number = queries.last;
+            if is_local {
+                queries.ready.insert((Index(0), number), read);
+            } else {
+                queries.asked.insert(number, read);
+                queries.batch.push(number);
+            }
+            return;
+        };
+        self.ready.refuse(origin, Outcome::NotApplied, refusal);
+    }
+
+    /// Lets the Raft core confirm all client reads of this step together.
+    pub(super) fn confirm_reads(&mut self, now: Time) {
+        let requests = std::mem::take(&mut self.queries.batch);
+        if !requests.is_empty() {
+            self.step_core(now, Input::Read { requests });
+        }
+    }
+
+    /// Answers the client reads of a job that the state machine has finished.
+    pub(super) fn finish_reads(&mut self, reads: Vec<(u64, PendingRead, ReadResult)>) {
+        let closed = std::mem::take(&mut self.queries.closed);
+        for (number, read, result) in reads {
+            if closed.contains(&read.origin.connection) {
+                self.queries.subtract_read_bytes(&read);
+                continue;
+            }
+            let diverged = self.diverged_at.map(|at| Reason::Diverged { at });
+            let answer = match (diverged, result) {
+                (Some(reason), _) | (None, ReadResult::Refused(reason)) => {
+                    Answer::Refused(Refusal::not_applied(reason))
+                }
+                (None, ReadResult::Answer(answer)) => Answer::Read(answer),
+                (None, ReadResult::NoChanges) => {
+                    self.queries.waiting.insert((read.until, number), read);
+                    continue;
+                }
+                (None, ReadResult::Postponed) => {
+                    self.queries.ready.insert((Index(0), number), read);
+                    continue;
+                }
+            };
+            self.queries.subtract_read_bytes(&read);
+            self.ready.reply(read.origin, answer);
+        }
+    }
+
+    /// Returns the reason for the client why the Raft core refused a proposal.
+    pub(super) fn proposal_refusal_reason(&self, why: raftwright_core::ProposeRefused) -> Reason {
+        let address = |id| self.address_of(id).map(str::to_owned);
+        match why {
+            raftwright_core::ProposeRefused::NotLeader { leader } => {
+                Reason::NotLeader { leader: leader.and_then(address) }
+            }
+            raftwright_core::ProposeRefused::HandingOver { to } => {
+                Reason::HandingOver { to: address(to).unwrap_or_default() }
+            }
+        }
+    }
+
+    /// Returns the reason for the client why the Raft core refused a read.
+    pub(super) fn read_refusal_reason(&self, why: ReadRefused) -> Reason {
+        let address = |id| self.address_of(id).map(str::to_owned);
+        match why {
+            ReadRefused::NotLeader { leader: None } => Reason::NoLeader,
+            ReadRefused::NotLeader { leader: Some(id) } => {
+                Reason::NotLeader { leader: address(id) }
+            }
+            ReadRefused::HandingOver { to } => {
+                Reason::HandingOver { to: address(to).unwrap_or_default() }
+            }
+        }
+    }
+}
+
+impl Replica {
+    /// Stops or resumes answering the reads of a client. The driver stops them while the client
+    /// does not read the answers already sent to it.
+    pub fn hold_answers(&mut self, connection: u64, hold: bool) {
+        let queries = &mut self.queries;
+        if hold {
+            queries.unread.insert(connection);
+        } else if queries.unread.remove(&connection) {
+            let held =
+                queries.held.extract_if((connection, 0)..=(connection, u64::MAX), |_, _| true);
+            queries.ready.extend(held.map(|((_, number), read)| ((Index(0), number), read)));
+        }
+    }
+}
+
+impl Queries {
+    /// Returns the bytes of a client's reads for changes, including this read if it is one.
+    fn waiting_bytes_with(&self, read: &PendingRead) -> u64 {
+        let before = || self.waiting_bytes.get(&read.origin.connection).copied();
+        read.question.wait.map_or(0, |_| before().unwrap_or_default() + read.bytes())
+    }
+
+    /// Counts a read towards the memory limits of its client and of this member.
+    fn add_read_bytes(&mut self, read: &PendingRead) {
+        self.bytes += read.bytes();
+        if read.question.wait.is_some() {
+            *self.waiting_bytes.entry(read.origin.connection).or_default() += read.bytes();
+            self.all_waiting_bytes += read.bytes();
+        }
+    }
+
+    /// Stops counting a read towards the memory limits of its client and of this member.
+    fn subtract_read_bytes(&mut self, read: &PendingRead) {
+        self.bytes -= read.bytes();
+        if read.question.wait.is_some()
+            && let Some(bytes) = self.waiting_bytes.get_mut(&read.origin.connection)
+        {
+            *bytes -= read.bytes();
+            self.all_waiting_bytes -= read.bytes();
+            if *bytes == 0 {
+                self.waiting_bytes.remove(&read.origin.connection);
+            }
+        }
+    }
+
+    /// Records that the Raft core confirmed a client's read: it may be answered once `index` is
+    /// applied.
+    pub(super) fn mark_confirmed(&mut self, number: u64, index: Index) {
+        if let Some(read) = self.asked.remove(&number) {
+            self.ready.insert((index, number), read);
+        }
+    }
+
+    /// Refuses a client's read that the Raft core did not confirm.
+    pub(super) fn refused(&mut self, number: u64, reason: Reason, ready: &mut Ready) {
+        if let Some(read) = self.asked.remove(&number) {
+            self.subtract_read_bytes(&read);
+            ready.refuse(read.origin, Outcome::NotApplied, reason);
+        }
+    }
+
+    /// Moves client reads that have changes, or whose time is over, to the reads that are ready. Each
+    /// call checks at most `looks` waiting reads for changes.
+    pub(super) fn wake_waiting_reads(&mut self, now: Time, machine: &Machine, looks: usize) {
+        while let Some(first) = self.waiting.first_entry().filter(|first| first.key().0 <= now) {
+            let ((_, number), read) = first.remove_entry();
+            self.ready.insert((Index(0), number), read);
+        }
+        let version = machine.version();
+        let (until, last) = match self.comparing.take() {
+            Some(comparing) => comparing,
+            None if version == self.version => return,
+            None => (version, None),
+        };
+        let from = last.map_or(Bound::Unbounded, Bound::Excluded);
+        let looked = self.waiting.range((from, Bound::Unbounded)).take(looks);
+        let (mut count, mut last, mut woken) = (0, last, Vec::new());
+        for (key, read) in looked {
+            (count, last) = (count + 1, Some(*key));
+            if !read.must_wait(now, machine, self.version) {
+                woken.push(*key);
+            }
+        }
+        for key in woken {
+            let read = self.waiting.remove(&key);
+            self.ready.extend(read.map(|read| ((Index(0), key.1), read)));
+        }
+        if count == looks {
+            self.comparing = Some((until, last));
+        } else {
+            self.version = until;
+            self.comparing = (version != until).then_some((version, None));
+        }
+    }
+
+    /// Removes and returns the client reads that can be answered once `applied` is applied, as many
+    /// as fit into `answer_bytes_max` if their answers are short.
+    pub(super) fn take_ready(
+        &mut self,
+        applied: Index,
+        answer_bytes_max: u64,
+    ) -> Vec<(u64, PendingRead)> {
+        let mut taken = Vec::new();
+        while taken.len() as u64 * READ_BYTES < answer_bytes_max
+            && let Some((number, read)) = self.next_ready(applied)
+        {
+            let connection = read.origin.connection;
+            if self.unread.contains(&connection) {
+                self.held.insert((connection, number), read);
+            } else {
+                taken.push((number, read));
+            }
+        }
+        taken
+    }
+
+    /// Puts client reads back that a state machine could not answer before it was replaced.
+    pub(super) fn put_back(&mut self, reads: Vec<(u64, PendingRead, ReadResult)>) {
+        let closed = std::mem::take(&mut self.closed);
+        for (number, read, _) in reads {
+            match closed.contains(&read.origin.connection) {
+                true => self.subtract_read_bytes(&read),
+                false => drop(self.ready.insert((Index(0), number), read)),
+            }
+        }
+    }
+
+    /// Removes and returns the next client read that can be answered once `applied` is applied.
+    fn next_ready(&mut self, applied: Index) -> Option<(u64, PendingRead)> {
+        let first = self.ready.first_entry().filter(|first| first.key().0 <= applied)?;
+        let ((_, number), read) = first.remove_entry();
+        Some((number, read))
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Time> {
+        self.waiting.first_key_value().map(|((until, _), _)| *until)
+    }
+
+    /// Returns `true` if reads can be answered, or must be checked for changes, in the next step.
+    pub(super) fn has_backlog(&self, machine: &Machine) -> bool {
+        let applied = machine.applied();
+        !self.waiting.is_empty() && machine.version() != self.version
+            || self.ready.first_key_value().is_some_and(|((index, _), _)| *index <= applied)
+    }
+
+    /// Returns `true` if clients are owed answers. Reads that wait for changes do not count.
+    pub(super) fn has_unanswered_requests(&self) -> bool {
+        !self.asked.is_empty() || !self.ready.is_empty()
+    }
+
+    /// Drops the client reads of a closed connection. Reads that the core has to confirm remain,
+    /// and count towards the limits, until they are confirmed.
+    pub(super) fn drop_reads_of_connection(&mut self, connection: u64, is_machine_busy: bool) {
+        self.unread.remove(&connection);
+        if is_machine_busy {
+            self.closed.insert(connection);
+        }
+        let (ready, waiting) = (&mut self.ready, &mut self.waiting);
+        let left = |read: &mut PendingRead| read.origin.connection == connection;
+        let ready = ready.extract_if(.., |_, read| left(read)).map(|(_, read)| read);
+        let waiting = waiting.extract_if(.., |_, read| left(read)).map(|(_, read)| read);
+        let held = self.held.extract_if((connection, 0)..=(connection, u64::MAX), |_, _| true);
+        let gone: Vec<PendingRead> =
+            ready.chain(waiting).chain(held.map(|(_, read)| read)).collect();
+        gone.iter().for_each(|read| self.subtract_read_bytes(read));
+    }
+
+    /// Refuses all client reads, because this member no longer serves any.
+    pub(super) fn refuse_all(&mut self, reason: &Reason, ready: &mut Ready) {
+        let waiting = std::mem::take(&mut self.waiting).into_values();
+        let confirmed = std::mem::take(&mut self.ready).into_values();
+        let held = std::mem::take(&mut self.held).into_values();
+        let asked = std::mem::take(&mut self.asked).into_values();
+        let all: Vec<PendingRead> = waiting.chain(confirmed).chain(held).chain(asked).collect();
+        for read in all {
+            self.subtract_read_bytes(&read);
+            ready.refuse(read.origin, Outcome::NotApplied, reason.clone());
+        }
+    }
+
+    /// Refuses all client reads that wait for changes, because this member will have none.
+    pub(super) fn stop(&mut self, ready: &mut Ready) {
+        for read in std::mem::take(&mut self.waiting).into_values() {
+            self.subtract_read_bytes(&read);
+            ready.refuse(read.origin, Outcome::NotApplied, Reason::ShuttingDown);
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! Results of a replica's steps, and the data that its callers pass to it. All of it is plain data.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftwright_core::{Index, LogId, Membership, Message, NodeId, RoleKind, Term, WriteId};
+use raftwright_log::{Entry, LogRange, Write, encoded_len};
+use raftwright_protocol::wire::SnapshotAnswer;
+use raftwright_protocol::{Answer, ClientId, Outcome, Reason, Refusal, Reply, Request, UserId};
+
+use super::frozen_state::FrozenState;
+use super::jobs::Halt;
+use super::snapshots::Compaction;
+use crate::state_machine::Show;
+
+/// Number of the client that sends the urgent requests of a member's own program, such as renewals of
+/// leases. They do not wait for other clients. The window of that client limits their size.
+pub const URGENT: u64 = u64::MAX;
+
+/// Source of a client's request, and so the destination of its reply.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Origin {
+    /// Connection that the request arrived on.
+    pub connection: u64,
+    /// Number of the request on that connection.
+    pub request: u64,
+    /// `true` if another member forwarded the request. It is not forwarded again.
+    pub forwarded: bool,
+    /// The forwarding member's number for its client, or [`URGENT`]; zero if there is none.
+    pub client: u64,
+    /// Units of work charged to the client for this request.
+    pub units: u32,
+    /// Time of arrival in microseconds, for measurements. The replica only passes it back.
+    pub since_us: u64,
+    /// Id of the client, derived from the secret of its connection. Sessions belong to this id.
+    pub owner: ClientId,
+    /// User that the contacted member has authenticated.
+    pub user: UserId,
+}
+
+impl Origin {
+    /// Origin of a request that the replica makes itself. Nobody waits for the reply.
+    pub(super) const NOBODY: Self = Self {
+        connection: u64::MAX,
+        request: 0,
+        forwarded: false,
+        client: 0,
+        units: 0,
+        since_us: 0,
+        owner: ClientId(0),
+        user: UserId::ROOT,
+    };
+
+    /// Returns `true` for a request of the client [`URGENT`].
+    pub(crate) const fn is_urgent(&self) -> bool {
+        self.client == URGENT
+    }
+}
+
+/// Consecutive log entries together with their encoded bytes.
+#[derive(Clone, Debug, Default)]
+pub struct Chunk {
+    /// Decoded and verified entries, contiguous.
+    pub entries: Vec<Entry>,
+    /// The encoding of exactly these entries, as on disk and on the wire.
+    pub bytes: Vec<Bytes>,
+}
+
+/// Results of a step: the work that the replica orders from its driver.
+///
+/// The driver must carry out the fields in the order in which they stand here, and each list in its
+/// order. Nothing here has to wait until `write` is durable, so messages may be sent while the log is
+/// written: the Raft core returns what must wait only after [`super::Replica::persisted`].
+#[derive(Debug, Default)]
+pub struct Ready {
+    /// Changes of this member's role, term or leader.
+    pub role_changes: Vec<RoleChange>,
+    /// New configurations; the last one is in force.
+    pub memberships: Vec<Arc<Membership>>,
+    /// A leader's snapshot replaced this member's state. The output lines of the entries that it
+    /// covers are not shown.
+    pub installed: Option<InstalledSnapshot>,
+    /// Messages to other members: requests for the outbound connection, responses for the inbound
+    /// one.
+    pub messages: Vec<OutgoingMessage>,
+    /// Removal of the part of the log that is no longer needed. Stands before `write`, which can use
+    /// the space. Answered by [`super::Replica::compacted`].
+    pub compaction: Option<Compaction>,
+    /// Write to the log. There is at most one, built from the final state of the step. Answered by
+    /// [`super::Replica::persisted`] with the write id.
+    pub write: Option<(WriteId, Write)>,
+    /// Reads of old entries from the log. Answered by [`super::Replica::log_read`].
+    pub log_reads: Vec<LogRead>,
+    /// State to write as a snapshot. Answered by [`super::Replica::snapshot_written`].
+    pub frozen: Option<Box<FrozenState>>,
+    /// The log durably continues from this snapshot. Of the snapshots before it, keep one.
+    pub pruned: Option<LogId>,
+    /// Answer to the leader that sent a snapshot.
+    pub snapshot_answer: Option<(NodeId, SnapshotAnswer)>,
+    /// Peers that need compacted entries, so that the newest snapshot must be sent to them, and the
+    /// term in which this member sends it as leader. Answered by
+    /// [`super::Replica::snapshot_answered`] or [`super::Replica::snapshot_failed`].
+    pub snapshot_receivers: Vec<(NodeId, Term)>,
+    /// Replies to requests.
+    pub replies: Vec<(Origin, Reply)>,
+    /// Client requests to forward to the leader. Answered by
+    /// [`super::Replica::handle_forwarded_reply`].
+    pub forwards: Vec<Forward>,
+    /// Numbers and addresses of servers that must be asked for their identity. Answered by
+    /// [`super::Replica::continue_change`] with the number.
+    pub identity_requests: Vec<(u64, String)>,
+    /// Output lines for the users of this server, by the index of the entry that produced them.
+    pub lines: Vec<(Index, Vec<Show>)>,
+    /// Peers that sent a message that no correct member sends, with a description. Their connections
+    /// must be closed, after the messages above were sent.
+    pub alarms: Vec<(NodeId, &'static str)>,
+    /// Index of the configuration that removed this member from the cluster.
+    pub removed: Option<Index>,
+    /// Index at which the log differs from the leader's although it is committed: this member stops
+    /// serving.
+    pub diverged: Option<Index>,
+    /// This member cannot apply a committed entry: stop, and report the reason.
+    pub halt: Option<Halt>,
+}
+
+/// Role, term and leader of a member after a change.
+#[derive(Clone, Copy, Debug)]
+pub struct RoleChange {
+    /// This member's role.
+    pub role: RoleKind,
+    /// Its term.
+    pub term: Term,
+    /// The current leader, if known.
+    pub leader: Option<NodeId>,
+}
+
+/// A leader's snapshot that replaced the state of this member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct InstalledSnapshot {
+    /// Last entry that the snapshot covers.
+    pub at: LogId,
+    /// Number of entries that this member skipped by it.
+    pub skipped: u64,
+}
+
+/// A message to another member.
+#[derive(Debug)]
+pub struct OutgoingMessage {
+    /// The receiver.
+    pub to: NodeId,
+    /// The message.
+    pub message: Message,
+    /// The entries of an `AppendEntries`, encoded.
+    pub entries: Vec<Bytes>,
+}
+
+/// A read of entries from the log on disk.
+#[derive(Clone, Copy, Debug)]
+pub struct LogRead {
+    /// Identifies the answer.
+    pub request: u64,
+    /// Index of the first entry.
+    pub first: Index,
+    /// Index of the last entry that is wanted.
+    pub last: Index,
+    /// Approximate limit in bytes; at least one entry is read.
+    pub bytes_max: u64,
+}
+
+/// A client's request that must be forwarded to the leader.
+#[derive(Debug)]
+pub struct Forward {
+    /// The leader.
+    pub to: NodeId,
+    /// Identifies the answer.
+    pub number: u64,
+    /// Number of the client's connection, or [`URGENT`].
+    pub client: u64,
+    /// Id of the client, derived from its secret.
+    pub owner: ClientId,
+    /// User that this member has authenticated.
+    pub user: UserId,
+    /// The request.
+    pub request: Request,
+}
+
+impl Ready {
+    /// Adds the answer to a request.
+    pub(super) fn reply(&mut self, origin: Origin, answer: Answer) {
+        self.replies.push((origin, Reply { answer, forwarded_to: None }));
+    }
+
+    /// Refuses a request.
+    pub(super) fn refuse(&mut self, origin: Origin, outcome: Outcome, reason: Reason) {
+        self.reply(origin, Answer::Refused(Refusal { outcome, reason }));
+    }
+}
+
+impl From<LogRange> for Chunk {
+    fn from(range: LogRange) -> Self {
+        Self { entries: range.entries, bytes: range.encoded }
+    }
+}
+
+impl Chunk {
+    /// Returns the encoded log entries `first` to `last`, or `None` if the chunk does not contain
+    /// them all.
+    #[must_use]
+    pub fn encoded_entries(&self, first: Index, last: Index) -> Option<Vec<Bytes>> {
+        let base = self.entries.first()?.index;
+        if first < base || last > self.entries.last()?.index || first > last {
+            return None;
+        }
+        let size = |from: u64, to: u64| {
+            self.entries[from as usize..to as usize]
+                .iter()
+                .map(|entry| encoded_len(entry.payload.len()))
+                .sum::<usize>()
+        };
+        let (from, to) = (first.0 - base.0, last.0 - base.0 + 1);
+        let mut skip = size(0, from);
+        let mut take = size(from, to);
+        let mut slices = Vec::new();
+        for bytes in &self.bytes {
+            let start = skip.min(bytes.len());
+            let end = (start + take).min(bytes.len());
+            skip -= start;
+            take -= end - start;
+            if end > start {
+                slices.push(bytes.slice(start..end));
+            }
+        }
+        (take == 0).then_some(slices)
+    }
+}

@@ -1,0 +1,421 @@
+//! Snapshots that replace a part of the log (thesis, chapter 5): when this member takes one, which
+//! entries are removed afterwards, and installation of a leader's snapshot.
+
+use std::collections::BTreeMap;
+
+use raftwright_core::{
+    Index, Input, LogId, NodeId, Snapshot, SnapshotRefused, Term, Time, WriteId,
+};
+use raftwright_log::{LogBuffer, LogWriter, SnapshotInfo};
+use raftwright_protocol::wire::SnapshotAnswer;
+use raftwright_protocol::{Answer, Outcome, Reason};
+
+use super::frozen_state::FrozenState;
+use super::machine::Machine;
+use super::{InstalledSnapshot, Origin, Replica};
+
+/// Milliseconds from a failed snapshot to the next attempt.
+const RETRY: u64 = 10_000;
+
+/// The log grows by this multiple of the last snapshot's size before the next one: large snapshots
+/// are taken less often.
+const LOG_PER_SNAPSHOT: u64 = 4;
+/// Upper bound of that growth, as a multiple of [`SnapshotLimits::bytes`].
+const STRETCH_MAX: u64 = 4;
+/// Lower bound of that growth on a full disk, as a divisor of [`SnapshotLimits::bytes`].
+const SCARCE_SHARE: u64 = 16;
+
+/// Limits for taking snapshots and compacting the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SnapshotLimits {
+    /// Bytes of new log after which a snapshot is taken. Up to four times as many if the last
+    /// snapshot was large, so that snapshots do not use the disk space of the log; fewer if the
+    /// disk is nearly full.
+    pub bytes: u64,
+    /// Number of new entries after which a snapshot is taken in any case.
+    pub entries: u64,
+    /// Bytes of log kept below a snapshot, for members that lag a little.
+    pub keep_bytes: u64,
+    /// Size of the log in bytes above which entries are removed even if a peer still needs them.
+    pub log_bytes_max: u64,
+    /// Approximate limit for sending snapshots, in bytes per second.
+    pub rate: u64,
+}
+
+impl SnapshotLimits {
+    /// Returns limits that take a snapshot after this many bytes of log.
+    #[must_use]
+    pub fn every(bytes: u64) -> Self {
+        Self {
+            bytes,
+            entries: 4_000_000,
+            keep_bytes: (bytes / 4).min(64 * 1024 * 1024),
+            // Twice the most log between two snapshots, as room for entries that arrive while one
+            // is written and sent.
+            log_bytes_max: bytes.saturating_mul(2 * STRETCH_MAX).max(1024 * 1024 * 1024),
+            rate: 64 * 1024 * 1024,
+        }
+    }
+
+    /// Returns the bytes of new log after which the next snapshot is due. `last` is the size of the
+    /// last snapshot, `free` the space left for the log. On a disk that fills up, the snapshot is
+    /// taken earlier, while there is still room for one as large as the last; without it, the disk
+    /// would soon be full.
+    fn bytes_after(&self, last: u64, free: u64) -> u64 {
+        let most = self.bytes.saturating_mul(STRETCH_MAX);
+        let usual = last.saturating_mul(LOG_PER_SNAPSHOT).clamp(self.bytes, most);
+        usual.min(free.saturating_sub(last).max(self.bytes / SCARCE_SHARE))
+    }
+}
+
+impl Default for SnapshotLimits {
+    fn default() -> Self {
+        Self::every(256 * 1024 * 1024)
+    }
+}
+
+/// Instruction to remove entries from the beginning of the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Compaction {
+    /// Last entry covered by a durable snapshot.
+    pub through: LogId,
+    /// Last entry that no connected peer still needs from the log.
+    pub unneeded: LogId,
+    /// Bytes of log that are kept below the last removable entry.
+    pub keep_bytes: u64,
+    /// Size of the log in bytes above which entries up to `through` are removed even if peers need
+    /// them.
+    pub log_bytes_max: u64,
+}
+
+/// State of a replica's snapshots: the newest one, the one that is being written, and those that
+/// are being sent or installed.
+#[derive(Debug, Default)]
+pub(super) struct ReplicaSnapshots {
+    /// Last entry of the newest durable snapshot.
+    newest: LogId,
+    /// Bytes of the last snapshot written here, without the files that it shares with others.
+    size: u64,
+    writing: Option<LogId>,
+    /// Bytes that the log occupies.
+    log_bytes: u64,
+    /// Size of the log that does not count towards the next snapshot: its size when the last one
+    /// was begun, or less if the log has shrunk since.
+    log_bytes_then: u64,
+    /// A new snapshot is needed although the last one is recent: a peer could not use the newest
+    /// one, or writing one failed.
+    wanted: bool,
+    /// Last snapshot written for that reason. If a peer cannot use it either, it is not replaced.
+    anew: LogId,
+    /// Client requests for a snapshot that has not been started.
+    asked: Vec<Origin>,
+    /// Client requests for the snapshot that is being written.
+    waiting: Vec<Origin>,
+    not_before: Time,
+    /// A snapshot is due, but applied entries are not durable here yet.
+    holds: bool,
+    /// Peers that are being sent a snapshot, with the lowest index that it covers. They need the
+    /// log after that index.
+    sent: BTreeMap<NodeId, Index>,
+    /// Installed snapshot of a leader whose log reset is not durable yet: the leader, the last
+    /// entry, and the write id of the write.
+    installing: Option<(NodeId, LogId, WriteId)>,
+}
+
+/// Snapshot received from a leader.
+#[derive(Debug)]
+pub(super) struct ReceivedSnapshot {
+    from: NodeId,
+    machine: Machine,
+}
+
+impl Compaction {
+    /// Removes entries from the beginning of the log. Returns the last entry before its new
+    /// beginning.
+    pub fn carry_out(&self, writer: &mut LogWriter) -> LogId {
+        let start = writer.compact(self.unneeded, self.keep_bytes);
+        if writer.bytes() <= self.log_bytes_max {
+            return start;
+        }
+        writer.compact(self.through, self.keep_bytes)
+    }
+}
+
+impl ReplicaSnapshots {
+    /// Creates the state for a member whose newest snapshot is `newest`. Log that is kept below
+    /// that snapshot does not count as new.
+    pub(super) fn new(newest: Option<LogId>, limits: &SnapshotLimits) -> Self {
+        let log_bytes_then = if newest.is_some() { limits.keep_bytes } else { 0 };
+        Self { newest: newest.unwrap_or_default(), log_bytes_then, ..Self::default() }
+    }
+
+    /// Records the disk space that the log occupies. This is what a snapshot can free; the sum of
+    /// the entries would be too low, because a few short entries occupy a whole page.
+    pub(super) fn set_log_disk_bytes(&mut self, bytes: u64) {
+        self.log_bytes = bytes;
+        self.log_bytes_then = self.log_bytes_then.min(bytes);
+    }
+
+    /// Returns the last log entry in the newest durable snapshot.
+    pub(super) const fn newest(&self) -> LogId {
+        self.newest
+    }
+
+    /// Records that a snapshot is being sent to a peer, which then needs the log after it.
+    pub(super) fn note_transfer_start(&mut self, peer: NodeId) {
+        self.sent.insert(peer, self.newest.index);
+    }
+
+    /// Records that no snapshot is being sent to this peer any more.
+    pub(super) fn note_transfer_end(&mut self, peer: NodeId) {
+        self.sent.remove(&peer);
+    }
+
+    /// Returns `true` if a snapshot is due, but waits until the applied entries are durable on this
+    /// member.
+    pub(super) const fn holds(&self) -> bool {
+        self.holds
+    }
+
+    /// Records the write that resets the log to an installed snapshot.
+    pub(super) const fn note_log_reset(&mut self, write_id: WriteId) {
+        if let Some((_, _, wait)) = &mut self.installing {
+            *wait = write_id;
+        }
+    }
+}
+
+impl Replica {
+    // ---- snapshots of this member ---------------------------------------------------------------
+
+    /// Queues a client's request for a snapshot of the applied state.
+    pub(super) fn queue_snapshot_request(&mut self, origin: Origin) {
+        self.snapshots.asked.push(origin);
+    }
+
+    /// Returns `true` if this member must write a new snapshot now.
+    fn snapshot_is_due(&self, now: Time) -> bool {
+        let ReplicaSnapshots { newest, size, writing, wanted, asked, not_before, .. } =
+            &self.snapshots;
+        let limits = &self.limits.snapshots;
+        let entries = self.machine.applied().0 - newest.index.0;
+        let bytes = self.snapshots.log_bytes.saturating_sub(self.snapshots.log_bytes_then);
+        let is_due = entries > 0
+            && (bytes >= limits.bytes_after(*size, self.own_free) || entries >= limits.entries)
+            || *wanted;
+        writing.is_none() && (!asked.is_empty() || is_due && now >= *not_before)
+    }
+
+    /// Returns the index up to which entries may be applied now. A snapshot contains only entries
+    /// that are durable here. If one is due, applying pauses until the disk has caught up.
+    pub(super) fn apply_bound(&self, now: Time) -> Index {
+        let bound = self.progress.bound;
+        if self.snapshot_is_due(now) {
+            return bound.min(self.raft.durable_index().max(self.machine.applied()));
+        }
+        bound
+    }
+
+    /// Returns the position of the snapshot that the state machine must take now, if one is due.
+    pub(super) fn snapshot_to_take(&mut self, now: Time) -> Option<Snapshot> {
+        let applied = self.machine.applied();
+        let is_due = self.snapshot_is_due(now);
+        self.snapshots.holds = is_due && self.raft.durable_index() < applied;
+        if !is_due || self.snapshots.holds {
+            return None;
+        }
+        if applied == self.snapshots.newest.index && !self.snapshots.wanted {
+            let asked = std::mem::take(&mut self.snapshots.asked);
+            let answer = Answer::Snapshot { at: self.snapshots.newest, bytes: 0 };
+            for origin in asked {
+                self.ready.reply(origin, answer.clone());
+            }
+            return None;
+        }
+        let term = self.raft.term_at(applied).ok()?;
+        let (membership_index, membership) = self.raft.membership_at(applied)?;
+        let (at, membership) = (LogId { term, index: applied }, membership.clone());
+        Some(Snapshot { at, membership_index, membership })
+    }
+
+    /// Orders the disk to write a snapshot that the state machine has taken.
+    pub(super) fn write_snapshot(&mut self, frozen: FrozenState) {
+        let at = frozen.at();
+        self.snapshots.writing = Some(at);
+        self.snapshots.waiting.append(&mut self.snapshots.asked);
+        self.snapshots.log_bytes_then = self.snapshots.log_bytes;
+        if std::mem::take(&mut self.snapshots.wanted) {
+            self.snapshots.anew = at;
+        }
+        self.ready.frozen = Some(Box::new(frozen));
+    }
+
+    /// Handles the result of writing a snapshot: the snapshot on disk, or the reason why there was
+    /// no room for it.
+    pub fn snapshot_written(&mut self, now: Time, result: Result<SnapshotInfo, String>) {
+        if !self.begin_call(now) {
+            return;
+        }
+        let Some(at) = self.snapshots.writing.take() else { return };
+        let waiting = std::mem::take(&mut self.snapshots.waiting);
+        match result {
+            Ok(SnapshotInfo { file_bytes, bytes, .. }) => {
+                self.snapshots.newest = self.snapshots.newest.max(at);
+                self.snapshots.size = file_bytes;
+                let answer = Answer::Snapshot { at, bytes };
+                for origin in waiting {
+                    self.ready.reply(origin, answer.clone());
+                }
+                self.compact_log();
+            }
+            Err(_) => {
+                (self.snapshots.not_before, self.snapshots.wanted) = (now + RETRY, true);
+                for origin in waiting {
+                    self.ready.refuse(origin, Outcome::NotApplied, Reason::DiskFull);
+                }
+            }
+        }
+    }
+
+    // ---- compaction of the log ------------------------------------------------------------------
+
+    /// Requests a compaction of the log, if the newest durable snapshot covers entries in it.
+    fn compact_log(&mut self) {
+        let through = self.snapshots.newest;
+        if through.index <= self.raft.log_start().index {
+            return;
+        }
+        // A connected peer needs the log from its next entry on. A peer that is sent a snapshot
+        // needs the log after that snapshot.
+        let peers = self.raft.status().peers;
+        let needed = peers.iter().filter_map(|peer| match peer.installing {
+            true => self.snapshots.sent.get(&peer.id).copied(),
+            false if peer.connected => Some(peer.match_index.max(peer.next_index.previous())),
+            false => None,
+        });
+        let needed = needed.min();
+        let unneeded = needed.unwrap_or(through.index).min(through.index);
+        let term = self.raft.term_at(unneeded);
+        let unneeded =
+            term.map_or_else(|_| self.raft.log_start(), |term| LogId { term, index: unneeded });
+        let SnapshotLimits { keep_bytes, log_bytes_max, .. } = self.limits.snapshots;
+        let compaction = Compaction { through, unneeded, keep_bytes, log_bytes_max };
+        self.ready.compaction = Some(compaction);
+    }
+
+    /// Handles a finished compaction: the log on disk now begins after `start`.
+    pub fn compacted(&mut self, now: Time, start: LogId) {
+        if self.begin_call(now) && start.index > self.raft.log_start().index {
+            self.step_core(now, Input::Compacted { through: start });
+        }
+    }
+
+    // ---- snapshots sent to peers ----------------------------------------------------------------
+
+    /// Handles a snapshot that could not be sent to a peer.
+    pub fn snapshot_failed(&mut self, now: Time, peer: NodeId) {
+        if self.begin_call(now) {
+            self.snapshots.note_transfer_end(peer);
+            self.step_core(now, Input::SnapshotFailed { peer });
+        }
+    }
+
+    /// Handles a peer's final answer to the snapshot that this member sent. `through` is the last
+    /// entry that the snapshot covers.
+    pub fn snapshot_answered(
+        &mut self,
+        now: Time,
+        peer: NodeId,
+        through: LogId,
+        answer: &SnapshotAnswer,
+    ) {
+        if !self.begin_call(now) {
+            return;
+        }
+        self.snapshots.note_transfer_end(peer);
+        let input = match answer {
+            SnapshotAnswer::Installed => Input::SnapshotSent { peer, through: through.index },
+            SnapshotAnswer::NotNewer { commit_index } => {
+                Input::SnapshotSent { peer, through: *commit_index }
+            }
+            SnapshotAnswer::StaleTerm { .. } | SnapshotAnswer::NoRoom(_) => {
+                Input::SnapshotFailed { peer }
+            }
+            SnapshotAnswer::Useless(_) => {
+                // The file on this disk may be damaged, and may be newer than the snapshot that
+                // this process was started from. So the next attempt uses a newly written one.
+                self.snapshots.wanted |= through != self.snapshots.anew;
+                Input::SnapshotFailed { peer }
+            }
+        };
+        self.step_core(now, input);
+    }
+
+    // ---- snapshots received from a leader -------------------------------------------------------
+
+    /// Handles a snapshot that is verified and durable, from a member that claims to lead in `term`.
+    /// `machine` was restored from it.
+    pub fn receive_snapshot(&mut self, now: Time, from: NodeId, term: Term, machine: Machine) {
+        if !self.begin_call(now) {
+            return;
+        }
+        let Some(snapshot) = machine.restored_snapshot().cloned() else { return };
+        self.arrived = Some(ReceivedSnapshot { from, machine });
+        let input = Input::InstallSnapshot { from, term, snapshot };
+        self.step_core(now, input);
+        self.arrived = None;
+    }
+
+    /// Replaces the state machine by the one restored from a leader's snapshot.
+    pub(super) fn install_snapshot(&mut self, at: LogId, kept: bool) {
+        let Some(ReceivedSnapshot { from, mut machine }) = self.arrived.take() else { return };
+        machine.suppress_output_until(self.machine.shown_index());
+        let skipped = at.index.0.saturating_sub(self.machine.applied().0);
+        *self.machine = machine;
+        // If the previous state machine is at work, the new one has to wait: only one works at a time,
+        // so that a thread is left for consensus.
+        self.is_replaced = self.is_machine_busy();
+        self.machine.make_current();
+        self.clock.observe(self.machine.time());
+        self.progress.skip_to(at.index);
+        self.reads.for_machine = None;
+        if !kept {
+            self.buffer = LogBuffer::new(at.index.next());
+            self.handed = at.index;
+        }
+        self.snapshots.log_bytes_then = self.snapshots.log_bytes;
+        self.snapshots.newest = at;
+        self.ready.installed = Some(InstalledSnapshot { at, skipped });
+        if kept {
+            self.report_installed(from, at);
+        } else {
+            self.snapshots.installing = Some((from, at, WriteId(u64::MAX)));
+        }
+    }
+
+    /// Answers the leader once the log's new beginning after an installed snapshot is durable, and
+    /// prunes older snapshots (rule R9).
+    pub(super) fn reset_persisted(&mut self, through: WriteId) {
+        let done = self.snapshots.installing.take_if(|(_, _, write_id)| *write_id <= through);
+        if let Some((from, at, _)) = done {
+            self.report_installed(from, at);
+        }
+    }
+
+    /// Removes the snapshots before an installed one, and answers the leader.
+    fn report_installed(&mut self, to: NodeId, at: LogId) {
+        self.ready.pruned = Some(at);
+        self.ready.snapshot_answer = Some((to, SnapshotAnswer::Installed));
+    }
+
+    /// Answers the leader whose snapshot the Raft core of this member refused to install.
+    pub(super) fn snapshot_refused(&mut self, why: SnapshotRefused) {
+        let Some(ReceivedSnapshot { from, .. }) = self.arrived.take() else { return };
+        let answer = match why {
+            SnapshotRefused::NotNewer { commit_index } => SnapshotAnswer::NotNewer { commit_index },
+            SnapshotRefused::StaleTerm { term } => SnapshotAnswer::StaleTerm { term },
+            SnapshotRefused::Senseless => SnapshotAnswer::Useless("no leader sends that".into()),
+        };
+        self.ready.snapshot_answer = Some((from, answer));
+    }
+}

@@ -1,0 +1,88 @@
+//! Address claims: evidence that another cluster has a member at the address of this server, or of
+//! one of its peers.
+//!
+//! Members dial each other for ever. So a server that has lost its data hears from its old cluster
+//! within seconds, and two clusters with a common address meet again and again. A claim ends when
+//! it is not repeated.
+//!
+//! A claim stops the creation of a cluster, and is reported. It never stops a member: a member
+//! cannot tell which of two clusters is the right one, and anybody can make a claim.
+
+use std::collections::BTreeMap;
+
+use raftwright_core::Time;
+use raftwright_protocol::credential::Credential;
+use raftwright_protocol::hello::{Hello, PeerIdentity, Role};
+use raftwright_protocol::{Address, AddressClaim};
+
+use super::dials::redial_time_max;
+
+/// Number of claims that are kept. A further one replaces the oldest.
+const CLAIMS_MAX: usize = 16;
+
+/// The recent claims of other clusters at one server.
+#[derive(Debug)]
+pub(super) struct Claims {
+    /// Time at which each claim ends.
+    ends: BTreeMap<AddressClaim, Time>,
+    /// Milliseconds for which a claim counts.
+    lifetime: u64,
+    own: PeerIdentity,
+}
+
+impl Claims {
+    /// Creates an empty list for the server `own`. The election timeout is in milliseconds.
+    pub(super) const fn new(own: PeerIdentity, election_timeout: u64) -> Self {
+        // One lost dial does not end a claim.
+        Self { ends: BTreeMap::new(), lifetime: 2 * redial_time_max(election_timeout), own }
+    }
+
+    /// Records a claim if this hello comes from a member of another cluster, which takes this
+    /// server for one of its peers.
+    pub(super) fn note_hello(&mut self, now: Time, credential: Credential, hello: &Hello) {
+        let Hello { role, from, to, .. } = hello;
+        let (Some(cluster), Ok(by)) = (from.cluster, from.address.parse::<Address>()) else {
+            return;
+        };
+        // A cluster also dials a new server that it has just added.
+        let is_added = self.own.cluster.is_none() && to.matches(&self.own);
+        if *role == Role::Peer && credential.allows(from.incarnation) && !is_added {
+            let (address, by) = (self.own.address.clone(), by.to_string());
+            self.record(now, AddressClaim { address, cluster, by, member: to.id });
+        }
+    }
+
+    /// Records that a member of this cluster dialled this server from the IP address `by`, with
+    /// another secret.
+    pub(super) fn note_denied_member(&mut self, now: Time, cluster: u128, by: String) {
+        let address = self.own.address.clone();
+        self.record(now, AddressClaim { address, cluster, by, member: None });
+    }
+
+    /// Records that a member of this cluster answers at the address of a peer.
+    pub(super) fn note_answer(&mut self, now: Time, cluster: u128, address: String) {
+        self.record(now, AddressClaim { by: address.clone(), address, cluster, member: None });
+    }
+
+    fn record(&mut self, now: Time, claim: AddressClaim) {
+        if Some(claim.cluster) == self.own.cluster {
+            return;
+        }
+        self.ends.insert(claim, now + self.lifetime);
+        if self.ends.len() > CLAIMS_MAX
+            && let Some((oldest, _)) = self.ends.iter().min_by_key(|(_, end)| **end)
+        {
+            self.ends.remove(&oldest.clone());
+        }
+    }
+
+    /// Drops the claims that were not repeated in time.
+    pub(super) fn expire(&mut self, now: Time) {
+        self.ends.retain(|_, end| now < *end);
+    }
+
+    /// Returns the claims, sorted.
+    pub(super) fn iter(&self) -> impl Iterator<Item = &AddressClaim> {
+        self.ends.keys()
+    }
+}

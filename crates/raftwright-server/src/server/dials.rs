@@ -1,0 +1,514 @@
+//! Dials: lasting connections to other servers, and short exchanges with servers that are to be
+//! added. A connection belongs to this module from the dial until the welcome.
+//!
+//! Sans-I/O: results of dials and received frames go in, actions and outcomes come out.
+
+use std::collections::BTreeMap;
+
+use raftwright_core::{NodeId, Random, Time};
+use raftwright_protocol::Reason;
+use raftwright_protocol::credential::{Credential, has_key};
+use raftwright_protocol::hello::{
+    ExpectedIdentity, Hello, HelloReason, HelloRefused, PeerIdentity, Protocols, Role, Welcome,
+};
+use raftwright_protocol::wire::{Admit, Frame};
+
+use super::action::{Action, DialId, NoConnection};
+use crate::binding::ConnectionId;
+
+/// The first and the longest pause between two dials, in milliseconds.
+const PAUSE_MIN: u64 = 50;
+const PAUSE_MAX: u64 = 1000;
+
+/// Returns the milliseconds within which a running member dials a peer again: one attempt that
+/// times out, the longest pause, and time for the handshake.
+pub(super) const fn redial_time_max(election_timeout: u64) -> u64 {
+    election_timeout + 2 * PAUSE_MAX
+}
+
+/// Connections that this server opens to other servers: those under way, and those to keep.
+#[derive(Debug)]
+pub(super) struct Dials {
+    own: PeerIdentity,
+    /// The format versions that are offered to others.
+    pub(super) formats: Protocols,
+    /// Latest earlier starts of this server.
+    starts: Vec<raftwright_log::Boot>,
+    /// Milliseconds from the dial to the welcome, at most.
+    time_limit: u64,
+    random: Random,
+    last: u64,
+    /// Peers to stay connected to, by the number that the caller gives them.
+    kept: BTreeMap<u64, PersistentPeer>,
+    under_way: BTreeMap<DialId, (DialPurpose, Time)>,
+    talks: BTreeMap<ConnectionId, DialHandshake>,
+}
+
+/// Purpose of a connection to another server, which decides the hello that is sent.
+#[derive(Clone, Debug)]
+enum DialPurpose {
+    /// Stay connected to the peer with this number.
+    Keep(u64),
+    /// Ask a server for its identity.
+    Meet { request: u64, address: String },
+    /// Tell a server its identity as a member.
+    Admit(NodeId, Box<Admit>),
+    /// Send a snapshot to a member.
+    SendSnapshot(NodeId, Box<ExpectedIdentity>),
+}
+
+/// Another server to which this one stays connected.
+#[derive(Debug)]
+struct PersistentPeer {
+    role: Role,
+    to: ExpectedIdentity,
+    pause: u64,
+    state: DialState,
+}
+
+/// State of the connection to a server to which this one stays connected.
+#[derive(Clone, Copy, Debug)]
+enum DialState {
+    /// A dial is under way, or its welcome has not arrived yet.
+    Dialling,
+    Connected {
+        since: Time,
+    },
+    Pausing {
+        until: Time,
+    },
+}
+
+/// A connection to another server on which this server has sent its hello, and waits for the
+/// welcome.
+#[derive(Debug)]
+struct DialHandshake {
+    purpose: DialPurpose,
+    credential: Credential,
+    hello: Box<Hello>,
+    /// The other end has sent its welcome, and was told its identity as a member.
+    admitted: bool,
+    deadline: Time,
+}
+
+/// Result of connecting to another server, with the handshake, which the caller must handle.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum DialOutcome {
+    /// A lasting connection got its welcome, and belongs to the caller from now on.
+    Welcomed { number: u64, connection: ConnectionId, hello: Box<Hello>, welcome: Welcome },
+    /// The connection was refused: no process listens at the address.
+    Refused { number: u64 },
+    /// The server at the address has another secret, and says that it is a member of this cluster.
+    Denied { number: u64, cluster: u128 },
+    /// The server at the address refused the hello.
+    Unwelcome { number: u64, refused: Box<HelloRefused> },
+    /// A member accepts a snapshot on this connection, which belongs to the caller from now on.
+    SnapshotPath { peer: NodeId, connection: ConnectionId, hello: Box<Hello>, welcome: Welcome },
+    /// A member could not be reached for a snapshot, or does not accept one.
+    NoSnapshotPath { peer: NodeId },
+    /// Answer of a server that was asked for its identity. The caller must close the connection.
+    Met { request: u64, address: String, answer: Result<(ConnectionId, Welcome), Reason> },
+}
+
+impl Dials {
+    /// Creates the state of outgoing connections. Each hello will contain `own` and the earlier
+    /// `starts`. An attempt is given up after one election timeout.
+    pub(super) const fn new(
+        own: PeerIdentity,
+        starts: Vec<raftwright_log::Boot>,
+        formats: Protocols,
+        election_timeout: u64,
+        seed: u64,
+    ) -> Self {
+        Self {
+            own,
+            formats,
+            starts,
+            time_limit: election_timeout,
+            random: Random::new(seed),
+            last: 0,
+            kept: BTreeMap::new(),
+            under_way: BTreeMap::new(),
+            talks: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the identity that this server sends in its hello.
+    pub(super) const fn own(&self) -> &PeerIdentity {
+        &self.own
+    }
+
+    /// Connects to another server, and stays connected to it from now on.
+    pub(super) fn keep_connected(
+        &mut self,
+        now: Time,
+        (number, role): (u64, Role),
+        to: ExpectedIdentity,
+        out: &mut Vec<Action>,
+    ) {
+        if self.kept.get(&number).is_some_and(|kept| kept.to.address == to.address) {
+            return;
+        }
+        self.stop_dialling(number, out);
+        self.kept.insert(
+            number,
+            PersistentPeer { role, to, pause: PAUSE_MIN, state: DialState::Dialling },
+        );
+        self.dial(now, DialPurpose::Keep(number), out);
+    }
+
+    /// Stays connected only to those servers that are wanted. Open connections are not closed.
+    pub(super) fn retain_peers(&mut self, wanted: impl Fn(u64) -> bool, out: &mut Vec<Action>) {
+        let others = self.kept.keys().copied().filter(|number| !wanted(*number));
+        for number in others.collect::<Vec<_>>() {
+            self.stop_dialling(number, out);
+        }
+    }
+
+    /// Records that a peer has another start. Later hellos to this peer ask for that start.
+    pub(super) fn note_peer_start(&mut self, number: u64, start: raftwright_log::Boot) {
+        if let Some(kept) = self.kept.get_mut(&number) {
+            kept.to.start = Some(start);
+        }
+    }
+
+    /// Stops connecting to the server with this number.
+    fn stop_dialling(&mut self, number: u64, out: &mut Vec<Action>) {
+        self.kept.remove(&number);
+        self.cancel_dials(|purpose| matches!(purpose, DialPurpose::Keep(of) if *of == number), out);
+    }
+
+    /// Cancels the attempt to connect to a peer for a snapshot.
+    pub(super) fn cancel_snapshot_dial(&mut self, peer: NodeId, out: &mut Vec<Action>) {
+        self.cancel_dials(
+            |purpose| matches!(purpose, DialPurpose::SendSnapshot(to, _) if *to == peer),
+            out,
+        );
+    }
+
+    /// Cancels the attempts to connect that have such a purpose.
+    fn cancel_dials(&mut self, is_its: impl Fn(&DialPurpose) -> bool, out: &mut Vec<Action>) {
+        let dials = self.under_way.extract_if(.., |_, (purpose, _)| is_its(purpose));
+        out.extend(dials.map(|(dial, _)| Action::CancelDial(dial)));
+        let talks = self.talks.extract_if(.., |_, talk| is_its(&talk.purpose));
+        out.extend(talks.map(|(connection, _)| Action::Close(connection)));
+    }
+
+    /// Connects to the server at an address to ask for its identity.
+    pub(super) fn ask_identity(
+        &mut self,
+        now: Time,
+        request: u64,
+        address: String,
+        out: &mut Vec<Action>,
+    ) {
+        self.dial(now, DialPurpose::Meet { request, address }, out);
+    }
+
+    /// Connects to a server to tell it that it is a member now. If that fails, the server's next
+    /// refusal leads to another call.
+    pub(super) fn send_admission(
+        &mut self,
+        now: Time,
+        peer: NodeId,
+        admit: Admit,
+        out: &mut Vec<Action>,
+    ) {
+        self.dial(now, DialPurpose::Admit(peer, Box::new(admit)), out);
+    }
+
+    /// Connects to a member to send it a snapshot.
+    pub(super) fn dial_for_snapshot(
+        &mut self,
+        now: Time,
+        peer: NodeId,
+        to: ExpectedIdentity,
+        out: &mut Vec<Action>,
+    ) {
+        self.dial(now, DialPurpose::SendSnapshot(peer, Box::new(to)), out);
+    }
+
+    /// Starts an attempt to connect to another server.
+    fn dial(&mut self, now: Time, purpose: DialPurpose, out: &mut Vec<Action>) {
+        let (address, incarnation) = match &purpose {
+            DialPurpose::Keep(number) => {
+                let Some(kept) = self.kept.get_mut(number) else { return };
+                kept.state = DialState::Dialling;
+                (kept.to.address.clone(), kept.to.incarnation)
+            }
+            DialPurpose::Meet { address, .. } => (address.clone(), None),
+            DialPurpose::Admit(_, admit) => (admit.address.clone(), Some(admit.incarnation)),
+            DialPurpose::SendSnapshot(_, to) => (to.address.clone(), to.incarnation),
+        };
+        self.last += 1;
+        let dial = DialId(self.last);
+        self.under_way.insert(dial, (purpose, now + self.time_limit));
+        let with_keys = has_key(self.own.incarnation) || incarnation.is_none_or(has_key);
+        out.push(Action::Dial { dial, address, with_keys });
+    }
+
+    /// Handles the result of an attempt to connect to another server. Sends the hello if there is a
+    /// connection.
+    pub(super) fn handle_dial_result(
+        &mut self,
+        now: Time,
+        dial: DialId,
+        result: Result<(ConnectionId, Credential), NoConnection>,
+        out: &mut Vec<Action>,
+    ) -> Option<DialOutcome> {
+        let Some((purpose, deadline)) = self.under_way.remove(&dial) else {
+            out.extend(result.ok().map(|(connection, _)| Action::Close(connection)));
+            return None;
+        };
+        match result {
+            Ok((connection, credential)) => {
+                let hello = Box::new(self.create_hello(&purpose));
+                out.push(Action::push(connection, &Frame::Hello(Hello::clone(&hello))));
+                let talk = DialHandshake { purpose, credential, hello, admitted: false, deadline };
+                self.talks.insert(connection, talk);
+                None
+            }
+            Err(why) => self.handle_failed_dial(now, purpose, why),
+        }
+    }
+
+    /// Creates the hello for a new connection to another server.
+    fn create_hello(&self, purpose: &DialPurpose) -> Hello {
+        let admission = |incarnation, address: &String| {
+            let to = ExpectedIdentity {
+                incarnation,
+                address: address.clone(),
+                ..ExpectedIdentity::default()
+            };
+            (Role::Admission, to)
+        };
+        let (role, to) = match purpose {
+            DialPurpose::Keep(number) => match self.kept.get(number) {
+                Some(kept) => (kept.role, kept.to.clone()),
+                None => (Role::Peer, ExpectedIdentity::default()),
+            },
+            DialPurpose::Meet { address, .. } => admission(None, address),
+            DialPurpose::Admit(_, admit) => admission(Some(admit.incarnation), &admit.address),
+            DialPurpose::SendSnapshot(_, to) => (Role::Snapshot, ExpectedIdentity::clone(to)),
+        };
+        let (from, starts) = (self.own.clone(), self.starts.clone());
+        Hello { protocol: self.formats.versions_for_role(role), role, from, to, starts }
+    }
+
+    /// Returns `true` if this connection to another server still waits for the end of its
+    /// handshake.
+    pub(super) fn is_in_handshake(&self, connection: ConnectionId) -> bool {
+        self.talks.contains_key(&connection)
+    }
+
+    /// Handles the first frame from a server to which this one has connected.
+    pub(super) fn handle_frame(
+        &mut self,
+        now: Time,
+        connection: ConnectionId,
+        frame: Frame,
+        out: &mut Vec<Action>,
+    ) -> Option<DialOutcome> {
+        if self.talks.get(&connection)?.admitted {
+            // The other end closes the connection once its identity is durable.
+            return None;
+        }
+        let DialHandshake { purpose, credential, hello, .. } = self.talks.remove(&connection)?;
+        if let Frame::Welcome(Welcome { from, .. }) = &frame
+            && !credential.allows(from.incarnation)
+        {
+            let (refuser, refused) = (self.own.clone(), from.clone());
+            let refused = Box::new(HelloRefused { reason: HelloReason::NoKey, refuser, refused });
+            out.push(Action::Close(connection));
+            return self.handle_refused_dial(now, purpose, Frame::Refused(refused));
+        }
+        match (purpose, frame) {
+            (DialPurpose::Keep(number), Frame::Welcome(welcome)) => {
+                out.push(Action::AllowLargeFrames(connection));
+                if let Some(kept) = self.kept.get_mut(&number) {
+                    kept.state = DialState::Connected { since: now };
+                }
+                Some(DialOutcome::Welcomed { number, connection, hello, welcome })
+            }
+            (DialPurpose::Admit(peer, admit), Frame::Welcome(_)) => {
+                out.push(Action::push(connection, &Frame::Admit(Admit::clone(&admit))));
+                let deadline = now + self.time_limit;
+                let purpose = DialPurpose::Admit(peer, admit);
+                let talk = DialHandshake { purpose, credential, hello, admitted: true, deadline };
+                self.talks.insert(connection, talk);
+                None
+            }
+            (DialPurpose::SendSnapshot(peer, _), Frame::Welcome(welcome)) => {
+                out.push(Action::AllowLargeFrames(connection));
+                out.push(Action::SetUserTimeout(connection));
+                Some(DialOutcome::SnapshotPath { peer, connection, hello, welcome })
+            }
+            (DialPurpose::Meet { request, address }, Frame::Welcome(welcome)) => {
+                Some(DialOutcome::Met { request, address, answer: Ok((connection, welcome)) })
+            }
+            (purpose, frame) => {
+                out.push(Action::Close(connection));
+                self.handle_refused_dial(now, purpose, frame)
+            }
+        }
+    }
+
+    /// Handles a server's refusal of this server's hello.
+    fn handle_refused_dial(
+        &mut self,
+        now: Time,
+        purpose: DialPurpose,
+        frame: Frame,
+    ) -> Option<DialOutcome> {
+        match (purpose, frame) {
+            (DialPurpose::Keep(number), Frame::Refused(refused)) => {
+                self.pause_before_dial(now, number);
+                Some(DialOutcome::Unwelcome { number, refused })
+            }
+            (DialPurpose::Meet { request, address }, Frame::Refused(refused)) => {
+                let answer = Err(Reason::Invalid(refused.to_string()));
+                Some(DialOutcome::Met { request, address, answer })
+            }
+            (purpose, _) => {
+                self.handle_failed_dial(now, purpose, NoConnection::Failed("no welcome".into()))
+            }
+        }
+    }
+
+    /// Handles an attempt to connect that failed. A lasting connection is tried again after a
+    /// pause.
+    fn handle_failed_dial(
+        &mut self,
+        now: Time,
+        purpose: DialPurpose,
+        why: NoConnection,
+    ) -> Option<DialOutcome> {
+        match (purpose, why) {
+            (DialPurpose::Keep(number), why) => {
+                self.pause_before_dial(now, number);
+                match why {
+                    NoConnection::Refused => Some(DialOutcome::Refused { number }),
+                    NoConnection::Denied { cluster } => {
+                        Some(DialOutcome::Denied { number, cluster })
+                    }
+                    NoConnection::Failed(_) => None,
+                }
+            }
+            (DialPurpose::Meet { request, address }, why) => {
+                let error = match why {
+                    NoConnection::Refused => "nobody listens there".into(),
+                    NoConnection::Denied { .. } => "it has another secret".into(),
+                    NoConnection::Failed(error) => error,
+                };
+                let answer = Err(Reason::Unreachable { address: address.clone(), error });
+                Some(DialOutcome::Met { request, address, answer })
+            }
+            (DialPurpose::Admit(..), _) => None,
+            (DialPurpose::SendSnapshot(peer, _), _) => Some(DialOutcome::NoSnapshotPath { peer }),
+        }
+    }
+
+    /// Handles the end of a connection to another server before its handshake was complete.
+    pub(super) fn handle_closed_connection(
+        &mut self,
+        now: Time,
+        connection: ConnectionId,
+        out: &mut Vec<Action>,
+    ) -> Option<DialOutcome> {
+        let DialHandshake { purpose, admitted, .. } = self.talks.remove(&connection)?;
+        out.push(Action::Close(connection));
+        match purpose {
+            DialPurpose::Admit(peer, _) if admitted => {
+                self.dial_without_pause(now, peer.0, out);
+                None
+            }
+            purpose => {
+                let why = NoConnection::Failed("the other end closed it".into());
+                self.handle_failed_dial(now, purpose, why)
+            }
+        }
+    }
+
+    /// Handles the end of a lasting connection to another server. Connects again at once if it was
+    /// useful and lasted long enough.
+    pub(super) fn handle_lost_connection(
+        &mut self,
+        now: Time,
+        number: u64,
+        was_of_use: bool,
+        out: &mut Vec<Action>,
+    ) {
+        let Some(kept) = self.kept.get_mut(&number) else { return };
+        let DialState::Connected { since } = kept.state else { return };
+        // A server that says welcome and then hangs up must not be dialled without a pause.
+        if now - since >= PAUSE_MAX {
+            kept.pause = PAUSE_MIN;
+            if was_of_use {
+                return self.dial(now, DialPurpose::Keep(number), out);
+            }
+        }
+        self.pause_before_dial(now, number);
+    }
+
+    /// Ends the pause before the next attempt to connect to a server, if there is one. An open
+    /// connection stays as it is.
+    pub(super) fn dial_without_pause(&mut self, now: Time, number: u64, out: &mut Vec<Action>) {
+        if let Some(kept) = self.kept.get_mut(&number)
+            && let DialState::Pausing { .. } = kept.state
+        {
+            kept.pause = PAUSE_MIN;
+            self.dial(now, DialPurpose::Keep(number), out);
+        }
+    }
+
+    /// Starts the pause before the next attempt to connect to a server. It grows with every
+    /// failure.
+    fn pause_before_dial(&mut self, now: Time, number: u64) {
+        let Some(kept) = self.kept.get_mut(&number) else { return };
+        // A random factor from 3/4 to 5/4, so that members that fail together do not dial in step.
+        let pause = kept.pause * 3 / 4 + self.random.below(kept.pause / 2);
+        kept.state = DialState::Pausing { until: now + pause };
+        kept.pause = (kept.pause * 2).min(PAUSE_MAX);
+    }
+
+    /// Returns the time at which [`Self::handle_timeouts`] must be called.
+    pub(super) fn next_deadline(&self) -> Option<Time> {
+        let pauses = self.kept.values().filter_map(|kept| match kept.state {
+            DialState::Pausing { until } => Some(until),
+            DialState::Dialling | DialState::Connected { .. } => None,
+        });
+        let dials = self.under_way.values().map(|(_, deadline)| *deadline);
+        let talks = self.talks.values().map(|talk| talk.deadline);
+        pauses.chain(dials).chain(talks).min()
+    }
+
+    /// Gives up attempts to connect that took too long, and starts those that are due.
+    pub(super) fn handle_timeouts(&mut self, now: Time, out: &mut Vec<Action>) -> Vec<DialOutcome> {
+        let mut late = Vec::new();
+        for (dial, (purpose, _)) in
+            self.under_way.extract_if(.., |_, (_, deadline)| *deadline <= now)
+        {
+            out.push(Action::CancelDial(dial));
+            late.push(purpose);
+        }
+        for (connection, talk) in self.talks.extract_if(.., |_, talk| talk.deadline <= now) {
+            out.push(Action::Close(connection));
+            late.push(talk.purpose);
+        }
+        let timed_out = || NoConnection::Failed("timed out".into());
+        let outcomes = late
+            .into_iter()
+            .filter_map(|purpose| self.handle_failed_dial(now, purpose, timed_out()));
+        let outcomes = outcomes.collect();
+        let is_due = |state| matches!(state, DialState::Pausing { until } if until <= now);
+        let due =
+            self.kept.iter().filter(|(_, kept)| is_due(kept.state)).map(|(number, _)| *number);
+        for number in due.collect::<Vec<_>>() {
+            self.dial(now, DialPurpose::Keep(number), out);
+        }
+        outcomes
+    }
+}
+
+#[cfg(test)]
+mod tests;

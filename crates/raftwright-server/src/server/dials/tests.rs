@@ -1,0 +1,88 @@
+//! Tests of the outgoing connections.
+
+use super::*;
+use raftwright_protocol::MembershipState;
+use raftwright_protocol::credential::incarnation_of_key;
+
+const PEER: u64 = 2;
+const THERE: ConnectionId = ConnectionId(1);
+
+/// Returns dials with a connection to a peer, established at time zero.
+fn connected() -> Dials {
+    let mut dials = Dials::new(PeerIdentity::default(), Vec::new(), Protocols::OURS, 1000, 7);
+    let (mut out, now) = (Vec::new(), Time(0));
+    dials.keep_connected(now, (PEER, Role::Peer), ExpectedIdentity::default(), &mut out);
+    assert_eq!(
+        dials.handle_dial_result(now, DialId(1), Ok((THERE, Credential::default())), &mut out),
+        None
+    );
+    let welcome = Welcome {
+        protocol: Protocols::OURS.max,
+        from: PeerIdentity::default(),
+        membership_state: MembershipState::Member,
+        frame_bytes_max: 1 << 20,
+        has_start: None,
+    };
+    let outcome = dials.handle_frame(now, THERE, Frame::Welcome(welcome), &mut out);
+    assert!(matches!(outcome, Some(DialOutcome::Welcomed { number: PEER, .. })));
+    assert!(!dials.is_in_handshake(THERE));
+    dials
+}
+
+/// Returns `true` if the peer is dialled at once after a connection that lasted this many
+/// milliseconds.
+fn dials_at_once(lasted: u64, was_of_use: bool) -> bool {
+    let (mut dials, mut out) = (connected(), Vec::new());
+    dials.handle_lost_connection(Time(lasted), PEER, was_of_use, &mut out);
+    let dialled = matches!(out[..], [Action::Dial { dial: DialId(2), .. }]);
+    assert_eq!(dialled, !out.is_empty());
+    dialled
+}
+
+#[test]
+fn a_connection_that_lasted_is_dialled_again_at_once() {
+    assert!(dials_at_once(PAUSE_MAX, true));
+    assert!(!dials_at_once(PAUSE_MAX - 1, true));
+    assert!(!dials_at_once(PAUSE_MAX, false));
+}
+
+#[test]
+fn an_unwanted_peer_is_neither_dialled_nor_greeted() {
+    let mut dials = Dials::new(PeerIdentity::default(), Vec::new(), Protocols::OURS, 1000, 7);
+    let (mut out, now) = (Vec::new(), Time(0));
+    dials.keep_connected(now, (2, Role::Peer), ExpectedIdentity::default(), &mut out);
+    dials.keep_connected(now, (3, Role::Peer), ExpectedIdentity::default(), &mut out);
+    dials.handle_dial_result(now, DialId(2), Ok((THERE, Credential::default())), &mut out);
+    out.clear();
+    dials.retain_peers(|_| false, &mut out);
+    let hangs_up = matches!(out[..], [Action::CancelDial(DialId(1)), Action::Close(THERE)]);
+    assert!(hangs_up, "{out:?}");
+    assert_eq!(dials.next_deadline(), None);
+}
+
+#[test]
+fn a_server_without_the_key_of_its_directory_gets_nothing() {
+    let own = PeerIdentity::default();
+    let incarnation = incarnation_of_key(&[7; 32]);
+    for (key, accepted) in [(Some(incarnation), true), (Some(5), false), (None, false)] {
+        let mut dials = Dials::new(own.clone(), Vec::new(), Protocols::OURS, 1000, 7);
+        let (mut out, now) = (Vec::new(), Time(0));
+        dials.ask_identity(now, 1, ":1".into(), &mut out);
+        dials.handle_dial_result(
+            now,
+            DialId(1),
+            Ok((THERE, Credential { key, ..Credential::default() })),
+            &mut out,
+        );
+        let welcome = Welcome {
+            protocol: Protocols::OURS.max,
+            from: PeerIdentity { incarnation, ..PeerIdentity::default() },
+            membership_state: MembershipState::New,
+            frame_bytes_max: 1 << 20,
+            has_start: None,
+        };
+        let outcome = dials.handle_frame(now, THERE, Frame::Welcome(welcome), &mut out);
+        let Some(DialOutcome::Met { answer, .. }) = outcome else { panic!("{outcome:?}") };
+        assert_eq!(answer.is_ok(), accepted, "{key:?}");
+    }
+}

@@ -1,0 +1,173 @@
+//! Dials to other members, and admission of new servers: asking for their identity, and telling
+//! them their identity as members.
+
+use raftwright_core::{Index, Input, Member as Peer, Membership, NodeId, Time};
+use raftwright_protocol::credential::Credential;
+use raftwright_protocol::hello::{Boot, ExpectedIdentity, HelloRefused, Role, Welcome};
+use raftwright_protocol::wire::{Admit, Frame};
+use raftwright_protocol::{MembershipState, Reason, hello};
+
+use super::moves::OWN;
+use super::{Action, Member};
+use crate::binding::ConnectionId;
+use crate::server::action::{DialId, NoConnection};
+use crate::server::dials::DialOutcome;
+
+impl Member {
+    /// Handles the result of an attempt to connect to another server.
+    pub fn handle_dial_result(
+        &mut self,
+        now: Time,
+        dial: DialId,
+        result: Result<(ConnectionId, Credential), NoConnection>,
+    ) {
+        if let Some(outcome) = self.dials.handle_dial_result(now, dial, result, &mut self.actions) {
+            self.handle_dial_outcome(now, outcome);
+        }
+    }
+
+    /// Handles the outcome of connecting to another server, with the handshake.
+    pub(super) fn handle_dial_outcome(&mut self, now: Time, outcome: DialOutcome) {
+        match outcome {
+            DialOutcome::Welcomed { number, connection, hello, welcome } => {
+                self.handle_welcome(now, (connection, NodeId(number)), &hello, &welcome);
+            }
+            DialOutcome::Refused { number } => {
+                self.replica.handle_input(now, Input::Refused { peer: NodeId(number) });
+            }
+            DialOutcome::Denied { number, cluster } => {
+                self.note_cluster_at_peer(now, NodeId(number), cluster);
+            }
+            DialOutcome::Unwelcome { number, refused } => {
+                if let Some(cluster) =
+                    refused.refuser.cluster.filter(|_| refused.is_between_clusters())
+                {
+                    self.note_cluster_at_peer(now, NodeId(number), cluster);
+                }
+                self.handle_refusal(now, NodeId(number), refused);
+            }
+            DialOutcome::SnapshotPath { peer, connection, hello, welcome } => {
+                self.handle_transfer_welcome(now, (peer, connection), &hello, &welcome);
+            }
+            DialOutcome::NoSnapshotPath { peer } => self.give_up_transfer(now, peer),
+            DialOutcome::Met { request: OWN, address, answer } => {
+                self.handle_identity_at_address(now, address, answer)
+            }
+            DialOutcome::Met { request, address, answer } => {
+                let result = answer.and_then(|(connection, welcome)| {
+                    // A removed server may have missed its removal, and may know no remaining
+                    // member. Then only this message tells it.
+                    if let Some(removal) = self.with_handshake_context(|known| {
+                        hello::create_removal_notice(known, &welcome)
+                    }) {
+                        self.actions.push(Action::push(connection, &Frame::Refused(removal)));
+                    }
+                    self.actions.push(Action::Close(connection));
+                    self.check_addable(&address, &welcome)
+                });
+                self.replica.continue_change(now, request, result);
+            }
+        }
+    }
+
+    /// Records the cluster of the member that answers at the address of a peer.
+    fn note_cluster_at_peer(&mut self, now: Time, peer: NodeId, cluster: u128) {
+        let address = self.moves.address_of(peer, &self.address_or_id(peer));
+        self.claims.note_answer(now, cluster, address);
+    }
+
+    /// Connects to every other member of the configuration, and stops connecting to other servers.
+    pub(super) fn dial_members(&mut self, now: Time, membership: &Membership) {
+        let me = &self.me;
+        for (id, member) in membership.members.iter() {
+            // Skips this server under an earlier id too: it was replaced at its address.
+            let address = self.moves.address_of(*id, &member.address);
+            if *id == me.id || address == me.address || is_superseded(*id, membership) {
+                continue;
+            }
+            let to = self.expected_identity(*id, member);
+            self.dials.keep_connected(now, (id.0, Role::Peer), to, &mut self.actions);
+        }
+        self.cancel_dials_to_non_members();
+    }
+
+    /// Returns the identity that this member expects when it dials another one.
+    pub(super) fn expected_identity(&self, id: NodeId, member: &Peer) -> ExpectedIdentity {
+        ExpectedIdentity {
+            id: Some(id),
+            incarnation: Some(member.incarnation),
+            address: self.moves.address_of(id, &member.address),
+            start: self.binding.last_starts().get(&id).map(Boot::start),
+        }
+    }
+
+    /// Stops connecting to servers that are no members. A removed member still receives entries for
+    /// a while; it is not dialled again when its connection ends.
+    pub(super) fn cancel_dials_to_non_members(&mut self) {
+        let membership = self.replica.raft().membership();
+        let outbound = &self.outbound;
+        let wanted = |number| {
+            let id = NodeId(number);
+            let is_member = membership.members.contains_key(&id);
+            outbound.contains_key(&id) || (is_member && !is_superseded(id, membership))
+        };
+        self.dials.retain_peers(wanted, &mut self.actions);
+    }
+
+    /// Returns the incarnation of a server if it can be added to this cluster, or else the reason.
+    fn check_addable(&self, address: &str, welcome: &Welcome) -> Result<u128, Reason> {
+        let is_ours = welcome.from.cluster == Some(self.me.cluster);
+        let known = welcome.from.id.and_then(|id| self.members().members.get(&id));
+        match (welcome.membership_state, known) {
+            (MembershipState::New, _) => Ok(welcome.from.incarnation),
+            (MembershipState::Removed { .. }, _) if is_ours => Ok(welcome.from.incarnation),
+            (MembershipState::Member, Some(Peer { address: name, .. }))
+                if is_ours && name != address =>
+            {
+                Err(Reason::Invalid(format!(
+                    "the server at {address} is a member already, and is known to the others as \
+                     {name}"
+                )))
+            }
+            (MembershipState::Member, None) if is_ours => Err(Reason::Busy {
+                what: format!("{address} does not know yet that it was removed"),
+            }),
+            (MembershipState::Removed { .. } | MembershipState::Member, _) => {
+                Err(Reason::HasData { address: address.to_owned() })
+            }
+        }
+    }
+
+    /// Handles the refusal of a peer. If the peer is new and was added by a committed entry, the
+    /// leader tells it its identity as a member. Initial members that start late are not told: they
+    /// ask, and adopt the cluster.
+    fn handle_refusal(&mut self, now: Time, peer: NodeId, refused: Box<HelloRefused>) {
+        let raft = self.replica.raft();
+        let added_at = raft.membership().added_at(peer);
+        let member = raft.membership().members.get(&peer).filter(|member| {
+            refused.waits_for_a_cluster()
+                && raft.is_leader()
+                && member.incarnation == refused.refuser.incarnation
+                && (Index(1)..=raft.commit_index()).contains(&added_at)
+        });
+        let Some(member) = member else { return self.handle_peer_refusal(peer, refused) };
+        let admit = Admit {
+            cluster: self.me.cluster,
+            id: peer,
+            incarnation: member.incarnation,
+            address: member.address.clone(),
+            initial_members: self.me.initial_members.clone(),
+            at: added_at,
+        };
+        self.dials.send_admission(now, peer, admit, &mut self.actions);
+    }
+}
+
+/// Returns `true` if a member with a higher id has the same address, and so takes this one's place.
+fn is_superseded(id: NodeId, membership: &Membership) -> bool {
+    let later = |own: &Peer| {
+        let mut others = membership.members.range(id..).filter(|(other, _)| **other != id);
+        others.any(|(_, other)| other.address == own.address)
+    };
+    membership.members.get(&id).is_some_and(later)
+}

@@ -1,0 +1,299 @@
+//! Connections between members: checked, bound to one start of the peer, and accepted.
+
+use raftwright_core::{Direction, NodeId, Time};
+use raftwright_log::{PEERS_MAX, PeerBoot, Write};
+use raftwright_protocol::bootstrap::{AddressUse, Formed, Report, View};
+use raftwright_protocol::credential::Credential;
+use raftwright_protocol::hello::{
+    Boot, HandshakeState, Hello, HelloReason, HelloRefused, PeerIdentity, Role, Welcome,
+};
+use raftwright_protocol::wire::{FRAME_BYTES_MAX, Frame};
+use raftwright_protocol::{ClientId, MembershipState, hello};
+
+use super::moves::is_same_address;
+use super::{Action, ConnectionKind, Member};
+use crate::binding::{ConnectionBindings, ConnectionId, Output};
+
+impl Member {
+    /// Returns the report for an initial member that starts late: the cluster exists already.
+    fn bootstrap_report(&self, to: &PeerIdentity) -> Report {
+        let (at, membership) = self.replica.final_membership();
+        let is_taken = membership.members.values().any(|member| {
+            is_same_address(&member.address, &to.address) && member.incarnation != to.incarnation
+        });
+        Report {
+            address: self.me.address.clone(),
+            incarnation: self.me.incarnation,
+            view: View::Formed(
+                Formed {
+                    cluster: self.me.cluster,
+                    initial_members: self.me.initial_members.clone(),
+                },
+                AddressUse { is_taken, at },
+            ),
+        }
+    }
+
+    /// Calls `verdict` with everything that this member knows for judging the hello of another
+    /// server.
+    pub(super) fn with_handshake_context<T>(
+        &self,
+        verdict: impl FnOnce(&HandshakeState<'_>) -> T,
+    ) -> T {
+        let (at, committed) = self.replica.final_membership();
+        verdict(&HandshakeState {
+            own: self.dials.own(),
+            membership_state: MembershipState::Member,
+            membership: Some(self.members()),
+            committed: Some((at, committed)),
+            peers: &self.binding.last_starts(),
+            starts: &self.starts,
+            frame_bytes_max: u32::try_from(FRAME_BYTES_MAX).unwrap_or(u32::MAX),
+            formats: self.dials.formats,
+        })
+    }
+
+    /// Handles the hello on an inbound connection.
+    pub(super) fn hello_from(
+        &mut self,
+        now: Time,
+        id: ConnectionId,
+        credential: Credential,
+        hello: &Hello,
+    ) {
+        let checked =
+            self.with_handshake_context(|known| hello::check_hello(known, credential, hello));
+        let welcome = match checked {
+            Ok(welcome) => welcome,
+            Err(refused) => {
+                self.claims.note_hello(now, credential, hello);
+                return self.refuse_connection(now, id, refused);
+            }
+        };
+        match (hello.role, hello.from.id) {
+            (Role::Client, _) => {
+                if let Some(connection_state) = self.connections.get_mut(&id) {
+                    connection_state.owner = ClientId::of_secret(hello.from.incarnation);
+                    connection_state.user = credential.user;
+                }
+                self.send_welcome(id, ConnectionKind::Client, welcome);
+            }
+            (Role::Peer, Some(peer)) => {
+                self.welcomes.insert(id, welcome);
+                if let Some(connection_state) = self.connections.get_mut(&id) {
+                    connection_state.moved_to =
+                        hello.from.moved.then(|| hello.from.address.clone());
+                }
+                self.bind_connection(now, (id, Direction::Inbound), peer, hello.from.boot());
+            }
+            (Role::Snapshot, Some(peer)) => {
+                self.send_welcome(id, ConnectionKind::SnapshotFrom(peer), welcome);
+                self.actions.push(Action::SetUserTimeout(id));
+            }
+            (Role::InitialMember, _) => {
+                self.send_welcome(id, ConnectionKind::Passing, welcome);
+                self.push(id, &Frame::Bootstrap(self.bootstrap_report(&hello.from)));
+            }
+            (Role::Admission | Role::Peer | Role::Snapshot, _) => {
+                self.send_welcome(id, ConnectionKind::Passing, welcome)
+            }
+        }
+    }
+
+    /// Sets the role of a connection's other end.
+    fn set_kind(&mut self, id: ConnectionId, kind: ConnectionKind) {
+        if let Some(connection_state) = self.connections.get_mut(&id) {
+            connection_state.kind = kind;
+        }
+    }
+
+    /// Accepts a connection: sends the welcome, and records the role of the other end.
+    fn send_welcome(&mut self, id: ConnectionId, kind: ConnectionKind, welcome: Welcome) {
+        self.set_kind(id, kind);
+        self.actions.push(Action::AllowLargeFrames(id));
+        self.push(id, &Frame::Welcome(welcome));
+    }
+
+    /// Refuses a connection: sends the reason, and waits for the other end to close it.
+    fn refuse_connection(&mut self, now: Time, id: ConnectionId, refused: Box<HelloRefused>) {
+        if let Some(peer) = refused.refused.id.filter(|_| refused.is_normal_handshake_step()) {
+            // The peer's own welcome answers the open question about its earlier starts, so dial it
+            // now.
+            self.dials.dial_without_pause(now, peer.0, &mut self.actions);
+        } else {
+            self.note_refused_connection(now, &refused);
+            self.actions.push(Action::TellRefused(refused.clone()));
+        }
+        self.set_kind(id, ConnectionKind::Leaving);
+        self.expect_to_leave(now, id);
+        self.push(id, &Frame::Refused(refused));
+    }
+
+    /// Records the reason for refusing a server that claims to be a member, for later diagnosis.
+    fn note_refused_connection(&mut self, now: Time, refused: &HelloRefused) {
+        let is_member = |id: &NodeId| self.members().members.contains_key(id);
+        if let Some(peer) = refused.refused.id.filter(is_member) {
+            self.replica.note_refused_connection(now, peer, refused.why());
+        }
+    }
+
+    /// Handles the welcome of a peer to which this member has connected.
+    pub(super) fn handle_welcome(
+        &mut self,
+        now: Time,
+        (id, peer): (ConnectionId, NodeId),
+        hello: &Hello,
+        welcome: &Welcome,
+    ) {
+        if let Err(refused) =
+            self.with_handshake_context(|known| hello::check_welcome(known, hello, welcome))
+        {
+            // Another server answers at the peer's address, so there is no hurry.
+            let told =
+                (!refused.is_normal_handshake_step()).then_some(Action::TellRefused(refused));
+            self.actions.extend(told.into_iter().chain([Action::Close(id)]));
+            return self.dials.handle_lost_connection(now, peer.0, false, &mut self.actions);
+        }
+        self.replica.set_peer_format(peer, welcome.protocol);
+        self.add_connection(id, ConnectionKind::Unbound(peer, Direction::Outbound));
+        self.bind_connection(now, (id, Direction::Outbound), peer, welcome.from.boot());
+    }
+
+    /// Binds a peer's connection to one start of that peer, unless two processes with the same
+    /// identity run.
+    fn bind_connection(
+        &mut self,
+        now: Time,
+        (id, direction): (ConnectionId, Direction),
+        peer: NodeId,
+        boot: Boot,
+    ) {
+        if let Some(connection_state) = self.connections.get_mut(&id) {
+            (connection_state.kind, connection_state.boot) =
+                (ConnectionKind::Unbound(peer, direction), boot);
+        }
+        self.update_bindings(now, |binding, out| {
+            binding.handle_hello(now, (id, direction), peer, boot, out)
+        });
+    }
+
+    /// Passes an event to the table of connection bindings, and carries out the resulting outputs.
+    pub(super) fn update_bindings(
+        &mut self,
+        now: Time,
+        act: impl FnOnce(&mut ConnectionBindings, &mut Vec<Output>),
+    ) {
+        let (mut outputs, mut lost) = (Vec::new(), Vec::new());
+        act(&mut self.binding, &mut outputs);
+        for output in outputs {
+            match output {
+                Output::Accept(id) => self.activate_connection(now, id),
+                Output::Refuse(id, reason) => self.refuse_peer_connection(now, id, reason),
+                Output::Ping(id, nonce) => self.push(id, &Frame::Ping { nonce }),
+                Output::Close(id) => lost.extend(self.end_connection(now, id)),
+                Output::TableChanged => self.store_peer_starts(),
+            }
+        }
+        // Keep only the peers that have no new connection.
+        lost.retain(|peer| !self.outbound.contains_key(peer));
+        for peer in lost {
+            self.redial(now, peer);
+        }
+    }
+
+    /// Puts a bound connection to a peer into use: from here on its messages count.
+    fn activate_connection(&mut self, now: Time, id: ConnectionId) {
+        let kind = self.connections.get(&id).map(|connection_state| connection_state.kind);
+        let Some(ConnectionKind::Unbound(peer, direction)) = kind else { return };
+        let (bound, table) = match direction {
+            Direction::Inbound => (ConnectionKind::Inbound(peer), &mut self.inbound),
+            Direction::Outbound => (ConnectionKind::Outbound(peer), &mut self.outbound),
+        };
+        table.insert(peer, id);
+        self.set_kind(id, bound);
+        self.actions.push(Action::SetUserTimeout(id));
+        if let Some(welcome) = self.welcomes.remove(&id) {
+            self.send_welcome(id, bound, welcome);
+        }
+        if direction == Direction::Outbound {
+            self.removal.discard_removal_answer(peer);
+            let text = format!("connected to {}", self.address_or_id(peer));
+            self.actions.push(Action::RecordEvent("link", text));
+        }
+        self.replica.handle_link(now, peer, direction, true);
+        // Only now is it certain that this is the member.
+        if let Some(address) = self.connections.get_mut(&id).and_then(|p| p.moved_to.take()) {
+            self.note_move(now, peer, address);
+        }
+    }
+
+    /// Refuses a peer's connection, or ends it if it is in use, because another start of the same
+    /// peer has precedence or the peer is no member any more.
+    pub(super) fn refuse_peer_connection(
+        &mut self,
+        now: Time,
+        id: ConnectionId,
+        reason: HelloReason,
+    ) {
+        let Some((kind, boot)) = self.connections.get(&id).map(|p| (p.kind, p.boot)) else {
+            return;
+        };
+        let (peer, direction) = match kind {
+            ConnectionKind::Unbound(peer, direction) => (peer, direction),
+            ConnectionKind::Inbound(peer) => (peer, Direction::Inbound),
+            ConnectionKind::Outbound(peer) => (peer, Direction::Outbound),
+            ConnectionKind::SnapshotTo(_)
+            | ConnectionKind::SnapshotFrom(_)
+            | ConnectionKind::UnknownPeer(_)
+            | ConnectionKind::Client
+            | ConnectionKind::Passing
+            | ConnectionKind::Leaving => return,
+        };
+        let refused = PeerIdentity {
+            cluster: Some(self.me.cluster),
+            id: Some(peer),
+            incarnation: boot.incarnation,
+            epoch: boot.epoch,
+            nonce: boot.nonce,
+            address: self.address_or_id(peer),
+            moved: false,
+            state_machine: self.settings.state_machine.into(),
+        };
+        let refuser = self.dials.own().clone();
+        let refused = Box::new(HelloRefused { reason, refuser, refused });
+        match direction {
+            Direction::Inbound => {
+                self.deactivate_connection(now, id, kind);
+                self.refuse_connection(now, id, refused);
+            }
+            Direction::Outbound => {
+                self.note_refused_connection(now, &refused);
+                self.actions.push(Action::TellRefused(refused));
+                self.drop_connection(now, id);
+            }
+        }
+    }
+
+    /// Writes the last start of every peer into the log. So this member recognises an older copy of
+    /// a peer's directory even after a restart. Removed members are left out, because they are
+    /// refused for their removal. If there are still too many peers, members have precedence.
+    fn store_peer_starts(&mut self) {
+        let (at, membership) = self.replica.final_membership();
+        // The table is written below in any case.
+        self.binding.retain_peers(|id| !membership.has_removed(id, at), &mut Vec::new());
+        let boot = |(id, boot): (NodeId, Boot)| PeerBoot {
+            id,
+            incarnation: boot.incarnation,
+            epoch: boot.epoch,
+            nonce: boot.nonce,
+        };
+        let table = self.binding.last_starts();
+        table.iter().for_each(|(id, boot)| self.dials.note_peer_start(id.0, boot.start()));
+        let mut peers: Vec<PeerBoot> = table.into_iter().map(boot).collect();
+        let members = &self.members().members;
+        peers.sort_by_key(|peer| !members.contains_key(&peer.id));
+        peers.truncate(PEERS_MAX);
+        let write = Write { peers: Some(peers), ..Write::default() };
+        self.actions.push(Action::Write { write_id: None, write });
+    }
+}

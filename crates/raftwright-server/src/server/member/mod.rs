@@ -1,0 +1,442 @@
+//! A running member: its replica and its connections.
+
+mod admission;
+mod bind;
+mod events;
+mod frames;
+mod incoming;
+mod moves;
+mod ready;
+mod removal;
+mod removed_peers;
+mod snapshot_transfers;
+mod sockets;
+mod space;
+mod turns;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use raftwright_core::{Config, Direction, Index, Membership, Message, NodeId, Random, Time};
+use raftwright_log::{MemberIdentity, RecoveredLog};
+use raftwright_protocol::credential::Credential;
+use raftwright_protocol::earlier_starts::NAMED_MAX;
+use raftwright_protocol::hello::{Boot, Protocols, Welcome};
+use raftwright_protocol::{ClientId, Request, UserId, hello};
+
+use super::action::Action;
+use super::claims::Claims;
+use super::dials::Dials;
+use super::{End, Settings};
+use crate::binding::{ConnectionBindings, ConnectionId};
+use crate::replica::{
+    Chunk, Limits, Machine, MachineJob, MachineResult, Origin, Ready, Replica, Unusable, recovered,
+};
+use moves::MovedMembers;
+use removal::RemovalEvidence;
+use removed_peers::RemovedPeers;
+use snapshot_transfers::SnapshotTransfers;
+use space::DiskSpaceState;
+use turns::{ClientAccount, ClientScheduler};
+
+pub use space::LogSpace;
+
+/// A member of a cluster.
+#[derive(Debug)]
+pub struct Member {
+    settings: Settings,
+    me: MemberIdentity,
+    replica: Replica,
+    binding: ConnectionBindings,
+    /// Earlier starts of the data directory.
+    starts: Vec<raftwright_log::Boot>,
+    dials: Dials,
+    pub(super) claims: Claims,
+    connections: BTreeMap<ConnectionId, ConnectionState>,
+    inbound: BTreeMap<NodeId, ConnectionId>,
+    outbound: BTreeMap<NodeId, ConnectionId>,
+    /// Welcomes to send once their connections are bound.
+    welcomes: BTreeMap<ConnectionId, Welcome>,
+    /// Accepted connections, and the time at which each is closed if it belongs to neither a client
+    /// nor a member by then.
+    guests: VecDeque<(Time, ConnectionId)>,
+    space: DiskSpaceState,
+    transfers: SnapshotTransfers,
+    removed_peers: RemovedPeers,
+    turns: ClientScheduler,
+    /// Bytes of answers that clients have not read.
+    unread: usize,
+    unread_max: usize,
+    moves: MovedMembers,
+    removal: RemovalEvidence,
+    /// Client requests whose turn has come. The next step passes them to the replica.
+    requests: Vec<(Origin, Request)>,
+    /// Empty results, kept for their buffers.
+    ready: Ready,
+    pub(super) actions: Vec<Action>,
+    counts: EventCounts,
+    /// Arrival times of the answered writes, in microseconds.
+    answered: Vec<u64>,
+    /// Current leader and its term.
+    leader: Option<(NodeId, u64)>,
+    /// Last vote response sent to each candidate.
+    votes: BTreeMap<NodeId, Message>,
+    stop_by: Option<Time>,
+    end: Option<End>,
+}
+
+/// Arguments for creating a [`Member`] from its recovered log.
+#[derive(Debug)]
+pub struct Start<'a> {
+    /// Settings that do not change while the server runs.
+    pub settings: Settings,
+    /// Settings of the Raft core.
+    pub config: Config,
+    /// Memory limits.
+    pub limits: Limits,
+    /// Identity of the member.
+    pub me: MemberIdentity,
+    /// State recovered from the log.
+    pub log: &'a RecoveredLog,
+    /// Earlier starts of the data directory.
+    pub earlier_starts: Vec<raftwright_log::Boot>,
+    /// State machine; its state may be older than the end of the log.
+    pub machine: Machine,
+    /// Space that is available to the log.
+    pub room: LogSpace,
+    /// Seed for random timeouts and pauses.
+    pub seed: u64,
+    /// Current time.
+    pub now: Time,
+}
+
+/// Numbers of events at a member since the last call of [`Member::take_counts`], for monitoring.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct EventCounts {
+    /// `AppendEntries` messages with entries that were sent.
+    pub appends_sent: u64,
+    /// `AppendEntries` messages with entries that were received.
+    pub appends_received: u64,
+    /// Entries that were sent.
+    pub entries_sent: u64,
+    /// Client requests, including forwarded ones.
+    pub requests: u64,
+    /// Refused requests.
+    pub refused: u64,
+    /// Changes of the known leader, including its loss.
+    pub leader_changes: u64,
+}
+
+/// Functions that are called for a replica's client requests and steps, so that the simulator can
+/// check them.
+pub trait ReplicaHooks {
+    /// Called before the replica handles a client's request.
+    fn request(&mut self, _replica: &Replica, _origin: &Origin, _request: &Request) {}
+    /// Called after each step of the replica, and after each job of its state machine, before the
+    /// results are carried out.
+    fn stepped(&mut self, _replica: &Replica, _ready: &Ready) {}
+}
+
+/// Observer that does nothing.
+impl ReplicaHooks for () {}
+
+/// Role of the other end of a member's connection, such as a client or another member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ConnectionKind {
+    /// Unknown: no hello has arrived yet.
+    UnknownPeer(Credential),
+    /// A client.
+    Client,
+    /// A member whose connection is not bound to a start of it yet.
+    Unbound(NodeId, Direction),
+    /// A member that dialled this one.
+    Inbound(NodeId),
+    /// A member that this one dialled.
+    Outbound(NodeId),
+    /// A member that this one sends a snapshot to.
+    SnapshotTo(NodeId),
+    /// A member that claims to lead and sends a snapshot to this one.
+    SnapshotFrom(NodeId),
+    /// A server that receives some information and then closes the connection.
+    Passing,
+    /// The other end receives a last frame before this member closes the connection.
+    Leaving,
+}
+
+/// A member's view of one connection: the other end, its open requests, and the bytes to be sent.
+#[derive(Debug)]
+struct ConnectionState {
+    kind: ConnectionKind,
+    /// Start of the member at the other end, as named in its hello.
+    boot: Boot,
+    /// Client at the other end, identified by its secret.
+    owner: ClientId,
+    /// User at the other end, if it is a client.
+    user: UserId,
+    /// New address of the member at the other end, if it said that it moved.
+    moved_to: Option<String>,
+    /// Requests that the other end makes for itself.
+    own: ClientAccount,
+    /// Requests that a member forwards for its clients, by client number.
+    passed_on: BTreeMap<u64, ClientAccount>,
+    /// Bytes that wait for the socket.
+    waiting: usize,
+    /// The client does not read its answers, so the replica produces no more for it.
+    held: bool,
+    /// Nothing is read from the connection until [`Action::Resume`].
+    paused: bool,
+    /// The socket is full.
+    blocked: bool,
+}
+
+impl Member {
+    /// Creates a member that continues from its recovered log.
+    ///
+    /// # Errors
+    /// A configuration in the log cannot be read.
+    pub fn new(start: Start<'_>) -> Result<Self, Unusable> {
+        let Start { settings, config, limits, me, log, machine, room, seed, now, .. } = start;
+        let recovered = recovered(&me, log, machine.restored_snapshot())?;
+        let boot_of = |peer: &raftwright_log::PeerBoot| {
+            let boot = Boot { incarnation: peer.incarnation, epoch: peer.epoch, nonce: peer.nonce };
+            (peer.id, boot)
+        };
+        let table = log.peers.iter().map(boot_of).collect();
+        let own = hello::PeerIdentity {
+            cluster: Some(me.cluster),
+            id: Some(me.id),
+            incarnation: me.incarnation,
+            epoch: log.boot.epoch,
+            nonce: log.boot.nonce,
+            address: me.address.clone(),
+            moved: settings.moved,
+            state_machine: settings.state_machine.into(),
+        };
+        let mut random = Random::new(seed);
+        let formats = Protocols { min: machine.format(), max: settings.newest_format };
+        let clients = limits.clients;
+        let replica = Replica::new(config, recovered, machine, limits, random.next_u64(), now);
+        let starts = start.earlier_starts;
+        let latest = starts[starts.len().saturating_sub(NAMED_MAX)..].to_vec();
+        let mut member = Self {
+            binding: ConnectionBindings::new(table, settings.election_timeout),
+            starts,
+            claims: Claims::new(own.clone(), settings.election_timeout),
+            dials: Dials::new(own, latest, formats, settings.election_timeout, random.next_u64()),
+            settings,
+            me,
+            replica,
+            connections: BTreeMap::new(),
+            inbound: BTreeMap::new(),
+            outbound: BTreeMap::new(),
+            welcomes: BTreeMap::new(),
+            guests: VecDeque::new(),
+            space: DiskSpaceState::new(room),
+            transfers: SnapshotTransfers::default(),
+            removed_peers: RemovedPeers::default(),
+            turns: ClientScheduler::new(clients),
+            unread: 0,
+            unread_max: clients.unread_bytes_max,
+            moves: MovedMembers::default(),
+            removal: RemovalEvidence::default(),
+            requests: Vec::new(),
+            ready: Ready::default(),
+            actions: Vec::new(),
+            counts: EventCounts::default(),
+            answered: Vec::new(),
+            leader: None,
+            votes: BTreeMap::new(),
+            stop_by: None,
+            end: None,
+        };
+        let membership = Arc::clone(member.replica.raft().membership());
+        member.warn_of_other_address(&membership);
+        member.dial_members(now, &membership);
+        member.schedule_search_for_moved_members(now);
+        member.request_segment();
+        member.request_disk_check();
+        Ok(member)
+    }
+
+    /// Returns the identity of this member.
+    #[must_use]
+    pub const fn identity(&self) -> &MemberIdentity {
+        &self.me
+    }
+
+    /// Returns the replica.
+    #[must_use]
+    pub const fn replica(&self) -> &Replica {
+        &self.replica
+    }
+
+    /// Returns the member's identity, and the state machine that its log built.
+    pub(super) fn into_parts(self) -> (MemberIdentity, Machine) {
+        (self.me, self.replica.into_machine())
+    }
+
+    /// Returns the numbers of events at this member since the last call, for monitoring.
+    pub fn take_counts(&mut self) -> EventCounts {
+        std::mem::take(&mut self.counts)
+    }
+
+    /// Returns the arrival times of the writes that were answered since the last call.
+    pub fn take_answered(&mut self) -> impl Iterator<Item = u64> {
+        self.answered.drain(..)
+    }
+
+    /// Returns `true` if a leader is known and all entries known to be committed are applied.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        let raft = self.replica.raft();
+        raft.leader().is_some()
+            && raft.commit_index() > Index(0)
+            && self.replica.applied_index() >= raft.commit_index()
+    }
+
+    /// Returns `true` if [`Self::step`] should be called at once.
+    #[must_use]
+    pub fn has_work(&self) -> bool {
+        !self.requests.is_empty() || self.replica.has_work()
+    }
+
+    /// Returns the latest time at which [`Self::step`] must be called.
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<Time> {
+        let deadlines = [
+            self.replica.next_deadline(),
+            self.binding.next_deadline(),
+            self.dials.next_deadline(),
+            self.guests.front().map(|(deadline, _)| *deadline),
+            self.space.again,
+            self.transfers.next_deadline(),
+            self.turns.next_deadline(),
+            self.removed_peers.next_deadline(),
+            self.moves.next_deadline(),
+            self.stop_by,
+        ];
+        deadlines.into_iter().flatten().min()
+    }
+
+    /// Ends a step of the replica, which contains everything that arrived since the last one.
+    /// Carries out its results, and handles timeouts.
+    pub fn step(&mut self, now: Time, watch: &mut impl ReplicaHooks) {
+        self.space_timer(now);
+        self.claims.expire(now);
+        self.check_snapshot_transfers(now);
+        // Their results may change the replica, so they come before the end of its step.
+        if self.binding.next_deadline().is_some_and(|deadline| deadline <= now) {
+            self.update_bindings(now, |binding, out| binding.handle_timeouts(now, out));
+        }
+        if self.dials.next_deadline().is_some_and(|deadline| deadline <= now) {
+            for outcome in self.dials.handle_timeouts(now, &mut self.actions) {
+                self.handle_dial_outcome(now, outcome);
+            }
+        }
+        for (origin, request) in self.requests.drain(..) {
+            watch.request(&self.replica, &origin, &request);
+            self.replica.handle_request(now, origin, request);
+        }
+        if self.replica.next_deadline().is_some_and(|deadline| deadline <= now) {
+            self.replica.handle_timer(now);
+        }
+        let mut ready = std::mem::take(&mut self.ready);
+        self.replica.finish_step(now, &mut ready);
+        self.end_step(now, ready, watch);
+        self.take_turns(now);
+        self.close_idle_connections(now);
+        self.tell_removed_peers(now);
+        self.search_moved_members(now);
+        self.continue_stop(now);
+    }
+
+    /// Carries out the results of a step of the replica.
+    fn end_step(&mut self, now: Time, mut ready: Ready, watch: &mut impl ReplicaHooks) {
+        self.dials.formats.min = self.replica.machine().format();
+        watch.stepped(&self.replica, &ready);
+        self.execute_ready(now, &mut ready);
+        self.ready = ready;
+    }
+
+    /// Returns work for the state machine, if there is any. The runtime must run it, on any thread,
+    /// and pass the result to [`Self::finish_job`].
+    pub const fn take_job(&mut self) -> Option<Box<MachineJob>> {
+        self.replica.take_job()
+    }
+
+    /// Handles the result of work of the state machine.
+    pub fn finish_job(&mut self, now: Time, result: MachineResult, watch: &mut impl ReplicaHooks) {
+        let mut ready = std::mem::take(&mut self.ready);
+        self.replica.finish_job(now, result, &mut ready);
+        self.end_step(now, ready, watch);
+        self.take_turns(now);
+        self.continue_stop(now);
+    }
+
+    /// Sets the date in milliseconds since 1970, which is written into log entries for display.
+    pub const fn set_date(&mut self, date: u64) {
+        self.replica.set_date(date);
+    }
+
+    /// Handles a request of the program that embeds this server.
+    pub fn handle_request(&mut self, origin: Origin, request: Request) {
+        self.requests.push((origin, request));
+    }
+
+    /// Handles entries that were read back from the log.
+    pub fn log_read(&mut self, now: Time, request: u64, chunk: Option<Chunk>) {
+        self.replica.log_read(now, request, chunk);
+    }
+
+    /// Starts to stop the member. It first hands leadership over and sends outstanding answers, for
+    /// at most one election timeout.
+    pub fn stop(&mut self, now: Time) {
+        self.replica.hand_over(now);
+        self.stop_by.get_or_insert(now + self.settings.election_timeout);
+    }
+
+    /// Returns `true` if the server is to end after this life.
+    pub(super) const fn is_stopping(&self) -> bool {
+        self.stop_by.is_some()
+    }
+
+    /// Ends a member that was asked to stop, once it has handed leadership over and answered its
+    /// clients, or the time for that is over.
+    fn continue_stop(&mut self, now: Time) {
+        let Some(by) = self.stop_by else { return };
+        let raft = self.replica.raft();
+        let leads_on = raft.is_leader() && raft.handing_over().is_some();
+        let is_answered = self.requests.is_empty() && !self.replica.has_unanswered_requests();
+        if now >= by || (!leads_on && is_answered) {
+            self.end.get_or_insert(End::Stopped);
+        }
+    }
+
+    /// Sets the reason why this member ends. [`End::Halted`] is never replaced, because no other
+    /// life can follow it.
+    fn end_with(&mut self, end: End) {
+        if !matches!(self.end, Some(End::Halted(_))) {
+            self.end = Some(end);
+        }
+    }
+
+    /// Returns the reason why this member ended, once it has ended and its last actions are taken.
+    /// A removed member first applies all committed entries, unless it is asked to stop.
+    pub fn take_end(&mut self) -> Option<End> {
+        let catches_up = matches!(self.end, Some(End::Removed(_)))
+            && !self.is_stopping()
+            && (self.replica.is_behind() || self.replica.is_machine_busy());
+        let stays = catches_up || !self.actions.is_empty();
+        self.end.take_if(|_| !stays)
+    }
+
+    /// Returns the address of a member, or its id if it is not in the configuration.
+    fn address_or_id(&self, id: NodeId) -> String {
+        self.replica.address_of(id).map_or_else(|| id.to_string(), str::to_owned)
+    }
+
+    /// Returns the cluster configuration in force.
+    fn members(&self) -> &Membership {
+        self.replica.raft().membership()
+    }
+}

@@ -1,0 +1,263 @@
+//! Carries out what the replica orders.
+
+use raftwright_core::{Index, Membership, Message, NodeId, RoleKind, Term, Time};
+use raftwright_protocol::wire::{Frame, encode_message};
+use raftwright_protocol::{Answer, Reason, Refusal, Reply};
+
+use super::moves::OWN;
+use super::{Action, End, Member, events};
+use crate::binding::ConnectionId;
+use crate::notice::{Notice, Remedy};
+use crate::replica::{
+    Forward, InstalledSnapshot, LogRead, Origin, OutgoingMessage, Ready, RoleChange, URGENT,
+};
+use crate::server::{LOCAL, REPLY_BYTES_MAX};
+use crate::snapshots::SnapshotJob;
+
+/// Bytes that wait for a leader at which no more requests are forwarded to it.
+const FORWARD_BYTES_MAX: usize = 16 * 1024 * 1024;
+
+impl Member {
+    /// Carries out the results of a step of the replica, in the order of their fields.
+    pub(super) fn execute_ready(&mut self, now: Time, ready: &mut Ready) {
+        // All fields are named, so that none can be forgotten.
+        let Ready {
+            role_changes,
+            memberships,
+            installed,
+            messages,
+            compaction,
+            write,
+            log_reads,
+            frozen,
+            pruned,
+            snapshot_answer,
+            snapshot_receivers,
+            replies,
+            forwards,
+            identity_requests,
+            lines,
+            alarms,
+            removed,
+            diverged,
+            halt,
+        } = ready;
+        role_changes.drain(..).for_each(|change| self.role_changed(change));
+        for membership in memberships.drain(..) {
+            self.membership_changed(now, &membership);
+        }
+        if let Some(installed) = installed.take() {
+            self.report_installed_snapshot(installed);
+        }
+        messages.drain(..).for_each(|message| self.send_message(&message));
+        self.actions.extend(compaction.take().map(Action::Compact));
+        if let Some((write_id, write)) = write.take() {
+            self.actions.push(Action::Write { write_id: Some(write_id), write });
+        }
+        let log_reads = log_reads.drain(..);
+        self.actions.extend(log_reads.map(|LogRead { request, first, last, bytes_max }| {
+            Action::ReadLog { request, first, last, bytes_max }
+        }));
+        let new_snapshot = frozen.take().map(SnapshotJob::Write);
+        let jobs = new_snapshot.into_iter().chain(pruned.take().map(SnapshotJob::Prune));
+        self.actions.extend(jobs.map(Action::Snapshot));
+        if let Some((_, answer)) = snapshot_answer.take() {
+            self.answer_snapshot(answer);
+        }
+        snapshot_receivers.drain(..).for_each(|(peer, term)| self.send_snapshot(now, peer, term));
+        replies.drain(..).for_each(|(origin, reply)| self.send_reply(now, origin, reply));
+        forwards.drain(..).for_each(|forward| self.forward_request(now, forward));
+        for (number, address) in identity_requests.drain(..) {
+            self.dials.ask_identity(now, number, address, &mut self.actions);
+        }
+        self.actions.extend(lines.drain(..).map(|(index, lines)| Action::Show { index, lines }));
+        alarms.drain(..).for_each(|(peer, what)| self.cut_off_peer(now, peer, what));
+        if let Some(at) = removed.take() {
+            self.end_with(End::Removed(at));
+        }
+        if let Some(at) = diverged.take() {
+            self.report_divergence(at);
+        }
+        if let Some(why) = halt.take() {
+            self.end_with(End::Halted(why));
+        }
+    }
+
+    /// Closes the connections of a peer that sent an invalid message.
+    fn cut_off_peer(&mut self, now: Time, peer: NodeId, what: &str) {
+        self.actions.push(Action::WarnProtocolError(format!(
+            "{} sent an invalid message ({what}); its connections were closed",
+            self.address_or_id(peer)
+        )));
+        self.drop_peer(now, peer);
+    }
+
+    /// Handles a new configuration: connects to its members.
+    fn membership_changed(&mut self, now: Time, membership: &Membership) {
+        let text = events::describe_membership(membership);
+        self.actions.push(Action::RecordEvent("membership", text));
+        self.warn_of_other_address(membership);
+        self.dial_members(now, membership);
+    }
+
+    /// Sends a request on the connection that this member dialled, and a response on the one that
+    /// the peer dialled. Without that connection the message is dropped, because the core sends
+    /// again what a peer lacks.
+    fn send_message(&mut self, OutgoingMessage { to, message, entries }: &OutgoingMessage) {
+        let direction = if message.is_response() { &self.inbound } else { &self.outbound };
+        let Some(id) = direction.get(to).copied() else { return };
+        self.record_vote_event(*to, message);
+        let digest = self.replica.digest();
+        let frame = encode_message(message, entries, self.space.free_log_bytes(), digest);
+        let marks = match message {
+            Message::AppendEntries(append) if !append.entries.is_empty() => {
+                let (prev, many) = (append.prev_log_id.index, append.entries.len() as u64);
+                self.counts.appends_sent += 1;
+                self.counts.entries_sent += many;
+                Some((prev, Index(prev.0 + many)))
+            }
+            _ => None,
+        };
+        self.push_encoded(id, frame, marks);
+    }
+
+    /// Sends a reply to the client that made the request, or to the member that forwarded it.
+    fn send_reply(&mut self, now: Time, origin: Origin, mut reply: Reply) {
+        if (origin.connection, origin.request) == (LOCAL, OWN) {
+            return self.handle_address_change_reply(&reply);
+        }
+        if let Answer::Read(answer) = &reply.answer
+            && answer.response.len() > REPLY_BYTES_MAX
+            && origin.connection != LOCAL
+            && self.unread + answer.response.len() > self.unread_max
+        {
+            let what = "clients do not read the large answers that they asked for".into();
+            reply.answer = Refusal::not_applied(Reason::Busy { what }).into();
+        }
+        let status = match &mut reply.answer {
+            Answer::Written { .. } => {
+                self.answered.push(origin.since_us);
+                None
+            }
+            Answer::Refused(_) => {
+                self.counts.refused += 1;
+                None
+            }
+            Answer::Status(status) => Some(&mut **status),
+            Answer::Recent(recent) => Some(&mut recent.status),
+            Answer::Why(diagnosis) => Some(&mut diagnosis.status),
+            _ => None,
+        };
+        let action = if let Some(status) = status {
+            status.cluster = Some(self.me.cluster);
+            status.claims = self.claims.iter().cloned().collect();
+            status.snapshots.transfers = self.transfers();
+            // Updates the free disk space for the next status.
+            self.request_disk_check();
+            Action::Report { origin, reply: Box::new(reply) }
+        } else {
+            Action::reply(origin, reply)
+        };
+        if let Some(connection_state) = self.connections.get_mut(&ConnectionId(origin.connection)) {
+            self.turns.answered(now, connection_state.client_account(origin.client), origin);
+            if let Action::Push { frame, .. } = &action {
+                self.unread += connection_state.push(frame.byte_count());
+                if !connection_state.held && !connection_state.takes_answers(false) {
+                    connection_state.held = true;
+                    self.turns.stop_counting_as_busy(&mut connection_state.own);
+                    self.replica.hold_answers(origin.connection, true);
+                }
+            }
+        } else if origin.connection != LOCAL {
+            // The requester has closed its connection.
+            return;
+        }
+        self.actions.push(action);
+    }
+
+    /// Forwards a client's request to the leader. Refuses it if too much waits for the leader
+    /// already, because nothing else limits what many clients send to one follower.
+    fn forward_request(&mut self, now: Time, forward: Forward) {
+        let Forward { to, number: id, client, owner, user, request } = forward;
+        let Some(connection) = self.outbound.get(&to).copied() else { return };
+        let waiting = self
+            .connections
+            .get(&connection)
+            .map_or(0, |connection_state| connection_state.waiting);
+        if waiting < FORWARD_BYTES_MAX || client == URGENT {
+            return self.push(connection, &Frame::Forward { id, client, owner, user, request });
+        }
+        let what = "the leader takes requests more slowly than they come".into();
+        let answer = Refusal::not_applied(Reason::Busy { what }).into();
+        let reply = Reply { answer, forwarded_to: None };
+        self.replica.handle_forwarded_reply(now, to, id, reply);
+    }
+
+    /// Reports an installed snapshot. The lines of the entries in it are not shown here.
+    fn report_installed_snapshot(&mut self, InstalledSnapshot { at, skipped }: InstalledSnapshot) {
+        self.actions.push(Action::Show { index: at.index, lines: Vec::new() });
+        let text = format!("{} took over a snapshot of all entries up to {}", self.me.id, at.index);
+        self.actions.push(Action::RecordEvent("snapshot", text));
+        if skipped > 0 {
+            let what = format!(
+                "{skipped} entries up to index {} came in a snapshot: their lines are not shown here",
+                at.index
+            );
+            self.actions.push(Action::Tell(Notice::Fact(what)));
+        }
+    }
+
+    /// Reports that this log differs from the leader's. The operator must decide which history is
+    /// right.
+    fn report_divergence(&mut self, at: Index) {
+        let remedy = Remedy {
+            replaces: Some(self.me.id.to_string()),
+            address: self.me.address.clone(),
+            member: self.leader.map(|(id, _)| self.address_or_id(id)),
+        };
+        let notice = Notice::Diverged { at, remedy };
+        self.actions.push(Action::RecordEvent("diverged", notice.to_string()));
+        self.actions.push(Action::Tell(notice));
+    }
+
+    /// Warns the operator if the configuration has another address for this member than its own.
+    /// After a move there is no warning, because the configuration is about to change.
+    pub(super) fn warn_of_other_address(&mut self, membership: &Membership) {
+        if self.settings.moved {
+            return;
+        }
+        let Some(own) = membership.members.get(&self.me.id) else { return };
+        if !self.settings.is_own_address(&own.address) {
+            let what = format!(
+                "the other members look for this one at {}: start it there, with this data \
+                 directory",
+                own.address
+            );
+            self.actions.push(Action::Tell(Notice::Warning(what)));
+        }
+    }
+
+    /// Tells the operator about a candidacy, a new leader, or the loss of one.
+    fn role_changed(&mut self, RoleChange { role, term: Term(term), leader }: RoleChange) {
+        if role == RoleKind::Candidate {
+            let text = format!("{} is a candidate in term {term}", self.me.id);
+            self.actions.push(Action::RecordEvent("vote", text));
+        }
+        let known = leader.map(|leader| (leader, term));
+        if known == self.leader {
+            return;
+        }
+        let had_one = std::mem::replace(&mut self.leader, known).is_some();
+        self.counts.leader_changes += 1;
+        let named = leader.map_or_else(|| "nobody".into(), |id| self.id_and_address(id));
+        self.actions.push(Action::RecordEvent("role", format!("{named} leads in term {term}")));
+        match leader {
+            Some(id) => {
+                let (address, own) = (self.address_or_id(id), id == self.me.id);
+                self.actions.push(Action::Tell(Notice::Leads { address, term, own }));
+            }
+            None if had_one => self.actions.push(Action::Tell(Notice::NoLeader { term })),
+            None => {}
+        }
+    }
+}

@@ -1,0 +1,372 @@
+//! Snapshot transfers to other members and from a leader. Each has a connection of its own, so that
+//! heartbeats never wait behind a snapshot.
+//!
+//! The leader offers a snapshot. The receiver answers with the offset from which it wants bytes,
+//! and does so again after each piece. The leader sends at most a few pieces beyond that offset. So
+//! a transfer continues where it was if the connection breaks or one end restarts.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use raftwright_core::{Input, LogId, NodeId, Term, Time};
+use raftwright_log::SnapshotInfo;
+use raftwright_protocol::hello::{Hello, Welcome};
+use raftwright_protocol::wire::{Frame, SnapshotAnswer};
+use raftwright_protocol::{SnapshotTransfer, hello};
+
+use super::incoming::IncomingSnapshot;
+use super::{Action, ConnectionKind, Member};
+use crate::binding::ConnectionId;
+use crate::notice::Notice;
+use crate::snapshots::{CHUNK_BYTES, SnapshotDone, SnapshotJob};
+
+/// Bytes that may be sent beyond the offset that the receiver asked for.
+pub(super) const WINDOW_BYTES: u64 = 4 * CHUNK_BYTES as u64;
+
+/// Election timeouts before a member that could not use a snapshot is sent another one.
+const PAUSE_TIMEOUTS: u64 = 5;
+
+/// Milliseconds without a message after which a transfer is given up. The limit is high, because it
+/// takes a while to build a state from the received bytes.
+const SILENCE_MAX: u64 = 60_000;
+
+/// All snapshot transfers of a member: those to peers, and the one from its leader.
+#[derive(Debug, Default)]
+pub(super) struct SnapshotTransfers {
+    /// Number of the last transfer, in either direction.
+    pub(super) last: u64,
+    to: BTreeMap<NodeId, OutgoingSnapshot>,
+    /// Members that could not use a snapshot: the time of the next try, and the text shown to the
+    /// operator.
+    paused: BTreeMap<NodeId, (Time, String)>,
+    /// Text shown to the operator about the last snapshot that could not be used here.
+    pub(super) told: Option<String>,
+    pub(super) from: Option<IncomingSnapshot>,
+    /// Earliest time to send the next piece. All transfers share one rate limit, because they share
+    /// the disk and the network.
+    next_at: Option<Time>,
+}
+
+/// A snapshot that this member sends to a peer, and the progress of the transfer.
+#[derive(Debug)]
+struct OutgoingSnapshot {
+    /// Number of this transfer. It identifies late results of an earlier one that was given up.
+    transfer: u64,
+    term: Term,
+    /// Set once the snapshot file is open.
+    info: Option<SnapshotInfo>,
+    /// Set once the other end has sent its welcome.
+    connection: Option<ConnectionId>,
+    /// Offset up to which the other end has the snapshot; `None` until it has said so.
+    wanted: Option<u64>,
+    sent: u64,
+    /// A piece is being read from the disk.
+    reading: bool,
+    /// Time of the last message from the other end, or of the start of the transfer.
+    heard: Time,
+}
+
+impl SnapshotTransfers {
+    /// Returns the time at which [`Member::check_snapshot_transfers`] must be called.
+    pub(super) fn next_deadline(&self) -> Option<Time> {
+        let silent = self.to.values().map(|outgoing| outgoing.heard + SILENCE_MAX);
+        let work = self.from.as_ref().and_then(|incoming| incoming.work).map(|work| work.tell_at);
+        self.next_at.into_iter().chain(silent).chain(work).min()
+    }
+}
+
+impl Member {
+    /// Starts to send the newest snapshot to a peer.
+    pub(super) fn send_snapshot(&mut self, now: Time, peer: NodeId, term: Term) {
+        if self.transfers.paused.get(&peer).is_some_and(|(until, _)| now < *until) {
+            // The core asks again.
+            return self.replica.snapshot_failed(now, peer);
+        }
+        // A transfer from an earlier term of this leader: its answers are not about the new one.
+        match self.transfers.to.remove(&peer) {
+            Some(OutgoingSnapshot { connection: Some(connection), .. }) => {
+                self.actions.push(Action::Snapshot(SnapshotJob::Shut(peer)));
+                self.drop_connection(now, connection);
+            }
+            Some(on_its_way) => {
+                // It is still being opened or dialled. A second transfer would be confused with it.
+                self.transfers.to.insert(peer, OutgoingSnapshot { term, heard: now, ..on_its_way });
+                return;
+            }
+            None => {}
+        }
+        self.transfers.last += 1;
+        let transfer = self.transfers.last;
+        let outgoing = OutgoingSnapshot {
+            transfer,
+            term,
+            info: None,
+            connection: None,
+            wanted: None,
+            sent: 0,
+            reading: false,
+            heard: now,
+        };
+        self.transfers.to.insert(peer, outgoing);
+        self.actions.push(Action::Snapshot(SnapshotJob::Open { peer, transfer }));
+    }
+
+    /// Connects to the peer after the snapshot file for it was opened. Ends the transfer if the
+    /// newest snapshot cannot be opened.
+    fn handle_opened_snapshot(
+        &mut self,
+        now: Time,
+        (peer, transfer): (NodeId, u64),
+        info: Option<SnapshotInfo>,
+    ) {
+        let outgoing = self.transfers.to.get_mut(&peer);
+        let Some(outgoing) = outgoing.filter(|outgoing| outgoing.transfer == transfer) else {
+            return;
+        };
+        outgoing.info = info;
+        let newest = self.replica.status().snapshots.newest;
+        if info.is_none_or(|info| info.id.index < newest.index) {
+            // The log continues from the newest snapshot, and may not reach back to an older one.
+            outgoing.info = Some(SnapshotInfo { id: newest, file_bytes: 0, bytes: 0, checksum: 0 });
+            return self.handle_unreadable_snapshot(now, peer);
+        }
+        let member = self.replica.raft().membership().members.get(&peer);
+        let Some(member) = member else { return self.give_up_transfer(now, peer) };
+        let to = self.expected_identity(peer, member);
+        self.dials.dial_for_snapshot(now, peer, to, &mut self.actions);
+    }
+
+    /// Offers the snapshot to a peer after the handshake on the connection for it.
+    pub(super) fn handle_transfer_welcome(
+        &mut self,
+        now: Time,
+        (peer, id): (NodeId, ConnectionId),
+        hello: &Hello,
+        welcome: &Welcome,
+    ) {
+        let is_right = self
+            .with_handshake_context(|known| hello::check_welcome(known, hello, welcome))
+            .is_ok();
+        let outgoing = self.transfers.to.get_mut(&peer).filter(|_| is_right);
+        let offer = outgoing.and_then(|outgoing| {
+            outgoing.connection = Some(id);
+            Some(Frame::SnapshotOffer { term: outgoing.term, info: outgoing.info? })
+        });
+        let Some(offer) = offer else {
+            self.actions.push(Action::Close(id));
+            return self.give_up_transfer(now, peer);
+        };
+        self.add_connection(id, ConnectionKind::SnapshotTo(peer));
+        self.push(id, &offer);
+    }
+
+    /// Handles a peer's request for the next bytes of the snapshot.
+    pub(super) fn handle_snapshot_request(
+        &mut self,
+        now: Time,
+        peer: NodeId,
+        offset: u64,
+    ) -> Result<(), String> {
+        let Some(outgoing) = self.transfers.to.get_mut(&peer) else { return Ok(()) };
+        let before = outgoing.wanted.replace(offset);
+        // Bytes that were taken once are not sent again on this connection: both ends would wait
+        // for each other.
+        if before > Some(offset) || outgoing.info.is_none_or(|info| info.bytes < offset) {
+            return Err(format!("byte {offset} of a snapshot is wanted again, or is not in it"));
+        }
+        let is_progress = before.is_some_and(|before| before < offset);
+        outgoing.heard = now;
+        outgoing.sent = outgoing.sent.max(offset);
+        if is_progress {
+            self.replica.handle_input(now, Input::SnapshotProgress { peer });
+        }
+        self.send_snapshots(now);
+        Ok(())
+    }
+
+    /// Gives up transfers that are silent for too long, and continues the others.
+    pub(super) fn check_snapshot_transfers(&mut self, now: Time) {
+        let is_silent = |outgoing: &OutgoingSnapshot| outgoing.heard + SILENCE_MAX <= now;
+        while let Some((peer, _)) =
+            self.transfers.to.iter().find(|(_, outgoing)| is_silent(outgoing))
+        {
+            self.drop_transfer(now, *peer);
+        }
+        self.report_snapshot_work(now);
+        self.send_snapshots(now);
+    }
+
+    /// Records that the receiver of a snapshot is still processing the bytes that it has.
+    pub(super) fn note_receiver_progress(&mut self, now: Time, peer: NodeId) {
+        if let Some(outgoing) = self.transfers.to.get_mut(&peer) {
+            outgoing.heard = now;
+            self.replica.handle_input(now, Input::SnapshotProgress { peer });
+        }
+    }
+
+    /// Reads the next piece of the snapshot for each receiver that has taken most of the sent
+    /// bytes, within the rate limit.
+    fn send_snapshots(&mut self, now: Time) {
+        if self.transfers.next_at.is_some_and(|at| now < at) {
+            return;
+        }
+        self.transfers.next_at = None;
+        let may_send = |outgoing: &OutgoingSnapshot| {
+            let (Some(info), Some(wanted)) = (outgoing.info, outgoing.wanted) else { return false };
+            !outgoing.reading
+                && outgoing.sent < info.bytes
+                && outgoing.sent < wanted.saturating_add(WINDOW_BYTES)
+        };
+        for (peer, outgoing) in &mut self.transfers.to {
+            if may_send(outgoing) {
+                outgoing.reading = true;
+                let (peer, offset) = (*peer, outgoing.sent);
+                self.actions.push(Action::Snapshot(SnapshotJob::Read { peer, offset }));
+            }
+        }
+    }
+
+    /// Sends a piece of the snapshot to a peer after it was read from disk.
+    fn send_snapshot_piece(&mut self, now: Time, peer: NodeId, offset: u64, bytes: Bytes) {
+        let Some(outgoing) = self.transfers.to.get_mut(&peer) else { return };
+        outgoing.reading = false;
+        let Some(connection) = outgoing.connection else { return };
+        if bytes.is_empty() {
+            return self.handle_unreadable_snapshot(now, peer);
+        }
+        // The other end may have reported meanwhile that it already has this piece.
+        if offset == outgoing.sent {
+            outgoing.sent += bytes.len() as u64;
+            let pause = bytes.len() as u64 * 1000 / self.replica.limits().snapshots.rate.max(1);
+            if pause > 0 {
+                self.transfers.next_at = Some(now + pause);
+            }
+            self.push(connection, &Frame::SnapshotChunk { offset, bytes });
+        }
+        self.send_snapshots(now);
+    }
+
+    /// Handles a snapshot that cannot be read from disk, as if the receiver had found it damaged.
+    fn handle_unreadable_snapshot(&mut self, now: Time, peer: NodeId) {
+        let why = "it cannot be read here any more".into();
+        self.snapshot_answered(now, peer, SnapshotAnswer::Useless(why));
+    }
+
+    /// Handles the receiver's final answer to a snapshot.
+    pub(super) fn snapshot_answered(&mut self, now: Time, peer: NodeId, answer: SnapshotAnswer) {
+        let Some(outgoing) = self.transfers.to.remove(&peer) else { return };
+        self.actions.push(Action::Snapshot(SnapshotJob::Shut(peer)));
+        if matches!(answer, SnapshotAnswer::Useless(_)) {
+            self.actions.push(Action::Snapshot(SnapshotJob::Doubt));
+        }
+        if let SnapshotAnswer::Useless(why) | SnapshotAnswer::NoRoom(why) = &answer {
+            let text = format!("{} cannot use the snapshot: {why}", self.address_or_id(peer));
+            let until = now + PAUSE_TIMEOUTS * self.settings.election_timeout;
+            let before = self.transfers.paused.insert(peer, (until, text.clone()));
+            if before.is_none_or(|(_, told)| told != text) {
+                self.actions.push(Action::Tell(Notice::Warning(text)));
+            }
+        } else {
+            self.transfers.paused.remove(&peer);
+        }
+        match outgoing.info {
+            Some(info) => {
+                self.replica.snapshot_answered(now, peer, info.id, &answer);
+            }
+            None => self.replica.snapshot_failed(now, peer),
+        }
+        if let Some(connection) = outgoing.connection {
+            self.drop_connection(now, connection);
+        }
+    }
+
+    /// Ends a transfer that did not succeed, and reports that to the core.
+    pub(super) fn give_up_transfer(&mut self, now: Time, peer: NodeId) {
+        if self.transfers.to.remove(&peer).is_some() {
+            self.dials.cancel_snapshot_dial(peer, &mut self.actions);
+            self.actions.push(Action::Snapshot(SnapshotJob::Shut(peer)));
+            self.replica.snapshot_failed(now, peer);
+        }
+    }
+
+    /// Handles the result of a snapshot job.
+    pub fn snapshot_done(&mut self, now: Time, done: SnapshotDone) {
+        match done {
+            SnapshotDone::Written(result) => {
+                if let Err(what) = &result {
+                    self.actions.push(Action::Tell(Notice::NoSpace { what: what.clone() }));
+                }
+                self.replica.snapshot_written(now, result);
+            }
+            SnapshotDone::Opened { peer, transfer, info } => {
+                self.handle_opened_snapshot(now, (peer, transfer), info)
+            }
+            SnapshotDone::Read { peer, offset, bytes } => {
+                self.send_snapshot_piece(now, peer, offset, bytes)
+            }
+            SnapshotDone::Wanted(transfer, wanted) => {
+                self.handle_next_wanted_offset(now, transfer, wanted);
+            }
+            SnapshotDone::Came(Ok(machine)) => {
+                if let Some(IncomingSnapshot { from, term, .. }) = self.transfers.from {
+                    self.replica.receive_snapshot(now, from, term, *machine);
+                }
+            }
+            SnapshotDone::Came(Err(answer)) => self.answer_snapshot(answer),
+        }
+    }
+
+    /// Notes that the log on disk now begins after the entry `start`.
+    pub fn compacted(&mut self, now: Time, start: LogId) {
+        self.replica.compacted(now, start);
+    }
+
+    /// Ends the snapshot transfer to a peer, and closes its connection. The peer keeps the bytes
+    /// that it has.
+    pub(super) fn drop_transfer(&mut self, now: Time, peer: NodeId) {
+        let outgoing = self.transfers.to.get(&peer);
+        if let Some(connection) = outgoing.and_then(|outgoing| outgoing.connection) {
+            self.drop_connection(now, connection);
+        }
+        self.give_up_transfer(now, peer);
+    }
+
+    /// Handles the end of a snapshot connection.
+    pub(super) fn transfer_ended(&mut self, now: Time, id: ConnectionId, kind: ConnectionKind) {
+        match kind {
+            ConnectionKind::SnapshotTo(peer) => {
+                let outgoing = self.transfers.to.get(&peer);
+                if outgoing.is_some_and(|outgoing| outgoing.connection == Some(id)) {
+                    self.give_up_transfer(now, peer);
+                }
+            }
+            ConnectionKind::SnapshotFrom(_) => {
+                let incoming = self.transfers.from.as_mut();
+                match incoming.filter(|incoming| incoming.connection == Some(id)) {
+                    Some(incoming) if incoming.finishing => incoming.connection = None,
+                    Some(_) => {
+                        self.transfers.from = None;
+                        self.actions.push(Action::Snapshot(SnapshotJob::Abandon));
+                    }
+                    None => {}
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns the progress of all snapshot transfers.
+    pub(super) fn transfers(&self) -> Vec<SnapshotTransfer> {
+        let to = self.transfers.to.iter().filter_map(|(peer, outgoing)| {
+            let (done, bytes) = (outgoing.wanted.unwrap_or(0), outgoing.info?.bytes);
+            Some(SnapshotTransfer { peer: self.address_or_id(*peer), outgoing: true, done, bytes })
+        });
+        let from = self.transfers.from.iter().map(|incoming| SnapshotTransfer {
+            peer: self.address_or_id(incoming.from),
+            outgoing: false,
+            done: incoming.have,
+            bytes: incoming.info.bytes,
+        });
+        to.chain(from).collect()
+    }
+}

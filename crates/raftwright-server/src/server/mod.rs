@@ -1,0 +1,356 @@
+//! Server logic without sockets, files and threads. A server joins a cluster, or is a member of
+//! one. It decides which connections to accept, which servers to dial, and how to act on each frame
+//! and on the results of the replica.
+//!
+//! **Invariant:** no clock, no socket, no file, no thread. Outside events enter through the
+//! functions of [`Server`]. Work to do comes out as [`Action`]s, which must be carried out in
+//! order. `Node` does this with real sockets, the simulator with simulated ones.
+
+mod action;
+mod claims;
+mod dials;
+mod joining;
+mod member;
+
+use raftwright_core::{Index, Snapshot, Time};
+use raftwright_log::{MemberIdentity, NodeState, RecoveredLog};
+use raftwright_protocol::credential::Credential;
+use raftwright_protocol::wire::Frame;
+use raftwright_protocol::{Address, Request};
+
+use crate::binding::ConnectionId;
+use crate::notice::Notice;
+use crate::replica::{Halt, Machine, Origin, Unusable, recovered};
+
+pub use action::{Action, DialId, LOCAL, NoConnection, WriteStatus};
+pub use joining::Joining;
+pub use member::{EventCounts, LogSpace, Member, ReplicaHooks, Start};
+
+/// Bytes of unread replies at which nothing more is read from a connection.
+const REPLY_BYTES_MAX: usize = 256 * 1024;
+
+/// Election timeouts that an accepted connection may last if it belongs to neither a client nor a
+/// member. The minimum is [`TEMPORARY_TIMEOUT_MIN`] milliseconds.
+const TEMPORARY_TIMEOUTS: u64 = 5;
+const TEMPORARY_TIMEOUT_MIN: u64 = 1000;
+
+/// Settings of a server that do not change while it runs.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// Own address, as other members dial it.
+    pub address: Address,
+    /// Address at which the server listens, if it differs from `address`.
+    pub bind: Option<Address>,
+    /// Initial members as given with `-c`; empty for a server that waits to be added. See
+    /// [`Self::needs_init`] for a list of one.
+    pub cluster: Vec<Address>,
+    /// Election timeout T, in milliseconds.
+    pub election_timeout: u64,
+    /// Name of the state machine that this server runs.
+    pub state_machine: &'static str,
+    /// Newest format version that this program supports.
+    pub newest_format: u32,
+    /// `true` if the operator says that the member of this data directory has moved to `address`.
+    /// Other members may have moved too, so they are also looked for at the addresses in `cluster`.
+    pub moved: bool,
+}
+
+/// Reason why one life of a server ended, such as that it became a member or was removed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum End {
+    /// The server was asked to stop, and has handed leadership over if it could.
+    Stopped,
+    /// The server became a member of a cluster.
+    Member,
+    /// The configuration at this index removed the member.
+    Removed(Index),
+    /// The server does not fit the cluster that it was to found; the text says why.
+    Misfit(String),
+    /// The member cannot continue: the state machine failed, or a newer version wrote an entry.
+    Halted(Halt),
+}
+
+/// Next step after one life of a server has ended: begin another, or end the server.
+#[derive(Debug)]
+pub enum Next {
+    /// The server ends normally. The state of a removed member must be written into the data
+    /// directory first.
+    Stop(Option<Box<NodeState>>),
+    /// The server must end, because it does not fit the cluster that it was to found.
+    Misfit(String),
+    /// The server must end: the state machine failed, or a newer version wrote an entry.
+    Halted(Halt),
+    /// Another life begins, according to the data directory. If a member was removed, its new state
+    /// must be written there first. The next life takes over the state machine that its log built.
+    Live(Option<Box<(NodeState, Machine)>>),
+}
+
+/// One life of a server. A new life begins when the server becomes a member, and when it is
+/// removed.
+#[derive(Debug)]
+pub enum Server {
+    /// A server outside of a cluster.
+    Joining(Box<Joining>),
+    /// A member of a cluster.
+    Member(Box<Member>),
+}
+
+impl Settings {
+    /// Returns `true` if a server with an empty data directory waits for [`Request::Init`] before
+    /// it creates its cluster: it is the only initial member, and other machines can reach it.
+    ///
+    /// Such a server cannot tell its first start from one after the loss of its disk, and no other
+    /// initial member can tell it. Its cluster may have grown, and still run on other machines. A
+    /// server on loopback has never had a peer there.
+    #[must_use]
+    pub fn needs_init(&self) -> bool {
+        let is_alone = matches!(&self.cluster[..], [only] if only.is_same_address(&self.address));
+        let is_local = self.address.is_loopback() && self.bind.iter().all(Address::is_loopback);
+        is_alone && !is_local
+    }
+
+    /// Returns the milliseconds after which an inbound connection is closed if it belongs to
+    /// neither a client nor a member. Such sockets must not pile up.
+    const fn idle_connection_timeout(&self) -> u64 {
+        let time_limit = self.election_timeout * TEMPORARY_TIMEOUTS;
+        if time_limit < TEMPORARY_TIMEOUT_MIN { TEMPORARY_TIMEOUT_MIN } else { time_limit }
+    }
+
+    /// Returns `true` if the member of a data directory may start at this server's address: the
+    /// directory or the configuration in its log contains that address, or the server was started
+    /// with `--moved`. At another address, the other members would not find it.
+    ///
+    /// # Errors
+    /// The same as those of [`recovered`].
+    pub fn may_start_member(
+        &self,
+        me: &MemberIdentity,
+        log: &RecoveredLog,
+        base: Option<&Snapshot>,
+    ) -> Result<bool, Unusable> {
+        if self.moved || self.is_own_address(&me.address) {
+            return Ok(true);
+        }
+        let known = recovered(me, log, base)?;
+        let newest = known.memberships.last().and_then(|(_, newest)| newest.members.get(&me.id));
+        Ok(newest.is_some_and(|member| self.is_own_address(&member.address)))
+    }
+
+    /// Returns `true` if `address` is the address of this server.
+    #[must_use]
+    pub fn is_own_address(&self, address: &str) -> bool {
+        address.parse::<Address>().is_ok_and(|address| address.is_same_address(&self.address))
+    }
+
+    /// Returns the notices for the start of a member: its identity, and a warning if the initial
+    /// members in these settings differ from those of its cluster.
+    pub fn member_start_notices(&self, me: &MemberIdentity) -> impl Iterator<Item = Notice> {
+        let cluster = (me.cluster >> 64) as u64;
+        let identity = Notice::Fact(format!("member {} of cluster {cluster:016x}", me.id));
+        let initial_members: Vec<&str> = me
+            .initial_members
+            .iter()
+            .map(|initial_member| initial_member.address.as_str())
+            .collect();
+        let is_same = self.cluster.len() == initial_members.len()
+            && self.cluster.iter().all(|address| initial_members.contains(&&*address.to_string()));
+        let ignored = (!self.cluster.is_empty() && !is_same).then(|| {
+            Notice::Warning(format!(
+                "the given list of initial members is ignored: this directory belongs to a cluster \
+                 that was created by {}",
+                initial_members.join(",")
+            ))
+        });
+        [Some(identity), ignored].into_iter().flatten()
+    }
+}
+
+impl Server {
+    /// Handles a new inbound connection to this server.
+    pub fn handle_inbound_connection(
+        &mut self,
+        now: Time,
+        connection: ConnectionId,
+        credential: Credential,
+    ) {
+        match self {
+            Self::Joining(joining) => {
+                joining.handle_inbound_connection(now, connection, credential)
+            }
+            Self::Member(member) => member.handle_inbound_connection(now, connection, credential),
+        }
+    }
+
+    /// Handles an inbound connection that was denied because the other end has another secret. It
+    /// came from the IP address `from`, and said that it is a member of `cluster`.
+    pub fn handle_denied_member(&mut self, now: Time, cluster: u128, from: String) {
+        let claims = match self {
+            Self::Joining(joining) => &mut joining.claims,
+            Self::Member(member) => &mut member.claims,
+        };
+        claims.note_denied_member(now, cluster, from);
+    }
+
+    /// Handles the result of an attempt to connect to another server.
+    pub fn handle_dial_result(
+        &mut self,
+        now: Time,
+        dial: DialId,
+        result: Result<(ConnectionId, Credential), NoConnection>,
+    ) {
+        match self {
+            Self::Joining(joining) => joining.handle_dial_result(now, dial, result),
+            Self::Member(member) => member.handle_dial_result(now, dial, result),
+        }
+    }
+
+    /// Handles frames from a connection. The connection delivers no more frames until it is
+    /// resumed. `since_us` is the time of arrival; [`Member::take_answered`] returns it for each
+    /// answered write.
+    pub fn handle_frames(
+        &mut self,
+        now: Time,
+        from: ConnectionId,
+        frames: Vec<Frame>,
+        since_us: u64,
+    ) {
+        match self {
+            Self::Joining(joining) => joining.handle_frames(now, from, frames),
+            Self::Member(member) => member.handle_frames(now, from, frames, since_us),
+        }
+    }
+
+    /// Records that part of a frame has arrived and that more is coming, so that its sender counts
+    /// as alive. To be called a few times per election timeout.
+    pub fn note_partial_frame(&mut self, now: Time, connection: ConnectionId) {
+        if let Self::Member(member) = self {
+            member.note_partial_frame(now, connection);
+        }
+    }
+
+    /// Handles the end of a connection. `nonsense` describes received bytes that are not a valid
+    /// frame.
+    pub fn handle_closed_connection(
+        &mut self,
+        now: Time,
+        connection: ConnectionId,
+        nonsense: Option<String>,
+    ) {
+        match self {
+            Self::Joining(joining) => joining.handle_closed_connection(now, connection),
+            Self::Member(member) => member.handle_closed_connection(now, connection, nonsense),
+        }
+    }
+
+    /// Handles the write status of a connection, which tells how much the socket has taken.
+    pub fn handle_write_status(
+        &mut self,
+        now: Time,
+        connection: ConnectionId,
+        flushed: WriteStatus,
+    ) {
+        match self {
+            Self::Joining(joining) => joining.handle_write_status(now, connection, flushed),
+            Self::Member(member) => member.handle_write_status(now, connection, flushed),
+        }
+    }
+
+    /// Handles a request of the program that embeds this server.
+    pub fn handle_request(&mut self, origin: Origin, request: Request) {
+        match self {
+            Self::Joining(joining) => joining.handle_request(origin, &request),
+            Self::Member(member) => member.handle_request(origin, request),
+        }
+    }
+
+    /// Starts to stop the server. A leader hands leadership over first.
+    pub fn stop(&mut self, now: Time) {
+        match self {
+            Self::Joining(joining) => joining.stop(),
+            Self::Member(member) => member.stop(now),
+        }
+    }
+
+    /// Runs one cycle of the server: processes everything that arrived, and produces the resulting
+    /// actions.
+    pub fn step(&mut self, now: Time, watch: &mut impl ReplicaHooks) {
+        match self {
+            Self::Joining(joining) => joining.step(now),
+            Self::Member(member) => member.step(now, watch),
+        }
+    }
+
+    /// Moves the server's actions since the last call into `empty`, which must be an empty list.
+    pub fn take_actions(&mut self, empty: &mut Vec<Action>) {
+        debug_assert!(empty.is_empty());
+        let actions = match self {
+            Self::Joining(joining) => &mut joining.actions,
+            Self::Member(member) => &mut member.actions,
+        };
+        std::mem::swap(actions, empty);
+    }
+
+    /// Returns the latest time at which [`Self::step`] must be called.
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<Time> {
+        match self {
+            Self::Joining(joining) => joining.next_deadline(),
+            Self::Member(member) => member.next_deadline(),
+        }
+    }
+
+    /// Returns `true` if [`Self::step`] should be called at once.
+    #[must_use]
+    pub fn has_work(&self) -> bool {
+        match self {
+            Self::Joining(_) => false,
+            Self::Member(member) => member.has_work(),
+        }
+    }
+
+    /// Returns the reason why this life of the server ended, once it has ended and its last actions
+    /// are taken.
+    pub fn take_end(&mut self) -> Option<End> {
+        match self {
+            Self::Joining(joining) => joining.take_end(),
+            Self::Member(member) => member.take_end(),
+        }
+    }
+
+    /// Returns the next step after this life, given the reason for its end.
+    #[must_use]
+    pub fn into_next(self, end: End) -> Next {
+        match (end, self) {
+            (End::Stopped, _) => Next::Stop(None),
+            (End::Misfit(what), _) => Next::Misfit(what),
+            (End::Halted(why), _) => Next::Halted(why),
+            (End::Removed(at), Self::Member(member)) => {
+                let stops = member.is_stopping();
+                let (me, machine) = member.into_parts();
+                let state = NodeState::Removed(me, at);
+                if stops {
+                    return Next::Stop(Some(Box::new(state)));
+                }
+                Next::Live(Some(Box::new((state, machine))))
+            }
+            (End::Member | End::Removed(_), _) => Next::Live(None),
+        }
+    }
+
+    /// Returns the cluster member that runs in this server, if it is one.
+    #[must_use]
+    pub const fn member(&self) -> Option<&Member> {
+        match self {
+            Self::Joining(_) => None,
+            Self::Member(member) => Some(member),
+        }
+    }
+
+    /// Returns the member for calls that only members support, if this server is one.
+    pub const fn member_mut(&mut self) -> Option<&mut Member> {
+        match self {
+            Self::Joining(_) => None,
+            Self::Member(member) => Some(member),
+        }
+    }
+}

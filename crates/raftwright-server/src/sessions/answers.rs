@@ -1,0 +1,82 @@
+//! Stored answers of a session, by rising sequence number. New answers are nearly always appended
+//! at the end, and old ones removed from the front.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use raftwright_core::LogId;
+
+/// Stored answers of one client session: the sequence number, log position and answer of each
+/// request.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct StoredAnswers(VecDeque<(u64, LogId, Bytes)>);
+
+impl StoredAnswers {
+    pub(super) fn get(&self, sequence: u64) -> Option<(LogId, Bytes)> {
+        let (_, at, response) = self.0.get(self.find_place(sequence).ok()?)?;
+        Some((*at, response.clone()))
+    }
+
+    /// Stores the answer to a client's request. It replaces an earlier one with the same sequence
+    /// number.
+    pub(super) fn insert(&mut self, sequence: u64, at: LogId, response: Bytes) {
+        let place = self.find_place(sequence);
+        let answer = (sequence, at, response);
+        match place {
+            Ok(place) => self.0[place] = answer,
+            Err(place) => self.0.insert(place, answer),
+        }
+    }
+
+    /// Returns the lowest sequence number with a stored answer.
+    pub(super) fn oldest(&self) -> Option<u64> {
+        self.0.front().map(|(sequence, ..)| *sequence)
+    }
+
+    /// Removes and returns the oldest stored answer if its sequence number is below `lowest`.
+    pub(super) fn pop_below(&mut self, lowest: u64) -> Option<Bytes> {
+        self.0.pop_front_if(|(sequence, ..)| *sequence < lowest).map(|(_, _, response)| response)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &(u64, LogId, Bytes)> {
+        self.0.iter()
+    }
+
+    /// Returns the position of a request's stored answer, or the position to insert it, like a
+    /// binary search.
+    fn find_place(&self, sequence: u64) -> Result<usize, usize> {
+        if self.0.back().is_none_or(|(last, ..)| *last < sequence) {
+            return Err(self.0.len());
+        }
+        self.0.binary_search_by_key(&sequence, |(sequence, ..)| *sequence)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+    use raftwright_core::Random;
+
+    #[test]
+    fn the_oldest_answers_are_removed_first() {
+        let (mut random, mut lowest) = (Random::new(1), 0);
+        let (mut answers, mut reference_model) = (StoredAnswers::default(), BTreeMap::new());
+        for index in 1..2000 {
+            let sequence = lowest + random.below(20);
+            let (at, response) = (LogId::new(index, 1), Bytes::from(index.to_string()));
+            answers.insert(sequence, at, response.clone());
+            reference_model.insert(sequence, (at, response));
+            lowest += random.below(3);
+            while answers.pop_below(lowest).is_some() {}
+            reference_model.retain(|sequence, _| *sequence >= lowest);
+            assert_eq!(answers.oldest(), reference_model.keys().next().copied());
+            let all =
+                answers.iter().map(|(sequence, at, response)| (*sequence, (*at, response.clone())));
+            assert!(all.eq(reference_model.clone()));
+            let probe = lowest + random.below(20);
+            assert_eq!(answers.get(probe), reference_model.get(&probe).cloned());
+        }
+    }
+}

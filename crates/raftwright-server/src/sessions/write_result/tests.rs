@@ -1,0 +1,110 @@
+//! Tests of withdrawn requests and of the results of writes.
+
+use bytes::Bytes;
+use raftwright_core::Index;
+
+use super::super::{Admission, Limits};
+use super::*;
+
+const NAME: RequestName = RequestName { session: 3, sequence: 1 };
+
+/// Returns a table with session 3, whose request 2 is applied.
+fn table() -> Sessions {
+    let mut sessions = Sessions::default();
+    sessions.register(Index(3), false);
+    assert_eq!(sessions.begin_write(Index(4), 3, 2, 1), Admission::Fresh);
+    sessions.record_answer(3, 2, LogId::new(4, 1), Bytes::from_static(b"two"));
+    sessions
+}
+
+fn write_result(
+    sessions: &mut Sessions,
+    at: u64,
+    sequence: u64,
+) -> Result<WriteResult, &'static str> {
+    sessions.withdraw(LogId::new(at, 1), RequestName { sequence, ..NAME })
+}
+
+#[test]
+fn later_copies_of_a_withdrawn_request_are_refused() {
+    let mut sessions = table();
+    let at = LogId::new(5, 1);
+    assert_eq!(write_result(&mut sessions, 5, 1), Ok(WriteResult::Withdrawn { at }));
+    assert_eq!(sessions.begin_write(Index(6), 3, 1, 1), Admission::Withdrawn { at });
+    // The first fence remains valid.
+    assert_eq!(write_result(&mut sessions, 7, 1), Ok(WriteResult::Withdrawn { at }));
+    // Other requests are not affected. Requests that the client acknowledged are removed, with
+    // the fence.
+    assert_eq!(sessions.begin_write(Index(8), 3, 3, 3), Admission::Fresh);
+    assert_eq!(sessions.begin_write(Index(9), 3, 1, 1), Admission::Forgotten);
+    assert_eq!(write_result(&mut sessions, 10, 1), Ok(WriteResult::Forgotten));
+}
+
+#[test]
+fn an_applied_request_cannot_be_withdrawn() {
+    let mut sessions = table();
+    let (at, response) = (LogId::new(4, 1), Bytes::from_static(b"two"));
+    assert_eq!(write_result(&mut sessions, 5, 2), Ok(WriteResult::Applied { at, response }));
+    assert!(matches!(sessions.begin_write(Index(6), 3, 2, 1), Admission::Duplicate { .. }));
+}
+
+#[test]
+fn an_expired_session_applies_no_requests() {
+    let mut sessions = table();
+    sessions.end(3);
+    assert_eq!(write_result(&mut sessions, 5, 1), Ok(WriteResult::Expired));
+    assert_eq!(sessions.begin_write(Index(6), 3, 1, 1), Admission::Expired);
+}
+
+#[test]
+fn a_session_that_may_still_be_opened_has_no_result() {
+    let mut sessions = table();
+    let request = RequestName { session: 7, sequence: 1 };
+    assert!(sessions.withdraw(LogId::new(5, 1), request).is_err());
+    assert!(sessions.withdraw(LogId::new(7, 1), request).is_err());
+    assert_eq!(sessions.withdraw(LogId::new(8, 1), request), Ok(WriteResult::Expired));
+}
+
+#[test]
+fn requests_beyond_the_window_cannot_be_withdrawn() {
+    let mut sessions = table();
+    assert!(write_result(&mut sessions, 5, 0).is_err());
+    assert!(write_result(&mut sessions, 5, 1 + WINDOW_MAX).is_err());
+    let fence = write_result(&mut sessions, 5, WINDOW_MAX);
+    assert_eq!(fence, Ok(WriteResult::Withdrawn { at: LogId::new(5, 1) }));
+}
+
+#[test]
+fn fences_are_in_the_snapshot_and_use_space() {
+    let mut sessions = table();
+    assert!(write_result(&mut sessions, 5, 1).is_ok());
+    let mut other = sessions
+        .empty_with_same_limits()
+        .decode_sessions(sessions.encode_sessions())
+        .expect("the same table");
+    assert_eq!(other, sessions);
+    assert!(matches!(other.begin_write(Index(6), 3, 1, 1), Admission::Withdrawn { .. }));
+    let bytes = 3 * ANSWER_OVERHEAD_BYTES;
+    let limits = Limits { sessions_max: 2, answer_bytes_max: bytes };
+    let mut small = Sessions::with_limits(limits, Limits::ONE_SHOTS);
+    small.register(Index(3), false);
+    for sequence in 1..=3 {
+        assert!(write_result(&mut small, 3 + sequence, sequence).is_ok());
+    }
+    assert_eq!(small.count(), 1);
+    assert!(write_result(&mut small, 7, 4).is_ok());
+    assert_eq!(small.count(), 0, "sessions are removed as a whole");
+}
+
+#[test]
+fn a_fence_is_removed_with_the_acknowledged_answers() {
+    let mut sessions = Sessions::default();
+    sessions.register(Index(3), false);
+    assert!(write_result(&mut sessions, 5, 1).is_ok());
+    assert_eq!(sessions.begin_write(Index(6), 3, 2, 2), Admission::Fresh);
+    let mut fresh = Sessions::default();
+    fresh.register(Index(3), false);
+    assert_eq!(fresh.begin_write(Index(6), 3, 2, 2), Admission::Fresh);
+    assert_eq!(sessions, fresh, "no answer was removed");
+    assert!(sessions.empty_with_same_limits().decode_sessions(sessions.encode_sessions()).is_ok());
+}

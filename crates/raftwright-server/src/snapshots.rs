@@ -1,0 +1,316 @@
+//! File operations of snapshots: writing, sending and receiving. They block on the disk, so they
+//! run on a thread that may wait, one job at a time.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use raftwright_core::{Index, LogId, NodeId};
+use raftwright_log::{
+    Log, OtherStateMachine, RecoveredLog, SnapshotError, SnapshotInfo, SnapshotPart,
+    SnapshotReader, SnapshotReceiver, Snapshots,
+};
+use raftwright_protocol::wire::SnapshotAnswer;
+
+use crate::notice::Notice;
+use crate::replica::{FrozenState, Machine, decode_state_machine_name};
+use crate::state_machine::Part;
+
+/// Maximum size of one chunk of a snapshot, in bytes.
+pub const CHUNK_BYTES: usize = 512 * 1024;
+
+/// A file operation on snapshots, which runs on a thread of its own.
+#[derive(Debug)]
+pub enum SnapshotJob {
+    /// Writes a state as a new snapshot.
+    Write(Box<FrozenState>),
+    /// Opens the newest snapshot, to send it.
+    Open {
+        /// Receiver of the snapshot.
+        peer: NodeId,
+        /// Number of the transfer, returned with the result.
+        transfer: u64,
+    },
+    /// Reads a chunk of the snapshot that is sent to a peer.
+    Read {
+        /// Receiver of the snapshot.
+        peer: NodeId,
+        /// Offset of the chunk in bytes.
+        offset: u64,
+    },
+    /// Closes the snapshot that was sent to this peer.
+    Shut(NodeId),
+    /// Reports that the snapshot that was sent seems to be damaged. The next snapshot then reuses
+    /// an existing part only after it was read to its end.
+    Doubt,
+    /// Starts to receive a snapshot, or resumes it.
+    Begin {
+        /// Number of the transfer, returned with the results of `Begin` and `Add`.
+        transfer: u64,
+        /// The snapshot.
+        info: SnapshotInfo,
+    },
+    /// Stores a chunk of the snapshot that is being received.
+    Add {
+        /// Offset of the chunk in bytes.
+        offset: u64,
+        /// Contents of the chunk.
+        bytes: Bytes,
+    },
+    /// Verifies the received snapshot and restores this machine from it.
+    Finish(Box<Machine>),
+    /// Stops receiving. The received bytes stay on disk, and are used if the same snapshot is sent
+    /// again.
+    Abandon,
+    /// Removes old snapshots, because the log now durably starts from this one. One older snapshot
+    /// is kept.
+    Prune(LogId),
+}
+
+/// Result of a [`SnapshotJob`].
+#[derive(Debug)]
+pub enum SnapshotDone {
+    /// Result of `Write`: the snapshot on disk, or the reason why there is no room.
+    Written(Result<SnapshotInfo, String>),
+    /// Result of `Open`.
+    Opened {
+        /// Receiver of the snapshot.
+        peer: NodeId,
+        /// Number of the transfer, from the job.
+        transfer: u64,
+        /// The opened snapshot; `None` if none can be opened.
+        info: Option<SnapshotInfo>,
+    },
+    /// Result of `Read`.
+    Read {
+        /// Receiver of the snapshot.
+        peer: NodeId,
+        /// Offset of the chunk in bytes.
+        offset: u64,
+        /// Contents of the chunk; empty if the snapshot cannot be read or was closed.
+        bytes: Bytes,
+    },
+    /// Result of `Begin` and `Add`: the number of the transfer, and the offset of the next byte
+    /// wanted, `None` if all have arrived; or an error for the sender.
+    Wanted(u64, Result<Option<u64>, SnapshotAnswer>),
+    /// Result of `Finish`: the restored machine, or an error for the sender.
+    Came(Result<Box<Machine>, SnapshotAnswer>),
+}
+
+/// Runs the file operations on the snapshots of one member, and keeps the state of their transfers.
+#[derive(Debug)]
+pub struct SnapshotWorker {
+    snapshots: Snapshots,
+    chunk_bytes: usize,
+    sent: BTreeMap<NodeId, SnapshotReader>,
+    received: Option<(u64, SnapshotReceiver)>,
+}
+
+impl SnapshotWorker {
+    /// Creates the worker for a member's snapshot files, without any transfer.
+    #[must_use]
+    pub const fn new(snapshots: Snapshots) -> Self {
+        let chunk_bytes = CHUNK_BYTES;
+        Self { snapshots, chunk_bytes, sent: BTreeMap::new(), received: None }
+    }
+
+    /// Reduces the maximum size of the chunks in which a snapshot is sent.
+    #[must_use]
+    pub fn with_max_chunk_bytes(self, bytes: usize) -> Self {
+        Self { chunk_bytes: bytes.min(CHUNK_BYTES), ..self }
+    }
+
+    /// Runs one file operation on the member's snapshots.
+    ///
+    /// # Errors
+    /// The disk failed during a write. Its contents are then unknown (rule R11), and the process
+    /// must end.
+    pub fn run(&mut self, job: SnapshotJob) -> Result<Option<SnapshotDone>, SnapshotError> {
+        Ok(Some(match job {
+            SnapshotJob::Write(frozen) => SnapshotDone::Written(self.write(&frozen)?),
+            SnapshotJob::Open { peer, transfer } => {
+                SnapshotDone::Opened { peer, transfer, info: self.open_for_peer(peer) }
+            }
+            SnapshotJob::Read { peer, offset } => {
+                SnapshotDone::Read { peer, offset, bytes: self.read_chunk(peer, offset) }
+            }
+            SnapshotJob::Begin { transfer, info } => {
+                self.received = None;
+                let begun = answer_snapshot_error(self.snapshots.receive(info))?;
+                let wanted = begun.map(|receiver| {
+                    let (_, receiver) = self.received.insert((transfer, receiver));
+                    receiver.next_wanted_offset()
+                });
+                SnapshotDone::Wanted(transfer, wanted)
+            }
+            SnapshotJob::Add { offset, bytes } => {
+                // Chunks may still arrive after the transfer failed or was abandoned.
+                let Some((transfer, receiver)) = &mut self.received else { return Ok(None) };
+                let added = answer_snapshot_error(receiver.add(offset, &bytes))?;
+                SnapshotDone::Wanted(*transfer, added.map(|()| receiver.next_wanted_offset()))
+            }
+            SnapshotJob::Finish(machine) => {
+                SnapshotDone::Came(self.finish_received_snapshot(machine)?)
+            }
+            SnapshotJob::Shut(peer) => {
+                self.sent.remove(&peer);
+                return Ok(None);
+            }
+            SnapshotJob::Doubt => {
+                self.snapshots.require_full_part_checks();
+                return Ok(None);
+            }
+            SnapshotJob::Abandon => {
+                self.received = None;
+                return Ok(None);
+            }
+            SnapshotJob::Prune(newest) => {
+                self.snapshots.prune(newest)?;
+                return Ok(None);
+            }
+        }))
+    }
+
+    /// Writes a copy of the state as a snapshot, and removes old snapshots. The inner error means
+    /// that the disk has no room.
+    fn write(&self, frozen: &FrozenState) -> Result<Result<SnapshotInfo, String>, SnapshotError> {
+        let written = match write(&self.snapshots, frozen) {
+            Ok(info) => info,
+            Err(error @ SnapshotError::NoSpace { .. }) => return Ok(Err(error.to_string())),
+            Err(error) => return Err(error),
+        };
+        self.snapshots.prune(written.id)?;
+        Ok(Ok(written))
+    }
+
+    /// Opens the newest readable snapshot for a peer. Unreadable ones affect only this peer, for
+    /// which another snapshot is written.
+    fn open_for_peer(&mut self, peer: NodeId) -> Option<SnapshotInfo> {
+        let ids = self.snapshots.list().unwrap_or_default();
+        let reader = ids.into_iter().find_map(|id| self.snapshots.open(id).ok())?;
+        Some(self.sent.entry(peer).insert_entry(reader).get().info())
+    }
+
+    /// Reads the chunk at this offset of the snapshot that is being sent to a peer. Returns no
+    /// bytes if it cannot be read.
+    fn read_chunk(&self, peer: NodeId, offset: u64) -> Bytes {
+        let read = self.sent.get(&peer).map(|reader| reader.read_at(offset, self.chunk_bytes));
+        read.and_then(Result::ok).unwrap_or_default()
+    }
+
+    /// Makes a received snapshot durable, and restores a state machine from it.
+    fn finish_received_snapshot(
+        &mut self,
+        mut machine: Box<Machine>,
+    ) -> Result<Result<Box<Machine>, SnapshotAnswer>, SnapshotError> {
+        let whole = self.received.take_if(|(_, receiver)| receiver.next_wanted_offset().is_none());
+        let Some((_, receiver)) = whole else {
+            return Ok(Err(SnapshotAnswer::Useless("it is not all here".into())));
+        };
+        let info = match answer_snapshot_error(receiver.finish())? {
+            Ok(info) => info,
+            Err(answer) => return Ok(Err(answer)),
+        };
+        let restored = answer_snapshot_error(restore(&self.snapshots, info.id, &mut machine))?;
+        Ok(restored.map(|()| machine))
+    }
+}
+
+/// Turns an error that concerns only a received snapshot into an answer for its sender. Failures of
+/// the disk stay errors.
+fn answer_snapshot_error<T>(
+    result: Result<T, SnapshotError>,
+) -> Result<Result<T, SnapshotAnswer>, SnapshotError> {
+    match result {
+        Ok(value) => Ok(Ok(value)),
+        Err(error @ SnapshotError::Io { .. }) => Err(error),
+        Err(error @ SnapshotError::NoSpace { .. }) => {
+            Ok(Err(SnapshotAnswer::NoRoom(error.to_string())))
+        }
+        Err(error) => Ok(Err(SnapshotAnswer::Useless(error.to_string()))),
+    }
+}
+
+/// Writes a copy of the replicated state to disk as a snapshot, durably.
+///
+/// # Errors
+/// There is no room, or the disk failed.
+pub fn write(snapshots: &Snapshots, frozen: &FrozenState) -> Result<SnapshotInfo, SnapshotError> {
+    let mut writer = snapshots.write(frozen.at(), &frozen.own())?;
+    let state = frozen.state();
+    for (number, part) in state.parts().into_iter().enumerate() {
+        let part = match part {
+            Part::Changing => SnapshotPart::Changing,
+            Part::Sealed(name) => SnapshotPart::Sealed(name),
+        };
+        writer.part(part, |to| state.write(number, to))?;
+    }
+    writer.finish()
+}
+
+/// Restores a state machine from the newest usable snapshot in the data directory, if there is one.
+/// Also returns notices about newer snapshots that cannot be used.
+///
+/// # Errors
+/// No snapshot can be used, and the log does not go back to its first entry.
+pub fn restore_newest_snapshot(
+    log: &Log,
+    machine: Machine,
+) -> Result<(Machine, Vec<Notice>), SnapshotError> {
+    restore_first_usable_snapshot(&log.recovered, &log.snapshots, machine)
+}
+
+pub(crate) fn restore_first_usable_snapshot(
+    recovered: &RecoveredLog,
+    snapshots: &Snapshots,
+    machine: Machine,
+) -> Result<(Machine, Vec<Notice>), SnapshotError> {
+    let begins_whole = recovered.start.index == Index(0);
+    let mut faults = Vec::new();
+    for id in recovered.snapshot.iter().chain(&recovered.older_snapshots) {
+        let mut next = machine.fresh();
+        match restore(snapshots, *id, &mut next) {
+            Ok(()) => return Ok((next, notices_of_unusable_snapshots(&faults))),
+            Err(fault) => faults.push(fault),
+        }
+    }
+    if begins_whole || faults.is_empty() {
+        return Ok((machine, notices_of_unusable_snapshots(&faults)));
+    }
+    // Prefer a read error: it may be gone at the next start, but damage stays.
+    let unread = faults.iter().position(|fault| matches!(fault, SnapshotError::Io { .. }));
+    Err(faults.swap_remove(unread.unwrap_or(faults.len() - 1)))
+}
+
+/// Returns a warning for each snapshot that could not be used.
+fn notices_of_unusable_snapshots(faults: &[SnapshotError]) -> Vec<Notice> {
+    faults.iter().map(|fault| Notice::Warning(format!("{fault}; not used"))).collect()
+}
+
+/// Restores a state machine from the snapshot with this id.
+///
+/// # Errors
+/// The snapshot is damaged, has an unknown format or belongs to another state machine, or the disk
+/// failed. The machine must not be used after that.
+pub fn restore(
+    snapshots: &Snapshots,
+    id: LogId,
+    machine: &mut Machine,
+) -> Result<(), SnapshotError> {
+    restore_from_reader(&snapshots.open(id)?, machine)
+}
+
+/// Restores a state machine from a snapshot that is already open.
+///
+/// # Errors
+/// The same as for [`restore`].
+pub fn restore_from_reader(
+    reader: &SnapshotReader,
+    machine: &mut Machine,
+) -> Result<(), SnapshotError> {
+    let mut contents = reader.contents()?;
+    let own = contents.take_server_bytes();
+    let name = decode_state_machine_name(&own).map_err(|error| reader.unusable(error))?;
+    OtherStateMachine::check(reader.path(), name.as_deref(), machine.name())?;
+    let restored = machine.restore(reader.info().id, &own, &mut contents);
+    restored.map_err(|error| reader.unusable(error))
+}

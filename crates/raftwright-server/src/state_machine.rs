@@ -1,0 +1,332 @@
+//! The interface of replicated state machines.
+//!
+//! [`StateMachine`] is the interface that programs implement. [`Hosted`] is a state machine in use: it
+//! decodes commands, and lets the program read the state. The replica sees it as a
+//! [`DynStateMachine`], without its types.
+//!
+//! **Invariant:** `apply` is deterministic. It receives every committed command exactly once and in
+//! the same order on every member. It must not depend on a clock or on randomness. Two members that
+//! applied the same commands write the same bytes as their snapshots, part by part.
+
+mod codec;
+mod hosted;
+
+use std::fmt;
+use std::io::{self, Read, Write};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftwright_core::{Index, LogId};
+use raftwright_protocol::stats::Usage;
+use raftwright_protocol::users::{Access, Permissions, Scope};
+
+pub use codec::Codec;
+#[cfg(feature = "serde")]
+pub use codec::{from_json, to_json};
+pub use hosted::{DynStateMachine, Hosted, NotApplied, StateView};
+
+/// A replicated state machine: a state, and the effect of each command on it.
+///
+/// ```
+/// use std::io::{self, Read};
+///
+/// use raftwright_server::{Codec, Entry, Snapshot, StateMachine};
+///
+/// #[derive(Default)]
+/// struct Counter(u64);
+///
+/// impl StateMachine for Counter {
+///     const NAME: &str = "counter";
+///     type Command = u64;
+///     type Response = u64;
+///
+///     fn apply(&mut self, entry: Entry<u64>) -> io::Result<u64> {
+///         self.0 = self.0.wrapping_add(entry.command);
+///         Ok(self.0)
+///     }
+///
+///     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+///         Ok(Box::new(self.0.encode()))
+///     }
+///
+///     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+///         self.0 = u64::read_from(from)?;
+///         Ok(())
+///     }
+/// }
+/// ```
+pub trait StateMachine: Send + 'static {
+    /// Name of this kind of state machine: 1 to 64 printable ASCII characters, without spaces. Data
+    /// directories, snapshots and connections carry it, and programs with another name refuse them. So it
+    /// must stay the same in all releases.
+    const NAME: &'static str;
+
+    /// Command that a client sends.
+    type Command: Codec;
+    /// Response to a command. It is stored, so that a repeated request gets the same response.
+    type Response: Codec;
+
+    /// Applies a committed command. Every member applies the same commands in the same order, and
+    /// must come to the same state and response. An error in the command itself is a response.
+    ///
+    /// # Errors
+    /// A problem of this member, such as a full disk; [`io::ErrorKind::Unsupported`] for a command of a
+    /// newer version. The member then stops, and applies the command again at its next start.
+    fn apply(&mut self, entry: Entry<'_, Self::Command>) -> io::Result<Self::Response>;
+
+    /// Captures the current state, so that another thread can write it while `apply` goes on. Share
+    /// data instead of copying it where possible.
+    ///
+    /// # Errors
+    /// The state cannot be captured. The member then stops, as after an error of `apply`.
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>>;
+
+    /// Replaces the state by that of a snapshot. `from` contains all parts of the snapshot, in order,
+    /// and ends after the last one.
+    ///
+    /// # Errors
+    /// Any error of `from`; [`io::ErrorKind::InvalidData`] if the data is no snapshot of this kind;
+    /// [`io::ErrorKind::Unsupported`] for an unknown version, which the error names. The data may be
+    /// damaged: it must not cause a panic, nor the allocation of more memory than the received bytes
+    /// account for.
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()>;
+
+    /// Checks that the command may be appended to the log now. Only the leader calls this; on `Err`
+    /// the client receives the reason, and nothing is appended. Limits that depend on one member, such
+    /// as its memory, belong here; `apply` may only check limits that are the same on all members.
+    /// `ahead` is the encoded size in bytes of all entries that this leader has accepted but not applied.
+    /// Must be fast.
+    ///
+    /// The state may still exceed a limit, by commands that an earlier leader admitted and this one
+    /// has not applied yet.
+    ///
+    /// # Errors
+    /// The reason why the command is not admitted.
+    fn admits(&self, command: &Self::Command, ahead: u64) -> Result<(), NotAdmitted> {
+        let _ = (command, ahead);
+        Ok(())
+    }
+
+    /// Returns the version of the program's commands that a member needs to apply this one. The leader
+    /// refuses the command until the cluster has agreed on it.
+    fn needed_version(command: &Self::Command) -> u32 {
+        let _ = command;
+        0
+    }
+
+    /// Returns `true` if a user with these permissions may apply the command. By default, this needs
+    /// the permission to write all keys.
+    fn permits(permissions: &Permissions, command: &Self::Command) -> bool {
+        let _ = command;
+        permissions.allow(Access::Write, &Scope::all_keys())
+    }
+
+    /// Returns `true` if the present state also lets this user apply a command that [`Self::permits`]. This is for
+    /// rights that depend on the state, such as those for the keys of a lease. Every member calls it just before
+    /// [`Self::apply`], so it must be deterministic.
+    fn permits_now(&self, permissions: &Permissions, command: &Self::Command) -> bool {
+        let _ = (permissions, command);
+        true
+    }
+
+    /// Returns `true` if a user with these permissions may ask the query. By default, this needs the
+    /// permission to read all keys.
+    fn permits_query(permissions: &Permissions, query: &[u8]) -> bool {
+        let _ = query;
+        permissions.allow(Access::Read, &Scope::all_keys())
+    }
+
+    /// Answers a query of a client in another process. The answer reports an error in the query.
+    fn query(&self, query: &[u8]) -> Bytes {
+        let _ = query;
+        Bytes::new()
+    }
+
+    /// Returns the version of the state. It must rise whenever the answer to some query may have
+    /// changed. By default this is the index of the last applied entry.
+    fn version(&self, applied: Index) -> u64 {
+        applied.0
+    }
+
+    /// Returns `true` if the answer to `query` may have changed after the version `since`, which is
+    /// older than the current one. A read that waits for changes is answered then, or at the end of its
+    /// time limit. Must be fast, and return `true` when in doubt.
+    fn has_changes(&self, query: &Bytes, since: u64) -> bool {
+        let _ = (query, since);
+        true
+    }
+
+    /// Returns the cluster time in milliseconds from which [`Self::wake`] must be called, if any. Must be
+    /// fast.
+    fn next_wake(&self) -> Option<u64> {
+        None
+    }
+
+    /// Changes the state because time has passed, for example ends leases. All members call this at the
+    /// same place in the log, with the same cluster time: before a command, or for an entry that contains
+    /// only the time. Afterwards, [`Self::next_wake`] must return a
+    /// later time.
+    ///
+    /// # Errors
+    /// The same as for [`Self::apply`].
+    fn wake(&mut self, entry: Entry<'_, ()>) -> io::Result<()> {
+        let _ = entry;
+        Ok(())
+    }
+
+    /// Moves the numbers that clients keep, such as revisions and fencing tokens, above all that they may have
+    /// seen. This state comes from a backup or a recovery, and may lack acknowledged writes.
+    ///
+    /// All members of the new cluster call this once, before any command and any read, with the date of the
+    /// first leader in milliseconds since 1970. That date may be wrong.
+    fn bump_revision(&mut self, date_ms: u64) {
+        let _ = date_ms;
+    }
+
+    /// Returns the usage of each part of the state that has a limit, for display.
+    fn usage(&self) -> Vec<Usage> {
+        Vec::new()
+    }
+
+    /// Returns `true` if [`Self::admits`] refuses commands for lack of room. The leader reports this in
+    /// its list of members. Must be fast.
+    fn is_full(&self) -> bool {
+        false
+    }
+}
+
+/// A committed command, with its position in the log. [`StateMachine::wake`] gets one without a command.
+#[derive(Debug)]
+pub struct Entry<'a, C = Bytes> {
+    /// Position of the command in the log.
+    pub id: LogId,
+    /// Cluster time in milliseconds. Only the leader's monotonic clock advances it, and it never goes
+    /// back. It is the same on all members, and stands still while the cluster cannot take commands. It
+    /// is zero only in a cluster that an older version created, until its upgrade is finished.
+    pub time_ms: u64,
+    /// Date of the leader in milliseconds since 1970, for display. It may jump.
+    pub date_ms: u64,
+    /// The command.
+    pub command: C,
+    /// Output of this server.
+    pub output: &'a mut Output,
+}
+
+impl<'a, C> Entry<'a, C> {
+    /// Creates an entry without a time, for tests of a state machine.
+    pub const fn new(id: LogId, command: C, output: &'a mut Output) -> Self {
+        Self { id, time_ms: 0, date_ms: 0, command, output }
+    }
+}
+
+/// Lines that a state machine writes to the output of its server when it applies a command. A node
+/// passes them to its function for lines; without one they are dropped. No line is repeated when the
+/// server applies the command again after a restart. After a crash, the last lines may be missing.
+#[derive(Debug, Default)]
+pub struct Output {
+    is_wanted: bool,
+    lines: Vec<Show>,
+}
+
+impl Output {
+    /// Creates an output. Lines are dropped if they are not wanted, because they were written before a
+    /// restart.
+    #[must_use]
+    pub const fn new(is_wanted: bool) -> Self {
+        Self { is_wanted, lines: Vec::new() }
+    }
+
+    /// Writes the line that `line` returns, unless it was written before.
+    pub fn show(&mut self, line: impl FnOnce() -> Show) {
+        if self.is_wanted {
+            self.lines.push(line());
+        }
+    }
+
+    /// Returns the lines.
+    #[must_use]
+    pub fn into_lines(self) -> Vec<Show> {
+        self.lines
+    }
+}
+
+/// Reason why a command may not be proposed. Each text tells a person what happened, why, and what
+/// to do next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NotAdmitted {
+    /// The state has no room for it.
+    Full(String),
+    /// The state may or may not have room: it depends on commands that are not applied yet.
+    Undecided(String),
+    /// The bytes are no command of this machine.
+    Invalid(String),
+}
+
+/// State of a machine at one point of the log. A small state is simply encoded, as [`Bytes`].
+///
+/// It is written as a list of parts. Most machines have one part. If pieces of the state never
+/// change again, each of them can be a sealed part, which has a name: it has the same bytes in
+/// every later snapshot and on every member, so a member that has a part of that name need not
+/// write it again.
+pub trait Snapshot: Send {
+    /// Lists the parts, in order.
+    fn parts(&self) -> Vec<Part>;
+
+    /// Writes the snapshot's part at this position in the list; writes nothing if there is none.
+    /// The caller may skip parts, and may write a part more than once.
+    ///
+    /// # Errors
+    /// Any error of `to`.
+    fn write(&self, part: usize, to: &mut dyn Write) -> io::Result<()>;
+}
+
+impl fmt::Debug for dyn Snapshot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.parts()).finish()
+    }
+}
+
+/// Snapshot of a small state that is already encoded, as a single part.
+impl Snapshot for Bytes {
+    fn parts(&self) -> Vec<Part> {
+        vec![Part::Changing]
+    }
+
+    fn write(&self, part: usize, to: &mut dyn Write) -> io::Result<()> {
+        if part == 0 { to.write_all(self) } else { Ok(()) }
+    }
+}
+
+/// Kind of a part of a state machine's snapshot. Later snapshots share the files of sealed parts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Part {
+    /// Part whose contents may differ in the next snapshot.
+    Changing,
+    /// Part that never changes, with its name.
+    Sealed(u64),
+}
+
+/// A line of output that the state machine produces when it applies a command.
+#[derive(Clone, Debug)]
+pub enum Show {
+    /// Ready text, without a line feed.
+    Text(Bytes),
+    /// Text that is rendered only when the line is written, from a cheap view of the state as it
+    /// was after this command.
+    View(Arc<dyn Render>),
+}
+
+/// Writes the text of a [`Show::View`], a line of the state machine's output, on the output thread.
+pub trait Render: Send + Sync {
+    /// Writes one line of the state machine's output, without a line feed.
+    ///
+    /// # Errors
+    /// Any error of `to`.
+    fn render(&self, to: &mut dyn Write) -> io::Result<()>;
+}
+
+impl fmt::Debug for dyn Render {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Render")
+    }
+}

@@ -1,0 +1,437 @@
+//! A state machine in use.
+
+use std::fmt;
+use std::io::{self, Read};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
+
+use bytes::Bytes;
+use raftwright_core::Index;
+use raftwright_protocol::stats::Usage;
+use raftwright_protocol::users::Permissions;
+
+use super::{Codec, Entry, NotAdmitted, Snapshot, StateMachine};
+use crate::users::Users;
+
+/// Reason why a committed command was not applied. This member must not skip it.
+#[derive(Debug)]
+pub enum NotApplied {
+    /// The bytes are no command of this version of the state machine.
+    Unknown,
+    /// The state machine returned this error.
+    Failed(io::Error),
+}
+
+/// A state machine without its types, as the replica uses it. See [`StateMachine`] for the meaning of
+/// each function.
+pub trait DynStateMachine: Send {
+    /// Returns the name of the state machine.
+    fn name(&self) -> &'static str;
+
+    /// Wakes the state machine if it is due, then applies a committed command. Returns the encoded
+    /// response.
+    ///
+    /// # Errors
+    /// The reason why this member must stop.
+    fn apply(&mut self, entry: Entry<'_>) -> Result<Bytes, NotApplied>;
+
+    /// Returns the cluster time at which the state machine is due to be woken.
+    fn next_wake(&self) -> Option<u64>;
+
+    /// Wakes the state machine if it is due.
+    ///
+    /// # Errors
+    /// Any error of the state machine.
+    fn wake(&mut self, entry: Entry<'_, ()>) -> io::Result<()>;
+
+    /// Bumps the revision of a restored state. From then on, the program may read it.
+    fn bump_revision(&mut self, date_ms: u64);
+
+    /// Captures the current state.
+    ///
+    /// # Errors
+    /// Any error of the state machine.
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>>;
+
+    /// Replaces the state by that of a snapshot.
+    ///
+    /// # Errors
+    /// Any error of the state machine or of `from`.
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()>;
+
+    /// Checks that the command is valid, and may be appended to the log now. The cluster has agreed on
+    /// `version` of the commands.
+    ///
+    /// # Errors
+    /// The reason why it is not admitted.
+    fn admits(&self, command: &Bytes, version: u32, ahead: u64) -> Result<(), NotAdmitted>;
+
+    /// Returns `true` if a user with these permissions may apply the command.
+    fn permits(&self, permissions: &Permissions, command: &Bytes) -> bool;
+
+    /// Returns `true` if [`Self::permits`] and the present state both allow the command.
+    fn permits_now(&self, permissions: &Permissions, command: &Bytes) -> bool;
+
+    /// Returns `true` if a user with these permissions may ask the query.
+    fn permits_query(&self, permissions: &Permissions, query: &[u8]) -> bool;
+
+    /// Answers a query.
+    fn query(&self, query: &[u8]) -> Bytes;
+
+    /// Returns the version of the state after the entry at `applied`.
+    fn version(&self, applied: Index) -> u64;
+
+    /// Returns `true` if the answer to `query` may have changed after the version `since`.
+    fn has_changes(&self, query: &Bytes, since: u64) -> bool;
+
+    /// Returns the usage of each part of the state that has a limit.
+    fn usage(&self) -> Vec<Usage>;
+
+    /// Returns `true` if the state refuses commands for lack of room; `None` while the program reads it.
+    fn is_full(&self) -> Option<bool>;
+
+    /// Creates an empty state machine of the same kind.
+    fn fresh(&self) -> Box<dyn DynStateMachine>;
+
+    /// Makes this the state machine that the program reads, with these users. A server has several in turn,
+    /// because each snapshot is restored into an empty one. If `awaits_bump`, the program cannot read it before
+    /// [`Self::bump_revision`].
+    fn make_current(&self, users: &Arc<Users>, awaits_bump: bool);
+
+    /// Tells the program that the users have changed, if it reads this state machine.
+    fn set_users(&self, users: &Arc<Users>);
+}
+
+/// Number of attempts to lock a state that another thread uses.
+const TRIES_MAX: u32 = 10;
+
+/// A state machine in use, with the function that creates empty ones.
+pub struct Hosted<M> {
+    state: Arc<Mutex<M>>,
+    view: StateView<M>,
+    create: Arc<dyn Fn() -> M + Send + Sync>,
+    /// The program has read the state for a long time at the last attempt to lock it.
+    is_read: AtomicBool,
+}
+
+/// Access to the state machine that a server currently uses, and to the users.
+pub struct StateView<M>(Arc<Mutex<Current<M>>>);
+
+/// What the program reads.
+struct Current<M> {
+    state: Arc<Mutex<M>>,
+    users: Arc<Users>,
+    /// The state must not be read yet: clients may have seen a higher revision than its own.
+    is_hidden: bool,
+}
+
+impl<M: StateMachine> Hosted<M> {
+    /// Creates a state machine with `create`, which must return an empty one each time. It is also
+    /// called for each snapshot that is restored.
+    #[must_use]
+    pub fn new(create: impl Fn() -> M + Send + Sync + 'static) -> Self {
+        let state = Arc::new(Mutex::new(create()));
+        let current =
+            Current { state: Arc::clone(&state), users: Arc::default(), is_hidden: false };
+        let view = StateView(Arc::new(Mutex::new(current)));
+        Self { state, view, create: Arc::new(create), is_read: AtomicBool::new(false) }
+    }
+
+    /// Hides this empty state from the program, until the server has loaded its data directory.
+    pub fn hide_until_loaded(&self) {
+        lock(&self.view.0).is_hidden = true;
+    }
+
+    /// Returns access to the state that the server currently uses.
+    #[must_use]
+    pub fn view(&self) -> StateView<M> {
+        self.view.clone()
+    }
+}
+
+impl<M> Hosted<M> {
+    /// Changes what the program reads, unless another state machine has taken the place of this one while it
+    /// was at work.
+    fn update_current(&self, update: impl FnOnce(&mut Current<M>)) {
+        let mut current = lock(&self.view.0);
+        if Arc::ptr_eq(&current.state, &self.state) {
+            update(&mut current);
+        }
+    }
+
+    /// Locks the state, unless the program reads it for a long time. The caller takes part in
+    /// consensus, and must not wait for the program.
+    fn try_lock(&self) -> Option<MutexGuard<'_, M>> {
+        let tries = if self.is_read.load(Ordering::Relaxed) { 1 } else { TRIES_MAX };
+        let state = try_lock(&self.state, tries);
+        self.is_read.store(state.is_none(), Ordering::Relaxed);
+        state
+    }
+}
+
+impl<M> StateView<M> {
+    /// Reads the current state, unless the state machine is at work, has failed, or is not ready to be read.
+    /// Then `read` is returned.
+    ///
+    /// # Errors
+    /// The function `read`, which was not called.
+    pub fn try_read<T, F: FnOnce(&M) -> T>(&self, read: F) -> Result<T, F> {
+        let current = match &*lock(&self.0) {
+            Current { is_hidden: true, .. } => return Err(read),
+            Current { state, .. } => Arc::clone(state),
+        };
+        match try_lock(&current, TRIES_MAX) {
+            // A command that panicked may have left half of its changes.
+            Some(state) if !current.is_poisoned() => Ok(call(state, read)),
+            _ => Err(read),
+        }
+    }
+
+    /// Returns the users. They are never older than data that was read before this call.
+    #[must_use]
+    pub fn users(&self) -> Arc<Users> {
+        Arc::clone(&lock(&self.0).users)
+    }
+}
+
+/// Tries to lock the state, and lets other threads run in between.
+fn try_lock<M>(state: &Mutex<M>, tries: u32) -> Option<MutexGuard<'_, M>> {
+    for _ in 0..tries {
+        match state.try_lock() {
+            Ok(state) => return Some(state),
+            Err(TryLockError::Poisoned(error)) => return Some(error.into_inner()),
+            Err(TryLockError::WouldBlock) => std::thread::yield_now(),
+        }
+    }
+    None
+}
+
+/// Calls a function that only reads the state. If it panics, the state can still be used.
+fn call<M, T>(state: MutexGuard<'_, M>, read: impl FnOnce(&M) -> T) -> T {
+    let result = catch_unwind(AssertUnwindSafe(|| read(&state)));
+    drop(state);
+    result.unwrap_or_else(|panic| resume_unwind(panic))
+}
+
+impl<M> Clone for StateView<M> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+}
+
+impl<M> fmt::Debug for StateView<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("StateView")
+    }
+}
+
+impl<M> fmt::Debug for Hosted<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Hosted")
+    }
+}
+
+/// Locks the mutex, even after a panic: the replica stops after a panic of the state machine, and only
+/// reads remain.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Wakes the state machine if it asked for that by this time.
+fn wake_if_due<M: StateMachine>(state: &mut M, entry: Entry<'_, ()>) -> io::Result<()> {
+    match state.next_wake() {
+        Some(wake) if wake <= entry.time_ms => state.wake(entry),
+        _ => Ok(()),
+    }
+}
+
+impl<M: StateMachine> DynStateMachine for Hosted<M> {
+    fn name(&self) -> &'static str {
+        M::NAME
+    }
+
+    fn next_wake(&self) -> Option<u64> {
+        lock(&self.state).next_wake()
+    }
+
+    fn wake(&mut self, entry: Entry<'_, ()>) -> io::Result<()> {
+        wake_if_due(&mut *lock(&self.state), entry)
+    }
+
+    fn apply(&mut self, entry: Entry<'_>) -> Result<Bytes, NotApplied> {
+        let Entry { id, time_ms, date_ms, command, output } = entry;
+        let command = M::Command::decode(&command).ok_or(NotApplied::Unknown)?;
+        let mut state = lock(&self.state);
+        let time = Entry { id, time_ms, date_ms, command: (), output: &mut *output };
+        let response = wake_if_due(&mut *state, time)
+            .and_then(|()| state.apply(Entry { id, time_ms, date_ms, command, output }))
+            .map_err(NotApplied::Failed)?;
+        drop(state);
+        Ok(response.encode())
+    }
+
+    fn bump_revision(&mut self, date_ms: u64) {
+        lock(&self.state).bump_revision(date_ms);
+        self.update_current(|current| current.is_hidden = false);
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        lock(&self.state).snapshot()
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        lock(&self.state).restore(from)
+    }
+
+    fn admits(&self, command: &Bytes, version: u32, ahead: u64) -> Result<(), NotAdmitted> {
+        let Some(command) = M::Command::decode(command) else {
+            return Err(NotAdmitted::Invalid("it is no command of this state machine".into()));
+        };
+        if M::needed_version(&command) > version {
+            let what =
+                "members may still run an older version: finish the upgrade of the cluster first";
+            return Err(NotAdmitted::Invalid(what.into()));
+        }
+        let Some(state) = self.try_lock() else {
+            let what = "the program reads the state of the leader for a long time";
+            return Err(NotAdmitted::Undecided(what.into()));
+        };
+        state.admits(&command, ahead)
+    }
+
+    fn permits(&self, permissions: &Permissions, command: &Bytes) -> bool {
+        let command = M::Command::decode(command);
+        command.is_some_and(|command| M::permits(permissions, &command))
+    }
+
+    fn permits_now(&self, permissions: &Permissions, command: &Bytes) -> bool {
+        M::Command::decode(command).is_some_and(|command| {
+            M::permits(permissions, &command)
+                && lock(&self.state).permits_now(permissions, &command)
+        })
+    }
+
+    fn permits_query(&self, permissions: &Permissions, query: &[u8]) -> bool {
+        M::permits_query(permissions, query)
+    }
+
+    fn query(&self, query: &[u8]) -> Bytes {
+        call(lock(&self.state), |state| state.query(query))
+    }
+
+    fn version(&self, applied: Index) -> u64 {
+        lock(&self.state).version(applied)
+    }
+
+    fn has_changes(&self, query: &Bytes, since: u64) -> bool {
+        self.try_lock().is_none_or(|state| state.has_changes(query, since))
+    }
+
+    fn usage(&self) -> Vec<Usage> {
+        self.try_lock().map_or_else(Vec::new, |state| state.usage())
+    }
+
+    fn is_full(&self) -> Option<bool> {
+        self.try_lock().map(|state| state.is_full())
+    }
+
+    fn fresh(&self) -> Box<dyn DynStateMachine> {
+        let state = Arc::new(Mutex::new((self.create)()));
+        let (view, create) = (self.view.clone(), Arc::clone(&self.create));
+        Box::new(Self { state, view, create, is_read: AtomicBool::new(false) })
+    }
+
+    fn make_current(&self, users: &Arc<Users>, awaits_bump: bool) {
+        let (state, users) = (Arc::clone(&self.state), Arc::clone(users));
+        *lock(&self.view.0) = Current { state, users, is_hidden: awaits_bump };
+    }
+
+    fn set_users(&self, users: &Arc<Users>) {
+        self.update_current(|current| current.users = Arc::clone(users));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftwright_core::LogId;
+
+    use super::*;
+    use crate::Output;
+
+    #[derive(Default)]
+    struct Counter(u64);
+
+    impl StateMachine for Counter {
+        const NAME: &str = "counter";
+        type Command = u64;
+        type Response = u64;
+
+        fn apply(&mut self, entry: Entry<'_, u64>) -> io::Result<u64> {
+            self.0 += entry.command;
+            Ok(self.0)
+        }
+
+        fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+            Ok(Box::new(self.0.encode()))
+        }
+
+        fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+            self.0 = u64::read_from(from)?;
+            Ok(())
+        }
+    }
+
+    fn add(counter: &mut dyn DynStateMachine, bytes: &Bytes) -> Result<Bytes, NotApplied> {
+        counter.apply(Entry::new(LogId::new(1, 1), bytes.clone(), &mut Output::default()))
+    }
+
+    #[test]
+    fn a_snapshot_is_restored_into_a_new_state_machine() {
+        let mut counter = Hosted::new(Counter::default);
+        let view = counter.view();
+        assert_eq!(add(&mut counter, &2_u64.encode()).unwrap(), 2_u64.encode());
+        let snapshot = counter.snapshot().unwrap();
+        assert_eq!(add(&mut counter, &1_u64.encode()).unwrap(), 3_u64.encode());
+        let mut bytes = Vec::new();
+        snapshot.write(0, &mut bytes).unwrap();
+        let mut other = counter.fresh();
+        other.restore(&mut &bytes[..]).unwrap();
+        assert!(matches!(view.try_read(|counter| counter.0), Ok(3)));
+        other.make_current(&Arc::default(), false);
+        assert!(matches!(view.try_read(|counter| counter.0), Ok(2)));
+        assert!(other.restore(&mut &bytes[1..]).is_err());
+    }
+
+    #[test]
+    fn an_unknown_command_is_neither_admitted_nor_applied() {
+        let mut counter = Hosted::new(Counter::default);
+        let beer = Bytes::from_static(b"beer");
+        assert!(matches!(counter.admits(&beer, 0, 0), Err(NotAdmitted::Invalid(_))));
+        assert!(matches!(add(&mut counter, &beer), Err(NotApplied::Unknown)));
+    }
+
+    #[test]
+    fn a_state_is_not_read_before_it_is_loaded_and_bumped() {
+        let mut counter = Hosted::new(Counter::default);
+        let view = counter.view();
+        let is_readable = || view.try_read(|counter| counter.0).is_ok();
+        counter.hide_until_loaded();
+        assert!(!is_readable());
+        let mut loaded = counter.fresh();
+        loaded.make_current(&Arc::default(), true);
+        counter.bump_revision(0);
+        assert!(!is_readable(), "that was the replaced state");
+        loaded.bump_revision(0);
+        assert!(is_readable());
+    }
+
+    #[test]
+    fn a_state_machine_at_work_is_not_read() {
+        let counter = Hosted::new(Counter::default);
+        let at_work = counter.state.lock().unwrap();
+        assert!(counter.view().try_read(|counter| counter.0).is_err());
+        drop(at_work);
+        assert!(counter.view().try_read(|counter| counter.0).is_ok());
+    }
+}

@@ -1,0 +1,452 @@
+//! Users and roles, as part of the replicated state.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+
+use bytes::Bytes;
+use raftwright_core::Index;
+use raftwright_protocol::Reason;
+use raftwright_protocol::users::{
+    AdminCommand, AuditRecord, NAME_BYTES_MAX, Permission, Permissions, ROOT_ROLE, User, UserId,
+    UsersView,
+};
+
+/// Number of audit records that are kept. Like all limits here, it must be equal on all
+/// members.
+const AUDIT_RECORDS_MAX: usize = 10_000;
+
+/// Maximum number of users, and of roles.
+const USERS_MAX: usize = 10_000;
+
+/// Maximum number of permissions of a role, and of roles of a user.
+const PERMISSIONS_MAX: usize = 1000;
+
+/// Maximum number of invited servers.
+const INVITATIONS_MAX: usize = 16;
+
+/// The users and roles of a cluster, and the last audit records.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Users {
+    view: UsersView,
+    /// Names and rights of the users, by the ids that they connect with.
+    logins: BTreeMap<UserId, Login>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Login {
+    name: String,
+    is_root: bool,
+    permissions: Permissions,
+}
+
+/// Rights of a user.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rights<'a> {
+    /// The user may do everything.
+    All,
+    /// The user may use the data for which there are permissions.
+    Limited(&'a Permissions),
+    /// There is no such user.
+    Unknown,
+}
+
+impl Users {
+    /// Restores the users from a snapshot.
+    pub(crate) fn new(view: UsersView) -> Self {
+        let mut users = Self { view, logins: BTreeMap::new() };
+        users.view.users.keys().cloned().collect::<Vec<_>>().iter().for_each(|name| {
+            users.update_login(name);
+        });
+        users
+    }
+
+    /// Returns the users, the roles, and the last `audit_records` audit records, for clients: without hashes and keys.
+    #[must_use]
+    pub fn view(&self, audit_records: usize) -> UsersView {
+        let UsersView { users, roles, audit_records: all, token_key: _, invitations } = &self.view;
+        let audit_records = all[all.len().saturating_sub(audit_records)..].to_vec();
+        let mut users = users.clone();
+        users.values_mut().for_each(|user| user.password_hash.clear());
+        UsersView {
+            users,
+            roles: roles.clone(),
+            audit_records,
+            token_key: None,
+            invitations: invitations.clone(),
+        }
+    }
+
+    /// Returns the audit records after the entry with this index.
+    pub fn audit_records_after(&self, index: Index) -> impl Iterator<Item = &AuditRecord> {
+        let first = self.view.audit_records.partition_point(|record| record.at <= index);
+        self.view.audit_records[first..].iter()
+    }
+
+    /// Returns everything, with hashes and keys, for a snapshot and for logins at this server.
+    #[must_use]
+    pub const fn whole_view(&self) -> &UsersView {
+        &self.view
+    }
+
+    /// Returns the index of the last entry that changed users or roles.
+    #[must_use]
+    pub fn last_change(&self) -> Index {
+        let is_change = |record: &&AuditRecord| !matches!(record.command, AdminCommand::Note(_));
+        self.view.audit_records.iter().rev().find(is_change).map_or(Index(0), |record| record.at)
+    }
+
+    /// Checks that a user may do everything, or has the permissions that `permits` needs.
+    ///
+    /// # Errors
+    /// [`Reason::Denied`].
+    pub fn check(
+        &self,
+        user: UserId,
+        permits: impl FnOnce(&Permissions) -> bool,
+    ) -> Result<(), Reason> {
+        let what = match self.rights(user) {
+            Rights::All => return Ok(()),
+            Rights::Limited(permissions) if permits(permissions) => return Ok(()),
+            Rights::Limited(_) => format!("user {} has no permission for this", self.name(user)),
+            Rights::Unknown if user == UserId::ANONYMOUS => "a login is required".into(),
+            Rights::Unknown => "the cluster has no such user, or not any more".into(),
+        };
+        Err(Reason::Denied { what })
+    }
+
+    /// Returns the rights of a user.
+    pub(crate) fn rights(&self, user: UserId) -> Rights<'_> {
+        match self.logins.get(&user) {
+            _ if user.is_root() => Rights::All,
+            _ if user == UserId::ANONYMOUS && self.view.token_key.is_none() => Rights::All,
+            Some(login) if login.is_root => Rights::All,
+            Some(login) => Rights::Limited(&login.permissions),
+            None => Rights::Unknown,
+        }
+    }
+
+    /// Returns the name of a user.
+    pub(crate) fn name(&self, user: UserId) -> &str {
+        match self.logins.get(&user) {
+            Some(login) => &login.name,
+            None if user.is_root() => "root",
+            None if user == UserId::ANONYMOUS => "(no login)",
+            None => "(removed user)",
+        }
+    }
+
+    /// Ends all tokens, because a member that knows their key leaves at this entry. Deterministic code cannot create
+    /// a key that this member does not know, so the next login does that.
+    pub(crate) fn revoke_tokens(&mut self, at: Index) {
+        if self.view.token_key.is_some() {
+            // A configuration has no date. The last audit record is usually the request to change it.
+            let date_ms = self.view.audit_records.last().map_or(0, |record| record.date_ms);
+            let _never_refused =
+                self.apply_one(at, date_ms, UserId::ROOT, AdminCommand::RevokeTokens);
+        }
+    }
+
+    /// Carries out a command of an administrator, and records it. The command is in the entry at `at`.
+    ///
+    /// # Errors
+    /// The reason why nothing was changed, as text for people.
+    pub(crate) fn apply(
+        &mut self,
+        at: Index,
+        date_ms: u64,
+        user: UserId,
+        command: AdminCommand,
+    ) -> Result<(), String> {
+        let AdminCommand::IfUnchanged { since, commands } = command else {
+            self.refuse_root(&command)?;
+            return self.apply_one(at, date_ms, user, command);
+        };
+        if since != self.last_change() {
+            return Err("the users and roles have changed in the meantime".into());
+        }
+        commands.into_iter().try_for_each(|command| self.apply_one(at, date_ms, user, command))
+    }
+
+    /// Refuses to change the user or the role `root`, which need no entry. Only etcd's API distinguishes between a
+    /// `root` with an entry and one without.
+    fn refuse_root(&self, command: &AdminCommand) -> Result<(), String> {
+        let what = match command {
+            AdminCommand::SetUser { name, .. } if name == ROOT_ROLE => "user",
+            AdminCommand::SetRole { name, .. } if name == ROOT_ROLE => "role",
+            AdminCommand::RemoveRole { name }
+                if name == ROOT_ROLE && self.view.roles.contains_key(name) =>
+            {
+                "role"
+            }
+            _ => return Ok(()),
+        };
+        Err(format!("the {what} root always exists, and may do everything"))
+    }
+
+    fn apply_one(
+        &mut self,
+        at: Index,
+        date_ms: u64,
+        user: UserId,
+        mut command: AdminCommand,
+    ) -> Result<(), String> {
+        let name = self.name(user).to_owned();
+        match &mut command {
+            AdminCommand::SetUser { name, roles } => {
+                self.set_user(UserId::new_number(at.0, date_ms, name), name, roles)?;
+            }
+            AdminCommand::RemoveUser { name } => {
+                self.view.users.remove(name).ok_or_else(|| format!("there is no user {name}"))?;
+                self.logins.retain(|_, login| login.name != *name);
+            }
+            AdminCommand::SetRole { name, permissions } => self.set_role(name, permissions)?,
+            AdminCommand::RemoveRole { name } => {
+                self.view.roles.remove(name).ok_or_else(|| format!("there is no role {name}"))?;
+                self.update_users_with(name);
+            }
+            AdminCommand::Note(_) => {}
+            AdminCommand::SetPassword { name, hash } => {
+                let user = self.view.users.get_mut(name);
+                let user = user.ok_or_else(|| format!("there is no user {name}"))?;
+                // The list of audit records does not contain it.
+                user.password_hash = mem::take(hash);
+            }
+            AdminCommand::RequireLogins { token_key } => {
+                self.view.token_key = token_key.as_mut().map(mem::take);
+            }
+            AdminCommand::RevokeTokens => self.view.token_key.iter_mut().for_each(Bytes::clear),
+            AdminCommand::SetTokenKey(key) => {
+                *self.view.token_key.as_mut().ok_or("no logins are required")? = mem::take(key);
+            }
+            AdminCommand::Invite { address, is_learner } => self.invite(address, *is_learner)?,
+            AdminCommand::EndInvitation(address) => _ = self.view.invitations.remove(address),
+            AdminCommand::IfUnchanged { .. } => return Err("a condition inside another".into()),
+        }
+        let audit_records = &mut self.view.audit_records;
+        audit_records.push(AuditRecord { at, date_ms, user: name, command });
+        audit_records.drain(..audit_records.len().saturating_sub(AUDIT_RECORDS_MAX));
+        Ok(())
+    }
+
+    fn invite(&mut self, address: &str, is_learner: bool) -> Result<(), String> {
+        if self.view.invitations.contains_key(address) {
+            return Err(format!("{address} is invited already"));
+        }
+        if self.view.invitations.len() >= INVITATIONS_MAX {
+            return Err(format!("{INVITATIONS_MAX} servers are invited already"));
+        }
+        self.view.invitations.insert(address.to_owned(), is_learner);
+        Ok(())
+    }
+
+    /// Sets the roles of a user, who gets this number if the name is new.
+    fn set_user(
+        &mut self,
+        number: u64,
+        name: &str,
+        roles: &BTreeSet<String>,
+    ) -> Result<(), String> {
+        check_name("user", name, &self.view.users)?;
+        let has_role = |role: &&String| *role == ROOT_ROLE || self.view.roles.contains_key(*role);
+        if let Some(unknown) = roles.iter().find(|role| !has_role(role)) {
+            return Err(format!("there is no role {unknown}"));
+        }
+        if roles.len() > PERMISSIONS_MAX {
+            return Err(format!("a user has at most {PERMISSIONS_MAX} roles"));
+        }
+        let user = self.view.users.entry(name.to_owned());
+        user.or_insert(User { number, ..User::default() }).roles.clone_from(roles);
+        self.update_login(name);
+        Ok(())
+    }
+
+    fn set_role(&mut self, name: &str, permissions: &[Permission]) -> Result<(), String> {
+        check_name("role", name, &self.view.roles)?;
+        if permissions.len() > PERMISSIONS_MAX {
+            return Err(format!("a role has at most {PERMISSIONS_MAX} permissions"));
+        }
+        self.view.roles.insert(name.to_owned(), Permissions(permissions.to_vec()));
+        self.update_users_with(name);
+        Ok(())
+    }
+
+    /// Updates all users with a role that has changed. A role that does not exist any more is taken
+    /// from them.
+    fn update_users_with(&mut self, role: &str) {
+        let has_role = |(_, user): &(&String, &User)| user.roles.contains(role);
+        let changed: Vec<String> =
+            self.view.users.iter().filter(has_role).map(|(name, _)| name.clone()).collect();
+        for name in changed {
+            if !self.view.roles.contains_key(role)
+                && let Some(user) = self.view.users.get_mut(&name)
+            {
+                user.roles.remove(role);
+            }
+            self.update_login(&name);
+        }
+    }
+
+    /// Derives the rights of a user from the roles.
+    fn update_login(&mut self, name: &str) {
+        let Some(user) = self.view.users.get(name) else { return };
+        let granted = user.roles.iter().filter_map(|role| self.view.roles.get(role));
+        let login = Login {
+            name: name.to_owned(),
+            is_root: user.roles.contains(ROOT_ROLE),
+            permissions: Permissions(granted.flat_map(|role| role.0.iter().cloned()).collect()),
+        };
+        self.logins.insert(user.id(name), login);
+    }
+}
+
+/// Checks the name of a user or role that is to be set.
+fn check_name<T>(what: &str, name: &str, known: &BTreeMap<String, T>) -> Result<(), String> {
+    if name.is_empty() || name.len() > NAME_BYTES_MAX {
+        return Err(format!("the name of a {what} has 1 to {NAME_BYTES_MAX} bytes"));
+    }
+    if name.contains(|c: char| c.is_whitespace() || c.is_control()) {
+        return Err(format!("the name of a {what} has no spaces and no control characters"));
+    }
+    if known.len() >= USERS_MAX && !known.contains_key(name) {
+        return Err(format!("there are {USERS_MAX} of them already"));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use raftwright_protocol::users::{Access, Scope};
+
+    use super::*;
+
+    fn set_user(name: &str, roles: &[&str]) -> AdminCommand {
+        let roles = roles.iter().map(|role| (*role).to_owned()).collect();
+        AdminCommand::SetUser { name: name.into(), roles }
+    }
+
+    fn set_role(name: &str, key: &str) -> AdminCommand {
+        let permission = Permission { scope: Scope::key(key.as_bytes()), read: true, write: false };
+        AdminCommand::SetRole { name: name.into(), permissions: vec![permission] }
+    }
+
+    fn reads(users: &Users, user: UserId, key: &str) -> bool {
+        match users.rights(user) {
+            Rights::All => true,
+            Rights::Limited(rights) => rights.allow(Access::Read, &Scope::key(key.as_bytes())),
+            Rights::Unknown => false,
+        }
+    }
+
+    #[test]
+    fn rights_follow_the_roles() {
+        let mut users = Users::default();
+        let mut apply = |at, command| {
+            let result = users.apply(Index(at), 0, UserId::ROOT, command);
+            (result, users.clone())
+        };
+        let alice = UserId::of_number(UserId::new_number(5, 0, "alice"));
+        assert_eq!(apply(4, set_user("alice", &["r"])).0.unwrap_err(), "there is no role r");
+        apply(4, set_role("r", "beer")).0.unwrap();
+        let (_, now) = apply(5, set_user("alice", &["r"]));
+        assert!(reads(&now, alice, "beer") && !reads(&now, alice, "wine"));
+        assert_eq!(now.rights(UserId::of_certificate("alice")), Rights::Unknown);
+        let (_, later) = apply(5, set_user("cert:alice", &["r"]));
+        assert!(reads(&later, UserId::of_certificate("alice"), "beer"));
+        let (_, now) = apply(6, set_role("r", "wine"));
+        assert!(!reads(&now, alice, "beer") && reads(&now, alice, "wine"));
+        let (_, now) = apply(7, AdminCommand::RemoveRole { name: "r".into() });
+        assert!(!reads(&now, alice, "wine") && now.view(0).users["alice"].roles.is_empty());
+        let (_, now) = apply(8, set_user("alice", &["root"]));
+        assert_eq!(now.rights(alice), Rights::All);
+        assert_eq!(Users::new(now.whole_view().clone()), now, "a snapshot has everything");
+        let (_, now) = apply(9, AdminCommand::RemoveUser { name: "alice".into() });
+        assert_eq!(now.rights(alice), Rights::Unknown);
+        let (_, now) = apply(10, set_user("alice", &[]));
+        assert_eq!(now.rights(alice), Rights::Unknown, "her old login stays invalid");
+        assert_eq!(now.view(2).audit_records.len(), 2);
+        assert_eq!(now.view(100).audit_records.len(), 8, "refused commands are not recorded");
+    }
+
+    #[test]
+    fn a_login_is_required_from_one_command_to_another() {
+        let mut users = Users::default();
+        let mut apply = |at, command| {
+            let result = users.apply(Index(at), 0, UserId::ROOT, command);
+            (result, users.clone())
+        };
+        let key = Some(Bytes::from_static(b"key"));
+        apply(3, set_user("alice", &["root"])).0.unwrap();
+        let set_password = AdminCommand::SetPassword { name: "alice".into(), hash: "$hash".into() };
+        apply(4, set_password.clone()).0.unwrap();
+        let (_, before) = apply(5, AdminCommand::Note("x".into()));
+        assert_eq!(before.rights(UserId::ANONYMOUS), Rights::All);
+        let (_, now) = apply(6, AdminCommand::RequireLogins { token_key: key.clone() });
+        assert_eq!(now.rights(UserId::ANONYMOUS), Rights::Unknown);
+        assert_eq!(now.rights(UserId::ROOT), Rights::All);
+        assert_eq!(Users::new(now.whole_view().clone()), now, "a snapshot has everything");
+
+        let whole = now.whole_view();
+        assert_eq!((&*whole.users["alice"].password_hash, &whole.token_key), ("$hash", &key));
+        let shown = format!("{:?} {:?}", now.view(9), whole.audit_records);
+        assert!(!shown.contains("$hash") && !shown.contains("key\""), "{shown}");
+
+        let (_, now) = apply(7, AdminCommand::RequireLogins { token_key: None });
+        assert_eq!(now.rights(UserId::ANONYMOUS), Rights::All);
+        apply(8, AdminCommand::RemoveUser { name: "alice".into() }).0.unwrap();
+        assert!(apply(9, set_password).0.is_err(), "there is no alice");
+    }
+
+    #[test]
+    fn a_key_that_was_created_before_a_member_left_is_refused() {
+        let mut users = Users::default();
+        users.revoke_tokens(Index(1));
+        assert_eq!(users, Users::default(), "no logins are required");
+        let require = AdminCommand::RequireLogins { token_key: Some("first".into()) };
+        users.apply(Index(2), 0, UserId::ANONYMOUS, require).unwrap();
+        assert_eq!(users.view.audit_records[0].user, "(no login)");
+        users.revoke_tokens(Index(3));
+        users.revoke_tokens(Index(4));
+        assert_eq!(users.rights(UserId::ANONYMOUS), Rights::Unknown);
+        let mut set_key = |since| {
+            let commands = vec![AdminCommand::SetTokenKey("second".into())];
+            let command = AdminCommand::IfUnchanged { since: Index(since), commands };
+            let _result = users.apply(Index(5), 0, UserId::ROOT, command);
+            users.view.token_key.clone()
+        };
+        assert_eq!([3, 4].map(&mut set_key), [Some("".into()), Some("second".into())]);
+        assert!(!format!("{:?}", users.view(9)).contains("second"));
+    }
+
+    #[test]
+    fn a_change_is_refused_after_another_one() {
+        let mut users = Users::default();
+        let mut apply = |at, command| users.apply(Index(at), 0, UserId::ROOT, command);
+        let if_unchanged =
+            |since, commands| AdminCommand::IfUnchanged { since: Index(since), commands };
+        let create_root = vec![set_role("root", "x"), set_user("root", &["root"])];
+        apply(4, if_unchanged(0, create_root.clone())).unwrap();
+        apply(5, AdminCommand::Note("x".into())).unwrap();
+        assert!(apply(6, if_unchanged(0, create_root.clone())).is_err());
+        apply(6, if_unchanged(4, create_root)).unwrap();
+        assert!(apply(7, if_unchanged(6, vec![if_unchanged(6, Vec::new())])).is_err());
+        assert!(apply(7, AdminCommand::RemoveRole { name: "root".into() }).is_err());
+        assert_eq!(users.last_change(), Index(6));
+    }
+
+    #[test]
+    fn invalid_names_are_refused() {
+        let mut users = Users::default();
+        for name in ["", "root", "a b", "a\n", &"a".repeat(257)] {
+            assert!(users.apply(Index(1), 0, UserId::ROOT, set_user(name, &[])).is_err(), "{name}");
+            assert!(users.apply(Index(1), 0, UserId::ROOT, set_role(name, "a")).is_err(), "{name}");
+        }
+    }
+
+    /// Members of two versions apply the same log, so these limits may only change with the format
+    /// version.
+    #[test]
+    fn limits_that_are_equal_on_all_members() {
+        assert_eq!((AUDIT_RECORDS_MAX, USERS_MAX, PERMISSIONS_MAX), (10_000, 10_000, 1000));
+        assert_eq!(NAME_BYTES_MAX, 256);
+    }
+}

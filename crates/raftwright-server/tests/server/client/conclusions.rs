@@ -1,0 +1,265 @@
+//! Tests of the outcomes that a client reports: applied, not applied, nothing sent, unknown.
+
+use bytes::Bytes;
+use raftwright_core::Index;
+use raftwright_protocol::client_core::{ClientNotice, Op};
+use raftwright_protocol::{
+    Answer, Consistency, Outcome, ReadAnswer, Reason, Request, RequestName, RequestToken,
+    WaitCondition,
+};
+
+use super::bench::{Bench, TIMEOUT, name_of, written};
+
+#[test]
+fn temporary_refusals_are_retried() {
+    let mut bench = Bench::writing(1, &[1]);
+    let first = bench.refuse(Outcome::NotApplied, Reason::NoLeader);
+    assert!(bench.sent.is_empty() && bench.done.is_empty());
+    assert!(matches!(bench.notices[..], [ClientNotice::Waiting { .. }]));
+    bench.wait(1000);
+    assert_eq!(bench.sent[0].1, first);
+    bench.answer(written(8));
+    assert!(bench.done[&1].is_ok());
+}
+
+#[test]
+fn a_definite_refusal_ends_not_applied() {
+    let mut bench = Bench::writing(1, &[1]);
+    bench.refuse(Outcome::NotApplied, Reason::DiskFull);
+    let error = bench.done[&1].as_ref().expect_err("refused");
+    assert_eq!((error.outcome, &error.reason), (Outcome::NotApplied, &Some(Reason::DiskFull)));
+}
+
+#[test]
+fn a_request_stays_unknown_after_one_unknown_attempt() {
+    for reason in [Reason::DiskFull, Reason::SessionExpired { session: 7 }, Reason::LastMember] {
+        // The connection broke.
+        let mut bench = Bench::writing(2, &[1]);
+        bench.disconnect();
+        bench.connect();
+        bench.refuse(Outcome::NotApplied, reason.clone());
+        assert_eq!(bench.outcome(1), Some(Outcome::Unknown), "{reason:?}");
+        // The server reported an unknown outcome.
+        let mut bench = Bench::writing(1, &[1]);
+        bench.refuse(Outcome::Unknown, Reason::LeaderLost);
+        bench.wait(1000);
+        bench.refuse(Outcome::NotApplied, reason.clone());
+        assert_eq!(bench.outcome(1), Some(Outcome::Unknown), "{reason:?}");
+    }
+}
+
+#[test]
+fn a_withdrawn_request_is_reported_as_not_applied() {
+    let mut bench = Bench::writing(1, &[1]);
+    bench.refuse(Outcome::Unknown, Reason::LeaderLost);
+    bench.wait(1000);
+    bench.refuse(Outcome::NotApplied, Reason::Withdrawn { at: Index(9) });
+    assert_eq!(bench.outcome(1), Some(Outcome::NotApplied));
+}
+
+#[test]
+fn an_error_with_an_unknown_outcome_contains_the_request_name() {
+    let mut bench = Bench::writing(1, &[1]);
+    let request = bench.refuse(Outcome::Unknown, Reason::LeaderLost);
+    let (session, sequence, _) = name_of(&request);
+    while bench.done.is_empty() {
+        bench.wait(100);
+        if !bench.sent.is_empty() {
+            bench.refuse(Outcome::NotApplied, Reason::NoLeader);
+        }
+    }
+    let error = bench.done[&1].as_ref().expect_err("the cluster has no leader");
+    let name = RequestName { session, sequence };
+    assert_eq!(error.request.as_deref(), Some(&RequestToken { name, secret: 5 }));
+    // A request that was certainly not applied has no name in the error.
+    let mut bench = Bench::writing(1, &[1]);
+    bench.refuse(Outcome::NotApplied, Reason::DiskFull);
+    assert_eq!(bench.done[&1].as_ref().expect_err("refused").request, None);
+}
+
+#[test]
+fn an_unknown_request_is_applied_if_a_later_attempt_succeeds() {
+    let mut bench = Bench::writing(1, &[1]);
+    bench.refuse(Outcome::Unknown, Reason::LeaderLost);
+    bench.wait(1000);
+    bench.answer(written(8));
+    assert!(bench.done[&1].is_ok());
+}
+
+#[test]
+fn an_unknown_refusal_and_then_waiting_refusals_end_unknown_at_the_timeout() {
+    let mut bench = Bench::writing(1, &[1]);
+    bench.refuse(Outcome::Unknown, Reason::LeaderLost);
+    while bench.done.is_empty() {
+        bench.wait(100);
+        if !bench.sent.is_empty() {
+            let busy = Reason::Busy { what: "all".into() };
+            bench.refuse(Outcome::NotApplied, busy);
+        }
+    }
+    assert_eq!(bench.outcome(1), Some(Outcome::Unknown));
+}
+
+#[test]
+fn refused_in_every_attempt_ends_not_applied_at_the_timeout() {
+    let mut bench = Bench::writing(1, &[1]);
+    while bench.done.is_empty() {
+        bench.wait(10);
+        if !bench.sent.is_empty() {
+            bench.refuse(Outcome::NotApplied, Reason::NoLeader);
+        }
+    }
+    assert_eq!(bench.now / 100, TIMEOUT / 100);
+    assert_eq!(bench.outcome(1), Some(Outcome::NotApplied));
+}
+
+#[test]
+fn a_timeout_distinguishes_nothing_sent_from_unknown() {
+    let mut bench = Bench::new(1);
+    bench.write(1);
+    bench.wait(TIMEOUT);
+    assert_eq!(bench.outcome(1), Some(Outcome::NotSent));
+
+    let mut bench = Bench::writing(1, &[1]);
+    bench.wait_heard(TIMEOUT);
+    assert_eq!(bench.outcome(1), Some(Outcome::Unknown));
+    assert_eq!(
+        bench.done[&1].as_ref().expect_err("an error").to_string(),
+        "outcome unknown: no answer within 5 s"
+    );
+}
+
+#[test]
+fn the_error_explains_why_nothing_was_sent() {
+    let mut bench = Bench::new(1);
+    bench.write(1);
+    bench.step(&|client, now, out| client.refused(now, "connection refused", out));
+    bench.wait(TIMEOUT);
+    assert_eq!(
+        bench.done[&1].as_ref().expect_err("an error").what,
+        "no server was reached within 5 s: :9990: no answer to the dial"
+    );
+    let mut bench = Bench::new(1);
+    bench.write(1);
+    bench.connect();
+    while bench.done.is_empty() {
+        bench.wait(10);
+        if !bench.sent.is_empty() {
+            bench.refuse(Outcome::NotApplied, Reason::NoLeader);
+        }
+    }
+    let error = bench.done[&1].as_ref().expect_err("an error");
+    assert_eq!((error.outcome, &error.reason), (Outcome::NotSent, &Some(Reason::NoLeader)));
+}
+
+/// Returns the error of a write if each endpoint refuses with this reason, or cannot be reached.
+fn told(endpoints: &[Option<Reason>]) -> String {
+    let mut bench = Bench::new(endpoints.len());
+    bench.write(1);
+    while bench.done.is_empty() {
+        let (at, dials) = (*bench.dials.last().expect("a dial at the start"), bench.dials.len());
+        match &endpoints[at] {
+            None => {
+                bench.step(&|client, now, out| client.refused(now, "nobody listens there", out))
+            }
+            Some(reason) => {
+                bench.connect();
+                let closes = bench.closes;
+                while bench.done.is_empty() && bench.closes == closes {
+                    if bench.sent.is_empty() {
+                        bench.wait(10);
+                    } else {
+                        bench.refuse(Outcome::NotApplied, reason.clone());
+                    }
+                }
+            }
+        }
+        while bench.done.is_empty() && bench.dials.len() == dials {
+            bench.wait(10);
+        }
+    }
+    bench.done[&1].as_ref().expect_err("no endpoint accepts the write").what.clone()
+}
+
+#[test]
+fn the_most_helpful_error_is_reported() {
+    let no_leader = || Some(Reason::NoLeader);
+    let busy = || Some(Reason::Busy { what: "everything".into() });
+    let cases = [
+        (vec![no_leader()], ":9990 knows no leader"),
+        (
+            vec![no_leader(), None, None],
+            "the cluster has no leader: :9990 answers, :9991 and :9992 do not",
+        ),
+        (
+            vec![no_leader(), Some(Reason::NotLeader { leader: None }), None],
+            "the cluster has no leader: :9990 and :9991 answer, :9992 does not",
+        ),
+        (
+            vec![no_leader(), no_leader()],
+            "the cluster has no leader: :9990 and :9991 answer, and none of them leads",
+        ),
+        (
+            vec![None, None],
+            "no server was reached within 5 s: :9990 and :9991: nobody listens there",
+        ),
+        (vec![None, busy()], "no success within 5 s: :9991: too much is under way: everything"),
+    ];
+    for (endpoints, expected) in cases {
+        assert_eq!(told(&endpoints), expected, "{endpoints:?}");
+    }
+}
+
+#[test]
+fn reads_are_never_unknown() {
+    let mut bench = Bench::new(2);
+    bench.submit(1, Op::Members);
+    bench.connect();
+    assert_eq!(bench.sent[0].1, Request::Members, "reads need no session");
+    bench.disconnect();
+    bench.connect();
+    assert_eq!(bench.sent[0].1, Request::Members);
+    bench.submit(2, Op::Status);
+    bench.answer(Answer::Members(Box::default()));
+    assert!(bench.done[&1].is_ok());
+    bench.wait_heard(TIMEOUT);
+    assert_eq!(bench.outcome(2), Some(Outcome::NotApplied));
+}
+
+#[test]
+fn a_query_is_repeated_elsewhere_and_may_wait_for_changes() {
+    let mut bench = Bench::new(2);
+    let (query, consistency) = (Bytes::from_static(b"?"), Consistency::Linearizable);
+    bench.submit(1, Op::Read { query: query.clone(), consistency, wait: None });
+    bench.connect();
+    let asked = Request::Read { query: query.clone(), consistency, wait: None };
+    assert_eq!(bench.sent[0].1, asked, "reads need no session");
+    bench.disconnect();
+    bench.connect();
+    assert_eq!(bench.sent[0].1, asked);
+    let answer =
+        ReadAnswer { response: query.clone(), applied: Index(3), version: 1, stale: false };
+    bench.answer(Answer::Read(answer.clone()));
+    assert_eq!(bench.done[&1].as_ref().map(|done| &done.answer), Ok(&Answer::Read(answer)));
+    let wait = Some(WaitCondition { after: 1, within: 30_000 });
+    bench.submit(2, Op::Read { query, consistency, wait });
+    bench.wait_heard(TIMEOUT + 29_900);
+    assert!(!bench.done.contains_key(&2));
+    bench.wait_heard(100);
+    assert_eq!(bench.outcome(2), Some(Outcome::NotApplied));
+}
+
+#[test]
+fn a_command_that_is_too_large_is_not_sent() {
+    let mut bench = Bench::new(1);
+    bench.submit(1, Op::Write(Bytes::from(vec![0; 16 * 1024 * 1024 + 1])));
+    assert_eq!(bench.outcome(1), Some(Outcome::NotApplied));
+    assert!(bench.dials.is_empty());
+}
+
+#[test]
+fn an_answer_of_the_wrong_type_is_not_a_success() {
+    let mut bench = Bench::writing(1, &[1]);
+    bench.answer(Answer::SessionEnded);
+    assert_eq!(bench.outcome(1), Some(Outcome::Unknown));
+}

@@ -1,0 +1,165 @@
+//! Tests of the cluster time: when it runs, when it stands still, and which time an entry gets.
+
+use raftwright_core::LogId;
+use raftwright_log::decode_entries;
+use raftwright_protocol::payload::Payload;
+use raftwright_protocol::{Reason, Request};
+use raftwright_server::replica::{Origin, URGENT};
+
+use super::bench::{Bench, N2, asked_by, link, timer, write};
+
+/// A leader with one client.
+struct Leader {
+    bench: Bench,
+    session: u64,
+    sequence: u64,
+    /// Last entry that a follower has acknowledged.
+    matched: u64,
+}
+
+impl Leader {
+    fn new() -> Self {
+        let mut bench = Bench::leading();
+        Self { session: bench.session(), bench, sequence: 0, matched: 2 }
+    }
+
+    /// Lets time pass, in which a follower answers heartbeats and acknowledges nothing new.
+    fn wait(&mut self, milliseconds: u64) {
+        for _ in 0..milliseconds / 100 {
+            self.bench.now += 100;
+            self.bench.matched(N2, self.matched);
+            self.bench.step(vec![timer()]);
+        }
+    }
+
+    fn write(&mut self) {
+        self.sequence += 1;
+        self.bench.ask(write(self.session, self.sequence, b"a"));
+        self.bench.persisted();
+    }
+
+    /// Commits the next entry.
+    fn commit(&mut self) {
+        self.matched += 1;
+        self.bench.matched(N2, self.matched);
+    }
+
+    /// Returns the cluster times of all commands in the log.
+    fn times(&self) -> Vec<u64> {
+        let bytes = self.bench.writes.iter().flat_map(|(_, write)| &write.entries);
+        let entries = bytes.flat_map(|bytes| decode_entries(bytes).expect("entries"));
+        let time = |entry: raftwright_log::Entry| match Payload::decode(entry.kind, &entry.payload)
+        {
+            Ok(Payload::Command { time, .. }) => time.map(|time| time.cluster_ms),
+            _ => None,
+        };
+        entries.filter_map(time).collect()
+    }
+
+    /// Returns the cluster time that a new command gets.
+    fn time(&mut self) -> u64 {
+        self.write();
+        *self.times().last().expect("a command")
+    }
+}
+
+#[test]
+fn the_time_runs_in_an_idle_cluster() {
+    let mut leader = Leader::new();
+    leader.wait(5000);
+    assert_eq!(leader.time(), 5000);
+}
+
+#[test]
+fn the_time_runs_while_entries_always_wait_and_progress_is_slow() {
+    let mut leader = Leader::new();
+    leader.write();
+    for _ in 0..10 {
+        leader.write();
+        leader.wait(900);
+        leader.commit();
+    }
+    assert_eq!(leader.time(), 9000);
+}
+
+#[test]
+fn the_time_stands_still_after_a_second_without_a_commit() {
+    let mut leader = Leader::new();
+    leader.wait(300);
+    leader.write();
+    leader.wait(2500);
+    let for_followers = leader.bench.replica.digest().expect("a digest").time;
+    assert_eq!(for_followers, 300, "the next leader may lack the entry");
+    leader.commit();
+    leader.wait(200);
+    assert_eq!(leader.time(), 300 + 1000 + 200);
+}
+
+#[test]
+fn a_request_that_waits_for_the_state_machine_keeps_the_time_of_its_arrival() {
+    let mut leader = Leader::new();
+    leader.write();
+    leader.bench.is_slow = true;
+    leader.commit();
+    leader.wait(200);
+    leader.write();
+    leader.wait(5000);
+    leader.write();
+    leader.bench.is_slow = false;
+    leader.bench.finish_job();
+    leader.wait(100);
+    assert_eq!(leader.times(), [0, 200, 1000]);
+}
+
+#[test]
+fn the_time_stands_still_while_the_disks_of_a_quorum_are_full() {
+    let mut leader = Leader::new();
+    leader.bench.peers_have(10, 10);
+    for _ in 0..50 {
+        leader.bench.now += 100;
+        leader.bench.peers_have(10, 10);
+    }
+    leader.bench.peers_have(u64::MAX, 10);
+    leader.wait(100);
+    assert_eq!(leader.time(), 100);
+}
+
+#[test]
+fn the_time_stands_still_while_the_leader_hands_over() {
+    let mut leader = Leader::new();
+    leader.bench.ask(Request::Transfer { to: None });
+    // The record of the transfer is an entry.
+    leader.bench.persisted();
+    leader.commit();
+    leader.wait(1200);
+    assert_eq!(leader.time(), 200, "the transfer failed after an election timeout");
+}
+
+#[test]
+fn a_suspended_leader_does_not_count_its_sleep() {
+    let mut leader = Leader::new();
+    leader.bench.now += 60_000;
+    leader.bench.matched(N2, 2);
+    assert_eq!(leader.time(), 400);
+}
+
+#[test]
+fn an_urgent_write_is_accepted_if_the_state_machine_is_undecided() {
+    let mut leader = Leader::new();
+    leader.write();
+    let ordinary = leader.bench.ask(write(leader.session, 2, b"much"));
+    assert!(matches!(leader.bench.refusal(ordinary).reason, Reason::Busy { .. }));
+    let urgent = Origin { client: URGENT, ..ordinary };
+    leader.bench.step(vec![asked_by(urgent, write(leader.session, 3, b"much"))]);
+    assert_eq!(leader.times().len(), 2);
+}
+
+#[test]
+fn a_follower_tells_the_leader_that_a_request_is_urgent() {
+    let mut bench = Bench::new();
+    bench.step(vec![link(N2, true)]);
+    bench.follow(LogId::default(), &[], 0);
+    let urgent = Origin { client: URGENT, ..Origin::default() };
+    bench.step(vec![asked_by(urgent, write(1, 1, b"a"))]);
+    assert_eq!(bench.forwarded(), Some((N2, URGENT)));
+}

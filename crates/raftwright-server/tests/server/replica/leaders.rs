@@ -1,0 +1,145 @@
+//! Tests of leader changes in a replica: the answers to requests whose leader fails or is another
+//! member.
+
+use raftwright_core::{AppendEntriesResponse, AppendResult, Index, LogId, Message, Term};
+use raftwright_protocol::{Answer, Outcome, Reason, Refusal, Request};
+use raftwright_server::replica::{Chunk, Origin};
+
+use super::bench::{Bench, N2, N3, asked_by, link, timer, write};
+
+#[test]
+fn writes_appended_by_a_failed_leader_are_unknown() {
+    let mut bench = Bench::leading();
+    let session = bench.session();
+    let origin = bench.ask(write(session, 1, b"a"));
+    bench.follow(LogId::new(2, 1), &[], 0);
+    assert_eq!(bench.refusal(origin), Refusal::unknown(Reason::LeaderLost));
+    bench.ask(write(session, 2, b"b"));
+    assert!(bench.forwarded().is_some_and(|(to, _)| to == N2));
+}
+
+#[test]
+fn forwarded_writes_are_unknown_if_the_leader_is_lost() {
+    let lose: [fn(&mut Bench); 2] =
+        [|bench| bench.step(vec![link(N2, false)]), |bench| bench.hear_next_leader()];
+    for lose in lose {
+        let mut bench = Bench::new();
+        bench.step(vec![link(N2, true)]);
+        bench.follow(LogId::default(), &[], 0);
+        let origin = bench.ask(write(1, 1, b"a"));
+        assert!(bench.forwarded().is_some_and(|(to, _)| to == N2));
+        lose(&mut bench);
+        assert_eq!(bench.refusal(origin), Refusal::unknown(Reason::LeaderLost));
+    }
+}
+
+#[test]
+fn a_forwarded_transfer_succeeds_if_the_target_becomes_leader() {
+    let elsewhere = Some(":9991".to_owned());
+    for (to, ends_well) in [(None, true), (Some(":9993".to_owned()), true), (elsewhere, false)] {
+        let mut bench = Bench::new();
+        bench.step(vec![link(N2, true)]);
+        bench.follow(LogId::default(), &[], 0);
+        let origin = bench.ask(Request::Transfer { to });
+        bench.hear_next_leader();
+        let expected = if ends_well {
+            Answer::Transferred { to: ":9993".into() }
+        } else {
+            Refusal::unknown(Reason::LeaderLost).into()
+        };
+        assert_eq!(bench.answer(origin), Some(expected));
+    }
+}
+
+#[test]
+fn a_forwarded_request_is_not_forwarded_again() {
+    let mut bench = Bench::new();
+    bench.step(vec![link(N2, true)]);
+    bench.follow(LogId::default(), &[], 0);
+    let origin = Origin { connection: 9, request: 1, forwarded: true, ..Origin::default() };
+    bench.step(vec![asked_by(origin, write(1, 1, b"a"))]);
+    let leader = Some(":9992".to_owned());
+    assert_eq!(bench.refusal(origin), Refusal::not_applied(Reason::NotLeader { leader }));
+}
+
+#[test]
+fn a_refusal_names_a_leader_that_is_not_reachable() {
+    let mut bench = Bench::new();
+    bench.follow(LogId::default(), &[], 0);
+    let origin = bench.ask(write(1, 1, b"a"));
+    let leader = Some(":9992".to_owned());
+    assert_eq!(bench.refusal(origin), Refusal::not_applied(Reason::NotLeader { leader }));
+}
+
+#[test]
+fn a_transfer_without_a_known_new_leader_is_unknown() {
+    let mut bench = Bench::leading();
+    let origin = bench.ask(Request::Transfer { to: Some(":9992".into()) });
+    let response = AppendEntriesResponse {
+        term: Term(5),
+        result: AppendResult::StaleTerm,
+        last_index: Index(1),
+        commit_index: Index(1),
+        round: 0,
+    };
+    bench.hear(N3, Message::AppendEntriesResponse(response), Chunk::default());
+    assert_eq!(bench.answer(origin), None, "the new leader may still be found");
+    while bench.answer(origin).is_none() {
+        bench.now = bench.replica.next_deadline().expect("a deadline").0;
+        bench.step(vec![timer()]);
+    }
+    assert_eq!(bench.refusal(origin), Refusal::unknown(Reason::LeaderLost));
+}
+
+#[test]
+fn a_refused_transfer_may_still_take_place_later() {
+    for has_all in [false, true] {
+        let mut bench = Bench::leading();
+        let origin = bench.ask(Request::Transfer { to: Some(":9992".into()) });
+        let last = bench.replica.raft().last_log_id().index.0;
+        while bench.answer(origin).is_none() {
+            bench.now = bench.replica.next_deadline().expect("a deadline").0;
+            for peer in [N2, N3] {
+                bench.matched(peer, if has_all { last } else { 1 });
+            }
+            bench.step(vec![timer()]);
+        }
+        let outcome = if has_all { Outcome::Unknown } else { Outcome::NotApplied };
+        assert_eq!(bench.refusal(origin).outcome, outcome);
+    }
+}
+
+#[test]
+fn one_transfer_is_possible_in_two_election_timeouts() {
+    let mut bench = Bench::leading();
+    let transfer = || Request::Transfer { to: Some(":9992".into()) };
+    let first = bench.ask(transfer());
+    bench.persisted();
+    let begun = bench.now;
+    while bench.answer(first).is_none() {
+        bench.now = bench.replica.next_deadline().expect("a deadline").0;
+        [N2, N3].into_iter().for_each(|peer| bench.matched(peer, 2));
+        bench.step(vec![timer()]);
+    }
+    let soon = bench.ask(transfer());
+    assert!(matches!(bench.refusal(soon).reason, Reason::Busy { .. }));
+    let timeout = 1000;
+    while bench.now < begun + 2 * timeout {
+        bench.now += 100;
+        [N2, N3].into_iter().for_each(|peer| bench.matched(peer, 2));
+        bench.step(vec![timer()]);
+    }
+    let late = bench.ask(transfer());
+    assert_eq!(bench.answer(late), None, "the request is in progress");
+}
+
+#[test]
+fn a_transfer_to_another_member_than_the_first_is_refused() {
+    let mut bench = Bench::leading();
+    let [first, second] =
+        [":9993", ":9992"].map(|to| bench.ask(Request::Transfer { to: Some(to.into()) }));
+    bench.hear_next_leader();
+    assert_eq!(bench.answer(first), Some(Answer::Transferred { to: ":9993".into() }));
+    let leader = Some(":9993".to_owned());
+    assert_eq!(bench.refusal(second), Refusal::not_applied(Reason::NotLeader { leader }));
+}

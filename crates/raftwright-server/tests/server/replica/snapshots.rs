@@ -1,0 +1,422 @@
+//! Tests of snapshots in a replica: when they are written, which entries may be removed, and
+//! snapshots from a leader.
+
+use bytes::Bytes;
+use raftwright_core::{Index, Input, LogId, NodeId, Term};
+use raftwright_log::{Kind, SnapshotInfo};
+use raftwright_protocol::wire::SnapshotAnswer;
+use raftwright_protocol::{Answer, Consistency, Reason, Refusal, Request};
+use raftwright_server::replica::{Compaction, InstalledSnapshot, Limits, Machine, SnapshotLimits};
+
+use super::bench::{Bench, Call, N2, N3, call, link, persisted, told};
+
+const NOOP: (Kind, &[u8]) = (Kind::NOOP, b"");
+const PAGE: u64 = 4096;
+
+fn with(snapshots: SnapshotLimits) -> Bench {
+    Bench::with(Limits { snapshots, ..Limits::default() }, Index(0))
+}
+
+/// n1 has this many entries of term 2 on disk. None is known to be committed.
+fn holding(mut bench: Bench, entries: u64) -> Bench {
+    bench.follow(LogId::default(), &vec![NOOP; entries as usize], 0);
+    bench.persisted();
+    bench
+}
+
+/// n1 is leader of term 1 with this many entries, all applied, durable and acknowledged by n2.
+fn leading(entries: u64) -> Bench {
+    let mut bench = Bench::leading();
+    grow(&mut bench, entries);
+    bench
+}
+
+fn grow(bench: &mut Bench, entries: u64) {
+    while bench.replica.applied_index().0 < entries {
+        bench.session();
+    }
+}
+
+impl Bench {
+    fn commit(&mut self, index: u64) {
+        let last = self.replica.raft().last_log_id();
+        self.follow(last, &[], index);
+    }
+
+    /// Commits entries up to this index. Each entry uses a page of the log. Returns the snapshot
+    /// that this starts.
+    fn commit_pages(&mut self, index: u64, free_log_bytes: u64) -> Option<LogId> {
+        self.commit(index);
+        let begun = self.begun();
+        let log_bytes = index * PAGE;
+        self.step(vec![call(move |replica, now| {
+            replica.set_log_space(now, free_log_bytes, log_bytes);
+        })]);
+        begun.or(self.begun())
+    }
+
+    fn written(&mut self, result: Result<u64, String>) {
+        let info = |bytes| SnapshotInfo { id: NINTH, file_bytes: bytes, bytes, checksum: 0 };
+        let result = result.map(info);
+        self.step(vec![call(move |replica, now| replica.snapshot_written(now, result))]);
+    }
+
+    /// The snapshot that was started.
+    fn begun(&self) -> Option<LogId> {
+        self.find(|ready| ready.frozen.as_ref().map(|frozen| frozen.at()))
+    }
+
+    fn compaction(&self) -> Option<Compaction> {
+        self.find(|ready| ready.compaction)
+    }
+
+    /// The answer to the sender of a snapshot.
+    fn verdict(&self) -> Option<(NodeId, SnapshotAnswer)> {
+        self.find(|ready| ready.snapshot_answer.clone())
+    }
+
+    fn pruned(&self) -> Option<LogId> {
+        self.find(|ready| ready.pruned)
+    }
+
+    fn installed(&self) -> Option<(LogId, u64)> {
+        self.find(|ready| ready.installed.map(|InstalledSnapshot { at, skipped }| (at, skipped)))
+    }
+
+    fn sends_one_to(&self, peer: NodeId) -> bool {
+        let mut receivers = self.results.iter().flat_map(|ready| &ready.snapshot_receivers);
+        receivers.any(|(to, _)| *to == peer)
+    }
+
+    fn link(&mut self, peer: NodeId, up: bool) {
+        self.step(vec![link(peer, up)]);
+    }
+
+    /// Writes another snapshot.
+    fn snapshot(&mut self) -> LogId {
+        self.ask(Request::Snapshot);
+        let at = self.begun().expect("a snapshot that was requested");
+        self.written(Ok(9));
+        at
+    }
+
+    fn newest(&self) -> LogId {
+        self.replica.status().snapshots.newest
+    }
+}
+
+/// A machine with the state of a snapshot of nine entries of term 2, one of them a command.
+fn machine() -> Machine {
+    let mut command = [1u64; 3].map(u64::to_le_bytes).concat();
+    command.push(b'a');
+    let mut entries = vec![NOOP; 9];
+    entries[..2].copy_from_slice(&[(Kind::SESSION, &[0]), (Kind::COMMAND, &command)]);
+    let mut bench = Bench::new();
+    bench.follow(LogId::default(), &entries, 9);
+    bench.persisted();
+    bench.ask(Request::Snapshot);
+    let (at, own, state) = bench
+        .find(|ready| {
+            let frozen = ready.frozen.as_ref()?;
+            let mut state = Vec::new();
+            frozen.state().write(0, &mut state).expect("a vector takes all");
+            Some((frozen.at(), frozen.own(), state))
+        })
+        .expect("a snapshot that was requested");
+    assert_eq!(at, NINTH);
+    let mut machine = bench.replica.machine().fresh();
+    machine.restore(at, &own, &mut &state[..]).expect("a valid snapshot");
+    machine
+}
+
+const NINTH: LogId = LogId { index: Index(9), term: Term(2) };
+
+pub(super) fn came(from: NodeId, term: u64) -> Call {
+    let machine = machine();
+    call(move |replica, now| replica.receive_snapshot(now, from, Term(term), machine))
+}
+
+// ---- written by this member -------------------------------------------------------------------
+
+#[test]
+fn a_snapshot_is_due_after_a_number_of_entries_or_bytes() {
+    let entries = SnapshotLimits { entries: 3, ..SnapshotLimits::default() };
+    let bytes = SnapshotLimits { bytes: 3 * PAGE, ..SnapshotLimits::default() };
+    for limits in [entries, bytes] {
+        let mut bench = holding(with(limits), 6);
+        for index in 1..=2 {
+            assert_eq!(bench.commit_pages(index, u64::MAX), None, "{limits:?}");
+        }
+        assert_eq!(bench.commit_pages(3, u64::MAX), Some(LogId::new(3, 2)), "{limits:?}");
+        assert_eq!(
+            bench.commit_pages(5, u64::MAX),
+            None,
+            "another snapshot is being written: {limits:?}"
+        );
+        bench.written(Ok(9));
+        assert_eq!(bench.newest(), LogId::new(3, 2));
+        assert_eq!(bench.begun(), None, "only two more entries: {limits:?}");
+        assert_eq!(bench.commit_pages(6, u64::MAX), Some(LogId::new(6, 2)), "{limits:?}");
+    }
+}
+
+/// The next snapshot is due when the log has four times the bytes of the last one, but at most four
+/// times the configured limit.
+#[test]
+fn large_snapshots_are_written_less_often() {
+    let bytes = 2 * PAGE;
+    for (last, entries) in [(PAGE / 4, 2), (PAGE, 4), (100 * PAGE, 8)] {
+        let mut bench = holding(with(SnapshotLimits { bytes, ..SnapshotLimits::default() }), 12);
+        assert_eq!(bench.commit_pages(2, u64::MAX), Some(LogId::new(2, 2)));
+        bench.written(Ok(last));
+        assert_eq!(bench.commit_pages(2 + entries - 1, u64::MAX), None, "after {last} bytes");
+        assert_eq!(
+            bench.commit_pages(2 + entries, u64::MAX),
+            Some(LogId::new(2 + entries, 2)),
+            "after {last} bytes"
+        );
+    }
+}
+
+/// A snapshot frees space in the log, so it must be written while there is still space for it.
+#[test]
+fn a_snapshot_is_written_before_the_disk_is_full() {
+    let bytes = 64 * PAGE;
+    let mut bench = holding(with(SnapshotLimits { bytes, ..SnapshotLimits::default() }), 30);
+    assert_eq!(bench.commit_pages(20, 21 * PAGE), None);
+    assert_eq!(bench.commit_pages(21, 21 * PAGE), Some(LogId::new(21, 2)));
+    bench.written(Ok(2 * PAGE));
+    // The snapshot itself needs space.
+    assert_eq!(bench.commit_pages(25, 7 * PAGE), None);
+    assert_eq!(bench.commit_pages(26, 7 * PAGE), Some(LogId::new(26, 2)));
+    bench.written(Ok(2 * PAGE));
+    // A snapshot for each entry would not help.
+    assert_eq!(bench.commit_pages(29, 0), None);
+    assert_eq!(bench.commit_pages(30, 0), Some(LogId::new(30, 2)));
+}
+
+#[test]
+fn only_one_snapshot_is_written_at_a_time() {
+    let mut bench = holding(with(SnapshotLimits { entries: 1, ..SnapshotLimits::default() }), 2);
+    bench.commit(1);
+    bench.step(vec![]);
+    assert_eq!(bench.begun(), Some(LogId::new(1, 2)));
+    bench.commit(2);
+    assert_eq!(bench.begun(), None);
+    bench.written(Ok(9));
+    assert_eq!(bench.begun(), Some(LogId::new(2, 2)));
+}
+
+#[test]
+fn a_requested_snapshot_is_answered_when_it_is_durable() {
+    let mut bench = holding(Bench::new(), 2);
+    bench.commit(2);
+    let first = bench.ask(Request::Snapshot);
+    let at = LogId::new(2, 2);
+    assert_eq!((bench.begun(), bench.answer(first)), (Some(at), None));
+    let second = bench.ask(Request::Snapshot);
+    assert_eq!((bench.begun(), bench.answer(second)), (None, None));
+    bench.written(Ok(9));
+    assert_eq!(bench.answer(first), Some(Answer::Snapshot { at, bytes: 9 }));
+    // This snapshot started after the second request, so it serves that one too.
+    assert_eq!(bench.answer(second), Some(Answer::Snapshot { at, bytes: 0 }));
+    assert_eq!(bench.begun(), None);
+}
+
+/// A majority of other members may have entries that the own disk lacks. A snapshot must not
+/// contain them: a power cut would remove them from the log.
+#[test]
+fn a_snapshot_waits_until_its_entries_are_durable() {
+    let mut bench = with(SnapshotLimits { entries: 2, ..SnapshotLimits::default() });
+    bench.lead();
+    for index in 2..=3 {
+        bench.ask(Request::Register { one_shot: false });
+        for peer in [N2, N3] {
+            bench.matched(peer, index);
+        }
+        assert_eq!(bench.begun(), None, "entry {index} is not durable here");
+        assert_eq!(
+            bench.replica.applied_index(),
+            Index(2),
+            "no further entry is applied meanwhile"
+        );
+    }
+    assert!(
+        bench.replica.is_behind() && !bench.replica.has_backlog(),
+        "the replica waits for its disk"
+    );
+    bench.persisted();
+    assert_eq!(bench.begun(), Some(LogId::new(2, 1)));
+}
+
+#[test]
+fn a_failed_snapshot_is_tried_again_later() {
+    let mut bench = holding(Bench::new(), 4);
+    bench.commit(2);
+    let origin = bench.ask(Request::Snapshot);
+    bench.written(Err("no room".into()));
+    assert_eq!(bench.refusal(origin), Refusal::not_applied(Reason::DiskFull));
+    assert_eq!((bench.compaction(), bench.newest()), (None, LogId::default()));
+    bench.now += 9_999;
+    bench.commit(3);
+    assert_eq!(bench.begun(), None, "too early");
+    bench.now += 1;
+    bench.commit(4);
+    assert_eq!(
+        bench.begun(),
+        Some(LogId::new(3, 2)),
+        "the snapshot is tried again without a request"
+    );
+}
+
+// ---- compaction of the log --------------------------------------------------------------------
+
+#[test]
+fn entries_that_a_peer_still_needs_are_not_compacted() {
+    let mut bench = Bench::leading();
+    bench.matched(N3, 1);
+    let full = Input::Writable { peer: N3, writable: false };
+    bench.step(vec![call(|replica, now| replica.handle_input(now, full))]);
+    grow(&mut bench, 5);
+    let through = bench.snapshot();
+    assert_eq!(through, LogId::new(5, 1));
+    let SnapshotLimits { keep_bytes, log_bytes_max, .. } = SnapshotLimits::default();
+    let unneeded = LogId::new(1, 1);
+    let expected = Compaction { through, unneeded, keep_bytes, log_bytes_max };
+    assert_eq!(bench.compaction(), Some(expected));
+    // A member that is not connected can receive a snapshot later.
+    bench.link(N3, false);
+    grow(&mut bench, 6);
+    let through = bench.snapshot();
+    assert_eq!(
+        bench.compaction().map(|done| (done.through, done.unneeded)),
+        Some((through, through))
+    );
+}
+
+/// n3 answers a snapshot of all entries up to `through`.
+fn answered(through: LogId, answer: SnapshotAnswer) -> Call {
+    call(move |replica, now| replica.snapshot_answered(now, N3, through, &answer))
+}
+
+/// A leader whose log begins after entry 5. It is sending the snapshot of that entry to n3.
+fn sending() -> Bench {
+    let mut bench = leading(5);
+    bench.link(N3, false);
+    let through = bench.snapshot();
+    bench.step(vec![call(move |replica, now| replica.compacted(now, through))]);
+    assert_eq!(bench.replica.raft().log_start(), through);
+    bench.link(N3, true);
+    assert!(bench.sends_one_to(N3));
+    bench
+}
+
+#[test]
+fn entries_after_a_snapshot_in_transfer_are_not_compacted() {
+    let at = LogId::new(5, 1);
+    for (end, unneeded) in [
+        (None, at),
+        // n3 receives entries again.
+        (Some(answered(at, SnapshotAnswer::Installed)), LogId::new(7, 1)),
+        (Some(call(|replica, now| replica.snapshot_failed(now, N3))), at),
+    ] {
+        let mut bench = sending();
+        grow(&mut bench, 7);
+        bench.step(end.into_iter().collect());
+        bench.snapshot();
+        let done = bench.compaction().expect("a compaction of the log");
+        assert_eq!((done.through, done.unneeded), (LogId::new(7, 1), unneeded));
+    }
+}
+
+#[test]
+fn a_snapshot_that_a_peer_cannot_use_is_written_again_once() {
+    let through = LogId::new(5, 1);
+    let refuse = |bench: &mut Bench, answer| {
+        bench.step(vec![answered(through, answer)]);
+        bench.begun()
+    };
+    let useless = || SnapshotAnswer::Useless("it is damaged".into());
+    let mut bench = sending();
+    assert_eq!(refuse(&mut bench, SnapshotAnswer::NoRoom("no room".into())), None);
+    assert_eq!(refuse(&mut bench, useless()), Some(through));
+    bench.written(Ok(9));
+    assert_eq!(refuse(&mut bench, useless()), None, "a second failure has another cause");
+}
+
+/// If a start finds the newest snapshot damaged, it uses an older one. It may still offer the
+/// damaged one to a peer, because its ends are correct.
+#[test]
+fn a_snapshot_that_was_damaged_at_the_start_is_written_again() {
+    let mut bench = sending();
+    let answer = SnapshotAnswer::Useless("it is damaged".into());
+    let through = LogId::new(9, 1);
+    bench.step(vec![answered(through, answer)]);
+    assert_eq!(bench.begun(), Some(LogId::new(5, 1)));
+}
+
+// ---- received from a leader -------------------------------------------------------------------
+
+#[test]
+fn a_received_snapshot_replaces_state_and_log() {
+    let mut bench = Bench::new();
+    bench.follow(LogId::default(), &[NOOP], 0);
+    let earlier = bench.writes.last().expect("a write of an entry").0;
+    bench.step(vec![came(N2, 2)]);
+    let (reset, write) = bench.writes.last().expect("the write that resets the log").clone();
+    assert_eq!((write.reset, write.truncate_from, write.count), (Some(NINTH), None, 0));
+    assert_eq!(bench.installed(), Some((NINTH, 9)));
+    assert_eq!((bench.replica.applied_index(), bench.newest()), (Index(9), NINTH));
+    assert_eq!(bench.shown(), 0);
+    // Rule R9: before the reset is durable, nothing is acknowledged and no older snapshot is
+    // removed.
+    assert_eq!((bench.verdict(), bench.pruned()), (None, None));
+    bench.step(vec![persisted(earlier)]);
+    assert_eq!((bench.verdict(), bench.pruned()), (None, None));
+    bench.step(vec![persisted(reset)]);
+    assert_eq!(bench.verdict(), Some((N2, SnapshotAnswer::Installed)));
+    assert_eq!(bench.pruned(), Some(NINTH));
+    // The log and the state continue after the snapshot.
+    bench.follow(NINTH, &[NOOP], 10);
+    bench.persisted();
+    let consistency = Consistency::Local;
+    let query = Bytes::new();
+    let origin = bench.ask(Request::Read { query, consistency, wait: None });
+    assert_eq!(bench.answer(origin), told(1, 10, true));
+}
+
+#[test]
+fn matching_entries_after_a_received_snapshot_are_kept() {
+    let mut bench = holding(Bench::new(), 12);
+    let writes = bench.writes.len();
+    bench.step(vec![came(N2, 2)]);
+    assert_eq!(bench.installed(), Some((NINTH, 9)));
+    assert_eq!(bench.verdict(), Some((N2, SnapshotAnswer::Installed)), "the whole log is durable");
+    assert_eq!(bench.pruned(), Some(NINTH));
+    assert!(bench.writes[writes..].iter().all(|(_, write)| write.reset.is_none()));
+    assert_eq!(bench.replica.raft().last_log_id(), LogId::new(12, 2));
+    bench.commit(12);
+    assert_eq!(bench.replica.applied_index(), Index(12));
+}
+
+#[test]
+fn a_snapshot_that_is_refused_changes_nothing() {
+    let mut ahead = holding(Bench::new(), 12);
+    ahead.commit(10);
+    let mut later = holding(Bench::new(), 1);
+    later.hear_next_leader();
+    let followed = holding(Bench::new(), 1);
+    let useless = SnapshotAnswer::Useless("no leader sends that".into());
+    for (mut bench, from, answer) in [
+        (ahead, N2, SnapshotAnswer::NotNewer { commit_index: Index(10) }),
+        (later, N2, SnapshotAnswer::StaleTerm { term: Term(3) }),
+        (followed, N3, useless),
+    ] {
+        let (applied, last) = (bench.replica.applied_index(), bench.replica.raft().last_log_id());
+        bench.step(vec![came(from, 2)]);
+        assert_eq!(bench.verdict(), Some((from, answer)));
+        assert_eq!((bench.installed(), bench.pruned()), (None, None));
+        assert_eq!(bench.replica.applied_index(), applied);
+        assert_eq!(bench.replica.raft().last_log_id(), last);
+    }
+}

@@ -1,0 +1,144 @@
+//! Tests of format upgrades, owners of sessions, and digests of the log.
+
+use bytes::Bytes;
+use raftwright_core::{Index, LogId, Term};
+use raftwright_log::Kind;
+use raftwright_protocol::format::{FORMAT_NEWEST, FORMAT_OLDEST, FormatChange};
+use raftwright_protocol::wire::LogDigest;
+use raftwright_protocol::{Answer, ClientId, Outcome, Reason, Request, RequestName};
+use raftwright_server::replica::Origin;
+
+use super::bench::{Bench, N2, N3, asked_by, call, write};
+
+/// A leader of a cluster with the oldest format.
+fn old_cluster() -> Bench {
+    let mut bench = Bench::new();
+    bench.understands(FORMAT_OLDEST);
+    bench.lead();
+    assert_eq!(bench.replica.machine().format(), FORMAT_OLDEST);
+    bench
+}
+
+impl Bench {
+    fn understands(&mut self, format: u32) {
+        for peer in [N2, N3] {
+            self.replica.set_peer_format(peer, format);
+        }
+    }
+
+    /// Commits the last entry.
+    fn commit_last(&mut self) {
+        self.persisted();
+        let last = self.replica.raft().last_log_id().index.0;
+        self.matched(N2, last);
+    }
+
+    fn ask_as(&mut self, client: ClientId, request: Request) -> Origin {
+        let (_, origin) = self.asked(Request::Status);
+        let origin = Origin { owner: client, ..origin };
+        self.step(vec![asked_by(origin, request)]);
+        origin
+    }
+}
+
+#[test]
+fn a_new_cluster_starts_with_the_newest_format() {
+    assert_eq!(Bench::leading().replica.machine().format(), FORMAT_NEWEST);
+}
+
+#[test]
+fn an_upgrade_ends_when_every_member_understands_the_new_format() {
+    let mut bench = old_cluster();
+    let origin = bench.ask(Request::FinishUpgrade);
+    let Reason::Invalid(why) = bench.refusal(origin).reason else {
+        panic!("the refusal `invalid`")
+    };
+    assert!(why.contains(":9992 runs a program that understands only version 1"), "{why}");
+    bench.replica.set_peer_format(N2, FORMAT_NEWEST);
+    let origin = bench.ask(Request::FinishUpgrade);
+    assert_eq!(bench.refusal(origin).outcome, Outcome::NotApplied, "n3 does not support it yet");
+    bench.understands(FORMAT_NEWEST);
+    let origin = bench.ask(Request::FinishUpgrade);
+    bench.commit_last();
+    let finished = Some(Answer::UpgradeFinished { format: FORMAT_NEWEST });
+    assert_eq!(bench.answer(origin), finished);
+    assert_eq!(bench.replica.machine().format(), FORMAT_NEWEST);
+    let origin = bench.ask(Request::FinishUpgrade);
+    assert_eq!(bench.answer(origin), finished, "no further entry is needed");
+}
+
+#[test]
+fn a_format_of_a_newer_program_stops_a_member_and_names_the_program() {
+    let mut bench = Bench::new();
+    let newer = FormatChange { version: FORMAT_NEWEST + 1, program: "9.9.9".into() }.encode();
+    bench.follow(LogId::default(), &[(Kind::NOOP, b""), (Kind::FORMAT, &newer)], 2);
+    bench.persisted();
+    let halt = bench.find(|ready| ready.halt.clone()).expect("a reason to stop").to_string();
+    assert!(halt.contains("by raft 9.9.9"), "{halt}");
+    assert_eq!(bench.replica.applied_index(), Index(1));
+}
+
+#[test]
+fn only_its_owner_uses_a_session() {
+    let mut bench = Bench::leading();
+    let (owner, other) = (ClientId::of_secret(1), ClientId::of_secret(2));
+    let origin = bench.ask_as(owner, Request::Register { one_shot: false });
+    bench.commit_last();
+    let Some(Answer::Registered { session }) = bench.answer(origin) else { panic!("no session") };
+    let result = Request::Result(RequestName { session, sequence: 1 });
+    for client in [other, ClientId::default()] {
+        for request in [write(session, 1, b"x"), Request::EndSession { session }, result.clone()] {
+            let origin = bench.ask_as(client, request);
+            let refusal = bench.refusal(origin);
+            assert_eq!(refusal.reason, Reason::OtherClient { session });
+            assert_eq!(refusal.outcome, Outcome::NotApplied);
+        }
+    }
+    let origin = bench.ask_as(owner, write(session, 1, b"x"));
+    bench.commit_last();
+    assert!(matches!(bench.answer(origin), Some(Answer::Written { .. })));
+    let origin = bench.ask_as(other, write(session, 1, b"x"));
+    assert_eq!(
+        bench.refusal(origin).reason,
+        Reason::OtherClient { session },
+        "another client does not receive its answers"
+    );
+}
+
+#[test]
+fn a_write_to_a_session_that_is_not_open_is_refused() {
+    let mut bench = Bench::leading();
+    let next = bench.replica.raft().last_log_id().index.0 + 1;
+    let origin = bench.ask(write(next, 1, b"x"));
+    assert_eq!(bench.refusal(origin).reason, Reason::LeaderNotReady);
+    let origin = bench.ask(Request::Result(RequestName { session: next, sequence: 1 }));
+    assert!(matches!(bench.refusal(origin).reason, Reason::Invalid(_)));
+    assert_eq!(bench.replica.raft().last_log_id().index.0 + 1, next, "nothing was appended");
+}
+
+#[test]
+fn a_member_with_a_different_log_stops_serving() {
+    let mut bench = Bench::new();
+    let first = FormatChange::to(FORMAT_NEWEST).encode();
+    bench.follow(LogId::default(), &[(Kind::NOOP, &first)], 1);
+    bench.persisted();
+    let own = bench.replica.digest().expect("a digest");
+    assert_eq!(own.through, Index(1));
+    bench.step(vec![call(move |replica, now| replica.receive_digest(now, Term(2), own))]);
+    assert_eq!(bench.replica.status().diverged_at, None);
+
+    // The digest of the leader covers more entries. It is compared once they are applied here.
+    let ahead = LogDigest { through: Index(2), value: 7, time: 0 };
+    bench.step(vec![call(move |replica, now| replica.receive_digest(now, Term(2), ahead))]);
+    assert_eq!(bench.replica.status().diverged_at, None);
+    bench.follow(LogId::new(1, 2), &[(Kind::NOOP, b"")], 2);
+    bench.persisted();
+    assert_eq!(bench.replica.status().diverged_at, Some(Index(2)));
+    assert_eq!(bench.replica.next_deadline(), None, "the member starts no election");
+    assert_eq!(bench.replica.digest(), None);
+    let query = Bytes::new();
+    let origin = bench.ask(Request::Read { query, consistency: Default::default(), wait: None });
+    assert_eq!(bench.refusal(origin).reason, Reason::Diverged { at: Index(2) });
+    bench.follow(LogId::new(2, 2), &[(Kind::NOOP, b"")], 3);
+    assert_eq!(bench.replica.applied_index(), Index(2));
+}

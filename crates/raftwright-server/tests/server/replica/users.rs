@@ -1,0 +1,211 @@
+//! Users with limited rights: what they may do, and who decides it.
+
+use bytes::Bytes;
+use raftwright_core::{Index, LogId};
+use raftwright_log::Kind;
+use raftwright_protocol::format::FORMAT_NEWEST;
+use raftwright_protocol::users::{AdminCommand, Permission, Scope};
+use raftwright_protocol::{Answer, Consistency, Outcome, Reason, Request, UserId};
+use raftwright_server::replica::Origin;
+
+use super::bench::{Bench, asked_by, read, write};
+
+const ALICE: &str = "alice";
+
+fn set_user(roles: &[&str]) -> AdminCommand {
+    let roles = roles.iter().map(|role| (*role).to_owned()).collect();
+    AdminCommand::SetUser { name: format!("cert:{ALICE}"), roles }
+}
+
+fn set_role(read: bool, write: bool) -> AdminCommand {
+    let permission = Permission { scope: Scope::all_keys(), read, write };
+    AdminCommand::SetRole { name: "role".into(), permissions: vec![permission] }
+}
+
+/// A leader with a session of root.
+struct Cluster {
+    bench: Bench,
+    session: u64,
+    sequence: u64,
+    requests: u64,
+}
+
+impl Cluster {
+    fn new() -> Self {
+        let mut bench = Bench::leading();
+        let session = bench.session();
+        Self { bench, session, sequence: 0, requests: 100 }
+    }
+
+    fn origin(&mut self, user: UserId) -> Origin {
+        self.requests += 1;
+        Origin { connection: 9, request: self.requests, user, ..Origin::default() }
+    }
+
+    fn commit(&mut self) {
+        self.bench.persisted();
+        let last = self.bench.replica.raft().last_log_id().index.0;
+        self.bench.matched(super::bench::N2, last);
+    }
+
+    fn ask(&mut self, user: UserId, request: Request) -> Origin {
+        let origin = self.origin(user);
+        self.bench.step(vec![asked_by(origin, request)]);
+        origin
+    }
+
+    fn command(&mut self, command: AdminCommand) -> Request {
+        self.sequence += 1;
+        let (session, sequence, lowest_unacknowledged) = (self.session, self.sequence, 1);
+        Request::Administer { session, sequence, lowest_unacknowledged, command }
+    }
+
+    /// Changes users or roles as root.
+    fn administer(&mut self, command: AdminCommand) {
+        let request = self.command(command);
+        let origin = self.ask(UserId::ROOT, request);
+        self.commit();
+        let Some(Answer::Written { response, .. }) = self.bench.answer(origin) else {
+            panic!("no answer");
+        };
+        assert_eq!(response, "", "the command was carried out");
+    }
+
+    fn session_of(&mut self, user: UserId) -> u64 {
+        let origin = self.ask(user, Request::Register { one_shot: false });
+        self.commit();
+        match self.bench.answer(origin) {
+            Some(Answer::Registered { session }) => session,
+            other => panic!("no session: {other:?}"),
+        }
+    }
+
+    fn is_denied(&self, origin: Origin) -> bool {
+        match self.bench.answer(origin) {
+            Some(Answer::Refused(refusal)) => {
+                assert!(matches!(refusal.reason, Reason::Denied { .. }), "{refusal:?}");
+                assert_eq!(refusal.outcome, Outcome::NotApplied);
+                true
+            }
+            _ => false,
+        }
+    }
+}
+
+#[test]
+fn a_user_does_what_the_roles_allow() {
+    let mut cluster = Cluster::new();
+    let alice = UserId::of_certificate(ALICE);
+    let origin = cluster.ask(alice, Request::Register { one_shot: false });
+    assert!(cluster.is_denied(origin), "there is no such user");
+    cluster.administer(set_role(false, true));
+    cluster.administer(set_user(&["role"]));
+    let session = cluster.session_of(alice);
+    let origin = cluster.ask(alice, write(session, 1, b"x"));
+    cluster.commit();
+    assert!(matches!(cluster.bench.answer(origin), Some(Answer::Written { .. })));
+    let origin = cluster.ask(alice, read(Consistency::Local));
+    assert!(cluster.is_denied(origin), "she may only write");
+    cluster.administer(set_role(true, false));
+    let origin = cluster.ask(alice, read(Consistency::Local));
+    assert!(matches!(cluster.bench.answer(origin), Some(Answer::Read(_))));
+    let origin = cluster.ask(alice, write(session, 2, b"x"));
+    assert!(cluster.is_denied(origin), "she may only read");
+}
+
+#[test]
+fn only_administrators_administer() {
+    let mut cluster = Cluster::new();
+    let alice = UserId::of_certificate(ALICE);
+    cluster.administer(set_role(true, true));
+    cluster.administer(set_user(&["role"]));
+    let session = cluster.session_of(alice);
+    let administer = Request::Administer {
+        session,
+        sequence: 1,
+        lowest_unacknowledged: 1,
+        command: set_user(&["root"]),
+    };
+    let users = Request::Users { audit_records: 1 };
+    let others = [
+        Request::Snapshot,
+        Request::Transfer { to: None },
+        Request::FinishUpgrade,
+        Request::Recent { after: 0, tail: 9 },
+        users.clone(),
+    ];
+    for request in others.into_iter().chain([administer.clone()]) {
+        let origin = cluster.ask(alice, request.clone());
+        assert!(cluster.is_denied(origin), "{request:?}");
+    }
+    assert!(!cluster.bench.replica.machine().users().view(9).audit_records.is_empty());
+    let origin = cluster.ask(alice, Request::Status);
+    assert!(!cluster.is_denied(origin));
+    cluster.administer(set_user(&["root"]));
+    let origin = cluster.ask(alice, administer);
+    cluster.commit();
+    assert!(matches!(cluster.bench.answer(origin), Some(Answer::Written { .. })));
+    let origin = cluster.ask(alice, users);
+    let Some(Answer::Users(view)) = cluster.bench.answer(origin) else { panic!("no users") };
+    assert_eq!(view.audit_records[0].user, format!("cert:{ALICE}"));
+}
+
+/// The leader accepts the write, because the user has the permission until the entry before it is
+/// applied.
+#[test]
+fn a_revocation_holds_for_all_writes_after_it() {
+    let mut cluster = Cluster::new();
+    let alice = UserId::of_certificate(ALICE);
+    cluster.administer(set_role(true, true));
+    cluster.administer(set_user(&["role"]));
+    let session = cluster.session_of(alice);
+    let revocation = cluster.command(set_user(&[]));
+    let (root, late) = (cluster.origin(UserId::ROOT), cluster.origin(alice));
+    let copy = write(session, 1, b"x");
+    cluster.bench.step(vec![asked_by(root, revocation), asked_by(late, copy.clone())]);
+    assert!(cluster.bench.answer(late).is_none(), "both are in the log");
+    cluster.commit();
+    assert!(cluster.is_denied(late));
+    // The client was told that the write is not applied. So a copy must not be, either.
+    cluster.administer(set_user(&["role"]));
+    let origin = cluster.ask(alice, copy);
+    cluster.commit();
+    let reason = cluster.bench.refusal(origin).reason;
+    assert!(matches!(reason, Reason::Withdrawn { .. }), "{reason:?}");
+}
+
+#[test]
+fn without_a_login_a_client_writes_until_logins_are_required() {
+    let mut cluster = Cluster::new();
+    let session = cluster.session_of(UserId::ANONYMOUS);
+    let origin = cluster.ask(UserId::ANONYMOUS, write(session, 1, b"x"));
+    cluster.commit();
+    assert!(matches!(cluster.bench.answer(origin), Some(Answer::Written { .. })));
+    // The leader accepts the second write, too, because the command before it is not applied yet.
+    let end = cluster.command(AdminCommand::RequireLogins { token_key: Some("key".into()) });
+    let (root, late) = (cluster.origin(UserId::ROOT), cluster.origin(UserId::ANONYMOUS));
+    cluster.bench.step(vec![asked_by(root, end), asked_by(late, write(session, 2, b"x"))]);
+    cluster.commit();
+    assert!(cluster.is_denied(late));
+    let origin = cluster.ask(UserId::ANONYMOUS, read(Consistency::Local));
+    assert!(cluster.is_denied(origin));
+}
+
+#[test]
+fn a_follower_names_the_user_to_the_leader() {
+    let mut bench = Bench::new();
+    bench.step(vec![super::bench::link(super::bench::N2, true)]);
+    bench.follow(LogId::default(), &[(Kind::NOOP, b"")], 1);
+    bench.persisted();
+    assert_eq!(bench.replica.applied_index(), Index(1));
+    let (user, command) = (UserId::of_certificate(ALICE), Bytes::from_static(b"x"));
+    let request = Request::Write { session: 1, sequence: 1, lowest_unacknowledged: 1, command };
+    let origin = Origin { connection: 9, request: 1, user, ..Origin::default() };
+    // A leader with an older program would not know the user, and give the request all rights.
+    bench.step(vec![asked_by(origin, request.clone())]);
+    assert!(matches!(bench.refusal(origin).reason, Reason::Invalid(_)));
+    bench.replica.set_peer_format(super::bench::N2, FORMAT_NEWEST);
+    bench.step(vec![asked_by(origin, request)]);
+    let named = bench.find(|ready| ready.forwards.first().map(|forward| forward.user));
+    assert_eq!(named, Some(user));
+}

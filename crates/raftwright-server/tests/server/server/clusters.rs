@@ -1,0 +1,273 @@
+//! Tests of several servers in one thread: bootstrap, changed addresses, removal of members, and
+//! snapshots.
+
+use bytes::Bytes;
+use raftwright_core::{LogId, NodeId, RequestId};
+use raftwright_log::{MemberIdentity, NodeState, SnapshotInfo};
+use raftwright_protocol::wire::SnapshotAnswer;
+use raftwright_protocol::{MemberChange, MemberName, Request};
+use raftwright_server::replica::Origin;
+use raftwright_server::server::{LOCAL, Server, Settings};
+use raftwright_server::snapshots::{SnapshotDone, SnapshotJob};
+
+use super::net::{Net, T, member, settings};
+use super::{LIST, identity};
+
+/// The addresses in the configuration of this server.
+fn addresses(net: &Net, server: &str) -> Vec<String> {
+    let member = net.servers[server].member().expect("a member");
+    let members = &member.replica().raft().membership().members;
+    members.values().map(|member| member.address.clone()).collect()
+}
+
+/// Starts member `id` of three initial members at this address. `moved` tells if the address has
+/// changed.
+fn start_at(net: &mut Net, id: u64, address: &str, list: &[&str], moved: bool) {
+    let settings = Settings { moved, ..settings(address, list) };
+    let (incarnation, address) = (id.into(), address.to_owned());
+    let me = MemberIdentity { incarnation, id: NodeId(id), address, ..identity(&LIST) };
+    let address = me.address.clone();
+    net.servers.insert(address, member(&settings, me, net.now));
+}
+
+#[test]
+fn members_find_each_other_after_all_addresses_changed() {
+    let (mut net, moved) = (Net::default(), [":11", ":12", ":13"]);
+    for (id, address) in (1..).zip(moved) {
+        start_at(&mut net, id, address, &moved, true);
+    }
+    net.run(12 * T);
+    for server in moved {
+        assert_eq!(addresses(&net, server), moved);
+    }
+}
+
+#[test]
+fn a_member_that_moved_alone_tells_the_others() {
+    let mut net = Net::default();
+    for (id, address) in [(1, ":1"), (2, ":2"), (3, ":13")] {
+        start_at(&mut net, id, address, &LIST, id == 3);
+    }
+    net.run(12 * T);
+    for server in [":1", ":2", ":13"] {
+        assert_eq!(addresses(&net, server), [":1", ":2", ":13"]);
+    }
+}
+
+/// A cluster of three members with a leader.
+fn bootstrapped() -> Net {
+    let mut net = Net::default();
+    for (place, address) in LIST.iter().enumerate() {
+        net.start(settings(address, &LIST), place as u128 + 1);
+    }
+    net.run(2 * T);
+    net
+}
+
+#[test]
+fn initial_members_form_one_cluster_and_a_late_one_adopts_it() {
+    let (list, mut net) = (LIST, bootstrapped());
+    let members: Vec<&MemberIdentity> = net
+        .stored
+        .values()
+        .map(|state| match state {
+            NodeState::Member(me) => me,
+            other => panic!("{other:?}"),
+        })
+        .collect();
+    let [first, second, third] = members[..] else { panic!("{members:?}") };
+    assert_eq!([first.id, second.id, third.id], [1, 2, 3].map(NodeId));
+    assert!(first.cluster == second.cluster && second.cluster == third.cluster);
+    assert!(
+        first.initial_members == second.initial_members
+            && second.initial_members == third.initial_members
+    );
+    let leader = net.leader(":1").expect("a leader");
+    // One server crashed before its disk recorded that it is a member. It restarts as an initial
+    // member.
+    let late = list.iter().zip(1..).find(|(_, id)| NodeId(*id) != leader).expect("another");
+    let before = net.stored.remove(*late.0);
+    net.said.clear();
+    net.start(settings(late.0, &list), u128::from(late.1));
+    net.run(2 * T);
+    assert_eq!(net.stored.get(*late.0), before.as_ref());
+    // The leader sends no `Admit` frame, because no entry added this member.
+    assert!(!net.said.iter().any(|kind| kind == "admit"), "{:?}", net.said);
+}
+
+/// The addresses of the leader and of one follower.
+fn sides(net: &Net) -> (&'static str, &'static str) {
+    let leads = |(_, id): &(&&str, u64)| Some(NodeId(*id)) == net.leader(":1");
+    let (leaders, others): (Vec<_>, Vec<_>) = LIST.iter().zip(1..).partition(leads);
+    (*leaders[0].0, *others[0].0)
+}
+
+/// Requests a membership change.
+fn change(net: &mut Net, server: &str, number: u64, change: MemberChange) {
+    let request = Request::Change { request: RequestId(number.into()), change };
+    let origin = Origin { connection: LOCAL, request: number, ..Origin::default() };
+    net.servers.get_mut(server).expect("a running server").handle_request(origin, request);
+}
+
+/// A leader removes a follower that receives no messages, although the connections remain. If
+/// `is_mute` is true, the messages that it sends are lost too.
+fn remove_unheard(is_mute: bool) -> (Net, [&'static str; 2]) {
+    let mut net = bootstrapped();
+    let (leader, leaver) = sides(&net);
+    for other in LIST.iter().filter(|other| **other != leaver) {
+        net.lost.push(((*other).to_owned(), leaver.to_owned()));
+        if is_mute {
+            net.lost.push((leaver.to_owned(), (*other).to_owned()));
+        }
+    }
+    change(&mut net, leader, 5, MemberChange::Remove(MemberName::Address(leaver.into())));
+    (net, [leader, leaver])
+}
+
+/// The removed follower must know it after this many election timeouts.
+fn removed_unheard(is_mute: bool, timeouts: u64) {
+    let (mut net, [_, leaver]) = remove_unheard(is_mute);
+    net.run((timeouts - 2) * T);
+    assert!(!is_mute || net.removed.is_empty(), "the leader still sends entries to it");
+    net.run(2 * T);
+    assert_eq!(net.removed.first().map(String::as_str), Some(leaver));
+    assert!(net.removed.iter().all(|removed| removed == leaver), "{:?}", net.removed);
+}
+
+#[test]
+fn a_removed_member_learns_it_when_it_starts_an_election() {
+    removed_unheard(false, 3);
+}
+
+#[test]
+fn a_removed_member_learns_it_when_it_receives_no_more_entries() {
+    removed_unheard(true, 11);
+}
+
+/// Returns a leader, a peer that lacks compacted entries, and the last compacted entry.
+fn lacking() -> (Net, [&'static str; 2], LogId) {
+    let mut net = bootstrapped();
+    let (leader, peer) = sides(&net);
+    net.lost.push((leader.to_owned(), peer.to_owned()));
+    register(&mut net, leader);
+    net.run(T / 10);
+    let now = net.now;
+    let member =
+        net.servers.get_mut(leader).and_then(Server::member_mut).expect("a member that is leader");
+    let id = member.replica().raft().last_log_id();
+    member.compacted(now, id);
+    net.lost.clear();
+    net.run(T);
+    (net, [leader, peer], id)
+}
+
+/// A client registers, which appends an entry.
+fn register(net: &mut Net, server: &str) {
+    let origin = Origin { connection: LOCAL, request: 5, ..Origin::default() };
+    let request = Request::Register { one_shot: false };
+    net.servers.get_mut(server).expect("a running server").handle_request(origin, request);
+}
+
+fn snapshot_done(net: &mut Net, address: &str, done: SnapshotDone) {
+    let member = net.servers.get_mut(address).and_then(Server::member_mut);
+    member.expect("a member").snapshot_done(net.now, done);
+    net.run(T / 10);
+}
+
+/// Verifying and loading a large snapshot may take longer than the time after which a leader
+/// without progress steps down. If it did step down, the next leader would have to send the
+/// snapshot again.
+#[test]
+fn a_leader_stays_leader_while_a_peer_loads_its_snapshot() {
+    stays_while_worked_on(false);
+    stays_while_worked_on(true);
+}
+
+/// The receiver works without end, before the first piece or after the last one.
+fn stays_while_worked_on(with_a_piece: bool) {
+    let (mut net, [leader, peer], id) = lacking();
+    let other =
+        LIST.iter().find(|other| ![leader, peer].contains(other)).expect("the third member");
+    net.part(leader, other);
+    net.part(peer, other);
+    net.servers.remove(*other);
+    let opens = |job: &SnapshotJob| match job {
+        SnapshotJob::Open { peer, transfer } => Some((*peer, *transfer)),
+        _ => None,
+    };
+    let (to, transfer) = net.jobs.iter().find_map(opens).expect("the peer needs a snapshot");
+    let info = Some(SnapshotInfo { id, file_bytes: 9, bytes: 9, checksum: 0 });
+    snapshot_done(&mut net, leader, SnapshotDone::Opened { peer: to, transfer, info });
+    if with_a_piece {
+        snapshot_done(&mut net, peer, SnapshotDone::Wanted(1, Ok(Some(0))));
+        let bytes = Bytes::from_static(b"pieces ..");
+        snapshot_done(&mut net, leader, SnapshotDone::Read { peer: to, offset: 0, bytes });
+        assert!(matches!(net.jobs.last(), Some(SnapshotJob::Add { .. })), "{:?}", net.jobs);
+    }
+    register(&mut net, leader);
+    let before = net.leader(peer);
+    net.run(20 * T);
+    assert_eq!(net.leader(leader), before);
+    assert_eq!(net.jobs.iter().filter_map(opens).count(), 1, "the snapshot is sent only once");
+}
+
+/// The state is still in memory. If the snapshot on disk cannot be used, the leader writes a new
+/// one that shares only verified parts.
+#[test]
+fn a_leader_replaces_an_unusable_snapshot() {
+    for harm in ["damaged", "cannot be read", "cannot be opened"] {
+        let (mut net, [leader, peer], id) = lacking();
+        let info = SnapshotInfo { id, file_bytes: 9, bytes: 9, checksum: 0 };
+        let origin = Origin { connection: LOCAL, request: 6, ..Origin::default() };
+        net.servers
+            .get_mut(leader)
+            .expect("a running server")
+            .handle_request(origin, Request::Snapshot);
+        net.run(T / 10);
+        snapshot_done(&mut net, leader, SnapshotDone::Written(Ok(info)));
+        let [SnapshotJob::Open { peer: to, transfer }, SnapshotJob::Write(_)] = net.jobs[..] else {
+            panic!("{:?}", net.jobs)
+        };
+        let found = (harm != "cannot be opened").then_some(info);
+        snapshot_done(&mut net, leader, SnapshotDone::Opened { peer: to, transfer, info: found });
+        if harm == "damaged" {
+            let useless = SnapshotAnswer::Useless("a bit turned".into());
+            snapshot_done(&mut net, peer, SnapshotDone::Wanted(1, Err(useless)));
+        } else if harm == "cannot be read" {
+            snapshot_done(&mut net, peer, SnapshotDone::Wanted(1, Ok(Some(0))));
+            let nothing = SnapshotDone::Read { peer: to, offset: 0, bytes: Bytes::new() };
+            snapshot_done(&mut net, leader, nothing);
+        }
+        let after = net.jobs.iter().skip_while(|job| !matches!(job, SnapshotJob::Doubt));
+        let writes = after.filter(|job| matches!(job, SnapshotJob::Write(_)));
+        assert_eq!(writes.count(), 1, "{harm}: {:?}", net.jobs);
+    }
+}
+
+/// The thread for snapshots may be busy while the connection to the peer breaks and is restored. A
+/// snapshot that was opened for the old connection is not sent on the new one.
+#[test]
+fn a_snapshot_is_sent_only_on_the_current_connection() {
+    let (mut net, [leader, peer], id) = lacking();
+    net.part(leader, peer);
+    net.run(2 * T);
+    let opened = |job: &SnapshotJob| match job {
+        SnapshotJob::Open { peer, transfer } => Some((*peer, *transfer)),
+        _ => None,
+    };
+    let transfers: Vec<(NodeId, u64)> = net.jobs.iter().filter_map(opened).collect();
+    assert_eq!(transfers.len(), 2, "{transfers:?}");
+    for (peer, transfer) in transfers {
+        let info = Some(SnapshotInfo { id, file_bytes: transfer, bytes: transfer, checksum: 0 });
+        let member = net.servers.get_mut(leader).and_then(Server::member_mut);
+        member
+            .expect("a member that is leader")
+            .snapshot_done(net.now, SnapshotDone::Opened { peer, transfer, info });
+    }
+    net.run(T);
+    let begun = |job: &SnapshotJob| match job {
+        SnapshotJob::Begin { info, .. } => Some(info.bytes),
+        _ => None,
+    };
+    assert_eq!(net.jobs.iter().filter_map(begun).collect::<Vec<_>>(), [2]);
+}

@@ -1,0 +1,190 @@
+//! Tests that one cluster stays one cluster: servers with an empty directory, the request to create
+//! a cluster, and two clusters with a common address.
+
+use raftwright_core::{NodeId, RequestId};
+use raftwright_protocol::{
+    Answer, InitObstacle, MemberChange, MemberName, NodeStatus, Reason, Refusal, Request, UserId,
+};
+use raftwright_server::notice::{Notice, Remedy};
+use raftwright_server::replica::Origin;
+use raftwright_server::server::{LOCAL, Settings};
+
+use super::net::{Net, T, settings, step};
+
+/// Addresses that other machines can reach.
+const A: &str = "a:1";
+const B: &str = "b:1";
+const C: &str = "c:1";
+
+/// Longer than a new server listens for the members of a cluster, and than a claim lasts.
+const LONG: u64 = 8 * T;
+
+/// Sends a request as this user, and returns its answer.
+fn ask_as(net: &mut Net, address: &str, user: UserId, request: Request) -> Answer {
+    net.answers.clear();
+    let server = net.servers.get_mut(address).expect("a running server");
+    server.handle_request(
+        Origin { connection: LOCAL, request: 1, user, ..Origin::default() },
+        request,
+    );
+    step(server, net.now);
+    let limit = net.now + LONG;
+    while net.answers.is_empty() && net.now < limit {
+        net.run(10);
+    }
+    net.answers.pop().expect("an answer")
+}
+
+fn ask(net: &mut Net, address: &str, request: Request) -> Answer {
+    ask_as(net, address, UserId::ROOT, request)
+}
+
+fn status(net: &mut Net, address: &str) -> NodeStatus {
+    match ask(net, address, Request::Status) {
+        Answer::Status(status) => *status,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn refused(obstacle: InitObstacle) -> Answer {
+    Refusal::not_applied(Reason::CannotInit(obstacle)).into()
+}
+
+fn change(net: &mut Net, address: &str, change: MemberChange) {
+    let request = Request::Change { request: RequestId(net.now.0.into()), change };
+    let answer = ask(net, address, request);
+    assert!(matches!(answer, Answer::Changed(_)), "{answer:?}");
+    net.run(2 * T);
+}
+
+/// Returns a cluster that was created at `A`, and has grown to three members.
+fn grown() -> Net {
+    let mut net = Net::default();
+    net.start(settings(A, &[A]), 1);
+    assert!(matches!(ask(&mut net, A, Request::Init), Answer::Initialized { .. }));
+    net.run(T);
+    for (incarnation, address) in (2..).zip([B, C]) {
+        net.start(settings(address, &[]), incarnation);
+        change(&mut net, A, MemberChange::Add(address.into()));
+    }
+    net
+}
+
+/// Starts a server again, with an empty directory and this list of initial members.
+fn lose_data(net: &mut Net, address: &str, list: &[&str]) {
+    [A, B, C].into_iter().for_each(|other| net.part(address, other));
+    net.stored.remove(address);
+    net.notices.clear();
+    net.start(settings(address, list), 9);
+}
+
+/// Returns the membership changes that a server has asked for, in order.
+fn remedies(net: &Net, server: &str) -> Vec<Remedy> {
+    let remedy = |(address, notice): &(String, Notice)| match notice {
+        Notice::ChangeNeeded { remedy, .. } if address == server => Some(remedy.clone()),
+        _ => None,
+    };
+    net.notices.iter().filter_map(remedy).collect()
+}
+
+#[test]
+fn only_a_server_on_loopback_creates_a_cluster_alone() {
+    let cases = [
+        (":1", None, true),
+        ("localhost:1", Some("127.0.0.1:2"), true),
+        (A, None, false),
+        ("192.0.2.1:1", None, false),
+        (":1", Some("0.0.0.0:1"), false),
+        // A tunnel or a proxy may lead there.
+        (A, Some("127.0.0.1:1"), false),
+    ];
+    for (address, bind, creates) in cases {
+        let (mut net, bind) = (Net::default(), bind.map(|bind| bind.parse().expect("an address")));
+        net.start(Settings { bind, ..settings(address, &[address]) }, 1);
+        net.run(LONG);
+        assert_eq!(net.stored.contains_key(address), creates, "{address}");
+        assert_eq!(status(&mut net, address).awaits_init, !creates, "{address}");
+    }
+}
+
+#[test]
+fn a_cluster_is_created_once_and_only_by_root() {
+    let mut net = Net::default();
+    net.start(settings(A, &[A]), 1);
+    let not_ready = Refusal::not_applied(Reason::NotReady).into();
+    assert_eq!(ask(&mut net, A, Request::Register { one_shot: true }), not_ready);
+    let denied = ask_as(&mut net, A, UserId::of_number(7), Request::Init);
+    assert!(matches!(denied, Answer::Refused(Refusal { reason: Reason::Denied { .. }, .. })));
+    let created = ask(&mut net, A, Request::Init);
+    assert_eq!(created, Answer::Initialized { cluster: net.stored[A].cluster().expect("stored") });
+    net.run(T);
+    assert_eq!(net.leader(A), Some(NodeId(1)));
+    assert_eq!(ask(&mut net, A, Request::Init), refused(InitObstacle::HasCluster));
+}
+
+#[test]
+fn a_server_that_joins_creates_no_cluster() {
+    for list in [&[][..], &[B], &[A, B]] {
+        let mut net = Net::default();
+        net.start(settings(A, list), 1);
+        assert_eq!(ask(&mut net, A, Request::Init), refused(InitObstacle::Joining), "{list:?}");
+    }
+}
+
+/// The request arrives before the other members dial the server.
+#[test]
+fn a_first_server_that_lost_its_data_creates_no_second_cluster() {
+    let mut net = grown();
+    lose_data(&mut net, A, &[A]);
+    let answer = ask(&mut net, A, Request::Init);
+    let claimed = [B, C].map(|by| refused(InitObstacle::Claimed { by: by.into() }));
+    assert!(claimed.contains(&answer), "{answer:?}");
+    net.run(LONG);
+    assert!(!net.stored.contains_key(A));
+    let remedy = Remedy { replaces: Some("n1".into()), address: A.into(), member: Some(B.into()) };
+    assert_eq!(remedies(&net, A).last(), Some(&remedy));
+    change(&mut net, B, MemberChange::Replace { old: MemberName::Id(NodeId(1)), new: A.into() });
+    assert_eq!(net.stored[A].cluster(), net.stored[B].cluster());
+}
+
+#[test]
+fn a_member_with_another_secret_stops_the_creation_while_it_dials() {
+    let mut net = Net::default();
+    net.start(settings(A, &[A]), 1);
+    let (now, by) = (net.now, String::from("192.0.2.2"));
+    net.servers.get_mut(A).expect("a server").handle_denied_member(now, 0xc1, by.clone());
+    assert_eq!(ask(&mut net, A, Request::Init), refused(InitObstacle::Claimed { by }));
+    net.run(LONG);
+    assert!(matches!(ask(&mut net, A, Request::Init), Answer::Initialized { .. }));
+}
+
+#[test]
+fn two_clusters_with_one_address_report_each_other() {
+    let mut net = grown();
+    lose_data(&mut net, A, &[A]);
+    let away = [B, C].map(|address| net.servers.remove_entry(address).expect("a server"));
+    assert!(matches!(ask(&mut net, A, Request::Init), Answer::Initialized { .. }));
+    net.servers.extend(away);
+    net.run(LONG);
+    for (server, other) in [(A, B), (B, A), (C, A)] {
+        let status = status(&mut net, server);
+        assert_eq!(status.conflicting_clusters(), 1, "{server}");
+        assert_eq!(status.claims[0].address, A);
+        assert_eq!(Some(status.claims[0].cluster), net.stored[other].cluster());
+    }
+    net.servers.remove(A);
+    net.run(LONG);
+    assert_eq!(status(&mut net, B).claims, []);
+}
+
+#[test]
+fn an_empty_server_is_advised_by_the_current_members() {
+    let mut net = grown();
+    // It was no initial member, and it is a member now.
+    lose_data(&mut net, C, &[A, B]);
+    net.run(LONG);
+    assert!(remedies(&net, C).iter().all(|remedy| remedy.replaces.as_deref() == Some(C)));
+    change(&mut net, A, MemberChange::Remove(MemberName::Address(C.into())));
+    net.run(LONG);
+    assert_eq!(remedies(&net, C).last().expect("advice").replaces, None);
+}

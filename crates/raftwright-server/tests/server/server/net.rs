@@ -1,0 +1,316 @@
+//! Runs several servers in one thread, for the tests. Their connections are reliable. All actions
+//! are carried out at once, until none is left.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use raftwright_core::{Config, NodeId, Time};
+use raftwright_log::{MemberIdentity, NodeState, PeerBoot, RecoveredLog, SpareSegmentError};
+use raftwright_protocol::credential::Credential;
+use raftwright_protocol::format::FORMAT_NEWEST;
+use raftwright_protocol::wire::{EncodedFrame, FRAME_BYTES_MAX, Frame, FrameDecoder, RawFrame};
+use raftwright_protocol::{Answer, UserId};
+use raftwright_server::binding::ConnectionId;
+use raftwright_server::notice::Notice;
+use raftwright_server::replica::{Limits, Machine, initial_membership};
+use raftwright_server::server::{
+    Action, End, Joining, LogSpace, Member, NoConnection, Server, Settings, Start, WriteStatus,
+};
+use raftwright_server::snapshots::SnapshotJob;
+use raftwright_server::{DynStateMachine, Hosted};
+
+use crate::Echo;
+
+/// Credential of a server whose data directory has no key.
+pub const NO_KEY: Credential = Credential { key: None, user: UserId::ROOT };
+
+/// The election timeout, in milliseconds.
+pub const T: u64 = 1000;
+
+/// The space of a log that has a spare segment.
+pub const ROOM: LogSpace = LogSpace { spare_bytes: 64 << 20, segment_wanted: false, log_bytes: 0 };
+
+pub fn settings(address: &str, cluster: &[&str]) -> Settings {
+    let parse = |text: &&str| text.parse().expect("an address");
+    Settings {
+        address: parse(&address),
+        bind: None,
+        cluster: cluster.iter().map(parse).collect(),
+        election_timeout: T,
+        state_machine: "echo",
+        newest_format: FORMAT_NEWEST,
+        moved: false,
+    }
+}
+
+pub fn joining(settings: &Settings, incarnation: u128, now: Time) -> Server {
+    let state = NodeState::New { incarnation };
+    Server::Joining(Box::new(Joining::new(settings.clone(), &state, 7, now)))
+}
+
+/// Returns a member with an empty log, at its first start.
+pub fn member(settings: &Settings, me: MemberIdentity, now: Time) -> Server {
+    let machine = Box::new(Hosted::new(|| Echo));
+    start_member(settings, me, (machine, Limits::default()), now, Vec::new())
+}
+
+/// Returns a member with another state machine.
+pub fn member_with(
+    settings: &Settings,
+    me: MemberIdentity,
+    machine: (Box<dyn DynStateMachine>, Limits),
+    now: Time,
+) -> Server {
+    start_member(settings, me, machine, now, Vec::new())
+}
+
+/// Returns a member that knows these starts of other members.
+pub fn member_that_knows(
+    settings: &Settings,
+    me: MemberIdentity,
+    now: Time,
+    peers: Vec<PeerBoot>,
+) -> Server {
+    let machine = Box::new(Hosted::new(|| Echo));
+    start_member(settings, me, (machine, Limits::default()), now, peers)
+}
+
+fn start_member(
+    settings: &Settings,
+    me: MemberIdentity,
+    (machine, limits): (Box<dyn DynStateMachine>, Limits),
+    now: Time,
+    peers: Vec<PeerBoot>,
+) -> Server {
+    let boot = raftwright_log::Boot { epoch: 1, nonce: me.id.0 };
+    let start = Start {
+        settings: settings.clone(),
+        config: Config::new(me.id),
+        limits,
+        log: &RecoveredLog { boot, peers, ..RecoveredLog::default() },
+        earlier_starts: Vec::new(),
+        machine: Machine::new(machine, raftwright_core::Index(0), initial_membership(&me)),
+        room: ROOM,
+        seed: me.id.0,
+        now,
+        me,
+    };
+    Server::Member(Box::new(Member::new(start).expect("an empty log")))
+}
+
+/// Runs one step of a server, with the work of its state machine.
+pub fn step(server: &mut Server, now: Time) {
+    server.step(now, &mut ());
+    finish_job(server, now);
+}
+
+/// Does the next work of a server's state machine, if there is any.
+pub fn finish_job(server: &mut Server, now: Time) {
+    if let Some(member) = server.member_mut()
+        && let Some(job) = member.take_job()
+    {
+        member.finish_job(now, job.run(), &mut ());
+    }
+}
+
+pub fn take(server: &mut Server) -> Vec<Action> {
+    let mut actions = Vec::new();
+    server.take_actions(&mut actions);
+    actions
+}
+
+pub fn decoded(encoded: EncodedFrame) -> Frame {
+    let mut decoder = FrameDecoder::new();
+    decoder.set_frame_bytes_max(FRAME_BYTES_MAX);
+    encoded.into_slices().for_each(|slice| decoder.buffer().extend_from_slice(&slice));
+    let frame = decoder.next_frame().expect("a frame").expect("a complete frame");
+    RawFrame::decode(frame).expect("a valid frame")
+}
+
+/// The error of a segment that could not be created.
+pub fn no_segment(kind: std::io::ErrorKind) -> SpareSegmentError {
+    let path = PathBuf::from("wal/02.seg");
+    match kind {
+        std::io::ErrorKind::StorageFull => SpareSegmentError::NoSpace { path, bytes: 1 << 20 },
+        other => SpareSegmentError::Io { path, source: other.into() },
+    }
+}
+
+/// One end of a connection: the server and its connection id.
+type Side = (String, ConnectionId);
+
+#[derive(Default)]
+pub struct Net {
+    pub now: Time,
+    pub servers: BTreeMap<String, Server>,
+    settings: BTreeMap<String, Settings>,
+    other_ends: BTreeMap<Side, Side>,
+    last_connection: u64,
+    /// The identity that each server has stored in its directory.
+    pub stored: BTreeMap<String, NodeState>,
+    /// The kinds of all frames that were sent.
+    pub said: Vec<String>,
+    /// Consensus messages from the first to the second address are lost, although the connections
+    /// remain.
+    pub lost: Vec<(String, String)>,
+    /// The servers that learned about their removal.
+    pub removed: Vec<String>,
+    /// The jobs for the snapshot threads. The tests carry them out.
+    pub jobs: Vec<SnapshotJob>,
+    /// The answers to the requests of the tests.
+    pub answers: Vec<Answer>,
+    /// The notices of all servers, with their addresses.
+    pub notices: Vec<(String, Notice)>,
+}
+
+impl Net {
+    /// Starts a server with an empty directory.
+    pub fn start(&mut self, settings: Settings, incarnation: u128) {
+        let address = settings.address.to_string();
+        self.servers.insert(address.clone(), joining(&settings, incarnation, self.now));
+        self.settings.insert(address, settings);
+    }
+
+    /// Advances the time in steps of ten milliseconds.
+    pub fn run(&mut self, millis: u64) {
+        for _ in 0..millis / 10 {
+            self.settle();
+            self.now = self.now + 10;
+        }
+    }
+
+    fn settle(&mut self) {
+        loop {
+            let mut actions = Vec::new();
+            for (address, server) in &mut self.servers {
+                let due = server.next_deadline().is_some_and(|deadline| deadline <= self.now);
+                if due || server.has_work() {
+                    step(server, self.now);
+                }
+                let taken = take(server);
+                actions.extend(taken.into_iter().map(|action| (address.clone(), action)));
+            }
+            if actions.is_empty() {
+                return;
+            }
+            for (address, action) in actions {
+                self.carry_out(&address, action);
+            }
+            self.move_in();
+        }
+    }
+
+    fn carry_out(&mut self, address: &str, action: Action) {
+        let now = self.now;
+        match action {
+            Action::Push { to, frame, .. } => {
+                let from = (address.to_owned(), to);
+                let Some((other, id)) = self.other_ends.get(&from).cloned() else { return };
+                let frame = decoded(frame);
+                self.said.push(frame.kind().to_string());
+                self.with(address, |server| {
+                    server.handle_write_status(now, to, WriteStatus::default())
+                });
+                let way = (address.to_owned(), other);
+                if matches!(frame, Frame::Message(_)) && self.lost.contains(&way) {
+                    return;
+                }
+                let (_, other) = way;
+                self.with(&other, |server| server.handle_frames(now, id, vec![frame], 0));
+            }
+            Action::Close(id) => {
+                let Some((other, id)) = self.hang_up(&(address.to_owned(), id)) else { return };
+                self.with(&other, |server| server.handle_closed_connection(now, id, None));
+            }
+            Action::Dial { dial, address: wanted, .. } => {
+                let result = if self.servers.contains_key(&wanted) {
+                    Ok((self.connect(address, &wanted), NO_KEY))
+                } else {
+                    Err(NoConnection::Refused)
+                };
+                self.with(address, |server| server.handle_dial_result(now, dial, result));
+            }
+            Action::Write { write_id: Some(write_id), .. } => {
+                let member = self.servers.get_mut(address).and_then(Server::member_mut);
+                member
+                    .expect("a member, because only members write")
+                    .persisted(now, write_id, ROOM);
+            }
+            Action::Answer { reply, .. } | Action::Report { reply, .. } => {
+                self.answers.push(reply.answer);
+            }
+            Action::Tell(notice) => self.notices.push((address.to_owned(), notice)),
+            Action::Snapshot(job) => self.jobs.push(job),
+            Action::Store(state) => drop(self.stored.insert(address.to_owned(), state)),
+            _ => {}
+        }
+    }
+
+    fn with(&mut self, address: &str, act: impl FnOnce(&mut Server)) {
+        if let Some(server) = self.servers.get_mut(address) {
+            act(server);
+        }
+    }
+
+    fn connect(&mut self, dialler: &str, wanted: &str) -> ConnectionId {
+        self.last_connection += 2;
+        let ours = (dialler.to_owned(), ConnectionId(self.last_connection));
+        let theirs = (wanted.to_owned(), ConnectionId(self.last_connection + 1));
+        self.other_ends.insert(ours.clone(), theirs.clone());
+        self.other_ends.insert(theirs.clone(), ours.clone());
+        let now = self.now;
+        self.with(wanted, |server| server.handle_inbound_connection(now, theirs.1, NO_KEY));
+        ours.1
+    }
+
+    /// Closes all connections between two servers.
+    pub fn part(&mut self, one: &str, other: &str) {
+        let between = |(end, far): (&Side, &Side)| {
+            (end.0 == one && far.0 == other).then(|| [end.clone(), far.clone()])
+        };
+        let ends: Vec<[Side; 2]> = self.other_ends.iter().filter_map(between).collect();
+        for sides in ends {
+            self.hang_up(&sides[0]);
+            for (address, id) in sides {
+                let now = self.now;
+                self.with(&address, |server| server.handle_closed_connection(now, id, None));
+            }
+        }
+    }
+
+    fn hang_up(&mut self, end: &Side) -> Option<Side> {
+        let other = self.other_ends.remove(end)?;
+        self.other_ends.remove(&other);
+        Some(other)
+    }
+
+    /// Servers that became members continue as members.
+    fn move_in(&mut self) {
+        let addresses: Vec<String> = self.servers.keys().cloned().collect();
+        for address in addresses {
+            let end = self.servers.get_mut(&address).and_then(Server::take_end);
+            if let Some(End::Removed(_)) = end {
+                self.removed.push(address.clone());
+            }
+            let (Some(End::Member), Some(NodeState::Member(me))) = (end, self.stored.get(&address))
+            else {
+                continue;
+            };
+            let next = member(&self.settings[&address], me.clone(), self.now);
+            self.servers.insert(address.clone(), next);
+            let ends: Vec<Side> =
+                self.other_ends.keys().filter(|(of, _)| *of == address).cloned().collect();
+            for end in ends {
+                if let Some((other, id)) = self.hang_up(&end) {
+                    let now = self.now;
+                    self.with(&other, |server| server.handle_closed_connection(now, id, None));
+                }
+            }
+        }
+    }
+
+    /// The id of the current leader, as this server knows it.
+    pub fn leader(&self, address: &str) -> Option<NodeId> {
+        self.servers.get(address)?.member()?.replica().raft().leader()
+    }
+}

@@ -1,0 +1,354 @@
+//! Tests of fairness between clients: limits on requests and answers that a client may have in
+//! progress.
+
+use std::io::{self, Read};
+
+use bytes::Bytes;
+use raftwright_core::{NodeId, Time, WriteId};
+use raftwright_protocol::hello::{PeerIdentity, Role};
+use raftwright_protocol::wire::Frame;
+use raftwright_protocol::{ClientId, Consistency, Request, UserId};
+use raftwright_server::binding::ConnectionId;
+use raftwright_server::replica::{ClientLimits, Limits, Origin, Replica, URGENT};
+use raftwright_server::server::{Action, End, ReplicaHooks, Server, WriteStatus};
+use raftwright_server::{Entry, Hosted, Snapshot, StateMachine};
+
+use super::net::{NO_KEY, ROOM, finish_job, member_with, settings, take};
+use super::{hello, identity};
+
+/// The size of each answer.
+const ANSWER_BYTES: usize = 1 << 20;
+
+/// A state machine with long answers.
+struct Talker;
+
+impl StateMachine for Talker {
+    const NAME: &str = "talker";
+    type Command = Bytes;
+    type Response = ();
+
+    fn apply(&mut self, _: Entry<'_>) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn query(&self, _: &[u8]) -> Bytes {
+        vec![0; ANSWER_BYTES].into()
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(Bytes::new()))
+    }
+
+    fn restore(&mut self, _: &mut dyn Read) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The leader of a cluster of one member, with its unfinished write.
+struct Leader {
+    server: Server,
+    now: Time,
+    write_id: Option<WriteId>,
+    /// Bytes that wait for each socket.
+    unread: Vec<(ConnectionId, usize)>,
+    resumed: Vec<ConnectionId>,
+}
+
+/// Records the connections of the requests that the replica receives, in order.
+#[derive(Default)]
+struct Asked(Vec<u64>);
+
+impl ReplicaHooks for Asked {
+    fn request(&mut self, _: &Replica, origin: &Origin, _: &Request) {
+        self.0.push(origin.connection);
+    }
+}
+
+impl Leader {
+    fn leading(clients: ClientLimits) -> Self {
+        let limits = Limits { clients, ..Limits::default() };
+        let machine = (Box::new(Hosted::new(|| Talker)) as _, limits);
+        let server = member_with(&settings(":1", &[":1"]), identity(&[":1"]), machine, Time(0));
+        let (unread, resumed) = (Vec::new(), Vec::new());
+        let mut leader = Self { server, now: Time(0), write_id: None, unread, resumed };
+        while leader.server.member().is_none_or(|member| !member.is_ready()) {
+            leader.now = leader.server.next_deadline().map_or(leader.now, |at| at.max(leader.now));
+            leader.step();
+            leader.persist();
+        }
+        leader
+    }
+
+    /// Runs one step. Returns the connections of the requests that it took.
+    fn step(&mut self) -> Vec<u64> {
+        let mut asked = Asked::default();
+        self.server.step(self.now, &mut asked);
+        finish_job(&mut self.server, self.now);
+        for action in take(&mut self.server) {
+            match action {
+                Action::Write { write_id: Some(write_id), .. } => self.write_id = Some(write_id),
+                Action::Push { to, frame, .. } => self.unread.push((to, frame.byte_count())),
+                Action::Resume(id) => self.resumed.push(id),
+                _ => {}
+            }
+        }
+        asked.0
+    }
+
+    fn persist(&mut self) {
+        if let (Some(write_id), Some(member)) = (self.write_id.take(), self.server.member_mut()) {
+            member.persisted(self.now, write_id, ROOM);
+        }
+    }
+
+    /// The clients read everything that was sent to them.
+    fn read(&mut self) -> usize {
+        let read = std::mem::take(&mut self.unread);
+        for (id, _) in &read {
+            self.server.handle_write_status(self.now, *id, WriteStatus::default());
+        }
+        read.into_iter().map(|(_, bytes)| bytes).sum()
+    }
+
+    fn connect(&mut self, id: u64) {
+        let id = ConnectionId(id);
+        self.server.handle_inbound_connection(self.now, id, NO_KEY);
+        self.server.handle_frames(
+            self.now,
+            id,
+            vec![hello(Role::Client, PeerIdentity::default())],
+            0,
+        );
+    }
+
+    fn ask(&mut self, id: u64, count: usize, request: &Request) {
+        let ask = |id| Frame::Request { id, request: request.clone() };
+        let frames = (0..count as u64).map(ask).collect();
+        self.server.handle_frames(self.now, ConnectionId(id), frames, 0);
+    }
+}
+
+/// A request that appends an entry and needs no session.
+fn write() -> Request {
+    Request::Register { one_shot: true }
+}
+
+fn read() -> Request {
+    Request::Read { query: Bytes::new(), consistency: Consistency::Local, wait: None }
+}
+
+#[test]
+fn a_single_client_is_not_limited() {
+    let mut leader = Leader::leading(ClientLimits::default());
+    leader.connect(5);
+    leader.ask(5, 1024, &write());
+    assert_eq!(leader.step().len(), 1024);
+}
+
+#[test]
+fn a_client_with_few_requests_waits_for_few_requests_of_others() {
+    let limits = ClientLimits::default();
+    let mut leader = Leader::leading(limits);
+    let (polite, greedy) = (5, 10..74);
+    leader.connect(polite);
+    greedy.clone().for_each(|id| leader.connect(id));
+    leader.step();
+    leader.resumed = greedy.clone().map(ConnectionId).collect();
+    let mut served = std::collections::BTreeSet::new();
+    for round in 0..1000 {
+        leader.ask(polite, 1, &write());
+        for id in std::mem::take(&mut leader.resumed) {
+            if id.0 != polite {
+                leader.ask(id.0, 1000, &write());
+            }
+        }
+        let mut asked = leader.step();
+        assert!(asked.contains(&polite), "round {round}: the request has to wait");
+        leader.persist();
+        asked.extend(leader.step());
+        leader.read();
+        let others = asked.iter().filter(|id| **id != polite).count() as u64;
+        // In the first round the server does not know yet which clients are busy.
+        let max = if round == 0 { 2 * limits.client_max } else { limits.busy_max };
+        assert!(others <= max, "round {round}: {others} requests of others");
+        if round > 0 {
+            served.extend(asked);
+        }
+        leader.now = leader.now + 1;
+    }
+    assert_eq!(served.len(), 65, "each busy client is served in turn");
+}
+
+/// The answer may take longer than the time after which a silent client is forgotten.
+#[test]
+fn a_client_with_one_request_keeps_its_priority_on_a_slow_disk() {
+    let limits = ClientLimits::default();
+    let mut leader = Leader::leading(limits);
+    (5..7).for_each(|id| leader.connect(id));
+    leader.ask(5, 1, &write());
+    leader.ask(6, 1000, &write());
+    assert_eq!(leader.step().len() as u64, 1 + limits.busy_max);
+    leader.now = leader.now + 900;
+    assert_eq!(leader.step().len(), 0);
+}
+
+#[test]
+fn busy_clients_pause_longer_than_their_requests_took() {
+    let limits = ClientLimits::default();
+    let mut leader = Leader::leading(limits);
+    (5..7).for_each(|id| leader.connect(id));
+    leader.ask(5, 1, &write());
+    leader.ask(6, 10_000, &write());
+    let mut begun = 0;
+    for time in 0..1000 {
+        leader.ask(5, 1, &write());
+        let mut asked = leader.step();
+        // A write to disk takes 10 ms.
+        if time % 10 == 0 {
+            leader.persist();
+        }
+        asked.extend(leader.step());
+        leader.read();
+        begun += asked.iter().filter(|id| **id == 6).count() as u64;
+        leader.now = leader.now + 1;
+    }
+    // Without pauses the clients would begin a hundred rounds.
+    assert!(begun > 0 && begun <= 100 / 3 * limits.busy_max, "{begun}");
+}
+
+#[test]
+fn busy_clients_continue_when_the_others_are_silent() {
+    let mut leader = Leader::leading(ClientLimits::default());
+    (5..7).for_each(|id| leader.connect(id));
+    leader.ask(6, 1000, &write());
+    leader.step();
+    leader.ask(5, 1, &write());
+    leader.step();
+    let silent = leader.now + 100;
+    // A write to disk takes 50 ms, so the pause would last 150 ms.
+    leader.now = leader.now + 50;
+    leader.ask(6, 1000, &write());
+    leader.persist();
+    loop {
+        leader.persist();
+        let asked = [leader.step(), leader.step()].concat();
+        leader.read();
+        if asked.contains(&6) {
+            break;
+        }
+        let next = leader.server.next_deadline().expect("a deadline, because clients wait");
+        leader.now = next.max(leader.now);
+        assert!(leader.now <= silent, "{:?} is later than {silent:?}", leader.now);
+    }
+}
+
+#[test]
+fn clients_whose_requests_are_forwarded_are_limited_separately() {
+    let mut leader = Leader::leading(ClientLimits { busy_max: 64, ..ClientLimits::default() });
+    let follower = ConnectionId(5);
+    leader.server.handle_inbound_connection(leader.now, follower, NO_KEY);
+    let from = PeerIdentity { id: Some(NodeId(2)), incarnation: 2, ..PeerIdentity::default() };
+    let from = PeerIdentity { cluster: Some(77), epoch: 1, address: ":2".into(), ..from };
+    leader.server.handle_frames(leader.now, follower, vec![hello(Role::Peer, from)], 0);
+    let forward = |client| {
+        move |id| Frame::Forward {
+            id,
+            client,
+            owner: ClientId::default(),
+            user: UserId::ROOT,
+            request: write(),
+        }
+    };
+    let now = leader.now;
+    leader.server.handle_frames(now, follower, (0..1).map(forward(8)).collect(), 0);
+    leader.server.handle_frames(now, follower, (1..1000).map(forward(7)).collect(), 0);
+    assert_eq!(leader.step().len(), 1 + 64);
+    leader.server.handle_frames(now, follower, (1000..1001).map(forward(8)).collect(), 0);
+    assert_eq!(leader.step().len(), 1, "the other client of that member does not wait");
+    leader.server.handle_frames(now, follower, (1001..1201).map(forward(URGENT)).collect(), 0);
+    assert_eq!(leader.step().len(), 200, "urgent requests do not wait, although they are many");
+    let mut count = 66;
+    while count < 1001 {
+        leader.now = leader.now + 1;
+        leader.persist();
+        count += leader.step().len();
+    }
+}
+
+#[test]
+fn a_client_that_reads_no_answers_receives_few() {
+    let mut leader = Leader::leading(ClientLimits::default());
+    leader.connect(5);
+    leader.ask(5, 60, &read());
+    let answers =
+        |leader: &Leader| leader.unread.iter().filter(|(_, bytes)| *bytes > ANSWER_BYTES).count();
+    (0..100).for_each(|_| drop(leader.step()));
+    let most = (Limits::default().answer_bytes_max as usize).div_ceil(ANSWER_BYTES);
+    assert_eq!(
+        answers(&leader),
+        most,
+        "one step sends this many answers, and the next ones send none"
+    );
+    // Other clients still receive answers.
+    leader.connect(6);
+    leader.ask(6, 1, &read());
+    leader.step();
+    assert_eq!(answers(&leader), most + 1);
+    let mut bytes = 0;
+    for _ in 0..60 {
+        bytes += leader.read();
+        leader.step();
+    }
+    assert!(bytes > 61 * ANSWER_BYTES, "{bytes}");
+}
+
+#[test]
+fn unread_answers_of_all_clients_are_limited() {
+    let max = 20 * ANSWER_BYTES;
+    let mut leader =
+        Leader::leading(ClientLimits { unread_bytes_max: max, ..ClientLimits::default() });
+    for id in 10..100 {
+        leader.connect(id);
+        leader.ask(id, 9, &read());
+        leader.step();
+    }
+    let unread: usize = leader.unread.iter().map(|(_, bytes)| bytes).sum();
+    assert!(unread > max - ANSWER_BYTES && unread < max + ANSWER_BYTES, "{unread}");
+    leader.read();
+    leader.ask(10, 1, &read());
+    leader.step();
+    assert!(leader.unread.iter().any(|(_, bytes)| *bytes > ANSWER_BYTES));
+}
+
+#[test]
+fn a_stopping_member_ends_with_the_answer_to_the_last_write() {
+    let mut leader = Leader::leading(ClientLimits::default());
+    leader.connect(5);
+    leader.ask(5, 1, &write());
+    leader.step();
+    leader.server.stop(leader.now);
+    leader.step();
+    assert_eq!(leader.server.take_end(), None);
+    leader.persist();
+    leader.step();
+    assert_eq!(leader.server.take_end(), Some(End::Stopped));
+}
+
+#[test]
+fn a_stopping_member_answers_all_requests_that_it_has_read() {
+    let mut leader = Leader::leading(ClientLimits::default());
+    leader.connect(5);
+    leader.step();
+    leader.unread.clear();
+    leader.ask(5, 5000, &write());
+    leader.step();
+    leader.server.stop(leader.now);
+    let mut answers = 0;
+    while leader.server.take_end().is_none() {
+        leader.persist();
+        leader.step();
+        answers += leader.unread.len();
+        leader.read();
+    }
+    assert_eq!(answers, 5000);
+}

@@ -1,0 +1,76 @@
+//! Runs simulated clusters until a checker finds a violation: `hunter CHECKER RUNS`.
+//!
+//! It stops at the first violation that CHECKER reports (`any` stands for every checker), or after
+//! RUNS runs. The last line of the output is `caught SEED RUNS SECONDS VIOLATION` or
+//! `clean RUNS SECONDS`. The lines before it list the violations that other checkers reported. A
+//! run that does not end is reported by the checker `end`.
+
+#![allow(clippy::print_stdout, reason = "a command-line program")]
+
+use std::fs;
+use std::process::exit;
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use raftwright_sim::{Plan, Reach};
+
+/// Limit for one run. A run normally takes milliseconds, so one that reaches this limit never ends.
+const RUN_MAX: Duration = Duration::from_secs(120);
+
+fn main() {
+    let mut arguments = std::env::args().skip(1);
+    let checker = arguments.next().unwrap_or_else(|| "any".to_owned());
+    let runs_max = arguments.next().map_or(1000_u64, |text| text.parse().expect("a number"));
+    // A panic counts as a violation; its message is in the report.
+    std::panic::set_hook(Box::new(|_| {}));
+    let start = Instant::now();
+    let seconds = || processor_seconds().unwrap_or_else(|| start.elapsed().as_secs_f64());
+    let began = watch(start, &checker);
+    for seed in 0..runs_max {
+        let runs = seed + 1;
+        began.send(seed).expect("the watcher thread never ends");
+        let plan = Plan { network: Some(Reach::Local), ..Plan::of_seed(seed) };
+        let Err(failure) = raftwright_sim::run(&plan, false) else { continue };
+        let found = failure.violation;
+        if checker == "any" || checker == found.checker {
+            println!("caught {seed} {runs} {:.1} {found}", seconds());
+            return;
+        }
+        println!("other {seed} {found}");
+    }
+    println!("clean {runs_max} {:.1}", seconds());
+}
+
+/// Ends this process if a run does not end.
+fn watch(start: Instant, checker: &str) -> Sender<u64> {
+    let (began, run) = channel();
+    let wanted = checker == "any" || checker == "end";
+    thread::spawn(move || {
+        let mut seed = 0;
+        loop {
+            match run.recv_timeout(RUN_MAX) {
+                Ok(next) => seed = next,
+                Err(RecvTimeoutError::Disconnected) => return,
+                Err(RecvTimeoutError::Timeout) => {
+                    let (what, runs) = ("end: the run never ends", seed + 1);
+                    let seconds = start.elapsed().as_secs_f64();
+                    if wanted {
+                        println!("caught {seed} {runs} {seconds:.1} {what}");
+                    } else {
+                        println!("other {seed} {what}\nclean {runs} {seconds:.1}");
+                    }
+                    exit(0);
+                }
+            }
+        }
+    });
+    began
+}
+
+/// Processor time of this process, if the system provides it. Other processes do not affect it.
+fn processor_seconds() -> Option<f64> {
+    let text = fs::read_to_string("/proc/self/schedstat").ok()?;
+    let nanoseconds: u64 = text.split(' ').next()?.parse().ok()?;
+    Some(nanoseconds as f64 / 1e9)
+}

@@ -1,0 +1,387 @@
+//! Checks servers with damaged disks. Such a server may read what was written, or refuse and name
+//! the damaged place. It never serves other bytes, forgets a confirmed entry, or votes as if it had
+//! not voted.
+//!
+//! There is one documented exception: a commit that was damaged before anything was written after
+//! it, and before the process ended, may be missing. Its entries are then forgotten. The remains of
+//! the commit decide whether the start notices that (`tail_ambiguous`); it always notices a flipped
+//! bit. Once a later block or ATTEST is durable, the same damage must be refused.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use raftwright_core::{Index, NodeId};
+use raftwright_log::{Log, LogRange, OpenError, ReadError};
+
+use super::disks::{DiskModels, position_of};
+use super::log_matching::digest_of;
+use super::{CheckResult, Checkers, EntryDigest};
+use crate::disk::{DamageKind, DamageRecord, DamagedPart};
+
+/// Checks that a server with a damaged disk notices the damage and does not serve wrong data.
+#[derive(Debug, Default)]
+pub(super) struct DamageChecker {
+    /// Hosts whose last start is not counted in `NODE`. Without that count, a missing segment of
+    /// the start is not noticed.
+    uncounted: BTreeSet<usize>,
+    hosts: BTreeMap<usize, DiskDamage>,
+}
+
+/// Damage to the disk of one host, and what its server has noticed of it.
+#[derive(Debug, Default)]
+struct DiskDamage {
+    records: Vec<DamageRecord>,
+    /// Number of `records` when the current process began.
+    old: usize,
+    /// First entry that the disk may have forgotten, and the damage to the newest commit.
+    forgets: Option<(Index, DamageKind)>,
+    /// `true` if a start reported that the end of the log is not certain.
+    noticed: bool,
+    refuses: bool,
+}
+
+impl DamageChecker {
+    /// Records a member's start, and if the file `NODE` counts it.
+    pub(super) fn member_started(&mut self, host: usize, is_counted: bool) {
+        if is_counted {
+            self.uncounted.remove(&host);
+        } else {
+            self.uncounted.insert(host);
+        }
+    }
+
+    /// Records damage that the simulator did to a host's disk.
+    pub(super) fn record_damage(&mut self, host: usize, record: DamageRecord) {
+        let damage = self.hosts.entry(host).or_default();
+        if let Some(from) = record.forgets {
+            damage.forgets = Some((from, record.kind));
+        }
+        damage.records.push(record);
+    }
+
+    /// Records that a new process begins to use the disk, so that later damage can be told from
+    /// earlier damage.
+    pub(super) fn process_started(&mut self, host: usize) {
+        if let Some(damage) = self.hosts.get_mut(&host) {
+            damage.old = damage.records.len();
+        }
+    }
+
+    /// Returns `true` if snapshots on the disk were damaged, and nothing was damaged since the
+    /// process began.
+    pub(super) fn has_only_old_snapshot_damage(&self, host: usize) -> bool {
+        let of_snapshot = |record: &DamageRecord| record.part == DamagedPart::Snapshot;
+        let is_old = |damage: &&DiskDamage| damage.old == damage.records.len();
+        let damage = self.hosts.get(&host).filter(is_old);
+        damage.is_some_and(|damage| damage.records.iter().any(of_snapshot))
+    }
+
+    /// Records that a later block is durable, so that no entry may be forgotten any more.
+    pub(super) fn newest_commit_proven(&mut self, host: usize) {
+        if let Some(damage) = self.hosts.get_mut(&host) {
+            (damage.forgets, damage.noticed) = (None, false);
+        }
+    }
+
+    /// Returns `true` if a host's disk was ever damaged.
+    pub(super) fn is_damaged(&self, host: usize) -> bool {
+        self.hosts.contains_key(&host)
+    }
+
+    /// Returns `true` if a whole log segment on a host's disk was damaged.
+    fn has_damaged_segment(&self, host: usize) -> bool {
+        let is_whole = |record: &DamageRecord| record.part == DamagedPart::WholeSegment;
+        self.hosts.get(&host).is_some_and(|damage| damage.records.iter().any(is_whole))
+    }
+
+    /// Returns the first entry that a host may forget because its newest commit was damaged.
+    pub(super) fn first_forgettable_entry(&self, host: usize) -> Option<Index> {
+        Some(self.hosts.get(&host)?.forgets?.0)
+    }
+
+    /// Checks the error of a server that refuses to open its damaged disk. Returns the probe for
+    /// the error, if there is one.
+    pub(super) fn check_open_error(
+        &self,
+        host: usize,
+        error: &OpenError,
+    ) -> CheckResult<Option<&'static str>> {
+        let (file, reason) = match error {
+            OpenError::Damaged { file, .. } if file.ends_with("NODE") => {
+                (file, Some("refused disk: NODE is damaged"))
+            }
+            OpenError::Damaged { file, what, .. } => (file, probe_for_refusal(host, what)?),
+            OpenError::OtherIdentity { file, .. } => {
+                (file, Some("refused disk: another's segment"))
+            }
+            other => return Err(format!("host {host} cannot start: {other}")),
+        };
+        self.check_named_file(host, file).map(|()| reason).map_err(|why| format!("{why}: {error}"))
+    }
+
+    /// Checks the read error that ended a server's process.
+    pub(super) fn check_read_error(&self, host: usize, error: &ReadError) -> CheckResult {
+        let ReadError::Corrupt { file, .. } = error else {
+            return Err(format!("host {host} cannot read its log: {error}"));
+        };
+        self.check_named_file(host, file).map_err(|why| format!("{why}: {error}"))
+    }
+
+    /// Records that a server stays down because of its damaged disk.
+    pub(super) fn set_down(&mut self, host: usize) {
+        self.hosts.entry(host).or_default().refuses = true;
+    }
+
+    /// Returns `true` if a server stays down because of its damaged disk.
+    pub(super) fn is_down(&self, host: usize) -> bool {
+        self.hosts.get(&host).is_some_and(|damage| damage.refuses)
+    }
+
+    /// Checks that an error about a damaged disk names a file that was really damaged. If a whole
+    /// segment seems to be missing, the error names the directory of the segments.
+    fn check_named_file(&self, host: usize, file: &Path) -> CheckResult {
+        let Some(damage) = self.hosts.get(&host) else {
+            return Err(format!("host {host} refuses its disk, which nobody damaged"));
+        };
+        let is_file = |name: &str| file.ends_with(name);
+        let known = |record: &DamageRecord| {
+            is_file(&record.file)
+                || record.missed.as_ref().is_some_and(|(missed, _)| is_file(missed))
+        };
+        // A new NODE is written to another file first.
+        let moved = file.ends_with("NODE") && damage.records.iter().any(DamageRecord::is_of_node);
+        let of_snapshots = |name: &str| name.starts_with("snap/");
+        let missed = |record: &DamageRecord| {
+            record.missed.as_ref().is_some_and(|(file, _)| of_snapshots(file))
+        };
+        let in_snapshots =
+            damage.records.iter().any(|record| of_snapshots(&record.file) || missed(record));
+        // The snapshot may have been written or received under another name. If the log begins
+        // after the last snapshot that is left, the error names the directory.
+        let at_snapshots = file.components().any(|part| part.as_os_str() == "snap");
+        if at_snapshots && in_snapshots {
+            return Ok(());
+        }
+        if moved || file.ends_with("wal") || damage.records.iter().any(known) {
+            return Ok(());
+        }
+        Err(format!("host {host} blames another file than those damaged, {:?}", damage.records))
+    }
+
+    /// Records that a start found the end of the log damaged, or possibly damaged. If that start
+    /// fails, the next one finds an intact log, because the doubt is not stored.
+    pub(super) fn tail_damage_noticed(&mut self, host: usize) {
+        if let Some(damage) = self.hosts.get_mut(&host) {
+            damage.noticed = true;
+        }
+    }
+
+    /// Checks a member that started without its newest commit: it must have noticed a flipped bit.
+    pub(super) fn check_forgotten_commit(&self, host: usize) -> CheckResult {
+        let damage = self.hosts.get(&host);
+        let forgets = damage.and_then(|damage| damage.forgets);
+        let noticed = damage.is_some_and(|damage| damage.noticed);
+        match forgets {
+            Some((_, DamageKind::Rot)) if !noticed => {
+                Err(format!("host {host} forgot entries, and takes its log for whole"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that the entries that a server reads back from its log are those that it wrote.
+    pub(super) fn check_read_entries(
+        &self,
+        host: usize,
+        range: &LogRange,
+        disks: &DiskModels,
+    ) -> CheckResult {
+        let Some(model) = disks.model_of(host) else { return Ok(()) };
+        for entry in &range.entries {
+            let written: Option<&EntryDigest> = model.durable.get(position_of(entry.index));
+            if written.is_some_and(|written| *written != digest_of(entry)) {
+                let index = entry.index;
+                return Err(format!("host {host} reads entry {index}, and wrote another there"));
+            }
+            if model.gone.contains(&(position_of(entry.index), digest_of(entry))) {
+                let index = entry.index;
+                return Err(format!("host {host} reads entry {index}, given up for a snapshot"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `true` if a server may print lines again, because the file that records the last one
+    /// was damaged.
+    pub(super) fn may_repeat_lines(&self, host: usize) -> bool {
+        let of_shown = |record: &DamageRecord| {
+            record.part == DamagedPart::Shown
+                || record.missed.as_ref().is_some_and(|(file, _)| file == "SHOWN")
+        };
+        self.hosts.get(&host).is_some_and(|damage| damage.records.iter().any(of_shown))
+    }
+}
+
+impl Checkers {
+    /// Records a server's failed start. It may have begun a new log segment, and then the next
+    /// start finds an intact log.
+    pub fn start_failed(&mut self, host: usize) {
+        self.probe("start failed");
+        self.damage.tail_damage_noticed(host);
+    }
+
+    /// Records that a starting server has opened its log.
+    pub fn log_opened(&mut self, host: usize, log: &Log) {
+        if log.recovered.tail_ambiguous {
+            self.probe("tail ambiguous");
+            self.damage.tail_damage_noticed(host);
+        }
+    }
+
+    /// Records that a server's log has stored the confirmation that everything before is durable.
+    pub fn log_attested(&mut self, host: usize) {
+        self.damage.newest_commit_proven(host);
+    }
+
+    /// Records damage that the simulator did to a server's disk.
+    pub fn disk_damaged(&mut self, host: usize, record: DamageRecord) {
+        self.probe(match record.kind {
+            DamageKind::Rot => "bit turned",
+            DamageKind::Stale => "page stale",
+            DamageKind::Misdirected => "write misdirected",
+            DamageKind::Gone => "segment gone",
+            DamageKind::Replaced => "segment replaced",
+        });
+        self.probe(match record.part {
+            DamagedPart::BlockBody => "block body damaged",
+            DamagedPart::BlockHeader => "block header damaged",
+            DamagedPart::SegmentHeader => "segment header damaged",
+            DamagedPart::Unused => "unused space damaged",
+            DamagedPart::NewestCommit => "newest commit damaged",
+            DamagedPart::Node => "NODE damaged",
+            DamagedPart::Shown => "shown mark damaged",
+            DamagedPart::WholeSegment => "whole segment damaged",
+            DamagedPart::Snapshot => "snapshot damaged",
+        });
+        self.damage.record_damage(host, record);
+    }
+
+    /// Checks a server that refuses to start because its disk is damaged. It stays down.
+    pub fn check_refused_start(&mut self, host: usize, error: &OpenError) {
+        match self.damage.check_open_error(host, error) {
+            Ok(reason) => reason.into_iter().for_each(|reason| self.probe(reason)),
+            Err(what) => self.fail("recovery", what),
+        }
+        self.damage.set_down(host);
+    }
+
+    /// Checks a server that cannot read its log back. Its process ends, and it stays down.
+    pub fn check_read_error(&mut self, host: usize, error: &ReadError) {
+        self.probe("refused disk: a block read back is damaged");
+        let checked = self.damage.check_read_error(host, error);
+        self.record_result("damage", checked);
+        self.damage.set_down(host);
+    }
+
+    /// Returns `true` if a server was a member at any time.
+    #[must_use]
+    pub fn was_member(&self, host: usize) -> bool {
+        self.disks.model_of(host).is_some_and(|model| model.id.is_some())
+    }
+
+    /// Returns `true` if a server may not notice further damage to its disk, because the data that
+    /// would show it may be missing.
+    #[must_use]
+    pub fn may_hide_damage(&self, host: usize) -> bool {
+        self.damage.is_damaged(host) || self.damage.uncounted.contains(&host)
+    }
+
+    /// Returns `true` if a whole log segment of a server was damaged. Only its other segments show
+    /// that.
+    #[must_use]
+    pub fn has_damaged_segment(&self, host: usize) -> bool {
+        self.damage.has_damaged_segment(host)
+    }
+
+    /// Returns `true` if a server stays down because of its damaged disk.
+    #[must_use]
+    pub fn is_down(&self, host: usize) -> bool {
+        self.damage.is_down(host)
+    }
+
+    /// Returns `true` if the server of this member stays down because of its damaged disk.
+    #[must_use]
+    pub fn is_member_down(&self, id: NodeId) -> bool {
+        self.host_of(id).is_some_and(|host| self.damage.is_down(host))
+    }
+
+    /// Returns the host that runs a member, if the member ever started.
+    pub fn host_of(&self, id: NodeId) -> Option<usize> {
+        self.disks.host_of(id)
+    }
+
+    /// Checks log entries that a server read back from its disk.
+    pub fn check_read_entries(&mut self, host: usize, range: &LogRange) {
+        self.probe("log read back");
+        let checked = self.damage.check_read_entries(host, range, &self.disks);
+        self.record_result("damage", checked);
+    }
+
+    /// Returns `true` if the newest commit on a server's disk was damaged, and no later block
+    /// proves that it existed.
+    #[must_use]
+    pub fn may_forget_newest_commit(&self, host: usize) -> bool {
+        self.damage.first_forgettable_entry(host).is_some()
+    }
+
+    /// Returns `true` if these entries are committed, and on the disks of a quorum that contains
+    /// none of the hosts in `without`.
+    #[must_use]
+    pub fn are_on_quorum_without(
+        &self,
+        first: Index,
+        last: Index,
+        without: &BTreeSet<usize>,
+    ) -> bool {
+        // A host that may have forgotten entries does not count.
+        let sure = |host: usize| {
+            !without.contains(&host) && self.damage.first_forgettable_entry(host).is_none()
+        };
+        self.commits.are_on_quorum((first, last), &sure, &self.disks)
+    }
+
+    /// Records that a client's write was refused because the disk is full.
+    pub fn write_refused_disk_full(&mut self) {
+        self.probe("disk full answered");
+        self.is_full = true;
+    }
+}
+
+impl DamageRecord {
+    /// Returns `true` if the damage is to the file `NODE`, which contains the server's identity.
+    fn is_of_node(&self) -> bool {
+        let missed = self.missed.as_ref();
+        self.part == DamagedPart::Node || missed.is_some_and(|(file, _)| file.starts_with("NODE"))
+    }
+}
+
+/// Returns the probe for the reason why a server refuses its disk, so that a run shows which
+/// reasons it has reached. A block contains its position, so a valid block at a wrong place is no
+/// damage: the server wrote it there, which is an error.
+fn probe_for_refusal(host: usize, what: &str) -> CheckResult<Option<&'static str>> {
+    const WRITTEN_SO: [&str; 2] = ["belongs", "is not the one that the next segment certifies"];
+    if WRITTEN_SO.iter().any(|words| what.contains(words)) {
+        return Err(format!("host {host} wrote what it refuses: {what}"));
+    }
+    const REASONS: [(&str, &str); 8] = [
+        ("no snapshot goes so far", "refused disk: no snapshot is left"),
+        ("which the next segment certifies", "refused disk: a certified block is damaged"),
+        ("which was durable", "refused disk: a proven block is damaged"),
+        ("both copies", "refused disk: both header copies are damaged"),
+        ("that was made as", "refused disk: a segment by another name"),
+        ("order number", "refused disk: a segment is missing"),
+        ("newest segment is missing", "refused disk: the newest segment is missing"),
+        ("its successor", "refused disk: the successor is missing"),
+    ];
+    Ok(REASONS.iter().find(|(words, _)| what.contains(words)).map(|(_, reason)| *reason))
+}

@@ -1,0 +1,434 @@
+//! Model of the data that each disk must hold. It is compared with the disk at every start, and
+//! whenever the disk is read as a power cut would leave it. Confirmed entries stay until a later
+//! write replaces them; term and vote never go back.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use raftwright_core::{HardState, Index, LogId, Membership, NodeId, Term};
+use raftwright_log::{
+    DataDir, Disk, Entry, LockHolder, Log, NodeState, OpenError, Options, PeerBoot, ReadError,
+    SnapshotError, SnapshotInfo, Snapshots, Write,
+};
+use raftwright_protocol::wire::decode_membership;
+
+use super::log_matching::{decode_slices, digest_of};
+use super::{CheckResult, EntryDigest};
+use crate::disk::{FileContents, SimulatedDisk};
+
+/// Models of the data that the disk of each server must hold.
+#[derive(Debug, Default)]
+pub(super) struct DiskModels {
+    models: BTreeMap<usize, DiskModel>,
+    hosts: BTreeMap<NodeId, usize>,
+}
+
+/// Data that the disk of one server must hold: term, vote, log entries and identity.
+#[derive(Debug, Default)]
+pub(super) struct DiskModel {
+    pub(super) id: Option<NodeId>,
+    /// Confirmed term and vote.
+    pub(super) hard_state: HardState,
+    pub(super) durable: Vec<EntryDigest>,
+    /// The log begins after this entry or a later one.
+    begins: Index,
+    /// Entries that the log dropped then, by their place. They must not appear again.
+    pub(super) gone: BTreeSet<(usize, EntryDigest)>,
+    /// Entries that were given to the log, confirmed or not.
+    pub(super) handed: Vec<EntryDigest>,
+    /// Starts of the peers: as last confirmed, and as last begun to be written.
+    peers: Vec<PeerBoot>,
+    peers_begun: Option<Vec<PeerBoot>>,
+    /// Last start of each peer that the member ever confirmed, whatever its current list contains.
+    seen: BTreeMap<NodeId, PeerBoot>,
+    /// Identity in the server's directory, if it is certain.
+    pub(super) state: Option<NodeState>,
+}
+
+/// Entry that was given to a log, after the term of the entry before it.
+type PlacedEntry = (Term, Entry);
+
+impl DiskModels {
+    /// Returns the id of the member that runs on a host, or zero.
+    pub(super) fn id_of(&self, host: usize) -> NodeId {
+        self.models.get(&host).and_then(|model| model.id).unwrap_or(NodeId(0))
+    }
+
+    /// Returns the model of a host's disk.
+    pub(super) fn model_of(&self, host: usize) -> Option<&DiskModel> {
+        self.models.get(&host)
+    }
+
+    /// Returns the last start of each peer that a member has certainly seen.
+    pub(super) fn last_peer_starts(&self, host: usize) -> Vec<PeerBoot> {
+        let model = self.models.get(&host);
+        model.into_iter().flat_map(|model| model.seen.values().copied()).collect()
+    }
+
+    /// Returns the digest of the entry that a member's disk certainly holds at an index.
+    pub(super) fn durable_entry(&self, id: NodeId, index: Index) -> Option<EntryDigest> {
+        let model = self.models.get(self.hosts.get(&id)?)?;
+        model.durable.get(position_of(index)).copied()
+    }
+
+    /// Returns the id of the last entry that a server gave to its log.
+    pub(super) fn last_log_id(&self, host: usize) -> LogId {
+        let handed = self.models.get(&host).map(|model| &model.handed[..]).unwrap_or_default();
+        let term = handed.last().map_or(Term(0), |digest| digest.term);
+        LogId { term, index: Index(handed.len() as u64) }
+    }
+
+    /// Returns the host on which a member runs.
+    pub(super) fn host_of(&self, id: NodeId) -> Option<usize> {
+        self.hosts.get(&id).copied()
+    }
+
+    /// Checks the log that a member recovered at its start, and continues the disk's model from
+    /// there.
+    pub(super) fn check_recovered_log(
+        &mut self,
+        host: usize,
+        id: NodeId,
+        log: DiskLog,
+        forgets: Option<Index>,
+    ) -> CheckResult {
+        self.hosts.insert(id, host);
+        self.check_log(host, &log, forgets)?;
+        let model = self.models.entry(host).or_default();
+        let DiskLog { hard_state, entries, peers, .. } = log;
+        model.id = Some(id);
+        model.hard_state = hard_state;
+        model.durable.clone_from(&entries);
+        if forgets.is_some() {
+            // The damaged commit may have contained the newest starts.
+            model.seen = peers.iter().map(|peer| (peer.id, *peer)).collect();
+        }
+        (model.handed, model.peers, model.peers_begun) = (entries, peers, None);
+        Ok(())
+    }
+
+    /// Records a write that a server submitted to its log. After a reset, the log begins with the
+    /// committed entries that a snapshot replaces.
+    pub(super) fn write_submitted(
+        &mut self,
+        host: usize,
+        write: &Write,
+        committed: &[EntryDigest],
+    ) -> Result<Vec<PlacedEntry>, String> {
+        let model = self.models.entry(host).or_default();
+        if let Some(at) = write.reset {
+            model.handed = committed_through(at, committed)?;
+        }
+        let held = model.handed.len() as u64;
+        if write.count > 0 && write.first.0 > held + 1 {
+            return Err(format!("entry {} is written where {held} are", write.first));
+        }
+        if write.first.0 <= held && write.truncate_from.is_none() && write.count > 0 {
+            return Err(format!("entry {} is written again without a cut", write.first));
+        }
+        let placed = model.append_write(write)?;
+        Ok(placed)
+    }
+
+    /// Records writes that the log confirmed as durable.
+    pub(super) fn writes_persisted(
+        &mut self,
+        host: usize,
+        writes: &[Write],
+        committed: &[EntryDigest],
+    ) -> CheckResult {
+        let model = self.models.entry(host).or_default();
+        for write in writes {
+            model.hard_state = write.hard_state.unwrap_or(model.hard_state);
+            if let Some(at) = write.reset {
+                let gone = model.durable.iter().enumerate().skip(at.index.0 as usize);
+                model.gone.extend(gone.map(|(i, digest)| (i, *digest)));
+                (model.durable, model.begins) = (committed_through(at, committed)?, at.index);
+            }
+            if let Some(from) = write.truncate_from {
+                model.durable.truncate(position_of(from));
+            }
+            if write.count > 0 && write.first.0 != model.durable.len() as u64 + 1 {
+                return Err(format!("entry {} leaves a gap on the disk", write.first));
+            }
+            for entry in decode_slices(&write.entries)? {
+                model.gone.remove(&(model.durable.len(), digest_of(&entry)));
+                model.durable.push(digest_of(&entry));
+            }
+            if let Some(peers) = &write.peers {
+                model.peers.clone_from(peers);
+                for peer in peers {
+                    let seen = model.seen.entry(peer.id).or_insert(*peer);
+                    if peer.epoch >= seen.epoch {
+                        *seen = *peer;
+                    }
+                }
+            }
+        }
+        model.peers_begun = None;
+        Ok(())
+    }
+
+    /// Records writes that a log had begun when its process ended. The disk may contain them.
+    pub(super) fn writes_interrupted(
+        &mut self,
+        host: usize,
+        writes: &[Write],
+        committed: &[EntryDigest],
+    ) {
+        let Some(model) = self.models.get_mut(&host) else { return };
+        if writes.iter().any(|write| write.reset.is_some()) {
+            // The disk holds the old log or the snapshot: only entries in both are certain.
+            let both = model.durable.iter().zip(committed).take_while(|(a, b)| a == b).count();
+            model.durable.truncate(both);
+        }
+        let begun = writes.iter().filter_map(|write| decode_slices(&write.entries).ok()).flatten();
+        for entry in begun {
+            model.gone.remove(&(position_of(entry.index), digest_of(&entry)));
+        }
+        if let Some(from) = writes.iter().filter_map(|write| write.truncate_from).min() {
+            model.durable.truncate(position_of(from));
+        }
+        model.peers_begun = writes.iter().rev().find_map(|write| write.peers.clone());
+    }
+
+    /// Checks that the identity in a server's data directory is the last one that was written.
+    pub(super) fn check_identity(&mut self, host: usize, state: &NodeState) -> CheckResult {
+        let known = &mut self.models.entry(host).or_default().state;
+        match known.replace(state.clone()) {
+            Some(was) if was != *state => {
+                Err(format!("host {host} was {was:?}, and its disk says {state:?}"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Records the new identity in a server's data directory; `None` if the write was not
+    /// confirmed.
+    pub(super) fn set_identity(&mut self, host: usize, state: Option<NodeState>) {
+        self.models.entry(host).or_default().state = state;
+    }
+
+    /// Checks that the log on a disk holds at least the data that the server confirmed. A damaged
+    /// newest commit may be missing: it begins with entry `forgets`.
+    pub(super) fn check_log(
+        &self,
+        host: usize,
+        log: &DiskLog,
+        forgets: Option<Index>,
+    ) -> CheckResult {
+        let Some(model) = self.models.get(&host) else { return Ok(()) };
+        let promised = forgets.map_or(model.durable.len(), position_of).max(log.entries.len());
+        for (i, digest) in model.durable.iter().enumerate().take(promised) {
+            let found = log.entries.get(i);
+            if found != Some(digest) {
+                return Err(format!(
+                    "host {host} confirmed entry {} and its disk does not hold it",
+                    i + 1
+                ));
+            }
+        }
+        let unconfirmed = log.entries.iter().copied().enumerate().skip(model.durable.len());
+        if let Some((i, _)) = unconfirmed.into_iter().find(|entry| model.gone.contains(entry)) {
+            return Err(format!(
+                "host {host} gave up entry {} for a snapshot, and its disk has it again",
+                i + 1
+            ));
+        }
+        if log.begins < model.begins {
+            return Err(format!(
+                "the log of host {host} begins after {}, and it confirmed {}",
+                log.begins, model.begins
+            ));
+        }
+        let known = log.peers == model.peers || Some(&log.peers) == model.peers_begun.as_ref();
+        if !known && forgets.is_none() {
+            return Err(format!("host {host} forgot the starts of its peers: {:?}", model.peers));
+        }
+        if model.state.as_ref().is_some_and(|state| *state != log.state) {
+            return Err(format!(
+                "host {host} was {:?} and its disk says {:?}",
+                model.state, log.state
+            ));
+        }
+        let (held, now) = (model.hard_state, log.hard_state);
+        if now.term < held.term
+            || now.term == held.term && held.voted_for.is_some() && now.voted_for != held.voted_for
+        {
+            return Err(format!("host {host} confirmed {held}, and its disk holds {now}"));
+        }
+        Ok(())
+    }
+}
+
+impl DiskModel {
+    /// Adds the entries of a submitted write. Returns each with the term of the entry before it.
+    fn append_write(&mut self, write: &Write) -> Result<Vec<PlacedEntry>, String> {
+        if let Some(from) = write.truncate_from {
+            self.handed.truncate(position_of(from));
+        }
+        let mut placed = Vec::new();
+        for entry in decode_slices(&write.entries)? {
+            let before = self.handed.last().map_or(Term(0), |digest| digest.term);
+            if entry.index.0 != self.handed.len() as u64 + 1 {
+                return Err(format!("entry {} is written out of place", entry.index));
+            }
+            self.handed.push(digest_of(&entry));
+            placed.push((before, entry));
+        }
+        if placed.len() as u64 != write.count {
+            return Err(format!("{} entries are called {}", placed.len(), write.count));
+        }
+        Ok(placed)
+    }
+}
+
+/// Log as it was read from a server's disk.
+#[derive(Debug)]
+pub(super) struct DiskLog {
+    pub(super) hard_state: HardState,
+    /// All entries from the first on. Those below the beginning of the log are in a snapshot.
+    pub(super) entries: Vec<EntryDigest>,
+    begins: Index,
+    peers: Vec<PeerBoot>,
+    state: NodeState,
+}
+
+/// Reason why the log on a server's disk cannot be read.
+#[derive(Debug)]
+pub(super) enum LogError {
+    /// A start would be refused.
+    Refused(OpenError),
+    /// The log was opened, but its entries cannot be read.
+    Corrupt(ReadError),
+}
+
+/// Returns the digests of the committed entries up to the last one that a snapshot contains.
+fn committed_through(at: LogId, committed: &[EntryDigest]) -> CheckResult<Vec<EntryDigest>> {
+    let below = committed.get(..at.index.0 as usize);
+    match below.filter(|below| below.last().is_some_and(|digest| digest.term == at.term)) {
+        Some(below) => Ok(below.to_vec()),
+        None => Err(format!("a log begins after {at}, which nobody committed")),
+    }
+}
+
+/// Opens the data directory on a copy of a simulated disk.
+fn open_data_dir(disk: Arc<dyn Disk>) -> Result<DataDir, OpenError> {
+    let holder = LockHolder { pid: 0, address: String::new() };
+    DataDir::open_seeded(disk, holder, Some(1))
+}
+
+/// Reads the log that a power cut would leave on a disk. Returns `None` if the server is not a
+/// member.
+pub(super) fn read_log(
+    sim_disk: &SimulatedDisk,
+    committed: &[EntryDigest],
+) -> Result<Option<DiskLog>, LogError> {
+    let mut dir = open_data_dir(sim_disk.durable_copy()).map_err(LogError::Refused)?;
+    let state = dir.identity().clone();
+    let (NodeState::Member(_), Some(snapshots)) = (&state, dir.snapshots()) else {
+        return Ok(None);
+    };
+    let start = 32 * 1024;
+    let options =
+        Options { segment_bytes_start: start, segment_bytes_max: start, spares: 0, seed: Some(1) };
+    let log = dir.open_log(options).map_err(LogError::Refused)?;
+    let stands_for = newest_readable_snapshot(&snapshots, &log)?;
+    read_opened_log(&log, state, stands_for, committed).map(Some)
+}
+
+/// Returns the index of the newest intact snapshot that a starting server could use, or zero.
+fn newest_readable_snapshot(snapshots: &Snapshots, log: &Log) -> Result<Index, LogError> {
+    let mut wrong = None;
+    for id in log.recovered.snapshot.iter().chain(&log.recovered.older_snapshots) {
+        match snapshots.open(*id).and_then(|reader| reader.verify()) {
+            Ok(()) => return Ok(id.index),
+            Err(error) => wrong = Some(error),
+        }
+    }
+    match wrong {
+        Some(error) if log.recovered.start.index > Index(0) => {
+            Err(LogError::Refused(open_error_from(error)))
+        }
+        _ => Ok(Index(0)),
+    }
+}
+
+/// Converts the error of a snapshot into the error of the start that fails because of it.
+pub(crate) fn open_error_from(error: SnapshotError) -> OpenError {
+    let damaged =
+        |file, offset, what| OpenError::Damaged { file, offset, what, first: None, last: None };
+    match error {
+        SnapshotError::Io { doing, path, source } => OpenError::Io { doing, path, source },
+        SnapshotError::NoSpace { path } => OpenError::NoSpace { path, bytes: 0 },
+        SnapshotError::Damaged { file, offset, what } => damaged(file, offset, what),
+        SnapshotError::TooNew { file, version } => damaged(file, 0, version),
+        SnapshotError::OtherCluster { file, what } => damaged(file, 0, what),
+        SnapshotError::OtherStateMachine(other) => other.into(),
+        SnapshotError::Unusable { file, source } => damaged(file, 0, source.to_string()),
+    }
+}
+
+/// Returns the intact snapshots among these files, and descriptions of the damaged ones. Does not
+/// read those in `known`, which are known to be intact.
+pub(super) fn list_snapshots(
+    files: &FileContents,
+    known: &[SnapshotInfo],
+) -> Result<(Vec<SnapshotInfo>, Vec<String>), SnapshotError> {
+    let (mut found, mut wrong) = (Vec::new(), Vec::new());
+    let Some(snapshots) = open_data_dir(files.to_disk()).ok().and_then(|dir| dir.snapshots())
+    else {
+        return Ok((found, wrong));
+    };
+    for id in snapshots.list()? {
+        if let Some(info) = known.iter().find(|info| info.id == id) {
+            found.push(*info);
+            continue;
+        }
+        let reader = snapshots.open(id);
+        match reader.and_then(|reader| reader.verify().map(|()| reader.info())) {
+            Ok(info) => found.push(info),
+            Err(error) => wrong.push(error.to_string()),
+        }
+    }
+    Ok((found, wrong))
+}
+
+/// Reads all entries of a log that was just opened. A snapshot replaces the entries up to
+/// `stands_for`.
+pub(super) fn read_opened_log(
+    log: &Log,
+    state: NodeState,
+    stands_for: Index,
+    committed: &[EntryDigest],
+) -> Result<DiskLog, LogError> {
+    let (begins, last) = (log.recovered.start.index, log.recovered.last_index);
+    let held = committed.get(..begins.min(stands_for).0 as usize).unwrap_or_default();
+    let mut entries = held.to_vec();
+    // If no snapshot reaches the beginning of the log, the entries in the log do not count.
+    while held.len() as u64 == begins.0 && (entries.len() as u64) < last.0 {
+        let first = Index(entries.len() as u64 + 1);
+        let range = log.reader.read(first, last, 1 << 20).map_err(LogError::Corrupt)?;
+        entries.extend(range.entries.iter().map(digest_of));
+    }
+    let (hard_state, peers) = (log.recovered.hard_state, log.recovered.peers.clone());
+    Ok(DiskLog { hard_state, entries, begins, peers, state })
+}
+
+/// Returns the configurations in a log that was just opened, after those that its snapshot covers.
+pub(super) fn configurations_in(
+    mut found: Vec<(Index, Arc<Membership>)>,
+    log: &Log,
+) -> CheckResult<Vec<(Index, Arc<Membership>)>> {
+    let below = found.last().map_or(Index(0), |(index, _)| *index);
+    for (index, payload) in log.recovered.memberships.iter().filter(|(at, _)| *at > below) {
+        let membership = decode_membership(payload).map_err(|error| error.to_string())?;
+        found.push((*index, Arc::new(membership)));
+    }
+    Ok(found)
+}
+
+/// Returns the position of a log index in a list whose first entry has index 1.
+pub(super) fn position_of(index: Index) -> usize {
+    index.0.saturating_sub(1) as usize
+}

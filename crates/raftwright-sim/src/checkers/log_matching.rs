@@ -1,0 +1,77 @@
+//! Log Matching: "If two logs contain an entry with the same index and term, then the logs are
+//! identical in all entries up through the given index" (paper, figure 3; `LogMatching` in the TLA+
+//! specification). The check is by induction: an index and a term always identify one content and
+//! one predecessor, on the wire and on the way to a disk.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use raftwright_core::{Index, LogId, Message, Term};
+use raftwright_log::{Entry, decode_entries};
+
+use super::{CheckResult, EntryDigest};
+
+/// Checks the Log Matching property: an index and a term identify one entry and the entry before
+/// it.
+#[derive(Debug, Default)]
+pub(super) struct LogMatching {
+    entries: BTreeMap<LogId, (Term, u32)>,
+}
+
+impl LogMatching {
+    /// Checks that all entries with this index and term have the same content, and that the entries
+    /// before them are of the same term, `before`.
+    pub(super) fn check_entry(
+        &mut self,
+        at: Index,
+        before: Term,
+        digest: EntryDigest,
+    ) -> CheckResult {
+        let id = LogId { term: digest.term, index: at };
+        let (known_before, checksum) = *self.entries.entry(id).or_insert((before, digest.checksum));
+        if checksum != digest.checksum {
+            return Err(format!("two different entries are both {id}"));
+        }
+        if known_before != before {
+            return Err(format!("{id} follows an entry of term {before}, and of {known_before}"));
+        }
+        Ok(())
+    }
+
+    /// Checks the entries in an AppendEntries message.
+    pub(super) fn check_sent_entries(
+        &mut self,
+        message: &Message,
+        slices: &[Bytes],
+    ) -> CheckResult {
+        let Message::AppendEntries(append) = message else { return Ok(()) };
+        let mut before = append.prev_log_id;
+        for entry in decode_slices(slices)? {
+            if entry.index != before.index.next() {
+                return Err(format!("{} is sent right after {before}", entry.index));
+            }
+            self.check_entry(entry.index, before.term, digest_of(&entry))?;
+            before = LogId { term: entry.term, index: entry.index };
+        }
+        let last = Index(append.prev_log_id.index.0 + append.entries.len() as u64);
+        if before.index != last {
+            return Err(format!("entries up to {} are sent as entries up to {last}", before.index));
+        }
+        Ok(())
+    }
+}
+
+/// Decodes the log entries in these byte slices.
+pub(super) fn decode_slices(slices: &[Bytes]) -> Result<Vec<Entry>, String> {
+    let mut entries = Vec::new();
+    for slice in slices {
+        entries.extend(decode_entries(slice).map_err(|error| error.to_string())?);
+    }
+    Ok(entries)
+}
+
+/// Returns the term of an entry and the checksum of its content.
+pub(super) fn digest_of(entry: &Entry) -> EntryDigest {
+    let checksum = crc32c::crc32c_append(crc32c::crc32c(&[entry.kind.0]), &entry.payload);
+    EntryDigest { term: entry.term, checksum }
+}

@@ -1,0 +1,351 @@
+//! Model of the store's map, with the whole history of each key. It applies the committed
+//! transactions in the order of the log, and computes the expected answer to every query about the
+//! map.
+//!
+//! - A transaction takes effect as a whole: its conditions are judged on the state right before it,
+//!   and all its changes make one revision, the next one.
+//! - A range is the state after one entry of the log.
+//! - An older revision is read as it was, or reported as compacted: by a client, or by the limit.
+//! - A lease ends at the first entry whose cluster time has reached its end, with all its keys.
+//! - A client that asks for changes gets each one, once and in order.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use raftwright_core::Index;
+use raftwright_store::{
+    Answer, Command, Compare, Done, Found, Is, Keys, Only, Op, Query, Range, Record, Refusal, Test,
+    Txn,
+};
+
+use super::CheckResult;
+use super::applied::is_text_message;
+use crate::observed_store::{AppliedCommand, LEASES_ENDED};
+
+/// First revision: that of an empty map.
+const EMPTY: u64 = 1;
+
+/// Simple model of the key-value map that keeps every revision, for comparison with the answers of
+/// the store.
+#[derive(Debug, Default)]
+pub(super) struct MapModel {
+    /// Number of revisions before the newest one that can be read.
+    pub(super) history: u64,
+    /// Place in the log of each revision after the first one.
+    made: Vec<Index>,
+    /// All states of each key, by revision. A deletion is a state with version 0.
+    keys: BTreeMap<Bytes, Vec<Record>>,
+    /// The same states in the order of the operations.
+    changes: Vec<Record>,
+    /// Duration and end of each lease, in cluster time.
+    leases: BTreeMap<u64, (u64, u64)>,
+    /// Revisions that deleted the keys of a lease.
+    lease_revisions: BTreeSet<u64>,
+    /// Revision of each compaction, by its place in the log.
+    compactions: BTreeMap<Index, u64>,
+    /// Cluster time of the last command.
+    time_ms: u64,
+}
+
+impl MapModel {
+    /// Returns the newest revision of the modelled map.
+    pub(super) fn revision(&self) -> u64 {
+        EMPTY + self.made.len() as u64
+    }
+
+    /// Returns the newest revision after a log entry.
+    fn revision_at(&self, applied: Index) -> u64 {
+        EMPTY + self.made.partition_point(|at| *at <= applied) as u64
+    }
+
+    /// Returns the oldest revision that can be read after a log entry.
+    pub(super) fn oldest_revision(&self, applied: Index) -> u64 {
+        let compacted = self.compactions.range(..=applied).next_back();
+        let compacted = compacted.map_or(EMPTY, |(_, revision)| *revision);
+        self.revision_at(applied).saturating_sub(self.history).max(compacted)
+    }
+
+    /// Returns `true` if the command at this index removed history.
+    pub(super) fn is_compaction(&self, at: Index) -> bool {
+        self.compactions.contains_key(&at)
+    }
+
+    /// Returns `true` if a revision deleted the keys of a lease.
+    pub(super) fn is_end_of_lease(&self, revision: u64) -> bool {
+        self.lease_revisions.contains(&revision)
+    }
+
+    pub(super) fn has_lease(&self, id: u64) -> bool {
+        self.leases.contains_key(&id)
+    }
+
+    /// Returns the id of the lease that ends next, and the cluster time from the last command until its end.
+    pub(super) fn next_lease_end(&self) -> Option<(u64, u64)> {
+        let left = self.leases.iter().map(|(id, (_, end))| (*id, end - self.time_ms));
+        left.min_by_key(|(_, left)| *left)
+    }
+
+    /// Returns the record that a key had right before a revision, if it existed.
+    pub(super) fn record_before(&self, key: &Bytes, revision: u64) -> Option<Record> {
+        self.records_at(&Keys::One(key.clone()), revision - 1).pop()
+    }
+
+    /// Applies the next command of the log to the modelled map, and compares the result with the
+    /// answer of the store.
+    pub(super) fn check_applied_command(&mut self, seen: &AppliedCommand) -> CheckResult {
+        let (at, now) = (seen.at.index, seen.time_ms);
+        self.time_ms = now;
+        self.end_leases(at, now);
+        if is_text_message(&seen.command) || seen.command == LEASES_ENDED {
+            return Ok(());
+        }
+        let due = match Command::decode(&seen.command) {
+            Ok(Command::Txn(txn) | Command::FullTxn(txn)) => self.apply_transaction(at, &txn),
+            Ok(Command::Message(_)) => return Ok(()),
+            Ok(Command::GrantLease { id, ttl_ms }) => {
+                self.leases.insert(id, (ttl_ms, now + ttl_ms));
+                Answer::Changed { revision: self.revision() }
+            }
+            Ok(Command::RenewLeases(ids)) => {
+                let ttls_ms = ids.iter().map(|id| self.renew_lease(*id, now)).collect();
+                Answer::Renewed { revision: self.revision(), ttls_ms }
+            }
+            Ok(Command::RevokeLease(id)) => match self.leases.remove(&id) {
+                Some(_) => {
+                    self.delete_leased_keys(at, id);
+                    Answer::Changed { revision: self.revision() }
+                }
+                None => Answer::Refused(Refusal::LeaseNotFound),
+            },
+            Ok(Command::Compact(revision)) => self.compact(at, revision),
+            Ok(Command::MarkCompacted(_) | Command::SetAlarm { .. }) => {
+                Answer::Changed { revision: self.revision() }
+            }
+            Err(refusal) => Answer::Refused(refusal),
+        };
+        match Answer::decode(&seen.response) {
+            Ok(answer) if answer == due => Ok(()),
+            answer => Err(format!("{seen:?} is answered {answer:?}, and not {due:?}")),
+        }
+    }
+
+    /// Removes the history before a revision. Returns the expected answer.
+    fn compact(&mut self, at: Index, revision: u64) -> Answer {
+        let (oldest, newest) = (self.oldest_revision(at), self.revision());
+        if revision > newest {
+            return Answer::Refused(Refusal::Future { revision: newest });
+        }
+        if revision <= oldest {
+            return Answer::Refused(Refusal::Compacted { oldest });
+        }
+        self.compactions.insert(at, revision);
+        Answer::Changed { revision: newest }
+    }
+
+    /// Ends all leases whose time has passed, in the order of their ends.
+    fn end_leases(&mut self, at: Index, now: u64) {
+        let mut ended: Vec<(u64, u64)> =
+            self.leases.iter().map(|(id, (_, end))| (*end, *id)).collect();
+        ended.retain(|(end, _)| *end <= now);
+        ended.sort_unstable();
+        for (_, id) in ended {
+            self.leases.remove(&id);
+            self.delete_leased_keys(at, id);
+        }
+    }
+
+    /// Returns the time of the lease; 0 if there is none.
+    fn renew_lease(&mut self, id: u64, now: u64) -> u64 {
+        let Some((ttl, end)) = self.leases.get_mut(&id) else { return 0 };
+        *end = now + *ttl;
+        *ttl
+    }
+
+    fn delete_leased_keys(&mut self, at: Index, lease: u64) {
+        let next = self.revision() + 1;
+        let mut gone = self.records_at(&Keys::prefix(""), next);
+        gone.retain(|record| record.lease() == lease);
+        for old in &gone {
+            self.add_record(encode_record(old.key(), b"", [0, next, 0, 0]));
+        }
+        if !gone.is_empty() {
+            self.made.push(at);
+            self.lease_revisions.insert(next);
+        }
+    }
+
+    /// Applies a transaction to the modelled map. Returns the expected answer.
+    fn apply_transaction(&mut self, at: Index, txn: &Txn) -> Answer {
+        let succeeded = txn.compares.iter().all(|compare| self.condition_holds(compare));
+        let ops = if succeeded { &txn.success } else { &txn.failure };
+        let has_lease = |op: &Op| match op {
+            Op::Update { lease: Some(lease), .. } => self.leases.contains_key(lease),
+            _ => true,
+        };
+        if !ops.iter().all(has_lease) {
+            return Answer::Refused(Refusal::LeaseNotFound);
+        }
+        let next = self.revision() + 1;
+        let mut is_changed = false;
+        let mut done = Vec::new();
+        for op in ops {
+            done.push(match op {
+                Op::Put(key, value) => {
+                    is_changed = true;
+                    self.put_key(key, value, (next, 0));
+                    Done::Put
+                }
+                Op::Update { key, value: Some(value), lease: Some(lease) } => {
+                    is_changed = true;
+                    self.put_key(key, value, (next, *lease));
+                    Done::Put
+                }
+                Op::Delete(keys) => {
+                    let gone = self.records_at(keys, next);
+                    is_changed |= !gone.is_empty();
+                    for old in &gone {
+                        self.add_record(encode_record(old.key(), b"", [0, next, 0, 0]));
+                    }
+                    Done::Deleted(gone.len() as u64)
+                }
+                Op::Get(range) => {
+                    Done::Got(select_records(range, self.records_at(&range.keys, next)))
+                }
+                // The workload has no others.
+                Op::Update { .. } | Op::Txn(_) => continue,
+            });
+        }
+        if is_changed {
+            self.made.push(at);
+        }
+        Answer::Txn { revision: self.revision(), succeeded, done }
+    }
+
+    /// Sets the value and the lease of a key in the modelled map.
+    fn put_key(&mut self, key: &Bytes, value: &[u8], (revision, lease): (u64, u64)) {
+        let old = self.records_at(&Keys::One(key.clone()), revision).pop();
+        let (created, version) =
+            old.map_or((revision, 0), |old| (old.create_revision(), old.version()));
+        self.add_record(encode_record(key, value, [created, revision, version + 1, lease]));
+    }
+
+    /// Adds a record to the history of its key.
+    fn add_record(&mut self, record: Record) {
+        let key = Bytes::copy_from_slice(record.key());
+        self.changes.push(record.clone());
+        self.keys.entry(key).or_default().push(record);
+    }
+
+    /// Returns the records of these keys at a revision, without deleted ones.
+    fn records_at(&self, keys: &Keys, revision: u64) -> Vec<Record> {
+        let at = |states: &Vec<Record>| {
+            let last = states.iter().rfind(|record| record.mod_revision() <= revision);
+            last.filter(|record| !record.is_deleted()).cloned()
+        };
+        self.keys
+            .iter()
+            .filter(|(key, _)| selects_key(keys, key))
+            .filter_map(|(_, s)| at(s))
+            .collect()
+    }
+
+    /// Returns `true` if a transaction's condition holds in the newest state.
+    fn condition_holds(&self, Compare { key, test }: &Compare) -> bool {
+        let record = self.records_at(&Keys::One(key.clone()), self.revision()).pop();
+        let number = |of: fn(&Record) -> u64| record.as_ref().map_or(0, of);
+        match test {
+            Test::Exists(exists) => record.is_some() == *exists,
+            Test::Value(is, value) => {
+                record.is_some_and(|record| compare_values(record.value(), *is, value))
+            }
+            Test::Version(is, version) => compare_values(&number(Record::version), *is, version),
+            Test::Created(is, revision) => {
+                compare_values(&number(Record::create_revision), *is, revision)
+            }
+            Test::Modified(is, revision) => {
+                compare_values(&number(Record::mod_revision), *is, revision)
+            }
+            Test::Lease(..) | Test::Range { .. } => false,
+        }
+    }
+
+    /// Returns the answer to a query that is expected of a member that has applied everything up to
+    /// this index; `None` if the query is not about the map.
+    pub(super) fn expected_answer(&self, query: &Query, applied: Index) -> Option<Answer> {
+        let (oldest, newest) = (self.oldest_revision(applied), self.revision_at(applied));
+        let compacted = Answer::Refused(Refusal::Compacted { oldest });
+        Some(match query {
+            Query::Count | Query::MoreEvents { .. } => return None,
+            Query::Range(range) => match range.revision {
+                revision if revision > newest => {
+                    Answer::Refused(Refusal::Future { revision: newest })
+                }
+                revision if (1..oldest).contains(&revision) => compacted,
+                revision => {
+                    let revision = if revision == 0 { newest } else { revision };
+                    let found = select_records(range, self.records_at(&range.keys, revision));
+                    Answer::Range { revision: newest, found }
+                }
+            },
+            Query::Events { after, .. } if *after < oldest => compacted,
+            Query::Events { keys, after } => {
+                let events = self.expected_events(keys, *after, newest);
+                Answer::Events { revision: newest, through: newest.max(*after), events }
+            }
+        })
+    }
+
+    /// Returns all changes of some keys after one revision, up to another one.
+    pub(super) fn expected_events(&self, keys: &Keys, after: u64, through: u64) -> Vec<Record> {
+        let first = self.changes.partition_point(|record| record.mod_revision() <= after);
+        let changes = self.changes.iter().skip(first);
+        let changes = changes.take_while(|record| record.mod_revision() <= through);
+        let wanted = changes.filter(|record| keys.contains(record.key()));
+        wanted.cloned().collect()
+    }
+}
+
+/// Returns `true` if the selection contains the key.
+pub(super) fn selects_key(keys: &Keys, key: &[u8]) -> bool {
+    match keys {
+        Keys::One(one) => key == &one[..],
+        Keys::Between(first, end) => &first[..] <= key && key < &end[..],
+        Keys::From(first) => &first[..] <= key,
+    }
+}
+
+/// Returns `true` if the comparison holds between the two values.
+fn compare_values<T: Ord + ?Sized>(left: &T, is: Is, right: &T) -> bool {
+    match is {
+        Is::Equal => left == right,
+        Is::NotEqual => left != right,
+        Is::Less => left < right,
+        Is::Greater => left > right,
+    }
+}
+
+/// Returns the part of the records that a range query asks for.
+fn select_records(range: &Range, mut records: Vec<Record>) -> Found {
+    let count = records.len();
+    match (range.only, range.limit) {
+        (Only::Count, _) => records.clear(),
+        (_, 0) => {}
+        (_, limit) => records.truncate(limit as usize),
+    }
+    let more = range.only != Only::Count && records.len() < count;
+    if range.only == Only::Keys {
+        for one in &mut records {
+            let numbers = [one.create_revision(), one.mod_revision(), one.version(), one.lease()];
+            *one = encode_record(one.key(), b"", numbers);
+        }
+    }
+    Found { records, count: count as u64, more }
+}
+
+/// Encodes a record of the key-value map as `docs/store-format.md` describes it.
+fn encode_record(key: &[u8], value: &[u8], numbers: [u64; 4]) -> Record {
+    let numbers = numbers.map(u64::to_le_bytes).concat();
+    let length = (key.len() as u32).to_le_bytes();
+    let bytes = [&numbers[..], &length, key, value].concat();
+    Record::from_bytes(&bytes).expect("the numbers of a record")
+}

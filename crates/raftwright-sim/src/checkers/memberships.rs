@@ -1,0 +1,161 @@
+//! Changes of the members (thesis, chapter 4). "A server always uses the latest configuration in
+//! its log, regardless of whether the entry is committed". Only one change is under way at a time,
+//! and each begins after an entry of the leader's own term is committed. Any majorities of two
+//! successive configurations overlap.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use raftwright_core::{Index, LogId, Membership, NodeId, Raft};
+use raftwright_log::{Kind, Write};
+use raftwright_protocol::wire::decode_membership;
+
+use super::CheckResult;
+use super::commits::is_quorum;
+use super::log_matching::decode_slices;
+
+/// Checks that members change one at a time, and that each member uses the newest configuration in
+/// its log.
+#[derive(Debug, Default)]
+pub(super) struct ConfigurationChecker {
+    /// Configurations in each log, oldest first; the initial members' is at index 0.
+    logs: BTreeMap<usize, Vec<(Index, Arc<Membership>)>>,
+    /// Entries whose configurations were already judged.
+    judged: BTreeMap<LogId, ()>,
+    /// Newest configuration in each member's log, and the one that it used, after its last step.
+    obeyed: BTreeMap<usize, (Arc<Membership>, Arc<Membership>)>,
+}
+
+impl ConfigurationChecker {
+    /// Records the configurations that a member found in its log at its start.
+    pub(super) fn member_started(&mut self, host: usize, found: Vec<(Index, Arc<Membership>)>) {
+        self.logs.insert(host, found);
+        self.obeyed.remove(&host);
+    }
+
+    /// Checks the configurations in a write that a member submitted to its log; `raft` is the state
+    /// after that step.
+    pub(super) fn check_submitted_write(
+        &mut self,
+        host: usize,
+        write: &Write,
+        raft: &Raft,
+    ) -> CheckResult {
+        let log = self.logs.entry(host).or_default();
+        if let Some(from) = write.truncate_from {
+            log.retain(|(index, _)| *index < from);
+        }
+        for entry in decode_slices(&write.entries)? {
+            if entry.kind != Kind::MEMBERSHIP {
+                continue;
+            }
+            let new = decode_membership(&entry.payload).map_err(|error| error.to_string())?;
+            let at = LogId { term: entry.term, index: entry.index };
+            // A leader writes its entry in the step that creates it, so its log is the first to
+            // have it.
+            if self.judged.insert(at, ()).is_none() {
+                check_new_configuration(at, log.last(), &new, raft)?;
+            }
+            log.push((entry.index, Arc::new(new)));
+        }
+        Ok(())
+    }
+
+    /// Checks that the member uses the newest configuration in its log.
+    pub(super) fn check_used_configuration(&mut self, host: usize, raft: &Raft) -> CheckResult {
+        let Some((index, newest)) = self.newest_configuration(host) else { return Ok(()) };
+        let obeyed = raft.membership();
+        let known = self.obeyed.get(&host);
+        if known.is_some_and(|(log, known)| Arc::ptr_eq(log, newest) && Arc::ptr_eq(known, obeyed))
+        {
+            return Ok(());
+        }
+        if **newest != **obeyed {
+            return Err(format!("host {host} obeys {obeyed}, and entry {index} is {newest}"));
+        }
+        let looked_at = (Arc::clone(newest), Arc::clone(obeyed));
+        self.obeyed.insert(host, looked_at);
+        Ok(())
+    }
+
+    /// Returns the configuration that a member used after its last step.
+    pub(super) fn used_configuration(&self, host: usize) -> Option<&Membership> {
+        self.obeyed.get(&host).map(|(_, obeyed)| &**obeyed)
+    }
+
+    /// Returns `true` if the newest configuration in a member's log is committed, and the member
+    /// does not vote in it.
+    pub(super) fn is_left_out(&self, host: usize, id: NodeId, commit: Index) -> bool {
+        self.newest_configuration(host)
+            .is_some_and(|(at, newest)| *at <= commit && !newest.is_voter(id))
+    }
+
+    /// Returns the newest configuration in a member's log, and its index.
+    fn newest_configuration(&self, host: usize) -> Option<&(Index, Arc<Membership>)> {
+        self.logs.get(&host)?.last()
+    }
+}
+
+/// Checks a new configuration: no other change is in progress, and its quorums overlap with those
+/// of the one before.
+fn check_new_configuration(
+    at: LogId,
+    before: Option<&(Index, Arc<Membership>)>,
+    new: &Membership,
+    raft: &Raft,
+) -> CheckResult {
+    let commit = raft.commit_index();
+    if raft.term_at(commit).ok() < Some(at.term) {
+        return Err(format!("{at} changes the members, and nothing of its term is committed"));
+    }
+    let Some((index, old)) = before else { return Ok(()) };
+    if *index > commit {
+        return Err(format!("{at} changes the members, and the change at {index} goes on"));
+    }
+    if have_disjoint_quorums(old, new) {
+        return Err(format!("{at} is {new}: a majority of it need not meet one of {old}"));
+    }
+    Ok(())
+}
+
+/// Returns `true` if a quorum of one configuration and a quorum of the other have no common member.
+/// Tries every division of the voters, because there are only a few.
+fn have_disjoint_quorums(one: &Membership, other: &Membership) -> bool {
+    let voters =
+        |of: &Membership| of.members.keys().copied().filter(|id| of.is_voter(*id)).collect();
+    let (mut all, more): (Vec<NodeId>, Vec<NodeId>) = (voters(one), voters(other));
+    all.extend(more);
+    all.sort_unstable();
+    all.dedup();
+    (0_u32..1 << all.len().min(16)).any(|division| {
+        let within =
+            |id: NodeId| all.binary_search(&id).is_ok_and(|place| division >> place & 1 == 1);
+        is_quorum(one, within) && is_quorum(other, |id| !within(id))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn members(voters: &[u64], old: Option<&[u64]>) -> Membership {
+        let ids = |ids: &[u64]| ids.iter().map(|id| NodeId(*id)).collect();
+        let every = voters.iter().chain(old.into_iter().flatten());
+        let member = raftwright_core::Member { address: String::new(), incarnation: 0 };
+        Membership {
+            members: every.map(|id| (NodeId(*id), member.clone())).collect(),
+            voters: ids(voters),
+            old_voters: old.map(ids),
+            ..Membership::default()
+        }
+    }
+
+    #[test]
+    fn majorities_can_be_disjoint_if_two_voters_are_added_at_once() {
+        let three = members(&[1, 2, 3], None);
+        assert!(!have_disjoint_quorums(&three, &members(&[1, 2, 3, 4], None)));
+        assert!(have_disjoint_quorums(&three, &members(&[1, 2, 3, 4, 5], None)));
+        assert!(!have_disjoint_quorums(&three, &members(&[1, 2, 3, 4, 5], Some(&[1, 2, 3]))));
+        assert!(have_disjoint_quorums(&three, &members(&[4, 5], None)));
+    }
+}

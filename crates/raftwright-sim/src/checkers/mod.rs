@@ -1,0 +1,510 @@
+//! Checkers of properties that must always hold, one file for each property. They see every event
+//! at the interfaces of a server, and every answer to a client. The first violation ends the run.
+
+mod applied;
+mod authority;
+mod bootstrap;
+mod changes;
+mod clients;
+mod commits;
+mod damage;
+mod disks;
+mod durability;
+mod elections;
+mod final_checks;
+mod history;
+mod leadership;
+mod leases;
+mod log_matching;
+mod map;
+mod memberships;
+mod message_history;
+mod monotone;
+mod pre_votes;
+mod printed_lines;
+mod service_time;
+mod snapshots;
+mod values;
+mod votes;
+mod waiting_requests;
+mod watches;
+
+use std::fmt;
+
+use bytes::Bytes;
+use raftwright_core::{Index, LogId, Message, NodeId, Raft, Snapshot, Term, Time};
+use raftwright_log::{Log, MemberIdentity, NodeState, PeerBoot, Write};
+use raftwright_protocol::Request;
+use raftwright_protocol::wire::{Frame, PeerContent, PeerMessage};
+use raftwright_server::binding::ConnectionId;
+use raftwright_server::replica::{Origin, Replica, initial_membership};
+
+use crate::disk::SimulatedDisk;
+use crate::network::byzantine::KnownCommit;
+use crate::observed_store::MachineActivity;
+use crate::observer::Observer;
+use crate::trace::TraceEvent;
+
+pub use clients::{StartedRead, StartedWrite, WatchProgress};
+pub(crate) use commits::is_quorum;
+pub(crate) use disks::open_error_from;
+pub use watches::{WatchEvent, WatchHistory};
+
+/// All checkers of a simulated run, and the first violation that they found.
+#[derive(Debug, Default)]
+pub struct Checkers {
+    violation: Option<Violation>,
+    disks: disks::DiskModels,
+    damage: damage::DamageChecker,
+    elected_logs: durability::ElectedLogs,
+    log_matching: log_matching::LogMatching,
+    elections: elections::ElectionChecker,
+    pre_votes: pre_votes::PreVoteChecker,
+    votes: votes::VoteChecker,
+    leadership: leadership::LeadershipChecker,
+    bootstrap: bootstrap::BootstrapChecker,
+    memberships: memberships::ConfigurationChecker,
+    changes: changes::MembershipChangeChecker,
+    commits: commits::CommitChecker,
+    monotone: monotone::MonotoneChecker,
+    applied: applied::AppliedCommandChecker,
+    authority: authority::AuthorityChecker,
+    leases: leases::LeaseChecker,
+    printed_lines: printed_lines::PrintedLineChecker,
+    snapshots: snapshots::SnapshotChecker,
+    history: history::AnswerChecker,
+    is_full: bool,
+    message_history: message_history::MessageHistory,
+    waiting_requests: waiting_requests::WaitingRequests,
+    values: values::KeyHistories,
+    observer: Observer,
+    /// Time of the step that is being checked.
+    now: Time,
+    /// Server that sends other messages than its core decides.
+    byzantine: Option<usize>,
+}
+
+/// A broken rule of Raft or of the client interface, which ends the run as failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Violation {
+    /// Checker that found it.
+    pub checker: &'static str,
+    /// Description of the violation.
+    pub what: String,
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.checker, self.what)
+    }
+}
+
+/// Term and checksum of a log entry, in place of its bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct EntryDigest {
+    /// Term of the entry.
+    pub term: Term,
+    /// Checksum of its kind and payload.
+    pub checksum: u32,
+}
+
+/// Result of a check. The error describes the violation.
+type CheckResult<T = ()> = Result<T, String>;
+
+/// Result of a check of several properties. The error contains the property and the description.
+type NamedCheckResult = Result<(), (&'static str, String)>;
+
+impl Checkers {
+    /// Records a violation, which ends the run as failed. Only the first one is kept.
+    pub fn fail(&mut self, checker: &'static str, what: String) {
+        if self.violation.is_none() {
+            self.observer.record_event(|| TraceEvent::Violation(format!("{checker}: {what}")));
+            self.violation = Some(Violation { checker, what });
+        }
+    }
+
+    /// Counts that the run reached a probe, which is a situation that a good simulation reaches.
+    pub fn probe(&mut self, what: &'static str) {
+        self.observer.count_probe_named(what);
+    }
+
+    /// Returns the observer, which sees the same events as the checkers and records the trace of
+    /// the run.
+    pub const fn observer(&mut self) -> &mut Observer {
+        &mut self.observer
+    }
+
+    /// Returns the first violation that a checker found.
+    #[must_use]
+    pub const fn violation(&self) -> Option<&Violation> {
+        self.violation.as_ref()
+    }
+
+    /// Returns the number of log entries that are known to be committed.
+    #[must_use]
+    pub fn committed_count(&self) -> usize {
+        self.commits.committed_count()
+    }
+
+    /// Returns the last entry that a member knows to be committed, and the one before it. The
+    /// simulator needs them to send the member false messages.
+    #[must_use]
+    pub fn last_commit_known_to(&self, host: usize) -> KnownCommit {
+        let index = self.monotone.commit_index(host);
+        let at = |index: Index| LogId { term: self.commits.term_at(index), index };
+        KnownCommit { committed: at(index), before: at(index.previous()) }
+    }
+
+    /// Returns the last start of each peer that a member has certainly seen.
+    #[must_use]
+    pub fn peer_starts_known_to(&self, host: usize) -> Vec<PeerBoot> {
+        self.disks.last_peer_starts(host)
+    }
+
+    /// Checks an alarm: a member reports a message that no correct member sends. It is a violation
+    /// unless the simulator sent such a message.
+    pub fn check_alarm(&mut self, what: String, expected: bool) {
+        self.probe("alarm");
+        if !expected {
+            self.fail("alarm", what);
+        }
+    }
+
+    /// Returns the number of acknowledged writes.
+    #[must_use]
+    pub fn acknowledged_count(&self) -> usize {
+        self.history.acknowledged_count()
+    }
+
+    /// Returns the number of commands that the state machines have applied.
+    #[must_use]
+    pub fn applied_count(&self) -> usize {
+        self.applied.command_count()
+    }
+
+    /// Records a violation if a check failed.
+    fn record_result(&mut self, checker: &'static str, checked: CheckResult) {
+        if let Err(what) = checked {
+            self.fail(checker, what);
+        }
+    }
+
+    /// Records a violation if a check of several properties failed.
+    fn record_named_result(&mut self, checked: NamedCheckResult) {
+        if let Err((checker, what)) = checked {
+            self.fail(checker, what);
+        }
+    }
+
+    /// Checks a member that started, with its recovered log and the snapshot that it starts from,
+    /// if any.
+    pub fn check_started_member(
+        &mut self,
+        host: usize,
+        me: &MemberIdentity,
+        log: &Log,
+        (base, sim_disk): (Option<&Snapshot>, &SimulatedDisk),
+    ) {
+        self.probe("member started");
+        self.observer.record_start(host, me.id, log);
+        let is_counted = !log.recovered.notes.iter().any(|note| note.contains("not counted"));
+        if !is_counted {
+            self.probe("start not counted for lack of room");
+        }
+        self.damage.member_started(host, is_counted);
+        self.snapshots.set_initial_members(initial_membership(me));
+        self.check_snapshots_on_disk(host, sim_disk);
+        self.leadership.member_started(host);
+        self.monotone.member_started(host, log.recovered.hard_state);
+        self.commits.member_started(host);
+        self.set_log_start(host, log.recovered.start);
+        let id = me.id;
+        let stands_for = base.map_or(Index(0), |base| base.at.index);
+        let state = NodeState::Member(me.clone());
+        let held = match disks::read_opened_log(
+            log,
+            state,
+            stands_for,
+            self.commits.committed_entries(),
+        ) {
+            Ok(held) => held,
+            // The entries were copied into a new segment, and damaged there.
+            Err(disks::LogError::Corrupt(error)) => return self.check_read_error(host, &error),
+            Err(error) => return self.fail("recovery", format!("host {host}: {error:?}")),
+        };
+        let promised = self.disks.model_of(host).map_or(0, |model| model.durable.len() as u64);
+        let forgets = self.damage.first_forgettable_entry(host);
+        let checked = self.disks.check_recovered_log(host, id, held, forgets);
+        self.record_result("kept on disk", checked);
+        if log.recovered.last_index < Index(promised) {
+            self.probe("newest commit forgotten");
+            let checked = self.damage.check_forgotten_commit(host);
+            self.record_result("damage", checked);
+        }
+        self.damage.newest_commit_proven(host);
+        let below =
+            self.snapshots.committed_configurations(stands_for, self.commits.committed_entries());
+        match below.and_then(|below| disks::configurations_in(below, log)) {
+            Ok(found) => self.memberships.member_started(host, found),
+            Err(what) => self.fail("recovery", what),
+        }
+    }
+
+    /// Records the end of a server's process; `dark` if its machine lost its power.
+    pub fn process_stopped(&mut self, host: usize, dark: bool) {
+        self.probe(if dark { "power lost" } else { "process ended" });
+        self.observer.record_stop(host, dark);
+        self.printed_lines.process_stopped(host, dark);
+    }
+
+    /// Checks that a member that stops because it was removed is really no longer a member.
+    pub fn check_removed_member(&mut self, host: usize, id: NodeId) {
+        let checked = self.commits.check_removed_member(host, id);
+        self.record_result("removal", checked);
+    }
+
+    /// Records that a server starts an empty state machine; `lost` if the server does not know
+    /// which lines it has printed.
+    pub fn machine_started(&mut self, host: usize, shown: Index, lost: bool) {
+        if lost {
+            self.probe("shown mark lost");
+        }
+        self.damage.process_started(host);
+        self.applied.machine_started(host);
+        self.printed_lines.machine_started(host, shown, lost);
+    }
+
+    /// Sets the election timeout of all servers, in milliseconds.
+    pub const fn set_election_timeout(&mut self, t: u64) {
+        self.leadership.t = t;
+    }
+
+    /// Names the server that sends false messages. They prove nothing about it, nor about members
+    /// that accept them.
+    pub const fn set_false_sender(&mut self, host: usize) {
+        self.byzantine = Some(host);
+    }
+
+    /// Returns `true` if a member is the one that sends false messages.
+    fn sends_false_messages(&self, member: NodeId) -> bool {
+        self.byzantine.is_some() && self.disks.host_of(member) == self.byzantine
+    }
+
+    /// Records that a server is about to take a step.
+    pub fn step_begins(&mut self, host: usize, now: Time) {
+        self.now = now;
+        self.votes.step_begins(host, self.disks.last_log_id(host));
+    }
+
+    /// Records the frames that a server received from a client with few requests in progress.
+    pub fn requests_received(&mut self, from: ConnectionId, frames: &[Frame]) {
+        self.waiting_requests.requests_received(from, frames);
+    }
+
+    /// Records a client's request that a server handles in this step.
+    pub fn request_handled(
+        &mut self,
+        host: usize,
+        replica: &Replica,
+        origin: &Origin,
+        request: &Request,
+    ) {
+        self.waiting_requests.request_handled(origin);
+        self.write_arrived(host, replica, (origin, request));
+    }
+
+    /// Records the messages in these frames, which a member handles in this step.
+    pub fn messages_received(&mut self, host: usize, from: NodeId, frames: &[Frame]) {
+        for frame in frames {
+            let Frame::Message(PeerMessage { content: PeerContent::Whole(message), .. }) = frame
+            else {
+                continue;
+            };
+            if !self.sends_false_messages(from) {
+                self.votes.message_received(host, from, message);
+            }
+            self.leadership.answer_received(host, from, message, self.now);
+        }
+    }
+
+    /// Checks a write that a replica submitted to its log.
+    pub fn check_submitted_write(&mut self, host: usize, write: &Write, raft: &Raft) {
+        self.leadership.write_submitted(host, self.now);
+        if let Some(at) = write.reset {
+            self.log_replaced(host, at);
+        }
+        let checked = self.memberships.check_submitted_write(host, write, raft);
+        self.record_result("one change at a time", checked);
+        if write.truncate_from.is_some() {
+            self.probe("entries replaced");
+        }
+        self.observer.record_log_write(host, write);
+        match self.disks.write_submitted(host, write, self.commits.committed_entries()) {
+            Ok(entries) => {
+                for (before, entry) in &entries {
+                    let digest = log_matching::digest_of(entry);
+                    let checked = self.log_matching.check_entry(entry.index, *before, digest);
+                    self.record_result("log matching", checked);
+                }
+                self.snapshots.add_entries(entries.into_iter().map(|(_, entry)| entry));
+            }
+            Err(what) => self.fail("log continuity", what),
+        }
+    }
+
+    /// Checks that a snapshot covers all entries up to this one, because the log begins anew after
+    /// it.
+    fn log_replaced(&mut self, host: usize, at: LogId) {
+        self.probe("log begun anew");
+        self.check_compaction(host, at);
+        match self.snapshots.committed_configurations(at.index, self.commits.committed_entries()) {
+            Ok(below) => self.memberships.member_started(host, below),
+            Err(what) => self.fail("snapshots agree", what),
+        }
+    }
+
+    /// Checks writes that a server's log confirmed as durable.
+    pub fn writes_persisted(&mut self, host: usize, writes: &[Write]) {
+        self.leadership.writes_persisted(host, writes);
+        self.observer.record_durable_writes(writes);
+        let checked = self.disks.writes_persisted(host, writes, self.commits.committed_entries());
+        self.record_result("log continuity", checked);
+        self.damage.newest_commit_proven(host);
+    }
+
+    /// Records writes that a server's log began and never confirmed.
+    pub fn writes_interrupted(&mut self, host: usize, writes: &[Write]) {
+        self.observer.record_unconfirmed_writes(writes);
+        self.disks.writes_interrupted(host, writes, self.commits.committed_entries());
+    }
+
+    /// Checks the identity that a server reads in its data directory.
+    pub fn check_read_identity(&mut self, host: usize, state: &NodeState) {
+        let checked = self.disks.check_identity(host, state);
+        self.record_result("recovery", checked);
+        self.check_bootstrap(host, state);
+    }
+
+    /// Checks that a member belongs to the one cluster that was created.
+    fn check_bootstrap(&mut self, host: usize, state: &NodeState) {
+        if self.bootstrap.joins_late(state, self.committed_count()) {
+            self.probe("late initial member");
+        }
+        let checked = self.bootstrap.check_identity(host, state);
+        self.record_result("bootstrap", checked);
+    }
+
+    /// Checks the new identity in a server's data directory; `None` if it was written and not
+    /// confirmed.
+    pub fn check_new_identity(&mut self, host: usize, state: Option<NodeState>) {
+        if let Some(state) = &state {
+            self.check_bootstrap(host, state);
+        }
+        self.disks.set_identity(host, state);
+    }
+
+    /// Checks a message that a member sends to another.
+    pub fn check_sent_message(
+        &mut self,
+        host: usize,
+        to: NodeId,
+        (message, entries): (&Message, &[Bytes]),
+        raft: &Raft,
+    ) {
+        let state = self.disks.model_of(host).and_then(|model| model.state.as_ref());
+        let checked = bootstrap::BootstrapChecker::check_sender(host, raft.id(), state);
+        self.record_result("bootstrap", checked);
+        self.observer.record_message(message);
+        let checked = durability::check_durable_before_sent(
+            &self.elected_logs,
+            &self.disks,
+            host,
+            to,
+            message,
+        );
+        self.record_result("durable before sent", checked);
+        let checked = durability::check_new_member_committed(to, message, raft);
+        self.record_result("new member committed", checked);
+        let from = self.disks.id_of(host);
+        let checked = self.votes.check_granted_pre_vote(host, to, message, raft);
+        self.record_result("votes look at logs", checked);
+        let (byzantine, disks) = (self.byzantine, &self.disks);
+        let lies = |id| byzantine.is_some() && disks.host_of(id) == byzantine;
+        let obeyed = self.memberships.used_configuration(host).unwrap_or_else(|| raft.membership());
+        let checked = self.pre_votes.check_sent_message((from, to), message, lies, obeyed);
+        self.record_result("pre-vote", checked);
+        let checked = self.elections.check_vote(from, to, message);
+        self.record_result("election safety", checked);
+        let checked = self.log_matching.check_sent_entries(message, entries);
+        self.record_result("log matching", checked);
+    }
+
+    /// Checks a member that becomes leader.
+    pub fn check_new_leader(&mut self, host: usize, term: Term, raft: &Raft) {
+        self.probe("leader elected");
+        self.elected_logs.leader_elected(host, term, &self.disks);
+        self.leadership.leader_elected(host, term, self.now);
+        let checked = self.elections.check_new_leader(self.disks.id_of(host), term, raft);
+        self.record_result("election safety", checked);
+        let checked = self.commits.check_leader_completeness(host, term, raft, &self.disks);
+        self.record_result("leader completeness", checked);
+    }
+
+    /// Checks the state of a replica after each step.
+    pub fn check_replica(&mut self, host: usize, replica: &Replica) {
+        self.observer.record_step(host, replica);
+        let checked = self.waiting_requests.check_none_waiting(host);
+        self.record_result("fairness", checked);
+        let checked = self.monotone.check_step(host, replica);
+        self.record_result("monotone", checked);
+        let raft = replica.raft();
+        if !raft.leader().is_some_and(|leader| self.sends_false_messages(leader)) {
+            let checked = self.elections.check_followed_leader(host, raft);
+            self.record_result("one leader obeyed", checked);
+        }
+        let id = self.disks.id_of(host);
+        let checked = self.votes.check_vote(host, id, raft);
+        self.record_named_result(checked);
+        let checked = self.commits.check_new_commits(host, raft, &self.disks);
+        self.record_named_result(checked);
+        let checked = self.memberships.check_used_configuration(host, raft);
+        self.record_result("configuration in force", checked);
+        let left_out = self.memberships.is_left_out(host, id, raft.commit_index());
+        let checked = self.leadership.check_leader((host, id), raft, left_out, self.now);
+        self.record_result("leadership ends", checked);
+        self.check_log_start(host, replica);
+    }
+
+    /// Checks a state machine that was restored from a snapshot, applied commands, or both.
+    pub fn check_machine_activity(
+        &mut self,
+        host: usize,
+        activity: MachineActivity,
+        replica: &Replica,
+    ) {
+        if let Some(restored) = &activity.restored {
+            self.check_restored_store(host, restored, replica);
+        }
+        self.authority.learn_audit_records(replica);
+        for seen in activity.seen {
+            let checked = self.authority.check_applied_command(seen.at.index, &seen.command);
+            self.record_result("authority", checked);
+            let checked = self.history.check_applied_command(&seen);
+            self.record_result("certainly not applied", checked);
+            let known = self.applied.command_count();
+            let checked = self.applied.check_applied_command(host, &seen);
+            self.record_named_result(checked);
+            if self.applied.command_count() > known {
+                self.check_leases(&seen);
+            }
+        }
+    }
+
+    /// Checks the line that a server printed for a log entry.
+    pub fn check_printed_line(&mut self, host: usize, index: Index, text: Vec<u8>) {
+        self.observer.record_output(host, index, &text);
+        let may_repeat = self.damage.may_repeat_lines(host);
+        let checked = self.printed_lines.check_line(host, index, text, may_repeat);
+        self.record_result("shown once", checked);
+    }
+}

@@ -1,0 +1,127 @@
+//! Measures the time in which holders can renew their leases. [`super::leases`] compares the lives of leases
+//! with it.
+//!
+//! The measurement uses the steps of the leaders, and never the cluster time. Not every cause shows from the
+//! outside, so there are two sums: the time in which a leader may have served, and the time in which it
+//! certainly did.
+
+use std::collections::BTreeMap;
+
+use raftwright_core::{Index, Term, Time};
+use raftwright_protocol::{Answer, Reason, Refusal, Reply};
+use raftwright_server::replica::{Origin, Ready, Replica};
+
+use crate::probes::Probe;
+
+/// Milliseconds without progress after which a leader no longer serves.
+const STALL: u64 = 1000;
+
+/// Milliseconds without a step after which a leader counts as suspended.
+const SUSPENDED: u64 = 400;
+
+/// Sums of the time in which leaders served, in milliseconds on their own clocks.
+#[derive(Debug, Default)]
+pub(super) struct ServiceTime {
+    /// Time in which any leader may have served.
+    pub(super) possible: u64,
+    /// Time in which the leader of each term certainly served.
+    certain: BTreeMap<Term, u64>,
+    /// Leaders by host.
+    leaders: BTreeMap<usize, Leader>,
+    /// Requests with renewals that have no answer yet, by host.
+    renewals: Vec<(usize, Origin)>,
+}
+
+/// A leader at the end of its last step.
+#[derive(Debug, Default)]
+struct Leader {
+    term: Term,
+    stepped: Time,
+    /// It may serve up to this time, and certainly does up to the next.
+    possible_until: Time,
+    certain_until: Time,
+    commit: Wait,
+    apply: Wait,
+    /// The wait of requests for the state machine, with or without an entry.
+    answers: Wait,
+}
+
+/// An index, and the time since which something waits for it to move.
+#[derive(Debug, Default)]
+struct Wait(Option<(Index, Time)>);
+
+impl Wait {
+    /// Records the index. Returns the time at which it counts as stalled.
+    fn stalls_at(&mut self, now: Time, index: Index, is_awaited: bool) -> Time {
+        let unchanged = self.0.filter(|(before, _)| *before == index);
+        self.0 = is_awaited.then(|| unchanged.unwrap_or((index, now)));
+        self.0.map_or(Time(u64::MAX), |(_, since)| since + STALL)
+    }
+}
+
+impl ServiceTime {
+    /// Returns the time in which the leader of a term has certainly served.
+    pub(super) fn certain(&self, term: Term) -> u64 {
+        self.certain.get(&term).copied().unwrap_or_default()
+    }
+
+    /// Records a request with a renewal that has reached a leader.
+    pub(super) fn renewal_arrived(&mut self, host: usize, origin: Origin) {
+        self.renewals.push((host, origin));
+    }
+
+    /// Adds the time since a member's last step, if it led then. Returns the cause if it leads and does not
+    /// serve from now on.
+    pub(super) fn record_step(
+        &mut self,
+        (host, now): (usize, Time),
+        replica: &Replica,
+        ready: &Ready,
+    ) -> Option<Probe> {
+        let raft = replica.raft();
+        let before = self.leaders.remove(&host);
+        let served =
+            |leader: &Leader, until: Time| now.min(until).0.saturating_sub(leader.stepped.0);
+        self.possible += before.as_ref().map_or(0, |leader| served(leader, leader.possible_until));
+        if !raft.is_leader() {
+            self.renewals.retain(|(at, _)| *at != host);
+            return None;
+        }
+        let (term, commit, applied) = (raft.term(), raft.commit_index(), replica.applied_index());
+        let mut leader = before.filter(|leader| leader.term == term).unwrap_or_default();
+        *self.certain.entry(term).or_default() += served(&leader, leader.certain_until);
+
+        let commit_stalls = leader.commit.stalls_at(now, commit, raft.last_log_id().index > commit);
+        let apply_stalls = leader.apply.stalls_at(now, applied, commit > applied);
+        let may_wait = commit > applied || replica.has_unanswered_requests();
+        let answers_stall = leader.answers.stalls_at(now, applied, may_wait);
+        let is_full = self.has_refused_renewal(host, ready)
+            || replica.free_log_bytes() < replica.limits().reserved_log_bytes;
+        let is_ready = raft.term_at(applied) == Ok(term);
+        let refuses = is_full || raft.handing_over().is_some();
+        let until =
+            if refuses { now } else { commit_stalls.min(apply_stalls).min(now + SUSPENDED) };
+        let is_certain = is_ready && replica.accepts_entries();
+        leader.certain_until = if is_certain { until.min(answers_stall) } else { now };
+        (leader.term, leader.stepped, leader.possible_until) = (term, now, until);
+        self.leaders.insert(host, leader);
+        let causes = [
+            (is_full, Probe::LeaseWithFullDisks),
+            (commit_stalls <= now, Probe::LeaseWithStalledCommit),
+            (apply_stalls <= now, Probe::LeaseWithStalledApply),
+        ];
+        causes.into_iter().find_map(|(holds, cause)| holds.then_some(cause))
+    }
+
+    /// Forgets the renewals that a step answers. Returns `true` if it refuses one because disks are full.
+    fn has_refused_renewal(&mut self, host: usize, ready: &Ready) -> bool {
+        let mut is_refused = false;
+        for (origin, Reply { answer, .. }) in &ready.replies {
+            let is_renewal =
+                self.renewals.extract_if(.., |open| *open == (host, *origin)).count() > 0;
+            is_refused |= is_renewal
+                && matches!(answer, Answer::Refused(Refusal { reason: Reason::DiskFull, .. }));
+        }
+        is_refused
+    }
+}

@@ -1,0 +1,431 @@
+//! Snapshots in place of log (thesis, chapter 5). A snapshot is the state after all committed
+//! entries up to its index, sessions and configuration included, and has the same bytes on every
+//! member. Entries below the beginning of a log are in a snapshot that is durable on that server. A
+//! snapshot contains only entries that are applied and durable.
+//!
+//! The expected state comes from a separate state machine, which applies the committed entries and
+//! never uses a snapshot.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use raftwright_core::{Index, LogId, Membership, Snapshot};
+use raftwright_log::{Entry, Kind, SnapshotInfo};
+use raftwright_protocol::wire::decode_membership;
+use raftwright_server::Output;
+use raftwright_server::replica::{Machine, Replica};
+use raftwright_server::sessions::Sessions;
+use raftwright_store::{Answer, Messages};
+
+use super::disks::position_of;
+use super::{CheckResult, Checkers, EntryDigest, disks};
+use crate::disk::{FileContents, SimulatedDisk};
+use crate::host::NEWEST_FORMAT;
+use crate::observed_store::{
+    CommandSummary, ObservedStore, RestoredState, StoreLimits, StoreObserver,
+};
+
+/// Checks that snapshots contain the state after the committed entries, and are the same on all
+/// members.
+#[derive(Debug, Default)]
+pub(super) struct SnapshotChecker {
+    /// Limits for the store of the reference machine. The answer to a compaction depends on them.
+    pub(super) store_limits: StoreLimits,
+    initial_members: Membership,
+    sessions: Sessions,
+    /// Every entry that was ever given to a log.
+    entries: BTreeMap<LogId, Entry>,
+    /// Committed configurations up to `looked_to`, the initial members' first.
+    memberships: Vec<(Index, Arc<Membership>)>,
+    looked_to: Index,
+    reference: Option<(Machine, StoreObserver)>,
+    /// Expected state at each snapshot.
+    states: BTreeMap<LogId, ExpectedState>,
+    /// Snapshots that were seen on any disk.
+    files: BTreeMap<LogId, SnapshotInfo>,
+    servers: BTreeMap<usize, ServerSnapshots>,
+}
+
+/// Snapshots on the disk of one server.
+#[derive(Debug, Default)]
+struct ServerSnapshots {
+    /// Newest snapshot that is durable on this server.
+    newest: LogId,
+    /// Beginning of its log in memory.
+    log_start: LogId,
+    /// Last snapshot that it installed from a leader, since its last start.
+    installed: Option<LogId>,
+    /// Files that were checked last, and the result, which is valid until they change.
+    files: FileContents,
+    found: (Vec<SnapshotInfo>, Vec<String>),
+}
+
+impl ServerSnapshots {
+    /// Returns the intact snapshots whose files have not changed: neither their own file nor any
+    /// that they may share.
+    fn unchanged_snapshots(&self, files: &FileContents) -> Vec<SnapshotInfo> {
+        let shared = |name: &str| !name.contains('/') || name.ends_with(".part");
+        if !self.files.has_same_files(files, shared) {
+            return Vec::new();
+        }
+        let own = |id: LogId| format!("snap/{}-{}", id.index.0, id.term.0);
+        let stays = |info: &&SnapshotInfo| {
+            let own = own(info.id);
+            files.contains_file(&own) && self.files.has_same_files(files, |name| name == own)
+        };
+        self.found.0.iter().filter(stays).copied().collect()
+    }
+}
+
+/// State that a correct snapshot at one log entry contains.
+#[derive(Debug)]
+struct ExpectedState {
+    sessions: Sessions,
+    final_membership: (Index, Membership),
+    membership: (Index, Arc<Membership>),
+    messages: Messages,
+    values: Answer,
+    trail: Arc<Vec<CommandSummary>>,
+}
+
+impl SnapshotChecker {
+    /// Sets the cluster's initial members, with which every log begins.
+    pub(super) fn set_initial_members(&mut self, initial_members: Membership) {
+        if self.memberships.is_empty() {
+            self.memberships.push((Index(0), Arc::new(initial_members.clone())));
+            self.initial_members = initial_members;
+        }
+    }
+
+    /// Stores entries that were given to any log.
+    pub(super) fn add_entries(&mut self, entries: impl Iterator<Item = Entry>) {
+        self.entries
+            .extend(entries.map(|entry| (LogId { term: entry.term, index: entry.index }, entry)));
+    }
+
+    /// Returns the committed entry at an index.
+    fn committed_entry(&self, index: Index, committed: &[EntryDigest]) -> CheckResult<&Entry> {
+        let digest = committed.get(position_of(index));
+        let id = digest.map(|digest| LogId { term: digest.term, index });
+        let entry = id.and_then(|id| self.entries.get(&id));
+        entry.ok_or_else(|| format!("nobody committed an entry {index}"))
+    }
+
+    /// Returns the committed configurations up to an index.
+    pub(super) fn committed_configurations(
+        &mut self,
+        through: Index,
+        committed: &[EntryDigest],
+    ) -> CheckResult<Vec<(Index, Arc<Membership>)>> {
+        while self.looked_to < through {
+            let index = self.looked_to.next();
+            let entry = self.committed_entry(index, committed)?;
+            if entry.kind == Kind::MEMBERSHIP {
+                let found = decode_membership(&entry.payload).map_err(|error| error.to_string())?;
+                self.memberships.push((index, Arc::new(found)));
+            }
+            self.looked_to = index;
+        }
+        let found = self.memberships.iter().filter(|(index, _)| *index <= through);
+        Ok(found.cloned().collect())
+    }
+
+    /// Returns the state that a correct snapshot at this entry contains.
+    fn expected_state(
+        &mut self,
+        at: LogId,
+        committed: &[EntryDigest],
+    ) -> CheckResult<&ExpectedState> {
+        if committed.get(position_of(at.index)).map(|digest| digest.term) != Some(at.term) {
+            return Err(format!("a snapshot stands for {at}, which nobody committed"));
+        }
+        if !self.states.contains_key(&at) {
+            let state = self.compute_expected_state(at, committed)?;
+            self.states.insert(at, state);
+        }
+        self.states.get(&at).ok_or_else(|| "there is no state".into())
+    }
+
+    /// Computes the expected state at an entry with a separate state machine that applies all
+    /// committed entries.
+    fn compute_expected_state(
+        &mut self,
+        at: LogId,
+        committed: &[EntryDigest],
+    ) -> CheckResult<ExpectedState> {
+        let reference = self.reference.take();
+        let usable = reference.filter(|(machine, _)| machine.applied() <= at.index);
+        let (mut machine, observer) = usable.unwrap_or_else(|| {
+            let (store, observer) = ObservedStore::hosted(self.store_limits.clone());
+            // Its lines are not needed.
+            let shown = Index(u64::MAX);
+            let machine = Machine::new(Box::new(store), shown, self.initial_members.clone())
+                .with_newest_format(NEWEST_FORMAT);
+            (machine.with_sessions(self.sessions.clone()), observer)
+        });
+        while machine.applied() < at.index {
+            let entry = self.committed_entry(machine.applied().next(), committed)?;
+            let applied = machine.apply_entry(entry, &mut Output::default());
+            drop(applied.map_err(|why| why.to_string())?);
+        }
+        let membership = self.committed_configurations(at.index, committed)?.pop();
+        let (index, final_membership) = machine.final_membership();
+        let state = ExpectedState {
+            sessions: machine.sessions().clone(),
+            final_membership: (index, final_membership.clone()),
+            membership: membership.ok_or("there are no initial members")?,
+            messages: observer.messages(),
+            values: observer.values(),
+            trail: observer.trail(),
+        };
+        drop(observer.take_activity());
+        self.reference = Some((machine, observer));
+        Ok(state)
+    }
+
+    /// Checks the sessions and the configuration of a machine that continues from a snapshot.
+    fn check_restored_machine(
+        &mut self,
+        machine: &Machine,
+        base: &Snapshot,
+        committed: &[EntryDigest],
+    ) -> CheckResult {
+        let (at, (index, final_membership)) = (base.at, machine.final_membership());
+        let right = self.expected_state(at, committed)?;
+        let what = if *machine.sessions() != right.sessions {
+            "sessions"
+        } else if (index, final_membership) != (right.final_membership.0, &right.final_membership.1)
+        {
+            "final configuration"
+        } else if (base.membership_index, &*base.membership)
+            != (right.membership.0, &*right.membership.1)
+        {
+            "configuration"
+        } else {
+            return Ok(());
+        };
+        Err(format!("the snapshot of {at} has another {what} than was agreed on"))
+    }
+
+    /// Checks the contents of the state machine that was restored from a snapshot.
+    fn check_restored_store(
+        &mut self,
+        restored: &RestoredState,
+        at: LogId,
+        committed: &[EntryDigest],
+    ) -> CheckResult {
+        let right = self.expected_state(at, committed)?;
+        let what = if restored.trail != *right.trail {
+            "commands"
+        } else if !restored.messages.iter().eq(right.messages.iter()) {
+            "messages"
+        } else if restored.values != right.values {
+            "values"
+        } else {
+            return Ok(());
+        };
+        Err(format!("the snapshot of {at} has other {what} than were agreed on"))
+    }
+
+    /// Returns the snapshots that a power cut would leave on a disk, and descriptions of the
+    /// damaged ones. Does not read the log.
+    fn read_snapshots(
+        &mut self,
+        host: usize,
+        sim_disk: &SimulatedDisk,
+    ) -> (Vec<SnapshotInfo>, Vec<String>) {
+        let server = self.servers.entry(host).or_default();
+        let wanted = |name: &str| name != "LOCK" && name != "SHOWN" && !name.starts_with("wal");
+        let files = sim_disk.durable_files(wanted);
+        if !server.files.is_same(&files) {
+            let known = server.unchanged_snapshots(&files);
+            // If none can be read, the check of a start, or of the whole disk, reports the reason.
+            server.found = disks::list_snapshots(&files, &known).unwrap_or_default();
+            server.files = files;
+        }
+        server.found.clone()
+    }
+
+    /// Checks that the snapshots on a disk are the same as on all others.
+    fn check_same_on_all_disks(
+        &mut self,
+        host: usize,
+        found: &[SnapshotInfo],
+        committed: &[EntryDigest],
+    ) -> CheckResult {
+        for info in found {
+            self.expected_state(info.id, committed)?;
+            let known = self.files.entry(info.id).or_insert(*info);
+            if known != info {
+                return Err(format!("host {host} has {info:?}, and others have {known:?}"));
+            }
+        }
+        let newest = found.iter().map(|info| info.id).max_by_key(|id| id.index);
+        self.servers.entry(host).or_default().newest = newest.unwrap_or_default();
+        Ok(())
+    }
+
+    /// Checks that a durable snapshot covers the entries that a log no longer has.
+    fn check_covered(&self, host: usize, at: LogId) -> CheckResult {
+        let newest = self.servers.get(&host).map(|server| server.newest).unwrap_or_default();
+        if at.index > newest.index {
+            return Err(format!(
+                "host {host} gives up its log up to {at}, and its newest durable snapshot is \
+                 {newest}"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Checks that the log of a member never begins earlier than before, nor after an entry that is
+    /// not applied.
+    fn check_log_start(&mut self, host: usize, replica: &Replica) -> CheckResult {
+        let (start, applied) = (replica.raft().log_start(), replica.applied_index());
+        let server = self.servers.entry(host).or_default();
+        let before = std::mem::replace(&mut server.log_start, start);
+        if start.index < before.index {
+            return Err(format!("the log of host {host} began after {before}, now after {start}"));
+        }
+        if start.index > applied {
+            return Err(format!(
+                "the log of host {host} begins after {start}, {applied} is applied"
+            ));
+        }
+        Ok(())
+    }
+}
+
+impl Checkers {
+    /// Sets the table of client sessions with which every state machine begins.
+    pub fn set_initial_sessions(&mut self, sessions: Sessions) {
+        self.snapshots.sessions = sessions;
+    }
+
+    /// Checks the snapshots that a power cut would leave on a server's disk. Called when some may
+    /// be new or missing.
+    pub fn check_snapshots_on_disk(&mut self, host: usize, sim_disk: &SimulatedDisk) {
+        let (found, wrong) = self.snapshots.read_snapshots(host, sim_disk);
+        if !wrong.is_empty() && !self.damage.is_damaged(host) {
+            self.fail("snapshots agree", format!("host {host}: {}", wrong.join("; ")));
+        }
+        let checked =
+            self.snapshots.check_same_on_all_disks(host, &found, self.commits.committed_entries());
+        self.record_result("snapshots agree", checked);
+    }
+
+    /// Checks a snapshot that a member wrote. It shares files with earlier snapshots, but must not
+    /// contain damage from before the process began, because the right bytes were in memory.
+    pub fn check_written_snapshot(&mut self, host: usize, id: LogId, sim_disk: &SimulatedDisk) {
+        if !self.damage.has_only_old_snapshot_damage(host) {
+            return;
+        }
+        let files = sim_disk.cached_files(|name| name == "NODE" || name.starts_with("snap"));
+        let (found, wrong) = disks::list_snapshots(&files, &[]).unwrap_or_default();
+        if found.iter().any(|info| info.id == id) {
+            self.probe("snapshot written beside damage");
+        } else if !(found.is_empty() && wrong.is_empty()) {
+            let wrong = wrong.join("; ");
+            self.fail("snapshots agree", format!("host {host} wrote {id} with damage: {wrong}"));
+        }
+    }
+
+    /// Returns the term and index of the newest snapshot that is durable on a server.
+    #[must_use]
+    pub fn newest_snapshot(&self, host: usize) -> LogId {
+        self.snapshots.servers.get(&host).map(|server| server.newest).unwrap_or_default()
+    }
+
+    /// Checks that a member takes a snapshot only of entries that are applied and durable.
+    pub fn check_snapshot_index(&mut self, host: usize, at: LogId, replica: &Replica) {
+        let durable = self.disks.model_of(host).map_or(0, |model| model.durable.len() as u64);
+        if at.index.0 > durable || at.index != replica.applied_index() {
+            let applied = replica.applied_index();
+            let what = format!(
+                "host {host} takes a snapshot of {at}: {applied} is applied, {durable} durable"
+            );
+            self.fail("snapshot in place of log", what);
+        }
+    }
+
+    /// Checks the sessions and the configuration of a state machine that is about to continue from
+    /// a snapshot, of a leader or its own.
+    pub fn check_restored_machine(&mut self, host: usize, machine: &Machine) {
+        // A machine that was kept from an earlier life has applied more since.
+        let base = machine.restored_snapshot().filter(|base| base.at.index == machine.applied());
+        let Some(base) = base else { return };
+        let checked =
+            self.snapshots.check_restored_machine(machine, base, self.commits.committed_entries());
+        self.record_result(
+            "snapshots agree",
+            checked.map_err(|what| format!("host {host}: {what}")),
+        );
+    }
+
+    /// Checks the contents of a state machine that was restored from a snapshot.
+    pub(super) fn check_restored_store(
+        &mut self,
+        host: usize,
+        restored: &RestoredState,
+        replica: &Replica,
+    ) {
+        let Some(base) = replica.machine().restored_snapshot() else { return };
+        let checked = self.snapshots.check_restored_store(
+            restored,
+            base.at,
+            self.commits.committed_entries(),
+        );
+        self.record_result(
+            "snapshots agree",
+            checked.map_err(|what| format!("host {host}: {what}")),
+        );
+        let checked = self.applied.check_restored_commands(host, &restored.trail);
+        self.record_result("state machine safety", checked);
+    }
+
+    /// Checks that a durable snapshot covers the entries up to this one, which a log drops. Damaged
+    /// disks are not checked, because their snapshots may be unreadable.
+    pub fn check_compaction(&mut self, host: usize, through: LogId) {
+        let checked = self.snapshots.check_covered(host, through);
+        if !self.damage.is_damaged(host) {
+            self.record_result("snapshot in place of log", checked);
+        }
+    }
+
+    /// Records that a member installs a snapshot from the leader. The member does not apply the
+    /// last `skipped` entries.
+    pub fn snapshot_installed(&mut self, host: usize, at: LogId, skipped: u64) {
+        self.snapshots.servers.entry(host).or_default().installed = Some(at);
+        if skipped == 0 {
+            self.fail("monotone", format!("host {host} had applied {at} and goes back to it"));
+        }
+        self.printed_lines.skip_lines(host, Index(at.index.0.saturating_sub(skipped)), at.index);
+    }
+
+    /// Checks that an installed snapshot is durable when the member reports it to the leader.
+    pub fn check_reported_snapshot(&mut self, host: usize) {
+        let server = self.snapshots.servers.get(&host);
+        let Some(at) = server.and_then(|server| server.installed) else {
+            return self.fail("durable before sent", format!("host {host} installed nothing"));
+        };
+        let model = self.disks.model_of(host);
+        let held = model.and_then(|model| model.durable.get(position_of(at.index)));
+        if held.map(|digest| digest.term) != Some(at.term) {
+            let what = format!("host {host} says that {at} is installed, and it is not durable");
+            self.fail("durable before sent", what);
+        }
+    }
+
+    /// Checks the beginning of a member's log after a step: a durable snapshot must cover all
+    /// entries before it.
+    pub(super) fn check_log_start(&mut self, host: usize, replica: &Replica) {
+        let checked = self.snapshots.check_log_start(host, replica);
+        self.record_result("snapshot in place of log", checked);
+        self.check_compaction(host, replica.raft().log_start());
+    }
+
+    /// Records the beginning of the log with which a member starts.
+    pub(super) fn set_log_start(&mut self, host: usize, log_start: LogId) {
+        let server = self.snapshots.servers.entry(host).or_default();
+        (server.log_start, server.installed) = (log_start, None);
+    }
+}

@@ -1,0 +1,150 @@
+//! Checks the answers to clients about keys and their values. Each key has a linearizable history
+//! of puts, compares and swaps, and linearizable reads. Local reads are not in it.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use raftwright_core::Time;
+use raftwright_store::{Answer, Command, Is, Keys, Op, Query, Range, Record, Test, Txn};
+
+use super::CheckResult;
+use crate::linear::{
+    self, HistoryOf, Register, RegisterInput, RegisterOutput, SearchLimits, Verdict,
+};
+use crate::workload::KEYS;
+
+/// Limit of steps of the search. A history that needs more is left undecided.
+const STEPS_MAX: u64 = 200_000;
+
+/// Value of a key. Every value is put once, so it identifies its put.
+type Value = u64;
+
+/// Read, put, or compare and swap that a client requests for one key.
+#[derive(Clone, Debug)]
+pub(super) struct KeyRequest {
+    key: Bytes,
+    input: RegisterInput<Value>,
+}
+
+/// Identifies a client's operation on a key: the key, and the operation's number in the history of
+/// that key.
+#[derive(Clone, Debug)]
+pub(super) struct KeyOperationId(Bytes, usize);
+
+/// Calls and answers of all clients for each key, to be checked for linearizability.
+#[derive(Debug, Default)]
+pub(super) struct KeyHistories {
+    histories: BTreeMap<Bytes, HistoryOf<Register<Value>>>,
+}
+
+/// Returns the key and the operation of a put, or of a compare and swap, as [`Txn::put`] and
+/// [`Txn::cas`] make them.
+pub(super) fn parse_key_write(command: &Bytes) -> Option<KeyRequest> {
+    let Ok(Command::Txn(Txn { compares, success, .. })) = Command::decode(command) else {
+        return None;
+    };
+    let [Op::Put(key, to)] = success.as_slice() else { return None };
+    if !has_own_history(key) {
+        return None;
+    }
+    let to = parse_value(to)?;
+    let input = match compares.as_slice() {
+        [] => RegisterInput::Write(to),
+        [one] => match &one.test {
+            Test::Value(Is::Equal, from) => RegisterInput::Cas { from: parse_value(from)?, to },
+            _ => return None,
+        },
+        _ => return None,
+    };
+    Some(KeyRequest { key: key.clone(), input })
+}
+
+/// Returns the key of a query that reads a single key.
+pub(super) fn parse_key_read(query: &Query) -> Option<KeyRequest> {
+    match query {
+        Query::Range(Range { keys: Keys::One(key), revision: 0, .. }) if has_own_history(key) => {
+            Some(KeyRequest { key: key.clone(), input: RegisterInput::Read })
+        }
+        _ => None,
+    }
+}
+
+/// Returns `true` if a key is only ever changed alone, so that it has a history of its own.
+fn has_own_history(key: &Bytes) -> bool {
+    KEYS.iter().any(|single| single == key)
+}
+
+/// Parses the value of a key, which is a decimal number.
+fn parse_value(bytes: &[u8]) -> Option<Value> {
+    str::from_utf8(bytes).ok()?.parse().ok()
+}
+
+impl KeyHistories {
+    /// Records that a client requests an operation on a key.
+    pub(super) fn operation_called(
+        &mut self,
+        client: usize,
+        now: Time,
+        wish: KeyRequest,
+    ) -> KeyOperationId {
+        let history = self.histories.entry(wish.key.clone()).or_default();
+        KeyOperationId(wish.key, history.call(client as u64, now.0, wish.input))
+    }
+
+    /// Records the state machine's answer to an operation on a key.
+    pub(super) fn operation_answered(
+        &mut self,
+        operation: &KeyOperationId,
+        now: Time,
+        response: &Bytes,
+    ) -> CheckResult {
+        let KeyOperationId(key, number) = operation;
+        let history = self.histories.entry(key.clone()).or_default();
+        let Some(one) = history.operations().get(*number) else {
+            return Err(format!("{operation:?} was never asked for"));
+        };
+        let output = match (&one.input, Answer::decode(response)) {
+            (RegisterInput::Write(_), Ok(Answer::Txn { succeeded: true, .. })) => {
+                RegisterOutput::Written
+            }
+            (RegisterInput::Cas { .. }, Ok(Answer::Txn { succeeded, .. })) => {
+                RegisterOutput::Swapped(succeeded)
+            }
+            (RegisterInput::Read, Ok(Answer::Range { found, .. })) => RegisterOutput::Value(
+                found.records.first().map(Record::value).and_then(parse_value),
+            ),
+            (input, answer) => return Err(format!("{input:?} of {key:?} -> {answer:?}")),
+        };
+        history.ok(*number, now.0, output);
+        Ok(())
+    }
+
+    /// Records that an operation on a key certainly has no effect. A refused read never has one.
+    pub(super) fn operation_failed(
+        &mut self,
+        KeyOperationId(key, number): &KeyOperationId,
+        now: Time,
+    ) {
+        self.histories.entry(key.clone()).or_default().failed(*number, now.0);
+    }
+
+    /// Checks that the history of each key is linearizable: some order of all operations explains
+    /// all answers.
+    pub(super) fn check_linearizable(&self) -> CheckResult {
+        let limits = SearchLimits { steps: STEPS_MAX, ..SearchLimits::default() };
+        for (key, history) in &self.histories {
+            match linear::check(&Register::default(), history, limits).verdict {
+                Verdict::Legal => {}
+                // A run without a verdict proves nothing, and must not count as a success.
+                Verdict::Undecided => {
+                    let key = String::from_utf8_lossy(key);
+                    return Err(format!("key {key}: not judged in {STEPS_MAX} steps"));
+                }
+                Verdict::Illegal(example) => {
+                    return Err(format!("key {}: {example}", String::from_utf8_lossy(key)));
+                }
+            }
+        }
+        Ok(())
+    }
+}

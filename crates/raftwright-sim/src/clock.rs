@@ -1,0 +1,303 @@
+//! Simulated time, and the queue of scheduled events. Events that are due at the same time happen
+//! in the order in which they were scheduled.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+use bytes::Bytes;
+use raftwright_core::{Index, Time};
+
+use crate::network::{Participant, WireEnd, WireId};
+
+/// The simulated time, and the queue of scheduled events.
+#[derive(Debug, Default)]
+pub struct EventQueue {
+    now: Time,
+    next: u64,
+    /// Time of the event, its sequence number, and its position in `places`.
+    queue: BinaryHeap<Reverse<(Time, u64, usize)>>,
+    places: Vec<Option<ScheduledEvent>>,
+    free: Vec<usize>,
+}
+
+/// Clock of one simulated machine. It never goes back, but it may run fast or slow, and it may jump
+/// ahead as after a suspend.
+#[derive(Clone, Copy, Debug)]
+pub struct HostClock {
+    /// Time that the clock showed at `at`.
+    shown: u64,
+    /// True time to which `shown` belongs.
+    at: u64,
+    /// Milliseconds by which the clock advances in a true second.
+    rate: u64,
+}
+
+/// Rate of an exact clock.
+const TRUE_RATE: u64 = 1000;
+
+impl HostClock {
+    /// Creates a clock that is `skew` thousandths fast, or slow if negative.
+    #[must_use]
+    pub const fn new(skew: i64) -> Self {
+        Self { shown: 0, at: 0, rate: TRUE_RATE.saturating_add_signed(skew) }
+    }
+
+    /// Returns the time that the machine's clock shows at a true time.
+    #[must_use]
+    pub const fn local_time_at(&self, at: Time) -> Time {
+        Time(self.shown + at.0.saturating_sub(self.at) * self.rate / TRUE_RATE)
+    }
+
+    /// Returns the first true time at which the machine's clock shows `shown`.
+    #[must_use]
+    pub const fn true_time_when(&self, shown: Time) -> Time {
+        Time(self.at + (shown.0.saturating_sub(self.shown) * TRUE_RATE).div_ceil(self.rate))
+    }
+
+    /// Moves the machine's clock ahead by `by` milliseconds.
+    pub const fn jump_ahead(&mut self, now: Time, by: u64) {
+        self.shown = self.local_time_at(now).0 + by;
+        self.at = now.0;
+    }
+}
+
+/// An event in the event queue of the simulation.
+#[derive(Debug)]
+pub enum ScheduledEvent {
+    /// Bytes reach an end of a wire.
+    Bytes {
+        /// The wire.
+        wire: WireId,
+        /// End that receives the bytes.
+        end: WireEnd,
+        /// The bytes.
+        bytes: Bytes,
+    },
+    /// One end of a wire is notified that the other end was closed.
+    Hangup {
+        /// The wire.
+        wire: WireId,
+        /// End that is notified.
+        end: WireEnd,
+    },
+    /// A wire breaks, and all data in flight is lost.
+    Snap(WireId),
+    /// A sender's full socket takes bytes again.
+    Drained {
+        /// The wire.
+        wire: WireId,
+        /// End of the sender.
+        end: WireEnd,
+    },
+    /// A dial reaches the machine at an address.
+    Knock {
+        /// Server, client or unknown peer that dials.
+        from: Participant,
+        /// Address that was dialled.
+        address: String,
+        /// Number of the dial, chosen by the dialler.
+        dial: u64,
+    },
+    /// The result of a dial reaches the dialler.
+    Dialled {
+        /// Server or client that dialled.
+        to: Participant,
+        /// Number of the dial, chosen by the dialler.
+        dial: u64,
+        /// The new wire. The error is `true` if the dial was refused, and `false` if there was no
+        /// answer.
+        result: Result<WireId, bool>,
+    },
+    /// The disk has finished a log write.
+    Written {
+        /// Index of the host.
+        host: usize,
+        /// Life of the server that started the write. The event is dropped if that life has ended.
+        life: u64,
+    },
+    /// The timer of a log thread expires.
+    LogTimer {
+        /// Index of the host.
+        host: usize,
+        /// Life of the server that set the timer.
+        life: u64,
+    },
+    /// The helper thread reads old log entries.
+    Read {
+        /// Index of the host.
+        host: usize,
+        /// Life of the server that asked for the entries.
+        life: u64,
+        /// Request number of the replica.
+        request: u64,
+        /// Index of the first entry.
+        first: Index,
+        /// Index of the last entry.
+        last: Index,
+        /// Approximate limit for the size of the entries, in bytes.
+        bytes_max: u64,
+    },
+    /// A snapshot job is finished.
+    Snapshot {
+        /// Index of the host.
+        host: usize,
+        /// Life of the server that started the job.
+        life: u64,
+    },
+    /// The helper thread makes a spare segment, if one is needed.
+    Spare {
+        /// Index of the host.
+        host: usize,
+        /// Life of the server that asked for it.
+        life: u64,
+    },
+    /// The helper thread checks the free space of the disk.
+    Look {
+        /// Index of the host.
+        host: usize,
+        /// Life of the server that asked for it.
+        life: u64,
+    },
+    /// The state machine of a server has finished some work.
+    MachineWorked {
+        /// Index of the host.
+        host: usize,
+        /// Life of the server that started the work.
+        life: u64,
+    },
+    /// A host starts its server.
+    Start {
+        /// Index of the host.
+        host: usize,
+    },
+    /// A client chooses its next operation.
+    Think {
+        /// Index of the client.
+        client: usize,
+    },
+    /// The fault with this number is due.
+    CauseFault(u32),
+    /// The link faults of the fault with this number are removed.
+    EndFault(u32),
+    /// The flapping connections of the fault with this number are cut, or restored.
+    Flap(u32),
+    /// The fault with this number checks whether the state that it waits for has come.
+    CheckTrigger(u32),
+    /// The socket of a sender becomes full.
+    Filled {
+        /// The wire.
+        wire: WireId,
+        /// End of the sender.
+        end: WireEnd,
+        /// Time at which there is room again.
+        until: Time,
+    },
+    /// A full disk has room again.
+    RoomAgain {
+        /// Index of the host.
+        host: usize,
+    },
+    /// The leadership is checked, where the schedule guarantees something about it.
+    Watch,
+    /// All disks are checked in the state in which a power cut would leave them.
+    Inspect,
+}
+
+impl ScheduledEvent {
+    /// Returns a number for the trace hash, made of the kind of event and the id of its subject.
+    #[must_use]
+    pub fn trace_number(&self) -> u64 {
+        let (kind, of) = match self {
+            Self::Bytes { wire, .. } => (1, wire.0),
+            Self::Hangup { wire, .. } => (2, wire.0),
+            Self::Snap(wire) => (3, wire.0),
+            Self::Drained { wire, .. } => (4, wire.0),
+            Self::Knock { dial, .. } => (5, *dial),
+            Self::Dialled { dial, .. } => (6, *dial),
+            Self::Look { host, .. } => (7, *host as u64),
+            Self::Snapshot { host, .. } => (8, *host as u64),
+            Self::Written { host, .. } => (9, *host as u64),
+            Self::LogTimer { host, .. } => (10, *host as u64),
+            Self::Read { request, .. } => (11, *request),
+            Self::Spare { host, .. } => (12, *host as u64),
+            Self::Start { host } => (13, *host as u64),
+            Self::Think { client } => (14, *client as u64),
+            Self::CauseFault(number) => (15, u64::from(*number)),
+            Self::EndFault(number) => (17, u64::from(*number)),
+            Self::Flap(number) => (18, u64::from(*number)),
+            Self::Filled { wire, .. } => (19, wire.0),
+            Self::Watch => (20, 0),
+            Self::Inspect => (16, 0),
+            Self::RoomAgain { host } => (21, *host as u64),
+            Self::CheckTrigger(number) => (22, u64::from(*number)),
+            Self::MachineWorked { host, .. } => (23, *host as u64),
+        };
+        (kind << 56) ^ of
+    }
+}
+
+impl EventQueue {
+    /// Returns the true simulated time.
+    #[must_use]
+    pub const fn now(&self) -> Time {
+        self.now
+    }
+
+    /// Schedules an event that happens after `delay` milliseconds of simulated time.
+    pub fn schedule_after(&mut self, delay: u64, what: ScheduledEvent) {
+        self.next += 1;
+        let place = self.free.pop().unwrap_or(self.places.len());
+        match self.places.get_mut(place) {
+            Some(free) => *free = Some(what),
+            None => self.places.push(Some(what)),
+        }
+        self.queue.push(Reverse((self.now + delay, self.next, place)));
+    }
+
+    /// Returns the time of the next scheduled event.
+    #[must_use]
+    pub fn next_event_time(&self) -> Option<Time> {
+        self.queue.peek().map(|Reverse((at, ..))| *at)
+    }
+
+    /// Moves simulated time forward to `now`. No event may be due by then.
+    pub fn advance_to(&mut self, now: Time) {
+        self.now = self.now.max(now);
+    }
+
+    /// Moves simulated time forward to `now`, and removes the first event that is due by then.
+    pub fn take_due_event(&mut self, now: Time) -> Option<ScheduledEvent> {
+        self.now = self.now.max(now);
+        self.next_event_time().filter(|at| *at <= self.now)?;
+        let Reverse((.., place)) = self.queue.pop()?;
+        self.free.push(place);
+        self.places.get_mut(place)?.take()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_timer_fires_when_the_local_clock_shows_its_time() {
+        for skew in [-50, -1, 0, 1, 50] {
+            let mut clock = HostClock::new(skew);
+            let mut before = clock.local_time_at(Time(0));
+            for at in 1..3000 {
+                if at % 997 == 0 {
+                    clock.jump_ahead(Time(at), at);
+                }
+                let shown = clock.local_time_at(Time(at));
+                assert!(shown >= before, "the clock went back, skew {skew}, at {at}");
+                before = shown;
+                let due = clock.true_time_when(shown + 37);
+                assert!(
+                    clock.local_time_at(due) >= shown + 37 && due > Time(at),
+                    "skew {skew}, at {at}"
+                );
+                assert!(clock.local_time_at(Time(due.0 - 1)) < shown + 37, "skew {skew}, at {at}");
+            }
+        }
+    }
+}

@@ -1,0 +1,420 @@
+//! A whole cluster: servers, clients, and the loop that handles their events in order.
+
+use std::collections::BTreeSet;
+
+use raftwright_core::Time;
+use raftwright_protocol::Address;
+
+use crate::client::VirtualClient;
+use crate::clock::ScheduledEvent;
+use crate::disk::{FailureMode, SimulatedDisk};
+use crate::faults::RunSettings;
+use crate::host::{Host, Incoming, address, alternative_address, connection_id};
+use crate::network::{Participant, WireEnd, WireId};
+use crate::plan::Plan;
+use crate::random::random_stream;
+use crate::schedule::LeadershipWatch;
+use crate::watchers::Watchers;
+use crate::world::World;
+
+/// Maximum number of events at one point in time.
+const STEPS_MAX: u64 = 20_000;
+
+/// A simulated cluster: all servers and clients, with their environment.
+#[derive(Debug)]
+pub struct Cluster {
+    /// Environment that servers and clients share.
+    pub world: World,
+    /// The servers, initial members first.
+    pub hosts: Vec<Host>,
+    /// The clients.
+    pub clients: Vec<VirtualClient>,
+    /// The watchers of etcd's API.
+    pub(crate) watchers: Watchers,
+    /// Hosts that stay down, unless the others have no majority without them.
+    pub dead: BTreeSet<usize>,
+    /// Connections of unknown peers that may be accepted, because only their claims are false.
+    pub(crate) claims: BTreeSet<WireId>,
+    /// Hosts that never come back. Another machine has their address.
+    pub(crate) lost: BTreeSet<usize>,
+    pub(crate) messages: u64,
+    /// Number of leases that clients have created.
+    pub(crate) leases: u64,
+    /// Revision of the last compaction that a client has requested.
+    pub(crate) compacted: u64,
+    /// Last value that a client tried to write to each key.
+    pub(crate) values: [u64; 3],
+    pub(crate) resting: bool,
+    pub(crate) watch: LeadershipWatch,
+    /// Next wake time of each server and client.
+    wakes: Vec<(Time, Participant)>,
+    /// Number of events since time last moved forward.
+    steps: u64,
+}
+
+impl Cluster {
+    /// Creates simulated servers with empty directories, which start soon. The initial members
+    /// create a cluster, and the others wait to be added to it.
+    #[must_use]
+    pub fn new(plan: &Plan, traced: bool) -> Self {
+        Self::with_settings(plan, RunSettings::draw(plan), traced)
+    }
+
+    /// Creates a cluster like [`Cluster::new`], with settings that do not follow from the plan.
+    pub(crate) fn with_settings(plan: &Plan, settings: RunSettings, traced: bool) -> Self {
+        let mut world = World::new(plan, settings, traced);
+        let initial_members = world.settings.initial_members;
+        let count = initial_members + world.settings.joiners;
+        let list = self::initial_members(initial_members);
+        // A server that waits to be added may be started with the list of initial members, or
+        // without.
+        let told = |index: usize| {
+            if index < initial_members || index.is_multiple_of(2) {
+                list.clone()
+            } else {
+                Vec::new()
+            }
+        };
+        let disk = |index: usize| random_stream(plan.seed, "disk", index as u64).next_u64();
+        let mut hosts: Vec<Host> =
+            (0..count).map(|index| Host::new(index, told(index), disk(index))).collect();
+        hosts[0].is_reachable =
+            initial_members == 1 && random_stream(plan.seed, "init", 0).below(2) == 0;
+        let random = &mut random_stream(plan.seed, "founding", 0);
+        (0..count).for_each(|_| world.add_clock());
+        for host in 0..count {
+            let delay = random.below(world.settings.starts_within);
+            world.clock.schedule_after(delay, ScheduledEvent::Start { host });
+        }
+        if world.settings.initial_member_dies {
+            let initial_member = random.below(initial_members as u64) as usize;
+            hosts[initial_member].set_crash_point(random.below(32), FailureMode::Stop);
+        }
+        let mut cluster = Self {
+            world,
+            hosts,
+            clients: Vec::new(),
+            watchers: Watchers::new(plan.seed),
+            dead: BTreeSet::new(),
+            claims: BTreeSet::new(),
+            lost: BTreeSet::new(),
+            messages: 0,
+            leases: 0,
+            compacted: 0,
+            values: [0; 3],
+            resting: false,
+            watch: LeadershipWatch::default(),
+            wakes: Vec::new(),
+            steps: 0,
+        };
+        cluster.create_clients();
+        let first = cluster.world.settings.first_fault_time();
+        cluster.world.clock.schedule_after(first, ScheduledEvent::CauseFault(0));
+        cluster.world.clock.schedule_after(0, ScheduledEvent::Watch);
+        let t = cluster.world.settings.t;
+        cluster.world.clock.schedule_after(2 * t, ScheduledEvent::Inspect);
+        cluster
+    }
+
+    /// Runs the simulation until the time `end`, or until a checker finds a violation.
+    pub fn run_until(&mut self, end: Time) {
+        while self.world.checkers.violation().is_none() {
+            self.update_wake_times();
+            let first = self.wakes.iter().min().copied();
+            let times = [first.map(|(at, _)| at), self.world.clock.next_event_time()];
+            let Some(next) = times.into_iter().flatten().min().filter(|next| *next <= end) else {
+                // Nothing is due any more: only the clock moves.
+                self.world.clock.advance_to(end);
+                return;
+            };
+            self.check_time_advances(next, first);
+            if let Some(event) = self.world.clock.take_due_event(next) {
+                self.world.record_event_time(next, event.trace_number());
+                self.handle_event(event);
+            } else if let Some((_, place)) = first {
+                self.world.set_current_actor(place);
+                match place {
+                    Participant::Host(host) => {
+                        self.world.record_event_time(next, 100 + host as u64);
+                        self.hosts[host].handle_inputs(&mut self.world);
+                    }
+                    Participant::Client(client) => {
+                        self.world.record_event_time(next, 200 + client as u64);
+                        self.clients[client].wake(&mut self.world);
+                    }
+                    Participant::UnknownPeer(_) => {}
+                }
+            }
+            self.watchers.take_turn(&mut self.world, &self.hosts);
+        }
+    }
+
+    /// Updates the next wake time of all servers and clients that acted, or were acted on.
+    fn update_wake_times(&mut self) {
+        while let Some(place) = self.world.take_changed_participant() {
+            let wake = match place {
+                Participant::Host(host) => {
+                    self.hosts.get(host).and_then(|host| self.next_wake_of_host(host))
+                }
+                Participant::Client(client) => {
+                    self.clients.get(client).and_then(VirtualClient::next_wake)
+                }
+                Participant::UnknownPeer(_) => None,
+            };
+            let known = self.wakes.iter().position(|(_, of)| *of == place);
+            match (wake, known) {
+                (Some(at), Some(known)) => self.wakes[known].0 = at,
+                (Some(at), None) => self.wakes.push((at, place)),
+                (None, Some(known)) => {
+                    self.wakes.swap_remove(known);
+                }
+                (None, None) => {}
+            }
+        }
+    }
+
+    /// Returns the true time at which a server next needs to run. It is not before the end of a
+    /// pause.
+    fn next_wake_of_host(&self, host: &Host) -> Option<Time> {
+        let clock = self.world.clock_of(host.index);
+        Some(clock.true_time_when(host.next_wake()?).max(host.paused_until))
+    }
+
+    /// Counts the events at one point in time. Too many are a violation: something sets a deadline
+    /// that is always due.
+    fn check_time_advances(&mut self, next: Time, first: Option<(Time, Participant)>) {
+        self.steps = if next > self.world.time() { 0 } else { self.steps + 1 };
+        if self.steps > STEPS_MAX {
+            let what = format!("time stands still at {next:?}: {first:?} is next");
+            self.world.checkers.fail("timers", what);
+        }
+    }
+
+    /// Handles a scheduled event of the simulation.
+    fn handle_event(&mut self, event: ScheduledEvent) {
+        match event {
+            ScheduledEvent::Bytes { wire, end, bytes } => self.deliver_bytes(wire, end, bytes),
+            ScheduledEvent::Hangup { wire, end } => {
+                if let Some(place) = self.world.network.participant_at(wire, end) {
+                    self.notify_end_of_connection(place, wire, end);
+                }
+            }
+            ScheduledEvent::Snap(wire) => self.break_connection(wire),
+            ScheduledEvent::Drained { wire, end } => {
+                let World { network, clock, .. } = &mut self.world;
+                network.unblock_sender(clock, wire, end);
+                if let Some(Participant::Host(host)) = network.participant_at(wire, end) {
+                    self.deliver_input(host, Incoming::Stalled(connection_id(wire, end), false));
+                }
+            }
+            ScheduledEvent::Filled { wire, end, until } => {
+                let pause = until - self.world.time();
+                self.block_sender(wire, end, pause);
+            }
+            ScheduledEvent::Knock { from, address, dial } => self.handle_dial(from, &address, dial),
+            ScheduledEvent::Dialled { to, dial, result } => {
+                self.deliver_dial_result(to, dial, result)
+            }
+            ScheduledEvent::Start { host } => self.start_server(host),
+            ScheduledEvent::Think { client } => self.submit_next_operation(client),
+            ScheduledEvent::RoomAgain { host } => self.hosts[host].sim_disk.remove_other_data(),
+            ScheduledEvent::CauseFault(number) => self.cause_next_fault(number),
+            ScheduledEvent::EndFault(number) => self.end_fault(number),
+            ScheduledEvent::Flap(number) => self.toggle_flapping_links(number),
+            ScheduledEvent::CheckTrigger(number) => self.check_trigger(number),
+            ScheduledEvent::Watch => self.check_leadership(),
+            ScheduledEvent::Inspect => {
+                self.inspect_disks();
+                // Check again later in the run.
+                let pause = 5 * self.world.settings.t;
+                self.world.clock.schedule_after(pause, ScheduledEvent::Inspect);
+            }
+            other => self.handle_device_event(other),
+        }
+    }
+
+    /// Passes an input to a simulated server, if it runs.
+    pub(crate) fn deliver_input(&mut self, host: usize, incoming: Incoming) {
+        self.world.set_current_actor(Participant::Host(host));
+        self.hosts[host].deliver_input(&mut self.world, incoming);
+    }
+
+    /// Starts a simulated server, unless it is to stay down.
+    pub(crate) fn start_server(&mut self, host: usize) {
+        if !self.dead.contains(&host) && !self.lost.contains(&host) {
+            self.world.set_current_actor(Participant::Host(host));
+            self.hosts[host].start_server(&mut self.world);
+        }
+    }
+
+    /// Passes the result of a dial to the server or client that dialled.
+    fn deliver_dial_result(&mut self, to: Participant, dial: u64, result: Result<WireId, bool>) {
+        match to {
+            Participant::Host(host) if self.hosts[host].process.is_some() => {
+                self.deliver_input(host, Incoming::Dialled(dial, result));
+            }
+            Participant::Host(_) => {
+                if let Ok(wire) = result {
+                    self.world.close(wire, WireEnd::Dialler);
+                }
+            }
+            Participant::Client(client) => {
+                self.world.set_current_actor(to);
+                self.clients[client].dialled(&mut self.world, dial, result);
+            }
+            Participant::UnknownPeer(_) => {}
+        }
+    }
+
+    /// Handles an event of a server's disk or helper threads. The event is dropped if that life of
+    /// the server has ended.
+    fn handle_device_event(&mut self, event: ScheduledEvent) {
+        let (host, life) = match &event {
+            ScheduledEvent::Written { host, life }
+            | ScheduledEvent::LogTimer { host, life }
+            | ScheduledEvent::Read { host, life, .. }
+            | ScheduledEvent::Snapshot { host, life }
+            | ScheduledEvent::Spare { host, life }
+            | ScheduledEvent::MachineWorked { host, life }
+            | ScheduledEvent::Look { host, life } => (*host, *life),
+            _ => return,
+        };
+        let hangs =
+            matches!(event, ScheduledEvent::Written { .. } | ScheduledEvent::Snapshot { .. });
+        let hangs = if hangs { self.world.disk_hangs_until(host) } else { None };
+        let until = self.hosts[host].paused_until.max(hangs.unwrap_or_default());
+        if until > self.world.time() && self.hosts[host].process_in_life(life).is_some() {
+            // The threads of a suspended process stand still, and a hung disk completes nothing.
+            // Either state may end early, so the event is retried soon.
+            let delay = (until - self.world.time()).min(self.world.settings.t / 10);
+            return self.world.clock.schedule_after(delay, event);
+        }
+        self.world.set_current_actor(Participant::Host(host));
+        let Some(process) = self.hosts[host].process_in_life(life) else { return };
+        if let ScheduledEvent::Written { .. } = event {
+            self.world.end_sync(host);
+        }
+        match event {
+            ScheduledEvent::Written { .. } => process.complete_log_write(&mut self.world),
+            ScheduledEvent::LogTimer { .. } => process.run_log_thread(&mut self.world),
+            ScheduledEvent::Read { request, first, last, bytes_max, .. } => {
+                process.read_log(&mut self.world, request, (first, last, bytes_max));
+            }
+            ScheduledEvent::Snapshot { .. } => process.complete_snapshot_job(&mut self.world),
+            ScheduledEvent::Spare { .. } => process.make_spare_segment(&mut self.world),
+            // All such work ended when the faults did.
+            ScheduledEvent::MachineWorked { .. } => process.complete_machine_job(&mut self.world),
+            ScheduledEvent::Look { .. } => process.report_free_space(&self.world),
+            _ => {}
+        }
+        self.hosts[host].handle_process_end(&mut self.world);
+    }
+
+    /// Delivers bytes that arrive at one end of a simulated connection.
+    fn deliver_bytes(&mut self, wire: WireId, end: WireEnd, bytes: bytes::Bytes) {
+        let network = &self.world.network;
+        if !network.is_open(wire, end) {
+            // This end is closed. The machine answers with a reset, if it has power.
+            let dark = match network.participant_at(wire, end) {
+                Some(Participant::Host(host)) => self.hosts[host].dark,
+                _ => false,
+            };
+            if !dark {
+                self.break_connection(wire);
+            }
+            return;
+        }
+        match network.participant_at(wire, end) {
+            Some(Participant::Host(host)) => {
+                self.deliver_input(host, Incoming::Bytes(connection_id(wire, end), bytes));
+            }
+            Some(Participant::Client(client)) => {
+                self.world.set_current_actor(Participant::Client(client));
+                self.clients[client].bytes(&mut self.world, wire, &bytes);
+            }
+            Some(Participant::UnknownPeer(_)) => self.check_answer_to_unknown_peer(wire, &bytes),
+            None => {}
+        }
+    }
+
+    /// Breaks a simulated connection, and notifies both ends.
+    pub(crate) fn break_connection(&mut self, wire: WireId) {
+        for (place, end) in self.world.network.break_wire(wire) {
+            self.notify_end_of_connection(place, wire, end);
+        }
+    }
+
+    /// Tells a server or client that its connection has ended.
+    fn notify_end_of_connection(&mut self, place: Participant, wire: WireId, end: WireEnd) {
+        match place {
+            Participant::Host(host) => {
+                self.deliver_input(host, Incoming::Ended(connection_id(wire, end)))
+            }
+            Participant::Client(client) => {
+                self.world.set_current_actor(place);
+                self.clients[client].ended(&mut self.world, wire);
+            }
+            Participant::UnknownPeer(_) => self.world.close(wire, WireEnd::Dialler),
+        }
+    }
+
+    /// Handles a dial that reaches a machine, or gets no answer.
+    fn handle_dial(&mut self, from: Participant, wanted: &str, dial: u64) {
+        let host = self.host_at(wanted);
+        self.world.set_current_actor(from);
+        let delay = self.world.network.delays.draw(&mut self.world.random);
+        let link_faults = &self.world.network.link_faults;
+        let to = host
+            .map(Participant::Host)
+            .filter(|to| !link_faults.is_cut(from, *to) && !link_faults.is_cut(*to, from));
+        let (delay, result) = match (host, to) {
+            (Some(host), Some(to)) if !self.hosts[host].dark => {
+                let there_and_back = 2 * self.world.network.latency(from, to);
+                if self.hosts[host].process.is_some() {
+                    let wire = self.world.network.connect(from, to);
+                    self.deliver_input(host, Incoming::Accepted(wire));
+                    (there_and_back + delay, Ok(wire))
+                } else {
+                    (there_and_back + delay, Err(true))
+                }
+            }
+            _ => (self.world.settings.dial_timeout, Err(false)),
+        };
+        self.world.clock.schedule_after(delay, ScheduledEvent::Dialled { to: from, dial, result });
+    }
+
+    /// Returns the host at a network address, by either of its names. A machine that replaced a
+    /// lost one comes first.
+    pub(crate) fn host_at(&self, wanted: &str) -> Option<usize> {
+        let known = self.world.settings.initial_members + self.world.settings.joiners;
+        let other = (0..known).find(|host| alternative_address(*host) == wanted).map(address);
+        let wanted = other.as_deref().unwrap_or(wanted);
+        self.hosts.iter().rposition(|host| host.address == wanted)
+    }
+
+    /// Returns the addresses of the initial members.
+    pub(crate) fn initial_members(&self) -> Vec<Address> {
+        initial_members(self.world.settings.initial_members)
+    }
+
+    /// Checks the disks of all servers in the state in which a power cut would leave them.
+    pub fn inspect_disks(&mut self) {
+        let disks: Vec<(usize, SimulatedDisk)> =
+            self.hosts.iter().map(|host| (host.index, host.sim_disk.clone())).collect();
+        self.world.checkers.check_disks(&disks);
+    }
+
+    /// Returns the trace hash of the run so far, including all disk operations.
+    #[must_use]
+    pub fn trace_hash(&mut self) -> u128 {
+        for host in &self.hosts {
+            let disk = host.sim_disk.recorder().digest();
+            self.world.checkers.observer().hash().bytes(&disk.to_le_bytes());
+        }
+        self.world.trace_hash()
+    }
+}
+
+fn initial_members(count: usize) -> Vec<Address> {
+    (0..count).map(|index| address(index).parse().expect("an address")).collect()
+}

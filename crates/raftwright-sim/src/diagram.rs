@@ -1,0 +1,337 @@
+//! A part of a trace as a sequence diagram, in plain text or for Mermaid. Servers and clients are
+//! columns, and events are rows. An arrow shows when a message arrived.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+
+use raftwright_core::NodeId;
+
+use crate::network::Participant;
+use crate::trace::{TraceEvent, TraceLine};
+
+/// Maximum number of rows, unless the period has a start time. The last ones are kept.
+const ROWS_MAX: usize = 60;
+/// Distance between the lines of two columns, in characters.
+const COLUMN: usize = 27;
+/// Width of the time column, in characters.
+const MARGIN: usize = 12;
+/// Maximum length of the text of an event, in characters.
+const WORDS_MAX: usize = 40;
+
+/// Part of a run, in virtual milliseconds. The default is the whole run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Period {
+    /// First millisecond.
+    pub from: Option<u64>,
+    /// Last millisecond.
+    pub to: Option<u64>,
+}
+
+impl Period {
+    /// Returns `true` if a time is in the period.
+    #[must_use]
+    pub fn contains(self, time: u64) -> bool {
+        self.from.is_none_or(|from| from <= time) && self.to.is_none_or(|to| time <= to)
+    }
+}
+
+/// Rows and columns of a diagram.
+struct Diagram<'a> {
+    rows: Vec<&'a TraceLine>,
+    columns: Vec<(Participant, String)>,
+    left_out: usize,
+}
+
+/// Draws a period of a trace as a sequence diagram in plain text.
+#[must_use]
+pub fn draw_text(trace: &[TraceLine], period: Period) -> String {
+    let diagram = Diagram::new(trace, period);
+    let mut out = diagram.omitted_rows_note();
+    out.push_str(&diagram.title_row());
+    for line in &diagram.rows {
+        let _ = writeln!(out, "{}", diagram.event_row(line).trim_end());
+    }
+    out
+}
+
+/// Draws a period of a trace as a sequence diagram for Mermaid.
+#[must_use]
+pub fn draw_mermaid(trace: &[TraceLine], period: Period) -> String {
+    let diagram = Diagram::new(trace, period);
+    let mut out = "sequenceDiagram\n".to_owned();
+    for (place, title) in &diagram.columns {
+        let _ = writeln!(out, "    participant {} as {title}", mermaid_name(*place));
+    }
+    for line in &diagram.rows {
+        let _ = writeln!(out, "    {}", diagram.mermaid_statement(line));
+    }
+    out
+}
+
+impl<'a> Diagram<'a> {
+    fn new(trace: &'a [TraceLine], period: Period) -> Self {
+        let mut rows: Vec<&TraceLine> = trace
+            .iter()
+            .filter(|line| is_in_diagram(&line.what) && period.contains(line.at.0))
+            .collect();
+        let mut said: BTreeMap<(Participant, Participant), &str> = BTreeMap::new();
+        rows.retain(|line| match &line.what {
+            // Repeated frames are left out, such as equal answers to heartbeats.
+            TraceEvent::Frame { from, to, brief, .. } => {
+                said.insert((*from, *to), brief) != Some(brief)
+            }
+            _ => true,
+        });
+        let left_out = if period.from.is_some() { 0 } else { rows.len().saturating_sub(ROWS_MAX) };
+        rows.drain(..left_out);
+        let mut ids: BTreeMap<usize, NodeId> = BTreeMap::new();
+        for line in trace {
+            if let TraceEvent::Started { host, id } = &line.what {
+                ids.insert(*host, *id);
+            }
+        }
+        let mut places: Vec<Participant> = Vec::new();
+        for line in &rows {
+            match &line.what {
+                TraceEvent::Frame { from, to, .. } => places.extend([from, to]),
+                what => places.extend(what.participant()),
+            }
+        }
+        places.sort_unstable();
+        places.dedup();
+        let title = |place: Participant| match place {
+            Participant::Host(host) => match ids.get(&host) {
+                Some(id) => format!("{id} ({place})"),
+                None => place.to_string(),
+            },
+            Participant::Client(client) => format!("client {client}"),
+            Participant::UnknownPeer(_) => place.to_string(),
+        };
+        let columns = places.into_iter().map(|place| (place, title(place))).collect();
+        Self { rows, columns, left_out }
+    }
+
+    /// Returns a line with the number of omitted rows, if there are any.
+    fn omitted_rows_note(&self) -> String {
+        match self.left_out {
+            0 => String::new(),
+            count => format!("({count} rows before these are left out)\n"),
+        }
+    }
+
+    /// Returns the position of a column's line, in characters.
+    fn position(&self, place: Participant) -> usize {
+        let column = self.columns.iter().position(|(known, _)| *known == place);
+        MARGIN + column.unwrap_or_default() * COLUMN
+    }
+
+    /// Returns the row with the names of all servers and clients.
+    fn title_row(&self) -> String {
+        let mut canvas = TextRow::new("ms");
+        for (place, title) in &self.columns {
+            canvas.write_at(self.position(*place), title);
+        }
+        canvas.into_text() + "\n"
+    }
+
+    /// Returns the row of the plain-text diagram that shows an event.
+    fn event_row(&self, line: &TraceLine) -> String {
+        let mut canvas = TextRow::new(&line.at.0.to_string());
+        let whole = match &line.what {
+            TraceEvent::Fault { number, text } => Some(format!("═══ fault {number}: {text}")),
+            TraceEvent::FaultsEnded => Some("═══ all faults end".into()),
+            TraceEvent::Violation(text) => Some(format!("✗✗✗ {text}")),
+            _ => None,
+        };
+        if let Some(whole) = whole {
+            canvas.write_at(MARGIN, &whole);
+            return canvas.into_text();
+        }
+        for (place, _) in &self.columns {
+            canvas.write_at(self.position(*place), "│");
+        }
+        match &line.what {
+            TraceEvent::Frame { from, to, brief, .. } => {
+                canvas.draw_arrow(self.position(*from), self.position(*to), brief);
+            }
+            what => {
+                if let Some(place) = what.participant() {
+                    canvas.write_at(
+                        self.position(place),
+                        &format!("● {}", shorten_text(&what.describe())),
+                    );
+                }
+            }
+        }
+        canvas.into_text()
+    }
+
+    /// Returns the Mermaid statement that shows an event.
+    fn mermaid_statement(&self, line: &TraceLine) -> String {
+        let at = line.at.0;
+        let first = self.columns.first().map_or("all".into(), |(place, _)| mermaid_name(*place));
+        let last = self.columns.last().map_or("all".into(), |(place, _)| mermaid_name(*place));
+        match &line.what {
+            TraceEvent::Frame { from, to, brief, .. } => {
+                format!(
+                    "{}->>{}: {at} {}",
+                    mermaid_name(*from),
+                    mermaid_name(*to),
+                    escape_for_mermaid(brief)
+                )
+            }
+            what => {
+                let over = what.participant().map_or(format!("{first},{last}"), mermaid_name);
+                format!(
+                    "Note over {over}: {at} {}",
+                    escape_for_mermaid(&shorten_text(&what.describe()))
+                )
+            }
+        }
+    }
+}
+
+/// Returns `true` if the diagram shows this trace event.
+const fn is_in_diagram(what: &TraceEvent) -> bool {
+    match what {
+        TraceEvent::Told(_) | TraceEvent::Story(_) | TraceEvent::Asked { .. } => false,
+        TraceEvent::Frame { idle, .. } => !*idle,
+        _ => true,
+    }
+}
+
+/// Cuts off a text that is too long for the diagram.
+fn shorten_text(text: &str) -> String {
+    if text.chars().count() <= WORDS_MAX {
+        return text.to_owned();
+    }
+    text.chars().take(WORDS_MAX - 1).chain(['…']).collect()
+}
+
+/// Returns the name of a server or client in a Mermaid diagram.
+fn mermaid_name(place: Participant) -> String {
+    match place {
+        Participant::Host(host) => format!("server{host}"),
+        Participant::Client(client) => format!("client{client}"),
+        Participant::UnknownPeer(number) => format!("unknown{number}"),
+    }
+}
+
+/// Replaces characters that would end a statement in Mermaid.
+fn escape_for_mermaid(text: &str) -> String {
+    text.replace([';', '\n'], ",").replace('#', "no. ")
+}
+
+/// One row of characters in a plain-text diagram.
+struct TextRow(Vec<char>);
+
+impl TextRow {
+    fn new(time: &str) -> Self {
+        Self(format!("{time:>8}").chars().collect())
+    }
+
+    /// Writes a text into the row, from this column on.
+    fn write_at(&mut self, at: usize, text: &str) {
+        for (place, character) in (at..).zip(text.chars()) {
+            if place >= self.0.len() {
+                self.0.resize(place + 1, ' ');
+            }
+            if let Some(cell) = self.0.get_mut(place) {
+                *cell = character;
+            }
+        }
+    }
+
+    /// Draws an arrow from one column's line to another, with a label in its middle.
+    fn draw_arrow(&mut self, from: usize, to: usize, label: &str) {
+        let (left, right) = (from.min(to), from.max(to));
+        let room = (right - left).saturating_sub(1);
+        self.write_at(left + 1, &"─".repeat(room));
+        let (head, at) = if to > from { ("▶", right - 1) } else { ("◀", left + 1) };
+        let label: String = label.chars().take(room.saturating_sub(4)).collect();
+        let middle = left + 1 + (room - label.chars().count()) / 2;
+        self.write_at(middle, &label);
+        self.write_at(at, head);
+    }
+
+    /// Returns the row as text.
+    fn into_text(self) -> String {
+        self.0.into_iter().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftwright_core::{Index, RoleKind, Term, Time};
+
+    use super::*;
+
+    fn trace() -> Vec<TraceLine> {
+        let (first, second) = (Participant::Host(0), Participant::Host(1));
+        let frame = |from, to, text: &str| TraceEvent::Frame {
+            from,
+            to,
+            text: text.into(),
+            brief: text.into(),
+            idle: false,
+        };
+        let trace = [
+            TraceEvent::Started { host: 0, id: NodeId(1) },
+            TraceEvent::Started { host: 1, id: NodeId(2) },
+            TraceEvent::Told("not shown in the diagram".into()),
+            TraceEvent::Fault { number: 4, text: "power cut at :7002".into() },
+            frame(first, second, "RequestVote t1; now"),
+            frame(second, first, "vote granted"),
+            TraceEvent::Role { host: 0, role: RoleKind::Leader, term: Term(1) },
+            frame(Participant::Client(0), first, "Write 5/1"),
+            TraceEvent::Committed { host: 1, through: Index(5) },
+            TraceEvent::Violation("commit: too early".into()),
+        ];
+        (0..).zip(trace).map(|(at, what)| TraceLine { at: Time(at), what }).collect()
+    }
+
+    #[test]
+    fn the_diagram_as_text() {
+        let expected = "      ms    n1 (:7001)                 n2 (:7002)                 client 0
+       0    ● starts as n1             │                          │
+       1    │                          ● starts as n2             │
+       3    ═══ fault 4: power cut at :7002
+       4    │───RequestVote t1; now───▶│                          │
+       5    │◀──────vote granted───────│                          │
+       6    ● leader, term 1           │                          │
+       7    │◀─────────────────────Write 5/1──────────────────────│
+       8    │                          ● commit 5                 │
+       9    ✗✗✗ commit: too early
+";
+        assert_eq!(draw_text(&trace(), Period::default()), expected);
+    }
+
+    #[test]
+    fn the_diagram_as_mermaid() {
+        let expected = "\
+sequenceDiagram
+    participant server0 as n1 (:7001)
+    participant server1 as n2 (:7002)
+    participant client0 as client 0
+    Note over server0: 0 starts as n1
+    Note over server1: 1 starts as n2
+    Note over server0,client0: 3 power cut at :7002
+    server0->>server1: 4 RequestVote t1, now
+    server1->>server0: 5 vote granted
+    Note over server0: 6 leader, term 1
+    client0->>server0: 7 Write 5/1
+    Note over server1: 8 commit 5
+    Note over server0,client0: 9 VIOLATION commit: too early
+";
+        assert_eq!(draw_mermaid(&trace(), Period::default()), expected);
+    }
+
+    #[test]
+    fn only_the_last_rows_are_drawn() {
+        let many: Vec<TraceLine> = (0..20).flat_map(|_| trace()).collect();
+        let text = draw_text(&many, Period::default());
+        // Repeated frames are drawn only once.
+        assert!(text.starts_with("(63 rows before these are left out)\n"), "{text}");
+        assert_eq!(text.lines().count(), 2 + ROWS_MAX);
+    }
+}

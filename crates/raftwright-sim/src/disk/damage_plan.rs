@@ -1,0 +1,108 @@
+//! Selects the hosts whose disks may be damaged so that the cluster must survive it: all
+//! acknowledged data stays intact on a quorum of the other hosts, in every configuration that the
+//! cluster may have. Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage",
+//! FAST'18, describe the problem. TigerBeetle's simulator has a similar plan.
+//!
+//! Initial members outside the damage plan are never removed, and outnumber it: even if all of its
+//! hosts vote, also in one half of a joint configuration, these initial members are still a
+//! majority.
+
+use std::collections::BTreeSet;
+
+use raftwright_core::Random;
+
+use crate::plan::Storage;
+
+/// Selection of the hosts whose disks the simulator may damage, so that enough intact copies of all
+/// data remain.
+#[derive(Clone, Debug, Default)]
+pub struct DamagePlan {
+    hosts: BTreeSet<usize>,
+    initial_members: usize,
+    storage: Storage,
+}
+
+impl DamagePlan {
+    /// Draws the hosts whose disks may be damaged. Half of the runs with tolerable damage have
+    /// none.
+    #[must_use]
+    pub fn draw(
+        storage: Storage,
+        (initial_members, joiners): (usize, usize),
+        random: &mut Random,
+    ) -> Self {
+        let count = initial_members + joiners;
+        let mut damage_plan = Self { hosts: BTreeSet::new(), initial_members, storage };
+        if storage == Storage::Exceeded {
+            damage_plan.hosts.extend(0..count);
+        } else if random.below(2) == 0 {
+            for _ in 0..count {
+                let host = random.below(count as u64) as usize;
+                damage_plan.hosts.insert(host);
+                if !damage_plan.leaves_intact_majority() {
+                    damage_plan.hosts.remove(&host);
+                }
+            }
+        }
+        damage_plan
+    }
+
+    /// Returns the hosts whose disks may be damaged.
+    #[must_use]
+    pub const fn hosts(&self) -> &BTreeSet<usize> {
+        &self.hosts
+    }
+
+    /// Returns the worst disk damage in this simulation run, which defines what the cluster must
+    /// survive.
+    #[must_use]
+    pub const fn storage(&self) -> Storage {
+        self.storage
+    }
+
+    /// Returns `true` if the member on this host may be removed from the cluster without leaving
+    /// too few members with intact disks.
+    #[must_use]
+    pub fn may_remove_host(&self, host: usize) -> bool {
+        let any = self.hosts.is_empty() || self.storage == Storage::Exceeded;
+        any || host >= self.initial_members || self.hosts.contains(&host)
+    }
+
+    /// Returns `true` if the initial members with intact disks outnumber the hosts whose disks may
+    /// be damaged.
+    fn leaves_intact_majority(&self) -> bool {
+        let damaged = self.hosts.iter().filter(|host| **host < self.initial_members).count();
+        self.initial_members - damaged > self.hosts.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn with_tolerated_storage_a_majority_keeps_its_disks() {
+        let mut sizes = BTreeSet::new();
+        for seed in 0..500 {
+            let mut random = Random::new(seed);
+            let (initial_members, joiners) = (1 + seed as usize % 5, seed as usize % 3);
+            let damage_plan =
+                DamagePlan::draw(Storage::Tolerated, (initial_members, joiners), &mut random);
+            let stay =
+                (0..initial_members).filter(|host| !damage_plan.may_remove_host(*host)).count();
+            sizes.insert(damage_plan.hosts().len());
+            assert!(
+                damage_plan.hosts().is_empty() || stay > damage_plan.hosts().len(),
+                "{damage_plan:?}"
+            );
+        }
+        assert_eq!(sizes.into_iter().collect::<Vec<_>>(), [0, 1, 2, 3]);
+    }
+
+    #[test]
+    fn with_exceeded_storage_any_disk_may_be_damaged() {
+        let damage_plan = DamagePlan::draw(Storage::Exceeded, (2, 1), &mut Random::new(1));
+        assert_eq!(damage_plan.hosts().len(), 3);
+        assert!((0..3).all(|host| damage_plan.may_remove_host(host)));
+    }
+}

@@ -1,0 +1,208 @@
+//! The disk as one process sees it. It is unusable once that process has ended.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use raftwright_log::{Disk, DiskFile};
+
+use super::file::File;
+use super::pages::zeros;
+use super::{DiskState, NameChange, directory, lock_state};
+
+/// Path of the disk in messages.
+pub(super) const ROOT: &str = "/simulated";
+
+/// A simulated disk that one process has opened.
+#[derive(Clone, Debug)]
+pub(super) struct MountedDisk {
+    pub(super) state: Arc<Mutex<DiskState>>,
+    pub(super) life: u64,
+}
+
+/// An open file of a simulated disk.
+#[derive(Debug)]
+struct MountedFile {
+    mount: MountedDisk,
+    file: u64,
+}
+
+/// Creates the error for a file that does not exist on the simulated disk.
+fn not_found(name: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::NotFound, format!("{name} is not there"))
+}
+
+impl MountedDisk {
+    /// Returns the open file with this number.
+    fn open_file(&self, file: u64) -> Arc<dyn DiskFile> {
+        Arc::new(MountedFile { mount: self.clone(), file })
+    }
+}
+
+impl Disk for MountedDisk {
+    fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+        let state = lock_state(&self.state);
+        state.check_process_runs(self.life)?;
+        let file = state.names.get(name).copied().ok_or_else(|| not_found(name))?;
+        Ok(self.open_file(file))
+    }
+
+    fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+        let mut state = lock_state(&self.state);
+        state.count_operation(self.life)?;
+        if state.names.contains_key(name) {
+            return Err(io::ErrorKind::AlreadyExists.into());
+        }
+        let file = state.next_file;
+        state.next_file += 1;
+        state.files.insert(file, File::default());
+        state.apply_name_change(NameChange::Made(name.into(), file));
+        Ok(self.open_file(file))
+    }
+
+    fn create_dir(&self, name: &str) -> io::Result<()> {
+        let mut state = lock_state(&self.state);
+        state.count_operation(self.life)?;
+        if !state.names.contains_key(name) {
+            state.apply_name_change(NameChange::Made(name.into(), 0));
+        }
+        Ok(())
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        let mut state = lock_state(&self.state);
+        state.count_operation(self.life)?;
+        let file = state.names.get(from).copied().ok_or_else(|| not_found(from))?;
+        state.apply_name_change(NameChange::Moved(from.into(), to.into(), file));
+        Ok(())
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        let mut state = lock_state(&self.state);
+        state.check_process_runs(self.life)?;
+        if !state.names.contains_key(name) {
+            return Err(not_found(name));
+        }
+        state.count_operation(self.life)?;
+        state.apply_name_change(NameChange::Removed(name.into()));
+        Ok(())
+    }
+
+    fn list(&self, dir: &str) -> io::Result<Vec<String>> {
+        let state = lock_state(&self.state);
+        state.check_process_runs(self.life)?;
+        let inside = state.names.keys().filter(|name| directory(name) == dir);
+        let last = |name: &String| name.rsplit('/').next().unwrap_or_default().to_owned();
+        Ok(inside.map(last).collect())
+    }
+
+    fn sync_dir(&self, dir: &str) -> io::Result<()> {
+        let mut state = lock_state(&self.state);
+        state.count_operation(self.life)?;
+        let DiskState { name_changes, durable_names, .. } = &mut *state;
+        name_changes.retain(|change| {
+            let ours = change.directory() == dir;
+            if ours {
+                change.apply(durable_names);
+            }
+            !ours
+        });
+        Ok(())
+    }
+
+    fn free_bytes(&self) -> io::Result<u64> {
+        let state = lock_state(&self.state);
+        state.check_process_runs(self.life)?;
+        Ok(state.free_bytes())
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        PathBuf::from(format!("{ROOT}/{name}"))
+    }
+}
+
+impl MountedFile {
+    fn sync(&self) -> io::Result<()> {
+        let mut state = lock_state(&self.mount.state);
+        state.check_process_runs(self.mount.life)?;
+        let passed = state.count_operation(self.mount.life);
+        let DiskState { files, random, dead, .. } = &mut *state;
+        // A removed file exists as long as it is open.
+        let file = files.entry(self.file).or_default();
+        match passed {
+            Ok(()) => file.sync(),
+            // The process ended before the sync did anything.
+            Err(_) if *dead => {}
+            // The cache keeps data that never reached the disk.
+            Err(_) => file.write_back_random_part(random),
+        }
+        passed
+    }
+
+    fn write(&self, mut bytes: Bytes, offset: u64) -> io::Result<()> {
+        let offset = usize::try_from(offset).map_err(io::Error::other)?;
+        let mut state = lock_state(&self.mount.state);
+        state.check_process_runs(self.mount.life)?;
+        let mut passed = state.count_operation(self.mount.life);
+        if passed.is_err() {
+            bytes.truncate(state.random.below(bytes.len() as u64 + 1) as usize);
+        }
+        let length = state.files.get(&self.file).map_or(0, |file| file.cache.length());
+        let growth = (offset + bytes.len()).saturating_sub(length) as u64;
+        let short = if growth > 0 { growth.saturating_sub(state.free_bytes()) } else { 0 };
+        if short > 0 {
+            // Only as much as fits is written.
+            bytes.truncate(bytes.len().saturating_sub(short as usize));
+            passed = Err(io::ErrorKind::StorageFull.into());
+        }
+        if !bytes.is_empty() {
+            state.write_to_file(self.file, offset, bytes);
+        }
+        passed
+    }
+}
+
+impl DiskFile for MountedFile {
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+        let mut state = lock_state(&self.mount.state);
+        state.check_read_succeeds(self.mount.life, self.file)?;
+        let offset = usize::try_from(offset).unwrap_or(usize::MAX);
+        Ok(state.files.get(&self.file).map_or(0, |file| file.cache.read(buffer, offset)))
+    }
+
+    fn write_at(&self, parts: &[&[u8]], offset: u64) -> io::Result<()> {
+        self.write(parts.concat().into(), offset)
+    }
+
+    fn fill_with_zeros(&self, bytes: u64) -> io::Result<()> {
+        let mut offset = 0;
+        while offset < bytes {
+            let step = zeros(bytes - offset);
+            let next = offset + step.len() as u64;
+            self.write(step, offset)?;
+            offset = next;
+        }
+        Ok(())
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.sync()
+    }
+
+    fn sync_all(&self) -> io::Result<()> {
+        self.sync()
+    }
+
+    fn bytes(&self) -> io::Result<u64> {
+        let state = lock_state(&self.mount.state);
+        state.check_process_runs(self.mount.life)?;
+        Ok(state.files.get(&self.file).map_or(0, |file| file.cache.length() as u64))
+    }
+
+    fn try_lock(&self) -> io::Result<bool> {
+        let mut state = lock_state(&self.mount.state);
+        state.check_process_runs(self.mount.life)?;
+        Ok(state.locked.insert(self.file))
+    }
+}

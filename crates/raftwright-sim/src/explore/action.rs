@@ -1,0 +1,173 @@
+//! Events of the small world, each encoded as one number so that a long trail fits in memory.
+
+use raftwright_core::{NodeId, RoleKind};
+
+use super::Bounds;
+use super::catalog::StateCatalog;
+use super::member::MemberEvent;
+use super::world::WorldState;
+
+/// Event: a message that arrives, or something else that happens to a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct EventCode(pub(super) u32);
+
+/// Kind of an event that is not a message. Its number is part of an [`EventCode`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum EventKind {
+    Persist,
+    Timeout,
+    Campaign,
+    Heartbeat,
+    QuorumLost,
+    TransferLate,
+    Propose,
+    Remove,
+    Crash,
+    Reconnect,
+    Read,
+}
+
+const KINDS: [EventKind; 11] = [
+    EventKind::Persist,
+    EventKind::Timeout,
+    EventKind::Campaign,
+    EventKind::Heartbeat,
+    EventKind::QuorumLost,
+    EventKind::TransferLate,
+    EventKind::Propose,
+    EventKind::Remove,
+    EventKind::Crash,
+    EventKind::Reconnect,
+    EventKind::Read,
+];
+
+/// Lowest code of a message. Lower codes are other events.
+const MESSAGES: u32 = 1024;
+
+impl EventCode {
+    pub(super) const fn of(kind: EventKind, at: usize, peer: usize) -> Self {
+        Self((kind as u32) << 6 | (at as u32) << 3 | peer as u32)
+    }
+
+    /// Returns the code of the event that a message reaches its receiver. `late`: the receiver has
+    /// not heard its leader for an election timeout.
+    pub(super) const fn of_delivery(envelope: u32, late: bool) -> Self {
+        Self(MESSAGES + 2 * envelope + late as u32)
+    }
+
+    /// Returns the number of the message that an event delivers, and `true` if it arrives late.
+    /// Returns `None` for other events.
+    pub(super) fn delivered_message(self) -> Option<(u32, bool)> {
+        let code = self.0.checked_sub(MESSAGES)?;
+        Some((code / 2, code % 2 == 1))
+    }
+
+    /// Returns the kind of the event, or `None` for a message.
+    pub(super) fn kind(self) -> Option<EventKind> {
+        KINDS.get((self.0 >> 6) as usize).copied().filter(|_| self.0 < MESSAGES)
+    }
+
+    pub(super) const fn at(self) -> usize {
+        (self.0 >> 3 & 7) as usize
+    }
+
+    pub(super) const fn peer(self) -> usize {
+        (self.0 & 7) as usize
+    }
+
+    /// Returns the event as the member handles it, or `None` for a message.
+    pub(super) fn member_event(self) -> Option<MemberEvent<'static>> {
+        let peer = NodeId(self.peer() as u64 + 1);
+        Some(match self.kind()? {
+            EventKind::Persist => MemberEvent::Persist,
+            EventKind::Timeout => MemberEvent::Timeout,
+            EventKind::Campaign => MemberEvent::Campaign,
+            EventKind::Heartbeat => MemberEvent::Heartbeat,
+            EventKind::QuorumLost => MemberEvent::QuorumLost,
+            EventKind::TransferLate => MemberEvent::TransferLate,
+            EventKind::Propose => MemberEvent::Propose,
+            EventKind::Remove => MemberEvent::Remove(peer),
+            EventKind::Crash => MemberEvent::Crash,
+            EventKind::Reconnect => MemberEvent::Reconnect(peer),
+            EventKind::Read => MemberEvent::Read(peer),
+        })
+    }
+
+    /// Returns the events that this one causes at other members: the other end of a connection
+    /// notices that it breaks.
+    pub(super) fn events_at_peers(self, members: usize) -> Vec<Self> {
+        let at = self.at();
+        match self.kind() {
+            Some(EventKind::Crash) => {
+                let peers = (0..members).filter(|peer| *peer != at);
+                peers.map(|peer| Self::of(EventKind::Reconnect, peer, at)).collect()
+            }
+            Some(EventKind::Reconnect) => vec![Self::of(EventKind::Reconnect, self.peer(), at)],
+            _ => Vec::new(),
+        }
+    }
+}
+
+/// Lists every event that can happen next in a state of the small world, in a fixed order.
+pub(super) fn list_events(
+    bounds: &Bounds,
+    world: &WorldState,
+    catalog: &StateCatalog,
+    actions: &mut Vec<EventCode>,
+) {
+    actions.clear();
+    for &envelope in &world.flight {
+        let to = catalog.labels[envelope as usize].to;
+        let glance = catalog.glances[world.members[to] as usize];
+        let campaigns = catalog.is_order_to_campaign(envelope);
+        if campaigns && glance.role_and_term.term >= bounds.terms {
+            continue;
+        }
+        actions.push(EventCode::of_delivery(envelope, false));
+        if glance.follows && catalog.is_vote_request(envelope) {
+            actions.push(EventCode::of_delivery(envelope, true));
+        }
+    }
+    for at in 0..world.members.len() {
+        list_events_at(at, bounds, world, catalog, actions);
+    }
+}
+
+/// Adds the events that can happen next at one member, except deliveries of messages.
+fn list_events_at(
+    at: usize,
+    bounds: &Bounds,
+    world: &WorldState,
+    catalog: &StateCatalog,
+    actions: &mut Vec<EventCode>,
+) {
+    let chronicle = catalog.chronicles.get(world.chronicle);
+    let glance = catalog.glances[world.members[at] as usize];
+    let young = glance.role_and_term.term < bounds.terms;
+    let peers = (0..world.members.len()).filter(|&peer| peer != at);
+    let mut may = |kind, when: bool| {
+        if when {
+            actions.push(EventCode::of(kind, at, 0));
+        }
+    };
+    may(EventKind::Persist, glance.writes);
+    may(EventKind::Crash, chronicle.crashes < bounds.crashes);
+    if glance.role_and_term.role == RoleKind::Leader {
+        may(EventKind::QuorumLost, young);
+        may(EventKind::Heartbeat, bounds.heartbeats);
+        may(EventKind::TransferLate, glance.hands_over);
+        may(EventKind::Propose, !glance.hands_over && chronicle.proposals < bounds.proposals);
+        if chronicle.removals < bounds.removals {
+            actions.extend(peers.clone().map(|peer| EventCode::of(EventKind::Remove, at, peer)));
+        }
+        let read = peers.clone().filter(|peer| glance.reads >> peer & 1 == 1);
+        actions.extend(read.map(|peer| EventCode::of(EventKind::Read, at, peer)));
+    } else {
+        let asks = young && chronicle.campaigns < bounds.campaigns;
+        may(if bounds.pre_votes { EventKind::Timeout } else { EventKind::Campaign }, asks);
+    }
+    if chronicle.reconnects < bounds.reconnects {
+        let later = peers.filter(|&peer| peer > at);
+        actions.extend(later.map(|peer| EventCode::of(EventKind::Reconnect, at, peer)));
+    }
+}

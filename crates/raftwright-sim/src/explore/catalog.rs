@@ -1,0 +1,335 @@
+//! Stores every distinct member state, message and chronicle once, under a number.
+//!
+//! A state of the world consists of these numbers and takes a few dozen bytes. The effect of an
+//! event on a member is computed once, however many worlds contain that member. Both make the
+//! search fast: the core runs once in some hundred transitions.
+
+use std::collections::BTreeMap;
+use std::hash::Hash;
+
+use raftwright_core::{Message, NodeId, RoleKind};
+
+use super::action::EventCode;
+use super::fingerprint::fingerprint;
+use super::member::{Envelope, MemberEvent, MemberState, Setting};
+use super::rules::Chronicle;
+use super::table::Pairs;
+
+/// New names of all members: `names[id - 1]`.
+pub(super) type Renaming = Vec<NodeId>;
+
+/// Stores each distinct value of one type once, under a number, with its fingerprints under every
+/// renaming of the members.
+pub(super) struct InternedValues<T> {
+    pub(super) values: Vec<T>,
+    prints: Vec<u128>,
+    numbers: BTreeMap<u128, u32>,
+    renamings: usize,
+}
+
+/// Effect of an event on a member.
+pub(super) struct EventEffect {
+    /// Number of the member's next state.
+    pub(super) next: u32,
+    /// Numbers of the messages that the member sends, in order.
+    pub(super) sent: Vec<u32>,
+    /// `true` if something that concerns other members may have changed: [`Chronicle::check_step`].
+    pub(super) notable: bool,
+    /// Rule that the member breaks by itself, if any.
+    pub(super) broken: Option<String>,
+}
+
+/// Term and role of a member, which decide which messages can still have an effect.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct MemberTerm {
+    pub(super) durable_term: u64,
+    pub(super) term: u64,
+    pub(super) role: RoleKind,
+}
+
+/// Properties of a member's state that the search needs often.
+#[derive(Clone, Copy)]
+pub(super) struct MemberSummary {
+    pub(super) role_and_term: MemberTerm,
+    pub(super) writes: bool,
+    /// `true` if it follows a leader, whether it heard that leader recently or not.
+    pub(super) follows: bool,
+    pub(super) hands_over: bool,
+    /// Peers for which it reads its log, one bit for each.
+    pub(super) reads: u8,
+}
+
+/// Properties of a message that decide if it can still have an effect, and how it is delivered.
+#[derive(Clone, Copy)]
+pub(super) struct MessageSummary {
+    pub(super) from: usize,
+    pub(super) to: usize,
+    kind: MessageKind,
+    term: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum MessageKind {
+    PreVote,
+    PreVoteResponse,
+    RequestVote,
+    VoteResponse,
+    VoteRefused,
+    Append,
+    AppendResponse,
+    TimeoutNow,
+    Read,
+}
+
+pub(super) struct StateCatalog {
+    pub(super) setting: Setting,
+    pub(super) members: InternedValues<MemberState>,
+    pub(super) envelopes: InternedValues<Envelope>,
+    pub(super) chronicles: InternedValues<Chronicle>,
+    pub(super) glances: Vec<MemberSummary>,
+    pub(super) labels: Vec<MessageSummary>,
+    pub(super) outcomes: Vec<EventEffect>,
+    known: Pairs,
+    renamings: Vec<Renaming>,
+    terms: u64,
+}
+
+impl<T> InternedValues<T> {
+    fn new(renamings: usize) -> Self {
+        Self { values: Vec::new(), prints: Vec::new(), numbers: BTreeMap::new(), renamings }
+    }
+
+    /// Returns the fingerprints of a stored value, one for each renaming of the members.
+    pub(super) fn fingerprints(&self, number: u32) -> &[u128] {
+        let at = number as usize * self.renamings;
+        &self.prints[at..at + self.renamings]
+    }
+
+    pub(super) fn get(&self, number: u32) -> &T {
+        &self.values[number as usize]
+    }
+
+    /// Stores a value if it is new. Returns its number, and `true` if it is new.
+    fn intern(&mut self, value: T, renamings: &[Renaming]) -> (u32, bool)
+    where
+        T: Clone + Hash + RenameMembers,
+    {
+        let own = fingerprint(T::KIND, &value);
+        if let Some(&number) = self.numbers.get(&own) {
+            return (number, false);
+        }
+        let number = self.values.len() as u32;
+        self.numbers.insert(own, number);
+        for names in renamings {
+            let mut other = value.clone();
+            other.rename(&|id| names.get(id.0 as usize - 1).copied().unwrap_or(id));
+            self.prints.push(fingerprint(T::KIND, &other));
+        }
+        self.values.push(value);
+        (number, true)
+    }
+}
+
+/// Value that contains names of members.
+trait RenameMembers {
+    /// Distinguishes the fingerprints of different types.
+    const KIND: u64;
+    /// Replaces the names of all members in the value.
+    fn rename(&mut self, names: &dyn Fn(NodeId) -> NodeId);
+}
+
+impl RenameMembers for MemberState {
+    const KIND: u64 = 1;
+    fn rename(&mut self, names: &dyn Fn(NodeId) -> NodeId) {
+        self.rename(names);
+    }
+}
+
+impl RenameMembers for Envelope {
+    const KIND: u64 = 2;
+    fn rename(&mut self, names: &dyn Fn(NodeId) -> NodeId) {
+        self.rename(names);
+    }
+}
+
+impl RenameMembers for Chronicle {
+    const KIND: u64 = 3;
+    fn rename(&mut self, names: &dyn Fn(NodeId) -> NodeId) {
+        self.rename(names);
+    }
+}
+
+impl StateCatalog {
+    pub(super) fn new(setting: Setting, renamings: Vec<Renaming>, terms: u64) -> Self {
+        let count = renamings.len();
+        Self {
+            setting,
+            members: InternedValues::new(count),
+            envelopes: InternedValues::new(count),
+            chronicles: InternedValues::new(count),
+            glances: Vec::new(),
+            labels: Vec::new(),
+            outcomes: Vec::new(),
+            known: Pairs::default(),
+            renamings,
+            terms,
+        }
+    }
+
+    /// Stores a member's state, and returns its number.
+    pub(super) fn intern_member(&mut self, member: MemberState) -> u32 {
+        let glance = MemberSummary::of(&member);
+        let (number, new) = self.members.intern(member, &self.renamings);
+        if new {
+            self.glances.push(glance);
+        }
+        number
+    }
+
+    /// Stores a message, and returns its number.
+    fn intern_message(&mut self, envelope: Envelope) -> u32 {
+        let label = MessageSummary::of(&envelope);
+        let (number, new) = self.envelopes.intern(envelope, &self.renamings);
+        if new {
+            self.labels.push(label);
+        }
+        number
+    }
+
+    /// Stores the record of past leaders and committed entries, and returns its number.
+    pub(super) fn intern_chronicle(&mut self, chronicle: Chronicle) -> u32 {
+        self.chronicles.intern(chronicle, &self.renamings).0
+    }
+
+    /// Returns the number of the [`EventEffect`] of an event at a member. Runs the consensus core
+    /// only if the effect is not known yet.
+    pub(super) fn effect_of(&mut self, member: u32, action: EventCode) -> u32 {
+        if let Some(known) = self.known.get(member, action.0) {
+            return known;
+        }
+        let mut next = self.members.get(member).clone();
+        let event = match action.delivered_message() {
+            Some((envelope, late)) => {
+                Some(MemberEvent::Deliver { envelope: self.envelopes.get(envelope), late })
+            }
+            None => action.member_event(),
+        };
+        let result = event.map_or(Ok(Vec::new()), |event| next.handle_event(event, &self.setting));
+        let (sent, broken) = match result {
+            Ok(sent) => (sent, None),
+            Err(broken) => (Vec::new(), Some(broken)),
+        };
+        let sent: Vec<u32> = sent.into_iter().map(|sent| self.intern_message(sent)).collect();
+        let before = self.members.get(member);
+        let acknowledges =
+            |&sent: &u32| self.labels[sent as usize].kind == MessageKind::AppendResponse;
+        let notable = next.log != before.log
+            || next.disk.log != before.disk.log
+            || next.commit() != before.commit()
+            || (next.leads, next.term()) != (before.leads, before.term()) && next.leads
+            || sent.iter().any(acknowledges);
+        let next = if broken.is_some() { member } else { self.intern_member(next) };
+        let number = self.outcomes.len() as u32;
+        self.outcomes.push(EventEffect { next, sent, notable, broken });
+        self.known.insert(member, action.0, number);
+        number
+    }
+
+    /// Returns `true` if a message can have no effect any more. A durable term never falls, not
+    /// even in a crash, so a message that is dead because of one stays dead. `passed` means that
+    /// the receiver's durable term has reached that of the message.
+    ///
+    /// - An answer to an append or to a vote request matters only to the leader or the candidate of
+    ///   its term. A receiver that has this term on its disk and is neither will never be: it would
+    ///   campaign in a higher term. The answer could only teach the term, which is known.
+    /// - A refused vote or pre-vote teaches its term. It can also take back a grant that was
+    ///   counted, which is the same as a world in which the grant has not arrived yet.
+    /// - A granted pre-vote counts only in the term below its own.
+    /// - An order to campaign, or any request, is not obeyed if its term is below the receiver's
+    ///   own. A request is still refused, which teaches the sender the receiver's term, unless the
+    ///   sender knows the last term already. The refusal may replace an answer that waits for the
+    ///   disk, which is the same as a world in which that answer is never delivered.
+    pub(super) fn is_dead(&self, envelope: u32, roles_and_terms: &[MemberTerm]) -> bool {
+        let label = self.labels[envelope as usize];
+        let (to, from) = (roles_and_terms[label.to], roles_and_terms[label.from]);
+        let leads_now = to.role == RoleKind::Leader && to.term == label.term;
+        let asks_now = to.role == RoleKind::Candidate && to.term == label.term;
+        let passed = to.durable_term >= label.term;
+        match label.kind {
+            MessageKind::AppendResponse => passed && !leads_now && !asks_now,
+            MessageKind::VoteResponse => passed && !asks_now,
+            MessageKind::VoteRefused => passed,
+            MessageKind::PreVoteResponse => passed,
+            MessageKind::TimeoutNow => to.durable_term > label.term,
+            MessageKind::Read => false,
+            MessageKind::PreVote | MessageKind::RequestVote | MessageKind::Append => {
+                to.durable_term > label.term
+                    && from.durable_term >= self.terms
+                    && from.role != RoleKind::Candidate
+            }
+        }
+    }
+
+    /// Returns `true` if the message makes its receiver campaign, in a term that the receiver
+    /// chooses.
+    pub(super) fn is_order_to_campaign(&self, envelope: u32) -> bool {
+        self.labels[envelope as usize].kind == MessageKind::TimeoutNow
+    }
+
+    pub(super) fn is_vote_request(&self, envelope: u32) -> bool {
+        matches!(
+            self.labels[envelope as usize].kind,
+            MessageKind::RequestVote | MessageKind::PreVote
+        )
+    }
+
+    /// Returns the approximate memory use of the catalog in bytes.
+    pub(super) fn memory_bytes(&self) -> usize {
+        let sent: usize = self.outcomes.iter().map(|o| o.sent.capacity() * 4).sum();
+        self.known.bytes()
+            + self.outcomes.capacity() * size_of::<EventEffect>()
+            + sent
+            + self.members.values.len() * (MEMBER_BYTES + 24 * self.renamings.len())
+    }
+}
+
+/// Approximate size in bytes of a member's state, with everything that it owns.
+const MEMBER_BYTES: usize = 2048;
+
+impl MemberSummary {
+    fn of(member: &MemberState) -> Self {
+        let role = member.role();
+        Self {
+            role_and_term: MemberTerm {
+                durable_term: member.disk.hard_state.term.0,
+                term: member.term().0,
+                role,
+            },
+            writes: member.has_unfinished_writes(),
+            follows: role == RoleKind::Follower && member.raft.leader().is_some(),
+            hands_over: member.raft.handing_over().is_some(),
+            reads: member.reads().fold(0, |reads, id| reads | 1 << (id.0 - 1)),
+        }
+    }
+}
+
+impl MessageSummary {
+    fn of(envelope: &Envelope) -> Self {
+        let kind = match &envelope.message {
+            Message::PreVote(_) => MessageKind::PreVote,
+            Message::PreVoteResponse(_) => MessageKind::PreVoteResponse,
+            Message::RequestVote(_) => MessageKind::RequestVote,
+            Message::RequestVoteResponse(answer) if answer.refusal.is_some() => {
+                MessageKind::VoteRefused
+            }
+            Message::RequestVoteResponse(_) => MessageKind::VoteResponse,
+            Message::AppendEntries(_) => MessageKind::Append,
+            Message::AppendEntriesResponse(_) => MessageKind::AppendResponse,
+            Message::TimeoutNow { .. } => MessageKind::TimeoutNow,
+            Message::ReadIndex(_) | Message::ReadIndexResponse(_) => MessageKind::Read,
+        };
+        let place = |id: NodeId| id.0 as usize - 1;
+        let (from, to) = (place(envelope.from), place(envelope.to));
+        Self { from, to, kind, term: envelope.message.term().0 }
+    }
+}

@@ -1,0 +1,68 @@
+//! Limits of the simulated servers.
+
+use raftwright_core::{Config, NodeId};
+use raftwright_log::Options;
+use raftwright_server::replica::Limits;
+use raftwright_server::sessions::{self, Sessions};
+
+use super::{RunSettings, SEGMENT_BYTES_MIN};
+
+impl RunSettings {
+    /// Returns the configuration of the Raft core for a member of this simulation run.
+    #[must_use]
+    pub fn core_config(&self, id: NodeId) -> Config {
+        let config = Config {
+            election_timeout: self.t,
+            heartbeat_interval: self.heartbeat,
+            join_timeout: 8 * self.t,
+            ..Config::new(id)
+        };
+        if !self.tight {
+            return config;
+        }
+        let (append_bytes_max, tail_bytes_max, inflight_appends_max) = self.window;
+        let inflight_bytes_max = 2 * append_bytes_max.max(300);
+        Config {
+            append_bytes_max,
+            inflight_bytes_max,
+            inflight_appends_max,
+            tail_bytes_max,
+            ..config
+        }
+    }
+
+    /// Returns the limits of the replicas in this simulation run.
+    #[must_use]
+    pub fn replica_limits(&self) -> Limits {
+        let snapshots = self.snapshots.unwrap_or_default();
+        if !self.tight {
+            return Limits { snapshots, ..Limits::default() };
+        }
+        Limits {
+            snapshots,
+            uncommitted_bytes_max: 4096,
+            unapplied_entries_max: 64,
+            apply_bytes_max: 400,
+            reserved_log_bytes: 16 * 1024,
+            entry_room_min: 1024,
+            ..Limits::default()
+        }
+    }
+
+    /// Returns the settings of the servers' logs, with small segments, so that runs have many.
+    #[must_use]
+    pub const fn log_options(&self, seed: u64) -> Options {
+        let (bytes, max) = (SEGMENT_BYTES_MIN, self.segment_bytes_max);
+        Options { segment_bytes_start: bytes, segment_bytes_max: max, spares: 2, seed: Some(seed) }
+    }
+
+    /// Returns an empty table of client sessions, whose limits are the same on every replica.
+    #[must_use]
+    pub fn empty_session_table(&self) -> Sessions {
+        if !self.few_sessions {
+            return Sessions::default();
+        }
+        let few = sessions::Limits { sessions_max: 3, answer_bytes_max: 600 };
+        Sessions::with_limits(few, few)
+    }
+}

@@ -1,0 +1,260 @@
+//! Carries out the actions of a server, and shows them to the checkers.
+
+use raftwright_core::{Index, RoleKind, Time};
+use raftwright_log::NodeState;
+use raftwright_protocol::Request;
+use raftwright_protocol::wire::SnapshotAnswer;
+use raftwright_server::Show;
+use raftwright_server::replica::{
+    Halt, InstalledSnapshot, Origin, OutgoingMessage, Ready, Replica,
+};
+use raftwright_server::server::{Action, ReplicaHooks, Server};
+
+use super::{Incoming, Process};
+use crate::clock::ScheduledEvent;
+use crate::observed_store::StoreObserver;
+use crate::world::World;
+
+/// Passes the client requests and steps of a replica to the checkers of the simulation.
+pub(super) struct ReplicaObserver<'a> {
+    world: &'a mut World,
+    index: usize,
+    address: &'a str,
+    store_observer: &'a StoreObserver,
+}
+
+impl ReplicaHooks for ReplicaObserver<'_> {
+    fn request(&mut self, replica: &Replica, origin: &Origin, request: &Request) {
+        self.world.checkers.request_handled(self.index, replica, origin, request);
+    }
+
+    fn stepped(&mut self, replica: &Replica, ready: &Ready) {
+        let Self { world, index, address, store_observer } = self;
+        let (index, raft) = (*index, replica.raft());
+        let now = world.now();
+        world.checkers.measure_service(index, now, replica, ready);
+        let activity = store_observer.take_activity();
+        world.checkers.check_machine_activity(index, activity, replica);
+        if world.is_traced() {
+            for line in crate::trace::describe_ready(ready) {
+                world.trace(format_args!("{address} -> {line}"));
+            }
+            world.checkers.observer().narrate_step(index, replica, ready);
+        }
+        for change in ready.role_changes.iter().filter(|change| change.role == RoleKind::Leader) {
+            world.checkers.check_new_leader(index, change.term, raft);
+        }
+        if let Some(InstalledSnapshot { at, skipped }) = ready.installed {
+            if raft.last_log_id().index > at.index {
+                world.checkers.probe("log kept behind a snapshot");
+            }
+            world.checkers.snapshot_installed(index, at, skipped);
+        }
+        for OutgoingMessage { to, message, entries } in &ready.messages {
+            world.checkers.check_sent_message(index, *to, (message, entries), raft);
+        }
+        if let Some((_, write)) = &ready.write {
+            world.checkers.check_submitted_write(index, write, raft);
+        }
+        if let Some(frozen) = &ready.frozen {
+            world.checkers.check_snapshot_index(index, frozen.at(), replica);
+        }
+        if let Some((_, SnapshotAnswer::Installed)) = ready.snapshot_answer {
+            world.checkers.check_reported_snapshot(index);
+        }
+        for (peer, what) in &ready.alarms {
+            let expected = world.settings.byzantine.is_some();
+            world.checkers.check_alarm(format!("{address} says that {peer} {what}"), expected);
+        }
+        if let Some(at) = ready.diverged {
+            world.checkers.fail("digests", format!("another history up to index {at}"));
+        }
+        match &ready.halt {
+            // An older program stops at an upgrade: see `Process::begin_next_life`.
+            Some(Halt::TooNew(_)) if world.settings.mixed_versions => {}
+            Some(why) => world.checkers.fail("halt", why.to_string()),
+            None => {}
+        }
+    }
+}
+
+impl Process {
+    /// Runs one step of the simulated server, and carries out all its actions.
+    pub(super) fn run_server_step(&mut self, world: &mut World) {
+        let was_due = self.is_replica_due(world);
+        if was_due {
+            world.trace(format_args!("{}: timer", self.address));
+        }
+        self.observe_server(world, |server, now, observer| server.step(now, observer));
+        if was_due && self.is_replica_due(world) {
+            world.checkers.fail("timers", format!("{} wants its timer at once", self.address));
+        }
+        self.start_machine_job(world);
+        if let Some(member) = self.server.member() {
+            world.checkers.check_replica(self.index, member.replica());
+        }
+    }
+
+    /// Calls a function of the simulated server, lets the checkers see what its replica does, and
+    /// carries out all actions.
+    pub(super) fn observe_server(
+        &mut self,
+        world: &mut World,
+        call: impl FnOnce(&mut Server, Time, &mut ReplicaObserver<'_>),
+    ) {
+        let now = world.now();
+        let (index, address, store_observer) =
+            (self.index, self.address.as_str(), &self.resources.store_observer);
+        let mut observer = ReplicaObserver { world, index, address, store_observer };
+        let handed = self.is_handing_over();
+        call(&mut self.server, now, &mut observer);
+        if !handed && self.is_handing_over() && self.is_disk_nearly_full(world) {
+            world.checkers.probe("full leader hands over");
+        }
+        self.carry_out_actions(world);
+    }
+
+    /// Returns `true` if it is time for the timer of the server's replica.
+    fn is_replica_due(&self, world: &World) -> bool {
+        let deadline = self.server.member().and_then(|member| member.replica().next_deadline());
+        deadline.is_some_and(|deadline| deadline <= world.now())
+    }
+
+    /// Returns `true` if this server is the leader and is transferring its leadership.
+    fn is_handing_over(&self) -> bool {
+        let member = self.server.member();
+        member.is_some_and(|member| member.replica().raft().handing_over().is_some())
+    }
+
+    /// Returns `true` if the server has too little disk space to accept writes.
+    fn is_disk_nearly_full(&self, world: &World) -> bool {
+        let spare = self.workers.as_ref().map_or(0, |workers| workers.free_space().spare_bytes);
+        let on_disk = self.resources.dir.disk().free_bytes().unwrap_or(0);
+        spare.saturating_add(on_disk) < world.settings.replica_limits().reserved_log_bytes
+    }
+
+    /// Carries out all pending actions of the simulated server, until its process ends.
+    pub(super) fn carry_out_actions(&mut self, world: &mut World) {
+        let mut actions = std::mem::take(&mut self.actions);
+        self.server.take_actions(&mut actions);
+        for action in actions.drain(..) {
+            if self.ends.is_some() {
+                break;
+            }
+            self.execute_action(world, action);
+        }
+        self.actions = actions;
+    }
+
+    /// Carries out one action of the simulated server, such as sending a frame or writing to the
+    /// log.
+    fn execute_action(&mut self, world: &mut World, action: Action) {
+        let (host, life) = (self.index, self.life);
+        match action {
+            Action::Push { to, frame, entries } => {
+                self.sockets.send_frame(world, to, frame, entries);
+            }
+            Action::Resume(connection) => {
+                if self.sockets.resume_reading(connection) {
+                    self.queue_own_input(world, Incoming::Readable(connection));
+                }
+            }
+            Action::Close(connection) => self.sockets.close_socket(world, connection),
+            Action::Dial { dial, address, .. } => self.start_dial(world, dial, address),
+            Action::Write { write_id, write } => self.queue_log_write(world, write_id, write),
+            Action::ReadLog { request, first, last, bytes_max } => {
+                let delay = world.random.below(10);
+                let read = ScheduledEvent::Read { host, life, request, first, last, bytes_max };
+                world.schedule_after(delay, read);
+            }
+            Action::MakeSegment => {
+                let delay = world.random.below(200);
+                world.schedule_after(delay, ScheduledEvent::Spare { host, life });
+            }
+            Action::LookAtDisk => {
+                let delay = world.random.below(10);
+                world.schedule_after(delay, ScheduledEvent::Look { host, life });
+            }
+            Action::Store(state) => self.write_identity(world, state),
+            Action::Show { index, lines } => self.show_lines(world, index, &lines),
+            Action::Report { origin, reply } => {
+                self.execute_action(world, Action::reply(origin, *reply));
+            }
+            Action::Tell(notice) => world.trace(format_args!("{}: {notice}", self.address)),
+            Action::TellRefused(refused) => {
+                world.trace(format_args!("{}: {refused}", self.address));
+                world.checkers.probe("hello refused");
+            }
+            Action::WarnProtocolError(what) => self.handle_protocol_error(world, &what),
+            Action::RecordEvent(kind, text) => {
+                world.trace(format_args!("{}: {kind}: {text}", self.address));
+            }
+            Action::RecordVote { text, .. } => {
+                world.trace(format_args!("{}: vote: {text}", self.address));
+            }
+            Action::Snapshot(job) => self.queue_snapshot(world, job),
+            Action::Compact(compaction) => self.queue_compaction(world, compaction),
+            // These have no effect here: the result of a cancelled dial is ignored, wires have no
+            // socket options, and no program queries its own server.
+            Action::AllowLargeFrames(_)
+            | Action::SetUserTimeout(_)
+            | Action::CancelDial(_)
+            | Action::Answer { .. } => {}
+        }
+    }
+
+    /// Handles a message that no correct server sends. It is a violation, unless a member is
+    /// byzantine, a frame was corrupted on its way, or a foreign server is connected.
+    fn handle_protocol_error(&self, world: &mut World, what: &str) {
+        let what = format!("{}: {what}", self.address);
+        if world.settings.byzantine.is_none() && !self.sockets.may_deliver_invalid_frames(world) {
+            return world.checkers.fail("conversation", what);
+        }
+        world.checkers.probe("nonsense refused");
+        world.trace(format_args!("{what}"));
+    }
+
+    /// Queues an input for the server that comes from its own process, such as the result of a log
+    /// write.
+    pub(super) fn queue_own_input(&mut self, world: &World, incoming: Incoming) {
+        if self.inbox.is_empty() {
+            self.ready_at = world.now();
+        }
+        self.inbox.push_back(incoming);
+    }
+
+    /// Writes the new identity of the server to its data directory.
+    pub(super) fn write_identity(&mut self, world: &mut World, state: NodeState) {
+        match self.resources.dir.set_identity(state.clone()) {
+            Ok(()) => world.checkers.check_new_identity(self.index, Some(state)),
+            Err(error) => {
+                world.checkers.check_new_identity(self.index, None);
+                self.ends = Some(error.to_string());
+            }
+        }
+    }
+
+    /// Writes the output of the state machine. Its position is stored first: after a crash at most
+    /// these lines are missing, and none repeats.
+    fn show_lines(&mut self, world: &mut World, index: Index, lines: &[Show]) {
+        if let Some(mark) = &mut self.resources.mark
+            && mark.advance(index).is_err()
+        {
+            self.ends = Some("the shown mark cannot be written".into());
+            return;
+        }
+        if lines.is_empty() {
+            // The lines up to this index came in a snapshot.
+            return;
+        }
+        let mut text = Vec::new();
+        for line in lines {
+            match line {
+                Show::Text(line) => text.extend_from_slice(line),
+                Show::View(view) => drop(view.render(&mut text)),
+            }
+            text.push(b'\n');
+        }
+        world.checkers.check_printed_line(self.index, index, text);
+    }
+}

@@ -1,0 +1,358 @@
+//! The start of a simulated server, and its change between membership and waiting for a cluster. A
+//! period between two such changes is called a life.
+
+use std::collections::VecDeque;
+
+use raftwright_core::Index;
+use raftwright_log::{
+    DataDir, LogReader, MemberIdentity, NodeState, OpenError, ReadError, ShownMark, SpareMaker,
+    SpareSegmentError,
+};
+use raftwright_server::StateMachine;
+use raftwright_server::notice::Notice;
+use raftwright_server::replica::{Halt, Limits, Machine, initial_membership, read_shown_mark};
+use raftwright_server::server::{End, Joining, LogSpace, Member, Next, Server, Settings, Start};
+use raftwright_server::snapshots::restore_newest_snapshot;
+
+use super::NEWEST_FORMAT;
+use super::snapshots::SnapshotJobs;
+use super::sockets::ServerSockets;
+use super::wal::LogThread;
+use super::{Host, Incoming, Process};
+use crate::checkers::open_error_from;
+use crate::disk::SimulatedDisk;
+use crate::disk_faults::{probe_newest_segment, record_misdirected_write};
+use crate::observed_store::{ObservedStore, StoreObserver};
+use crate::workload::CLIENT_LIMITS;
+use crate::world::World;
+
+/// Log, snapshot and segment workers of a simulated server, which only a cluster member has.
+#[derive(Debug)]
+pub(super) struct MemberWorkers {
+    pub(super) wal: LogThread,
+    pub(super) reader: LogReader,
+    pub(super) snapshots: SnapshotJobs,
+    spares: SpareMaker,
+    /// `true` if the last attempt to make a spare segment failed.
+    refused: bool,
+}
+
+/// Data directory and state machine of a simulated server, which remain when it joins or leaves a
+/// cluster.
+#[derive(Debug)]
+pub(super) struct ProcessResources {
+    index: usize,
+    settings: Settings,
+    pub(super) dir: DataDir,
+    /// State machine, kept here while the server is not a member.
+    machine: Option<Machine>,
+    sim_disk: SimulatedDisk,
+    pub(super) store_observer: StoreObserver,
+    pub(super) mark: Option<ShownMark>,
+}
+
+impl MemberWorkers {
+    /// Returns the free space of the log for the server.
+    pub(super) fn free_space(&self) -> LogSpace {
+        LogSpace::of(&self.spares)
+    }
+}
+
+impl ProcessResources {
+    /// Returns the random number that identifies this data directory.
+    pub(super) fn incarnation(&self) -> u128 {
+        self.dir.identity().incarnation()
+    }
+
+    /// Creates the server that the data directory describes: a member, or a server outside of a
+    /// cluster.
+    fn create_server(
+        &mut self,
+        world: &mut World,
+    ) -> Result<(Server, Option<MemberWorkers>), OpenError> {
+        let (seed, now) = (world.random.next_u64(), world.now());
+        let settings = self.settings.clone();
+        world.checkers.check_read_identity(self.index, self.dir.identity());
+        let NodeState::Member(mut me) = self.dir.identity().clone() else {
+            let joining = Joining::new(settings, self.dir.identity(), seed, now);
+            return Ok((Server::Joining(Box::new(joining)), None));
+        };
+        for notice in settings.member_start_notices(&me) {
+            world.trace(format_args!("{}: {notice}", me.address));
+        }
+        let log = self.dir.open_log(world.settings.log_options(seed))?;
+        world.checkers.log_opened(self.index, &log);
+        let machine = match self.machine.take() {
+            Some(machine) => machine,
+            None => self.create_state_machine(world, &me, log.recovered.last_index)?,
+        };
+        for note in &log.recovered.notes {
+            world.trace(format_args!("{} notes: {note}", me.address));
+        }
+        record_misdirected_write(world, self.index, &self.sim_disk);
+        probe_newest_segment(world, &self.sim_disk);
+        let restored = restore_newest_snapshot(&log, machine).map_err(open_error_from)?;
+        self.sim_disk.clear_read_errors();
+        let machine = self.record_recovery(world, restored, &log.recovered.notes);
+        if !settings
+            .may_start_member(&me, &log.recovered, machine.restored_snapshot())
+            .unwrap_or(false)
+        {
+            world.checkers.fail("recovery", format!("{} is not at {}", me.id, settings.address));
+        }
+        if !settings.is_own_address(&me.address) {
+            me.address = settings.address.to_string();
+            self.write_new_address(world, &me)?;
+        }
+        let from = (machine.restored_snapshot(), &self.sim_disk);
+        world.checkers.check_started_member(self.index, &me, &log, from);
+        let start = Start {
+            settings,
+            config: world.settings.core_config(me.id),
+            limits: Limits { clients: CLIENT_LIMITS, ..world.settings.replica_limits() },
+            me,
+            log: &log.recovered,
+            earlier_starts: log.earlier_starts,
+            machine,
+            room: LogSpace::of(&log.spares),
+            seed: world.random.next_u64(),
+            now,
+        };
+        // A member can read what it wrote, so this does not fail.
+        let member = Member::new(start).unwrap_or_else(|error| panic!("{error}"));
+        let workers = MemberWorkers {
+            wal: LogThread::new(log.writer),
+            reader: log.reader,
+            snapshots: SnapshotJobs::new(log.snapshots, world.settings.chunk_bytes),
+            spares: log.spares,
+            refused: false,
+        };
+        Ok((Server::Member(Box::new(member)), Some(workers)))
+    }
+
+    /// Writes the new address of the member to the data directory.
+    fn write_new_address(
+        &mut self,
+        world: &mut World,
+        me: &MemberIdentity,
+    ) -> Result<(), OpenError> {
+        let path = self.dir.disk().path("NODE");
+        let error = |source| OpenError::Io { doing: "write", path, source };
+        self.dir.set_identity(NodeState::Member(me.clone())).map_err(error)?;
+        world.checkers.check_new_identity(self.index, Some(NodeState::Member(me.clone())));
+        Ok(())
+    }
+
+    /// Records how the state machine was recovered: from a snapshot, or from the first log entry. A
+    /// damaged snapshot is noticed when the log is opened, or when its contents are read.
+    fn record_recovery(
+        &mut self,
+        world: &mut World,
+        (machine, damaged): (Machine, Vec<Notice>),
+        at_open: &[String],
+    ) -> Machine {
+        if !damaged.is_empty() || at_open.iter().any(|note| note.ends_with("; not used")) {
+            world.checkers.probe("snapshot not used");
+        }
+        for notice in damaged {
+            world.trace(format_args!("{notice}"));
+        }
+        if let Some(base) = machine.restored_snapshot() {
+            world.checkers.probe("start from a snapshot");
+            world.trace(format_args!("{} goes on from {}", self.settings.address, base.at));
+            world.checkers.check_restored_machine(self.index, &machine);
+        }
+        machine
+    }
+
+    /// Creates an empty state machine, which the checkers observe.
+    fn create_state_machine(
+        &mut self,
+        world: &mut World,
+        me: &MemberIdentity,
+        last: Index,
+    ) -> Result<Machine, OpenError> {
+        let path = self.dir.disk().path("SHOWN");
+        let error = |source| OpenError::Io { doing: "open", path: path.clone(), source };
+        let (mark, lost) = read_shown_mark(&self.dir, last).map_err(error)?;
+        if let Some(notice) = &lost {
+            world.trace(format_args!("{}: {notice}", me.address));
+        }
+        let (store, store_observer) = ObservedStore::hosted(world.store_limits(self.index));
+        world.checkers.machine_started(self.index, mark.index(), lost.is_some());
+        let machine = Machine::new(Box::new(store), mark.index(), initial_membership(me))
+            .with_sessions(world.settings.empty_session_table())
+            .with_newest_format(self.settings.newest_format);
+        (self.store_observer, self.mark) = (store_observer, Some(mark));
+        Ok(machine)
+    }
+}
+
+impl Process {
+    /// Starts the process of a simulated server on its data directory.
+    pub(super) fn start_process(
+        world: &mut World,
+        host: &Host,
+        dir: DataDir,
+    ) -> Result<Self, OpenError> {
+        let settings = Settings {
+            address: host.address.parse().expect("an address"),
+            bind: host.is_reachable.then(|| "0.0.0.0:1".parse().expect("an address")),
+            cluster: host.cluster.clone(),
+            election_timeout: world.settings.t,
+            newest_format: host.newest_format,
+            moved: host.moved,
+            state_machine: ObservedStore::NAME,
+        };
+        let (store_observer, index) = (StoreObserver::default(), host.index);
+        let mut resources = ProcessResources {
+            index,
+            settings,
+            dir,
+            machine: None,
+            sim_disk: host.sim_disk.clone(),
+            store_observer,
+            mark: None,
+        };
+        let (server, workers) = resources.create_server(world)?;
+        let mut process = Self {
+            index,
+            life: host.lives,
+            address: host.address.clone(),
+            resources,
+            inbox: VecDeque::new(),
+            ready_at: world.now(),
+            server,
+            due: None,
+            workers,
+            sockets: ServerSockets::default(),
+            actions: Vec::new(),
+            machine_job: None,
+            met_upgrade: false,
+            is_stopping: false,
+            ends: None,
+            sim_disk: host.sim_disk.clone(),
+        };
+        process.end_if_damaged_at_start(world);
+        process.carry_out_actions(world);
+        Ok(process)
+    }
+
+    /// Ends the process if the data that its start wrote is damaged already, as a check of the
+    /// whole log would show.
+    fn end_if_damaged_at_start(&mut self, world: &World) {
+        if world.checkers.is_down(self.index) {
+            self.ends = Some("what its start wrote is damaged".into());
+        }
+    }
+
+    /// Replaces the server inside the same process after it joined or left a cluster.
+    pub(super) fn begin_next_life(
+        &mut self,
+        world: &mut World,
+        end: End,
+        life: u64,
+    ) -> Result<(), OpenError> {
+        world.trace(format_args!("{} ends a life: {end:?}", self.address));
+        // Stored now, because the member no longer exists when the process ends.
+        self.met_upgrade = self.is_upgraded();
+        self.sockets.close_all(world);
+        self.inbox.clear();
+        self.machine_job = None;
+        self.finish_log_writes(world);
+        self.finish_snapshot_jobs(world);
+        self.life = life;
+        self.workers = None;
+        let (settings, state) = (self.resources.settings.clone(), self.resources.dir.identity());
+        let empty = Server::Joining(Box::new(Joining::new(settings, state, life, world.now())));
+        match std::mem::replace(&mut self.server, empty).into_next(end) {
+            Next::Stop(state) => {
+                state.into_iter().for_each(|state| self.record_removal(world, *state));
+                self.ends.get_or_insert("it was asked to".into());
+            }
+            Next::Live(_) if self.is_stopping => {
+                world.checkers.fail("lives", "it was asked to stop, and lives on".into());
+            }
+            Next::Live(Some(left)) => {
+                let (state, machine) = *left;
+                self.resources.machine = Some(machine);
+                self.record_removal(world, state);
+            }
+            Next::Live(None) => {}
+            // The next process runs the newest program.
+            Next::Halted(why @ Halt::TooNew(_))
+                if self.resources.settings.newest_format < NEWEST_FORMAT =>
+            {
+                world.checkers.probe("older program stopped");
+                self.met_upgrade = true;
+                self.ends.get_or_insert(why.to_string());
+            }
+            Next::Misfit(why) => world.checkers.fail("lives", why),
+            Next::Halted(why) => world.checkers.fail("lives", why.to_string()),
+        }
+        if self.ends.is_none() {
+            (self.server, self.workers) = self.resources.create_server(world)?;
+            self.end_if_damaged_at_start(world);
+            self.carry_out_actions(world);
+        }
+        Ok(())
+    }
+
+    /// Records that the server was removed from its cluster.
+    fn record_removal(&mut self, world: &mut World, state: NodeState) {
+        if let NodeState::Removed(me, _) = &state {
+            world.checkers.check_removed_member(self.index, me.id);
+        }
+        world.checkers.probe("server removed");
+        self.write_identity(world, state);
+    }
+
+    /// Prepares a spare log segment, if one is needed.
+    pub fn make_spare_segment(&mut self, world: &mut World) {
+        let Some(workers) = &mut self.workers else { return };
+        let result = match workers.spares.needed_spare_bytes() {
+            Some(bytes) => {
+                let result = workers.spares.make(bytes);
+                let refused = std::mem::replace(&mut workers.refused, result.is_err());
+                world.checkers.probe(match result {
+                    Ok(()) if refused => "spare made after room came back",
+                    Ok(()) => "spare made",
+                    Err(SpareSegmentError::NoSpace { .. }) => "spare refused for lack of room",
+                    Err(SpareSegmentError::Io { .. }) => "spare failed",
+                });
+                result
+            }
+            None => Ok(()),
+        };
+        self.queue_own_input(world, Incoming::SegmentMade(result));
+    }
+
+    /// Reports the free space of the disk to the server.
+    pub fn report_free_space(&mut self, world: &World) {
+        let free = self.resources.dir.disk().free_bytes().unwrap_or(u64::MAX);
+        self.queue_own_input(world, Incoming::DiskSeen(free));
+    }
+
+    /// Reads old log entries for the server.
+    pub fn read_log(
+        &mut self,
+        world: &mut World,
+        request: u64,
+        (first, last, bytes_max): (Index, Index, u64),
+    ) {
+        let Some(workers) = &self.workers else { return };
+        let chunk = match workers.reader.read(first, last, bytes_max) {
+            Ok(range) => {
+                world.checkers.check_read_entries(self.index, &range);
+                Some(range.into())
+            }
+            Err(ReadError::Missing { .. }) => None,
+            Err(ReadError::Io { source, .. }) => return self.ends = Some(source.to_string()),
+            Err(error) => {
+                world.checkers.check_read_error(self.index, &error);
+                return self.ends = Some(error.to_string());
+            }
+        };
+        self.queue_own_input(world, Incoming::LogRead(request, chunk));
+    }
+}

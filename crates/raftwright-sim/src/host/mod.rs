@@ -1,0 +1,515 @@
+//! One simulated server. It does the work of `Node` with simulated sockets, threads and clocks, and
+//! runs the same production code. It only moves bytes and time, and makes no decisions.
+
+mod actions;
+mod lifecycle;
+mod snapshots;
+mod sockets;
+mod state_machine;
+mod wal;
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use raftwright_core::{LogId, Random, Time, WriteId};
+use raftwright_log::{DataDir, LockHolder, LogReader, NewIdentity, OpenError, SpareSegmentError};
+use raftwright_protocol::credential::{Credential, has_key};
+use raftwright_protocol::format::{FORMAT_OLDEST, newest_format};
+use raftwright_protocol::{Address, Request};
+use raftwright_server::binding::ConnectionId;
+use raftwright_server::replica::{Chunk, MachineJob, Origin};
+use raftwright_server::server::{Action, LOCAL, Member, Server};
+use raftwright_server::snapshots::{SnapshotDone, SnapshotJob};
+use raftwright_store::{COMMANDS_VERSION, Messages};
+
+use raftwright_server::StateMachine;
+
+use crate::disk::{FailureMode, FileContents, SimulatedDisk};
+use crate::disk_faults::record_misdirected_write;
+use crate::network::{Participant, WireEnd, WireId};
+use crate::observed_store::ObservedStore;
+use crate::random::{new_incarnation, random_stream};
+use crate::world::World;
+use lifecycle::{MemberWorkers, ProcessResources};
+use sockets::ServerSockets;
+
+pub use sockets::connection_id;
+
+/// Newest format version that the newest program understands.
+pub(crate) const NEWEST_FORMAT: u32 = newest_format(COMMANDS_VERSION);
+
+/// A simulated machine with a disk, which runs a server most of the time.
+#[derive(Debug)]
+pub struct Host {
+    /// Index of the host.
+    pub index: usize,
+    /// Address on which the server listens.
+    pub address: String,
+    /// Addresses of the initial members, with which the server is started. A server that joins
+    /// later may have none.
+    cluster: Vec<Address>,
+    /// `true` if the server listens on all addresses, so that other machines can reach it.
+    pub(crate) is_reachable: bool,
+    /// `true` if the server is started with `--moved`, and with the new addresses of all members.
+    pub(crate) moved: bool,
+    /// Its disk.
+    pub sim_disk: SimulatedDisk,
+    /// The server's process, if it runs.
+    pub process: Option<Process>,
+    /// True time until which the process is suspended.
+    pub paused_until: Time,
+    /// `true` without power: the machine does not even refuse connections.
+    pub dark: bool,
+    /// Number of lives so far. A life begins when a process starts, and when its server enters or
+    /// leaves a cluster.
+    lives: u64,
+    /// Newest format version that the server's program understands.
+    pub(crate) newest_format: u32,
+    /// `true` if the cluster uses the newest format: an older program cannot start here any more.
+    is_upgraded: bool,
+    /// Copies of the data directory, made at the end of the last process and of the one before.
+    pub(crate) copies: [Option<FileContents>; 2],
+}
+
+/// The running process of a simulated server: the real server code, with simulated sockets and
+/// disk.
+#[derive(Debug)]
+pub struct Process {
+    index: usize,
+    /// Number of the current life.
+    life: u64,
+    address: String,
+    resources: ProcessResources,
+    inbox: VecDeque<Incoming>,
+    /// Time at which the inbox is processed.
+    ready_at: Time,
+    server: Server,
+    /// Time at which the server next needs to run, even without input.
+    due: Option<Time>,
+    /// Workers that only a member has.
+    workers: Option<MemberWorkers>,
+    sockets: ServerSockets,
+    actions: Vec<Action>,
+    /// Work of the state machine that takes time.
+    machine_job: Option<Box<MachineJob>>,
+    /// `true` if an earlier life used the newest format, or met an upgrade that its program does
+    /// not understand.
+    met_upgrade: bool,
+    /// `true` after the request to stop.
+    is_stopping: bool,
+    /// Reason for which the process ends by itself, as it must after a disk error.
+    ends: Option<String>,
+    sim_disk: SimulatedDisk,
+}
+
+/// An input for the event loop of a simulated server.
+#[derive(Debug)]
+pub enum Incoming {
+    /// The server accepted a connection.
+    Accepted(WireId),
+    /// A dial succeeded or failed. The error is `true` if it was refused.
+    Dialled(u64, Result<WireId, bool>),
+    /// A connection brought bytes.
+    Bytes(ConnectionId, Bytes),
+    /// A connection ended.
+    Ended(ConnectionId),
+    /// A paused connection may be read again.
+    Readable(ConnectionId),
+    /// The socket of a connection is full (`true`), or accepts bytes again (`false`).
+    Stalled(ConnectionId, bool),
+    /// Entries were read from the log; `None` if the log no longer has them.
+    LogRead(u64, Option<Chunk>),
+    /// All writes up to this write id are durable.
+    Persisted(WriteId),
+    /// A spare segment was made, or the attempt failed.
+    SegmentMade(Result<(), SpareSegmentError>),
+    /// Number of free bytes on the disk.
+    DiskSeen(u64),
+    /// The log waits for free space.
+    NoSpace(String),
+    /// The log was compacted, and begins after this entry now.
+    Compacted(LogId),
+    /// A snapshot job is finished.
+    Snapshot(SnapshotDone),
+    /// A request of the program that embeds the server.
+    Request(Box<(Origin, Request)>),
+    /// The server is asked to stop.
+    HandOver,
+}
+
+impl Host {
+    /// Creates a simulated machine with an empty disk, on which no server runs.
+    #[must_use]
+    pub fn new(index: usize, cluster: Vec<Address>, seed: u64) -> Self {
+        Self {
+            index,
+            address: address(index),
+            cluster,
+            is_reachable: false,
+            moved: false,
+            sim_disk: SimulatedDisk::new(seed),
+            process: None,
+            paused_until: Time(0),
+            dark: false,
+            lives: 0,
+            newest_format: NEWEST_FORMAT,
+            is_upgraded: false,
+            copies: [None, None],
+        }
+    }
+
+    /// Returns the id of this host in the simulated network.
+    #[must_use]
+    pub const fn participant(&self) -> Participant {
+        Participant::Host(self.index)
+    }
+
+    /// Sets the address on which the server listens after its next start.
+    pub(crate) fn move_to(&mut self, address: String, cluster: Vec<Address>) {
+        (self.address, self.cluster, self.moved) = (address, cluster, true);
+    }
+
+    /// Returns the current member, if the server runs as one.
+    #[must_use]
+    pub fn member(&self) -> Option<&Member> {
+        self.process.as_ref()?.server.member()
+    }
+
+    /// Returns the incarnation of a server that waits outside of a cluster and refuses to join this
+    /// one.
+    pub(crate) fn incarnation_refusing_to_join(&self, cluster: u128) -> Option<u128> {
+        let process = self.process.as_ref()?;
+        let Server::Joining(joining) = &process.server else { return None };
+        (!joining.may_join(cluster)).then(|| process.resources.incarnation())
+    }
+
+    /// Returns the snapshot job that the server is working on, if there is one.
+    pub(crate) fn current_snapshot_job(&self) -> Option<&SnapshotJob> {
+        self.process.as_ref()?.workers.as_ref()?.snapshots.current_job()
+    }
+
+    /// Returns the reader of the server's log, if the server runs as a member.
+    pub(crate) fn log_reader(&self) -> Option<&LogReader> {
+        Some(&self.process.as_ref()?.workers.as_ref()?.reader)
+    }
+
+    /// Returns the text log of the state machine, if the server runs.
+    #[must_use]
+    pub fn messages(&self) -> Option<Messages> {
+        Some(self.process.as_ref()?.resources.store_observer.messages())
+    }
+
+    /// Returns all keys of the state machine with their values and revisions, if the server runs.
+    #[must_use]
+    pub fn values(&self) -> Option<raftwright_store::Answer> {
+        Some(self.process.as_ref()?.resources.store_observer.values())
+    }
+
+    /// Returns the server's process, unless the given life of the server has ended.
+    pub fn process_in_life(&mut self, life: u64) -> Option<&mut Process> {
+        self.process.as_mut().filter(|process| process.life == life)
+    }
+
+    /// Returns the time on the host's clock at which the process next needs to run.
+    #[must_use]
+    pub fn next_wake(&self) -> Option<Time> {
+        let process = self.process.as_ref()?;
+        let arrived = (!process.inbox.is_empty()).then_some(process.ready_at);
+        [arrived, process.due].into_iter().flatten().min()
+    }
+
+    /// Queues an input for the process of the simulated server, if it runs.
+    pub fn deliver_input(&mut self, world: &mut World, incoming: Incoming) {
+        if let Some(process) = &mut self.process {
+            if process.inbox.is_empty() {
+                process.ready_at =
+                    world.now() + world.random.below(world.settings.input_delay_max + 1);
+            }
+            process.inbox.push_back(incoming);
+        }
+    }
+
+    /// Starts the simulated server, unless it runs already or has refused its disk.
+    pub fn start_server(&mut self, world: &mut World) {
+        if self.process.is_some() || world.checkers.is_down(self.index) {
+            return;
+        }
+        self.dark = false;
+        self.paused_until = Time(0);
+        self.lives += 1;
+        let may_be_older =
+            world.settings.mixed_versions && !self.is_upgraded && !world.faults_ended;
+        let is_older = may_be_older && world.random.below(2) == 0;
+        self.newest_format = if is_older { FORMAT_OLDEST } else { NEWEST_FORMAT };
+        world.trace(format_args!("{} starts", self.address));
+        let holder = LockHolder { pid: self.lives as u32, address: self.address.clone() };
+        let seed = world.random.next_u64();
+        // In some runs, an older version created the cluster, whose directories have no keys.
+        let is_initial_member = self.index < world.settings.initial_members && self.lives == 1;
+        let is_old = is_initial_member && random_stream(world.plan.seed, "keys", 0).below(4) == 0;
+        let incarnation = match is_old {
+            true => u128::from(seed),
+            false => new_incarnation(&mut Random::new(seed)),
+        };
+        let new = NewIdentity {
+            incarnation,
+            private_key: None,
+            state_machine: Some(ObservedStore::NAME),
+        };
+        let opened = DataDir::open_with(self.sim_disk.mount(), holder, new);
+        if let Ok(dir) = &opened {
+            let credential = credential_of(dir.identity().incarnation());
+            world.network.credentials.insert(self.participant(), credential);
+        }
+        let process = opened.and_then(|dir| Process::start_process(world, self, dir));
+        match process {
+            Ok(process) => {
+                self.process = Some(process);
+                self.request_first_cluster(world);
+                self.handle_process_end(world);
+            }
+            Err(error) => self.handle_failed_start(world, &error),
+        }
+    }
+
+    /// Acts as the operator who runs `raft init` at the first server, again after each crash, until
+    /// the cluster exists.
+    fn request_first_cluster(&mut self, world: &mut World) {
+        if self.index == 0
+            && self.is_reachable
+            && self.member().is_none()
+            && !world.checkers.was_member(0)
+        {
+            let origin = Origin { connection: LOCAL, request: 1, ..Origin::default() };
+            self.deliver_input(world, Incoming::Request(Box::new((origin, Request::Init))));
+            world.checkers.probe("init requested");
+        }
+    }
+
+    /// Handles a failed start of a server. The server starts again later after a disk error, or
+    /// when it waits for free space. It stays down if it refuses a damaged disk.
+    fn handle_failed_start(&mut self, world: &mut World, error: &OpenError) {
+        world.trace(format_args!("{} cannot start: {error}", self.address));
+        record_misdirected_write(world, self.index, &self.sim_disk);
+        match error {
+            OpenError::Io { .. } => world.checkers.start_failed(self.index),
+            OpenError::NoSpace { .. } => world.checkers.probe("start waits for room"),
+            _ => world.checkers.check_refused_start(self.index, error),
+        }
+        // If the process died during the start, the machine may have lost its power, too.
+        let dark = self.sim_disk.has_stopped() && world.random.below(2) == 0;
+        self.stop_server(world, dark);
+    }
+
+    /// Ends the server's process at once, and cuts the power of the machine if `dark`. The server
+    /// starts again later.
+    pub fn stop_server(&mut self, world: &mut World, dark: bool) {
+        world.trace(format_args!(
+            "{} {}",
+            self.address,
+            if dark { "loses its power" } else { "is killed" }
+        ));
+        if let Some(mut process) = self.process.take() {
+            self.is_upgraded |= process.is_upgraded();
+            process.interrupt_snapshot_job(world, &self.sim_disk);
+            process.interrupt_log_write(world, &self.sim_disk);
+            record_misdirected_write(world, self.index, &self.sim_disk);
+            world.checkers.process_stopped(self.index, dark);
+        } else if dark {
+            // The server was about to start.
+            world.checkers.process_stopped(self.index, dark);
+        }
+        if dark {
+            world.switch_off(self.index);
+        }
+        world.end_sync(self.index);
+        if dark {
+            self.sim_disk.cut_power();
+            world.network.close_ends_after_power_cut(&mut world.clock, self.participant());
+        } else {
+            self.sim_disk.end_process();
+            world.network.close_all_ends(&mut world.clock, self.participant());
+        }
+        let newest = self.sim_disk.cached_files(|_| true);
+        self.copies = [Some(newest), self.copies[0].take()];
+        self.dark = dark;
+        self.paused_until = Time(0);
+        if !world.faults_ended && world.random.below(3) == 0 {
+            // The next process dies during its start, or soon after.
+            self.set_crash_point(world.random.below(24), FailureMode::Stop);
+        }
+        let delay =
+            if world.faults_ended { 10 } else { 1 + world.random.below(4 * world.settings.t) };
+        world.schedule_after(delay, crate::clock::ScheduledEvent::Start { host: self.index });
+    }
+
+    /// Runs the server's process once, so that it handles its queued inputs.
+    pub fn handle_inputs(&mut self, world: &mut World) {
+        if let Some(process) = &mut self.process {
+            process.handle_inputs(world);
+        }
+        self.handle_process_end(world);
+    }
+
+    /// Checks if the server's process or its current life has ended, and schedules a restart or
+    /// begins the next life.
+    pub fn handle_process_end(&mut self, world: &mut World) {
+        record_misdirected_write(world, self.index, &self.sim_disk);
+        if self.sim_disk.has_stopped() {
+            let dark = world.random.below(2) == 0;
+            return self.stop_server(world, dark);
+        }
+        let Some(process) = &mut self.process else { return };
+        if let Some(why) = process.ends.take() {
+            world.trace(format_args!("{} ends: {why}", self.address));
+            return self.stop_server(world, false);
+        }
+        if let Some(end) = process.server.take_end() {
+            self.lives += 1;
+            if let Err(error) = process.begin_next_life(world, end, self.lives) {
+                return self.handle_failed_start(world, &error);
+            }
+            return self.handle_process_end(world);
+        }
+        process.due = process.next_run_time(world.now());
+    }
+
+    /// Sets a crash point on the machine's disk: after this number of operations the process stops,
+    /// or one operation fails.
+    pub fn set_crash_point(&self, operations: u64, failure_mode: FailureMode) {
+        self.sim_disk.set_crash_point(operations, failure_mode);
+    }
+}
+
+impl Process {
+    /// Returns `true` if the cluster uses the newest format, so that an older program cannot start
+    /// here any more.
+    fn is_upgraded(&self) -> bool {
+        let format = self.server.member().map(|member| member.replica().machine().format());
+        self.met_upgrade || format == Some(NEWEST_FORMAT)
+    }
+
+    const fn participant(&self) -> Participant {
+        Participant::Host(self.index)
+    }
+
+    /// Returns the time at which the server next needs to run, even without input.
+    fn next_run_time(&self, now: Time) -> Option<Time> {
+        if self.server.has_work() || self.sockets.has_changed_sockets() {
+            return Some(now);
+        }
+        self.server.next_deadline()
+    }
+
+    /// Handles all inputs, runs one step, carries out all actions, and flushes each socket once.
+    fn handle_inputs(&mut self, world: &mut World) {
+        let now = world.now();
+        world.checkers.step_begins(self.index, now);
+        let mut read = Vec::new();
+        for incoming in std::mem::take(&mut self.inbox) {
+            self.handle_input(world, incoming, &mut read);
+        }
+        for connection in read {
+            self.read_received_frames(world, connection);
+        }
+        if let Some(member) = self.server.member_mut() {
+            member.set_date(wrong_date(self.index, now));
+        }
+        self.run_server_step(world);
+        for (connection, flushed) in self.sockets.take_send_progress() {
+            self.server.handle_write_status(now, connection, flushed);
+        }
+        self.carry_out_actions(world);
+    }
+
+    /// Passes one input to the server. Connections that have something to read are added to `read`.
+    fn handle_input(
+        &mut self,
+        world: &mut World,
+        incoming: Incoming,
+        read: &mut Vec<ConnectionId>,
+    ) {
+        let now = world.now();
+        match incoming {
+            Incoming::Accepted(wire) => {
+                let connection = self.sockets.add_socket(wire, WireEnd::Listener);
+                let credential = world.network.credential_at(wire, WireEnd::Dialler);
+                self.server.handle_inbound_connection(now, connection, credential);
+            }
+            Incoming::Dialled(dial, result) => self.handle_dial_result(world, dial, result),
+            Incoming::Bytes(connection, bytes) => {
+                self.sockets.hold_received_bytes(connection, bytes);
+                read.push(connection);
+            }
+            Incoming::Ended(connection) => {
+                self.sockets.mark_ended(connection);
+                read.push(connection);
+            }
+            Incoming::Readable(connection) => read.push(connection),
+            Incoming::Stalled(connection, stalled) => self.sockets.set_stalled(connection, stalled),
+            Incoming::Request(request) => self.server.handle_request(request.0, request.1),
+            Incoming::HandOver => {
+                self.is_stopping = true;
+                self.server.stop(now);
+            }
+            Incoming::LogRead(..)
+            | Incoming::Persisted(_)
+            | Incoming::SegmentMade(_)
+            | Incoming::DiskSeen(_)
+            | Incoming::NoSpace(_)
+            | Incoming::Compacted(_)
+            | Incoming::Snapshot(_) => self.pass_worker_result(world, incoming),
+        }
+    }
+
+    /// Passes the result of a log, snapshot or segment worker to the member.
+    fn pass_worker_result(&mut self, world: &mut World, incoming: Incoming) {
+        let now = world.now();
+        let (Some(member), Some(workers)) = (self.server.member_mut(), &self.workers) else {
+            return;
+        };
+        match incoming {
+            Incoming::LogRead(request, chunk) => member.log_read(now, request, chunk),
+            Incoming::Persisted(write_id) => {
+                world.trace(format_args!("{}: durable up to {write_id}", self.address));
+                member.persisted(now, write_id, workers.free_space());
+            }
+            Incoming::SegmentMade(result) => member.segment_made(now, result, workers.free_space()),
+            Incoming::DiskSeen(free) => member.disk_seen(now, free),
+            Incoming::NoSpace(what) => member.no_space(what),
+            Incoming::Compacted(start) => member.compacted(now, start),
+            Incoming::Snapshot(done) => member.snapshot_done(now, done),
+            _ => {}
+        }
+    }
+}
+
+/// Returns the date at a server in milliseconds since 1970. Those of two servers differ by ten years,
+/// which must not matter to anything but the display.
+fn wrong_date(index: usize, now: Time) -> u64 {
+    const TEN_YEARS: u64 = 10 * 365 * 86_400_000;
+    (index as u64 % 3 + 4) * TEN_YEARS + now.0
+}
+
+/// Returns the credential of a server that runs with the data directory of this incarnation.
+pub(crate) fn credential_of(incarnation: u128) -> Credential {
+    Credential { key: has_key(incarnation).then_some(incarnation), ..Credential::default() }
+}
+
+/// Returns the address on which the server of a host listens.
+#[must_use]
+pub fn address(index: usize) -> String {
+    format!(":{}", 7001 + index)
+}
+
+/// Returns the address on which the server of a host listens after all members have moved.
+#[must_use]
+pub fn new_address(index: usize) -> String {
+    format!(":{}", 8001 + index)
+}
+
+/// Returns a second name for the address of a host, to which its member may move.
+#[must_use]
+pub fn alternative_address(index: usize) -> String {
+    format!("127.0.0.1{}", address(index))
+}

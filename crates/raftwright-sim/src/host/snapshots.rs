@@ -1,0 +1,144 @@
+//! The helper thread for snapshots. It does one job after another. Each job takes some time, and
+//! the process may end in the middle of one.
+
+use std::collections::VecDeque;
+
+use raftwright_log::Snapshots;
+use raftwright_server::snapshots::{SnapshotDone, SnapshotJob, SnapshotWorker};
+
+use super::{Incoming, Process};
+use crate::clock::ScheduledEvent;
+use crate::disk::{FailureMode, SimulatedDisk};
+use crate::disk_faults::record_misdirected_write;
+use crate::world::World;
+
+/// Upper limit for the disk operations that still succeed when a job is interrupted.
+const OPERATIONS_MAX: u64 = 16;
+
+/// Queue of snapshot jobs of a simulated server, and the worker that runs them.
+#[derive(Debug)]
+pub(super) struct SnapshotJobs {
+    worker: SnapshotWorker,
+    queue: VecDeque<SnapshotJob>,
+}
+
+impl SnapshotJobs {
+    pub(super) fn new(snapshots: Snapshots, chunk_bytes: usize) -> Self {
+        let worker = SnapshotWorker::new(snapshots).with_max_chunk_bytes(chunk_bytes);
+        Self { worker, queue: VecDeque::new() }
+    }
+
+    /// Returns the snapshot job that is running.
+    pub(super) fn current_job(&self) -> Option<&SnapshotJob> {
+        self.queue.front()
+    }
+}
+
+impl Process {
+    /// Queues a snapshot job, and begins it if no other job runs.
+    pub(super) fn queue_snapshot(&mut self, world: &mut World, job: SnapshotJob) {
+        let Some(workers) = &mut self.workers else { return };
+        workers.snapshots.queue.push_back(job);
+        if workers.snapshots.queue.len() == 1 {
+            self.schedule_snapshot_job(world);
+        }
+    }
+
+    /// Schedules the end of the first snapshot job, after a random duration.
+    fn schedule_snapshot_job(&self, world: &mut World) {
+        let (host, life) = (self.index, self.life);
+        let job = self.workers.as_ref().and_then(|workers| workers.snapshots.current_job());
+        let restores = matches!(job, Some(SnapshotJob::Finish(_)));
+        let limit = match (world.faults_ended, world.random.below(4)) {
+            (true, _) => 3,
+            (false, _) if restores && world.settings.slow_restore => 4 * world.settings.t,
+            // Long enough for the cluster to change meanwhile.
+            (false, 0) => world.settings.t / 2,
+            (false, _) => world.settings.sync,
+        };
+        let usual = 1 + world.random.below(limit);
+        let delayed = world.injected_faults.snapshot_delay;
+        let delayed = delayed.filter(|(of, _)| *of == host && !world.faults_ended);
+        let delay_min = delayed.map_or(0, |(_, until)| until.0.saturating_sub(world.time().0));
+        let delay = self.sim_disk.operation_time(world.time(), usual).max(delay_min);
+        world.schedule_after(delay, ScheduledEvent::Snapshot { host, life });
+    }
+
+    /// Completes the first snapshot job, and begins the next one.
+    pub fn complete_snapshot_job(&mut self, world: &mut World) {
+        self.run_next_snapshot_job(world);
+        let more = self.workers.as_ref().is_some_and(|workers| !workers.snapshots.queue.is_empty());
+        if more && self.ends.is_none() {
+            self.schedule_snapshot_job(world);
+        }
+    }
+
+    /// Runs the first snapshot job in the queue, and queues its result for the server.
+    fn run_next_snapshot_job(&mut self, world: &mut World) {
+        let Some(jobs) = self.workers.as_mut().map(|workers| &mut workers.snapshots) else {
+            return;
+        };
+        let Some(job) = jobs.queue.pop_front() else { return };
+        world.trace(format_args!("{} works on {job:?}", self.address));
+        let result = jobs.worker.run(job);
+        record_misdirected_write(world, self.index, &self.sim_disk);
+        match result {
+            Ok(None) => {}
+            Ok(Some(done)) => {
+                self.check_snapshot_result(world, &done);
+                self.queue_own_input(world, Incoming::Snapshot(done));
+            }
+            Err(error) => self.ends = Some(error.to_string()),
+        }
+    }
+
+    /// Passes the result of a snapshot job to the checkers.
+    fn check_snapshot_result(&self, world: &mut World, done: &SnapshotDone) {
+        match done {
+            SnapshotDone::Written(Ok(info)) => {
+                world.checkers.probe("snapshot taken");
+                world.checkers.check_snapshots_on_disk(self.index, &self.sim_disk);
+                world.checkers.check_written_snapshot(self.index, info.id, &self.sim_disk);
+            }
+            SnapshotDone::Written(Err(_)) => {
+                world.checkers.probe("snapshot refused for lack of room");
+            }
+            SnapshotDone::Came(Ok(machine)) => {
+                world.checkers.check_snapshots_on_disk(self.index, &self.sim_disk);
+                world.checkers.check_restored_machine(self.index, machine);
+            }
+            SnapshotDone::Opened { .. }
+            | SnapshotDone::Read { .. }
+            | SnapshotDone::Wanted(..)
+            | SnapshotDone::Came(Err(_)) => {}
+        }
+    }
+
+    /// Finishes all snapshot jobs, before the server stops being a member.
+    pub(super) fn finish_snapshot_jobs(&mut self, world: &mut World) {
+        while self.workers.as_ref().is_some_and(|workers| !workers.snapshots.queue.is_empty())
+            && self.ends.is_none()
+        {
+            self.run_next_snapshot_job(world);
+        }
+    }
+
+    /// Ends the server's process during a snapshot job: some, all or nothing of the job takes
+    /// effect.
+    pub(super) fn interrupt_snapshot_job(&mut self, world: &mut World, sim_disk: &SimulatedDisk) {
+        let Some(jobs) = self.workers.as_mut().map(|workers| &mut workers.snapshots) else {
+            return;
+        };
+        let Some(job) = jobs.queue.pop_front() else { return };
+        if sim_disk.has_stopped() || world.random.below(2) == 0 {
+            return;
+        }
+        sim_disk.set_crash_point(world.random.below(OPERATIONS_MAX), FailureMode::Stop);
+        // The disk stops during this job, or just after.
+        let _ended = jobs.worker.run(job);
+        if sim_disk.has_stopped() {
+            world.checkers.probe("snapshot cut short");
+        }
+        sim_disk.clear_crash_point();
+    }
+}

@@ -1,0 +1,273 @@
+//! Simulated sockets of a server. They hold bytes that were not read yet, and count bytes that were
+//! not sent yet.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use raftwright_core::{Index, NodeId};
+use raftwright_protocol::wire::EncodedFrame;
+use raftwright_server::binding::ConnectionId;
+use raftwright_server::server::{DialId, NoConnection, WriteStatus};
+
+use super::{Process, credential_of};
+use crate::network::{Participant, WireEnd, WireId};
+use crate::world::World;
+
+/// All simulated sockets of a server, by connection. A connection from the server to itself has two
+/// sockets.
+#[derive(Debug, Default)]
+pub(super) struct ServerSockets {
+    sockets: BTreeMap<ConnectionId, ServerSocket>,
+    touched: BTreeSet<ConnectionId>,
+}
+
+/// Returns the connection id that the server at this end of a simulated connection uses.
+#[must_use]
+pub const fn connection_id(wire: WireId, end: WireEnd) -> ConnectionId {
+    ConnectionId(wire.0 << 1 | end as u64)
+}
+
+/// One simulated socket of a server, with its received and unsent bytes.
+#[derive(Debug)]
+struct ServerSocket {
+    wire: WireId,
+    end: WireEnd,
+    /// Bytes that arrived and were not read yet.
+    held: Vec<Bytes>,
+    /// `true` if the wire ended after these bytes.
+    ended: bool,
+    /// `true` while the wire is not read, because the server still handles the last frames.
+    paused: bool,
+    /// `true` while the socket is full.
+    stalled: bool,
+    /// Number of bytes that wait in the socket.
+    waiting: usize,
+    /// Index of the last entry that was pushed and not yet reported as sent.
+    unsent: Option<Index>,
+}
+
+impl ServerSockets {
+    /// Adds a socket for one end of a new simulated connection.
+    pub(super) fn add_socket(&mut self, wire: WireId, end: WireEnd) -> ConnectionId {
+        let socket = ServerSocket {
+            wire,
+            end,
+            held: Vec::new(),
+            ended: false,
+            paused: false,
+            stalled: false,
+            waiting: 0,
+            unsent: None,
+        };
+        let connection = connection_id(wire, end);
+        self.sockets.insert(connection, socket);
+        connection
+    }
+
+    /// Keeps received bytes until the server reads them.
+    pub(super) fn hold_received_bytes(&mut self, connection: ConnectionId, bytes: Bytes) {
+        if let Some(socket) = self.sockets.get_mut(&connection) {
+            socket.held.push(bytes);
+        }
+    }
+
+    /// Records that the connection ended after the bytes that were received so far.
+    pub(super) fn mark_ended(&mut self, connection: ConnectionId) {
+        if let Some(socket) = self.sockets.get_mut(&connection) {
+            socket.ended = true;
+        }
+    }
+
+    /// Records that a socket is full, or accepts bytes again.
+    pub(super) fn set_stalled(&mut self, connection: ConnectionId, stalled: bool) {
+        if let Some(socket) = self.sockets.get_mut(&connection) {
+            socket.stalled = stalled;
+            self.touched.insert(connection);
+        }
+    }
+
+    /// Sends a frame over a connection of the simulated server.
+    pub(super) fn send_frame(
+        &mut self,
+        world: &mut World,
+        to: ConnectionId,
+        frame: EncodedFrame,
+        entries: Option<(Index, Index)>,
+    ) {
+        let Some(socket) = self.sockets.get_mut(&to) else { return };
+        socket.waiting += frame.byte_count();
+        socket.unsent = entries.map(|(_, through)| through).or(socket.unsent);
+        self.touched.insert(to);
+        world.send((socket.wire, socket.end), frame);
+    }
+
+    /// Returns `true` if any connection may deliver invalid frames, because the network corrupts
+    /// them or a foreign server sends them.
+    pub(super) fn may_deliver_invalid_frames(&self, world: &World) -> bool {
+        let is_strange = |wire| {
+            matches!(
+                world.network.participant_at(wire, WireEnd::Dialler),
+                Some(Participant::UnknownPeer(_))
+            )
+        };
+        self.sockets.values().any(|socket| {
+            world.network.has_corrupted_data(socket.wire, socket.end) || is_strange(socket.wire)
+        })
+    }
+
+    /// Allows the server to read a socket again. Returns `true` if there is something to read.
+    pub(super) fn resume_reading(&mut self, connection: ConnectionId) -> bool {
+        let Some(socket) = self.sockets.get_mut(&connection) else { return false };
+        socket.paused = false;
+        socket.ended || !socket.held.is_empty()
+    }
+
+    /// Closes one connection of the simulated server.
+    pub(super) fn close_socket(&mut self, world: &mut World, connection: ConnectionId) {
+        if let Some(socket) = self.sockets.remove(&connection) {
+            world.close(socket.wire, socket.end);
+        }
+    }
+
+    /// Closes all connections of the simulated server.
+    pub(super) fn close_all(&mut self, world: &mut World) {
+        for socket in std::mem::take(&mut self.sockets).into_values() {
+            world.close(socket.wire, socket.end);
+        }
+        self.touched.clear();
+    }
+
+    /// Returns `true` if the server must be told about the send progress of a socket.
+    pub(super) fn has_changed_sockets(&self) -> bool {
+        !self.touched.is_empty()
+    }
+
+    /// Returns the send progress of all sockets that changed. A socket that is not full has sent
+    /// everything.
+    pub(super) fn take_send_progress(&mut self) -> Vec<(ConnectionId, WriteStatus)> {
+        let flush = |connection| {
+            let socket = self.sockets.get_mut(&connection)?;
+            if socket.stalled {
+                return Some((connection, WriteStatus { waiting: socket.waiting, sent: None }));
+            }
+            socket.waiting = 0;
+            let sent = socket.unsent.take().map(|through| (through, 0));
+            Some((connection, WriteStatus { waiting: 0, sent }))
+        };
+        std::mem::take(&mut self.touched).into_iter().filter_map(flush).collect()
+    }
+}
+
+impl Process {
+    /// Decodes the bytes that a connection received and passes the frames to the server, or reports
+    /// the end of the connection.
+    pub(super) fn read_received_frames(&mut self, world: &mut World, connection: ConnectionId) {
+        let now = world.now();
+        let Some(socket) =
+            self.sockets.sockets.get_mut(&connection).filter(|socket| !socket.paused)
+        else {
+            return;
+        };
+        let (wire, end, held) = (socket.wire, socket.end, std::mem::take(&mut socket.held));
+        let received = match held.as_slice() {
+            [] => None,
+            [bytes] => world.receive(wire, end, bytes),
+            several => world.receive(wire, end, &several.concat()),
+        };
+        match received.unwrap_or_else(|| Ok(Vec::new())) {
+            Ok(frames) if frames.is_empty() => {
+                if socket.ended {
+                    self.server.handle_closed_connection(now, connection, None);
+                } else {
+                    self.server.note_partial_frame(now, connection);
+                }
+            }
+            Ok(frames) => {
+                socket.paused = true;
+                let other = world.network.participant_at(wire, end.other());
+                if let Some(Participant::Client(client)) = other
+                    && client < world.first_greedy()
+                    && self.server.member().is_some()
+                {
+                    world.checkers.requests_received(connection, &frames);
+                }
+                if let Some(peer) = self.server.member().and_then(|it| it.peer_at(connection)) {
+                    self.check_identity_of_peer(world, peer, (wire, end));
+                    world.checkers.messages_received(self.index, peer, &frames);
+                }
+                self.server.handle_frames(now, connection, frames, 0);
+            }
+            Err(what) => {
+                self.handle_undecodable_bytes(world, (wire, end), &what);
+                self.server.handle_closed_connection(now, connection, Some(what));
+            }
+        }
+    }
+
+    /// Checks that a member whose messages are accepted has the key that the configuration names.
+    fn check_identity_of_peer(
+        &self,
+        world: &mut World,
+        peer: NodeId,
+        (wire, end): (WireId, WireEnd),
+    ) {
+        let credential = world.network.credential_at(wire, end.other());
+        let member = self.server.member().map(|member| member.replica().raft().membership());
+        let known = member.and_then(|membership| membership.members.get(&peer));
+        if known.is_some_and(|known| credential_of(known.incarnation) != credential) {
+            let what = format!("{} takes messages of {peer} from another server", self.address);
+            world.checkers.fail("identity", what);
+        }
+    }
+
+    /// Handles received bytes that cannot be decoded. They are a violation, unless they were
+    /// corrupted on their way or come from a byzantine member.
+    fn handle_undecodable_bytes(
+        &self,
+        world: &mut World,
+        (wire, end): (WireId, WireEnd),
+        what: &str,
+    ) {
+        if world.network.has_corrupted_data(wire, end) {
+            return world.checkers.probe("spoilt frame noticed");
+        }
+        let byzantine = world.settings.byzantine.map(Participant::Host);
+        if byzantine.is_none() || world.network.participant_at(wire, end.other()) != byzantine {
+            let what = format!("{} cannot decode what it was sent: {what}", self.address);
+            world.checkers.fail("codec", what);
+        }
+    }
+
+    /// Passes the result of a dial to the simulated server. Closes a connection that an earlier
+    /// life of the server dialled.
+    pub(super) fn handle_dial_result(
+        &mut self,
+        world: &mut World,
+        dial: u64,
+        result: Result<WireId, bool>,
+    ) {
+        let (life, dial) = (dial >> DIAL_BITS, DialId(dial & ((1 << DIAL_BITS) - 1)));
+        if life != self.life {
+            // The dial belongs to an earlier life.
+            return result.map_or((), |wire| world.close(wire, WireEnd::Dialler));
+        }
+        let result = match result {
+            Ok(wire) => {
+                let credential = world.network.credential_at(wire, WireEnd::Listener);
+                Ok((self.sockets.add_socket(wire, WireEnd::Dialler), credential))
+            }
+            Err(true) => Err(NoConnection::Refused),
+            Err(false) => Err(NoConnection::Failed("no answer".into())),
+        };
+        self.server.handle_dial_result(world.now(), dial, result);
+    }
+
+    /// Dials an address in the simulated network for this server.
+    pub(super) fn start_dial(&self, world: &mut World, dial: DialId, address: String) {
+        world.start_dial(self.participant(), address, self.life << DIAL_BITS | dial.0);
+    }
+}
+
+/// Number of low bits in a network dial number that hold the server's own dial id. The bits above
+/// hold the life.
+const DIAL_BITS: u32 = 32;

@@ -1,0 +1,110 @@
+//! Checks linearizability: every operation must seem to take effect at one moment between its call
+//! and its answer. Works for histories of any [`Model`].
+//!
+//! An operation is answered, surely failed (then it has no effect), or unknown (then it takes
+//! effect at any time after its call, or never). [`check`] splits the history into independent
+//! parts, searches an order for each, and reduces a part that has none to a small counter-example.
+//! A search that takes too long ends with [`Verdict::Undecided`]. If the order is known, [`chain`]
+//! checks any number of writes without a search.
+//!
+//! ```
+//! use raftwright_sim::linear::{
+//!     self, History, Register, RegisterInput, RegisterOutput, SearchLimits, Verdict,
+//! };
+//!
+//! let mut history = History::default();
+//! let first = history.call(1, 0, RegisterInput::Write(1));
+//! history.ok(first, 10, RegisterOutput::Written);
+//! history.call(2, 11, RegisterInput::Write(2));
+//! for (time, value) in [(12, 2), (14, 1)] {
+//!     let read = history.call(3, time, RegisterInput::Read);
+//!     history.ok(read, time + 1, RegisterOutput::Value(Some(value)));
+//! }
+//! let checked = linear::check(&Register::default(), &history, SearchLimits::default());
+//! let Verdict::Illegal(wrong) = checked.verdict else { panic!("2 was read, then 1 again") };
+//! assert_eq!(wrong.timeline.bars.len(), 4);
+//! assert!(wrong.timeline.bars[3].unexplained);
+//! ```
+
+pub mod chain;
+mod history;
+mod models;
+mod partition;
+mod search;
+mod shrink;
+mod timeline;
+
+use std::fmt;
+
+pub use history::{History, Moment, Operation, OperationOutcome};
+pub use models::{
+    HistoryOf, KeyOperation, List, ListInput, Map, MapInput, MapOutput, Model, Place, Register,
+    RegisterInput, RegisterOutput,
+};
+pub use partition::by_key;
+pub use search::{SearchLimits, SearchOutcome, search};
+pub use shrink::minimal;
+pub use timeline::{Bar, Timeline};
+
+/// Result of a check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Checked {
+    /// The verdict.
+    pub verdict: Verdict,
+    /// Number of steps of the search, without those for a smaller counter-example.
+    pub steps: u64,
+}
+
+/// Verdict on a history.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// The history is linearizable.
+    Legal,
+    /// The history is not linearizable.
+    Illegal(CounterExample),
+    /// No part was found to be illegal, but the search of at least one reached its limit.
+    Undecided,
+}
+
+/// A few operations of a history that no order explains.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CounterExample {
+    /// Key of the part that the operations are about.
+    pub key: String,
+    /// Number of operations in the history of that part.
+    pub of: usize,
+    /// The operations that no order explains.
+    pub timeline: Timeline,
+}
+
+/// Checks whether a history is linearizable. The limits apply to each of its parts.
+pub fn check<M: Model>(model: &M, history: &HistoryOf<M>, limits: SearchLimits) -> Checked {
+    let mut checked = Checked { verdict: Verdict::Legal, steps: 0 };
+    for (key, part) in by_key(model, history) {
+        let (found, steps) = search(model, &part, limits);
+        checked.steps += steps;
+        match found {
+            SearchOutcome::Order(_) => {}
+            SearchOutcome::Undecided => checked.verdict = Verdict::Undecided,
+            SearchOutcome::Nothing => {
+                let of = part.len();
+                let few = minimal(model, part, limits);
+                let timeline = Timeline::of(model, &few, shrink::unexplained::<M>(&few));
+                let example = CounterExample { key: format!("{key:?}"), of, timeline };
+                return Checked { verdict: Verdict::Illegal(example), ..checked };
+            }
+        }
+    }
+    checked
+}
+
+impl fmt::Display for CounterExample {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let few = self.timeline.bars.len();
+        write!(f, "no order explains these {few} of {} operations", self.of)?;
+        if self.key != "()" {
+            write!(f, " on {}", self.key)?;
+        }
+        write!(f, ":\n{}", self.timeline)
+    }
+}

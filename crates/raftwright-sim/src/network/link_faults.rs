@@ -1,0 +1,186 @@
+//! Faults of network links, which injected faults cause. Several faults can affect one link, and
+//! each ends with the injected fault that caused it.
+
+use std::collections::BTreeMap;
+
+use raftwright_core::Random;
+
+use super::Participant;
+
+/// A fault of a network link, in the direction from one participant to another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LinkFault {
+    /// Nothing passes, and a connection that has data to carry breaks after a while.
+    Cut,
+    /// Nothing passes, and connections stay open.
+    Silence,
+    /// Consensus messages are lost; all other data passes.
+    DropMessages,
+    /// Only this number of bytes passes per millisecond.
+    Slow(u64),
+    /// All data takes this many milliseconds longer.
+    Delay(u64),
+}
+
+/// Frequency of lost, duplicated and reordered consensus messages: one in this many each, none if
+/// zero. TCP does not do this, but the rules of the core must not depend on it.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MessageFaults {
+    /// Lost messages.
+    pub lost: u64,
+    /// Messages that are sent twice.
+    pub duplicated: u64,
+    /// Messages that are sent after the next one.
+    pub reordered: u64,
+}
+
+/// Fate of a single consensus message: delivered, lost, duplicated or reordered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum MessageFate {
+    Good,
+    Lost,
+    Duplicated,
+    Reordered,
+}
+
+/// All current faults of network links, by direction and by the injected fault that caused them.
+#[derive(Debug, Default)]
+pub struct LinkFaults {
+    by_link: BTreeMap<(Participant, Participant), BTreeMap<u32, LinkFault>>,
+    message_faults: BTreeMap<u32, MessageFaults>,
+}
+
+impl LinkFaults {
+    /// Adds a fault to the network link from one participant to another. `number` is that of the
+    /// injected fault that causes it.
+    pub fn add_fault(&mut self, number: u32, from: Participant, to: Participant, fault: LinkFault) {
+        if from != to {
+            self.by_link.entry((from, to)).or_default().insert(number, fault);
+        }
+    }
+
+    /// Begins to lose, duplicate or reorder single consensus messages.
+    pub fn add_message_faults(&mut self, number: u32, faults: MessageFaults) {
+        self.message_faults.insert(number, faults);
+    }
+
+    /// Removes all link faults that the injected fault with this number caused.
+    pub fn remove_fault(&mut self, number: u32) {
+        self.message_faults.remove(&number);
+        self.by_link.retain(|_, here| {
+            here.remove(&number);
+            !here.is_empty()
+        });
+    }
+
+    /// Removes all faults of network links.
+    pub fn remove_all_faults(&mut self) {
+        self.by_link.clear();
+        self.message_faults.clear();
+    }
+
+    /// Returns the current faults of the network link from one participant to another.
+    fn faults_between(
+        &self,
+        from: Participant,
+        to: Participant,
+    ) -> impl Iterator<Item = LinkFault> {
+        self.by_link.get(&(from, to)).into_iter().flat_map(|here| here.values().copied())
+    }
+
+    /// Returns `true` if no data passes over the network link from one participant to another.
+    #[must_use]
+    pub fn is_cut(&self, from: Participant, to: Participant) -> bool {
+        self.faults_between(from, to)
+            .any(|fault| matches!(fault, LinkFault::Cut | LinkFault::Silence))
+    }
+
+    /// Returns `true` if consensus messages from one participant to another are lost, while other
+    /// data passes.
+    pub(super) fn loses_messages(&self, from: Participant, to: Participant) -> bool {
+        self.faults_between(from, to).any(|fault| fault == LinkFault::DropMessages)
+    }
+
+    /// Returns `true` if connections that need this network link break after a while.
+    pub(super) fn breaks_connections(&self, from: Participant, to: Participant) -> bool {
+        self.faults_between(from, to).any(|fault| fault == LinkFault::Cut)
+    }
+
+    /// Returns the highest number of bytes that pass over a network link per millisecond, if there
+    /// is a limit.
+    pub(super) fn bytes_per_ms(&self, from: Participant, to: Participant) -> Option<u64> {
+        let limit = |fault| if let LinkFault::Slow(bytes) = fault { Some(bytes) } else { None };
+        self.faults_between(from, to).filter_map(limit).min()
+    }
+
+    /// Returns the additional delay of a network link in milliseconds.
+    pub(super) fn delay(&self, from: Participant, to: Participant) -> u64 {
+        let delay = |fault| if let LinkFault::Delay(delay) = fault { delay } else { 0 };
+        self.faults_between(from, to).map(delay).sum()
+    }
+
+    /// Decides at random if the next consensus message is delivered, lost, duplicated or reordered.
+    pub(super) fn draw_message_fate(&self, random: &mut Random) -> MessageFate {
+        let mut hits = |one_in: u64| one_in > 0 && random.below(one_in) == 0;
+        for faults in self.message_faults.values() {
+            if hits(faults.lost) {
+                return MessageFate::Lost;
+            }
+            if hits(faults.duplicated) {
+                return MessageFate::Duplicated;
+            }
+            if hits(faults.reordered) {
+                return MessageFate::Reordered;
+            }
+        }
+        MessageFate::Good
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: Participant = Participant::Host(0);
+    const B: Participant = Participant::Host(1);
+
+    #[test]
+    fn removing_a_fault_keeps_the_others() {
+        let mut link_faults = LinkFaults::default();
+        link_faults.add_fault(1, A, B, LinkFault::Cut);
+        link_faults.add_fault(2, A, B, LinkFault::Silence);
+        link_faults.add_fault(3, A, B, LinkFault::Slow(64));
+        link_faults.add_fault(4, A, B, LinkFault::Slow(8));
+        assert!(
+            link_faults.is_cut(A, B)
+                && link_faults.breaks_connections(A, B)
+                && !link_faults.is_cut(B, A)
+        );
+        link_faults.remove_fault(1);
+        assert!(
+            link_faults.is_cut(A, B) && !link_faults.breaks_connections(A, B),
+            "the silence remains"
+        );
+        link_faults.remove_fault(2);
+        assert!(!link_faults.is_cut(A, B));
+        assert_eq!(link_faults.bytes_per_ms(A, B), Some(8), "the lower limit applies");
+        link_faults.add_fault(4, B, A, LinkFault::DropMessages);
+        assert!(
+            link_faults.loses_messages(B, A)
+                && !link_faults.loses_messages(A, B)
+                && !link_faults.is_cut(B, A)
+        );
+        link_faults.remove_fault(4);
+        assert!(!link_faults.loses_messages(B, A));
+        assert_eq!(link_faults.bytes_per_ms(A, B), Some(64));
+        link_faults.remove_all_faults();
+        assert_eq!(link_faults.bytes_per_ms(A, B), None);
+    }
+
+    #[test]
+    fn a_machine_always_reaches_itself() {
+        let mut link_faults = LinkFaults::default();
+        link_faults.add_fault(1, A, A, LinkFault::Cut);
+        assert!(!link_faults.is_cut(A, A));
+    }
+}

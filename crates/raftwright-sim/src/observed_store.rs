@@ -1,0 +1,404 @@
+//! The built-in state machine with an observer, which records the applied commands in order, with
+//! their answers.
+//!
+//! A server has several such machines in turn: one begins with the first entry, and others begin
+//! with a snapshot. The checkers see the current one.
+
+use std::cell::RefCell;
+use std::io::{self, Read, Write};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use raftwright_core::LogId;
+use raftwright_server::{
+    Entry, Hosted, Index, NotAdmitted, Part, Snapshot, StateMachine, StateView,
+};
+use raftwright_store::{
+    Answer, HistoryLimits, Keys, LEASE_FORMAT, Limits, Messages, Query, Range, Store,
+};
+
+/// A command that a state machine applied, with its place in the log and its response.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AppliedCommand {
+    /// Position in the log.
+    pub at: LogId,
+    /// Text of the message, or the whole command if it is not a message.
+    pub command: Bytes,
+    /// Answer of the state machine.
+    pub response: Bytes,
+    /// Cluster time of the command, in milliseconds.
+    pub time_ms: u64,
+    /// Checksum of the times at which the state machine was woken before this command.
+    pub wakes: u32,
+}
+
+/// Command that stands for the end of leases at an entry without a command.
+pub(crate) const LEASES_ENDED: Bytes = Bytes::from_static(&[LEASE_FORMAT, u8::MAX]);
+
+/// Summary of an applied command. Snapshots contain the summaries of all commands that they cover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CommandSummary {
+    /// Position in the log.
+    pub at: LogId,
+    /// Checksum of the command, its response, its cluster time and the wakes before it.
+    pub checksum: u32,
+}
+
+/// State that a state machine restored from a snapshot.
+#[derive(Clone, Debug)]
+pub struct RestoredState {
+    /// Summaries of all commands that the snapshot covers.
+    pub trail: Vec<CommandSummary>,
+    /// The whole text log.
+    pub messages: Messages,
+    /// All keys with their values and revisions.
+    pub values: Answer,
+}
+
+/// Activity of a server's machine since the last [`StoreObserver::take_activity`].
+#[derive(Clone, Debug, Default)]
+pub struct MachineActivity {
+    /// State from a snapshot, if the machine restored one.
+    pub restored: Option<Box<RestoredState>>,
+    /// Commands that were applied after that.
+    pub seen: Vec<AppliedCommand>,
+}
+
+/// The store of a server at one moment.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StoreState<'a> {
+    pub(crate) store: &'a Store,
+    /// Index of the last command that it has applied.
+    pub(crate) applied: Index,
+    /// Revision of the snapshot from which it was restored; 0 if there was none.
+    pub(crate) restored_revision: u64,
+}
+
+/// Gives the checkers access to the state machine that a server uses now.
+#[derive(Clone, Debug)]
+pub struct StoreObserver(StateView<ObservedStore>);
+
+/// Limits for the stores of a simulated cluster: their size, which may change while they are in
+/// use, the size of the parts in their snapshots, and the length of their history.
+#[derive(Clone, Debug)]
+pub struct StoreLimits {
+    size_limits: Arc<Mutex<Limits>>,
+    sealed: usize,
+    history: HistoryLimits,
+}
+
+impl Default for StoreLimits {
+    fn default() -> Self {
+        Self { size_limits: Arc::default(), sealed: SEALED, history: HistoryLimits::DEFAULT }
+    }
+}
+
+impl StoreLimits {
+    /// Returns limits that allow a text log of up to `bytes_max` bytes.
+    #[must_use]
+    pub fn with_text_bytes_max(bytes_max: u64) -> Self {
+        let limits = Limits { text_bytes_max: bytes_max, ..Limits::default() };
+        Self { size_limits: Arc::new(Mutex::new(limits)), ..Self::default() }
+    }
+
+    /// Makes the parts of snapshots smaller, so that snapshots have many parts in common.
+    #[must_use]
+    pub fn with_small_parts(self) -> Self {
+        Self { sealed: SEALED / 8, ..self }
+    }
+
+    /// Sets the number of revisions that the stores keep. It must be the same on all members.
+    #[must_use]
+    pub fn with_history(mut self, revisions_max: u64) -> Self {
+        self.history.revisions_max = revisions_max;
+        self
+    }
+
+    /// Restores the default size limits, also for stores that are in use.
+    pub fn lift_size_limits(&self) {
+        *lock(&self.size_limits) = Limits::default();
+    }
+}
+
+/// The built-in state machine, which also reports each command that it applies to the checkers.
+#[derive(Debug)]
+pub struct ObservedStore {
+    state: RefCell<ObservedState>,
+    limits: StoreLimits,
+}
+
+#[derive(Debug)]
+struct ObservedState {
+    store: Store,
+    /// Summaries of all commands, from the first.
+    trail: Arc<Vec<CommandSummary>>,
+    /// Cluster time at which the state machine wants to be woken; zero if it does not.
+    alarm: u64,
+    /// Checksum of the times at which it was woken.
+    wakes: u32,
+    /// Revision of the snapshot from which the store was restored; 0 if there was none.
+    restored_revision: u64,
+    activity: MachineActivity,
+}
+
+impl CommandSummary {
+    /// Returns the summary of a command.
+    #[must_use]
+    pub fn of(seen: &AppliedCommand) -> Self {
+        let checksum = crc32c::crc32c_append(crc32c::crc32c(&seen.command), &seen.response);
+        let times = [seen.time_ms, u64::from(seen.wakes)].map(u64::to_le_bytes).concat();
+        let checksum = crc32c::crc32c_append(checksum, &times);
+        Self { at: seen.at, checksum }
+    }
+}
+
+impl Default for StoreObserver {
+    fn default() -> Self {
+        ObservedStore::hosted(StoreLimits::default()).1
+    }
+}
+
+impl StoreObserver {
+    fn read<T>(&self, read: impl FnOnce(&mut ObservedState) -> T) -> T {
+        let read = self.0.try_read(|store| read(&mut store.state.borrow_mut()));
+        read.unwrap_or_else(|_| unreachable!("a simulation has one thread"))
+    }
+
+    /// Returns the commands that the state machine applied or restored since the last call.
+    #[must_use]
+    pub fn take_activity(&self) -> MachineActivity {
+        let taken = self.0.try_read(|store| std::mem::take(&mut store.state.borrow_mut().activity));
+        // After a panic, the state machine cannot be read. Its server halts and reports why.
+        taken.unwrap_or_default()
+    }
+
+    /// Reads the store, as a program does in the process of its server.
+    pub(crate) fn read_store(&self, read: impl FnOnce(StoreState<'_>)) {
+        self.read(|state| {
+            let applied = state.trail.last().map_or(Index(0), |last| last.at.index);
+            let restored_revision = state.restored_revision;
+            read(StoreState { store: &state.store, applied, restored_revision });
+        });
+    }
+
+    /// Returns the whole text log.
+    #[must_use]
+    pub fn messages(&self) -> Messages {
+        self.read(|state| state.store.messages().clone())
+    }
+
+    /// Returns the summaries of all commands.
+    #[must_use]
+    pub fn trail(&self) -> Arc<Vec<CommandSummary>> {
+        self.read(|state| Arc::clone(&state.trail))
+    }
+
+    /// Returns all keys with their values and revisions.
+    #[must_use]
+    pub fn values(&self) -> Answer {
+        self.read(|state| state.store.ask(&query_all_keys()))
+    }
+}
+
+/// Returns the query that reads all keys.
+fn query_all_keys() -> Query {
+    Query::Range(Range::of(Keys::prefix("")))
+}
+
+impl ObservedStore {
+    /// Creates an empty store for a server, and an observer of it.
+    #[must_use]
+    pub fn hosted(limits: StoreLimits) -> (Hosted<Self>, StoreObserver) {
+        let hosted = Hosted::new(move || Self::new(limits.clone()));
+        let observer = StoreObserver(hosted.view());
+        (hosted, observer)
+    }
+
+    fn new(limits: StoreLimits) -> Self {
+        let state = ObservedState {
+            store: Store::new(Limits::default(), limits.history),
+            trail: Arc::default(),
+            alarm: 0,
+            wakes: 0,
+            restored_revision: 0,
+            activity: MachineActivity::default(),
+        };
+        Self { state: RefCell::new(state), limits }
+    }
+}
+
+/// Returns the text of an encoded message, and any other command as it is.
+pub(crate) fn message_text(command: &Bytes) -> Bytes {
+    match raftwright_store::Command::decode(command) {
+        Ok(raftwright_store::Command::Message(text)) => text,
+        _ => command.clone(),
+    }
+}
+
+impl StateMachine for ObservedStore {
+    const NAME: &str = "observed-store";
+    type Command = Bytes;
+    type Response = Bytes;
+
+    fn apply(&mut self, entry: Entry<'_>) -> io::Result<Bytes> {
+        let (at, time_ms, command) = (entry.id, entry.time_ms, message_text(&entry.command));
+        let state = self.state.get_mut();
+        if state.trail.last().is_some_and(|last| last.at == at) {
+            // Leases ended right before this command, which is recorded with its time.
+            Arc::make_mut(&mut state.trail).pop();
+            state.activity.seen.pop();
+        }
+        let response = state.store.apply(entry)?;
+        let (response_seen, wakes) = (response.clone(), state.wakes);
+        let seen = AppliedCommand { at, command, response: response_seen, time_ms, wakes };
+        if at.index.0.is_multiple_of(8) && time_ms > 0 && state.alarm == 0 {
+            state.alarm = time_ms + ALARM_AFTER;
+        }
+        Arc::make_mut(&mut state.trail).push(CommandSummary::of(&seen));
+        state.activity.seen.push(seen);
+        Ok(response)
+    }
+
+    fn next_wake(&self) -> Option<u64> {
+        let state = self.state.borrow();
+        let alarm = Some(state.alarm).filter(|alarm| *alarm > 0);
+        alarm.into_iter().chain(state.store.next_wake()).min()
+    }
+
+    fn wake(&mut self, entry: Entry<'_, ()>) -> io::Result<()> {
+        let (at, time_ms, state) = (entry.id, entry.time_ms, self.state.get_mut());
+        if (1..=time_ms).contains(&state.alarm) {
+            (state.alarm, state.wakes) =
+                (0, crc32c::crc32c_append(state.wakes, &time_ms.to_le_bytes()));
+        }
+        let leases = state.store.lease_ids().len();
+        state.store.wake(entry)?;
+        if state.store.lease_ids().len() < leases {
+            let (command, response, wakes) = (LEASES_ENDED, Bytes::new(), state.wakes);
+            let seen = AppliedCommand { at, command, response, time_ms, wakes };
+            Arc::make_mut(&mut state.trail).push(CommandSummary::of(&seen));
+            state.activity.seen.push(seen);
+        }
+        Ok(())
+    }
+
+    fn needed_version(command: &Bytes) -> u32 {
+        Store::needed_version(command)
+    }
+
+    fn query(&self, query: &[u8]) -> Bytes {
+        self.state.borrow().store.query(query)
+    }
+
+    fn version(&self, applied: Index) -> u64 {
+        StateMachine::version(&self.state.borrow().store, applied)
+    }
+
+    fn has_changes(&self, query: &Bytes, since: u64) -> bool {
+        self.state.borrow().store.has_changes(query, since)
+    }
+
+    fn admits(&self, command: &Bytes, ahead: u64) -> Result<(), NotAdmitted> {
+        let mut state = self.state.borrow_mut();
+        state.store.set_limits(*lock(&self.limits.size_limits));
+        state.store.admits(command, ahead)
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        let state = self.state.borrow();
+        let (trail, store) = (Arc::clone(&state.trail), state.store.snapshot()?);
+        let times = (state.alarm, state.wakes);
+        Ok(Box::new(ObservedSnapshot { trail, times, part: self.limits.sealed, store }))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        let mut trail = Vec::new();
+        let alarm = u64::from_le_bytes(read_array(from)?);
+        let wakes = u32::from_le_bytes(read_array(from)?);
+        for _ in 0..u64::from_le_bytes(read_array(from)?) {
+            let at = LogId::new(
+                u64::from_le_bytes(read_array(from)?),
+                u64::from_le_bytes(read_array(from)?),
+            );
+            trail.push(CommandSummary { at, checksum: u32::from_le_bytes(read_array(from)?) });
+        }
+        let state = self.state.get_mut();
+        state.store.restore(from)?;
+        state.restored_revision = state.store.revision();
+        let messages = state.store.messages().clone();
+        let values = state.store.ask(&query_all_keys());
+        let restored = RestoredState { trail: trail.clone(), messages, values };
+        state.activity = MachineActivity { restored: Some(Box::new(restored)), seen: Vec::new() };
+        state.trail = Arc::new(trail);
+        (state.alarm, state.wakes) = (alarm, wakes);
+        Ok(())
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Reads a fixed number of bytes.
+fn read_array<const N: usize>(from: &mut dyn Read) -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    from.read_exact(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Cluster time from a command to the alarm that it sets, in milliseconds.
+const ALARM_AFTER: u64 = 700;
+
+/// Number of commands in a sealed part of the trail, which never changes again. It is small, so
+/// that snapshots have several such parts.
+const SEALED: usize = 64;
+
+/// Name of the first sealed part. The store uses only smaller names.
+const FIRST_NAME: u64 = 1 << 32;
+
+/// Snapshot of an observed store. Its parts are a header with the times of the alarms and the number
+/// of commands, the sealed parts of the list of command summaries, the rest of that list, and the
+/// parts of the store.
+#[derive(Debug)]
+struct ObservedSnapshot {
+    trail: Arc<Vec<CommandSummary>>,
+    /// Cluster time of the next alarm, and the checksum of the earlier ones.
+    times: (u64, u32),
+    /// Number of commands in a sealed part.
+    part: usize,
+    store: Box<dyn Snapshot>,
+}
+
+impl ObservedSnapshot {
+    fn sealed(&self) -> usize {
+        self.trail.len() / self.part
+    }
+}
+
+impl Snapshot for ObservedSnapshot {
+    fn parts(&self) -> Vec<Part> {
+        let sealed = (0..self.sealed() as u64).map(|number| Part::Sealed(FIRST_NAME + number));
+        let own = [Part::Changing].into_iter().chain(sealed).chain([Part::Changing]);
+        own.chain(self.store.parts()).collect()
+    }
+
+    fn write(&self, part: usize, to: &mut dyn Write) -> io::Result<()> {
+        let sealed = self.sealed();
+        if part > sealed + 1 {
+            return self.store.write(part - sealed - 2, to);
+        }
+        let Some(part) = part.checked_sub(1) else {
+            to.write_all(&self.times.0.to_le_bytes())?;
+            to.write_all(&self.times.1.to_le_bytes())?;
+            return to.write_all(&(self.trail.len() as u64).to_le_bytes());
+        };
+        for CommandSummary { at, checksum } in
+            self.trail.iter().skip(part * self.part).take(self.part)
+        {
+            to.write_all(&at.index.0.to_le_bytes())?;
+            to.write_all(&at.term.0.to_le_bytes())?;
+            to.write_all(&checksum.to_le_bytes())?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,330 @@
+//! Observes the frames that arrive, and the answers that clients get.
+
+use raftwright_core::{AppendResult, Index, Message, VoteRefusal, VoteResponse};
+use raftwright_protocol::client_core::{ClientError, Op, Success};
+use raftwright_protocol::hello::{HelloReason, Role};
+use raftwright_protocol::wire::{AppendHead, Frame, PeerContent, SnapshotAnswer};
+use raftwright_protocol::{Answer, Outcome, ReadAnswer, Reason, Refusal, Request, WriteResult};
+use raftwright_store::MESSAGE_FORMAT;
+
+use super::Observer;
+use crate::network::Participant;
+use crate::probes::Probe;
+use crate::trace::TraceEvent;
+
+impl Observer {
+    /// Records a frame that arrived at a server or client, and counts the probes that it reaches.
+    pub fn record_frame(&mut self, from: Participant, to: Participant, frame: &Frame) {
+        if self.is_recording() {
+            let FrameDescription { text, brief, idle } = describe_frame(frame);
+            self.record_event(|| TraceEvent::Frame { from, to, text, brief, idle });
+            if let (Participant::Host(from), Participant::Host(to), Frame::Message(message)) =
+                (from, to, frame)
+            {
+                self.narrator.flights.arrive(self.now, (from, to), &message.content);
+            }
+        }
+        match frame {
+            Frame::Hello(hello) => self.count_probe(match hello.role {
+                Role::Peer => Probe::HelloPeer,
+                Role::Client => Probe::HelloClient,
+                Role::InitialMember => Probe::HelloInitialMember,
+                Role::Admission => Probe::HelloAdmission,
+                Role::Snapshot => Probe::HelloSnapshot,
+            }),
+            Frame::Welcome(_) => self.count_probe(Probe::Welcomed),
+            Frame::Refused(refused) => self.count_refused_hello(&refused.reason),
+            Frame::Bootstrap(_) => self.count_probe(Probe::BootstrapReport),
+            Frame::Admit(_) => self.count_probe(Probe::Admitted),
+            Frame::Message(_) => {}
+            Frame::Request { request, .. } => self.count_request(request),
+            Frame::Reply { reply, .. } => self.count_answer(&reply.answer),
+            Frame::Forward { .. } => self.count_probe(Probe::Forwarded),
+            Frame::ForwardReply { reply, .. } => self.count_forwarded_answer(&reply.answer),
+            Frame::Ping { .. } => self.count_probe(Probe::Pinged),
+            Frame::Pong { .. } => self.count_probe(Probe::Ponged),
+            Frame::SnapshotOffer { .. } => self.count_probe(Probe::SnapshotOffered),
+            Frame::SnapshotWant { offset: 0 } => self.count_probe(Probe::SnapshotBegun),
+            Frame::SnapshotWant { .. } => self.count_probe(Probe::SnapshotGoesOn),
+            Frame::SnapshotChunk { .. } => {}
+            Frame::SnapshotAnswer(answer) => self.count_probe(match answer {
+                SnapshotAnswer::Installed => Probe::SnapshotInstalled,
+                SnapshotAnswer::NotNewer { .. } => Probe::SnapshotNotNewer,
+                SnapshotAnswer::StaleTerm { .. } => Probe::SnapshotStale,
+                SnapshotAnswer::NoRoom(_) => Probe::SnapshotNoRoom,
+                SnapshotAnswer::Useless(_) => Probe::SnapshotUseless,
+            }),
+        }
+    }
+
+    /// Records the result of a client's operation.
+    pub fn record_client_result(
+        &mut self,
+        client: usize,
+        op: &Op,
+        result: &Result<Box<Success>, ClientError>,
+    ) {
+        // The request and its answer are hashed as frames. Names of types are never hashed.
+        let outcome = match result.as_ref().map_err(|error| error.outcome) {
+            Ok(_) => 0,
+            Err(Outcome::NotApplied) => 1,
+            Err(Outcome::NotSent) => 2,
+            Err(Outcome::Unknown) => 3,
+        };
+        self.hash().number(client as u64);
+        self.hash().number(outcome);
+        self.record_event(|| {
+            let wanted = match op {
+                Op::Write(command) => format!("for {}", start_of_command(command)),
+                other => format!("for {other:?}"),
+            };
+            let text = match result {
+                Ok(success) => format!("{} {wanted}", describe_answer(&success.answer)),
+                Err(error) => format!("{:?} {wanted}: {}", error.outcome, error.what),
+            };
+            TraceEvent::Answered { client, text }
+        });
+    }
+
+    /// Counts the reason for which a server refused a connection.
+    fn count_refused_hello(&mut self, reason: &HelloReason) {
+        self.count_probe(match reason {
+            HelloReason::WrongCluster | HelloReason::OtherStateMachine => Probe::RefusedCluster,
+            HelloReason::WrongNode { .. } => Probe::RefusedNode,
+            HelloReason::Removed { .. } => Probe::RefusedRemoved,
+            HelloReason::IncarnationMismatch { .. } => Probe::RefusedIncarnation,
+            HelloReason::EpochRegressed { .. } | HelloReason::Copied { .. } => {
+                Probe::RefusedRegressed
+            }
+            HelloReason::DuplicateIdentity { .. } => Probe::RefusedDuplicate,
+            HelloReason::NoKey => Probe::RefusedKey,
+            HelloReason::New => Probe::RefusedNew,
+            HelloReason::AcceptorRemoved { .. } => Probe::RefusedByRemoved,
+            HelloReason::Unsupported { .. }
+            | HelloReason::Itself
+            | HelloReason::StartNotNamed { .. }
+            | HelloReason::Denied(_)
+            | HelloReason::Invalid(_) => return,
+        });
+    }
+
+    /// Counts a client's request that reached a server, if it is a repeated write or opens a
+    /// session for one write only.
+    fn count_request(&mut self, request: &Request) {
+        match request {
+            Request::Write { session, sequence, .. }
+                if !self.writes.insert((*session, *sequence)) =>
+            {
+                self.count_probe(Probe::WriteRepeated);
+            }
+            Request::Register { one_shot: true } => self.count_probe(Probe::RegisteredOnce),
+            _ => {}
+        }
+    }
+
+    /// Counts the kind of answer that a client received.
+    fn count_answer(&mut self, answer: &Answer) {
+        match answer {
+            Answer::Registered { .. } => self.count_probe(Probe::Registered),
+            Answer::Written { .. } => self.count_probe(Probe::Written),
+            Answer::SessionEnded => self.count_probe(Probe::SessionEnded),
+            Answer::Members(_) => self.count_probe(Probe::MembersAsked),
+            Answer::Users(_) | Answer::Initialized { .. } => {}
+            Answer::Read(ReadAnswer { stale: false, .. }) => self.count_probe(Probe::ReadConfirmed),
+            Answer::Read(ReadAnswer { stale: true, .. }) => self.count_probe(Probe::ReadLocally),
+            Answer::Snapshot { .. } => self.count_probe(Probe::SnapshotAsked),
+            Answer::Status(_) | Answer::Recent(_) | Answer::Why(_) => {
+                self.count_probe(Probe::StatusAsked)
+            }
+            Answer::WriteResult(WriteResult::Applied { .. }) => {
+                self.count_probe(Probe::ResultApplied)
+            }
+            Answer::WriteResult(WriteResult::Withdrawn { .. }) => {
+                self.count_probe(Probe::ResultWithdrawn)
+            }
+            Answer::WriteResult(WriteResult::Forgotten | WriteResult::Expired) => {}
+            // Counted when the client gets the answer.
+            Answer::Changed(_) | Answer::Transferred { .. } => {}
+            Answer::UpgradeFinished { .. } => self.count_probe(Probe::UpgradeFinished),
+            Answer::Refused(refusal) => self.count_refused_request(&refusal.reason),
+        }
+    }
+
+    /// Counts an answer to a forwarded request. A client that sent a write over two ways waits for
+    /// one answer only. So only the member that forwarded the other copy is told that it came too
+    /// late.
+    fn count_forwarded_answer(&mut self, answer: &Answer) {
+        self.count_probe(Probe::ForwardAnswered);
+        if let Answer::Refused(Refusal { reason: Reason::AnswerForgotten { .. }, .. }) = answer {
+            self.count_probe(Probe::RefusedForgotten);
+        }
+    }
+
+    /// Counts the reason for which a client's request was refused.
+    fn count_refused_request(&mut self, reason: &Reason) {
+        self.count_probe(match reason {
+            Reason::NoLeader => Probe::RefusedNoLeader,
+            Reason::NotLeader { .. } => Probe::RefusedNotLeader,
+            Reason::LeaderLost => Probe::RefusedLeaderLost,
+            Reason::Busy { .. } => Probe::RefusedBusy,
+            Reason::SessionExpired { .. } => Probe::RefusedExpired,
+            Reason::AnswerForgotten { .. } => Probe::RefusedForgotten,
+            Reason::ChangeInProgress => Probe::RefusedChanging,
+            Reason::LeaderNotReady => Probe::RefusedYoung,
+            Reason::HandingOver { .. } => Probe::RefusedHandingOver,
+            Reason::NoNewQuorum { .. } => Probe::RefusedNoQuorum,
+            Reason::NotMember { .. } => Probe::RefusedNotMember,
+            Reason::LastMember => Probe::RefusedLastMember,
+            Reason::NotVoter { .. } => Probe::RefusedNotVoter,
+            Reason::AddressTaken { .. } => Probe::RefusedAddressTaken,
+            Reason::Unreachable { .. } => Probe::RefusedUnreachable,
+            Reason::Removed { .. } => Probe::RefusedServerRemoved,
+            Reason::NotReady => Probe::RefusedNotReady,
+            Reason::ShuttingDown => Probe::RefusedStopping,
+            Reason::Full { .. } => Probe::RefusedFull,
+            // `DiskFull` is counted when the client gets the answer. The others have no probe.
+            Reason::DiskFull
+            | Reason::OtherClient { .. }
+            | Reason::Diverged { .. }
+            | Reason::OtherStateMachine { .. }
+            | Reason::Withdrawn { .. }
+            | Reason::TooLarge { .. }
+            | Reason::HostlessCluster { .. }
+            | Reason::HasData { .. }
+            | Reason::CannotInit(_)
+            | Reason::Denied { .. }
+            | Reason::Invalid(_) => return,
+        });
+    }
+}
+
+/// Text that describes a frame in the trace of a simulation run.
+struct FrameDescription {
+    text: String,
+    brief: String,
+    /// `true` for routine frames, such as pings, heartbeats and parts of snapshots.
+    idle: bool,
+}
+
+impl FrameDescription {
+    /// Describes a frame by the same text in both forms, long and brief.
+    fn new(text: impl Into<String>) -> Self {
+        let text = text.into();
+        Self { brief: text.clone(), text, idle: false }
+    }
+
+    /// Describes a routine frame, which diagrams leave out.
+    fn routine(text: impl Into<String>) -> Self {
+        Self { idle: true, ..Self::new(text) }
+    }
+}
+
+/// Describes a frame for the trace of a simulation run.
+fn describe_frame(frame: &Frame) -> FrameDescription {
+    match frame {
+        Frame::Hello(hello) => FrameDescription::routine(format!("Hello as {:?}", hello.role)),
+        Frame::Welcome(_) => FrameDescription::routine("Welcome"),
+        Frame::Refused(refused) => FrameDescription::new(format!("Refused {:?}", refused.reason)),
+        Frame::Bootstrap(_) => FrameDescription::new("Bootstrap"),
+        Frame::Admit(admit) => FrameDescription::new(format!("Admit {}", admit.id)),
+        Frame::Message(message) => match &message.content {
+            PeerContent::Whole(message) => FrameDescription {
+                text: message.to_string(),
+                brief: describe_message_briefly(message),
+                idle: matches!(message, Message::AppendEntries(_)),
+            },
+            PeerContent::Append(head, _) => describe_append(head),
+        },
+        Frame::Request { request, .. } => FrameDescription::new(describe_request(request)),
+        Frame::Forward { request, .. } => {
+            FrameDescription::new(format!("Forward {}", describe_request(request)))
+        }
+        Frame::Reply { reply, .. } => FrameDescription::new(describe_answer(&reply.answer)),
+        Frame::ForwardReply { reply, .. } => {
+            FrameDescription::new(format!("ForwardReply {}", describe_answer(&reply.answer)))
+        }
+        Frame::SnapshotOffer { info, .. } => {
+            FrameDescription::new(format!("SnapshotOffer {}", info.id))
+        }
+        Frame::SnapshotWant { offset } => {
+            FrameDescription::routine(format!("SnapshotWant {offset}"))
+        }
+        Frame::SnapshotChunk { offset, .. } => {
+            FrameDescription::routine(format!("SnapshotChunk {offset}"))
+        }
+        Frame::SnapshotAnswer(answer) => {
+            FrameDescription::new(format!("SnapshotAnswer {answer:?}"))
+        }
+        Frame::Ping { .. } => FrameDescription::routine("Ping"),
+        Frame::Pong { .. } => FrameDescription::routine("Pong"),
+    }
+}
+
+/// Describes an `AppendEntries` message by its header.
+fn describe_append(head: &AppendHead) -> FrameDescription {
+    let first = head.prev_log_id.index.next();
+    let last = Index(head.prev_log_id.index.0 + u64::from(head.count));
+    let range = if first == last { first.to_string() } else { format!("{first}..{last}") };
+    let (term, prev) = (head.term, head.prev_log_id);
+    let text =
+        format!("AppendEntries term={term} prev={prev} [{range}] commit={}", head.commit_index);
+    FrameDescription { text, brief: format!("AppendEntries {range}@{term}"), idle: head.count == 0 }
+}
+
+/// Describes a Raft message briefly, in the terms of the paper.
+fn describe_message_briefly(message: &Message) -> String {
+    let verdict = |what: &str, answer: &VoteResponse| match answer.refusal {
+        None => format!("{what} granted, t{}", answer.term),
+        Some(VoteRefusal::StaleTerm) => format!("{what} refused: t{}", answer.term),
+        Some(VoteRefusal::AlreadyVoted { candidate }) => format!("{what} refused: {candidate}'s"),
+        Some(VoteRefusal::LogBehind { last_log_id }) => format!("{what} refused: {last_log_id}"),
+        Some(VoteRefusal::LeaderAlive { leader }) => format!("{what} refused: {leader} leads"),
+    };
+    match message {
+        Message::PreVote(ask) => format!("PreVote t{} {}", ask.term, ask.last_log_id),
+        Message::RequestVote(ask) => format!("RequestVote t{} {}", ask.term, ask.last_log_id),
+        Message::PreVoteResponse(answer) => verdict("pre-vote", answer),
+        Message::RequestVoteResponse(answer) => verdict("vote", answer),
+        Message::AppendEntries(append) => format!("heartbeat t{}", append.term),
+        Message::AppendEntriesResponse(answer) => match answer.result {
+            AppendResult::Match(index) => format!("match {index}, t{}", answer.term),
+            AppendResult::Conflict { prev_index, hint } => {
+                format!("conflict {prev_index}, has {hint}")
+            }
+            AppendResult::StaleTerm => format!("stale term, t{}", answer.term),
+        },
+        Message::TimeoutNow { term } => format!("TimeoutNow t{term}"),
+        Message::ReadIndex(_) | Message::ReadIndexResponse(_) => message.to_string(),
+    }
+}
+
+/// Describes a client's request for the trace.
+fn describe_request(request: &Request) -> String {
+    match request {
+        Request::Write { session, sequence, command, .. } => {
+            format!("Write {session}/{sequence} {}", start_of_command(command))
+        }
+        Request::Register { .. } => "Register".into(),
+        other => format!("{other:?}"),
+    }
+}
+
+/// Returns the first characters of a command, long enough to recognize it in the trace.
+fn start_of_command(command: &[u8]) -> String {
+    let text = command.strip_prefix(&[MESSAGE_FORMAT]).unwrap_or(command);
+    format!("{:?}", String::from_utf8_lossy(text).chars().take(16).collect::<String>())
+}
+
+/// Describes an answer to a client for the trace.
+fn describe_answer(answer: &Answer) -> String {
+    match answer {
+        Answer::Written { at, .. } => format!("Written {at}"),
+        Answer::Registered { session } => format!("Registered {session}"),
+        Answer::Refused(refusal) => format!("Refused {:?}, {:?}", refusal.reason, refusal.outcome),
+        Answer::Members(_) => "Members".into(),
+        Answer::Status(_) => "Status".into(),
+        Answer::Recent(_) => "Recent".into(),
+        Answer::Why(_) => "Why".into(),
+        other => format!("{other:?}"),
+    }
+}

@@ -1,0 +1,237 @@
+//! Sees every event that the checkers see and every frame that arrives, and judges nothing. Counts
+//! the probes that were reached ([`Probe`]), and records the trace of the run ([`TraceLine`]) on
+//! request.
+
+mod frames;
+mod steps;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use raftwright_core::{HardState, Index, Membership, NodeId, RoleKind, Time};
+use raftwright_log::{Log, Write};
+use raftwright_server::replica::{Ready, Replica};
+
+use crate::hash::TraceHash;
+use crate::probes::{Probe, ProbeCounts};
+use crate::story::{Narrator, Sentence};
+use crate::trace::{TraceEvent, TraceLine};
+
+/// Records the events of a simulation run: its trace, the hash of the trace, and the probes that
+/// were reached.
+#[derive(Debug, Default)]
+pub struct Observer {
+    now: Time,
+    reached: ProbeCounts,
+    /// Counts of probes that are not in the list, by name.
+    unlisted: BTreeMap<&'static str, u64>,
+    trace: Option<Vec<TraceLine>>,
+    narrator: Narrator,
+    /// Servers by their numbers, without the one whose step is being observed.
+    servers: Vec<Option<Box<ObservedServer>>>,
+    /// Server that was elected last.
+    leader: Option<usize>,
+    /// Session and sequence of each write that reached a server.
+    writes: BTreeSet<(u64, u64)>,
+    hash: TraceHash,
+}
+
+/// Last observed state of a server.
+#[derive(Clone, Debug)]
+struct ObservedServer {
+    id: NodeId,
+    running: bool,
+    ambiguous: bool,
+    role: RoleKind,
+    hard_state: HardState,
+    commit: Index,
+    durable: Index,
+    handing_over: bool,
+    trails: bool,
+    membership: Option<Arc<Membership>>,
+    /// Configuration before the current one.
+    membership_before: Option<Arc<Membership>>,
+}
+
+impl Observer {
+    /// Starts to record the trace of the simulation run.
+    pub fn start_recording(&mut self) {
+        self.trace = Some(Vec::new());
+    }
+
+    /// Returns `true` if the trace of the simulation run is being recorded.
+    #[must_use]
+    pub const fn is_recording(&self) -> bool {
+        self.trace.is_some()
+    }
+
+    /// Returns the recorded trace, and stops recording.
+    #[must_use]
+    pub fn take_trace(&mut self) -> Vec<TraceLine> {
+        let mut trace = self.trace.take().unwrap_or_default();
+        self.narrator.mark_lost_entries(&mut trace);
+        trace
+    }
+
+    /// Returns the trace so far.
+    pub(crate) fn trace(&self) -> &[TraceLine] {
+        self.trace.as_deref().unwrap_or_default()
+    }
+
+    pub(crate) const fn narrator(&mut self) -> &mut Narrator {
+        &mut self.narrator
+    }
+
+    /// Adds the story of a member's step to the trace, if it is being recorded.
+    pub fn narrate_step(&mut self, host: usize, replica: &Replica, ready: &Ready) {
+        let now = self.now;
+        self.narrate(|narrator| narrator.step(now, host, replica, ready));
+    }
+
+    fn narrate<S: IntoIterator<Item = Sentence>>(&mut self, tell: impl FnOnce(&mut Narrator) -> S) {
+        if let Some(trace) = &mut self.trace {
+            let line = |sentence| TraceLine { at: self.now, what: TraceEvent::Story(sentence) };
+            trace.extend(tell(&mut self.narrator).into_iter().map(line));
+        }
+    }
+
+    /// Sets the time of the events that are recorded next.
+    pub const fn set_time(&mut self, now: Time) {
+        self.now = now;
+    }
+
+    /// Returns the true time of the current event.
+    #[must_use]
+    pub const fn time(&self) -> Time {
+        self.now
+    }
+
+    /// Adds an event to the trace, if it is being recorded.
+    pub fn record_event(&mut self, what: impl FnOnce() -> TraceEvent) {
+        if let Some(trace) = &mut self.trace {
+            trace.push(TraceLine { at: self.now, what: what() });
+        }
+    }
+
+    /// Counts that the simulation run has reached a probe.
+    pub const fn count_probe(&mut self, probe: Probe) {
+        self.reached.reach(probe);
+    }
+
+    /// Counts that the simulation run has reached the probe with this name.
+    pub fn count_probe_named(&mut self, name: &'static str) {
+        match Probe::named(name) {
+            Some(probe) => self.count_probe(probe),
+            None => *self.unlisted.entry(name).or_default() += 1,
+        }
+    }
+
+    /// Returns how often each probe was reached.
+    #[must_use]
+    pub fn probe_counts(&self) -> BTreeMap<&'static str, u64> {
+        let listed = self.reached.iter().map(|(probe, count)| (probe.name(), count));
+        listed.chain(self.unlisted.iter().map(|(name, count)| (*name, *count))).collect()
+    }
+
+    /// Returns the trace hash of this run.
+    pub const fn hash(&mut self) -> &mut TraceHash {
+        &mut self.hash
+    }
+
+    /// Returns the last observed state of the server on a host.
+    fn observed_server(&self, host: usize) -> Option<&ObservedServer> {
+        self.servers.get(host)?.as_deref()
+    }
+
+    /// Stores the observed state of the server on a host.
+    fn store_server(&mut self, host: usize, server: Box<ObservedServer>) {
+        if self.servers.len() <= host {
+            self.servers.resize_with(host + 1, || None);
+        }
+        self.servers[host] = Some(server);
+    }
+
+    /// Records that a server started as a member of the cluster.
+    pub fn record_start(&mut self, host: usize, id: NodeId, log: &Log) {
+        self.record_event(|| TraceEvent::Started { host, id });
+        let (term, last) = (log.recovered.hard_state.term, log.recovered.last_index);
+        self.narrate(|narrator| narrator.start(host, id, term, last));
+        if log.recovered.notes.iter().any(|note| note.contains(": cut at byte ")) {
+            self.count_probe(Probe::TailCut);
+        }
+        match self.observed_server(host).map(|server| server.id) {
+            None => self.count_probe(Probe::ServerAdmitted),
+            Some(before) if before != id => self.count_probe(Probe::MemberAgain),
+            Some(_) => {}
+        }
+        self.hash.text(format_args!("start {host} {id} {}", log.recovered.last_index));
+        let server = ObservedServer {
+            id,
+            running: true,
+            ambiguous: log.recovered.tail_ambiguous,
+            role: RoleKind::Follower,
+            hard_state: log.recovered.hard_state,
+            commit: Index(0),
+            durable: log.recovered.last_index,
+            handing_over: false,
+            trails: false,
+            membership: None,
+            membership_before: None,
+        };
+        self.store_server(host, Box::new(server));
+    }
+
+    /// Records that a server ended; `dark` if its machine lost its power.
+    pub fn record_stop(&mut self, host: usize, dark: bool) {
+        self.record_event(|| TraceEvent::Stopped { host, dark });
+        self.narrate(|narrator| narrator.stop(host, dark));
+        self.hash.text(format_args!("stop {host} {dark}"));
+        if let Some(Some(server)) = self.servers.get_mut(host) {
+            server.running = false;
+        }
+    }
+
+    /// Records a write that a replica passed to its log.
+    pub fn record_log_write(&mut self, host: usize, write: &Write) {
+        let durable = self.observed_server(host).map_or(Index(0), |server| server.durable);
+        if write.count > 0 {
+            self.count_probe(Probe::EntriesAppended);
+        }
+        if write.truncate_from.is_some_and(|from| from <= durable) {
+            self.count_probe(Probe::ReplacedDurable);
+        }
+        match (write.hard_state.is_some(), write.count) {
+            (true, 0) => self.count_probe(Probe::HardStateAlone),
+            (true, _) => self.count_probe(Probe::HardStateWithEntries),
+            _ => {}
+        }
+        if write.count > 0 || write.truncate_from.is_some() {
+            let (first, count, truncate_from) = (write.first, write.count, write.truncate_from);
+            self.record_event(|| TraceEvent::Wrote { host, first, count, truncate_from });
+        }
+    }
+
+    /// Records log writes that became durable by one sync.
+    pub fn record_durable_writes(&mut self, writes: &[Write]) {
+        if writes.len() > 1 {
+            self.count_probe(Probe::GroupCommit);
+        }
+        if writes.iter().any(|write| write.peers.is_some()) {
+            self.count_probe(Probe::PeersWritten);
+        }
+    }
+
+    /// Records log writes that were begun, and ended by a crash before they were confirmed.
+    pub fn record_unconfirmed_writes(&mut self, writes: &[Write]) {
+        if !writes.is_empty() {
+            self.count_probe(Probe::WriteUnconfirmed);
+        }
+    }
+
+    /// Records the output of a state machine that a server showed.
+    pub fn record_output(&mut self, host: usize, index: Index, text: &[u8]) {
+        self.count_probe(Probe::LinesShown);
+        self.hash.text(format_args!("show {host} {index}"));
+        self.hash.bytes(text);
+    }
+}

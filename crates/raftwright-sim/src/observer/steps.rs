@@ -1,0 +1,221 @@
+//! Observes the steps of members: changes of their state, and the messages that they send.
+
+use std::sync::Arc;
+
+use raftwright_core::{AppendResult, EntryKind, Index, Message, Raft, RoleKind, VoteRefusal};
+use raftwright_server::replica::Replica;
+
+use super::{ObservedServer, Observer};
+use crate::probes::Probe;
+use crate::trace::TraceEvent;
+
+/// Number of entries in one message that counts as many.
+const MANY_SENT: usize = 8;
+
+/// Number of entries committed in one step that counts as many.
+const MANY_COMMITTED: u64 = 16;
+
+impl Observer {
+    /// Records how the state of a replica changed in one step.
+    pub fn record_step(&mut self, host: usize, replica: &Replica) {
+        let raft = replica.raft();
+        let Some(mut server) = self.servers.get_mut(host).and_then(Option::take) else { return };
+        let now = (raft.commit_index(), raft.durable_index(), replica.applied_index());
+        for index in [now.0, now.1, now.2, raft.last_log_id().index] {
+            self.hash.number(index.0);
+        }
+        self.hash.number(raft.hard_state().term.0);
+        self.record_role_change(host, &mut server, raft);
+        self.record_vote(host, &mut server, raft);
+        self.record_commit_progress(host, &mut server, raft);
+        self.record_membership_change(&mut server, raft);
+        server.durable = raft.durable_index();
+        let (trails, handing_over) = (replica.has_backlog(), raft.handing_over().is_some());
+        if trails && !std::mem::replace(&mut server.trails, trails) {
+            self.count_probe(Probe::ApplyTrails);
+        }
+        if handing_over && !server.handing_over {
+            self.count_probe(Probe::HandingOver);
+        }
+        (server.trails, server.handing_over) = (trails, handing_over);
+        self.store_server(host, server);
+    }
+
+    /// Records a change of a member's Raft role or term.
+    fn record_role_change(&mut self, host: usize, server: &mut ObservedServer, raft: &Raft) {
+        let role = if raft.is_leader() { RoleKind::Leader } else { raft.status().role };
+        let (before, term) = (server.role, raft.hard_state().term);
+        let known = server.hard_state.term;
+        if (role, term) == (before, known) {
+            return;
+        }
+        self.hash.text(format_args!("{host} {role} {term}"));
+        self.record_event(|| TraceEvent::Role { host, role, term });
+        if known.0 > 0 && term.0 > known.0 + 1 {
+            self.count_probe(Probe::TermJumped);
+        }
+        match (before, role) {
+            (RoleKind::Leader, RoleKind::Follower) if term > known => {
+                self.count_probe(Probe::LeaderOusted);
+            }
+            (RoleKind::Leader, RoleKind::Follower) => self.count_probe(Probe::LeaderResigned),
+            (RoleKind::PreCandidate, RoleKind::Follower) => {
+                self.count_probe(Probe::PreCandidateGaveUp)
+            }
+            (RoleKind::Candidate, RoleKind::Follower) => self.count_probe(Probe::CandidateGaveUp),
+            (RoleKind::Candidate, RoleKind::PreCandidate) => {
+                self.count_probe(Probe::CandidateAgain)
+            }
+            _ => {}
+        }
+        if role != before {
+            match role {
+                RoleKind::PreCandidate => self.count_probe(Probe::BecamePreCandidate),
+                RoleKind::Candidate => self.count_probe(Probe::BecameCandidate),
+                RoleKind::Leader => self.record_election(host, server, raft),
+                RoleKind::Follower => {}
+            }
+        }
+        server.role = role;
+    }
+
+    /// Records the circumstances of an election, such as a joint configuration. The checkers count
+    /// the election itself.
+    fn record_election(&mut self, host: usize, server: &ObservedServer, raft: &Raft) {
+        let membership = raft.membership();
+        if self.leader.replace(host) == Some(host) {
+            self.count_probe(Probe::LeaderAgain);
+        }
+        if membership.is_joint() {
+            self.count_probe(Probe::LeaderInJoint);
+        } else if membership.voters.len() == 1 {
+            self.count_probe(Probe::LeaderOfOne);
+        }
+        if server.ambiguous {
+            self.count_probe(Probe::LeaderAmbiguous);
+        }
+        if membership.pending_change.is_some() {
+            self.count_probe(Probe::JobResumed);
+        }
+        let leads = |server: &ObservedServer| server.running && server.role == RoleKind::Leader;
+        if self.servers.iter().flatten().any(|server| leads(server)) {
+            self.count_probe(Probe::TwoLeaders);
+        }
+    }
+
+    /// Records a vote that a member cast.
+    fn record_vote(&mut self, host: usize, server: &mut ObservedServer, raft: &Raft) {
+        let (before, now) = (server.hard_state, raft.hard_state());
+        server.hard_state = now;
+        let Some(candidate) = now.voted_for.filter(|_| before != now) else { return };
+        if (before.term, before.voted_for) == (now.term, Some(candidate)) {
+            return;
+        }
+        self.count_probe(match candidate == server.id {
+            true => Probe::VotedForItself,
+            false => Probe::VotedForAnother,
+        });
+        self.record_event(|| TraceEvent::Voted { host, candidate, term: now.term });
+    }
+
+    /// Records the log entries that a member newly knows to be committed.
+    fn record_commit_progress(&mut self, host: usize, server: &mut ObservedServer, raft: &Raft) {
+        let (before, through) = (server.commit, raft.commit_index());
+        if through <= before {
+            return;
+        }
+        server.commit = through;
+        self.count_probe(Probe::Committed);
+        if before.0 > 0 && through.0 - before.0 >= MANY_COMMITTED {
+            self.count_probe(Probe::CommittedMany);
+        }
+        let older = raft.term_at(before.next()).is_ok_and(|term| term < raft.hard_state().term);
+        if raft.is_leader() && older {
+            self.count_probe(Probe::OlderTermCommitted);
+        }
+        if raft.is_leader() && raft.membership().is_joint() {
+            self.count_probe(Probe::CommittedInJoint);
+        }
+        self.record_event(|| TraceEvent::Committed { host, through });
+    }
+
+    /// Records a change of the cluster configuration that a member uses.
+    fn record_membership_change(&mut self, server: &mut ObservedServer, raft: &Raft) {
+        let membership = raft.membership();
+        if server.membership.as_ref().is_some_and(|known| Arc::ptr_eq(known, membership)) {
+            return;
+        }
+        let before = server.membership.replace(Arc::clone(membership));
+        let Some(before) = before else { return };
+        let undone = server.membership_before.as_ref().is_some_and(|older| **older == **membership);
+        if undone {
+            self.count_probe(Probe::ConfigurationUndone);
+        } else {
+            match (before.is_joint(), membership.is_joint()) {
+                (false, true) => self.count_probe(Probe::JointEntered),
+                (true, false) => self.count_probe(Probe::JointLeft),
+                _ => {}
+            }
+            let learners = |of: &raftwright_core::Membership| of.members.len() > of.voters.len();
+            if !membership.is_joint() && learners(membership) && !learners(&before) {
+                self.count_probe(Probe::LearnerThere);
+            }
+        }
+        if raft.is_leader() && !membership.members.contains_key(&server.id) {
+            self.count_probe(Probe::LeaderLeavesItself);
+        }
+        server.membership_before = Some(before);
+    }
+
+    /// Records a consensus message that a member sends to another.
+    pub fn record_message(&mut self, message: &Message) {
+        match message {
+            Message::PreVote(_) => self.count_probe(Probe::PreVoteAsked),
+            Message::RequestVote(ask) => {
+                self.count_probe(Probe::VoteAsked);
+                if ask.transfer {
+                    self.count_probe(Probe::VoteForTransfer);
+                }
+            }
+            Message::PreVoteResponse(answer) => match answer.refusal {
+                None => self.count_probe(Probe::PreVoteGranted),
+                Some(VoteRefusal::StaleTerm) => self.count_probe(Probe::PreVoteStale),
+                Some(VoteRefusal::LogBehind { .. }) => self.count_probe(Probe::PreVoteBehind),
+                Some(VoteRefusal::LeaderAlive { .. }) => {
+                    self.count_probe(Probe::PreVoteLeaderAlive)
+                }
+                Some(VoteRefusal::AlreadyVoted { .. }) => {}
+            },
+            Message::RequestVoteResponse(answer) => self.count_probe(match answer.refusal {
+                None => Probe::VoteGranted,
+                Some(VoteRefusal::StaleTerm) => Probe::VoteStale,
+                Some(VoteRefusal::LogBehind { .. }) => Probe::VoteBehind,
+                Some(VoteRefusal::LeaderAlive { .. }) => Probe::VoteLeaderAlive,
+                Some(VoteRefusal::AlreadyVoted { .. }) => Probe::VoteTaken,
+            }),
+            Message::AppendEntries(append) => {
+                self.count_probe(match append.entries.len() {
+                    0 => Probe::Heartbeat,
+                    1..MANY_SENT => Probe::EntriesSent,
+                    _ => Probe::ManyEntriesSent,
+                });
+                let is_configuration = |kind: &EntryKind| matches!(kind, EntryKind::Membership(_));
+                if append.entries.iter().any(|entry| is_configuration(&entry.kind)) {
+                    self.count_probe(Probe::ConfigurationSent);
+                }
+            }
+            Message::AppendEntriesResponse(answer) => match answer.result {
+                AppendResult::Match(_) => self.count_probe(Probe::Matched),
+                AppendResult::StaleTerm => self.count_probe(Probe::AppendStale),
+                AppendResult::Conflict { prev_index, hint } => {
+                    self.count_probe(Probe::Conflict);
+                    if hint.index.next() < Index(prev_index.0.saturating_sub(1)) {
+                        self.count_probe(Probe::ConflictFarBack);
+                    }
+                }
+            },
+            Message::TimeoutNow { .. } => self.count_probe(Probe::CampaignNow),
+            Message::ReadIndex(_) | Message::ReadIndexResponse(_) => {}
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Checks what two schedules promise about leadership (rule R15). A leader whose disk hangs gives
+//! up leadership at most three election timeouts after its write began, and another server soon
+//! takes over. A leader with a healthy disk stays, whatever the disks of a few followers do. In
+//! these schedules only disks fail, and other servers are able to lead.
+
+use raftwright_core::Term;
+
+use super::Schedule;
+use crate::clock::ScheduledEvent;
+use crate::cluster::Cluster;
+use crate::plan::Storage;
+
+/// Last observation of the simulated cluster's leadership.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LeadershipWatch {
+    /// Leader, its term, and the time since it leads.
+    leads: Option<(usize, Term, u64)>,
+    /// Time since there is no leader.
+    nobody_since: Option<u64>,
+}
+
+impl Cluster {
+    /// Checks that leaders with hung disks resign and that healthy leaders stay, if the fault
+    /// schedule promises this.
+    pub(crate) fn check_leadership(&mut self) {
+        let is_promised = self.world.settings.storage == Storage::Tolerated;
+        if self.world.faults_ended || self.hosts.len() < 3 || !is_promised {
+            return;
+        }
+        match self.world.settings.schedule {
+            Schedule::SlowLeaderDisk => self.watch_slow_leader(),
+            Schedule::FullWindow => self.watch_healthy_leader(),
+            _ => return,
+        }
+        let pause = self.world.settings.t / 10;
+        self.world.clock.schedule_after(pause, ScheduledEvent::Watch);
+    }
+
+    /// Checks that a leader with a hung disk loses its leadership in time, and that another server
+    /// takes over.
+    fn watch_slow_leader(&mut self) {
+        let (now, t) = (self.world.time().0, self.world.settings.t);
+        // Messages and timers take some time.
+        let slack = t / 5;
+        // Timeouts are up to 2 T, and a vote may be split.
+        let election_max = 8 * t;
+        for host in 0..self.hosts.len() {
+            let member = self.hosts[host].member();
+            let leads = member.is_some_and(|member| member.replica().raft().is_leader());
+            let Some(since) = self.world.log_write_start(host).filter(|_| leads) else { continue };
+            self.world.checkers.probe("leader with a hung disk");
+            if now > since.0 + 3 * t + slack {
+                let what = format!("host {host} leads on, and has been writing since {since:?}");
+                self.world.checkers.fail("slow disk", what);
+            }
+        }
+        if self.current_leader().is_some() {
+            self.watch.nobody_since = None;
+        } else if now > *self.watch.nobody_since.get_or_insert(now) + election_max {
+            self.world.checkers.fail("slow disk", "one disk hangs, and nobody leads".into());
+        }
+    }
+
+    /// Checks that a leader with a healthy disk stays leader while the disks of some followers
+    /// hang.
+    fn watch_healthy_leader(&mut self) {
+        let now = self.world.time().0;
+        let leads = self.current_leader().and_then(|host| {
+            let term = self.hosts[host].member()?.replica().raft().hard_state().term;
+            Some((host, term))
+        });
+        match (self.watch.leads, leads) {
+            (Some((host, term, since)), leads) if leads != Some((host, term)) => {
+                // Elections may go on until all servers have connected.
+                if now > 4 * self.world.settings.t {
+                    let what = format!(
+                        "host {host} led term {term} since {since}, and now {leads:?} does: only \
+                         disks of others hang"
+                    );
+                    self.world.checkers.fail("full window", what);
+                }
+                self.watch.leads = None;
+            }
+            (None, Some((host, term))) => self.watch.leads = Some((host, term, now)),
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! A follower is offered a newer snapshot while its disk still works on the one before.
+
+use raftwright_core::Random;
+use raftwright_server::snapshots::SnapshotJob;
+
+use super::injected_faults::FaultTrigger;
+use super::triggered_faults::TriggerResult;
+use crate::clock::ScheduledEvent;
+use crate::cluster::Cluster;
+use crate::host::address;
+use crate::network::{LinkFault, Participant};
+
+impl Cluster {
+    /// Cuts a follower off from the other servers until it lags so far behind that it needs a
+    /// snapshot.
+    pub(super) fn isolate_until_snapshot_needed(
+        &mut self,
+        number: u32,
+        random: &mut Random,
+    ) -> Option<String> {
+        let leader = self.current_leader()?;
+        let others = self.hosts.len() as u64 - 1;
+        let follower = (leader + 1 + random.below(others.max(1)) as usize) % self.hosts.len();
+        self.hosts[follower].member().filter(|_| follower != leader)?;
+        self.isolate_host(number, follower);
+        let text = self.wait_for_trigger(number, FaultTrigger::Behind(follower), random);
+        Some(format!("for {}, which is cut off, {text}", address(follower)))
+    }
+
+    /// Reconnects an isolated follower once the leader has removed the log entries that the
+    /// follower lacks.
+    pub(super) fn reconnect_follower(
+        &mut self,
+        number: u32,
+        follower: usize,
+    ) -> Option<TriggerResult> {
+        let leader = self.hosts[self.current_leader()?].member()?.replica().raft();
+        let last = self.hosts[follower].member()?.replica().raft().last_log_id();
+        if leader.log_start().index <= last.index {
+            return None;
+        }
+        self.world.network.remove_link_faults(&mut self.world.clock, number);
+        let text = format!("{} needs a snapshot", address(follower));
+        Some((text, Some(FaultTrigger::SnapshotOffered(follower))))
+    }
+
+    /// Delays the snapshot work of a follower once its leader has offered it a snapshot.
+    pub(super) fn delay_snapshot_job(&mut self, follower: usize) -> Option<TriggerResult> {
+        let SnapshotJob::Begin { .. } = self.hosts[follower].current_snapshot_job()? else {
+            return None;
+        };
+        let until = self.world.time() + 5 * self.world.settings.t;
+        self.world.injected_faults.snapshot_delay = Some((follower, until));
+        let text = format!("{} is offered a snapshot", address(follower));
+        Some((text, Some(FaultTrigger::SnapshotArrives(follower))))
+    }
+
+    /// Cuts a follower off while it receives a snapshot, so that the leader has a newer one when
+    /// the follower returns.
+    pub(super) fn interrupt_snapshot(&mut self, number: u32, follower: usize) -> Option<String> {
+        let SnapshotJob::Add { .. } = self.hosts[follower].current_snapshot_job()? else {
+            return None;
+        };
+        self.isolate_host(number, follower);
+        let time = 2 * self.world.settings.t;
+        self.world.clock.schedule_after(time, ScheduledEvent::EndFault(number));
+        self.world.checkers.probe("snapshot interrupted");
+        Some(format!("{} is cut off for {time} ms, in the middle of it", address(follower)))
+    }
+
+    /// Cuts all network links between a host and the other hosts, and breaks their connections.
+    fn isolate_host(&mut self, number: u32, host: usize) {
+        for other in (0..self.hosts.len()).filter(|other| *other != host) {
+            let (one, two) = (Participant::Host(host), Participant::Host(other));
+            self.world.network.link_faults.add_fault(number, one, two, LinkFault::Cut);
+            self.world.network.link_faults.add_fault(number, two, one, LinkFault::Cut);
+            self.break_connections_between(host, other);
+            self.break_connections_between(other, host);
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! A read at a former leader that does not know of its successor: hand-over, cut-off, read.
+//!
+//! Members do not vote against a leader that contacted them a moment ago, unless that leader itself
+//! ordered the hand-over (thesis 3.10). If the order arrives late, its sender leads again by then,
+//! and has contact with all members. So recent contact does not allow a leader to answer reads.
+
+use raftwright_core::Random;
+use raftwright_protocol::Consistency;
+use raftwright_protocol::client_core::Op;
+use raftwright_store::{Command, Keys, Query, Range, Txn};
+
+use super::injected_faults::{FaultTrigger, LeadershipTransfer};
+use super::triggered_faults::TriggerResult;
+use crate::clock::ScheduledEvent;
+use crate::cluster::Cluster;
+use crate::host::address;
+use crate::network::{LinkFault, Participant};
+use crate::workload::KEYS;
+
+impl Cluster {
+    /// Makes a simulated client ask the leader to transfer leadership. Requires enough other
+    /// members to elect a successor.
+    pub(super) fn request_leadership_transfer(&mut self) -> Option<TriggerResult> {
+        let old = self.current_leader().filter(|_| !self.is_changing())?;
+        let membership = self.membership_of(old)?;
+        let voters = membership.voters.iter().filter_map(|id| membership.members.get(id));
+        let hosts = voters.filter_map(|member| self.host_at(&member.address));
+        if hosts.filter(|host| self.hosts[*host].member().is_some()).count() < 3 {
+            return None;
+        }
+        let client = self.add_client_of_host(old);
+        self.submit(client, Op::Transfer(None));
+        let text = format!("{} is asked to hand over", address(old));
+        Some((text, Some(FaultTrigger::HandsOver(old, client))))
+    }
+
+    /// Pauses the target of a leadership transfer until the old leader has stopped waiting for it.
+    /// All other clients are silenced, because the successor would lack their writes.
+    pub(super) fn delay_successor(
+        &mut self,
+        number: u32,
+        (old, client): (usize, usize),
+        random: &mut Random,
+    ) -> Option<TriggerResult> {
+        let raft = self.hosts[old].member()?.replica().raft();
+        let target =
+            self.host_at(&raft.membership().members.get(&raft.handing_over()?)?.address)?;
+        let t = self.world.settings.t;
+        let pause = t + t / 10 + random.below(t / 10);
+        self.pause_process(target, pause);
+        let link_faults = &mut self.world.network.link_faults;
+        link_faults.add_fault(
+            number,
+            Participant::Host(target),
+            Participant::Host(old),
+            LinkFault::Silence,
+        );
+        for other in (0..self.clients.len()).filter(|other| *other != client) {
+            for host in 0..self.hosts.len() {
+                let (other, host) = (Participant::Client(other), Participant::Host(host));
+                link_faults.add_fault(number, other, host, LinkFault::Silence);
+            }
+        }
+        self.world.clock.schedule_after(4 * t, ScheduledEvent::EndFault(number));
+        let text = format!("{} stands still for {pause} ms", address(target));
+        Some((text, Some(FaultTrigger::Campaign(LeadershipTransfer { old, target, client }))))
+    }
+
+    /// Cuts off the old leader once the target of the leadership transfer campaigns.
+    pub(super) fn isolate_old_leader(
+        &mut self,
+        number: u32,
+        transfer: LeadershipTransfer,
+    ) -> Option<TriggerResult> {
+        let LeadershipTransfer { old, target, .. } = transfer;
+        let term =
+            |host: usize| Some(self.hosts[host].member()?.replica().raft().hard_state().term);
+        if term(target)? <= term(old)? {
+            return None;
+        }
+        for other in (0..self.hosts.len()).filter(|other| *other != old) {
+            let (old, other) = (Participant::Host(old), Participant::Host(other));
+            self.world.network.link_faults.add_fault(number, old, other, LinkFault::Silence);
+            self.world.network.link_faults.add_fault(number, other, old, LinkFault::Silence);
+        }
+        let text = format!("{} is cut off, and {} campaigns", address(old), address(target));
+        Some((text, Some(FaultTrigger::Succeeded(transfer))))
+    }
+
+    /// Writes new values for all keys through the new leader, once it is elected. The old leader
+    /// does not see these writes.
+    pub(super) fn write_through_new_leader(
+        &mut self,
+        transfer: LeadershipTransfer,
+    ) -> Option<TriggerResult> {
+        let target = transfer.target;
+        if !self.hosts[target].member()?.replica().raft().is_leader() {
+            return None;
+        }
+        let writer = self.add_client_of_host(target);
+        for (place, key) in KEYS.into_iter().enumerate() {
+            self.messages += 1;
+            self.values[place] = self.messages;
+            let txn = Txn::put(key, self.messages.to_string());
+            self.submit(writer, Op::Write(Command::from(txn).encode()));
+        }
+        let text = format!("{} leads, and is written to", address(target));
+        Some((text, Some(FaultTrigger::Overwritten(transfer, writer))))
+    }
+
+    /// Sends reads to the isolated old leader, which must not answer with outdated values.
+    pub(super) fn read_old_leader(
+        &mut self,
+        transfer: LeadershipTransfer,
+        writer: usize,
+    ) -> Option<String> {
+        let LeadershipTransfer { old, client, .. } = transfer;
+        if self.clients[writer].pending() > 0 {
+            return None;
+        }
+        if self.hosts[old].member()?.replica().raft().is_leader() {
+            self.world.checkers.probe("old leader read");
+        }
+        for key in KEYS {
+            let query = Query::Range(Range::of(Keys::One(key.into()))).encode();
+            let consistency = Consistency::Linearizable;
+            self.submit(client, Op::Read { query, consistency, wait: None });
+        }
+        Some(format!("{} is read", address(old)))
+    }
+}

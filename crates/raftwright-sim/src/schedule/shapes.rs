@@ -1,0 +1,149 @@
+//! Shapes of network partitions.
+
+use raftwright_core::Random;
+
+use crate::network::Participant;
+use crate::random::shuffle;
+
+/// Shape of a network partition: the pattern of the links that it cuts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PartitionShape {
+    /// Two sides; each client belongs to one of them.
+    Halves,
+    /// One server, with some of the clients, is separated from all others.
+    Alone,
+    /// One server does not reach one other, but is reached by it.
+    OneWay,
+    /// One server reaches all others, and none of them reaches it.
+    Deaf,
+    /// Two halves are separated, and one server reaches both.
+    Bridge,
+    /// Each server reaches only its two neighbours.
+    Ring,
+    /// Each server reaches a majority, and no two the same one, as far as the number allows.
+    MajorityRing,
+}
+
+/// Numbers of servers and clients in a network partition, and the server that a partition of a
+/// single one affects.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PartitionMembers {
+    pub(super) hosts: usize,
+    pub(super) clients: usize,
+    pub(super) one: usize,
+}
+
+/// Returns the pairs of sender and receiver whose messages a partition of this shape stops.
+pub(super) fn links_to_cut(
+    shape: PartitionShape,
+    members: PartitionMembers,
+    random: &mut Random,
+) -> Vec<(Participant, Participant)> {
+    let PartitionMembers { hosts, clients, one } = members;
+    let place = Participant::Host(one);
+    let others = (0..hosts).filter(|host| *host != one).map(Participant::Host);
+    match shape {
+        PartitionShape::Halves | PartitionShape::Alone => {
+            let side = |random: &mut Random, place| match place {
+                Participant::Host(host) if shape == PartitionShape::Alone => host == one,
+                _ => random.below(2) == 0,
+            };
+            let places =
+                (0..hosts).map(Participant::Host).chain((0..clients).map(Participant::Client));
+            let sides: Vec<_> = places.map(|place| (place, side(random, place))).collect();
+            pairs_in_both_directions(&sides, |a, b| a != b)
+        }
+        PartitionShape::OneWay => {
+            let others: Vec<Participant> = others.collect();
+            let other = random.below(others.len() as u64) as usize;
+            others.get(other).map(|other| (place, *other)).into_iter().collect()
+        }
+        PartitionShape::Deaf => others.map(|other| (other, place)).collect(),
+        PartitionShape::Bridge => {
+            let seats = assign_random_seats(hosts, random);
+            let half = hosts / 2;
+            pairs_in_both_directions(&seats, |a, b| a < half && b > half || b < half && a > half)
+        }
+        PartitionShape::Ring => {
+            pairs_in_both_directions(&assign_random_seats(hosts, random), |a, b| {
+                ring_distance(a, b, hosts) > 1
+            })
+        }
+        PartitionShape::MajorityRing => {
+            let reach = (hosts / 2).div_ceil(2);
+            pairs_in_both_directions(&assign_random_seats(hosts, random), |a, b| {
+                ring_distance(a, b, hosts) > reach
+            })
+        }
+    }
+}
+
+/// Assigns each server a random position, which decides the links that a partition cuts.
+fn assign_random_seats(hosts: usize, random: &mut Random) -> Vec<(Participant, usize)> {
+    let mut seats: Vec<usize> = (0..hosts).collect();
+    shuffle(random, &mut seats);
+    (0..hosts).map(Participant::Host).zip(seats).collect()
+}
+
+/// Returns the number of steps between two positions in a ring.
+fn ring_distance(a: usize, b: usize, seats: usize) -> usize {
+    let apart = a.abs_diff(b);
+    apart.min(seats - apart)
+}
+
+/// Returns all pairs of places that `apart` separates, in both directions.
+fn pairs_in_both_directions<S: Copy>(
+    places: &[(Participant, S)],
+    apart: impl Fn(S, S) -> bool,
+) -> Vec<(Participant, Participant)> {
+    let pairs = places.iter().flat_map(|a| places.iter().map(move |b| (a, b)));
+    pairs.filter(|(a, b)| a.0 != b.0 && apart(a.1, b.1)).map(|(a, b)| (a.0, b.0)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reached(shape: PartitionShape, hosts: usize, seed: u64) -> Vec<Vec<usize>> {
+        let members = PartitionMembers { hosts, clients: 0, one: 0 };
+        let cut = links_to_cut(shape, members, &mut Random::new(seed));
+        let reaches = |a, b| !cut.contains(&(Participant::Host(a), Participant::Host(b)));
+        (0..hosts).map(|a| (0..hosts).filter(|b| reaches(a, *b)).collect()).collect()
+    }
+
+    #[test]
+    fn a_bridge_connects_two_separated_sides() {
+        for (hosts, seed) in (3..8).flat_map(|hosts| (0..9).map(move |seed| (hosts, seed))) {
+            let reached = reached(PartitionShape::Bridge, hosts, seed);
+            let bridges = reached.iter().filter(|to| to.len() == hosts).count();
+            assert_eq!(bridges, 1, "{hosts} servers, seed {seed}: {reached:?}");
+        }
+    }
+
+    #[test]
+    fn in_a_ring_each_server_reaches_its_neighbours() {
+        for (hosts, seed) in (3..8).flat_map(|hosts| (0..9).map(move |seed| (hosts, seed))) {
+            let reached = reached(PartitionShape::Ring, hosts, seed);
+            assert!(reached.iter().all(|to| to.len() == 3), "{hosts} servers, seed {seed}");
+        }
+    }
+
+    #[test]
+    fn in_a_majority_ring_each_server_reaches_a_different_majority() {
+        for (hosts, seed) in [5, 7].into_iter().flat_map(|h| (0..9).map(move |seed| (h, seed))) {
+            let mut reached = reached(PartitionShape::MajorityRing, hosts, seed);
+            assert!(reached.iter().all(|to| to.len() > hosts / 2 && to.len() < hosts));
+            reached.sort();
+            reached.dedup();
+            assert_eq!(reached.len(), hosts, "seed {seed}: two servers reach the same set");
+        }
+    }
+
+    #[test]
+    fn an_isolated_server_has_no_links_and_a_deaf_one_can_still_send() {
+        let alone = reached(PartitionShape::Alone, 4, 7);
+        assert_eq!(alone, [vec![0], vec![1, 2, 3], vec![1, 2, 3], vec![1, 2, 3]]);
+        let deaf = reached(PartitionShape::Deaf, 3, 7);
+        assert_eq!(deaf, [vec![0, 1, 2], vec![1, 2], vec![1, 2]]);
+    }
+}

@@ -1,0 +1,84 @@
+//! The recording of a lesson: everything that a page needs to replay it.
+
+use raftwright_core::Term;
+use raftwright_protocol::payload::Payload;
+
+use super::sentences::Names;
+use super::{Action, Flight, Sentence};
+use crate::observed_store::message_text;
+
+/// Number of characters of a command that are shown.
+const TEXT_MAX: usize = 24;
+
+/// A run of a lesson. Times are milliseconds since its start.
+#[derive(Clone, Debug, Default)]
+pub struct Recording {
+    /// Time from which the run is worth watching.
+    pub begin: u64,
+    /// Time of its end.
+    pub end: u64,
+    /// Actions, which give the same run again.
+    pub actions: Vec<(u64, Action)>,
+    /// Events and explanations.
+    pub sentences: Vec<(u64, Sentence)>,
+    /// Each change of a server's state, with the index of its host.
+    pub states: Vec<(u64, usize, ServerState)>,
+    /// Messages between the servers.
+    pub flights: Vec<Flight>,
+}
+
+/// State of a server.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ServerState {
+    /// Role in Raft, or `learner`, `waiting`, `removed` or `down`.
+    pub role: String,
+    /// Current term.
+    pub term: u64,
+    /// Commit index.
+    pub commit: u64,
+    /// Time at which the election timer runs out; 0 if it does not run.
+    pub timeout: u64,
+    /// The log, from index 1 on.
+    pub log: Vec<LogEntry>,
+}
+
+/// An entry of a log.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LogEntry {
+    /// Term of the entry.
+    pub term: u64,
+    /// `noop`, `command`, `client` or `voters`.
+    pub kind: &'static str,
+    /// Short description.
+    pub text: String,
+}
+
+impl LogEntry {
+    pub(super) fn new(Term(term): Term, payload: Option<Payload>, names: &Names) -> Self {
+        let (kind, text) = match payload {
+            Some(Payload::Command { bytes, .. }) => {
+                let text = match raftwright_store::Command::decode(&bytes) {
+                    Ok(command) => command.to_string(),
+                    Err(_) => String::from_utf8_lossy(&message_text(&bytes)).into_owned(),
+                };
+                (
+                    "command",
+                    text.chars().filter(|letter| !letter.is_control()).take(TEXT_MAX).collect(),
+                )
+            }
+            Some(Payload::Membership(membership)) => {
+                let learner = membership.members.keys().find(|id| !membership.is_voter(**id));
+                let text = match learner {
+                    _ if membership.is_joint() => "old + new".into(),
+                    Some(learner) => format!("learner {}", names.of(*learner)),
+                    None => "new voters".into(),
+                };
+                ("voters", text)
+            }
+            Some(Payload::Register { .. }) => ("client", "new client".into()),
+            Some(Payload::Admin { .. }) => ("client", "audit note".into()),
+            _ => ("noop", String::new()),
+        };
+        Self { term, kind, text }
+    }
+}

@@ -1,0 +1,231 @@
+//! Exhaustive searches of small clusters: each test visits every reachable state (see
+//! `raftwright_sim::explore`). `RAFT_TEST_LONG=1` runs larger searches too. This command runs one search
+//! and prints its number of states:
+//! `cargo test -p raftwright-sim --test explore crash -- --nocapture`.
+
+#![allow(clippy::print_stdout, reason = "the tests print the number of states")]
+
+use std::time::Instant;
+
+use raftwright_sim::explore::{Bounds, Closure, Fault, explore};
+
+/// Two terms, so that a new leader finds entries of an old one, and two campaigns.
+const TWO_TERMS: Bounds = Bounds { terms: 2, campaigns: 2, ..ONE_TERM };
+const ONE_TERM: Bounds = Bounds {
+    members: 3,
+    terms: 1,
+    campaigns: 3,
+    proposals: 0,
+    crashes: 0,
+    reconnects: 0,
+    removals: 0,
+    heartbeats: false,
+    pre_votes: false,
+    one_entry_a_message: false,
+    slow_reads: false,
+    whole_messages: false,
+    symmetry: true,
+    fault: None,
+    states_max: 400_000_000,
+};
+/// More campaigns than two terms allow.
+const ANY: u8 = 9;
+
+fn long() -> bool {
+    std::env::var_os("RAFT_TEST_LONG").is_some()
+}
+
+/// Runs a search. It must find no violation, and at least as many states as earlier versions found:
+/// otherwise a search that misses states would pass.
+fn close(name: &str, bounds: &Bounds, at_least: u64) -> Closure {
+    let start = Instant::now();
+    let closure = explore(bounds, &mut |progress| {
+        if long() && progress.depth.is_multiple_of(5) {
+            println!("{name}: {} deep, {} states", progress.depth, progress.states);
+        }
+    });
+    println!("{name}: {bounds}: {closure}, {:.1} s", start.elapsed().as_secs_f64());
+    if let Some(violation) = &closure.violation {
+        panic!("{name}: {violation}");
+    }
+    assert!(closure.closed, "{name}: more states than {}", bounds.states_max);
+    assert!(closure.states >= at_least, "{name}: fewer states than {at_least}");
+    closure
+}
+
+/// One command. One process crashes at any point.
+#[test]
+fn crash() {
+    close("crash", &Bounds { proposals: 1, crashes: 1, ..TWO_TERMS }, 9_000_000);
+}
+
+/// Two commands of one leader. One process crashes.
+#[test]
+fn commands() {
+    close("commands", &Bounds { proposals: 2, crashes: 1, ..ONE_TERM }, 8_000_000);
+}
+
+/// One command, and as many campaigns as two terms allow.
+#[test]
+fn rivals() {
+    close("rivals", &Bounds { campaigns: ANY, proposals: 1, ..TWO_TERMS }, 2_000_000);
+}
+
+/// No command, as many campaigns as two terms allow, and one crash.
+#[test]
+fn rivals_and_a_crash() {
+    close("rivals and a crash", &Bounds { campaigns: ANY, crashes: 1, ..TWO_TERMS }, 4_000_000);
+}
+
+/// Two crashes, of the same process or of different ones.
+#[test]
+fn two_crashes() {
+    close("two crashes", &Bounds { crashes: 2, ..TWO_TERMS }, 3_000_000);
+}
+
+/// Heartbeats at any time.
+#[test]
+fn heartbeats() {
+    close("heartbeats", &Bounds { heartbeats: true, ..TWO_TERMS }, 1_500_000);
+}
+
+/// One crash, and one broken connection. If it is a connection of the crashed process, one peer
+/// notices the crash later than the others.
+#[test]
+fn reconnect() {
+    close("reconnect", &Bounds { reconnects: 1, crashes: 1, ..TWO_TERMS }, 3_000_000);
+}
+
+/// The leader reads entries from its disk that a follower lacks. Other events can happen meanwhile.
+#[test]
+fn slow_reads() {
+    close("slow reads", &Bounds { slow_reads: true, reconnects: 1, ..TWO_TERMS }, 250_000);
+}
+
+/// The other searches remove the parts of messages that no member reads. With complete messages,
+/// the members reach the same states.
+#[test]
+fn whole_messages() {
+    let one_term = Bounds { campaigns: 2, proposals: 1, crashes: 1, ..ONE_TERM };
+    for (bounds, at_least) in [(one_term, 49_000), (TWO_TERMS, 39_000)] {
+        let stripped = close("stripped", &bounds, 1);
+        let whole = close("whole", &Bounds { whole_messages: true, ..bounds }, at_least);
+        assert_eq!(whole.member_states, stripped.member_states);
+    }
+}
+
+/// Pre-votes are messages, and voters reject candidates while they hear from a leader.
+#[test]
+fn pre_votes() {
+    close("pre-votes", &Bounds { pre_votes: true, campaigns: 3, ..TWO_TERMS }, 5_000_000);
+    close("pre-votes and a crash", &Bounds { pre_votes: true, crashes: 1, ..TWO_TERMS }, 3_500_000);
+}
+
+/// A member is removed through a joint configuration. One process crashes.
+#[test]
+fn removal() {
+    close("removal", &Bounds { removals: 1, crashes: 1, campaigns: 1, ..ONE_TERM }, 650_000);
+}
+
+/// A search that takes minutes and gigabytes of memory. It runs only with `RAFT_TEST_LONG=1`.
+fn close_if_long(name: &str, bounds: &Bounds, at_least: u64) {
+    if long() {
+        close(name, bounds, at_least);
+    }
+}
+
+/// Four entries: one command of each leader, or two of the same one.
+#[test]
+fn large_two_commands() {
+    close_if_long("two commands", &Bounds { proposals: 2, ..TWO_TERMS }, 25_000_000);
+}
+
+/// Like [`crash`], with as many campaigns as two terms allow.
+#[test]
+fn large_rivals_and_a_crash() {
+    let bounds = Bounds { campaigns: ANY, proposals: 1, crashes: 1, ..TWO_TERMS };
+    close_if_long("rivals, a command and a crash", &bounds, 1);
+}
+
+/// One command and two crashes.
+#[test]
+fn large_two_crashes() {
+    close_if_long(
+        "two crashes and a command",
+        &Bounds { proposals: 1, crashes: 2, ..TWO_TERMS },
+        1,
+    );
+}
+
+/// Three terms, so that entries of two former leaders remain.
+#[test]
+fn large_three_terms() {
+    close_if_long("three terms", &Bounds { terms: 3, campaigns: 3, ..ONE_TERM }, 4_500_000);
+}
+
+/// A member is removed, and the leader that began the removal may be replaced.
+#[test]
+fn large_removal() {
+    close_if_long("removal in two terms", &Bounds { removals: 1, ..TWO_TERMS }, 3_300_000);
+}
+
+/// Pre-votes are messages. One command and one crash.
+#[test]
+fn large_pre_votes() {
+    let bounds = Bounds { pre_votes: true, proposals: 1, crashes: 1, ..TWO_TERMS };
+    close_if_long("pre-votes, a command and a crash", &bounds, 12_000_000);
+}
+
+/// Heartbeats continue while the leader reads from its disk. Only this search finds two faults: a
+/// follower acknowledges entries that it has not verified, or commits entries that the message does
+/// not cover.
+#[test]
+fn large_slow_reads() {
+    let bounds = Bounds { slow_reads: true, heartbeats: true, reconnects: 1, ..TWO_TERMS };
+    close_if_long("slow reads and heartbeats", &Bounds { whole_messages: true, ..bounds }, 1);
+}
+
+/// Heartbeats as complete messages.
+#[test]
+fn large_whole_messages() {
+    let bounds = Bounds { whole_messages: true, heartbeats: true, ..TWO_TERMS };
+    close_if_long("whole messages and heartbeats", &bounds, 1);
+}
+
+/// Each message carries at most one entry, so that a follower can be further behind.
+#[test]
+fn large_one_by_one() {
+    let bounds = Bounds { one_entry_a_message: true, proposals: 1, ..TWO_TERMS };
+    close_if_long("one entry a message", &bounds, 1_000_000);
+}
+
+/// Members that only differ in their ids are interchangeable. A search that uses this symmetry and
+/// one that does not find the same states.
+#[test]
+fn symmetry_loses_nothing() {
+    let bounds = Bounds { campaigns: 2, proposals: 1, crashes: 1, ..ONE_TERM };
+    let with = close("symmetric", &bounds, 1);
+    let without = close("by name", &Bounds { symmetry: false, ..bounds }, 1);
+    assert_eq!(with.deepest, without.deepest);
+    // Three members have six orders. Fewer are distinct if two members are in the same state.
+    assert!(without.states <= 6 * with.states && without.states > 5 * with.states);
+}
+
+/// Faults of the driver are found, each by the rule that it breaks. Otherwise a search without a
+/// violation would prove nothing.
+#[test]
+fn faults_of_the_driver_are_found() {
+    let bounds = Bounds { proposals: 1, crashes: 1, ..ONE_TERM };
+    let found = [
+        (Fault::ConfirmsEarly, "R1: n1 speaks of term 1 before it is durable"),
+        (Fault::SkipsWrites, "a log with a gap is written"),
+        (Fault::ForgetsVote, "election safety: "),
+        (Fault::LosesTail, "without a quorum of disks"),
+    ];
+    for (fault, rule) in found {
+        let closure = explore(&Bounds { fault: Some(fault), ..bounds.clone() }, &mut |_| ());
+        let violation = closure.violation.expect("found");
+        println!("{fault:?}: {} states, {violation}", closure.states);
+        assert!(violation.what.contains(rule), "{fault:?}: {violation}");
+    }
+}

@@ -1,0 +1,202 @@
+//! Copies the sources, plants all faults in the copy, and builds it once. An environment variable
+//! selects the active fault. Released sources contain no faults.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::mutants::{Edit, Mutant};
+
+/// The environment variable with the name of the active fault.
+pub(crate) const VARIABLE: &str = "RAFT_MUTANT";
+
+/// Code that is added to the copy of raftwright-core.
+const SWITCH: &str = r#"
+extern crate std;
+
+/// Returns true if this fault is active.
+pub fn is_mutated(name: &str) -> bool {
+    static NAME: std::sync::OnceLock<std::string::String> = std::sync::OnceLock::new();
+    NAME.get_or_init(|| std::env::var("RAFT_MUTANT").unwrap_or_default()) == name
+}
+"#;
+
+/// Code that is added to the copy of raftwright-server, for raftwright-store, which depends on no other crate.
+const PASSED_ON: &str = "\npub use raftwright_core::is_mutated;\n";
+
+/// The root of the repository.
+pub(crate) fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+}
+
+/// Checks that the lines that an edit replaces appear exactly once in the file.
+fn find_once(text: &str, edit: &Edit) -> Result<(), String> {
+    match text.matches(edit.find).count() {
+        1 => Ok(()),
+        count => Err(format!(
+            "crates/{} has these lines {count} times, not once; if they changed, plant the fault \
+             in what they became:\n{}",
+            edit.file, edit.find
+        )),
+    }
+}
+
+/// Returns the text of a file with the fault planted.
+pub(crate) fn mutate(text: &str, name: &str, edit: &Edit) -> Result<String, String> {
+    find_once(text, edit).map_err(|what| format!("{name}: {what}"))?;
+    let home = match edit.file.split('/').next() {
+        Some("raftwright-core") => "crate",
+        Some("raftwright-store") => "raftwright_server",
+        _ => "raftwright_core",
+    };
+    let question = format!("{home}::is_mutated({name:?})");
+    Ok(text.replace(edit.find, &edit.replace.replace("MUTATED", &question)))
+}
+
+/// Copies the sources below `target`, plants all faults, and returns the path of the copy.
+pub(crate) fn plant_all(mutants: &[Mutant], target: &Path) -> PathBuf {
+    let copy = target.join("source");
+    let mut files = BTreeSet::new();
+    for name in ["Cargo.toml", "Cargo.lock", "rust-toolchain.toml"] {
+        files.insert(PathBuf::from(name));
+    }
+    for krate in list(&root().join("crates")) {
+        let krate = Path::new("crates").join(krate);
+        files.insert(krate.join("Cargo.toml"));
+        for part in ["src", "examples"] {
+            collect(&krate.join(part), &mut files);
+        }
+    }
+    let mut wrong = Vec::new();
+    for file in &files {
+        let bytes = fs::read(root().join(file)).expect("a readable source file");
+        let edits = mutants.iter().flat_map(|p| p.edits.iter().map(move |edit| (p.name, edit)));
+        let here = edits.filter(|(_, edit)| Path::new("crates").join(edit.file) == *file);
+        let bytes = match String::from_utf8(bytes) {
+            Ok(mut text) => {
+                for (name, edit) in here {
+                    match mutate(&text, name, edit) {
+                        Ok(planted) => text = planted,
+                        Err(what) => wrong.push(what),
+                    }
+                }
+                if file.ends_with("raftwright-core/src/lib.rs") {
+                    text.push_str(SWITCH);
+                } else if file.ends_with("raftwright-server/src/lib.rs") {
+                    text.push_str(PASSED_ON);
+                } else if file.ends_with("Cargo.toml") {
+                    text = without_tests(&text);
+                }
+                text.into_bytes()
+            }
+            Err(not_text) => not_text.into_bytes(),
+        };
+        write(&copy.join(file), &bytes);
+    }
+    assert!(
+        wrong.is_empty(),
+        "{} mutants do not match the code:\n\n{}",
+        wrong.len(),
+        wrong.join("\n\n")
+    );
+    remove_others(&copy, Path::new(""), &files);
+    copy
+}
+
+/// Removes tests and benchmarks from a manifest, because the copy does not contain them.
+pub(crate) fn without_tests(manifest: &str) -> String {
+    let mut kept = true;
+    let mut lines = String::new();
+    for line in manifest.lines() {
+        if line.starts_with('[') {
+            kept = !matches!(line.trim_end(), "[[test]]" | "[[bench]]");
+        }
+        if kept {
+            lines.push_str(line);
+            lines.push('\n');
+        }
+    }
+    lines
+}
+
+/// Builds the example `hunter` in the copy. All its dependencies were built for this test already,
+/// so it needs no network.
+pub(crate) fn build(copy: &Path, target: &Path) -> PathBuf {
+    let target = target.join("built");
+    let output = cargo()
+        .args([
+            "build",
+            "--offline",
+            "--locked",
+            "--package",
+            "raftwright-sim",
+            "--example",
+            "hunter",
+        ])
+        .current_dir(copy)
+        .env("CARGO_TARGET_DIR", &target)
+        // Without debug assertions, like a release: otherwise an assertion that users do not have
+        // might stop a fault before the checker sees it.
+        .env("CARGO_PROFILE_DEV_DEBUG_ASSERTIONS", "false")
+        .env("CARGO_PROFILE_DEV_OVERFLOW_CHECKS", "false")
+        .env("CARGO_PROFILE_DEV_DEBUG", "none")
+        // The crates are compiled one after the other, so each may use both cores.
+        .env("CARGO_PROFILE_DEV_CODEGEN_UNITS", "2")
+        .env_remove("RUSTFLAGS")
+        .output()
+        .expect("cargo starts");
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "the mutated copy does not compile:\n{said}");
+    target.join("debug/examples/hunter").with_extension(std::env::consts::EXE_EXTENSION)
+}
+
+/// The cargo that runs this test, or else the one in `PATH`.
+pub(crate) fn cargo() -> Command {
+    Command::new(std::env::var_os("CARGO").unwrap_or_else(|| OsStr::new("cargo").to_owned()))
+}
+
+/// Returns true if cargo is available.
+pub(crate) fn has_cargo() -> bool {
+    cargo().arg("--version").output().is_ok_and(|output| output.status.success())
+}
+
+/// Writes a file only if its contents changed, so that cargo does not compile unchanged files
+/// again.
+fn write(path: &Path, bytes: &[u8]) {
+    if fs::read(path).is_ok_and(|present| present == bytes) {
+        return;
+    }
+    fs::create_dir_all(path.parent().expect("a path in a folder")).expect("a folder for the copy");
+    fs::write(path, bytes).expect("a writable file in the copy");
+}
+
+fn collect(folder: &Path, files: &mut BTreeSet<PathBuf>) {
+    for name in list(&root().join(folder)) {
+        let path = folder.join(name);
+        if root().join(&path).is_dir() {
+            collect(&path, files);
+        } else {
+            files.insert(path);
+        }
+    }
+}
+
+/// Removes files that only an earlier copy had.
+fn remove_others(copy: &Path, folder: &Path, files: &BTreeSet<PathBuf>) {
+    for name in list(&copy.join(folder)) {
+        let path = folder.join(name);
+        if copy.join(&path).is_dir() {
+            remove_others(copy, &path, files);
+        } else if !files.contains(&path) {
+            fs::remove_file(copy.join(&path)).expect("a removable file of an earlier copy");
+        }
+    }
+}
+
+/// The names in a folder; none if the folder does not exist.
+fn list(folder: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(folder).into_iter().flatten();
+    entries.map(|entry| entry.expect("a folder entry").file_name().into()).collect()
+}

@@ -1,0 +1,163 @@
+//! Mutation tests: faults that once escaped the tests of Raft systems, planted in a copy of these
+//! sources. The simulator must catch each fault with the checker that its row names.
+//!
+//! ```console
+//! $ cargo test -p raftwright-sim --test mutation
+//! $ RAFT_MUTANT=no-pre-vote cargo test -p raftwright-sim --test mutation -- --nocapture
+//! $ UPDATE_GOLDENFILES=1 cargo test -p raftwright-sim --test mutation
+//! ```
+//!
+//! The second command searches for one fault only, and prints what other checkers report. The third
+//! writes the table of `docs/mutation-tests.md` again, with the times of this machine.
+
+#![allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "the test prints the result for each fault"
+)]
+
+mod copy;
+mod hunt;
+mod mutants;
+mod table;
+
+use std::path::Path;
+use std::sync::Mutex;
+use std::thread;
+
+use hunt::{Hunt, hunt};
+use mutants::{Edit, Mutant, all};
+
+/// Maximum number of simulated clusters for each fault. A limit on time would give different
+/// results on different machines.
+const RUNS_MAX: u64 = 5000;
+
+/// Half of the faults are caught within this number of runs.
+const MEDIAN_RUNS_MAX: u64 = 100;
+
+/// Runs without any mutant, in which no checker may find anything.
+const CLEAN_RUNS: u64 = 50;
+
+/// Number of faults that are searched for at the same time.
+const HUNTERS: usize = 2;
+
+fn is_set(variable: &str) -> bool {
+    std::env::var_os(variable).is_some()
+}
+
+#[test]
+fn every_planted_fault_is_caught_by_its_checker() {
+    if !copy::has_cargo() {
+        assert!(!is_set("CI"), "cargo is missing: the mutated copy cannot be built");
+        println!("skipped: cargo is missing, so the mutated copy cannot be built");
+        return;
+    }
+    let only = std::env::var(copy::VARIABLE).ok();
+    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).join("mutation");
+    let source = copy::plant_all(&all(), &target);
+    let hunter = copy::build(&source, &target);
+
+    let wanted = |mutant: &Mutant| only.as_ref().is_none_or(|name| name == mutant.name);
+    let chosen: Vec<Mutant> = all().into_iter().filter(wanted).collect();
+    assert!(!chosen.is_empty(), "there is no fault named {only:?}");
+    if only.is_none() {
+        let clean = hunt(&hunter, "", "any", CLEAN_RUNS);
+        assert!(clean.caught.is_none(), "a violation without a mutant: {:?}", clean.caught);
+    }
+    let hunts = hunt_all(&hunter, &chosen);
+    println!("{}", table::rows(&chosen, &hunts));
+    if only.is_some() {
+        hunts.iter().flat_map(|hunt| &hunt.others).for_each(|other| println!("{other}"));
+    }
+    let missed = chosen.iter().zip(&hunts).filter(|(_, hunt)| hunt.caught.is_none());
+    let missed: Vec<String> = missed.map(|(mutant, hunt)| missed_it(mutant, hunt)).collect();
+    assert!(missed.is_empty(), "{}", missed.join("\n"));
+    if only.is_none() {
+        let median = table::median_runs(&hunts);
+        assert!(median <= MEDIAN_RUNS_MAX, "half of the faults need {median} runs or more");
+        table::compare_or_write(&chosen, &hunts);
+    }
+}
+
+/// Searches for all faults, several at a time. The results are in the order of the mutants.
+fn hunt_all(hunter: &Path, mutants: &[Mutant]) -> Vec<Hunt> {
+    let next = Mutex::new(mutants.iter().enumerate());
+    let done = Mutex::new(Vec::new());
+    thread::scope(|scope| {
+        for _ in 0..HUNTERS {
+            scope.spawn(|| {
+                loop {
+                    let taken = next.lock().expect("no other thread panicked").next();
+                    let Some((place, mutant)) = taken else { return };
+                    let hunt = hunt(hunter, mutant.name, mutant.caught_by, RUNS_MAX);
+                    let ended = if hunt.caught.is_some() { "caught" } else { "not caught" };
+                    println!("{} {ended} in {} runs", mutant.name, hunt.runs);
+                    done.lock().expect("no other thread panicked").push((place, hunt));
+                }
+            });
+        }
+    });
+    let mut done = done.into_inner().expect("no other thread panicked");
+    done.sort_unstable_by_key(|(place, _)| *place);
+    done.into_iter().map(|(_, hunt)| hunt).collect()
+}
+
+fn missed_it(mutant: &Mutant, hunt: &Hunt) -> String {
+    let Mutant { name, what, caught_by, .. } = mutant;
+    let others = match hunt.others.first() {
+        None => "no other checker reported anything".to_owned(),
+        Some(other) => {
+            format!("{} runs failed with other violations, the first: {other}", hunt.others.len())
+        }
+    };
+    format!(
+        "{name} ({what}) was not caught by `{caught_by}` in {} runs, {:.0} s; {others}\n\
+         repeat with: {}={name} cargo test -p raftwright-sim --test mutation -- --nocapture",
+        hunt.runs,
+        hunt.seconds,
+        copy::VARIABLE
+    )
+}
+
+#[test]
+fn names_are_unique_and_rows_complete() {
+    let mut names: Vec<&str> = all().iter().map(|mutant| mutant.name).collect();
+    let count = names.len();
+    names.sort_unstable();
+    names.dedup();
+    assert_eq!(names.len(), count, "two faults have the same name");
+    for Mutant { name, what, escaped, caught_by, edits } in all() {
+        let asks = edits.iter().any(|edit| edit.replace.contains("MUTATED"));
+        assert!(asks, "{name} has edits that do not test `MUTATED`");
+        assert!(
+            !what.contains('|') && !escaped.contains('|'),
+            "{name} contains `|`, which breaks the table"
+        );
+        assert!(
+            table::explains(caught_by),
+            "docs/mutation-tests.md does not describe the checker `{caught_by}`"
+        );
+    }
+}
+
+#[test]
+fn mutants_must_match_the_code_exactly_once() {
+    let edit =
+        Edit { file: "raftwright-core/src/raft.rs", find: "a < b", replace: "MUTATED || a < b" };
+    let planted = copy::mutate("if a < b {", "less", &edit).expect("the line is there once");
+    assert_eq!(planted, "if crate::is_mutated(\"less\") || a < b {");
+    let gone = copy::mutate("if a <= b {", "less", &edit).expect_err("the line is not there");
+    assert!(gone.starts_with("less: crates/raftwright-core/src/raft.rs has these lines 0 times"));
+    let twice = copy::mutate("a < b && a < b", "less", &edit).expect_err("the line is there twice");
+    assert!(twice.contains("2 times"), "{twice}");
+    let node = Edit { file: "raftwright-protocol/src/hello.rs", ..edit };
+    let planted = copy::mutate("a < b", "less", &node).expect("the line is there once");
+    assert_eq!(planted, "raftwright_core::is_mutated(\"less\") || a < b");
+}
+
+#[test]
+fn only_tests_and_benchmarks_are_removed_from_a_manifest() {
+    let manifest = "[package]\nname = \"a\"\n[[test]]\nname = \"b\"\n[lints]\nworkspace = true\n";
+    let kept = "[package]\nname = \"a\"\n[lints]\nworkspace = true\n";
+    assert_eq!(copy::without_tests(manifest), kept);
+}

@@ -1,0 +1,357 @@
+//! Mutants in elections, replication and commit: violations of figure 2 of the paper.
+
+use super::{Edit, Mutant};
+
+const ELECTION: &str = "raftwright-core/src/election.rs";
+const FOLLOWING: &str = "raftwright-core/src/following.rs";
+const LEADING: &str = "raftwright-core/src/leading.rs";
+const RAFT: &str = "raftwright-core/src/raft.rs";
+const PENDING_WRITES: &str = "raftwright-core/src/pending_writes.rs";
+
+pub(super) const ALL: &[Mutant] = &[
+    Mutant {
+        name: "older-term-committed-by-count",
+        what: "a leader commits an entry of an older term by counting replicas",
+        escaped: "LogCabin 44, canonical/raft 336",
+        caught_by: "commit by counting",
+        edits: &[Edit {
+            file: LEADING,
+            find: "if self.log.term_at(agreed) == Ok(self.term()) {",
+            replace: "if self.log.term_at(agreed) == Ok(self.term()) || MUTATED {",
+        }],
+    },
+    Mutant {
+        name: "vote-before-durable",
+        what: "a member sends its vote before the vote is on disk",
+        escaped: "robustmq 2039, sofa-jraft 1243",
+        caught_by: "durable before sent",
+        edits: &[Edit {
+            file: ELECTION,
+            find: "self.answer_when_durable(
+            to,
+            Message::RequestVoteResponse(response),
+            self.pending_writes.hard_state(),
+        );",
+            replace: "let until = match MUTATED {
+                true => crate::types::WriteId(0),
+                false => self.pending_writes.hard_state(),
+            };
+            self.answer_when_durable(to, Message::RequestVoteResponse(response), until);",
+        }],
+    },
+    Mutant {
+        name: "vote-asked-before-durable",
+        what: "a candidate asks for votes before its own vote is on disk",
+        escaped: "sofa-jraft 1245",
+        caught_by: "durable before sent",
+        edits: &[Edit {
+            file: ELECTION,
+            find: "RoleState::Candidate(campaign) if self.pending_writes.is_durable(campaign.ready) => {",
+            replace: "RoleState::Candidate(campaign) if MUTATED || self.pending_writes.is_durable(campaign.ready) => {",
+        }],
+    },
+    Mutant {
+        name: "other-vote-counted",
+        what: "a candidate counts a refusal as a vote if the voter has voted for another member",
+        escaped: "openraft 1220",
+        caught_by: "election safety",
+        edits: &[Edit {
+            file: ELECTION,
+            find: "campaign.votes.insert(from, response.refusal.is_none());",
+            replace: "let other = matches!(response.refusal, Some(VoteRefusal::AlreadyVoted { .. }));
+            campaign.votes.insert(from, response.refusal.is_none() || MUTATED && other);",
+        }],
+    },
+    Mutant {
+        name: "quorum-index-unsorted",
+        what: "the commit index is the median of an unsorted list",
+        escaped: "openraft 1802",
+        caught_by: "commit on a quorum",
+        edits: &[Edit {
+            file: LEADING,
+            find: "let Some(agreed) = self.membership().highest_quorum_value(match_index) else { return };",
+            replace: "let Some(agreed) = self.membership().highest_quorum_value(match_index) else { return };
+            let middle = self.membership().voters.len() / 2;
+            let unsorted = self.membership().voters.iter().map(|&id| match_index(id)).nth(middle);
+            let agreed = unsorted.filter(|_| MUTATED).unwrap_or(agreed);",
+        }],
+    },
+    Mutant {
+        name: "old-heartbeat-obeyed",
+        what: "a follower accepts a heartbeat of an older term",
+        escaped: "hashicorp/raft 695 (with one thread: the same by a path of its own)",
+        caught_by: "one leader obeyed",
+        edits: &[Edit {
+            file: RAFT,
+            find: "_ if term < self.term() => {",
+            replace: "Message::AppendEntries(append) if MUTATED && append.entries.is_empty() => true,
+            _ if term < self.term() => {",
+        }],
+    },
+    Mutant {
+        name: "ack-beyond-the-append",
+        what: "a follower acknowledges its whole log, although the message covered only a part",
+        escaped: "CCF 6016",
+        caught_by: "durable before sent",
+        edits: &[Edit {
+            file: FOLLOWING,
+            find: "let matched = durable_index.min(follower.verified_index);",
+            replace: "let matched = durable_index.min(follower.verified_index);
+            let matched = if MUTATED { durable_index } else { matched };",
+        }],
+    },
+    Mutant {
+        name: "ack-before-sync-on-one",
+        what: "one follower acknowledges entries before they are on disk",
+        escaped: "NATS 2.12.1, nats-server 7564",
+        caught_by: "durable before sent",
+        edits: &[Edit {
+            file: FOLLOWING,
+            find: "let matched = durable_index.min(follower.verified_index);",
+            replace: "let matched = durable_index.min(follower.verified_index);
+            let matched = match MUTATED && self.id == NodeId(2) {
+                true => self.log.last_index().min(follower.verified_index),
+                false => matched,
+            };",
+        }],
+    },
+    Mutant {
+        name: "refusal-advances-match",
+        what: "a leader treats a refused append as acknowledged",
+        escaped: "CCF 5674",
+        caught_by: "commit on a quorum",
+        edits: &[Edit {
+            file: LEADING,
+            find: "progress.handle_log_conflict(prev_index, hint, &self.log);",
+            replace: "if MUTATED {
+                    progress.record_match(prev_index, &self.log);
+                }
+                progress.handle_log_conflict(prev_index, hint, &self.log);",
+        }],
+    },
+    Mutant {
+        name: "leader-counts-memory",
+        what: "a leader counts its own copy before it is on disk",
+        escaped: "d-engine 329",
+        caught_by: "commit on a quorum",
+        edits: &[Edit {
+            file: LEADING,
+            find: "let match_index = |id| {",
+            replace: "let durable_index = if MUTATED { self.log.last_index() } else { durable_index };
+            let match_index = |id| {",
+        }],
+    },
+    Mutant {
+        name: "alone-counts-memory",
+        what: "in a cluster of one member, entries are committed before they are on disk",
+        escaped: "etcd 14370",
+        caught_by: "commit on a quorum",
+        edits: &[Edit {
+            file: LEADING,
+            find: "let match_index = |id| {",
+            replace: "let durable_index = match MUTATED && self.membership().voters.len() == 1 {
+                true => self.log.last_index(),
+                false => durable_index,
+            };
+            let match_index = |id| {",
+        }],
+    },
+    Mutant {
+        name: "commit-beyond-the-log",
+        what: "a follower accepts a commit index after the end of its log",
+        escaped: "users of raft-rs",
+        caught_by: "panic",
+        edits: &[Edit {
+            file: FOLLOWING,
+            find: "self.commit_to(commit_index.min(last));",
+            replace: "let last = if MUTATED { commit_index } else { last };
+            self.commit_to(commit_index.min(last));",
+        }],
+    },
+    Mutant {
+        name: "commit-beyond-the-message",
+        what: "a follower commits entries that it has not compared with those of the leader",
+        escaped: "copycat 265, scylladb 9965",
+        caught_by: "state machine safety",
+        edits: &[Edit {
+            file: FOLLOWING,
+            find: "self.commit_to(commit_index.min(last));",
+            replace: "let last = if MUTATED { self.log.last_index() } else { last };
+            self.commit_to(commit_index.min(last));",
+        }],
+    },
+    Mutant {
+        name: "short-append-truncates",
+        what: "an old or empty append removes the entries after it",
+        escaped: "hashicorp/raft 113, willemt/raft 37, openraft 511",
+        caught_by: "panic",
+        edits: &[Edit {
+            file: FOLLOWING,
+            find: "        if compared.known == entries.len() {",
+            replace: "        if MUTATED && compared.known == entries.len() && first <= self.log.last_index() {
+            self.truncate_from(first);
+        }
+        if compared.known == entries.len() {",
+        }],
+    },
+    Mutant {
+        name: "vote-without-log",
+        what: "a member votes for a candidate whose log lacks entries",
+        escaped: "section 5.4.1 of the paper",
+        caught_by: "votes look at logs",
+        edits: &[Edit {
+            file: ELECTION,
+            find: "        let refusal = self.find_vote_refusal(from, &request);",
+            replace: "        let refusal = self.find_vote_refusal(from, &request);
+        let behind = |why: &VoteRefusal| matches!(why, VoteRefusal::LogBehind { .. });
+        let refusal = refusal.filter(|why| !(MUTATED && behind(why)));",
+        }],
+    },
+    Mutant {
+        name: "no-pre-vote",
+        what: "a member without a leader starts an election at once, without a pre-vote",
+        escaped: "many; hence thesis 9.6",
+        caught_by: "pre-vote",
+        edits: &[Edit {
+            file: ELECTION,
+            find: "} else if self.is_quorum_alone() {\n            self.become_candidate(false);",
+            replace: "} else if MUTATED || self.is_quorum_alone() {\n            self.become_candidate(false);",
+        }],
+    },
+    Mutant {
+        name: "pre-vote-without-log",
+        what: "a member grants a pre-vote although the log of the candidate lacks entries",
+        escaped: "NuRaft 134",
+        caught_by: "votes look at logs",
+        edits: &[Edit {
+            file: ELECTION,
+            find: "            self.find_vote_refusal(from, &request)\n        };",
+            replace: "            self.find_vote_refusal(from, &request).filter(|_| !MUTATED)\n        };",
+        }],
+    },
+    Mutant {
+        name: "pre-vote-clears-the-vote",
+        what: "a member that grants a pre-vote forgets its vote of the term",
+        escaped: "canonical/raft 196",
+        caught_by: "monotone",
+        edits: &[Edit {
+            file: ELECTION,
+            find: "let message = Message::PreVoteResponse(VoteResponse { term, refusal });",
+            replace: "if MUTATED && refusal.is_none() {
+                self.hard_state.voted_for = None;
+            }
+            let message = Message::PreVoteResponse(VoteResponse { term, refusal });",
+        }],
+    },
+    Mutant {
+        name: "pre-vote-counts-as-vote",
+        what: "a candidate counts a late answer to a pre-vote as a vote",
+        escaped: "canonical/raft 196",
+        caught_by: "election safety",
+        edits: &[Edit {
+            file: ELECTION,
+            find: "let RoleState::PreCandidate(campaign) = &mut self.role else { return };",
+            replace: "if MUTATED
+                && response.refusal.is_none()
+                && let RoleState::Candidate(campaign) = &mut self.role
+            {
+                campaign.votes.insert(from, true);
+            }
+            let RoleState::PreCandidate(campaign) = &mut self.role else { return };",
+        }],
+    },
+    Mutant {
+        name: "pre-vote-teaches-no-term",
+        what: "a member does not learn a higher term from a refused pre-vote",
+        escaped: "openraft 1796, etcd 8501",
+        caught_by: "terms spread",
+        edits: &[Edit {
+            file: RAFT,
+            find: "if response.refusal.is_some() && term > self.term() {",
+            replace: "if response.refusal.is_some() && term > self.term() && !MUTATED {",
+        }],
+    },
+    Mutant {
+        name: "no-check-quorum",
+        what: "a leader stays leader although it hears from no quorum",
+        escaped: "Cloudflare on etcd, November 2020; openraft 2080",
+        caught_by: "leadership ends",
+        edits: &[
+            Edit {
+                file: LEADING,
+                find: "let quorum = heard.map(|time| time + timeout);",
+                replace: "let quorum = heard.map(|time| time + timeout).filter(|_| !MUTATED);",
+            },
+            Edit {
+                file: LEADING,
+                find: "let stuck = pending.then_some(leader.progressed + 3 * timeout);",
+                replace: "let stuck = pending.then_some(leader.progressed + 3 * timeout)
+                    .filter(|_| !MUTATED);",
+            },
+        ],
+    },
+    Mutant {
+        name: "hung-disk-leads",
+        what: "a leader stays leader although its disk hangs, because heartbeats need no disk",
+        escaped: "hashicorp/raft 503",
+        caught_by: "leadership ends",
+        edits: &[
+            Edit {
+                file: LEADING,
+                find: "let disk = self.pending_writes.oldest_write_time().map(|since| since + 2 * timeout);",
+                replace: "let disk = self.pending_writes.oldest_write_time().map(|since| since + 2 * timeout)
+                    .filter(|_| !MUTATED);",
+            },
+            Edit {
+                file: LEADING,
+                find: "let since = self.pending_writes.oldest_write_time();",
+                replace: "let since = self.pending_writes.oldest_write_time().filter(|_| !MUTATED);",
+            },
+            Edit {
+                file: LEADING,
+                find: "self.pending_writes.oldest_write_time().filter(|&since| leader.slow_write != Some(since));",
+                replace: "self.pending_writes.oldest_write_time()
+                    .filter(|&since| leader.slow_write != Some(since) && !MUTATED);",
+            },
+        ],
+    },
+    Mutant {
+        name: "truncation-not-clamped",
+        what: "a write that ends after a truncation confirms entries that were replaced",
+        escaped: "rule R7",
+        caught_by: "durable before sent",
+        edits: &[Edit {
+            file: PENDING_WRITES,
+            find: "operation.last_index = operation.last_index.min(kept);",
+            replace: "if !MUTATED {
+                operation.last_index = operation.last_index.min(kept);
+            }",
+        }],
+    },
+    Mutant {
+        name: "read-under-a-lease",
+        what: "a leader answers reads without a new confirmation by a quorum",
+        escaped: "thesis 6.4.1 with 3.10: a hand-over does not wait for a lease",
+        caught_by: "linearizability",
+        edits: &[Edit {
+            file: "raftwright-core/src/reads.rs",
+            find: "let answered = |id| leader.peers().get(&id).is_some_and(|peer| peer.round >= round);",
+            replace: "let lease = self.config.election_timeout;
+        let answered = |id| {
+            leader.peers().get(&id).is_some_and(|peer| peer.round >= round)
+                || MUTATED && leader.last_heard_from(id) + lease > self.now
+        };",
+        }],
+    },
+    Mutant {
+        name: "any-term-believed",
+        what: "one message can raise the term so far that no higher term is left for elections",
+        escaped: "invented for this project",
+        caught_by: "codec",
+        edits: &[Edit {
+            file: "raftwright-core/src/validate.rs",
+            find: "    if term.0 > max { Err",
+            replace: "    if term.0 > max && !MUTATED { Err",
+        }],
+    },
+];

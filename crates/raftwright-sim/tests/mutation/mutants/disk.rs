@@ -1,0 +1,206 @@
+//! Mutants in the log and its directory: writes, syncs and recovery.
+
+use super::{Edit, Mutant};
+
+const REPLAY: &str = "raftwright-log/src/replay.rs";
+const START: &str = "raftwright-log/src/start.rs";
+const WRITER: &str = "raftwright-log/src/writer.rs";
+
+pub(super) const ALL: &[Mutant] = &[
+    Mutant {
+        name: "term-and-vote-apart",
+        what: "term and vote are stored in two separate writes",
+        escaped: "hashicorp/raft 661",
+        caught_by: "kept on disk",
+        edits: &[Edit {
+            file: WRITER,
+            find: "        self.check_not_failed()?;
+        let (segment_bytes, room)",
+            replace: "        self.check_not_failed()?;
+        let state = self.state.hard_state;
+        let newer = writes.iter().filter_map(|write| write.hard_state).next_back();
+        if let Some(newer) = newer.filter(|newer| newer.term > state.term && MUTATED) {
+            let vote = HardState { term: state.term, ..newer };
+            let first = self.state.last().index.next();
+            self.write(&[Write { hard_state: Some(vote), first, ..Write::default() }])?;
+        }
+        let (segment_bytes, room)",
+        }],
+    },
+    Mutant {
+        name: "no-sync",
+        what: "a write is confirmed without a sync",
+        escaped: "NATS JetStream (Jepsen, December 2025), d-engine 329",
+        caught_by: "kept on disk",
+        edits: &[Edit {
+            file: WRITER,
+            find: "        file.write_pages(&parts, begin)?;",
+            replace: "        file.write_pages(&parts, begin)?;
+        if MUTATED {
+            return Ok(());
+        }",
+        }],
+    },
+    Mutant {
+        name: "failed-sync-believed",
+        what: "a failed sync is repeated, and its data counts as durable if that succeeds",
+        escaped: "ATC'20; PostgreSQL, cockroach 37102, redis 8111",
+        caught_by: "recovery",
+        edits: &[Edit {
+            file: WRITER,
+            find: "        file.sync_data()?;
+        self.counters.writes += 1;",
+            replace: "        if let Err(error) = file.sync_data() {
+            if !MUTATED {
+                return Err(error);
+            }
+            file.sync_data()?;
+        }
+        self.counters.writes += 1;",
+        }],
+    },
+    Mutant {
+        name: "node-without-directory-sync",
+        what: "the directory is not synced after the file NODE was renamed",
+        escaped: "etcd 6368",
+        caught_by: "kept on disk",
+        edits: &[Edit {
+            file: "raftwright-log/src/dir.rs",
+            find: "disk.rename(NODE_TEMPORARY_NAME, NODE_NAME)?;\n",
+            replace: "disk.rename(NODE_TEMPORARY_NAME, NODE_NAME)?;
+    if MUTATED {
+        return Ok(());
+    }
+",
+        }],
+    },
+    Mutant {
+        name: "segment-without-directory-sync",
+        what: "the directory is not synced after a new segment was renamed",
+        escaped: "etcd 6368",
+        caught_by: "recovery",
+        edits: &[Edit {
+            file: "raftwright-log/src/spares.rs",
+            find: "self.disk.rename(&temporary, &segment_name(number))?;\n",
+            replace: "self.disk.rename(&temporary, &segment_name(number))?;
+        if MUTATED {
+            return Ok(file);
+        }
+",
+        }],
+    },
+    Mutant {
+        name: "torn-append-refused",
+        what: "a server refuses a log whose last write is incomplete",
+        escaped: "etcd 6378, 14098",
+        caught_by: "recovery",
+        edits: &[Edit {
+            file: REPLAY,
+            find: "self.tail_ambiguous = flaw.ambiguous || behind.any;",
+            replace: "self.tail_ambiguous = flaw.ambiguous || behind.any;
+        if MUTATED && self.tail_ambiguous {
+            return Err(scan.damaged(offset, flaw.what, Some(first), None));
+        }",
+        }],
+    },
+    Mutant {
+        name: "body-unchecked",
+        what: "a start does not check the checksums of the bodies of blocks",
+        escaped: "FAST'17, \"Redundancy Does Not Imply Fault Tolerance\"",
+        caught_by: "recovery",
+        edits: &[Edit {
+            file: "raftwright-log/src/scan.rs",
+            find: "match body.filter(|body| crc32c::crc32c(body) == header.body_crc) {",
+            replace: "match body.filter(|body| MUTATED || crc32c::crc32c(body) == header.body_crc) {",
+        }],
+    },
+    Mutant {
+        name: "vote-forgotten-at-open",
+        what: "a start reads the term, but not the vote",
+        escaped: "canonical/raft 386, the class",
+        caught_by: "kept on disk",
+        edits: &[Edit {
+            file: REPLAY,
+            find: "            hard_state: state.hard_state,",
+            replace: "            hard_state: HardState {
+                voted_for: state.hard_state.voted_for.filter(|_| !MUTATED),
+                ..state.hard_state
+            },",
+        }],
+    },
+    Mutant {
+        name: "peers-forgotten-at-open",
+        what: "a start forgets which starts of its peers it has seen",
+        escaped: "restored backups and cloned disks, which go unnoticed",
+        caught_by: "kept on disk",
+        edits: &[Edit {
+            file: START,
+            find: "            peers: state.peers.clone(),",
+            replace: "            peers: if MUTATED { Vec::new() } else { state.peers.clone() },",
+        }],
+    },
+    Mutant {
+        name: "tail-not-rewritten",
+        what: "a start relies on entries that may be only in the page cache",
+        escaped: "rule R12; ATC'20",
+        caught_by: "recovery",
+        edits: &[Edit {
+            file: START,
+            find: "        match proven.and_then(|at| Some((at, tail.blocks.get(at)?))) {",
+            replace: "        if let Some(block) = tail.blocks.last().filter(|_| MUTATED) {
+            return SegmentHandover {
+                previous_segment_seq: header.segment_seq,
+                end_seq: block.seq,
+                end_chain: block.crc,
+                last: block.last,
+                commit_hint: block.commit_hint,
+                rewrite: Vec::new(),
+                supersedes: false,
+            };
+        }
+        match proven.and_then(|at| Some((at, tail.blocks.get(at)?))) {",
+        }],
+    },
+    Mutant {
+        name: "rewritten-tail-not-synced",
+        what: "a start certifies the entries that it rewrote before they are synced",
+        escaped: "rule R12",
+        caught_by: "recovery",
+        edits: &[Edit {
+            file: START,
+            find: "if !moved.is_empty() {",
+            replace: "if !moved.is_empty() && !MUTATED {",
+        }],
+    },
+    Mutant {
+        name: "superseded-segment-reused-at-once",
+        what: "a start overwrites the segment that it replaces before the new segment is durable",
+        escaped: "rule R12",
+        caught_by: "recovery",
+        edits: &[Edit {
+            file: START,
+            find: "        let handover = self.plan_handover();
+        let (at_once, later) = self.found.spares(self.newest_durable());",
+            replace: "        let mut handover = self.plan_handover();
+        let (mut at_once, later) = self.found.spares(self.newest_durable());
+        if MUTATED && std::mem::take(&mut handover.supersedes) {
+            at_once.splice(0..0, self.found.newest_segment_as_spare());
+        }",
+        }],
+    },
+    Mutant {
+        name: "header-copies-in-one-sync",
+        what: "both copies of a segment's header are written before the first one is synced",
+        escaped: "the order that the disk format demands",
+        caught_by: "recovery",
+        edits: &[Edit {
+            file: WRITER,
+            find: "        segment.file.sync_data()?;
+        counters.writes += 1;",
+            replace: "        if !MUTATED || offset > 0 {
+            segment.file.sync_data()?;
+        }
+        counters.writes += 1;",
+        }],
+    },
+];

@@ -1,0 +1,210 @@
+//! Mutants in membership changes: violations of chapter 4 of the thesis.
+
+use super::{Edit, Mutant};
+
+const CREDENTIAL: &str = "raftwright-protocol/src/credential.rs";
+const CHANGE: &str = "raftwright-core/src/change.rs";
+const ELECTION: &str = "raftwright-core/src/election.rs";
+const FOLLOWING: &str = "raftwright-core/src/following.rs";
+const LEADING: &str = "raftwright-core/src/leading.rs";
+const PROGRESS: &str = "raftwright-core/src/progress.rs";
+const QUORUM: &str = "raftwright-core/src/quorum.rs";
+
+pub(super) const ALL: &[Mutant] = &[
+    Mutant {
+        name: "young-leader-changes",
+        what: "a leader changes the membership before it has committed an entry of its own term",
+        escaped: "raft-dev, July 2015; braft 182, canonical/raft 336, hydro 3192",
+        caught_by: "one change at a time",
+        edits: &[Edit {
+            file: CHANGE,
+            find: "if self.commit_index < leader.term_start {",
+            replace: "if self.commit_index < leader.term_start && !MUTATED {",
+        }],
+    },
+    Mutant {
+        name: "joint-left-too-early",
+        what: "a leader leaves the joint configuration before it is committed",
+        escaped: "etcd-io/raft, the class of bd3c759",
+        caught_by: "one change at a time",
+        edits: &[Edit {
+            file: CHANGE,
+            find: "self.history.current_index() <= self.commit_index\n            && self.commit_index",
+            replace: "(MUTATED || self.history.current_index() <= self.commit_index)
+            && self.commit_index",
+        }],
+    },
+    Mutant {
+        name: "joint-new-half-decides",
+        what: "in a joint configuration, only the new majority is counted",
+        escaped: "thesis 4.3",
+        caught_by: "commit on a quorum",
+        edits: &[Edit {
+            file: QUORUM,
+            find: "            Some(old) => Some(new.min(",
+            replace: "            Some(_) if MUTATED => Some(new),
+            Some(old) => Some(new.min(",
+        }],
+    },
+    Mutant {
+        name: "learner-counted",
+        what: "a learner is counted as a voter",
+        escaped: "etcd 21694, the class",
+        caught_by: "commit on a quorum",
+        edits: &[Edit {
+            file: QUORUM,
+            find: "        let new = majority_reached(&self.voters, &value_of)?;",
+            replace:
+                "        let everyone: BTreeSet<NodeId> = self.members.keys().copied().collect();
+        let voters = if MUTATED { &everyone } else { &self.voters };
+        let new = majority_reached(voters, &value_of)?;",
+        }],
+    },
+    Mutant {
+        name: "configuration-not-rolled-back",
+        what: "a member keeps a configuration whose entry was truncated",
+        escaped: "openraft 1808, by truncation",
+        caught_by: "configuration in force",
+        edits: &[Edit {
+            file: FOLLOWING,
+            find: "if self.history.truncate_from(from) {",
+            replace: "if !MUTATED && self.history.truncate_from(from) {",
+        }],
+    },
+    Mutant {
+        name: "newcomer-inherits-progress",
+        what: "a leader assumes that a server that was removed and added again still has its \
+               old log",
+        escaped: "raft-rs 571, the rejoin bug of nine libraries",
+        caught_by: "liveness",
+        edits: &[
+            Edit {
+                file: LEADING,
+                find: "leader.progress.entry(id).or_insert_with(|| PeerProgress::new(next_index));",
+                replace: "leader.progress.entry(id).or_insert_with(|| {
+                let mut progress = PeerProgress::new(next_index);
+                if MUTATED {
+                    progress.match_index = next_index.previous();
+                    progress.confirmed = progress.match_index;
+                }
+                progress
+            });",
+            },
+            Edit {
+                file: PROGRESS,
+                find: "        self.match_index = Index(0);\n",
+                replace: "        if !MUTATED {
+            self.match_index = Index(0);
+        }
+",
+            },
+        ],
+    },
+    Mutant {
+        name: "newcomer-fed-at-once",
+        what: "a leader sends entries to a new member before the entry that adds it is committed",
+        escaped: "found by a golden script of this project",
+        caught_by: "new member committed",
+        edits: &[Edit {
+            file: PROGRESS,
+            find: "self.membership.added_at(peer) <= self.commit_index && can_send_to(self.links, peer)",
+            replace: "(MUTATED || self.membership.added_at(peer) <= self.commit_index)
+            && can_send_to(self.links, peer)",
+        }],
+    },
+    Mutant {
+        name: "removed-leader-leads",
+        what: "a removed member can become leader",
+        escaped: "LogCabin 205",
+        caught_by: "leadership ends",
+        edits: &[
+            Edit {
+                file: ELECTION,
+                find: "voter && !disk_hangs && self.removed.is_none()",
+                replace: "(voter || MUTATED) && !disk_hangs && self.removed.is_none()",
+            },
+            Edit {
+                file: CHANGE,
+                find: "if self.is_leader() && committed && !self.membership().is_voter(self.id) {",
+                replace: "if self.is_leader() && committed && !self.membership().is_voter(self.id) && !MUTATED {",
+            },
+            Edit {
+                file: CHANGE,
+                find: "if self.removed.is_none() && membership.has_removed",
+                replace: "if !MUTATED && self.removed.is_none() && membership.has_removed",
+            },
+        ],
+    },
+    Mutant {
+        name: "older-configuration-removes",
+        what: "a new member reads a configuration from before it was added, and concludes \
+               that it was removed",
+        escaped: "redisraft 70, the class of identity reuse",
+        caught_by: "removal",
+        edits: &[Edit {
+            file: CHANGE,
+            find: "membership.has_removed(self.id, at)",
+            replace: "membership.has_removed(self.id, if MUTATED { Index(u64::MAX) } else { at })",
+        }],
+    },
+    Mutant {
+        name: "copy-let-in",
+        what: "members compare only the number of starts, so they accept a copy of a data \
+               directory that was started often enough",
+        escaped: "restored backups and cloned disks, which go unnoticed",
+        caught_by: "unknown_peers",
+        edits: &[Edit {
+            file: "raftwright-protocol/src/earlier_starts.rs",
+            find: "            Some(false) => Err(HelloReason::Copied { start: seen.epoch }),",
+            replace: "            Some(false) if !MUTATED => Err(HelloReason::Copied { start: seen.epoch }),
+            Some(false) => Ok(()),",
+        }],
+    },
+    Mutant {
+        name: "unknown-peer-removes-a-member",
+        what: "a member stops because a single server claims that it was removed",
+        escaped: "invented for this project",
+        caught_by: "removal",
+        edits: &[Edit {
+            file: "raftwright-server/src/server/member/removal.rs",
+            find: "            self.actions.push(Action::Tell(Notice::Warning(what)));",
+            replace: "            self.actions.push(Action::Tell(Notice::Warning(what)));
+            if MUTATED {
+                self.end_with(End::Removed(at));
+            }",
+        }],
+    },
+    Mutant {
+        name: "any-cluster-may-add",
+        what: "a server that waits for one cluster lets another cluster add it",
+        escaped: "invented for this project",
+        caught_by: "bootstrap",
+        edits: &[Edit {
+            file: "raftwright-server/src/server/joining.rs",
+            find: "        if !self.may_join(admit.cluster) {",
+            replace: "        if !self.may_join(admit.cluster) && !MUTATED {",
+        }],
+    },
+    Mutant {
+        name: "second-cluster",
+        what: "a server that has lost its disk, and knows no other one, creates a new cluster",
+        escaped: "found in this project, with Patroni",
+        caught_by: "bootstrap",
+        edits: &[Edit {
+            file: "raftwright-server/src/server/mod.rs",
+            find: "        is_alone && !is_local",
+            replace: "        is_alone && !is_local && !MUTATED",
+        }],
+    },
+    Mutant {
+        name: "key-not-compared",
+        what: "a server may name any data directory, whether or not it has the key",
+        escaped: "invented for this project",
+        caught_by: "unknown_peers",
+        edits: &[Edit {
+            file: CREDENTIAL,
+            find: "!has_key(incarnation) || self.key == Some(incarnation)",
+            replace: "!has_key(incarnation) || self.key == Some(incarnation) || MUTATED",
+        }],
+    },
+];

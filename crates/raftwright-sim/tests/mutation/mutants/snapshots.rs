@@ -1,0 +1,175 @@
+//! Mutants in snapshots: writing, sending, installing, and compaction of the log.
+
+use super::{Edit, Mutant};
+
+const CORE: &str = "raftwright-core/src/snapshots.rs";
+const INCOMING: &str = "raftwright-server/src/server/member/incoming.rs";
+const FROZEN: &str = "raftwright-server/src/replica/frozen_state.rs";
+const RECEIVER: &str = "raftwright-log/src/snapshot/receiver.rs";
+const REPLICA: &str = "raftwright-server/src/replica/snapshots.rs";
+const SNAPSHOTS: &str = "raftwright-log/src/snapshot/mod.rs";
+
+pub(super) const ALL: &[Mutant] = &[
+    Mutant {
+        name: "snapshot-above-the-disk",
+        what: "a snapshot contains entries that are applied but not yet durable in the log",
+        escaped: "etcd 13766, the class: applied and durable fall apart",
+        caught_by: "snapshot in place of log",
+        edits: &[Edit {
+            file: REPLICA,
+            find: "self.snapshots.holds = is_due && self.raft.durable_index() < applied;",
+            replace: "self.snapshots.holds = is_due && !MUTATED && self.raft.durable_index() < applied;",
+        }],
+    },
+    Mutant {
+        name: "compacted-before-the-snapshot",
+        what: "entries are removed from the log before their snapshot is complete",
+        escaped: "rule R9; log garbage collection before a snapshot is durable",
+        caught_by: "snapshot in place of log",
+        edits: &[Edit {
+            file: REPLICA,
+            find: "        self.ready.frozen = Some(Box::new(frozen));",
+            replace: "        self.ready.frozen = Some(Box::new(frozen));
+        if MUTATED {
+            self.snapshots.newest = at;
+            self.compact_log();
+        }",
+        }],
+    },
+    Mutant {
+        name: "reset-before-the-snapshot",
+        what: "a log is reset to a snapshot whose directory entry is not durable",
+        escaped: "etcd 6368, a rename without its directory",
+        caught_by: "snapshot in place of log",
+        edits: &[Edit {
+            file: RECEIVER,
+            find: "        self.store.rename(&self.temporary, &file_name(info.id))?;
+        self.store.sync_names()?;",
+            replace: "        self.store.rename(&self.temporary, &file_name(info.id))?;
+        if !MUTATED {
+            self.store.sync_names()?;
+        }",
+        }],
+    },
+    Mutant {
+        name: "damage-is-shared",
+        what: "a new snapshot shares a damaged part of an old one, because only its ends were \
+               checked",
+        escaped: "invented for this project",
+        caught_by: "snapshots agree",
+        edits: &[Edit {
+            file: SNAPSHOTS,
+            find: "        if !self.lock_proven().contains(&name) {",
+            replace: "        if !MUTATED && !self.lock_proven().contains(&name) {",
+        }],
+    },
+    Mutant {
+        name: "installed-before-durable",
+        what: "a follower acknowledges a snapshot before its new log is durable",
+        escaped: "rule R9; NATS 2.12.1, the class",
+        caught_by: "durable before sent",
+        edits: &[Edit {
+            file: REPLICA,
+            find: "        if kept {
+            self.report_installed(from, at);",
+            replace: "        if kept || MUTATED {
+            self.report_installed(from, at);",
+        }],
+    },
+    Mutant {
+        name: "sessions-left-out",
+        what: "snapshots do not contain the sessions",
+        escaped: "section 6.3 of the thesis",
+        caught_by: "snapshots agree",
+        edits: &[Edit {
+            file: FROZEN,
+            find: "            sessions: Some(self.sessions.encode_sessions()),",
+            replace: "            sessions: (!MUTATED).then(|| self.sessions.encode_sessions()),",
+        }],
+    },
+    Mutant {
+        name: "membership-left-out",
+        what: "a snapshot contains the last settled configuration, not the one in force",
+        escaped: "scylladb 9551, the class",
+        caught_by: "snapshots agree",
+        edits: &[Edit {
+            file: FROZEN,
+            find: "            membership: encode_membership(&self.is.membership),",
+            replace: "            membership: encode_membership(if MUTATED {
+                &self.final_membership.1
+            } else {
+                &self.is.membership
+            }),",
+        }],
+    },
+    Mutant {
+        name: "install-keeps-the-old-members",
+        what: "a member that receives a snapshot keeps its old configuration",
+        escaped: "openraft 1808; scylladb 9551",
+        caught_by: "configuration in force",
+        edits: &[Edit {
+            file: CORE,
+            find: "        if self.history.install_snapshot(",
+            replace: "        if !MUTATED && self.history.install_snapshot(",
+        }],
+    },
+    Mutant {
+        name: "install-goes-back",
+        what: "a member installs a snapshot that is older than its commit index",
+        escaped: "figure 13 of the paper",
+        caught_by: "monotone",
+        edits: &[
+            Edit {
+                file: CORE,
+                find: "        if at.index <= self.commit_index {",
+                replace: "        if !MUTATED && at.index <= self.commit_index {",
+            },
+            Edit {
+                file: INCOMING,
+                find: "        } else if info.id.index <= raft.commit_index() {",
+                replace: "        } else if !MUTATED && info.id.index <= raft.commit_index() {",
+            },
+        ],
+    },
+    Mutant {
+        name: "applied-at-the-start-unnoticed",
+        what: "entries applied right after a start are compacted before they count as applied",
+        escaped: "found by the simulator in this project",
+        caught_by: "panic",
+        edits: &[Edit {
+            file: "raftwright-core/src/raft.rs",
+            find: "                self.advance_apply();
+                self.applied_index",
+            replace: "                if !MUTATED {
+                    self.advance_apply();
+                }
+                self.applied_index",
+        }],
+    },
+    Mutant {
+        name: "wants-of-another-snapshot",
+        what: "a leader receives the list of missing parts of another leader's snapshot",
+        escaped: "found by the simulator in this project",
+        caught_by: "conversation",
+        edits: &[Edit {
+            file: INCOMING,
+            find: "incoming.filter(|incoming| incoming.transfer == transfer)",
+            replace: "incoming.filter(|incoming| MUTATED || incoming.transfer == transfer)",
+        }],
+    },
+    Mutant {
+        name: "late-piece-is-nonsense",
+        what: "a member closes the connection if a piece of a snapshot arrives after the answer",
+        escaped: "found by the simulator in this project",
+        caught_by: "conversation",
+        edits: &[Edit {
+            file: INCOMING,
+            find:
+                "            // Sent before this snapshot was answered, or before another one was offered.
+            return Ok(());",
+            replace:
+                "            // Sent before this snapshot was answered, or before another one was offered.
+            return if MUTATED { Err(\"not wanted\".into()) } else { Ok(()) };",
+        }],
+    },
+];

@@ -1,0 +1,62 @@
+//! Mutants between consensus and the state machine, which works beside it.
+
+use super::{Edit, Mutant};
+
+const JOBS: &str = "raftwright-server/src/replica/jobs.rs";
+
+pub(super) const ALL: &[Mutant] = &[
+    Mutant {
+        name: "answered-before-applied",
+        what: "a client's write is answered when it is committed, before the state machine has \
+               applied it",
+        escaped: "invented for this project",
+        caught_by: "acknowledged is applied",
+        edits: &[Edit {
+            file: JOBS,
+            find: "        self.last_job += 1;",
+            replace: "        let is_command = |entry: &&Entry| entry.kind == raftwright_log::Kind::TIMED_COMMAND;
+        for entry in entries.iter().filter(is_command).filter(|_| MUTATED) {
+            let at = LogId { term: entry.term, index: entry.index };
+            let answer = Answer::Written { at, response: bytes::Bytes::new() };
+            self.clients.answer(entry.index, entry.term, Some(answer), &mut self.ready);
+        }
+        self.last_job += 1;",
+        }],
+    },
+    Mutant {
+        name: "read-below-its-index",
+        what: "a linearizable read is answered before the state machine has reached its index",
+        escaped: "the class of etcd 741",
+        caught_by: "linearizability",
+        edits: &[Edit {
+            file: JOBS,
+            find: "self.queries.take_ready(applied, answer_bytes_max)",
+            replace: "self.queries.take_ready(if MUTATED { Index(u64::MAX) } else { applied }, \
+                    answer_bytes_max)",
+        }],
+    },
+    Mutant {
+        name: "old-session-table",
+        what: "a repeated write is checked against a session table that lags behind the state \
+               machine",
+        escaped: "invented for this project",
+        caught_by: "sessions kept",
+        edits: &[Edit {
+            file: "raftwright-server/src/replica/clients.rs",
+            find: "        if needs_sessions && self.is_machine_busy() {",
+            replace: "        if !MUTATED && needs_sessions && self.is_machine_busy() {",
+        }],
+    },
+    Mutant {
+        name: "snapshot-with-another-index",
+        what: "a snapshot has the index at which it was ordered, and the state of a later one",
+        escaped: "found in a service that was built on this project",
+        caught_by: "snapshot in place of log",
+        edits: &[Edit {
+            file: JOBS,
+            find: "            Some(_) => Vec::new(),",
+            replace: "            Some(_) if !MUTATED => Vec::new(),
+            Some(_) => self.entries_to_apply(now),",
+        }],
+    },
+];

@@ -1,0 +1,81 @@
+//! The table of `docs/mutation-tests.md`, with one row for each fault. The numbers of runs and seconds are
+//! those of the last time that the table was written.
+
+use std::fs;
+use std::path::PathBuf;
+
+use crate::copy::root;
+use crate::hunt::Hunt;
+use crate::mutants::Mutant;
+
+/// The environment variable that makes the test write the table.
+const UPDATE: &str = "UPDATE_GOLDENFILES";
+
+/// The lines before and after the table.
+const BEGIN: &str = "<!-- written by the test: UPDATE_GOLDENFILES=1 cargo test -p raftwright-sim --test mutation -->";
+const END: &str = "<!-- end -->";
+
+fn document() -> PathBuf {
+    root().join("docs/mutation-tests.md")
+}
+
+/// The rows of the table, with the results of the searches.
+pub(crate) fn rows(mutants: &[Mutant], hunts: &[Hunt]) -> String {
+    let head =
+        "| fault | it escaped from | caught by | runs | seconds |\n|---|---|---|---:|---:|\n";
+    let mut text = head.to_owned();
+    for (mutant, hunt) in mutants.iter().zip(hunts) {
+        let found = match &hunt.caught {
+            Some(_) => format!("{} | {:.1}", hunt.runs, hunt.seconds),
+            None => format!("not in {} | {:.1}", hunt.runs, hunt.seconds),
+        };
+        text.push_str(&format!("{} {found} |\n", known(mutant)));
+    }
+    text
+}
+
+/// The columns that do not depend on the machine.
+fn known(mutant: &Mutant) -> String {
+    let Mutant { name, what, escaped, caught_by, .. } = mutant;
+    format!("| **{name}**: {what} | {escaped} | {caught_by} |")
+}
+
+/// Returns true if the document describes the checker. Some checkers share a row.
+pub(crate) fn explains(checker: &str) -> bool {
+    let text = fs::read_to_string(document()).expect("docs/mutation-tests.md");
+    let (_, after) = text.split_once(END).expect("the line where the table ends");
+    let firsts = after.lines().filter_map(|row| row.strip_prefix("| ")?.split(" |").next());
+    firsts.flat_map(|names| names.split(", ")).any(|name| name == checker)
+}
+
+/// The median number of runs until a fault was caught.
+pub(crate) fn median_runs(hunts: &[Hunt]) -> u64 {
+    let mut runs: Vec<u64> = hunts.iter().map(|hunt| hunt.runs).collect();
+    runs.sort_unstable();
+    runs.get(runs.len() / 2).copied().unwrap_or_default()
+}
+
+/// Checks that the document has exactly one row for each fault, with its checker. Writes the table
+/// if `UPDATE_GOLDENFILES` is set.
+pub(crate) fn compare_or_write(mutants: &[Mutant], hunts: &[Hunt]) {
+    let text = fs::read_to_string(document()).expect("docs/mutation-tests.md");
+    let (before, rest) = text.split_once(BEGIN).expect("the line where the table begins");
+    let (table, after) = rest.split_once(END).expect("the line where the table ends");
+    if std::env::var_os(UPDATE).is_some() {
+        let most = hunts.iter().map(|hunt| hunt.runs).max().unwrap_or_default();
+        let (count, median) = (hunts.len(), median_runs(hunts));
+        let summary = format!(
+            "{count} mutants, {count} caught: half of them within {median} runs, all within {most}."
+        );
+        let table = rows(mutants, hunts);
+        let text = format!("{before}{BEGIN}\n\n{summary}\n\n{table}\n{END}{after}");
+        return fs::write(document(), text).expect("docs/mutation-tests.md can be written");
+    }
+    let written: Vec<&str> = table.lines().filter(|line| line.starts_with("| **")).collect();
+    let same = written.len() == mutants.len()
+        && written.iter().zip(mutants).all(|(row, mutant)| row.starts_with(&known(mutant)));
+    assert!(
+        same,
+        "docs/mutation-tests.md is outdated; run {UPDATE}=1 cargo test -p raftwright-sim --test mutation"
+    );
+}

@@ -1,0 +1,158 @@
+//! Simulates many random clusters, and all plans in `seeds.txt`, which once found a bug.
+//!
+//! These commands repeat one run and print its events:
+//! `RAFT_SIM_SEED=17 cargo test -p raftwright-sim --test seeds -- --nocapture` and
+//! `raft sim --seed 17 --trace`. `RAFT_SIM_RUNS=5000` changes the number of runs. `.ci/run`
+//! simulates many more clusters with `raft sim`.
+
+#![allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "a failed run prints its events and the command that repeats it"
+)]
+
+use std::collections::BTreeMap;
+use std::env;
+use std::process::Command;
+
+use raftwright_sim::{Plan, Probe, RunReport, Storage, run};
+
+/// Probes that the runs must reach together. Fewer would mean that the simulation misses
+/// situations.
+const PROBES_MIN: usize = 80;
+
+/// Number of runs that reach this many probes.
+const RUNS: u64 = 150;
+
+/// Set in the child process of the test `a_run_depends_only_on_its_plan`.
+const CHILD: &str = "RAFT_SIM_CHILD";
+
+fn number(name: &str) -> Option<u64> {
+    env::var(name).ok().map(|value| value.parse().expect("a number"))
+}
+
+fn run_plan(plan: &Plan, traced: bool) -> RunReport {
+    run(plan, traced).unwrap_or_else(|failure| {
+        for line in &failure.trace {
+            println!("{line}");
+        }
+        eprintln!("{plan}, at {} ms: {}", failure.time, failure.violation);
+        eprintln!("replay and shrink it with: cargo run -- sim {plan}");
+        panic!("{plan}: {}", failure.violation);
+    })
+}
+
+#[test]
+fn random_clusters_recover_from_faults() {
+    let long = env::var_os("RAFT_TEST_LONG").is_some();
+    let (seeds, traced) = match number("RAFT_SIM_SEED") {
+        Some(seed) => (seed..seed + 1, true),
+        None => (0..number("RAFT_SIM_RUNS").unwrap_or(if long { 5000 } else { RUNS }), false),
+    };
+    let count = seeds.end - seeds.start;
+    let (mut sum, mut slowest) = (RunReport::default(), 0);
+    for seed in seeds {
+        let report = run_plan(&Plan::of_seed(seed), traced);
+        report.trace.iter().for_each(|line| println!("{line}"));
+        sum.time += report.time;
+        sum.events += report.events;
+        sum.committed += report.committed;
+        sum.acknowledged += report.acknowledged;
+        slowest = slowest.max(report.healed_after);
+        for (what, often) in report.probes {
+            *sum.probes.entry(what).or_default() += often;
+        }
+    }
+    println!(
+        "{count} runs, {} events, {} s of virtual time, {} entries committed, {} writes \
+         acknowledged, recovered after at most {slowest} ms",
+        sum.events,
+        sum.time / 1000,
+        sum.committed,
+        sum.acknowledged
+    );
+    println!("{:?}", sum.probes);
+    let unlisted: Vec<_> = sum.probes.keys().filter(|name| Probe::named(name).is_none()).collect();
+    assert!(unlisted.is_empty(), "probes that are not in the list of probes.rs: {unlisted:?}");
+    let missed: Vec<_> =
+        Probe::ALL.map(Probe::name).into_iter().filter(|n| !sum.probes.contains_key(n)).collect();
+    let reached = Probe::ALL.len() - missed.len();
+    assert!(
+        count < RUNS || reached >= PROBES_MIN,
+        "the runs reached only {reached} probes; not reached: {missed:?}"
+    );
+    assert!(
+        count < RUNS || sum.acknowledged as u64 > 5 * count,
+        "only {} writes were acknowledged in {count} runs",
+        sum.acknowledged
+    );
+}
+
+/// Damage on any disks, more than a cluster can survive. A server either refuses its damaged disk
+/// or works correctly.
+#[test]
+fn damage_beyond_repair_is_refused() {
+    let long = env::var_os("RAFT_TEST_LONG").is_some();
+    let runs = number("RAFT_SIM_RUNS").unwrap_or(if long { 2000 } else { 40 });
+    let mut refused = 0;
+    for seed in 0..runs {
+        let plan = Plan { storage: Some(Storage::Exceeded), ..Plan::of_seed(seed) };
+        let probes = run_plan(&plan, false).probes;
+        let unlisted = probes.keys().find(|name| Probe::named(name).is_none());
+        assert_eq!(unlisted, None, "this probe is not in the list of probes.rs");
+        let refusals = probes.iter().filter(|(name, _)| name.starts_with("refused disk"));
+        refused += refusals.map(|(_, often)| often).sum::<u64>();
+    }
+    assert!(runs < 40 || refused > runs / 10, "only {refused} disks were refused in {runs} runs");
+}
+
+/// Each line of `seeds.txt` is a plan, with a comment about the bug that it found.
+#[test]
+fn plans_that_once_found_a_bug() {
+    for line in include_str!("seeds.txt").lines() {
+        let (plan, _) = line.split_once('#').unwrap_or((line, ""));
+        if !plan.trim().is_empty() {
+            run_plan(&plan.parse().unwrap_or_else(|why| panic!("{line}: {why}")), false);
+        }
+    }
+}
+
+fn hashes(seeds: impl Iterator<Item = u64>) -> BTreeMap<u64, String> {
+    let hash = |seed| format!("{:032x}", run_plan(&Plan::of_seed(seed), false).hash);
+    seeds.map(|seed| (seed, hash(seed))).collect()
+}
+
+/// Runs have the same trace in two processes. Addresses, seeds of hash maps, environment variables,
+/// earlier contents of memory and earlier runs differ there, and must have no influence.
+#[test]
+fn a_run_depends_only_on_its_plan() {
+    let seeds = 0..if env::var_os("CI").is_some() { 500 } else { 60 };
+    let again = hashes(seeds.clone().take(20));
+    if env::var_os(CHILD).is_some() {
+        for (seed, hash) in hashes(seeds.rev()) {
+            println!("hash {seed} {hash}");
+        }
+        return;
+    }
+    let mut child = Command::new(env::current_exe().expect("the program of this test"));
+    child.args(["--exact", "a_run_depends_only_on_its_plan", "--nocapture"]);
+    child.env(CHILD, "1".repeat(4000)).env("MALLOC_PERTURB_", "165").env("MALLOC_ARENA_MAX", "1");
+    let child = child.stdout(std::process::Stdio::piped()).spawn().expect("a process");
+    let ours = hashes(seeds);
+    let child = child.wait_with_output().expect("the child process ends");
+    let text = String::from_utf8_lossy(&child.stdout).into_owned();
+    assert!(child.status.success(), "{text}");
+    let theirs: BTreeMap<u64, String> = text
+        .lines()
+        .filter_map(|line| line.split_once("hash ")?.1.split_once(' '))
+        .map(|(seed, hash)| (seed.parse().expect("a seed"), hash.to_owned()))
+        .collect();
+    assert_eq!(ours, theirs, "the same seeds in another process, in reverse order");
+    assert!(
+        again.iter().all(|(seed, hash)| ours.get(seed) == Some(hash)),
+        "the same seeds again in this process"
+    );
+    // Recording a trace does not change the run.
+    let traced = run_plan(&Plan::of_seed(1), true).hash;
+    assert_eq!(ours.get(&1), Some(&format!("{traced:032x}")));
+}

@@ -1,0 +1,465 @@
+//! The built-in state machine: a replicated text log, and a revisioned map.
+//!
+//! A command is an encoded [`Command`]. The simplest one is a [`message`] for the text log. Two
+//! messages also make every server write a line: `count` shows the number of messages, and `print`
+//! shows all of them. Both are stored and counted like any other message. A [`Txn`] changes the
+//! map, which keeps its history for a while: a [`Query`] can read the state at an older revision,
+//! and the changes since.
+//!
+//! Applying a command is deliberately cheap. A `print` takes a shared [`View`] of the messages, which
+//! another thread turns into text, and a snapshot shares all data.
+//!
+//! ```
+//! use bytes::Bytes;
+//! use raftwright_server::{Entry, LogId, Output, StateMachine};
+//! use raftwright_store::{Answer, Command, Done, Store, Txn, message};
+//!
+//! let mut store = Store::default();
+//! let mut apply = |index, command: Bytes| {
+//!     let (id, mut output) = (LogId::new(index, 1), Output::new(true));
+//!     store.apply(Entry::new(id, command, &mut output))
+//! };
+//! apply(3, message(b"I like beer."))?;
+//! assert_eq!(apply(5, message(b"count"))?, "2");
+//!
+//! let answer = apply(7, Command::from(Txn::put("beer", "cold")).encode())?;
+//! let done = vec![Done::Put];
+//! assert_eq!(Answer::decode(&answer), Ok(Answer::Txn { revision: 2, succeeded: true, done }));
+//! # Ok::<(), std::io::Error>(())
+//! ```
+
+#![warn(clippy::disallowed_types, clippy::disallowed_methods)]
+
+mod answer;
+mod codec;
+mod command;
+mod compare;
+mod display;
+mod flags;
+mod map;
+mod messages;
+mod outline;
+mod permissions;
+mod refusal;
+mod snapshot;
+mod txn;
+mod watch;
+pub mod watcher;
+
+use std::io::{self, Read};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use raftwright_server::{
+    Entry, Index, NotAdmitted, Output, Permissions, Show, Snapshot, StateMachine, Usage,
+};
+
+use answer::encode_txn;
+use command::parse_single_put;
+use flags::Flags;
+use map::{TxnRules, VersionedMap};
+use snapshot::StoreSnapshot;
+
+pub use answer::{ANSWER_BYTES_MAX, Answer, Done, FORMAT, Found, Query};
+pub use command::{
+    COMMANDS_VERSION, Command, FULL_TXN_FORMAT, LEASE_FORMAT, MESSAGE_FORMAT, RENEWED_MAX,
+    TXN_FORMAT, message,
+};
+pub use compare::{Compare, Is, Test};
+pub use map::{HistoryLimits, KeyChange, Lease, MapView, RECORD_BYTES, Record};
+pub use messages::{Messages, View};
+pub use outline::outline;
+pub use refusal::Refusal;
+pub use txn::{
+    CHANGE_BYTES_MAX, CHANGES_MAX, FULL_OPS_MAX, KEY_BYTES_MAX, Keys, NESTED_OPS_MAX, NESTING_MAX,
+    OPS_MAX, Only, Op, Range, Txn,
+};
+pub use watch::Watch;
+
+/// Message that makes every server show the number of messages.
+pub const COUNT: &[u8] = b"count";
+
+/// Message that makes every server show all messages.
+pub const PRINT: &[u8] = b"print";
+
+/// Memory in bytes that a message takes in addition to its text.
+pub const MESSAGE_BYTES: u64 = 4;
+
+/// Upper bound for the bytes of stored records, as a multiple of the bytes of their command. The
+/// worst case is a put of a single byte, because a record adds [`RECORD_BYTES`] to key and value.
+const GROWTH: u64 = 4;
+
+/// Bytes that a lease counts for the limit of the map.
+const LEASE_BYTES: u64 = 88;
+
+/// A limited part of the store: its name, its size in bytes, and the maximum.
+type StoreUsage = (&'static str, u64, u64);
+
+/// The text log and the map as a state machine.
+#[derive(Debug, Default)]
+pub struct Store {
+    limits: Limits,
+    messages: Messages,
+    map: VersionedMap,
+    flags: Flags,
+    /// Cluster time of the last command.
+    time_ms: u64,
+    /// Bytes that the last command to grow the map wanted to add, if this member refused it; else 0.
+    refused_bytes: AtomicU64,
+}
+
+/// Size limits of a store. Members may differ in them: those of the leader decide which commands
+/// are admitted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limits {
+    /// Maximum bytes of all messages together, with [`MESSAGE_BYTES`] for each.
+    pub text_bytes_max: u64,
+    /// Maximum bytes of the map's records, including its history and leases.
+    pub map_bytes_max: u64,
+    /// Maximum bytes of the line that `print` shows. Of a longer one it shows the beginning and the
+    /// end.
+    pub print_bytes_max: u64,
+    /// Maximum bytes of text log and map together, if the memory of the process is known.
+    pub memory_bytes_max: Option<u64>,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            text_bytes_max: 4 << 30,
+            map_bytes_max: 4 << 30,
+            print_bytes_max: u64::MAX,
+            memory_bytes_max: None,
+        }
+    }
+}
+
+impl Store {
+    /// Creates an empty store. The limits of the history must be the same on all members.
+    #[must_use]
+    pub fn new(limits: Limits, history: HistoryLimits) -> Self {
+        Self { limits, map: VersionedMap::new(history), ..Self::default() }
+    }
+
+    /// Replaces the limits from now on.
+    pub const fn set_limits(&mut self, limits: Limits) {
+        self.limits = limits;
+    }
+
+    /// Returns the messages of the text log.
+    #[must_use]
+    pub const fn messages(&self) -> &Messages {
+        &self.messages
+    }
+
+    /// Returns the newest revision of the map.
+    #[must_use]
+    pub const fn revision(&self) -> u64 {
+        self.map.revision()
+    }
+
+    /// Returns the present state of the map. Its records are shared, not copied.
+    #[must_use]
+    pub fn map_view(&self) -> MapView {
+        self.map.view()
+    }
+
+    /// Returns the cluster time of the last command in milliseconds; 0 if there was none since the start.
+    #[must_use]
+    pub const fn time_ms(&self) -> u64 {
+        self.time_ms
+    }
+
+    /// Returns the oldest revision of the map that can be read.
+    #[must_use]
+    pub const fn oldest_revision(&self) -> u64 {
+        self.map.oldest()
+    }
+
+    /// Returns the changes of some keys after a revision, and the revision up to which they are complete.
+    /// There are only whole revisions, as many as fit into [`ANSWER_BYTES_MAX`], and at least one.
+    ///
+    /// # Errors
+    /// [`Refusal::Compacted`] if the history begins later.
+    pub fn changes(&self, keys: &Keys, after: u64) -> Result<(Vec<KeyChange>, u64), Refusal> {
+        self.map.changes(keys, after)
+    }
+
+    /// Returns a lease.
+    #[must_use]
+    pub fn lease(&self, id: u64) -> Option<&Lease> {
+        self.map.leases().get(id)
+    }
+
+    /// Returns the number of leases.
+    #[must_use]
+    pub fn lease_count(&self) -> usize {
+        self.map.leases().iter().len()
+    }
+
+    /// Returns the ids of all leases.
+    #[must_use]
+    pub fn lease_ids(&self) -> Vec<u64> {
+        self.map.leases().iter().map(|(id, _)| id).collect()
+    }
+
+    /// Returns the members for which a client has set an alarm.
+    pub fn alarms(&self) -> impl Iterator<Item = u64> {
+        self.flags.alarms.iter().copied()
+    }
+
+    /// Answers a query.
+    #[must_use]
+    pub fn ask(&self, query: &Query) -> Answer {
+        match query {
+            Query::Range(range) => self.map.range(range),
+            Query::Events { keys, after } => self.map.events(keys, *after, 0),
+            Query::MoreEvents { keys, after, skip } => self.map.events(keys, *after, *skip),
+            Query::Count => Answer::Count(self.messages.count()),
+        }
+    }
+
+    /// Returns the size of the text log and its limit.
+    const fn text_log_usage(&self) -> StoreUsage {
+        let bytes = self.messages.bytes() + self.messages.count() * MESSAGE_BYTES;
+        ("text log", bytes, self.limits.text_bytes_max)
+    }
+
+    /// Returns the size of the key-value map and its limit.
+    fn map_usage(&self) -> StoreUsage {
+        let leases = self.map.leases().iter().len() as u64;
+        ("map", self.map.bytes() + leases * LEASE_BYTES, self.limits.map_bytes_max)
+    }
+
+    /// Returns the size of text log and map together and its limit, if there is one.
+    fn memory_usage(&self) -> Option<StoreUsage> {
+        let bytes_max = self.limits.memory_bytes_max?;
+        Some(("memory", self.text_log_usage().1 + self.map_usage().1, bytes_max))
+    }
+
+    /// Returns the usage of a part of the store, or that of the memory if its limit is nearer.
+    fn nearer_limit(&self, usage: StoreUsage) -> StoreUsage {
+        let left = |(_, bytes, bytes_max): StoreUsage| bytes_max.saturating_sub(bytes);
+        self.memory_usage().filter(|memory| left(*memory) < left(usage)).unwrap_or(usage)
+    }
+
+    /// Appends a message to the text log. The response to `count` is the number as decimal text;
+    /// any other response is empty.
+    fn append_message(&mut self, message: &Bytes, output: &mut Output) -> Bytes {
+        self.messages.push(message);
+        if message == COUNT {
+            let count = self.messages.count();
+            output.show(|| Show::Text(format!("Count {count}").into()));
+            return count.to_string().into();
+        }
+        if message == PRINT {
+            let view = || self.messages.view(self.limits.print_bytes_max);
+            output.show(|| Show::View(Arc::new(view())));
+        }
+        Bytes::new()
+    }
+}
+
+/// Returns the maximum number of bytes that a command adds to the map.
+fn added_map_bytes(command: &Command) -> u64 {
+    match command {
+        Command::Txn(txn) | Command::FullTxn(txn) => txn.max_added_bytes(),
+        Command::GrantLease { .. } => LEASE_BYTES,
+        _ => 0,
+    }
+}
+
+/// Returns `true` if an earlier refusal no longer counts as an alarm after this command, whichever leader has
+/// admitted it.
+fn ends_refusal(command: &Command) -> bool {
+    matches!(command, Command::SetAlarm { is_on: false, .. }) || added_map_bytes(command) > 0
+}
+
+impl StateMachine for Store {
+    const NAME: &str = "raft-store";
+    type Command = Bytes;
+    type Response = Bytes;
+
+    /// Applies a command. The response to a transaction, and to an invalid command, is an
+    /// [`Answer`].
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::Unsupported`] for a command in an unknown format.
+    fn apply(&mut self, entry: Entry<'_>) -> io::Result<Bytes> {
+        self.time_ms = entry.time_ms;
+        if let Some((key, value)) = parse_single_put(&entry.command) {
+            *self.refused_bytes.get_mut() = 0;
+            return Ok(encode_txn(self.map.apply_put(key, value), true, &[Done::Put]));
+        }
+        let command = Command::decode(&entry.command);
+        if *self.refused_bytes.get_mut() > 0 && command.as_ref().is_ok_and(ends_refusal) {
+            *self.refused_bytes.get_mut() = 0;
+        }
+        let answer = match command {
+            Ok(Command::Message(text)) => return Ok(self.append_message(&text, entry.output)),
+            Ok(Command::Txn(txn)) => self.map.apply(&txn, TxnRules::BASIC),
+            Ok(Command::FullTxn(txn)) => self.map.apply(&txn, TxnRules::FULL),
+            Ok(Command::GrantLease { id, ttl_ms }) => {
+                self.map.grant_lease(id, ttl_ms, entry.time_ms)
+            }
+            Ok(Command::RenewLeases(ids)) => self.map.renew_leases(&ids, entry.time_ms),
+            Ok(Command::RevokeLease(id)) => self.map.revoke_lease(id),
+            Ok(Command::Compact(revision)) => self.map.compact(revision),
+            Ok(Command::MarkCompacted(revision)) => {
+                self.flags.compacted = self.flags.compacted.max(revision);
+                Answer::Changed { revision: self.revision() }
+            }
+            Ok(Command::SetAlarm { member, is_on }) => {
+                self.flags.set_alarm(member, is_on);
+                Answer::Changed { revision: self.revision() }
+            }
+            // A newer version has sent this command, and may have changed its state.
+            Err(refusal @ Refusal::UnknownFormat { .. }) => {
+                return Err(io::Error::new(io::ErrorKind::Unsupported, refusal.to_string()));
+            }
+            Err(refusal) => Answer::Refused(refusal),
+        };
+        Ok(answer.encode())
+    }
+
+    fn needed_version(command: &Bytes) -> u32 {
+        Command::needed_version(command)
+    }
+
+    fn next_wake(&self) -> Option<u64> {
+        self.map.leases().next_end()
+    }
+
+    /// Deletes the keys of leases that have ended.
+    fn wake(&mut self, entry: Entry<'_, ()>) -> io::Result<()> {
+        self.map.end_leases(entry.time_ms);
+        Ok(())
+    }
+
+    fn bump_revision(&mut self, date_ms: u64) {
+        self.map.bump_revision(date_ms);
+    }
+
+    fn permits(permissions: &Permissions, command: &Bytes) -> bool {
+        Command::decode(command).is_ok_and(|command| permissions::permits(permissions, &command))
+    }
+
+    fn permits_now(&self, permissions: &Permissions, command: &Bytes) -> bool {
+        let command = Command::decode(command);
+        command.is_ok_and(|command| permissions::permits_leases(self, permissions, &command))
+    }
+
+    fn permits_query(permissions: &Permissions, query: &[u8]) -> bool {
+        let query = Query::decode(&Bytes::copy_from_slice(query));
+        query.is_ok_and(|query| permissions::permits_query(permissions, &query))
+    }
+
+    fn query(&self, query: &[u8]) -> Bytes {
+        let query = Query::decode(&Bytes::copy_from_slice(query));
+        query.map_or_else(Answer::Refused, |query| self.ask(&query)).encode()
+    }
+
+    /// Returns the number of changes of the text log and the map.
+    fn version(&self, _: Index) -> u64 {
+        self.map.revision() + self.messages.count()
+    }
+
+    /// Returns `true` if the answer to the query may have changed. A query for the events of some
+    /// keys is not woken by changes of other keys, nor by messages.
+    fn has_changes(&self, query: &Bytes, since: u64) -> bool {
+        let version = self.version(Index(0));
+        if version <= since {
+            return false;
+        }
+        match Query::decode(query) {
+            // Each step of the version is a revision or a message, so at most this many were
+            // revisions.
+            Ok(Query::Events { keys, after }) => {
+                let oldest = self.map.revision().saturating_sub(version - since);
+                self.map.has_events(&keys, after, oldest)
+            }
+            _ => true,
+        }
+    }
+
+    /// Checks the limits. Far from a limit, which is the usual case, the command is not even
+    /// decoded.
+    fn admits(&self, command: &Bytes, ahead: u64) -> Result<(), NotAdmitted> {
+        if !self.flags.alarms.is_empty()
+            && Command::decode(command).is_ok_and(|command| added_map_bytes(&command) > 0)
+        {
+            let why = "a client has set the alarm NOSPACE; to clear it: etcdctl alarm disarm";
+            return Err(NotAdmitted::Full(why.into()));
+        }
+        let length = command.len() as u64 + MESSAGE_BYTES;
+        let (usage, growth) = match command.first() {
+            Some(&MESSAGE_FORMAT) => (self.text_log_usage(), 1),
+            Some(&(TXN_FORMAT | FULL_TXN_FORMAT | LEASE_FORMAT)) => (self.map_usage(), GROWTH),
+            first => {
+                let format = first.copied().unwrap_or_default();
+                return Err(NotAdmitted::Invalid(Refusal::UnknownFormat { format }.to_string()));
+            }
+        };
+        let (what, bytes, bytes_max) = self.nearer_limit(usage);
+        let ahead = ahead.saturating_mul(growth);
+        let fits = |more: u64| bytes.saturating_add(more) <= bytes_max;
+        let has_refused = self.refused_bytes.load(Ordering::Relaxed) > 0;
+        if !has_refused && fits(ahead.saturating_add(growth * length)) {
+            return Ok(());
+        }
+        let invalid = |refusal: Refusal| NotAdmitted::Invalid(refusal.to_string());
+        let more = match Command::decode(command).map_err(invalid)? {
+            Command::Message(text) => text.len() as u64 + MESSAGE_BYTES,
+            command => {
+                let more = added_map_bytes(&command);
+                if more > 0 {
+                    self.refused_bytes.store(if fits(more) { 0 } else { more }, Ordering::Relaxed);
+                }
+                more
+            }
+        };
+        if more == 0 || fits(ahead.saturating_add(more)) {
+            return Ok(());
+        }
+        let has = format!("it has {bytes} bytes of at most {bytes_max}");
+        Err(if fits(more) {
+            NotAdmitted::Undecided(format!("the {what} may be full soon: {has}"))
+        } else {
+            NotAdmitted::Full(format!("the {what} is full: {has}, and this takes {more}"))
+        })
+    }
+
+    /// Returns `true` if the map has no room for the last command that was to grow it, or for any put.
+    fn is_full(&self) -> bool {
+        let (_, bytes, bytes_max) = self.nearer_limit(self.map_usage());
+        let more = self.refused_bytes.load(Ordering::Relaxed).max(RECORD_BYTES as u64 + 1);
+        bytes.saturating_add(more) > bytes_max
+    }
+
+    fn usage(&self) -> Vec<Usage> {
+        let fill = |(what, bytes, bytes_max): StoreUsage| Usage {
+            what: what.to_owned(),
+            bytes,
+            bytes_max,
+        };
+        [self.text_log_usage(), self.map_usage()]
+            .into_iter()
+            .chain(self.memory_usage())
+            .map(fill)
+            .collect()
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        let (messages, flags) = (self.messages.clone(), self.flags.clone());
+        Ok(Box::new(StoreSnapshot { messages, map: self.map.view(), flags }))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        (self.messages, self.map, self.flags) = snapshot::read_snapshot(self.map.limits(), from)?;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,397 @@
+//! The text log: all messages in order, shared with views and snapshots.
+//!
+//! Short messages are packed into chunks of about 64 KiB; a long one is a chunk of its own. Full
+//! chunks never change, so a [`View`] shares them. A view also shares the chunk that is being
+//! filled: the next push copies that one chunk if a view still holds it, and nothing else. Besides
+//! its text, a message takes 4 bytes for the position of its end.
+//!
+//! Chunks belong to segments of about 8 MiB. A full segment is sealed: it is the same on every
+//! member and in every later snapshot, so it is saved once.
+
+use std::io::{self, Write};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftwright_server::Render;
+
+/// A chunk with this many bytes of text, or this many messages, is full. A message with at least
+/// this many bytes gets a chunk of its own.
+const CHUNK_BYTES_MAX: usize = 64 * 1024;
+const CHUNK_MESSAGES_MAX: usize = 8 * 1024;
+
+/// A message of at least this length shares the buffer that it arrived in. A shorter one is copied,
+/// because that buffer may be much larger.
+const SHARED_BYTES_MIN: usize = 256 * 1024;
+
+/// Size in bytes at which a segment is sealed. Part of the replicated behaviour.
+pub(crate) const SEGMENT_BYTES_MAX: u64 = 8 * 1024 * 1024;
+
+/// The text log: an append-only list of messages.
+#[derive(Clone, Debug, Default)]
+pub struct Messages {
+    sealed: Arc<Vec<Arc<Segment>>>,
+    open: Segment,
+    count: u64,
+    bytes: u64,
+}
+
+/// Consecutive messages of the text log. A full segment never changes and is saved once.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Segment {
+    full: Arc<Vec<MessageChunk>>,
+    filling: Arc<PackedMessages>,
+    count: u64,
+    /// Bytes of text, with 4 for each message.
+    bytes: u64,
+}
+
+/// Messages at one point of the log.
+///
+/// Rendered as `Logs [first second third]`: one space between the messages, line feed and carriage
+/// return as `\n` and `\r` so that it stays one line, all other bytes as they are. Backslashes are
+/// left alone, because a message without line ends must look exactly as it was sent.
+///
+/// If that is longer than wanted, the messages in the middle are only counted:
+/// `Logs [first second ... 1000 more ... last]`.
+#[derive(Clone, Debug)]
+pub struct View {
+    messages: Messages,
+    bytes_max: u64,
+}
+
+/// Short messages that share one buffer, or one long message.
+#[derive(Clone, Debug)]
+enum MessageChunk {
+    Short(Arc<PackedMessages>),
+    Long(Bytes),
+}
+
+/// Short messages one after the other in one buffer.
+#[derive(Clone, Debug, Default)]
+struct PackedMessages {
+    text: Vec<u8>,
+    /// End of each message in `text`.
+    ends: Vec<u32>,
+}
+
+impl Messages {
+    /// Appends one message.
+    pub fn push(&mut self, message: &Bytes) {
+        self.count += 1;
+        self.bytes += message.len() as u64;
+        self.open.push(message);
+        if self.open.bytes >= SEGMENT_BYTES_MAX {
+            self.open.close_chunk();
+            let sealed = std::mem::take(&mut self.open);
+            Arc::make_mut(&mut self.sealed).push(Arc::new(sealed));
+        }
+    }
+
+    /// Returns the number of messages.
+    #[must_use]
+    pub const fn count(&self) -> u64 {
+        self.count
+    }
+
+    /// Returns the bytes of all messages together.
+    #[must_use]
+    pub const fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Returns a view of the present messages, which later pushes do not change. Copies no message.
+    /// The view shows at most about `bytes_max` bytes of them.
+    #[must_use]
+    pub fn view(&self, bytes_max: u64) -> View {
+        View { messages: self.clone(), bytes_max }
+    }
+
+    /// Returns all messages, first to last.
+    pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
+        self.sealed.iter().flat_map(|segment| segment.iter()).chain(self.open.iter())
+    }
+
+    /// Returns all messages but the first `skip`. Sealed segments are skipped as a whole.
+    fn iter_from(&self, mut skip: u64) -> impl Iterator<Item = &[u8]> {
+        let mut sealed = self.sealed.as_slice();
+        while let [first, rest @ ..] = sealed
+            && first.count() <= skip
+        {
+            (skip, sealed) = (skip - first.count(), rest);
+        }
+        let rest = sealed.iter().flat_map(|segment| segment.iter()).chain(self.open.iter());
+        rest.skip(usize::try_from(skip).unwrap_or(usize::MAX))
+    }
+
+    /// Returns the sealed segments, and the one that is being filled.
+    pub(crate) fn segments(&self) -> (&[Arc<Segment>], &Segment) {
+        (&self.sealed, &self.open)
+    }
+}
+
+impl Segment {
+    fn push(&mut self, message: &Bytes) {
+        self.count += 1;
+        self.bytes += message.len() as u64 + 4;
+        if message.len() >= CHUNK_BYTES_MAX {
+            self.close_chunk();
+            let shared = message.len() >= SHARED_BYTES_MIN;
+            let message = if shared { message.clone() } else { Bytes::copy_from_slice(message) };
+            Arc::make_mut(&mut self.full).push(MessageChunk::Long(message));
+            return;
+        }
+        let filling = Arc::make_mut(&mut self.filling);
+        filling.push(message);
+        if filling.text.len() >= CHUNK_BYTES_MAX || filling.ends.len() >= CHUNK_MESSAGES_MAX {
+            self.close_chunk();
+        }
+    }
+
+    /// Adds the messages collected so far to the segment's full chunks, and begins an empty chunk.
+    fn close_chunk(&mut self) {
+        let mut filled = std::mem::take(&mut self.filling);
+        if !filled.ends.is_empty() {
+            let packed = Arc::make_mut(&mut filled);
+            packed.text.shrink_to_fit();
+            packed.ends.shrink_to_fit();
+            Arc::make_mut(&mut self.full).push(MessageChunk::Short(filled));
+        }
+    }
+
+    /// Returns the number of messages.
+    pub(crate) const fn count(&self) -> u64 {
+        self.count
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &[u8]> {
+        self.full.iter().flat_map(MessageChunk::iter).chain(self.filling.iter())
+    }
+}
+
+impl MessageChunk {
+    fn iter(&self) -> impl Iterator<Item = &[u8]> {
+        let (short, long) = match self {
+            Self::Short(packed) => (Some(packed.iter()), None),
+            Self::Long(message) => (None, Some(&message[..])),
+        };
+        short.into_iter().flatten().chain(long)
+    }
+}
+
+impl PackedMessages {
+    /// Appends a message. Text and message must be shorter than `CHUNK_BYTES_MAX`, so that ends fit
+    /// in a `u32`.
+    fn push(&mut self, message: &[u8]) {
+        self.text.extend_from_slice(message);
+        self.ends.push(self.text.len() as u32);
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &[u8]> {
+        let starts = std::iter::once(0).chain(self.ends.iter().copied());
+        starts.zip(&self.ends).map(|(start, &end)| &self.text[start as usize..end as usize])
+    }
+}
+
+impl Render for View {
+    fn render(&self, to: &mut dyn Write) -> io::Result<()> {
+        to.write_all(b"Logs [")?;
+        if self.messages.bytes() + self.messages.count() <= self.bytes_max {
+            write_joined(self.messages.iter(), to)?;
+        } else {
+            self.render_ends(to)?;
+        }
+        to.write_all(b"]")
+    }
+}
+
+impl View {
+    /// Writes as many of the first and of the last messages as fit into one half of the limit each.
+    fn render_ends(&self, to: &mut dyn Write) -> io::Result<()> {
+        let (count, room) = (self.messages.count(), self.bytes_max / 2);
+        let first = count_fitting(self.messages.iter(), room);
+        // Each message takes at least one byte, so no more than `room` messages can fit.
+        let last: Vec<&[u8]> = self.messages.iter_from(count.saturating_sub(room)).collect();
+        let last = &last[last.len() - count_fitting(last.iter().rev().copied(), room)..];
+        let left_out = count - (first + last.len()) as u64;
+        write_joined(self.messages.iter().take(first), to)?;
+        let before = if first > 0 { " " } else { "" };
+        let after = if last.is_empty() { "" } else { " " };
+        write!(to, "{before}... {left_out} more ...{after}")?;
+        write_joined(last.iter().copied(), to)
+    }
+}
+
+/// Returns the number of leading messages that fit into `room` bytes together, each with a space.
+fn count_fitting<'a>(messages: impl Iterator<Item = &'a [u8]>, mut room: u64) -> usize {
+    let fits = |message: &&[u8]| {
+        let left = room.checked_sub(message.len() as u64 + 1);
+        room = left.unwrap_or(0);
+        left.is_some()
+    };
+    messages.take_while(fits).count()
+}
+
+/// Writes messages with one space between them.
+fn write_joined<'a>(
+    messages: impl Iterator<Item = &'a [u8]>,
+    to: &mut dyn Write,
+) -> io::Result<()> {
+    for (position, message) in messages.enumerate() {
+        if position > 0 {
+            to.write_all(b" ")?;
+        }
+        write_on_one_line(message, to)?;
+    }
+    Ok(())
+}
+
+/// Writes a message with its line ends replaced by `\n` and `\r`.
+fn write_on_one_line(message: &[u8], to: &mut dyn Write) -> io::Result<()> {
+    let mut rest = message;
+    while let Some(at) = rest.iter().position(|byte| matches!(byte, b'\n' | b'\r')) {
+        to.write_all(&rest[..at])?;
+        to.write_all(if rest[at] == b'\n' { b"\\n" } else { b"\\r" })?;
+        rest = &rest[at + 1..];
+    }
+    to.write_all(rest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn text(view: &View) -> Vec<u8> {
+        let mut text = Vec::new();
+        view.render(&mut text).expect("a Vec takes everything");
+        text
+    }
+
+    /// Renders messages in a simple way, for comparison.
+    fn reference_model(messages: &[Vec<u8>]) -> Vec<u8> {
+        let shown = messages.iter().map(|message| {
+            let shown = |byte: &u8| match byte {
+                b'\n' => b"\\n".to_vec(),
+                b'\r' => b"\\r".to_vec(),
+                other => vec![*other],
+            };
+            message.iter().flat_map(shown).collect::<Vec<u8>>()
+        });
+        let joined = shown.collect::<Vec<_>>().join(&b' ');
+        [&b"Logs ["[..], &joined, b"]"].concat()
+    }
+
+    /// A small random generator (xorshift64*). These tests need variety, not quality.
+    fn random(state: &mut u64) -> u64 {
+        *state ^= *state >> 12;
+        *state ^= *state << 25;
+        *state ^= *state >> 27;
+        state.wrapping_mul(0x2545_F491_4F6C_DD1D) >> 11
+    }
+
+    #[test]
+    fn views_match_a_simple_implementation_and_never_change() {
+        for seed in 1..=4 {
+            let mut state = seed;
+            let (mut messages, mut naive) = (Messages::default(), Vec::new());
+            let mut views = Vec::new();
+            for _ in 0..200 {
+                let long = random(&mut state).is_multiple_of(40);
+                let length = random(&mut state) % if long { 70_000 } else { 2_000 };
+                let byte = b"ab \n\r\\\xff"[(random(&mut state) % 7) as usize];
+                let mut message = vec![b'x'; length as usize];
+                message.iter_mut().step_by(7).for_each(|place| *place = byte);
+                messages.push(&Bytes::from(message.clone()));
+                naive.push(message);
+                if random(&mut state).is_multiple_of(32) {
+                    views.push((messages.view(u64::MAX), naive.len()));
+                }
+            }
+            assert_eq!(messages.count(), 200);
+            views.push((messages.view(u64::MAX), naive.len()));
+            for (view, length) in views {
+                assert!(
+                    text(&view) == reference_model(&naive[..length]),
+                    "seed {seed}, {length} messages"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn the_layout() {
+        let mut messages = Messages::default();
+        assert_eq!(text(&messages.view(u64::MAX)), b"Logs []");
+        for message in [&b""[..], b"a\nb", b"c\r\n", b"\\n", b"\xff\x00"] {
+            messages.push(&Bytes::copy_from_slice(message));
+        }
+        assert_eq!(text(&messages.view(u64::MAX)), b"Logs [ a\\nb c\\r\\n \\n \xff\x00]");
+    }
+
+    #[test]
+    fn a_long_view_shows_its_ends_and_the_number_of_omitted_messages() {
+        let (mut messages, mut all) = (Messages::default(), Vec::new());
+        // The messages fill more than one segment.
+        for number in 0..3_000_u32 {
+            let mut message = format!("{number:05}").into_bytes();
+            message.resize(if number % 3 == 0 { 9_000 } else { 5 }, b'x');
+            all.push(message);
+            messages.push(&Bytes::from(all[all.len() - 1].clone()));
+        }
+        let shown = |max| String::from_utf8(text(&messages.view(max))).expect("text");
+        assert_eq!(shown(30), "Logs [... 2998 more ... 02998 02999]");
+        for max in [0, 1, 7, 11, 100, 20_000, 40_000, 9_000_000] {
+            let line = shown(max);
+            let (first, rest) = line.split_once("... ").expect("shortened");
+            let (left_out, last) = rest.split_once(" more ...").expect("counted");
+            let first = first.trim_start_matches("Logs [").split_whitespace();
+            let last = last.trim_end_matches(']').split_whitespace();
+            let (first, last): (Vec<_>, Vec<_>) = (first.collect(), last.collect());
+            let left_out: usize = left_out.parse().expect("a number");
+            assert_eq!(first.len() + left_out + last.len(), all.len(), "{max}");
+            assert!(first.iter().zip(&all).all(|(one, other)| one.as_bytes() == other), "{max}");
+            let end = &all[all.len() - last.len()..];
+            assert!(last.iter().zip(end).all(|(one, other)| one.as_bytes() == other), "{max}");
+            assert!(line.len() as u64 <= max + 40, "{max}: {}", line.len());
+        }
+    }
+
+    #[test]
+    fn chunks_are_filled_and_long_messages_have_their_own() {
+        let mut messages = Messages::default();
+        for _ in 0..CHUNK_MESSAGES_MAX + 1 {
+            messages.push(&Bytes::from_static(b"m"));
+        }
+        assert_eq!((messages.open.full.len(), messages.open.filling.ends.len()), (1, 1));
+        messages.push(&Bytes::from(vec![0; CHUNK_BYTES_MAX]));
+        assert_eq!((messages.open.full.len(), messages.open.filling.ends.len()), (3, 0));
+        messages.push(&Bytes::from(vec![0; CHUNK_BYTES_MAX]));
+        assert_eq!(messages.open.full.len(), 4);
+    }
+
+    #[test]
+    fn a_view_shares_the_chunks() {
+        let mut messages = Messages::default();
+        for _ in 0..3 * CHUNK_MESSAGES_MAX {
+            messages.push(&Bytes::from_static(b"m"));
+        }
+        let view = messages.view(u64::MAX);
+        assert!(Arc::ptr_eq(&view.messages.open.full, &messages.open.full));
+        assert!(Arc::ptr_eq(&view.messages.open.filling, &messages.open.filling));
+    }
+
+    #[test]
+    fn a_full_segment_is_sealed_and_shared() {
+        let mut messages = Messages::default();
+        let message = Bytes::from(vec![b'm'; 1020]);
+        for _ in 0..8 * 1024 {
+            messages.push(&message);
+        }
+        let (sealed, open) = messages.segments();
+        assert_eq!((sealed.len(), sealed[0].count(), open.count()), (1, 8 * 1024, 0));
+        let view = messages.view(u64::MAX);
+        messages.push(&message);
+        assert!(Arc::ptr_eq(&view.messages.sealed, &messages.sealed));
+        assert_eq!((view.messages.count(), messages.count()), (8 * 1024, 8 * 1024 + 1));
+        assert_eq!(messages.bytes(), (8 * 1024 + 1) * 1020);
+    }
+}

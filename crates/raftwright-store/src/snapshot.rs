@@ -1,0 +1,161 @@
+//! Snapshot of the store: each sealed segment of text is a part, and a last part has the rest.
+//!
+//! | part | bytes |
+//! |---|---|
+//! | a segment | `1 u8`, format u8, number of the segment u64, number of messages u64, the messages |
+//! | the rest | `2 u8`, format u8, number of sealed segments u64, number of messages u64, the messages, the map |
+//!
+//! If there are [`Flags`], the rest begins with `3 u8`, format u8, and them.
+//!
+//! Each message is preceded by its length, u32. All numbers are little-endian. A sealed segment is
+//! identified by its number, counted from 0.
+
+use std::io::{self, BufReader, Read, Write};
+
+use bytes::Bytes;
+use raftwright_server::{Part, Snapshot};
+
+use crate::flags::Flags;
+use crate::map::{HistoryLimits, MapView, VersionedMap};
+use crate::messages::{Messages, Segment};
+
+/// Format version of both kinds of parts.
+const FORMAT: u8 = 2;
+
+/// Format version of the rest if the map has leases.
+const LEASES_FORMAT: u8 = 3;
+const SEGMENT: u8 = 1;
+const REST: u8 = 2;
+const FLAGS: u8 = 3;
+
+/// Buffer size in bytes for reading a snapshot.
+const BUFFER_BYTES: usize = 64 * 1024;
+
+/// State of text log and map at one point of the log, from which a snapshot is written.
+#[derive(Debug)]
+pub(crate) struct StoreSnapshot {
+    pub(crate) messages: Messages,
+    pub(crate) map: MapView,
+    pub(crate) flags: Flags,
+}
+
+impl Snapshot for StoreSnapshot {
+    fn parts(&self) -> Vec<Part> {
+        let (sealed, _) = self.messages.segments();
+        (0..sealed.len() as u64).map(Part::Sealed).chain([Part::Changing]).collect()
+    }
+
+    fn write(&self, part: usize, to: &mut dyn Write) -> io::Result<()> {
+        let (sealed, open) = self.messages.segments();
+        if let Some(segment) = sealed.get(part) {
+            write_messages([SEGMENT, FORMAT], part, segment, to)?;
+        } else if part == sealed.len() {
+            if self.flags != Flags::default() {
+                to.write_all(&[FLAGS, FORMAT])?;
+                self.flags.write(to)?;
+            }
+            let format = if self.map.has_leases() { LEASES_FORMAT } else { FORMAT };
+            write_messages([REST, format], part, open, to)?;
+            self.map.write(to)?;
+        }
+        Ok(())
+    }
+}
+
+fn write_messages(
+    head: [u8; 2],
+    number: usize,
+    segment: &Segment,
+    to: &mut dyn Write,
+) -> io::Result<()> {
+    to.write_all(&head)?;
+    to.write_all(&(number as u64).to_le_bytes())?;
+    to.write_all(&segment.count().to_le_bytes())?;
+    segment.iter().try_for_each(|message| write_piece(to, message))
+}
+
+/// Reads text log, map and flags from a snapshot of the store.
+pub(crate) fn read_snapshot(
+    limits: HistoryLimits,
+    from: &mut dyn Read,
+) -> io::Result<(Messages, VersionedMap, Flags)> {
+    let from = &mut SnapshotReader(BufReader::with_capacity(BUFFER_BYTES, from));
+    let (mut messages, mut flags) = (Messages::default(), Flags::default());
+    let has_leases = loop {
+        let [kind, format] = from.array()?;
+        let has_leases = kind == REST && format == LEASES_FORMAT;
+        if format != FORMAT && !has_leases {
+            let what =
+                format!("the store's snapshot has format {format}; this version reads {FORMAT}");
+            return Err(io::Error::new(io::ErrorKind::Unsupported, what));
+        }
+        if kind == FLAGS {
+            flags = Flags::read(from)?;
+            continue;
+        }
+        let sealed = messages.segments().0.len() as u64;
+        if !matches!(kind, SEGMENT | REST) || from.u64()? != sealed {
+            return Err(damage_error("a part is missing or at a wrong place"));
+        }
+        for _ in 0..from.u64()? {
+            messages.push(&from.piece()?);
+        }
+        let (now, open) = messages.segments();
+        if kind == SEGMENT {
+            if now.len() as u64 != sealed + 1 || open.count() != 0 {
+                return Err(damage_error("a segment of the text log is not whole"));
+            }
+        } else if now.len() as u64 != sealed {
+            return Err(damage_error("the rest of the text log is more than a segment"));
+        } else {
+            break has_leases;
+        }
+    };
+    let map = VersionedMap::read(limits, has_leases, from)?;
+    from.end()?;
+    Ok((messages, map, flags))
+}
+
+/// Writes a byte string, preceded by its length.
+pub(crate) fn write_piece(to: &mut dyn Write, piece: &[u8]) -> io::Result<()> {
+    to.write_all(&(piece.len() as u32).to_le_bytes())?;
+    to.write_all(piece)
+}
+
+/// Creates the error for data that is damaged or not a snapshot of the store.
+pub(crate) fn damage_error(what: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("the store's snapshot is damaged: {what}"))
+}
+
+/// Reader for a snapshot of the store. It allocates memory for bytes that arrive, not for a claimed
+/// length.
+pub(crate) struct SnapshotReader<R>(R);
+
+impl<R: Read> SnapshotReader<R> {
+    fn array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
+        let mut bytes = [0; N];
+        self.0.read_exact(&mut bytes)?;
+        Ok(bytes)
+    }
+
+    pub(crate) fn u64(&mut self) -> io::Result<u64> {
+        self.array().map(u64::from_le_bytes)
+    }
+
+    pub(crate) fn piece(&mut self) -> io::Result<Bytes> {
+        let length = u32::from_le_bytes(self.array()?);
+        let mut piece = Vec::new();
+        self.0.by_ref().take(length.into()).read_to_end(&mut piece)?;
+        if piece.len() as u64 != u64::from(length) {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        Ok(piece.into())
+    }
+
+    fn end(&mut self) -> io::Result<()> {
+        match self.0.read(&mut [0])? {
+            0 => Ok(()),
+            _ => Err(damage_error("something follows its end")),
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Tests of the store as a whole.
+
+use raftwright_core::LogId;
+
+use super::*;
+
+/// Applies a message. Returns the response and the lines.
+fn apply(store: &mut Store, message: &[u8], is_wanted: bool) -> (Bytes, Vec<String>) {
+    let (id, command) = (LogId::new(1, 1), super::message(message));
+    let mut output = Output::new(is_wanted);
+    let response = store.apply(Entry::new(id, command, &mut output));
+    (response.expect("no error"), shown(&output.into_lines()))
+}
+
+fn shown(lines: &[Show]) -> Vec<String> {
+    let text = |show: &Show| match show {
+        Show::Text(text) => String::from_utf8_lossy(text).into_owned(),
+        Show::View(view) => {
+            let mut text = Vec::new();
+            view.render(&mut text).expect("a Vec takes everything");
+            String::from_utf8_lossy(&text).into_owned()
+        }
+    };
+    lines.iter().map(text).collect()
+}
+
+#[test]
+fn a_command_of_a_newer_version_is_not_skipped() {
+    let (id, newer) = (LogId::new(1, 1), Bytes::from_static(&[99]));
+    let mut store = Store::default();
+    assert!(matches!(store.admits(&newer, 0), Err(NotAdmitted::Invalid(_))));
+    let error = store.apply(Entry::new(id, newer, &mut Output::default())).unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::Unsupported);
+}
+
+#[test]
+fn the_example_of_the_tutorial() {
+    let mut store = Store::default();
+    assert_eq!(apply(&mut store, b"I like beer.", true), (Bytes::new(), vec![]));
+    let count = apply(&mut store, b"count", true);
+    assert_eq!(count, ("2".into(), vec!["Count 2".into()]));
+    let print = apply(&mut store, b"print", true);
+    assert_eq!(print, (Bytes::new(), vec!["Logs [I like beer. count print]".into()]));
+}
+
+/// Without this limit, all members could run out of memory at the same time, because they have
+/// the same data.
+#[test]
+fn the_limit_on_memory_is_kept() {
+    let limits = Limits { memory_bytes_max: Some(100), ..Limits::default() };
+    let mut store = Store::new(limits, HistoryLimits::DEFAULT);
+    apply(&mut store, &[b'x'; 60], false);
+    let put = Command::from(Txn::put("beer", "cold")).encode();
+    for command in [message(&[b'x'; 50]), put] {
+        let Err(NotAdmitted::Full(what)) = store.admits(&command, 0) else { panic!("room") };
+        assert!(what.starts_with("the memory is full: it has 64 bytes of at most 100"), "{what}");
+    }
+    assert_eq!(store.admits(&message(b"beer"), 0), Ok(()));
+    let delete = Command::from(Txn::delete(Keys::One("beer".into()))).encode();
+    assert_eq!(store.admits(&delete, 1000), Ok(()));
+    let names: Vec<String> = store.usage().into_iter().map(|fill| fill.what).collect();
+    assert_eq!(names, ["text log", "map", "memory"]);
+}
+
+#[test]
+fn only_exact_words_are_commands() {
+    let mut store = Store::default();
+    for message in ["counts", "Count", " count", "count ", "count\n", "print.", "PRINT", ""] {
+        let applied = apply(&mut store, message.as_bytes(), true);
+        assert_eq!(applied, (Bytes::new(), vec![]), "{message:?}");
+    }
+    assert_eq!(store.messages().count(), 8);
+}
+
+#[test]
+fn unwanted_lines_are_not_rendered_and_the_answer_is_the_same() {
+    let mut store = Store::default();
+    assert_eq!(apply(&mut store, b"count", false), ("1".into(), vec![]));
+    assert_eq!(apply(&mut store, b"print", false), (Bytes::new(), vec![]));
+    let (_, lines) = apply(&mut store, b"print", true);
+    assert_eq!(lines, ["Logs [count print print]"]);
+}
+
+/// These limits decide the effect of a command, the stored part of its answer, and the content
+/// of a snapshot. During a rolling upgrade, members of two versions apply the same log: with
+/// different limits they would reach different states. So a limit may only be changed by a log
+/// entry, from which on the new one applies on all members.
+#[test]
+fn limits_that_are_equal_on_all_members() {
+    let history = HistoryLimits { revisions_max: 100_000, bytes_max: 256 << 20 };
+    assert_eq!(HistoryLimits::DEFAULT, history);
+    assert_eq!((OPS_MAX, KEY_BYTES_MAX), (128, 4096));
+    assert_eq!((CHANGES_MAX, CHANGE_BYTES_MAX), (10_000, 16 << 20));
+    assert_eq!((RECORD_BYTES, map::TXN_ANSWER_BYTES_MAX), (36, 1 << 20));
+    assert_eq!(messages::SEGMENT_BYTES_MAX, 8 << 20);
+}
+
+#[test]
+fn a_long_print_is_shortened_if_that_is_wanted() {
+    let limits = Limits { print_bytes_max: 24, ..Limits::default() };
+    let mut store = Store::new(limits, HistoryLimits::DEFAULT);
+    for message in [&b"one"[..], b"two", b"three"] {
+        apply(&mut store, message, true);
+    }
+    assert_eq!(apply(&mut store, b"print", true).1, ["Logs [one two three print]"]);
+    apply(&mut store, b"four", true);
+    let line = "Logs [one two ... 2 more ... four print]";
+    assert_eq!(apply(&mut store, b"print", true).1, [line]);
+}
+
+#[test]
+fn an_alarm_stops_puts_and_is_part_of_a_snapshot() {
+    let run = |store: &mut Store, command: Command| {
+        let mut output = Output::default();
+        store.apply(Entry::new(LogId::new(1, 1), command.encode(), &mut output)).expect("applied")
+    };
+    let mut first = Store::default();
+    run(&mut first, Command::SetAlarm { member: 7, is_on: true });
+    run(&mut first, Command::MarkCompacted(2));
+    let (mut bytes, mut store) = (Vec::new(), Store::default());
+    first.snapshot().expect("a snapshot").write(0, &mut bytes).expect("written");
+    store.restore(&mut &*bytes).expect("read");
+    assert_eq!((store.alarms().collect(), watcher::compacted_revision(&store)), (vec![7], 2));
+
+    let put = Command::from(Txn::put("beer", "cold")).encode();
+    assert!(matches!(store.admits(&put, 0), Err(NotAdmitted::Full(_))));
+    let delete = Command::from(Txn::delete(Keys::One("beer".into()))).encode();
+    assert_eq!(store.admits(&delete, 0), Ok(()));
+    run(&mut store, Command::SetAlarm { member: 7, is_on: false });
+    assert_eq!(store.admits(&put, 0), Ok(()));
+}
+
+#[test]
+fn the_store_is_full_while_it_refuses_puts() {
+    let limits = Limits { map_bytes_max: 1000, ..Limits::default() };
+    let mut store = Store::new(limits, HistoryLimits::DEFAULT);
+    let put = |bytes| Command::from(Txn::put("beer", vec![0; bytes])).encode();
+    assert!(!store.is_full());
+    assert!(store.admits(&put(1000), 0).is_err() && store.is_full());
+    assert!(store.admits(&Command::RenewLeases(vec![1]).encode(), 0).is_ok() && store.is_full());
+    assert!(store.admits(&put(1), 0).is_ok() && !store.is_full());
+    assert!(store.admits(&put(1000), 0).is_err());
+    store.set_limits(Limits::default());
+    assert!(!store.is_full(), "the refused put has room now");
+    store.set_limits(Limits { map_bytes_max: 10, ..limits });
+    store.refused_bytes = AtomicU64::new(0);
+    assert!(store.is_full(), "a new leader has refused nothing yet");
+}

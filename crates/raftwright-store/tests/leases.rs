@@ -1,0 +1,175 @@
+//! Tests of leases, of the other operations of full transactions, and of compaction.
+#![allow(missing_docs)]
+
+mod support;
+
+use bytes::Bytes;
+use raftwright_core::LogId;
+use raftwright_server::{Entry, Output, StateMachine};
+use raftwright_store::{
+    Answer, Command, Compare, Done, Is, Keys, Limits, NESTED_OPS_MAX, Only, Op, Query, Range,
+    Refusal, Store, Test, Txn,
+};
+
+/// Applies a command at this cluster time.
+fn at(store: &mut Store, time_ms: u64, command: Command) -> Answer {
+    let (id, mut output) = (LogId::new(1, 1), Output::default());
+    let entry = Entry { time_ms, ..Entry::new(id, command.encode(), &mut output) };
+    Answer::decode(&store.apply(entry).expect("no error")).expect("an answer")
+}
+
+fn wake(store: &mut Store, time_ms: u64) {
+    let mut output = Output::default();
+    let entry = Entry { time_ms, ..Entry::new(LogId::new(1, 1), (), &mut output) };
+    store.wake(entry).expect("no error");
+}
+
+fn ops(success: Vec<Op>) -> Command {
+    Command::FullTxn(Txn { success, ..Txn::default() })
+}
+
+fn update(key: &'static str, value: Option<&'static str>, lease: Option<u64>) -> Op {
+    Op::Update { key: key.into(), value: value.map(Bytes::from), lease }
+}
+
+/// Returns the keys with their values and leases.
+fn contents(store: &Store) -> Vec<(String, String, u64)> {
+    let all = Query::Range(Range::of(Keys::prefix("")));
+    let Answer::Range { found, .. } = store.ask(&all) else { panic!("no range") };
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    found.records.iter().map(|r| (text(r.key()), text(r.value()), r.lease())).collect()
+}
+
+fn row(key: &str, value: &str, lease: u64) -> (String, String, u64) {
+    (key.into(), value.into(), lease)
+}
+
+#[test]
+fn the_keys_of_a_lease_end_with_it() {
+    let mut store = Store::default();
+    let granted = at(&mut store, 100, Command::GrantLease { id: 7, ttl_ms: 1000 });
+    assert_eq!(granted, Answer::Changed { revision: 1 });
+    assert_eq!(store.next_wake(), Some(1100));
+    let leased = ops(vec![update("b", Some("1"), Some(7)), update("a", Some("2"), Some(7))]);
+    at(&mut store, 200, leased);
+    at(&mut store, 200, Command::from(Txn::put("stays", "3")));
+    let renewed = at(&mut store, 900, Command::RenewLeases(vec![7, 8]));
+    assert_eq!(renewed, Answer::Renewed { revision: 3, ttls_ms: vec![1000, 0] });
+    assert_eq!(store.next_wake(), Some(1900));
+    // A put without a lease takes the key off its lease.
+    at(&mut store, 900, Command::from(Txn::put("a", "4")));
+    wake(&mut store, 1899);
+    assert_eq!(contents(&store).len(), 3);
+    // Snapshots contain the leases.
+    let saved = support::saved(&store);
+    let mut store = Store::default();
+    store.restore(&mut &*saved).expect("a snapshot");
+    assert!(support::saved(&store) == saved);
+    wake(&mut store, 1900);
+    assert_eq!(contents(&store), [row("a", "4", 0), row("stays", "3", 0)]);
+    assert_eq!((store.revision(), store.next_wake()), (5, None));
+    let unknown = ops(vec![update("x", Some("1"), Some(7))]);
+    assert_eq!(at(&mut store, 2000, unknown), Answer::Refused(Refusal::LeaseNotFound));
+    let revoked = at(&mut store, 2000, Command::RevokeLease(7));
+    assert_eq!(revoked, Answer::Refused(Refusal::LeaseNotFound));
+}
+
+#[test]
+fn an_update_keeps_what_it_does_not_name() {
+    let mut store = Store::default();
+    at(&mut store, 0, Command::GrantLease { id: 7, ttl_ms: 1000 });
+    let again = at(&mut store, 0, Command::GrantLease { id: 7, ttl_ms: 1000 });
+    assert_eq!(again, Answer::Refused(Refusal::LeaseExists));
+    let missing = at(&mut store, 0, ops(vec![update("a", None, Some(7))]));
+    assert_eq!(missing, Answer::Refused(Refusal::KeyNotFound));
+    at(&mut store, 0, ops(vec![update("a", Some("1"), Some(7))]));
+    at(&mut store, 0, ops(vec![update("a", Some("2"), None)]));
+    assert_eq!(contents(&store), [row("a", "2", 7)]);
+    at(&mut store, 0, ops(vec![update("a", None, Some(0))]));
+    assert_eq!(contents(&store), [row("a", "2", 0)]);
+    at(&mut store, 0, Command::RevokeLease(7));
+    assert_eq!(contents(&store), [row("a", "2", 0)]);
+}
+
+#[test]
+fn events_of_a_full_transaction_are_in_the_order_of_its_operations() {
+    let mut store = Store::default();
+    at(&mut store, 0, ops(vec![update("b", Some("1"), Some(0)), Op::Put("a".into(), "2".into())]));
+    let (changes, through) = store.changes(&Keys::prefix(""), 1).expect("changes");
+    let keys: Vec<&[u8]> = changes.iter().map(|change| change.record.key()).collect();
+    assert_eq!((keys, through), (vec![&b"b"[..], b"a"], 2));
+    at(&mut store, 0, Command::from(Txn::put("a", "3")));
+    let (changes, _) = store.changes(&Keys::One("a".into()), 2).expect("changes");
+    let before = changes[0].before.as_ref().map(|record| record.value().to_vec());
+    assert_eq!(before, Some(b"2".to_vec()));
+}
+
+/// All conditions are evaluated first. An older revision is read without the changes of the transaction.
+#[test]
+fn an_inner_transaction_sees_the_changes_but_not_its_conditions() {
+    let mut store = Store::default();
+    at(&mut store, 0, Command::from(Txn::put("a", "old")));
+    let get =
+        |revision| Op::Get(Range { revision, only: Only::All, ..Range::of(Keys::One("a".into())) });
+    let inner = Txn {
+        compares: vec![Compare { key: "a".into(), test: Test::Value(Is::Equal, "old".into()) }],
+        success: vec![get(0), get(2)],
+        failure: Vec::new(),
+    };
+    let outer = vec![Op::Put("a".into(), "new".into()), Op::Txn(Box::new(inner))];
+    let Answer::Txn { done, .. } = at(&mut store, 0, ops(outer)) else { panic!("refused") };
+    let [Done::Put, Done::Txn { succeeded: true, done }] = &*done else { panic!("{done:?}") };
+    let value = |done: &Done| match done {
+        Done::Got(found) => found.records[0].value().to_vec(),
+        _ => panic!("{done:?}"),
+    };
+    assert_eq!(done.iter().map(value).collect::<Vec<_>>(), [b"new".to_vec(), b"old".to_vec()]);
+}
+
+#[test]
+fn compaction_removes_older_revisions() {
+    let mut store = Store::default();
+    for value in ["1", "2", "3", "4"] {
+        at(&mut store, 0, Command::from(Txn::put("a", value)));
+    }
+    assert_eq!(at(&mut store, 0, Command::Compact(4)), Answer::Changed { revision: 5 });
+    let compacted = Refusal::Compacted { oldest: 4 };
+    assert_eq!(at(&mut store, 0, Command::Compact(4)), Answer::Refused(compacted));
+    let future = Refusal::Future { revision: 5 };
+    assert_eq!(at(&mut store, 0, Command::Compact(6)), Answer::Refused(future));
+    let read =
+        |revision| store.ask(&Query::Range(Range { revision, ..Range::of(Keys::One("a".into())) }));
+    assert_eq!(read(3), Answer::Refused(compacted));
+    assert!(matches!(read(4), Answer::Range { found, .. } if found.records[0].value() == b"3"));
+}
+
+#[test]
+fn inner_transactions_have_a_common_limit() {
+    let nested = |inner: usize| {
+        let puts = |outer| {
+            (0..127).map(|key| Op::Put(format!("{outer} {key}").into(), Bytes::new())).collect()
+        };
+        let txn = |outer| Op::Txn(Box::new(Txn { success: puts(outer), ..Txn::default() }));
+        at(&mut Store::default(), 0, ops((0..inner).map(txn).collect()))
+    };
+    assert!(matches!(nested(NESTED_OPS_MAX / 128), Answer::Txn { succeeded: true, .. }));
+    assert_eq!(nested(NESTED_OPS_MAX / 128 + 1), Answer::Refused(Refusal::TooManyOps));
+}
+
+#[test]
+fn leases_count_for_the_limit_of_the_map() {
+    let mut store = Store::default();
+    store.set_limits(Limits { map_bytes_max: 1000, ..Limits::default() });
+    let grant = |id| Command::GrantLease { id, ttl_ms: 1000 };
+    let admits = |store: &Store, command: Command| store.admits(&command.encode(), 0).is_ok();
+    for id in 1..=11 {
+        assert!(admits(&store, grant(id)), "{id}");
+        at(&mut store, 0, grant(id));
+    }
+    assert!(!admits(&store, grant(12)));
+    assert!(
+        admits(&store, Command::RenewLeases(vec![1])) && admits(&store, Command::RevokeLease(1))
+    );
+    at(&mut store, 0, Command::RevokeLease(1));
+    assert!(admits(&store, grant(12)));
+}

@@ -1,0 +1,54 @@
+//! Functions for the tests of the store: random commands, and a simple second implementation of the
+//! map.
+#![allow(dead_code, unreachable_pub, missing_docs)]
+
+pub mod chance;
+pub mod reference_model;
+
+use std::io;
+
+use bytes::Bytes;
+use raftwright_core::LogId;
+use raftwright_server::{Entry, Output, Snapshot, StateMachine};
+use raftwright_store::{Answer, Command, Found, Record, Store, Txn};
+
+/// The fields of a record: key, value, `create_revision`, `mod_revision`, version.
+pub type Row = (Bytes, Bytes, u64, u64, u64);
+
+pub fn row(record: &Record) -> Row {
+    assert_eq!(record.lease(), 0);
+    let of = Bytes::copy_from_slice;
+    let (created, modified) = (record.create_revision(), record.mod_revision());
+    (of(record.key()), of(record.value()), created, modified, record.version())
+}
+
+pub fn rows(found: &Found) -> (Vec<Row>, u64, bool) {
+    (found.records.iter().map(row).collect(), found.count, found.more)
+}
+
+pub fn try_apply(store: &mut Store, command: &Bytes) -> io::Result<Bytes> {
+    let (id, command) = (LogId::new(1, 1), command.clone());
+    store.apply(Entry::new(id, command, &mut Output::default()))
+}
+
+pub fn apply(store: &mut Store, command: &Bytes) -> Bytes {
+    try_apply(store, command).expect("no error")
+}
+
+/// Encodes and runs a transaction, and decodes the answer.
+pub fn run(store: &mut Store, txn: Txn) -> Answer {
+    let answer = apply(store, &Command::from(txn).encode());
+    Answer::decode(&answer).expect("an answer")
+}
+
+pub fn written(snapshot: &dyn Snapshot) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for part in 0..snapshot.parts().len() {
+        snapshot.write(part, &mut bytes).expect("a Vec takes everything");
+    }
+    bytes
+}
+
+pub fn saved(store: &Store) -> Vec<u8> {
+    written(&*store.snapshot().expect("no error"))
+}

@@ -1,0 +1,54 @@
+//! A replicated counter on three members on this machine. Run these commands in three terminals:
+//!
+//! ```console
+//! $ cargo run -p raftwright --example counter -- :9990
+//! $ cargo run -p raftwright --example counter -- :9991
+//! $ cargo run -p raftwright --example counter -- :9992
+//! ```
+
+#![expect(clippy::print_stdout, reason = "an example prints its results")]
+
+use std::error::Error;
+use std::io::{self, Read};
+use std::time::Duration;
+
+use raftwright::{Address, AddressList, Codec, Entry, Snapshot, StateMachine, block_on};
+
+#[derive(Default)]
+struct Counter(u64);
+
+impl StateMachine for Counter {
+    const NAME: &str = "counter";
+    type Command = u64;
+    type Response = u64;
+
+    fn apply(&mut self, entry: Entry<'_, u64>) -> io::Result<u64> {
+        self.0 = self.0.wrapping_add(entry.command);
+        Ok(self.0)
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(self.0.encode()))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        self.0 = u64::read_from(from)?;
+        Ok(())
+    }
+}
+
+fn main() -> Result<(), Box<dyn Error>> {
+    let me: Address = std::env::args()
+        .nth(1)
+        .ok_or("specify the address of this member: :9990, :9991 or :9992")?
+        .parse()?;
+    let members: AddressList = ":9990,:9991,:9992".parse()?;
+    let node = raftwright::node(format!("target/counter-{}", me.port()))
+        .listen(me)
+        .cluster(members.into_vec())
+        .start(Counter::default)?;
+    // The other members have a minute to start.
+    let count = node.with_timeout(Duration::from_secs(60)).write(1).wait()?;
+    println!("the counter is {count} now");
+    Ok(block_on(node.ended())?)
+}

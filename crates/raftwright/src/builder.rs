@@ -1,0 +1,403 @@
+//! Starting a node.
+
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftwright_log::{
+    DataDir, Disk, LockHolder, NewIdentity, NodeState, OpenError, RealDisk, SnapshotError,
+    is_state_machine_name,
+};
+use raftwright_protocol::Address;
+use raftwright_protocol::credential::{has_key, incarnation_of_key};
+use raftwright_protocol::format::newest_format;
+use raftwright_server::notice::Notice;
+use raftwright_server::replica::{Limits, SnapshotLimits, Unusable};
+use raftwright_server::server::Settings;
+use raftwright_server::{Hosted, StateMachine};
+use tokio::sync::mpsc;
+
+use crate::certificates::ServerCertificates;
+use crate::context::NodeContext;
+use crate::handshake_threads::HandshakeThreads;
+use crate::life::{self, NodeResources};
+use crate::listen::ListenAddress;
+use crate::local_users::LocalUsers;
+use crate::observe::{Labels, Observed};
+use crate::output::Lines;
+use crate::secret::Secret;
+use crate::security::Security;
+use crate::tls::TlsKey;
+use crate::{Failure, FailureClass, Node, node_threads, notice, tls};
+
+/// Default election timeout.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Settings of a node that is not started yet. See [`node`].
+pub struct Builder {
+    dir: PathBuf,
+    listen: Option<Address>,
+    bind: Option<Address>,
+    cluster: Vec<Address>,
+    election_timeout: Duration,
+    snapshots: SnapshotLimits,
+    security: Security,
+    moved: bool,
+    labels: Labels,
+    lines: Lines,
+    commands_version: u32,
+}
+
+impl std::fmt::Debug for Builder {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Builder").field("dir", &self.dir).finish_non_exhaustive()
+    }
+}
+
+/// Returns a builder for a node with this data directory.
+pub fn node(dir: impl Into<PathBuf>) -> Builder {
+    Builder {
+        dir: dir.into(),
+        listen: None,
+        bind: None,
+        cluster: Vec::new(),
+        election_timeout: ELECTION_TIMEOUT,
+        snapshots: SnapshotLimits::default(),
+        security: Security::default(),
+        moved: false,
+        labels: Labels::default(),
+        lines: Box::new(|_| Ok(())),
+        commands_version: 0,
+    }
+}
+
+impl Builder {
+    /// Sets the address that other members dial. The node listens there, unless [`Self::bind`] is
+    /// used.
+    #[must_use]
+    pub fn listen(mut self, address: Address) -> Self {
+        self.listen = Some(address);
+        self
+    }
+
+    /// Sets the address to listen at, if other members dial another one: behind NAT, in a
+    /// container.
+    #[must_use]
+    pub fn bind(mut self, address: Address) -> Self {
+        self.bind = Some(address);
+        self
+    }
+
+    /// Sets the initial members of a new cluster, including this node. Without initial members, the
+    /// node waits to be added to a cluster. Ignored once the directory has state.
+    ///
+    /// If this node is the only initial member and other machines can reach it, it creates the
+    /// cluster only after [`Node::init`]. Otherwise it would create a second one after the loss of
+    /// its directory.
+    #[must_use]
+    pub fn cluster(mut self, initial_members: impl IntoIterator<Item = Address>) -> Self {
+        self.cluster = initial_members.into_iter().collect();
+        self
+    }
+
+    /// Sets the election timeout T, one second by default. Heartbeats are sent every T / 10. All
+    /// members should use the same value.
+    #[must_use]
+    pub const fn election_timeout(mut self, timeout: Duration) -> Self {
+        self.election_timeout = timeout;
+        self
+    }
+
+    /// Sets when snapshots are taken, how much of the log below them is kept, and how fast they are
+    /// sent.
+    #[must_use]
+    pub const fn snapshots(mut self, limits: SnapshotLimits) -> Self {
+        self.snapshots = limits;
+        self
+    }
+
+    /// Sets the secret that all nodes and clients of the cluster share. A node that other machines
+    /// can reach needs one.
+    #[must_use]
+    pub fn secret(mut self, secret: Secret) -> Self {
+        self.security.secret = secret;
+        self
+    }
+
+    /// Names the file from which [`Self::secret`] was read. The node reads it again within a second when it changes.
+    /// If a secret is no longer in it, all clients have to connect again.
+    ///
+    /// To change the secret without an interruption, change the files of all members three times: to the old and
+    /// the new one, to the new and the old one, and to the new one alone.
+    #[must_use]
+    pub fn secret_file(mut self, file: impl Into<PathBuf>) -> Self {
+        self.security.secret_file = Some(file.into());
+        self
+    }
+
+    /// Sets which other users of this machine may connect over loopback. Root and the user of this
+    /// process may too, except with `none`.
+    #[must_use]
+    pub fn local_users(mut self, users: LocalUsers) -> Self {
+        self.security.local_users = users;
+        self
+    }
+
+    /// Lets clients log in with certificates of an organisation.
+    #[must_use]
+    pub fn certificates(mut self, certificates: Arc<ServerCertificates>) -> Self {
+        self.security.certificates = Some(certificates);
+        self
+    }
+
+    /// Lets everybody who can reach the node use it, without encryption and without a secret.
+    #[must_use]
+    pub const fn insecure(mut self, insecure: bool) -> Self {
+        self.security.insecure = insecure;
+        self
+    }
+
+    /// Declares that the member of this directory has moved to this node's address. Once there is a
+    /// leader, it enters the new address into the configuration. If other members have moved as
+    /// well, pass their new addresses to [`Self::cluster`].
+    #[must_use]
+    pub const fn moved(mut self, moved: bool) -> Self {
+        self.moved = moved;
+        self
+    }
+
+    /// Sets the version of this program's commands, zero by default. Increase it with each release whose
+    /// commands an older release does not understand, and send those only once
+    /// [`Node::commands_version`] has reached it. A release with a higher version must not go back to an
+    /// older version of this library.
+    #[must_use]
+    pub const fn commands_version(mut self, version: u32) -> Self {
+        self.commands_version = version;
+        self
+    }
+
+    /// Sets the address at which this program serves HTTP, which is then part of the node's status.
+    /// The node itself does not use it.
+    #[must_use]
+    pub fn http(mut self, address: &Address) -> Self {
+        self.labels.http = address.to_string();
+        self
+    }
+
+    /// Sets the URL at which clients reach that address, which is then part of the node's status.
+    #[must_use]
+    pub fn client_url(mut self, url: impl Into<String>) -> Self {
+        self.labels.client_url = url.into();
+        self
+    }
+
+    /// Sets a name for people, which is then part of the node's status. It identifies nothing.
+    #[must_use]
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.labels.name = name.into();
+        self
+    }
+
+    /// Sets the function that receives the output lines of the state machine.
+    #[must_use]
+    pub fn lines(mut self, lines: Lines) -> Self {
+        self.lines = lines;
+        self
+    }
+
+    /// Opens the data directory, listens, and starts the node. If the host name to listen at does
+    /// not resolve yet, the node waits for it. The node's events go to the `tracing` subscriber of
+    /// this thread.
+    ///
+    /// `create` returns an empty state machine. The node calls it more than once: each snapshot is
+    /// restored into a new one, while another one is in use.
+    ///
+    /// # Errors
+    /// Nothing was changed, except that a new directory may have been created.
+    pub fn start<M: StateMachine>(
+        self,
+        create: impl Fn() -> M + Send + Sync + 'static,
+    ) -> Result<Node<M>, Failure> {
+        let address = self.checked_address()?;
+        check_state_machine_name(M::NAME)?;
+        let disk =
+            Arc::new(RealDisk::open(&self.dir).map_err(|error| disk_failure(&self.dir, &error))?);
+        let holder = LockHolder { pid: std::process::id(), address: address.to_string() };
+        let (dir, key) = open_data_dir(disk, holder, M::NAME)?;
+        let listen_address = ListenAddress::open(&address, self.bind.clone())?;
+        notice::emit(&Notice::Fact(format!("data in {}", self.dir.display())));
+        if self.security.insecure {
+            let what = "everybody who reaches this server can read and change all data (insecure)";
+            notice::emit(&Notice::Warning(what.into()));
+        }
+        let timeout = u64::try_from(self.election_timeout.as_millis()).unwrap_or(u64::MAX);
+        let settings = Settings {
+            address,
+            bind: self.bind,
+            cluster: self.cluster,
+            election_timeout: timeout,
+            moved: self.moved,
+            state_machine: M::NAME,
+            newest_format: newest_format(self.commands_version),
+        };
+        let channel = mpsc::unbounded_channel();
+        let events = channel.0.clone();
+        let observed = Observed::new(self.labels);
+        let security = Arc::new(Security { key: Some(key), ..self.security });
+        let own = (Arc::clone(&security), settings.address.clone(), Arc::clone(&observed));
+        let handshakes = HandshakeThreads::start(security, &settings.address.to_string());
+        let handshakes = handshakes.map_err(|error| thread_failure(&error))?;
+        let context = NodeContext::new(settings, handshakes, observed, channel);
+        let limits = Limits { snapshots: self.snapshots, ..Limits::default() };
+        let machine = Hosted::new(create);
+        if matches!(dir.identity(), NodeState::Member(_)) {
+            machine.hide_until_loaded();
+        }
+        let state = machine.view();
+        let (machine, lines) = (Box::new(machine), self.lines);
+        let resources = NodeResources { dir, machine, lines, limits };
+        let jobs = Arc::clone(&context.jobs);
+        // As in `life::create_member`.
+        let heartbeat = self.election_timeout / 10;
+        let running = life::run(context, resources, listen_address);
+        let end = node_threads::start(jobs, heartbeat, running);
+        let end = end.map_err(|error| thread_failure(&error))?;
+        Ok(Node::new(events, end, own, state))
+    }
+
+    /// Returns the node's own address. Checks first that the node may listen beyond this machine,
+    /// if it is to, and that the election timeout is long enough.
+    fn checked_address(&self) -> Result<Address, Failure> {
+        let usage = |what: String| Failure { class: FailureClass::Usage, what };
+        let address = self
+            .listen
+            .clone()
+            .ok_or_else(|| usage("a node needs an address to listen at".into()))?;
+        let open = self.bind.as_ref().unwrap_or(&address);
+        if !open.is_loopback() && !self.security.insecure && self.security.secret.is_empty() {
+            return Err(Failure {
+                class: FailureClass::Exposed,
+                what: format!("{open} can be reached from other machines, and no secret is set"),
+            });
+        }
+        if self.security.local_users.is_nobody() && self.security.secret.is_empty() {
+            let what =
+                "no user of this machine may connect without the secret, and no secret is set";
+            return Err(Failure { class: FailureClass::Exposed, what: what.into() });
+        }
+        if !self.security.secret.user().is_root() {
+            let what = "this is the secret of a user; a node needs that of the cluster";
+            return Err(usage(what.into()));
+        }
+        if self.election_timeout < Duration::from_millis(50) {
+            return Err(usage(format!(
+                "an election timeout of {} ms is too short: it has to be at least 50 ms",
+                self.election_timeout.as_millis()
+            )));
+        }
+        Ok(address)
+    }
+}
+
+fn check_state_machine_name(name: &str) -> Result<(), Failure> {
+    if is_state_machine_name(name) {
+        return Ok(());
+    }
+    let what = format!(
+        "{name:?} cannot name a state machine: use 1 to 64 printable ASCII characters, without spaces"
+    );
+    Err(Failure { class: FailureClass::Usage, what })
+}
+
+fn thread_failure(error: &std::io::Error) -> Failure {
+    Failure { class: FailureClass::Disk, what: format!("cannot start a thread: {error}") }
+}
+
+/// Opens the data directory, and reads the private key in it. A new directory gets a new key. One
+/// without a key gets another at each start: an earlier version created it, or it was restored from
+/// a snapshot.
+fn open_data_dir(
+    disk: Arc<RealDisk>,
+    holder: LockHolder,
+    state_machine: &'static str,
+) -> Result<(DataDir, TlsKey), Failure> {
+    let path = disk.path("KEY");
+    let failed = |error: std::io::Error| Failure {
+        class: match error.kind() {
+            ErrorKind::PermissionDenied => FailureClass::Directory,
+            _ => FailureClass::Identity,
+        },
+        what: format!("{}: {error}", path.display()),
+    };
+    let private_key = tls::create_private_key().map_err(failed)?;
+    let new_key = TlsKey::load(private_key.clone()).map_err(failed)?;
+    let incarnation = incarnation_of_key(&new_key.hash());
+    let new = NewIdentity {
+        incarnation,
+        private_key: Some(private_key),
+        state_machine: Some(state_machine),
+    };
+    let dir = DataDir::open_with(disk, holder, new)?;
+    let incarnation = dir.identity().incarnation();
+    if !has_key(incarnation) {
+        return Ok((dir, new_key));
+    }
+    let missing = || std::io::Error::other("missing, and the other members know this server by it");
+    let stored = dir.private_key().map_err(failed)?.ok_or_else(|| failed(missing()))?;
+    let key = TlsKey::load(stored).ok();
+    let key = key.filter(|key| incarnation_of_key(&key.hash()) == incarnation);
+    let other = || failed(std::io::Error::other("not the key of this data directory"));
+    Ok((dir, key.ok_or_else(other)?))
+}
+
+/// Returns the failure of a node whose data directory cannot be created or opened.
+fn disk_failure(dir: &std::path::Path, error: &std::io::Error) -> Failure {
+    Failure {
+        class: FailureClass::Directory,
+        what: format!("cannot use the data directory {}: {error}", dir.display()),
+    }
+}
+
+impl From<OpenError> for Failure {
+    fn from(error: OpenError) -> Self {
+        let class = match &error {
+            OpenError::Damaged { .. } => FailureClass::Damaged,
+            OpenError::Io { source, .. } if source.kind() == ErrorKind::PermissionDenied => {
+                FailureClass::Directory
+            }
+            OpenError::Io { .. } | OpenError::NoSpace { .. } => FailureClass::Disk,
+            OpenError::Locked { .. } => FailureClass::Locked,
+            OpenError::ForeignFiles { .. }
+            | OpenError::OtherIdentity { .. }
+            | OpenError::NotMember { .. } => FailureClass::Identity,
+            OpenError::OtherStateMachine(_) => FailureClass::OtherStateMachine,
+            OpenError::TooNew { .. } => FailureClass::TooNew,
+        };
+        Self { class, what: error.to_string() }
+    }
+}
+
+impl From<SnapshotError> for Failure {
+    fn from(error: SnapshotError) -> Self {
+        let class = match &error {
+            SnapshotError::Io { .. } | SnapshotError::NoSpace { .. } => FailureClass::Disk,
+            SnapshotError::TooNew { .. } | SnapshotError::Unusable { .. } => FailureClass::TooNew,
+            SnapshotError::OtherStateMachine(_) => FailureClass::OtherStateMachine,
+            SnapshotError::Damaged { .. } | SnapshotError::OtherCluster { .. } => {
+                FailureClass::Damaged
+            }
+        };
+        Self { class, what: error.to_string() }
+    }
+}
+
+impl From<Unusable> for Failure {
+    fn from(error: Unusable) -> Self {
+        let class = match &error {
+            Unusable::Membership { .. } => FailureClass::TooNew,
+            Unusable::LostTerm { .. } => FailureClass::Damaged,
+        };
+        Self { class, what: error.to_string() }
+    }
+}

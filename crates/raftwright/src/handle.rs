@@ -1,0 +1,494 @@
+//! The handle of a running node.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use raftwright_protocol::client_core::{ClientError, Op, Success};
+use raftwright_protocol::format::commands_version;
+use raftwright_protocol::users::AdminCommand;
+use raftwright_protocol::{
+    Address, Answer, Changed, Consistency, MemberChange, MemberName, MembersView, NodeStatus,
+    Outcome, UserId, WaitCondition,
+};
+use raftwright_server::users::Users;
+use raftwright_server::{Codec, StateMachine, StateView};
+use tokio::sync::{mpsc, oneshot, watch};
+
+use crate::driver::Submission;
+use crate::incoming::{NodeRequest, ReactorEvent};
+use crate::local_client::DEFAULT_TIMEOUT;
+use crate::node_threads::End;
+use crate::observe::Observed;
+use crate::pending::Pending;
+use crate::remote_client::{Written, written_from};
+use crate::security::Security;
+use crate::{Failure, Faults};
+
+/// A running member of a cluster. Clones are cheap and refer to the same node.
+///
+/// All functions may be called in any thread, inside and outside of a runtime, and never block it.
+/// Outside, use [`Pending::wait`] and [`block_on`](crate::block_on).
+///
+/// When the last clone is dropped, the node ends like after [`Node::stop`].
+pub struct Node<M> {
+    shared: Arc<SharedHandle>,
+    state: StateView<M>,
+    timeout: Option<Duration>,
+    user: UserId,
+    is_urgent: bool,
+}
+
+#[derive(Debug)]
+struct SharedHandle {
+    events: mpsc::UnboundedSender<ReactorEvent>,
+    end: watch::Receiver<End>,
+    security: Arc<Security>,
+    address: Address,
+    observed: Arc<Observed>,
+}
+
+/// Role of a node, and the leader that it knows.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Leadership {
+    /// This node leads.
+    Leader {
+        /// Its term.
+        term: u64,
+    },
+    /// Another member leads.
+    Follower {
+        /// Address of the leader.
+        leader: String,
+        /// Its term.
+        term: u64,
+    },
+    /// No leader is known.
+    Unknown,
+}
+
+/// Changes of a node's [`Leadership`], in order and without gaps. The first one is the state at the
+/// call of [`Node::leadership`], or later when the node begins to listen.
+#[derive(Debug)]
+pub struct LeadershipChanges(mpsc::UnboundedReceiver<Leadership>);
+
+impl LeadershipChanges {
+    /// Waits for the next change. Returns `None` when the node has ended.
+    pub async fn next(&mut self) -> Option<Leadership> {
+        self.0.recv().await
+    }
+}
+
+impl<M: StateMachine> Node<M> {
+    pub(super) fn new(
+        events: mpsc::UnboundedSender<ReactorEvent>,
+        end: watch::Receiver<End>,
+        (security, address, observed): (Arc<Security>, Address, Arc<Observed>),
+        state: StateView<M>,
+    ) -> Self {
+        let shared = Arc::new(SharedHandle { events, end, security, address, observed });
+        Self { shared, state, timeout: None, user: UserId::ROOT, is_urgent: false }
+    }
+
+    /// Returns a handle whose operations have this time limit, with all their attempts. Without it, the
+    /// limit is five seconds.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout: Some(timeout), ..self.clone() }
+    }
+
+    /// Returns a handle for small writes that must arrive before a cluster time, such as renewals of leases.
+    /// They do not wait behind the other writes of this node, nor for their turn at the leader. The leader
+    /// also accepts them if [`StateMachine::admits`] is undecided.
+    #[must_use]
+    pub fn urgent(&self) -> Self {
+        Self { is_urgent: true, ..self.clone() }
+    }
+
+    /// Returns a handle that acts for this user: what it sends needs the user's permissions. [`Node::read`] does
+    /// not check them; see [`Node::users`].
+    #[must_use]
+    pub fn as_user(&self, user: UserId) -> Self {
+        Self { user, ..self.clone() }
+    }
+
+    /// Returns the user for whom this handle acts.
+    #[must_use]
+    pub const fn user(&self) -> UserId {
+        self.user
+    }
+
+    /// Returns the users and roles that this node knows. They are never older than data that was read before
+    /// this call: to check the permission for a read, call this after it.
+    #[must_use]
+    pub fn users(&self) -> Arc<Users> {
+        self.state.users()
+    }
+
+    /// Changes the users and roles. Returns the reason if nothing was changed.
+    ///
+    /// # Errors
+    /// [`ClientError::outcome`] says if the command may have been carried out.
+    pub fn administer(&self, command: AdminCommand) -> Pending<Result<(), String>> {
+        self.submit(Op::Administer(command), |success| match success.answer {
+            Answer::Written { response, .. } => Some(match &*response {
+                [] => Ok(()),
+                why => Err(String::from_utf8_lossy(why).into_owned()),
+            }),
+            _ => None,
+        })
+    }
+
+    /// Sends a command to the leader, which may be this node. Completes with the response of the state
+    /// machine, when a majority has the command on disk and the leader has applied it. The command
+    /// takes effect once, however often it had to be sent. Dropping the result does not cancel it.
+    ///
+    /// # Errors
+    /// [`ClientError::outcome`] says if the command may have been applied.
+    pub fn write(&self, command: M::Command) -> Pending<M::Response> {
+        self.submit(Op::Write(command.encode()), |success| match success.answer {
+            Answer::Written { response, .. } => M::Response::decode(&response),
+            _ => None,
+        })
+    }
+
+    /// Like [`Node::write`], but completes with the position of the command in the log and the encoded response.
+    ///
+    /// # Errors
+    /// [`ClientError::outcome`] says if the command may have been applied.
+    pub fn append(&self, command: M::Command) -> Pending<Written> {
+        self.submit(Op::Write(command.encode()), written_from)
+    }
+
+    /// Reads the state of this node. A linearizable read sees every write that was acknowledged before
+    /// the call, on any member. A local one sees the current state of this node, which may be old; it
+    /// takes no message. `read` runs on this thread, and delays commands that are to be applied.
+    ///
+    /// # Errors
+    /// The time limit has passed, or the node has ended. `read` was not called.
+    pub async fn read<T>(
+        &self,
+        consistency: Consistency,
+        mut read: impl FnOnce(&M) -> T,
+    ) -> Result<T, ClientError> {
+        let until = Instant::now() + self.timeout.unwrap_or(DEFAULT_TIMEOUT);
+        if consistency == Consistency::Linearizable {
+            self.reach(consistency).await?;
+        }
+        loop {
+            match self.state.try_read(read) {
+                Ok(result) => return Ok(result),
+                Err(again) => read = again,
+            }
+            // The state machine is at work, or not ready. It answers when it can be read.
+            let left = until.saturating_duration_since(Instant::now());
+            self.with_timeout(left).reach(Consistency::Local).await?;
+        }
+    }
+
+    /// Waits until the version of the state machine is above `version`; see
+    /// [`StateMachine::version`]. Returns the present version, at the latest after half of the time limit.
+    ///
+    /// # Errors
+    /// The node has ended.
+    pub fn changed(&self, version: u64) -> Pending<u64> {
+        let timeout = self.timeout.unwrap_or(DEFAULT_TIMEOUT);
+        let within = u32::try_from(timeout.as_millis() / 2).unwrap_or(u32::MAX);
+        let wait = Some(WaitCondition { after: version, within });
+        let (query, consistency) = (bytes::Bytes::new(), Consistency::Local);
+        self.submit(Op::Read { query, consistency, wait }, |success| match success.answer {
+            Answer::Read(answer) => Some(answer.version),
+            _ => None,
+        })
+    }
+
+    /// Returns `true` if the node has ended.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        self.shared.end.borrow().is_some()
+    }
+
+    /// Returns the status of this node.
+    ///
+    /// # Errors
+    /// The node has ended.
+    pub fn status(&self) -> Pending<NodeStatus> {
+        self.submit(Op::Status, |success| match success.answer {
+            Answer::Status(status) => Some(*status),
+            _ => None,
+        })
+    }
+
+    /// Returns the members of the cluster, as the leader sees them.
+    ///
+    /// # Errors
+    /// No leader has answered within the time limit, or the node has ended.
+    pub fn members(&self) -> Pending<MembersView> {
+        self.submit(Op::Members, |success| match success.answer {
+            Answer::Members(view) => Some(*view),
+            _ => None,
+        })
+    }
+
+    /// Sets a number that the status of this node contains from now on, such as the length of a queue. It is not
+    /// replicated. Use a few short names, because the whole status has to fit into a message of 64 KiB.
+    pub fn set_gauge(&self, name: &'static str, value: u64) {
+        self.shared.observed.set_gauge(name, value);
+    }
+
+    /// Returns a join token with which this many other machines or people can get the secret of the cluster,
+    /// for a limited time: see [`redeem_join_token`](crate::client::redeem_join_token). It ends with this node.
+    /// Returns `None` if the node has no secret.
+    #[must_use]
+    pub fn create_join_token(&self, uses: u16, valid: Duration) -> Option<String> {
+        let SharedHandle { security, address, .. } = &*self.shared;
+        security.create_join_token(&address.to_string(), None, UserId::ROOT, uses, valid)
+    }
+
+    /// Returns the version of the program's commands that the cluster has agreed on: every member
+    /// understands the commands of this version, and no older program can join.
+    ///
+    /// # Errors
+    /// The node has ended.
+    pub fn commands_version(&self) -> Pending<u32> {
+        self.submit(Op::Status, |success| match success.answer {
+            Answer::Status(status) => Some(commands_version(status.formats.0)),
+            _ => None,
+        })
+    }
+
+    /// Lets the cluster use the newest version of the commands, which every member must understand.
+    /// Afterwards, no member can go back to an older program. Returns the version of the commands.
+    ///
+    /// # Errors
+    /// A member is not connected, or runs an older program: the error names it.
+    pub fn finish_upgrade(&self) -> Pending<u32> {
+        self.submit(Op::FinishUpgrade, |success| match success.answer {
+            Answer::UpgradeFinished { format } => Some(commands_version(format)),
+            _ => None,
+        })
+    }
+
+    /// Creates a new cluster with this node as its only member, and returns the id of the cluster. A node
+    /// waits for this if [`Builder::cluster`](crate::Builder::cluster) names only itself, and other machines
+    /// can reach it.
+    ///
+    /// Call it when an operator asks for it, never at each start: a node that has lost its data would create a
+    /// second cluster. A node that has just started first listens for the members of an existing cluster, for
+    /// an election timeout and two seconds.
+    ///
+    /// # Errors
+    /// [`Reason::CannotInit`](raftwright_protocol::Reason::CannotInit): the node has a cluster, was started to join
+    /// one, or is dialled by the members of one.
+    pub fn init(&self) -> Pending<u128> {
+        self.submit(Op::Init, |success| match success.answer {
+            Answer::Initialized { cluster } => Some(cluster),
+            _ => None,
+        })
+    }
+
+    /// Adds the server at this address to the cluster. Completes when it has a vote. Start it before,
+    /// without [`Builder::cluster`](crate::Builder::cluster).
+    ///
+    /// # Errors
+    /// [`ClientError::outcome`] says if the server may have been added.
+    pub fn add_member(&self, address: &Address) -> Pending<()> {
+        self.submit(Op::Change(MemberChange::Add(address.to_string())), |_| Some(()))
+    }
+
+    /// Removes the member with this address from the cluster.
+    ///
+    /// # Errors
+    /// [`ClientError::outcome`] says if the member may have been removed.
+    pub fn remove_member(&self, address: &Address) -> Pending<()> {
+        let name = MemberName::Address(address.to_string());
+        self.submit(Op::Change(MemberChange::Remove(name)), |_| Some(()))
+    }
+
+    /// Changes the members of the cluster. Completes when the change is done. Dropping the result does not
+    /// cancel it.
+    ///
+    /// # Errors
+    /// [`ClientError::outcome`] says if the members may have been changed.
+    pub fn change_members(&self, change: MemberChange) -> Pending<Changed> {
+        self.submit(Op::Change(change), |success| match success.answer {
+            Answer::Changed(changed) => Some(changed),
+            _ => None,
+        })
+    }
+
+    /// Hands leadership over to the member with this address.
+    ///
+    /// # Errors
+    /// [`ClientError::outcome`] says if that member may lead now.
+    pub fn transfer(&self, to: &Address) -> Pending<()> {
+        self.submit(Op::Transfer(Some(to.to_string())), |_| Some(()))
+    }
+
+    /// Cuts this node off from the other members, or slows it down, until the next call. This is for experiments:
+    /// it needs no root privileges. The faults are not stored.
+    pub fn set_faults(&self, faults: Faults) {
+        self.send(NodeRequest::SetFaults(faults));
+    }
+
+    /// Returns the changes of this node's role, and of the leader that it knows.
+    #[must_use]
+    pub fn leadership(&self) -> LeadershipChanges {
+        let (changes, receiver) = mpsc::unbounded_channel();
+        self.send(NodeRequest::WatchLeadership(changes));
+        LeadershipChanges(receiver)
+    }
+
+    /// Waits until a leader is known and this node has applied everything that was committed before.
+    ///
+    /// # Errors
+    /// The time limit of this handle has passed, or the node has ended.
+    pub async fn ready(&self) -> Result<(), ClientError> {
+        self.reach(Consistency::Linearizable).await
+    }
+
+    /// Asks the node to end, and returns at once. A leader first hands over its role, within an election
+    /// timeout. Writes in progress are answered if they are applied by then; the others end with an
+    /// unknown outcome.
+    pub fn stop(&self) {
+        self.shared.stop();
+    }
+
+    /// Ends the node like [`Node::stop`], and waits until it has ended.
+    ///
+    /// # Errors
+    /// The node has failed.
+    pub async fn shutdown(&self) -> Result<(), Failure> {
+        self.stop();
+        self.ended().await
+    }
+
+    /// Waits until the node has ended, by request or by failure.
+    ///
+    /// # Errors
+    /// The failure that ended the node.
+    pub async fn ended(&self) -> Result<(), Failure> {
+        let mut end = self.shared.end.clone();
+        let ended = end.wait_for(Option::is_some).await;
+        // The sender outlives the node.
+        ended.ok().and_then(|end| end.clone()).unwrap_or(Ok(()))
+    }
+
+    /// Waits until the state machine has reached the index of a read, without reading.
+    async fn reach(&self, consistency: Consistency) -> Result<(), ClientError> {
+        let op = Op::Read { query: bytes::Bytes::new(), consistency, wait: None };
+        self.submit(op, |_| Some(())).await
+    }
+
+    fn submit<T>(&self, op: Op, take: fn(Success) -> Option<T>) -> Pending<T> {
+        let (done, result) = oneshot::channel();
+        let timeout = self.timeout.map(|timeout| {
+            u64::try_from(timeout.as_millis())
+                .unwrap_or(u64::MAX)
+                .min(crate::remote_client::TIMEOUT_MAX)
+        });
+        self.shared.submit(Submission {
+            op,
+            user: self.user,
+            timeout,
+            is_urgent: self.is_urgent,
+            done,
+        });
+        Pending::new(result, take)
+    }
+
+    fn send(&self, request: NodeRequest) {
+        self.shared.send(request);
+    }
+}
+
+impl SharedHandle {
+    fn send(&self, request: NodeRequest) {
+        // The node may have ended. Then the channels for the answers are closed.
+        let _sent = self.events.send(ReactorEvent::NodeRequest(request));
+    }
+
+    /// Passes an operation to the node. If the node has ended, nothing is sent.
+    fn submit(&self, submission: Submission) {
+        let request = ReactorEvent::NodeRequest(NodeRequest::Submit(submission));
+        if let Err(mpsc::error::SendError(ReactorEvent::NodeRequest(NodeRequest::Submit(
+            refused,
+        )))) = self.events.send(request)
+        {
+            let error = ended_error("the node has ended");
+            // The requester may have stopped waiting.
+            let _told = refused.done.send(Err(ClientError { outcome: Outcome::NotSent, ..error }));
+        }
+    }
+
+    fn stop(&self) {
+        self.send(NodeRequest::Stop);
+    }
+}
+
+impl Drop for SharedHandle {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+impl<M> Clone for Node<M> {
+    fn clone(&self) -> Self {
+        let (shared, state) = (Arc::clone(&self.shared), self.state.clone());
+        Self { shared, state, timeout: self.timeout, user: self.user, is_urgent: self.is_urgent }
+    }
+}
+
+impl<M> fmt::Debug for Node<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Node")
+    }
+}
+
+impl Leadership {
+    /// Returns the state of a node that learned of a leader, which may be itself.
+    pub(super) fn of(leader: &str, term: u64, is_own: bool) -> Self {
+        match is_own {
+            true => Self::Leader { term },
+            false => Self::Follower { leader: leader.to_owned(), term },
+        }
+    }
+}
+
+/// Returns the error of an operation whose node or client has ended.
+pub(super) fn ended_error(what: &str) -> ClientError {
+    let what = what.to_owned();
+    ClientError { outcome: Outcome::Unknown, reason: None, what, request: None }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_handle_may_be_shared_by_threads() {
+        const fn is_shared<T: Send + Sync + Clone>() {}
+        const fn is_sent<T: Send>(_: &T) {}
+        struct Machine;
+        impl StateMachine for Machine {
+            const NAME: &str = "machine";
+            type Command = ();
+            type Response = ();
+            fn apply(&mut self, _: raftwright_server::Entry<'_, ()>) -> std::io::Result<()> {
+                Ok(())
+            }
+            fn snapshot(&self) -> std::io::Result<Box<dyn raftwright_server::Snapshot>> {
+                Ok(Box::new(().encode()))
+            }
+            fn restore(&mut self, _: &mut dyn std::io::Read) -> std::io::Result<()> {
+                Ok(())
+            }
+        }
+        is_shared::<Node<Machine>>();
+        let read = |node: Node<Machine>| {
+            let read = async move { node.read(Consistency::Local, |_| ()).await };
+            is_sent(&read);
+        };
+        let _: fn(Node<Machine>) = read;
+    }
+}

@@ -1,0 +1,195 @@
+//! A replicated state machine as a library.
+//!
+//! Implement [`StateMachine`], and start a member of the cluster with [`node`]. The returned [`Node`]
+//! sends commands to the cluster and reads the state. Every member applies the same commands in the
+//! same order. A write that was acknowledged is on the disks of a majority.
+//!
+//! This program is a cluster of one member. Each time it runs, it adds one to a counter:
+//!
+//! ```no_run
+//! use std::error::Error;
+//! use std::io::{self, Read};
+//!
+//! use raftwright::{Codec, Entry, Snapshot, StateMachine, block_on};
+//!
+//! #[derive(Default)]
+//! struct Counter(u64);
+//!
+//! impl StateMachine for Counter {
+//!     const NAME: &str = "counter";
+//!     type Command = u64;
+//!     type Response = u64;
+//!     fn apply(&mut self, entry: Entry<u64>) -> io::Result<u64> {
+//!         self.0 = self.0.wrapping_add(entry.command);
+//!         Ok(self.0)
+//!     }
+//!     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+//!         Ok(Box::new(self.0.encode()))
+//!     }
+//!     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+//!         self.0 = u64::read_from(from)?;
+//!         Ok(())
+//!     }
+//! }
+//!
+//! fn main() -> Result<(), Box<dyn Error>> {
+//!     let node = raftwright::node("counter-data")
+//!         .listen(":9990".parse()?)
+//!         .cluster([":9990".parse()?])
+//!         .start(Counter::default)?;
+//!     println!("the counter is {} now", node.write(1).wait()?);
+//!     Ok(block_on(node.shutdown())?)
+//! }
+//! ```
+//!
+//! In a larger cluster, each member runs with its own address and directory, and
+//! [`Builder::cluster`] gets the addresses of all initial members.
+//!
+//! A node reports its state and its problems, such as a new leader or a full disk, as `tracing`
+//! events with the target `raft`. To print them, call `tracing_subscriber::fmt::init()` before the
+//! node is started. The node waits for its subscriber: one that can block needs a queue, such as
+//! that of `tracing_appender::non_blocking`.
+
+mod builder;
+mod certificates;
+mod connection;
+mod context;
+mod dial;
+mod driver;
+mod faults;
+mod handle;
+mod handshake_socket;
+mod handshake_threads;
+mod helper;
+mod incoming;
+mod join_tokens;
+mod life;
+mod listen;
+mod local_client;
+mod local_users;
+mod node_threads;
+mod notice;
+mod observe;
+mod output;
+mod pending;
+mod reactor;
+mod reader;
+mod remote_client;
+mod secret;
+mod security;
+mod snapshots;
+mod sockets;
+mod tls;
+mod transport;
+mod wal;
+mod worker;
+
+use std::{fmt, io};
+
+pub use builder::{Builder, node};
+pub use bytes::Bytes;
+pub use certificates::{
+    CertificateFiles, ServerCertificates, common_name_in_certificate, name_in_certificate,
+};
+pub use faults::Faults;
+pub use handle::{Leadership, LeadershipChanges, Node};
+pub use local_users::LocalUsers;
+pub use pending::{Pending, block_on};
+pub use raftwright_protocol::client_core::ClientError;
+pub use raftwright_protocol::{
+    Address, AddressList, Consistency, LogId, NodeStatus, Outcome, UserId,
+};
+#[cfg(feature = "serde")]
+pub use raftwright_server::json_codec;
+pub use raftwright_server::replica::SnapshotLimits;
+pub use raftwright_server::{Codec, Entry, Snapshot, StateMachine};
+pub use secret::{Secret, new_secret_advice};
+
+/// Clients in other processes, which connect to the members of a cluster.
+pub mod client {
+    pub use raftwright_protocol::{
+        Changed, MemberChange, MemberName, MembersView, ReadAnswer, Reason, RequestName,
+        WaitCondition, WriteResult,
+    };
+
+    pub use crate::certificates::ClientCertificate;
+    pub use crate::join_tokens::{create_join_token, redeem_join_token};
+    pub use crate::remote_client::{Client, ClientOptions, Served, Written};
+}
+
+/// Users and roles, for [`client::Client::administer`] and for the permissions of state machines.
+pub mod users {
+    pub use raftwright_protocol::users::{
+        Access, AdminCommand, AuditRecord, CERTIFICATE_PREFIX, Permission, Permissions, ROOT_ROLE,
+        Scope, User, UsersView,
+    };
+    pub use raftwright_server::users::Users;
+}
+
+/// Optional parts of the interface of state machines.
+pub mod state_machine {
+    pub use raftwright_server::{Index, NotAdmitted, Output, Part, Render, Show, Usage};
+
+    pub use crate::output::{Line, Lines};
+}
+
+/// Reason why a node could not start, or had to end.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failure {
+    /// Kind of failure, which decides what an operator has to do.
+    pub class: FailureClass,
+    /// The failure and its cause, as text for people.
+    pub what: String,
+}
+
+/// Classes of node failures, by what an operator has to do about them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FailureClass {
+    /// The settings make no sense.
+    Usage,
+    /// Other machines can reach the address to listen at, and there is no [`Builder::secret`].
+    Exposed,
+    /// The node cannot listen at its address, because of an error of this kind.
+    Address(io::ErrorKind),
+    /// The data is damaged. Another start does not help.
+    Damaged,
+    /// The data directory cannot be created or opened, or this user may not use its files.
+    Directory,
+    /// The disk failed, or a limit of the system is reached. Another start may help, once.
+    Disk,
+    /// Another process uses the data directory.
+    Locked,
+    /// The directory belongs to another cluster, or contains files of something else.
+    Identity,
+    /// The directory holds the data of a state machine with another [`StateMachine::NAME`].
+    OtherStateMachine,
+    /// The directory belongs to a member that has another address than the node.
+    OtherAddress,
+    /// The initial members were started with different lists, or with the same address.
+    InitialMembers,
+    /// The data was written by a newer version.
+    TooNew,
+    /// The state machine returned an error or panicked. Nothing is lost: the command is applied again at
+    /// the next start, which may need a repaired program.
+    StateMachine,
+}
+
+impl Failure {
+    /// Returns the failure of a node whose thread panicked.
+    fn for_panicked_thread() -> Self {
+        Self {
+            class: FailureClass::Damaged,
+            what: "this server stopped because of an error in the program: the message above has \
+                   the details"
+                .into(),
+        }
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.what)
+    }
+}
+
+impl std::error::Error for Failure {}

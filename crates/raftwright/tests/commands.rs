@@ -1,0 +1,195 @@
+//! Commands that take long or fail. A slow one must not disturb the cluster: the leader stays, and all other
+//! functions of the node answer. A failed one stops the member, and a repaired program applies it.
+#![allow(missing_docs)]
+
+mod support;
+
+use std::io::{self, Read};
+use std::sync::{Arc, Condvar, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use raftwright::{
+    Address, Consistency, Entry, FailureClass, Leadership, Node, Outcome, Snapshot, StateMachine,
+    block_on, node,
+};
+use support::{TIMEOUT, free_port};
+use tempfile::TempDir;
+
+const ELECTION_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// A gate that stays closed until the test opens it.
+#[derive(Clone, Default)]
+struct Gate(Arc<(Mutex<GateState>, Condvar)>);
+
+#[derive(Default)]
+struct GateState {
+    is_open: bool,
+    waiting: usize,
+}
+
+/// A state machine that counts commands. The command `wait` is applied when the gate is open, and the
+/// command `half` only by a repaired program.
+struct Counter {
+    count: u64,
+    gate: Gate,
+    is_repaired: bool,
+}
+
+impl Gate {
+    fn open(&self) {
+        self.0.0.lock().expect("no panic").is_open = true;
+        self.0.1.notify_all();
+    }
+
+    /// Waits until the gate is open. Called by state machines.
+    fn pass(&self) {
+        let (state, changed) = &*self.0;
+        let mut state = state.lock().expect("no panic");
+        state.waiting += 1;
+        changed.notify_all();
+        drop(changed.wait_while(state, |state| !state.is_open).expect("no panic"));
+    }
+
+    /// Waits until this many state machines wait at the gate.
+    fn wait_for(&self, count: usize) {
+        let (state, changed) = &*self.0;
+        let waits = |state: &mut GateState| state.waiting < count;
+        let waited = changed.wait_timeout_while(state.lock().expect("no panic"), TIMEOUT, waits);
+        assert!(!waited.expect("no panic").1.timed_out(), "the command is not applied");
+    }
+}
+
+impl StateMachine for Counter {
+    const NAME: &str = "counter";
+    type Command = Bytes;
+    type Response = u64;
+
+    fn apply(&mut self, entry: Entry<'_>) -> io::Result<u64> {
+        if entry.command == "wait" {
+            self.gate.pass();
+        }
+        if entry.command == "half" {
+            assert!(self.is_repaired, "half a command");
+        }
+        self.count += 1;
+        Ok(self.count)
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(Bytes::new()))
+    }
+
+    fn restore(&mut self, _: &mut dyn Read) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn start(gate: &Gate) -> Vec<(Node<Counter>, TempDir)> {
+    let (ports, held): (Vec<u16>, Vec<_>) = (0..3).map(|place| free_port(40 + place)).unzip();
+    drop(held);
+    let addresses = ports.iter().map(|port| format!(":{port}").parse().expect("an address"));
+    let addresses: Vec<Address> = addresses.collect();
+    let start = |address: &Address| {
+        let (directory, gate) = (tempfile::tempdir().expect("a directory"), gate.clone());
+        let started = node(directory.path())
+            .listen(address.clone())
+            .cluster(addresses.clone())
+            .election_timeout(ELECTION_TIMEOUT)
+            .start(move || Counter { count: 0, gate: gate.clone(), is_repaired: true });
+        (started.expect("a node").with_timeout(TIMEOUT), directory)
+    };
+    addresses.iter().map(start).collect()
+}
+
+#[test]
+fn a_slow_command_costs_no_election() {
+    let gate = Gate::default();
+    let nodes = start(&gate);
+    for (node, _) in &nodes {
+        block_on(node.ready()).expect("a leader");
+    }
+    let is_leader = |(node, _): &&(Node<Counter>, TempDir)| {
+        node.status().wait().expect("a running node").role == "leader"
+    };
+    let (leader, _) = nodes.iter().find(is_leader).expect("a leader");
+    let mut changes = leader.leadership();
+    let first = block_on(changes.next());
+    assert!(matches!(first, Some(Leadership::Leader { .. })), "{first:?}");
+
+    let slow = leader.write("wait".into());
+    gate.wait_for(3);
+    let other = leader.write("other".into());
+    // All state machines are at work for several election timeouts.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    let changed = runtime
+        .block_on(async { tokio::time::timeout(5 * ELECTION_TIMEOUT, changes.next()).await });
+    assert!(changed.is_err(), "the leader changed: {changed:?}");
+    assert_eq!(leader.status().wait().expect("an answer").role, "leader");
+
+    gate.open();
+    assert_eq!((slow.wait().ok(), other.wait().ok()), (Some(1), Some(2)));
+    for (node, _) in &nodes {
+        let count = block_on(node.read(Consistency::Linearizable, |counter| counter.count));
+        assert_eq!(count.ok(), Some(2));
+    }
+    for (node, _) in &nodes {
+        assert_eq!(block_on(node.shutdown()), Ok(()));
+    }
+}
+
+#[test]
+fn a_lone_node_with_a_host_name_waits_for_init() {
+    let (port, held) = free_port(45);
+    drop(held);
+    let parse = |host: &str| -> Address { format!("{host}:{port}").parse().expect("an address") };
+    let directory = tempfile::tempdir().expect("a directory");
+    let start = || {
+        let started = node(directory.path())
+            .listen(parse("a.invalid"))
+            .bind(parse("127.0.0.1"))
+            .cluster([parse("a.invalid")])
+            .start(|| Counter { count: 0, gate: Gate::default(), is_repaired: true });
+        started.expect("a node").with_timeout(TIMEOUT)
+    };
+    let first = start();
+    assert!(first.status().wait().expect("a status").awaits_init);
+    let cluster = first.init().wait().expect("a cluster");
+    assert_eq!(first.write("one".into()).wait().ok(), Some(1));
+    assert_eq!(block_on(first.shutdown()), Ok(()));
+
+    let again = start();
+    assert_eq!(again.status().wait().expect("a status").cluster, Some(cluster));
+    assert_eq!(again.init().wait().expect_err("only once").outcome, Outcome::NotApplied);
+    assert_eq!(block_on(again.shutdown()), Ok(()));
+}
+
+#[test]
+fn a_repaired_program_applies_the_command_that_failed() {
+    let (port, held) = free_port(44);
+    drop(held);
+    let address: Address = format!(":{port}").parse().expect("an address");
+    let directory = tempfile::tempdir().expect("a directory");
+    let start = |is_repaired| {
+        let started = node(directory.path())
+            .listen(address.clone())
+            .cluster([address.clone()])
+            .start(move || Counter { count: 0, gate: Gate::default(), is_repaired });
+        started.expect("a node").with_timeout(TIMEOUT)
+    };
+    let broken = start(false);
+    assert_eq!(broken.write("one".into()).wait().ok(), Some(1));
+    let error = broken.write("half".into()).wait().expect_err("no answer");
+    assert_eq!(error.outcome, Outcome::Unknown);
+    let failure = block_on(broken.ended()).expect_err("the member stops");
+    assert_eq!(failure.class, FailureClass::StateMachine);
+    let expected = "applying entry 4 of term 1 failed: the state machine panicked: half a command";
+    assert_eq!(failure.what, expected);
+    let error = broken.write("two".into()).wait().expect_err("the node has ended");
+    assert_eq!(error.outcome, Outcome::NotSent);
+
+    let repaired = start(true);
+    let count = block_on(repaired.read(Consistency::Linearizable, |counter| counter.count));
+    assert_eq!(count.ok(), Some(2));
+    assert_eq!(block_on(repaired.shutdown()), Ok(()));
+}
