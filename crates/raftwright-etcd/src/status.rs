@@ -232,6 +232,12 @@ impl From<ClientError> for Status {
     }
 }
 
+/// Returns the error for a call that the present members do not allow.
+pub(crate) fn precondition(text: &str) -> Status {
+    Status::new(Code::FailedPrecondition, text)
+        .because(format_args!("{text}; see: etcdctl member list"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

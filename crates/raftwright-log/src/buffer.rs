@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use bytes::{Bytes, BytesMut};
 use raftwright_core::{Index, Term};
 
-use crate::entry::{self, Entry, Kind};
+use crate::format::entry::{self, Entry, Kind};
 
 /// Smallest allocation for own appends, in bytes; only a larger entry gets more.
 const OPEN_PIECE_BYTES: usize = 256 * 1024;

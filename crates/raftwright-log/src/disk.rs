@@ -474,6 +474,13 @@ impl DiskFile for RealFile {
     }
 }
 
+pub(crate) fn remove_file_if_exists(disk: &dyn Disk, name: &str) -> io::Result<()> {
+    match disk.remove(name) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -19,54 +19,41 @@
 
 #![warn(clippy::disallowed_types, clippy::disallowed_methods)]
 
-mod block;
 mod buffer;
-mod catalog;
 mod dir;
 mod disk;
-mod entry;
 mod error;
+mod format;
 mod inspect;
-mod le;
-mod node_file;
 mod nonces;
-mod open;
-mod plan;
 mod reader;
-mod replay;
-mod scan;
-mod segment;
-mod shown;
+mod recover;
 mod snapshot;
-mod spares;
-mod start;
-mod starts;
-mod state;
-mod writer;
+mod write;
 
 pub use buffer::LogBuffer;
+pub use dir::node_file::{InitialMember, MemberIdentity, NodeState, is_state_machine_name};
+pub use dir::shown::{Shown, ShownMark};
 pub use dir::{DataDir, LockHolder, NewIdentity};
 pub use disk::{Disk, DiskFile, RealDisk};
-pub use entry::{
-    ENTRY_HEADER_BYTES, ENTRY_PAYLOAD_BYTES_MAX, Entry, EntryError, Kind, decode_entries,
-    encode_entry, encoded_len,
-};
 pub use error::{
     OpenError, OtherStateMachine, ReadError, SnapshotError, SpareSegmentError, WriteError,
 };
-pub use inspect::{
-    InspectError, InspectedBlock, InspectedEntry, InspectedSegment, Inspection, ReadProgress,
-    SegmentContents, inspect, snapshots_of,
+pub use format::entry::{
+    ENTRY_HEADER_BYTES, ENTRY_PAYLOAD_BYTES_MAX, Entry, EntryError, Kind, decode_entries,
+    encode_entry, encoded_len,
 };
-pub use node_file::{InitialMember, MemberIdentity, NodeState, is_state_machine_name};
-pub use open::{Log, RecoveredLog};
+pub use format::segment::{Boot, PEERS_MAX, PeerBoot};
+pub use inspect::{
+    InspectError, InspectedBlock, InspectedEntry, InspectedSegment, Inspection, SegmentContents,
+    inspect, snapshots_of,
+};
 pub use reader::{LogRange, LogReader};
-pub use replay::TornTail;
-pub use segment::{Boot, PEERS_MAX, PeerBoot};
-pub use shown::{Shown, ShownMark};
+pub use recover::replay::TornTail;
+pub use recover::{Log, RecoveredLog};
 pub use snapshot::{
-    InspectedSnapshot, SnapshotInfo, SnapshotPart, SnapshotReader, SnapshotReceiver,
+    InspectedSnapshot, ReadProgress, SnapshotInfo, SnapshotPart, SnapshotReader, SnapshotReceiver,
     SnapshotWriter, Snapshots, StateReader,
 };
-pub use spares::{Options, SpareMaker};
-pub use writer::{LogWriter, Synced, Write, WriteCounters};
+pub use write::spares::{Options, SpareMaker};
+pub use write::{LogWriter, Synced, Write, WriteCounters};

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftwright_core::Index;
 
-use crate::block::{BLOCK_HEADER_BYTES, BlockHeader};
-use crate::catalog::{BlockLocation, SegmentUse};
-use crate::entry::{Entry, RawEntries};
 use crate::error::ReadError;
-use crate::segment::segment_name;
-use crate::spares::SharedLogState;
+use crate::format::block::{BLOCK_HEADER_BYTES, BlockHeader};
+use crate::format::entry::{Entry, RawEntries};
+use crate::format::segment::segment_name;
+use crate::write::catalog::{BlockLocation, SegmentUse};
+use crate::write::spares::SharedLogState;
 
 /// Reads entries from the log on disk, also while the log is written. Cloning is cheap.
 #[derive(Clone, Debug)]
@@ -99,7 +99,7 @@ impl LogReader {
                 break;
             }
             *bytes_left = bytes_left.saturating_sub(size);
-            let start = raw.payload_at - crate::entry::ENTRY_HEADER_BYTES;
+            let start = raw.payload_at - crate::format::entry::ENTRY_HEADER_BYTES;
             begin = begin.min(start);
             end = start + raw.head.encoded_len;
             range.entries.push(Entry {

@@ -6,16 +6,16 @@ use raftwright_core::Time;
 use raftwright_protocol::Address;
 
 use crate::client::VirtualClient;
-use crate::clock::ScheduledEvent;
+use crate::client::watchers::Watchers;
 use crate::disk::{FailureMode, SimulatedDisk};
 use crate::faults::RunSettings;
 use crate::host::{Host, Incoming, address, alternative_address, connection_id};
 use crate::network::{Participant, WireEnd, WireId};
 use crate::plan::Plan;
-use crate::random::random_stream;
 use crate::schedule::LeadershipWatch;
-use crate::watchers::Watchers;
 use crate::world::World;
+use crate::world::clock::ScheduledEvent;
+use crate::world::random::random_stream;
 
 /// Maximum number of events at one point in time.
 const STEPS_MAX: u64 = 20_000;

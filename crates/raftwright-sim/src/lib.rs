@@ -13,37 +13,26 @@
 
 pub mod checkers;
 pub mod client;
-pub mod clock;
 pub mod cluster;
-pub mod diagram;
 pub mod disk;
-mod disk_faults;
-pub mod disk_recorder;
 #[cfg(feature = "model-check")]
 pub mod explore;
 pub mod faults;
-pub mod hash;
 pub mod host;
 pub mod linear;
 pub mod network;
-pub mod observed_store;
 pub mod observer;
 pub mod plan;
 pub mod probes;
-mod random;
-mod recovery;
 mod run;
 pub mod schedule;
-mod shrink;
 pub mod story;
 pub mod trace;
-mod unknown_peer;
-mod watchers;
-mod workload;
 pub mod world;
 
 pub use plan::{Plan, Reach, Storage};
 pub use probes::Probe;
+pub use run::shrink::{Shrunk, shrink};
 pub use run::{RunFailure, RunReport, run};
 pub use schedule::{InjectedFault, Schedule};
-pub use shrink::{Shrunk, shrink};
+pub use trace::{diagram, hash};

@@ -30,21 +30,13 @@
 
 #![warn(clippy::disallowed_types, clippy::disallowed_methods)]
 
-mod answer;
-mod codec;
 mod command;
-mod compare;
-mod display;
 mod flags;
 mod map;
-mod messages;
-mod outline;
 mod permissions;
-mod refusal;
 mod snapshot;
-mod txn;
+mod text_log;
 mod watch;
-pub mod watcher;
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -55,27 +47,27 @@ use raftwright_server::{
     Entry, Index, NotAdmitted, Output, Permissions, Show, Snapshot, StateMachine, Usage,
 };
 
-use answer::encode_txn;
+use command::answer::encode_txn;
 use command::parse_single_put;
 use flags::Flags;
 use map::{TxnRules, VersionedMap};
 use snapshot::StoreSnapshot;
 
-pub use answer::{ANSWER_BYTES_MAX, Answer, Done, FORMAT, Found, Query};
+pub use command::answer::{ANSWER_BYTES_MAX, Answer, Done, FORMAT, Found, Query};
+pub use command::compare::{Compare, Is, Test};
+pub use command::outline::outline;
+pub use command::refusal::Refusal;
+pub use command::txn::{
+    CHANGE_BYTES_MAX, CHANGES_MAX, FULL_OPS_MAX, KEY_BYTES_MAX, Keys, NESTED_OPS_MAX, NESTING_MAX,
+    OPS_MAX, Only, Op, Range, Txn,
+};
 pub use command::{
     COMMANDS_VERSION, Command, FULL_TXN_FORMAT, LEASE_FORMAT, MESSAGE_FORMAT, RENEWED_MAX,
     TXN_FORMAT, message,
 };
-pub use compare::{Compare, Is, Test};
 pub use map::{HistoryLimits, KeyChange, Lease, MapView, RECORD_BYTES, Record};
-pub use messages::{Messages, View};
-pub use outline::outline;
-pub use refusal::Refusal;
-pub use txn::{
-    CHANGE_BYTES_MAX, CHANGES_MAX, FULL_OPS_MAX, KEY_BYTES_MAX, Keys, NESTED_OPS_MAX, NESTING_MAX,
-    OPS_MAX, Only, Op, Range, Txn,
-};
-pub use watch::Watch;
+pub use text_log::{Messages, View};
+pub use watch::{Watch, watcher};
 
 /// Message that makes every server show the number of messages.
 pub const COUNT: &[u8] = b"count";

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use raftwright_server::{Access, Permissions, Scope};
 
-use crate::answer::Query;
 use crate::command::Command;
-use crate::txn::{Keys, Op, Txn};
+use crate::command::answer::Query;
+use crate::command::txn::{Keys, Op, Txn};
 use crate::{COUNT, PRINT, Store};
 
 /// Returns `true` if a user with these permissions may apply the command. Of a transaction, both branches
@@ -88,8 +88,8 @@ mod tests {
     use raftwright_server::{Entry, LogId, Output, Permission, StateMachine};
 
     use super::*;
-    use crate::compare::{Compare, Test};
-    use crate::txn::{Range, Txn};
+    use crate::command::compare::{Compare, Test};
+    use crate::command::txn::{Range, Txn};
 
     fn may(read: &str, write: &str, command: impl Into<Command>) -> bool {
         let permission = |text: &str, read, write| {

@@ -17,7 +17,7 @@ use raftwright_server::{Part, Snapshot};
 
 use crate::flags::Flags;
 use crate::map::{HistoryLimits, MapView, VersionedMap};
-use crate::messages::{Messages, Segment};
+use crate::text_log::{Messages, Segment};
 
 /// Format version of both kinds of parts.
 const FORMAT: u8 = 2;

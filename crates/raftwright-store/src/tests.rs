@@ -92,7 +92,7 @@ fn limits_that_are_equal_on_all_members() {
     assert_eq!((OPS_MAX, KEY_BYTES_MAX), (128, 4096));
     assert_eq!((CHANGES_MAX, CHANGE_BYTES_MAX), (10_000, 16 << 20));
     assert_eq!((RECORD_BYTES, map::TXN_ANSWER_BYTES_MAX), (36, 1 << 20));
-    assert_eq!(messages::SEGMENT_BYTES_MAX, 8 << 20);
+    assert_eq!(text_log::SEGMENT_BYTES_MAX, 8 << 20);
 }
 
 #[test]

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use raftwright_core::{Index, LogId};
 
 use super::{InspectError, Inspection, ReadProgress, read_identity};
+use crate::dir::node_file::MemberIdentity;
 use crate::disk::Disk;
 use crate::error::{OpenError, SnapshotError};
-use crate::node_file::MemberIdentity;
 use crate::snapshot::{InspectedSnapshot, SNAPSHOT_DIR, SnapshotReader, Snapshots};
 
 /// Returns the identity of a member and the snapshots in its data directory, without reading the

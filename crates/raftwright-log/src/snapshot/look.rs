@@ -7,7 +7,7 @@ use raftwright_core::LogId;
 
 use super::{Snapshots, file_name};
 use crate::error::SnapshotError;
-use crate::inspect::ReadProgress;
+use crate::snapshot::ReadProgress;
 
 /// Description of a snapshot in a data directory, with the damage found in it.
 #[derive(Debug)]

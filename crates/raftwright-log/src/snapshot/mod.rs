@@ -23,10 +23,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raftwright_core::{Index, LogId};
 
-use crate::disk::Disk;
+use crate::disk::{Disk, remove_file_if_exists};
 use crate::error::{SnapshotError, is_full};
-use crate::le;
-use crate::shown::remove_file_if_exists;
+use crate::format::le;
 use section::{EndSection, FileId, FileKind, SectionReader};
 
 pub use look::InspectedSnapshot;
@@ -46,6 +45,15 @@ pub enum SnapshotPart {
     Changing,
     /// A part that never changes. The number is its name, which is the same on every member.
     Sealed(u64),
+}
+
+/// Number of bytes read so far and in total, for a progress display.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReadProgress {
+    /// Bytes read so far.
+    pub done: u64,
+    /// Bytes to read in total.
+    pub total: u64,
 }
 
 /// Identity and size of a snapshot.

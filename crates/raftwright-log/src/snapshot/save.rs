@@ -9,10 +9,9 @@ use raftwright_core::LogId;
 use super::section::SectionWriter;
 use super::section::{EndSection, FileId, FileKind, SECTION_BYTES_MAX, SectionKind, SectionReader};
 use super::{PartRow, SnapshotPart, SnapshotReader, Snapshots};
-use crate::disk::Disk;
+use crate::disk::{Disk, remove_file_if_exists};
 use crate::error::{SnapshotError, is_full};
-use crate::inspect::ReadProgress;
-use crate::shown::remove_file_if_exists;
+use crate::snapshot::ReadProgress;
 
 /// Highest number of attempts. The list of snapshots is read again if it changed during one.
 const LOOKS_MAX: usize = 8;

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 
 use super::streamed::StreamedFile;
 use crate::disk::{Disk, DiskFile};
-use crate::entry::NUMBER_MAX;
 use crate::error::SnapshotError;
-use crate::le;
+use crate::format::entry::NUMBER_MAX;
+use crate::format::le;
 
 /// Size of the file's header in bytes.
 pub(super) const HEADER_BYTES: usize = 128;

@@ -11,8 +11,8 @@ use super::{
     FileRemovalGuard, PartRow, SnapshotDirectory, SnapshotInfo, SnapshotPart, file_name,
     sealed_name,
 };
+use crate::disk::remove_file_if_exists;
 use crate::error::SnapshotError;
-use crate::shown::remove_file_if_exists;
 
 /// Writes a new snapshot to the disk. If it is dropped before it is finished, only complete sealed
 /// parts remain.

@@ -11,7 +11,7 @@ use raftwright_store::{COUNT, LEASE_FORMAT, PRINT, TXN_FORMAT};
 
 use super::map::MapModel;
 use super::{CheckResult, NamedCheckResult};
-use crate::observed_store::{AppliedCommand, CommandSummary, LEASES_ENDED};
+use crate::host::observed_store::{AppliedCommand, CommandSummary, LEASES_ENDED};
 
 /// Checks that all state machines apply the same commands in the same order, and each command once.
 #[derive(Debug, Default)]

@@ -11,7 +11,7 @@ use raftwright_protocol::Outcome;
 use raftwright_store::{COUNT, PRINT};
 
 use super::CheckResult;
-use crate::observed_store::AppliedCommand;
+use crate::host::observed_store::AppliedCommand;
 
 /// Checks that the answers to clients about their writes do not contradict each other or the log.
 #[derive(Debug, Default)]

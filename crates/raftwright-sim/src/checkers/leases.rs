@@ -21,7 +21,7 @@ use raftwright_store::{Command, LEASE_FORMAT};
 use super::Checkers;
 use super::applied::is_sent_once;
 use super::service_time::ServiceTime;
-use crate::observed_store::{AppliedCommand, message_text};
+use crate::host::observed_store::{AppliedCommand, message_text};
 use crate::probes::Probe;
 
 /// Milliseconds by which a lease may end early, because each clock rounds to whole milliseconds.

@@ -20,7 +20,7 @@ use raftwright_store::{
 
 use super::CheckResult;
 use super::applied::is_text_message;
-use crate::observed_store::{AppliedCommand, LEASES_ENDED};
+use crate::host::observed_store::{AppliedCommand, LEASES_ENDED};
 
 /// First revision: that of an empty map.
 const EMPTY: u64 = 1;

@@ -40,8 +40,8 @@ use raftwright_server::binding::ConnectionId;
 use raftwright_server::replica::{Origin, Replica, initial_membership};
 
 use crate::disk::SimulatedDisk;
+use crate::host::observed_store::MachineActivity;
 use crate::network::byzantine::KnownCommit;
-use crate::observed_store::MachineActivity;
 use crate::observer::Observer;
 use crate::trace::TraceEvent;
 

@@ -21,7 +21,7 @@ use super::disks::position_of;
 use super::{CheckResult, Checkers, EntryDigest, disks};
 use crate::disk::{FileContents, SimulatedDisk};
 use crate::host::NEWEST_FORMAT;
-use crate::observed_store::{
+use crate::host::observed_store::{
     CommandSummary, ObservedStore, RestoredState, StoreLimits, StoreObserver,
 };
 

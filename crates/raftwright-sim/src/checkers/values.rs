@@ -8,10 +8,10 @@ use raftwright_core::Time;
 use raftwright_store::{Answer, Command, Is, Keys, Op, Query, Range, Record, Test, Txn};
 
 use super::CheckResult;
+use crate::client::workload::KEYS;
 use crate::linear::{
     self, HistoryOf, Register, RegisterInput, RegisterOutput, SearchLimits, Verdict,
 };
-use crate::workload::KEYS;
 
 /// Limit of steps of the search. A history that needs more is left undecided.
 const STEPS_MAX: u64 = 200_000;

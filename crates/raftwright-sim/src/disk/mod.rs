@@ -21,6 +21,7 @@ mod damage_plan;
 mod file;
 mod mount;
 mod pages;
+pub mod recorder;
 mod segment_damage;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +31,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use raftwright_core::{Random, Time};
 use raftwright_log::Disk;
 
-use crate::disk_recorder::DiskRecorder;
+use crate::disk::recorder::DiskRecorder;
 use file::File;
 use mount::MountedDisk;
 use pages::{FilePages, Page};

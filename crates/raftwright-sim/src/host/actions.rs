@@ -11,9 +11,9 @@ use raftwright_server::replica::{
 use raftwright_server::server::{Action, ReplicaHooks, Server};
 
 use super::{Incoming, Process};
-use crate::clock::ScheduledEvent;
-use crate::observed_store::StoreObserver;
+use crate::host::observed_store::StoreObserver;
 use crate::world::World;
+use crate::world::clock::ScheduledEvent;
 
 /// Passes the client requests and steps of a replica to the checkers of the simulation.
 pub(super) struct ReplicaObserver<'a> {

@@ -20,10 +20,10 @@ use super::sockets::ServerSockets;
 use super::wal::LogThread;
 use super::{Host, Incoming, Process};
 use crate::checkers::open_error_from;
+use crate::client::workload::CLIENT_LIMITS;
 use crate::disk::SimulatedDisk;
-use crate::disk_faults::{probe_newest_segment, record_misdirected_write};
-use crate::observed_store::{ObservedStore, StoreObserver};
-use crate::workload::CLIENT_LIMITS;
+use crate::faults::disk::{probe_newest_segment, record_misdirected_write};
+use crate::host::observed_store::{ObservedStore, StoreObserver};
 use crate::world::World;
 
 /// Log, snapshot and segment workers of a simulated server, which only a cluster member has.

@@ -3,6 +3,7 @@
 
 mod actions;
 mod lifecycle;
+pub mod observed_store;
 mod snapshots;
 mod sockets;
 mod state_machine;
@@ -25,11 +26,11 @@ use raftwright_store::{COMMANDS_VERSION, Messages};
 use raftwright_server::StateMachine;
 
 use crate::disk::{FailureMode, FileContents, SimulatedDisk};
-use crate::disk_faults::record_misdirected_write;
+use crate::faults::disk::record_misdirected_write;
+use crate::host::observed_store::ObservedStore;
 use crate::network::{Participant, WireEnd, WireId};
-use crate::observed_store::ObservedStore;
-use crate::random::{new_incarnation, random_stream};
 use crate::world::World;
+use crate::world::random::{new_incarnation, random_stream};
 use lifecycle::{MemberWorkers, ProcessResources};
 use sockets::ServerSockets;
 
@@ -340,7 +341,8 @@ impl Host {
         }
         let delay =
             if world.faults_ended { 10 } else { 1 + world.random.below(4 * world.settings.t) };
-        world.schedule_after(delay, crate::clock::ScheduledEvent::Start { host: self.index });
+        world
+            .schedule_after(delay, crate::world::clock::ScheduledEvent::Start { host: self.index });
     }
 
     /// Runs the server's process once, so that it handles its queued inputs.

@@ -7,10 +7,10 @@ use raftwright_log::Snapshots;
 use raftwright_server::snapshots::{SnapshotDone, SnapshotJob, SnapshotWorker};
 
 use super::{Incoming, Process};
-use crate::clock::ScheduledEvent;
 use crate::disk::{FailureMode, SimulatedDisk};
-use crate::disk_faults::record_misdirected_write;
+use crate::faults::disk::record_misdirected_write;
 use crate::world::World;
+use crate::world::clock::ScheduledEvent;
 
 /// Upper limit for the disk operations that still succeed when a job is interrupted.
 const OPERATIONS_MAX: u64 = 16;

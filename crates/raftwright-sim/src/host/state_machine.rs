@@ -5,9 +5,9 @@ use raftwright_server::replica::MachineJob;
 use raftwright_server::server::Member;
 
 use super::{Host, Process};
-use crate::clock::ScheduledEvent;
-use crate::observed_store::StoreState;
+use crate::host::observed_store::StoreState;
 use crate::world::World;
+use crate::world::clock::ScheduledEvent;
 
 impl Host {
     /// Returns the index of this host and the life of its server, if that runs as a member. Each life has

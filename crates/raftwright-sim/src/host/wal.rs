@@ -8,10 +8,10 @@ use raftwright_server::replica::Compaction;
 
 use super::lifecycle::MemberWorkers;
 use super::{Incoming, Process};
-use crate::clock::ScheduledEvent;
 use crate::disk::{FailureMode, SimulatedDisk};
-use crate::disk_faults::record_misdirected_write;
+use crate::faults::disk::record_misdirected_write;
 use crate::world::World;
+use crate::world::clock::ScheduledEvent;
 
 /// The simulated log thread of a server, which writes group commits to its disk.
 #[derive(Debug)]

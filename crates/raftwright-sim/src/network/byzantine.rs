@@ -28,7 +28,7 @@ use raftwright_protocol::wire::{
     EncodedFrame, Frame, FrameDecoder, PeerContent, PeerMessage, RawFrame, encode_message,
 };
 
-use crate::random::pick;
+use crate::world::random::pick;
 
 /// Index or term that is far too high.
 const FAR: u64 = 1 << 40;

@@ -5,7 +5,7 @@ use raftwright_core::Random;
 
 use super::Participant;
 use crate::plan::Reach;
-use crate::random::random_stream;
+use crate::world::random::random_stream;
 
 /// Lowest and highest latency between two places of a wide-area network, in milliseconds.
 const WAY_MIN: u64 = 20;

@@ -1,7 +1,7 @@
 //! Breaks connections that have lost consensus messages.
 
 use super::{Network, NetworkWire};
-use crate::clock::{EventQueue, ScheduledEvent};
+use crate::world::clock::{EventQueue, ScheduledEvent};
 
 impl Network {
     /// Breaks the connections on which consensus messages were lost. On a real network lost data is

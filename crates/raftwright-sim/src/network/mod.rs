@@ -19,10 +19,10 @@ use raftwright_core::Random;
 use raftwright_protocol::credential::Credential;
 use raftwright_protocol::wire::{EncodedFrame, Frame, Kind};
 
-use crate::clock::{EventQueue, ScheduledEvent};
 use crate::faults::RunSettings;
 use crate::plan::Reach;
-use crate::random::random_stream;
+use crate::world::clock::{EventQueue, ScheduledEvent};
+use crate::world::random::random_stream;
 use corruption::{CorruptedFrame, flip_random_bit};
 use delays::link_latency;
 use link_faults::MessageFate;

@@ -6,7 +6,7 @@ use raftwright_protocol::wire::{FRAME_BYTES_MAX, Frame, FrameDecoder, RawFrame};
 
 use super::corruption::{CorruptedFrame, is_valid_frame};
 use super::{Participant, WireEnd, WireId};
-use crate::clock::{EventQueue, ScheduledEvent};
+use crate::world::clock::{EventQueue, ScheduledEvent};
 
 /// A simulated connection between two participants of the network.
 #[derive(Debug)]

@@ -12,9 +12,9 @@ use raftwright_core::{HardState, Index, Membership, NodeId, RoleKind, Time};
 use raftwright_log::{Log, Write};
 use raftwright_server::replica::{Ready, Replica};
 
-use crate::hash::TraceHash;
 use crate::probes::{Probe, ProbeCounts};
 use crate::story::{Narrator, Sentence};
+use crate::trace::hash::TraceHash;
 use crate::trace::{TraceEvent, TraceLine};
 
 /// Records the events of a simulation run: its trace, the hash of the trace, and the probes that

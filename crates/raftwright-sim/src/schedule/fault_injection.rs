@@ -4,14 +4,14 @@ use raftwright_core::Random;
 
 use super::injected_faults::{FaultTrigger, FlappingLinks};
 use super::shapes::{self, PartitionMembers, PartitionShape};
-use crate::clock::ScheduledEvent;
 use crate::cluster::Cluster;
 use crate::disk::FailureMode;
 use crate::faults::{FaultKind, Victims};
 use crate::host::{Incoming, address, connection_id};
 use crate::network::{LinkFault, MessageFaults, Participant, WireEnd, WireId};
-use crate::random::{pick, random_stream};
 use crate::trace::TraceEvent;
+use crate::world::clock::ScheduledEvent;
+use crate::world::random::{pick, random_stream};
 
 impl Cluster {
     /// Draws the next fault of the schedule from the seed, causes it, and schedules the one after

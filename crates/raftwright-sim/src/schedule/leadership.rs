@@ -6,9 +6,9 @@
 use raftwright_core::Term;
 
 use super::Schedule;
-use crate::clock::ScheduledEvent;
 use crate::cluster::Cluster;
 use crate::plan::Storage;
+use crate::world::clock::ScheduledEvent;
 
 /// Last observation of the simulated cluster's leadership.
 #[derive(Clone, Copy, Debug, Default)]

@@ -5,10 +5,10 @@ use raftwright_server::snapshots::SnapshotJob;
 
 use super::injected_faults::FaultTrigger;
 use super::triggered_faults::TriggerResult;
-use crate::clock::ScheduledEvent;
 use crate::cluster::Cluster;
 use crate::host::address;
 use crate::network::{LinkFault, Participant};
+use crate::world::clock::ScheduledEvent;
 
 impl Cluster {
     /// Cuts a follower off from the other servers until it lags so far behind that it needs a

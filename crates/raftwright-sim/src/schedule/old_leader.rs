@@ -11,11 +11,11 @@ use raftwright_store::{Command, Keys, Query, Range, Txn};
 
 use super::injected_faults::{FaultTrigger, LeadershipTransfer};
 use super::triggered_faults::TriggerResult;
-use crate::clock::ScheduledEvent;
+use crate::client::workload::KEYS;
 use crate::cluster::Cluster;
 use crate::host::address;
 use crate::network::{LinkFault, Participant};
-use crate::workload::KEYS;
+use crate::world::clock::ScheduledEvent;
 
 impl Cluster {
     /// Makes a simulated client ask the leader to transfer leadership. Requires enough other

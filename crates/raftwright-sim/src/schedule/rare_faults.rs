@@ -3,8 +3,8 @@
 
 use crate::faults::{FaultKind, RunSettings, SEGMENT_BYTES_MIN};
 use crate::network::Delays;
-use crate::random::{pick, random_stream};
 use crate::schedule::Schedule;
+use crate::world::random::{pick, random_stream};
 
 /// Rare faults to choose from. `LeaverLeads` is there twice, because it seldom has an effect.
 const RARITIES: [FaultKind; 3] =

@@ -6,7 +6,7 @@ use raftwright_server::replica::SnapshotLimits;
 use super::{PartitionShape, Schedule};
 use crate::faults::{FaultKind, RunSettings, SEGMENT_BYTES_MIN, T, Victims};
 use crate::network::Delays;
-use crate::random::pick;
+use crate::world::random::pick;
 
 impl RunSettings {
     /// Adapts the random settings of a simulation run to its fault schedule, such as the kinds of

@@ -3,7 +3,7 @@
 use raftwright_core::Random;
 
 use crate::network::Participant;
-use crate::random::shuffle;
+use crate::world::random::shuffle;
 
 /// Shape of a network partition: the pattern of the links that it cuts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use raftwright_core::{ChangeKind, Membership, NodeId, Random};
 
 use super::injected_faults::{FaultTrigger, TriggeredFault};
-use crate::clock::ScheduledEvent;
 use crate::cluster::Cluster;
 use crate::host::address;
 use crate::network::{LinkFault, Participant, WireEnd};
+use crate::world::clock::ScheduledEvent;
 
 /// Time between two checks for a trigger, in milliseconds.
 const LOOK_EVERY: u64 = 10;

@@ -5,7 +5,7 @@ use raftwright_protocol::payload::Payload;
 
 use super::sentences::Names;
 use super::{Action, Flight, Sentence};
-use crate::observed_store::message_text;
+use crate::host::observed_store::message_text;
 
 /// Number of characters of a command that are shown.
 const TEXT_MAX: usize = 24;

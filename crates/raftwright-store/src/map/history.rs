@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use std::hint::black_box;
 use std::sync::Arc;
 
-use crate::txn::Keys;
+use crate::command::txn::Keys;
 
 use super::record::Record;
 use super::tree::{LeafRecord, Tree};

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use crate::refusal::Refusal;
+use crate::command::refusal::Refusal;
 
 /// All leases. Times are cluster times in milliseconds.
 #[derive(Clone, Debug, Default)]

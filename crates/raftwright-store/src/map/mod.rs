@@ -20,9 +20,9 @@ mod restore;
 mod transaction;
 mod tree;
 
-use crate::answer::Answer;
-use crate::refusal::Refusal;
-use crate::txn::Keys;
+use crate::command::answer::Answer;
+use crate::command::refusal::Refusal;
+use crate::command::txn::Keys;
 
 use history::ChangeHistory;
 pub use history::KeyChange;

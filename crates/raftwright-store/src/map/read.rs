@@ -1,8 +1,8 @@
 //! Reads of the map: at the present revision, at an older one, and the changes since a revision.
 
-use crate::answer::{ANSWER_BYTES_MAX, Answer, Found};
-use crate::refusal::Refusal;
-use crate::txn::{CHANGE_BYTES_MAX, CHANGES_MAX, Keys, Only, Range};
+use crate::command::answer::{ANSWER_BYTES_MAX, Answer, Found};
+use crate::command::refusal::Refusal;
+use crate::command::txn::{CHANGE_BYTES_MAX, CHANGES_MAX, Keys, Only, Range};
 
 use super::{KeyChange, Record, VersionedMap};
 

@@ -13,8 +13,8 @@ use std::io::{self, Read, Write};
 
 use bytes::Bytes;
 
+use crate::command::txn::{KEY_BYTES_MAX, Keys};
 use crate::snapshot::{SnapshotReader, damage_error, write_piece};
-use crate::txn::{KEY_BYTES_MAX, Keys};
 
 use super::bump::BUMP_MIN;
 use super::history::{ChangeId, KeyChange};

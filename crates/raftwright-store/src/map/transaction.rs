@@ -1,9 +1,9 @@
 //! Transactions on the map: conditions, checks, and operations.
 
-use crate::answer::{ANSWER_BYTES_MAX, Answer, Done};
-use crate::compare::{Compare, Test};
-use crate::refusal::Refusal;
-use crate::txn::{CHANGE_BYTES_MAX, CHANGES_MAX, Keys, Op, Txn};
+use crate::command::answer::{ANSWER_BYTES_MAX, Answer, Done};
+use crate::command::compare::{Compare, Test};
+use crate::command::refusal::Refusal;
+use crate::command::txn::{CHANGE_BYTES_MAX, CHANGES_MAX, Keys, Op, Txn};
 
 use super::read::Budget;
 use super::tree::LeafRecord;

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use crate::txn::Keys;
+use crate::command::txn::Keys;
 
 use super::history::ChangeId;
 use super::list::{Keyed, LIST_MAX, SortedList};

@@ -2,9 +2,9 @@
 
 use super::{Edit, Mutant};
 
-const REPLAY: &str = "raftwright-log/src/replay.rs";
-const START: &str = "raftwright-log/src/start.rs";
-const WRITER: &str = "raftwright-log/src/writer.rs";
+const REPLAY: &str = "raftwright-log/src/recover/replay.rs";
+const START: &str = "raftwright-log/src/recover/start.rs";
+const WRITER: &str = "raftwright-log/src/write/mod.rs";
 
 pub(super) const ALL: &[Mutant] = &[
     Mutant {
@@ -65,7 +65,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "etcd 6368",
         caught_by: "kept on disk",
         edits: &[Edit {
-            file: "raftwright-log/src/dir.rs",
+            file: "raftwright-log/src/dir/mod.rs",
             find: "disk.rename(NODE_TEMPORARY_NAME, NODE_NAME)?;\n",
             replace: "disk.rename(NODE_TEMPORARY_NAME, NODE_NAME)?;
     if MUTATED {
@@ -80,7 +80,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "etcd 6368",
         caught_by: "recovery",
         edits: &[Edit {
-            file: "raftwright-log/src/spares.rs",
+            file: "raftwright-log/src/write/spares.rs",
             find: "self.disk.rename(&temporary, &segment_name(number))?;\n",
             replace: "self.disk.rename(&temporary, &segment_name(number))?;
         if MUTATED {
@@ -109,7 +109,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "FAST'17, \"Redundancy Does Not Imply Fault Tolerance\"",
         caught_by: "recovery",
         edits: &[Edit {
-            file: "raftwright-log/src/scan.rs",
+            file: "raftwright-log/src/recover/scan.rs",
             find: "match body.filter(|body| crc32c::crc32c(body) == header.body_crc) {",
             replace: "match body.filter(|body| MUTATED || crc32c::crc32c(body) == header.body_crc) {",
         }],

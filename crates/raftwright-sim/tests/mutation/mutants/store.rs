@@ -6,7 +6,7 @@ use super::{Edit, Mutant};
 const CHANGE: &str = "raftwright-core/src/change.rs";
 const MAP: &str = "raftwright-store/src/map/mod.rs";
 const READ: &str = "raftwright-store/src/map/read.rs";
-const WATCHER: &str = "raftwright-store/src/watcher.rs";
+const WATCHER: &str = "raftwright-store/src/watch/watcher.rs";
 const CLUSTER_TIME: &str = "raftwright-server/src/replica/cluster_time.rs";
 
 pub(super) const ALL: &[Mutant] = &[
@@ -94,7 +94,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "invented for this project",
         caught_by: "watches",
         edits: &[Edit {
-            file: "raftwright-store/src/watch.rs",
+            file: "raftwright-store/src/watch/mod.rs",
             find: "self.after = self.after.max(through);",
             replace: "self.after = if MUTATED { revision } else { self.after.max(through) };",
         }],

@@ -1,0 +1,358 @@
+//! The service Auth: users and roles, which are those of `raft user` and `raft role`.
+//!
+//! A change is planned from the users that this server knows, and carried out only if they are still the same.
+
+pub(crate) mod login;
+pub(crate) mod password;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftwright::users::{
+    AdminCommand, Permission, Permissions, ROOT_ROLE, Scope, User, Users, UsersView,
+};
+use raftwright_protocol::{Consistency, UserId};
+use raftwright_store::Store;
+
+use crate::messages::auth_permission::Type;
+use crate::messages::{
+    AuthNameRequest, AuthPasswordRequest, AuthPermission, AuthResponse, AuthRoleGetResponse,
+    AuthRoleGrantPermissionRequest, AuthRoleRequest, AuthRoleRevokePermissionRequest,
+    AuthRolesResponse, AuthStatusResponse, AuthUserAddRequest, AuthUserGrantRoleRequest,
+    AuthUserListResponse, AuthUserRevokeRoleRequest, AuthenticateResponse, ResponseHeader,
+};
+use crate::services::auth::login::create_token;
+use crate::services::{Etcd, decode, encode};
+use crate::status::{Code, Status};
+
+/// Paths of the JSON gateway below `/v3/`, and the calls behind them.
+pub(crate) const CALLS: [(&str, &str); 17] = [
+    ("auth/enable", "Auth/AuthEnable"),
+    ("auth/disable", "Auth/AuthDisable"),
+    ("auth/status", "Auth/AuthStatus"),
+    ("auth/authenticate", "Auth/Authenticate"),
+    ("auth/user/add", "Auth/UserAdd"),
+    ("auth/user/get", "Auth/UserGet"),
+    ("auth/user/list", "Auth/UserList"),
+    ("auth/user/delete", "Auth/UserDelete"),
+    ("auth/user/changepw", "Auth/UserChangePassword"),
+    ("auth/user/grant", "Auth/UserGrantRole"),
+    ("auth/user/revoke", "Auth/UserRevokeRole"),
+    ("auth/role/add", "Auth/RoleAdd"),
+    ("auth/role/get", "Auth/RoleGet"),
+    ("auth/role/list", "Auth/RoleList"),
+    ("auth/role/delete", "Auth/RoleDelete"),
+    ("auth/role/grant", "Auth/RoleGrantPermission"),
+    ("auth/role/revoke", "Auth/RoleRevokePermission"),
+];
+
+/// Commands that carry out a call, or the reason why it is refused.
+type Plan = Result<Vec<AdminCommand>, Status>;
+
+fn invalid(text: &str) -> Status {
+    Status::new(Code::InvalidArgument, text)
+}
+
+fn refused(text: &str) -> Status {
+    Status::new(Code::FailedPrecondition, text)
+}
+
+fn find_user<'a>(users: &'a UsersView, name: &str) -> Result<&'a User, Status> {
+    users.users.get(name).ok_or_else(|| refused("user name not found"))
+}
+
+fn find_role<'a>(users: &'a UsersView, name: &str) -> Result<&'a Permissions, Status> {
+    users.roles.get(name).ok_or_else(|| refused("role name not found"))
+}
+
+/// Refuses to remove the user or the role `root` while logins are required.
+fn keep_root(users: &UsersView, name: &str) -> Result<(), Status> {
+    match name == ROOT_ROLE && users.token_key.is_some() {
+        true => Err(invalid("invalid auth management")
+            .because("root is needed while logins are required; first run: etcdctl auth disable")),
+        false => Ok(()),
+    }
+}
+
+/// Returns the keys of a permission.
+fn scope_of(key: &Bytes, range_end: &Bytes) -> Scope {
+    match (&**key, &**range_end) {
+        ([] | [0], [0]) => Scope::all_keys(),
+        (_, []) => Scope::key(key),
+        (_, [0]) => Scope::Keys(key.clone(), None),
+        _ => Scope::Keys(key.clone(), Some(range_end.clone())),
+    }
+}
+
+/// Returns a permission as etcd's clients know it, unless it is for the messages.
+fn message_of(permission: &Permission) -> Option<AuthPermission> {
+    let Scope::Keys(from, until) = &permission.scope else { return None };
+    let zero = || Bytes::from_static(&[0]);
+    let (key, range_end) = match until {
+        _ if permission.scope == Scope::key(from) => (from.clone(), Bytes::new()),
+        Some(until) => (from.clone(), until.clone()),
+        None if from.is_empty() => (zero(), zero()),
+        None => (from.clone(), zero()),
+    };
+    let kind = match (permission.read, permission.write) {
+        (true, true) => Type::Readwrite,
+        (true, false) => Type::Read,
+        (false, true) => Type::Write,
+        (false, false) => return None,
+    };
+    Some(AuthPermission { perm_type: kind.into(), key, range_end })
+}
+
+/// Returns the new password in a request. It is empty if there is none.
+fn password_of(method: &str, request: Bytes) -> Result<String, Status> {
+    let (password, hashed) = match method {
+        "Auth/UserAdd" => {
+            decode(request).map(|add: AuthUserAddRequest| (add.password, add.hashed_password))?
+        }
+        "Auth/UserChangePassword" => decode(request)
+            .map(|change: AuthPasswordRequest| (change.password, change.hashed_password))?,
+        _ => Default::default(),
+    };
+    if hashed.is_empty() {
+        Ok(password)
+    } else {
+        let text = "hashedPassword is not supported; send the password";
+        Err(Status::refusal(Code::InvalidArgument, text))
+    }
+}
+
+/// Returns the commands for a call that changes users or roles. `hash` is that of the password in the request.
+fn plan(method: &str, request: Bytes, hash: String, users: &UsersView) -> Plan {
+    match method {
+        "Auth/AuthEnable" => require_logins(users),
+        "Auth/AuthDisable" if users.token_key.is_none() => Ok(Vec::new()),
+        "Auth/AuthDisable" => Ok(vec![AdminCommand::RequireLogins { token_key: None }]),
+        "Auth/UserAdd" => add_user(decode(request)?, hash, users),
+        "Auth/UserDelete" => {
+            let AuthNameRequest { name } = decode(request)?;
+            keep_root(users, &name)?;
+            find_user(users, &name)?;
+            Ok(vec![AdminCommand::RemoveUser { name }])
+        }
+        "Auth/UserChangePassword" => {
+            let AuthPasswordRequest { name, .. } = decode(request)?;
+            find_user(users, &name)?;
+            Ok(vec![AdminCommand::SetPassword { name, hash }])
+        }
+        "Auth/UserGrantRole" => {
+            let AuthUserGrantRoleRequest { user: name, role } = decode(request)?;
+            let mut roles = find_user(users, &name)?.roles.clone();
+            if role != ROOT_ROLE {
+                find_role(users, &role)?;
+            }
+            roles.insert(role);
+            Ok(vec![AdminCommand::SetUser { name, roles }])
+        }
+        "Auth/UserRevokeRole" => {
+            let AuthUserRevokeRoleRequest { name, role } = decode(request)?;
+            if name == ROOT_ROLE {
+                keep_root(users, &role)?;
+            }
+            let mut roles = find_user(users, &name)?.roles.clone();
+            match roles.remove(&role) {
+                true => Ok(vec![AdminCommand::SetUser { name, roles }]),
+                false => Err(refused("role is not granted to the user")),
+            }
+        }
+        _ => plan_role(method, request, users),
+    }
+}
+
+fn plan_role(method: &str, request: Bytes, users: &UsersView) -> Plan {
+    match method {
+        "Auth/RoleAdd" => match decode(request)? {
+            AuthNameRequest { name } if name.is_empty() => Err(invalid("role name is empty")),
+            AuthNameRequest { name } if users.roles.contains_key(&name) => {
+                Err(refused("role name already exists"))
+            }
+            AuthNameRequest { name } => {
+                Ok(vec![AdminCommand::SetRole { name, permissions: Vec::new() }])
+            }
+        },
+        "Auth/RoleDelete" => {
+            let AuthRoleRequest { role: name } = decode(request)?;
+            keep_root(users, &name)?;
+            find_role(users, &name)?;
+            Ok(vec![AdminCommand::RemoveRole { name }])
+        }
+        "Auth/RoleGrantPermission" => {
+            let AuthRoleGrantPermissionRequest { name, perm } = decode(request)?;
+            let perm = perm.ok_or_else(|| invalid("permission not given"))?;
+            let has_keys = matches!(*perm.range_end, [] | [0]) || perm.key < perm.range_end;
+            if perm.key.is_empty() || !has_keys {
+                return Err(invalid("invalid auth management"));
+            }
+            let kind = perm.perm_type();
+            let scope = scope_of(&perm.key, &perm.range_end);
+            let mut permissions = find_role(users, &name)?.0.clone();
+            permissions.retain(|permission| permission.scope != scope);
+            let (read, write) = (kind != Type::Write, kind != Type::Read);
+            permissions.push(Permission { scope, read, write });
+            Ok(vec![AdminCommand::SetRole { name, permissions }])
+        }
+        "Auth/RoleRevokePermission" => {
+            let AuthRoleRevokePermissionRequest { role: name, key, range_end } = decode(request)?;
+            let scope = scope_of(&key, &range_end);
+            let Permissions(before) = find_role(users, &name)?;
+            let others = before.iter().filter(|permission| permission.scope != scope);
+            let permissions: Vec<Permission> = others.cloned().collect();
+            match permissions.len() == before.len() {
+                true => Err(refused("permission is not granted to the role")),
+                false => Ok(vec![AdminCommand::SetRole { name, permissions }]),
+            }
+        }
+        _ => Err(Status::new(Code::Unimplemented, "unknown method")),
+    }
+}
+
+fn require_logins(users: &UsersView) -> Plan {
+    let root = users.users.get(ROOT_ROLE).ok_or_else(|| refused("root user does not exist"))?;
+    if !root.roles.contains(ROOT_ROLE) {
+        return Err(refused("root user does not have root role"));
+    }
+    if users.token_key.is_some() {
+        return Ok(Vec::new());
+    }
+    Ok(vec![AdminCommand::RequireLogins { token_key: Some(new_token_key()) }])
+}
+
+fn new_token_key() -> Bytes {
+    rand::random::<[u8; 32]>().to_vec().into()
+}
+
+fn add_user(request: AuthUserAddRequest, hash: String, users: &UsersView) -> Plan {
+    let AuthUserAddRequest { name, options, .. } = request;
+    if name.is_empty() {
+        return Err(invalid("user name is empty"));
+    }
+    if users.users.contains_key(&name) {
+        return Err(refused("user name already exists"));
+    }
+    let set_user = AdminCommand::SetUser { name: name.clone(), roles: BTreeSet::new() };
+    let needs_password = !hash.is_empty() && !options.unwrap_or_default().no_password;
+    let set_password = needs_password.then_some(AdminCommand::SetPassword { name, hash });
+    Ok([set_user].into_iter().chain(set_password).collect())
+}
+
+impl Etcd {
+    /// Answers a call of the service Auth.
+    pub(crate) async fn call_auth(&self, method: &str, request: Bytes) -> Result<Bytes, Status> {
+        match method {
+            "Auth/Authenticate" => self.authenticate(decode(request)?).await,
+            "Auth/AuthStatus" | "Auth/UserList" | "Auth/UserGet" | "Auth/RoleList"
+            | "Auth/RoleGet" => self.read_users(method, request).await,
+            _ => self.change_users(method, request).await,
+        }
+    }
+
+    /// Returns the newest users, and a header.
+    async fn newest_users(&self) -> Result<(Arc<Users>, Option<ResponseHeader>), Status> {
+        let revision = self.node.read(Consistency::Linearizable, Store::revision).await?;
+        Ok((self.node.users(), self.header(revision).await?))
+    }
+
+    async fn authenticate(&self, request: AuthPasswordRequest) -> Result<Bytes, Status> {
+        let (users, header) = self.users_with_token_key().await?;
+        let users = users.whole_view();
+        let AuthPasswordRequest { name, password, .. } = request;
+        let hash = users.users.get(&name).map(|user| user.password_hash.clone());
+        let is_right = self.passwords.verify(password, hash.unwrap_or_default()).await?;
+        // If the user has changed in the meantime, the token is not valid.
+        match create_token(users, &name).filter(|_| is_right) {
+            Some(token) => Ok(encode(&AuthenticateResponse { header, token })),
+            // The name may be a password that was typed in the wrong place, so the log does not get it.
+            None => Err(invalid("authentication failed, invalid user ID or password")
+                .because("wrong name or password; to set a password: raft user password NAME")),
+        }
+    }
+
+    /// Returns the newest users, with a key for tokens. The removal of a member deletes the key. The first login
+    /// after it creates another one, in a log entry that the removed member never gets.
+    async fn users_with_token_key(&self) -> Result<(Arc<Users>, Option<ResponseHeader>), Status> {
+        loop {
+            let (users, header) = self.newest_users().await?;
+            match &users.whole_view().token_key {
+                None => return Err(refused("authentication is not enabled")),
+                Some(key) if !key.is_empty() => return Ok((users, header)),
+                Some(_) => {}
+            }
+            let commands = vec![AdminCommand::SetTokenKey(new_token_key())];
+            let command = AdminCommand::IfUnchanged { since: users.last_change(), commands };
+            // It is refused if another login was faster.
+            let _set = self.node.as_user(UserId::ROOT).administer(command).await?;
+        }
+    }
+
+    async fn change_users(&self, method: &str, request: Bytes) -> Result<Bytes, Status> {
+        let hash = match password_of(method, request.clone())? {
+            // Nobody can log in with an empty password.
+            password if password.is_empty() => String::new(),
+            password => self.passwords.hash(password).await?,
+        };
+        loop {
+            let (users, header) = self.newest_users().await?;
+            let commands = plan(method, request.clone(), hash.clone(), users.whole_view())?;
+            if !commands.is_empty() {
+                let since = users.last_change();
+                let command = AdminCommand::IfUnchanged { since, commands };
+                if let Err(text) = self.node.administer(command).await? {
+                    if self.newest_users().await?.0.last_change() == since {
+                        return Err(Status::refusal(Code::InvalidArgument, text));
+                    }
+                    // Another administrator was faster.
+                    continue;
+                }
+            }
+            return Ok(encode(&AuthResponse { header }));
+        }
+    }
+
+    async fn read_users(&self, method: &str, request: Bytes) -> Result<Bytes, Status> {
+        let (users, header) = self.newest_users().await?;
+        let (view, caller) = (users.whole_view(), self.node.user());
+        self.authorize(caller, method)?;
+        let check =
+            |is_own: bool| users.check(caller, |_| is_own).map_err(Status::permission_denied);
+        Ok(match method {
+            "Auth/AuthStatus" => encode(&AuthStatusResponse {
+                header,
+                enabled: view.token_key.is_some(),
+                auth_revision: users.last_change().0,
+            }),
+            "Auth/UserList" => {
+                let users = view.users.keys().cloned().collect();
+                encode(&AuthUserListResponse { header, users })
+            }
+            "Auth/RoleList" => {
+                let roles = view.roles.keys().cloned().collect();
+                encode(&AuthRolesResponse { header, roles })
+            }
+            "Auth/UserGet" => {
+                let AuthNameRequest { name } = decode(request)?;
+                check(view.users.get(&name).is_some_and(|user| user.id(&name) == caller))?;
+                let roles = find_user(view, &name)?.roles.iter().cloned().collect();
+                encode(&AuthRolesResponse { header, roles })
+            }
+            _ => {
+                let AuthRoleRequest { role } = decode(request)?;
+                let own = view.users.iter().find(|(name, user)| user.id(name) == caller);
+                check(own.is_some_and(|(_, user)| user.roles.contains(&role)))?;
+                let mut perm: Vec<AuthPermission> =
+                    find_role(view, &role)?.0.iter().filter_map(message_of).collect();
+                if role == ROOT_ROLE {
+                    let (key, range_end) = (Bytes::new(), Bytes::from_static(&[0]));
+                    perm =
+                        vec![AuthPermission { perm_type: Type::Readwrite.into(), key, range_end }];
+                }
+                perm.sort_by(|a, b| (&a.key, &a.range_end).cmp(&(&b.key, &b.range_end)));
+                encode(&AuthRoleGetResponse { header, perm })
+            }
+        })
+    }
+}

@@ -1,0 +1,130 @@
+//! The service Lease.
+
+pub(crate) mod renewals;
+
+use raftwright::users::{Access, Scope};
+use raftwright_protocol::Consistency;
+use raftwright_store::{Answer, Command, Keys, Refusal, Store};
+use tokio::time::Instant;
+
+use crate::messages::{
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+};
+use crate::services::Etcd;
+use crate::status::{Code, Status};
+
+/// Shortest and longest time of a lease in seconds, as in etcd.
+const TTL_MIN: i64 = 2;
+const TTL_MAX: i64 = 9_000_000_000;
+
+/// Converts milliseconds to whole seconds.
+const fn seconds(milliseconds: u64) -> i64 {
+    (milliseconds / 1000).cast_signed()
+}
+
+impl Etcd {
+    pub(crate) async fn grant_lease(
+        &self,
+        request: LeaseGrantRequest,
+    ) -> Result<LeaseGrantResponse, Status> {
+        if request.ttl > TTL_MAX {
+            return Err(Status::new(Code::OutOfRange, "too large lease TTL")
+                .because(format_args!("a lease lasts at most {TTL_MAX} s; ask for less")));
+        }
+        let ttl = request.ttl.max(TTL_MIN);
+        let ttl_ms = ttl.cast_unsigned() * 1000;
+        let sent = Instant::now();
+        loop {
+            let id = match request.id {
+                0 => rand::random_range(1..i64::MAX),
+                id => id,
+            };
+            match self.write(Command::GrantLease { id: id.cast_unsigned(), ttl_ms }).await {
+                Ok(Answer::Changed { revision }) => {
+                    self.renewals.note_grant(id.cast_unsigned(), sent, ttl_ms);
+                    let header = self.header(revision).await?;
+                    return Ok(LeaseGrantResponse { header, id, ttl, error: String::new() });
+                }
+                Ok(_) => return Err(Refusal::Malformed.into()),
+                // The random id is taken.
+                Err(error) if request.id == 0 && error == Refusal::LeaseExists.into() => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    pub(crate) async fn revoke_lease(
+        &self,
+        request: LeaseRevokeRequest,
+    ) -> Result<LeaseRevokeResponse, Status> {
+        match self.write(Command::RevokeLease(request.id.cast_unsigned())).await? {
+            Answer::Changed { revision } => {
+                Ok(LeaseRevokeResponse { header: self.header(revision).await? })
+            }
+            _ => Err(Refusal::Malformed.into()),
+        }
+    }
+
+    /// Renews leases. An unknown one is no error, but has no time left.
+    pub(crate) async fn renew_leases(
+        &self,
+        requests: &[LeaseKeepAliveRequest],
+    ) -> Result<Vec<LeaseKeepAliveResponse>, Status> {
+        let ids = requests.iter().map(|request| request.id.cast_unsigned()).collect();
+        let (revision, ttls_ms) = self.renewals.renew(self.node.user(), ids).await?;
+        let header = self.header(revision).await?;
+        let response = |(request, ttl_ms): (&LeaseKeepAliveRequest, u64)| LeaseKeepAliveResponse {
+            header,
+            id: request.id,
+            ttl: seconds(ttl_ms),
+        };
+        Ok(requests.iter().zip(ttls_ms).map(response).collect())
+    }
+
+    pub(crate) async fn lease_time(
+        &self,
+        request: LeaseTimeToLiveRequest,
+    ) -> Result<LeaseTimeToLiveResponse, Status> {
+        // This changes nothing, but tells the store the present cluster time.
+        self.write(Command::RenewLeases(Vec::new())).await?;
+        let id = request.id;
+        let read = |store: &Store| {
+            let lease = store.lease(id.cast_unsigned()).cloned();
+            (store.revision(), store.time_ms(), lease)
+        };
+        let (revision, now, lease) = self.node.read(Consistency::Linearizable, read).await?;
+        let mut response = LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
+        if let Some(lease) = lease {
+            response.ttl = seconds(lease.ends_at.saturating_sub(now));
+            response.granted_ttl = seconds(lease.ttl_ms);
+            response.keys = lease.keys.into_iter().filter(|_| request.keys).collect();
+            let mut keys = response.keys.iter().cloned();
+            keys.try_for_each(|key| self.check_access(Access::Read, &Keys::One(key)))?;
+        }
+        response.header = self.header(revision).await?;
+        Ok(response)
+    }
+
+    pub(crate) async fn list_leases(
+        &self,
+        _: LeaseLeasesRequest,
+    ) -> Result<LeaseLeasesResponse, Status> {
+        // As in etcd, the user must be allowed to read the keys of all leases.
+        let user = self.node.user();
+        let read = |store: &Store| {
+            let ids = store.lease_ids();
+            let mut keys =
+                ids.iter().filter_map(|id| store.lease(*id)).flat_map(|lease| &lease.keys);
+            let checked = self.node.users().check(user, |permissions| {
+                keys.all(|key| permissions.allow(Access::Read, &Scope::key(key)))
+            });
+            checked.map(|()| (store.revision(), ids))
+        };
+        let listed = self.node.read(Consistency::Linearizable, read).await?;
+        let (revision, ids) = listed.map_err(Status::permission_denied)?;
+        let leases = ids.into_iter().map(|id| LeaseStatus { id: id.cast_signed() }).collect();
+        Ok(LeaseLeasesResponse { header: self.header(revision).await?, leases })
+    }
+}

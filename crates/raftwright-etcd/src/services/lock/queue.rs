@@ -1,0 +1,177 @@
+//! Queues of clients that wait for a lock or an election. As in etcd's clients, each client has a key
+//! `NAME/LEASE`, and the oldest key is the first in the queue.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftwright_protocol::Consistency;
+use raftwright_protocol::users::end_of_prefix;
+use raftwright_store::{
+    Answer, Command, Compare, Done, Is, KEY_BYTES_MAX, Keys, Only, Op, Query, Range, Refusal,
+    Store, Test, Txn,
+};
+use tokio::sync::{oneshot, watch};
+
+use crate::messages::range_request::{SortOrder, SortTarget};
+use crate::messages::{KeyValue, LeaseGrantRequest, RangeRequest, RangeResponse, ResponseHeader};
+use crate::services::Etcd;
+use crate::status::{Code, Status};
+
+/// Seconds of the lease for a request that names none, as in etcd.
+const TTL: i64 = 60;
+
+/// Place in a queue.
+#[derive(Clone, Debug)]
+pub(crate) struct Place {
+    pub(crate) key: Bytes,
+    /// Revision that created the key.
+    pub(crate) created: i64,
+    pub(crate) lease: i64,
+}
+
+/// Returns an error that has no code in etcd.
+pub(crate) fn failure(text: &str) -> Status {
+    Status::with_text(Code::Unknown, text.into())
+}
+
+/// Returns the request for the keys of a queue.
+pub(crate) fn queue_range(name: &Bytes) -> RangeRequest {
+    let key: Bytes = [name, &b"/"[..]].concat().into();
+    let range_end = end_of_prefix(&key).unwrap_or_default();
+    RangeRequest { key, range_end, sort_target: SortTarget::Create.into(), ..Default::default() }
+}
+
+impl Etcd {
+    /// Joins a queue and waits for the first place. Returns it, and the header of the response. If the
+    /// caller stops waiting, the key is deleted.
+    pub(crate) async fn wait_for_turn(
+        self: &Arc<Self>,
+        name: Bytes,
+        lease: i64,
+        value: Bytes,
+    ) -> Result<(Place, Option<ResponseHeader>), Status> {
+        let (mut caller, result) = oneshot::channel();
+        let etcd = Arc::clone(self);
+        tokio::spawn(async move {
+            let place = match etcd.join_queue(&name, lease, value).await {
+                Ok(place) => place,
+                Err(status) => {
+                    // The caller may have gone.
+                    let _told = caller.send(Err(status));
+                    return;
+                }
+            };
+            let turn = tokio::select! {
+                turn = etcd.wait_until_first(&name, &place) => Some(turn),
+                () = caller.closed() => None,
+            };
+            let is_first = matches!(turn, Some(Ok(_)));
+            let answer = turn.map(|turn| turn.map(|header| (place.clone(), header)));
+            let is_heard = answer.is_some_and(|answer| caller.send(answer).is_ok());
+            if !is_first || !is_heard {
+                // If this fails, the key is deleted at the end of its lease.
+                let _left =
+                    etcd.run_if_held(&place, Op::Delete(Keys::One(place.key.clone()))).await;
+            }
+        });
+        result.await.unwrap_or_else(|_| Err(Status::timed_out()))
+    }
+
+    /// Creates the key of a place in a queue. If it exists, the same client repeats its request.
+    async fn join_queue(&self, name: &Bytes, lease: i64, value: Bytes) -> Result<Place, Status> {
+        // A refusal must come before the lease is granted. The id takes up to 16 digits after the slash.
+        if name.len() + 17 > KEY_BYTES_MAX {
+            return Err(Refusal::KeyTooLong.into());
+        }
+        let lease = match lease {
+            0 => self.grant_lease(LeaseGrantRequest { ttl: TTL, id: 0 }).await?.id,
+            lease => lease,
+        };
+        let key = Bytes::from([name, format!("/{lease:x}").as_bytes()].concat());
+        let put = Op::Update {
+            key: key.clone(),
+            value: Some(value.clone()),
+            lease: Some(lease.cast_unsigned()),
+        };
+        let txn = Txn {
+            compares: vec![Compare { key: key.clone(), test: Test::Created(Is::Equal, 0) }],
+            success: vec![put.clone()],
+            failure: vec![Op::Get(Range::of(Keys::One(key.clone())))],
+        };
+        let (revision, is_new, mut results) = self.run(Command::FullTxn(txn)).await?;
+        if is_new {
+            return Ok(Place { key, created: revision.cast_signed(), lease });
+        }
+        let Some(Done::Got(found)) = results.0.next() else {
+            return Err(Refusal::Malformed.into());
+        };
+        let record = found.records.first().ok_or(Refusal::Malformed)?;
+        let place = Place { key, created: record.create_revision().cast_signed(), lease };
+        if record.value() != value {
+            self.run_if_held(&place, put).await?;
+        }
+        Ok(place)
+    }
+
+    /// Runs an operation if the key of a place still exists. Returns the revision, and `true` if it did.
+    pub(crate) async fn run_if_held(&self, place: &Place, op: Op) -> Result<(u64, bool), Status> {
+        let test = Test::Created(Is::Equal, place.created.cast_unsigned());
+        let compares = vec![Compare { key: place.key.clone(), test }];
+        let txn = Txn { compares, success: vec![op], failure: Vec::new() };
+        let (revision, is_held, _) = self.run(Command::FullTxn(txn)).await?;
+        Ok((revision, is_held))
+    }
+
+    /// Waits until no key of the queue is older than that of this place.
+    async fn wait_until_first(
+        &self,
+        name: &Bytes,
+        place: &Place,
+    ) -> Result<Option<ResponseHeader>, Status> {
+        let request = RangeRequest {
+            limit: 2,
+            sort_order: SortOrder::Descend.into(),
+            max_create_revision: place.created,
+            keys_only: true,
+            ..queue_range(name)
+        };
+        let mut changes = self.changes();
+        loop {
+            let RangeResponse { header, kvs, .. } = self.range(request.clone()).await?;
+            // The own key, and the one before it.
+            match &kvs[..] {
+                [own] if own.key == place.key => return Ok(header),
+                [own, _] if own.key == place.key => {
+                    self.wait_for_change(&mut changes, &kvs).await?
+                }
+                _ => return Err(failure("mutex: session is expired")),
+            }
+        }
+    }
+
+    /// Waits until one of these keys is changed or deleted.
+    pub(crate) async fn wait_for_change(
+        &self,
+        changes: &mut watch::Receiver<u64>,
+        kvs: &[KeyValue],
+    ) -> Result<(), Status> {
+        let is_same = |store: &Store| {
+            kvs.iter().all(|kv| modified_at(store, &kv.key) == kv.mod_revision.cast_unsigned())
+        };
+        while self.node.read(Consistency::Local, is_same).await? {
+            changes.changed().await.map_err(|_| Status::timed_out())?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the revision that last changed a key; 0 if it does not exist.
+fn modified_at(store: &Store, key: &Bytes) -> u64 {
+    let range = Range { only: Only::Keys, ..Range::of(Keys::One(key.clone())) };
+    match store.ask(&Query::Range(range)) {
+        Answer::Range { found, .. } => {
+            found.records.first().map_or(0, |record| record.mod_revision())
+        }
+        _ => 0,
+    }
+}

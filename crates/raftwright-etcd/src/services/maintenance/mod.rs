@@ -1,0 +1,177 @@
+//! The service Maintenance: alarms, status, hashes of the keys, snapshots, and the change of the leader.
+//!
+//! There is an alarm while writes fail with "database space exceeded": a client has set it, the store of
+//! the leader is full, or too many disks are. The leader decides about writes, so every member asks it for
+//! the last two. They end by themselves when there is room again.
+
+pub(crate) mod bolt;
+pub(crate) mod snapshot;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raftwright_protocol::{Consistency, UserId};
+use raftwright_store::watcher::compacted_revision;
+use raftwright_store::{Command, Keys, Range, Store};
+use tokio::task::yield_now;
+use tokio::time::timeout;
+
+use crate::messages::alarm_request::AlarmAction;
+use crate::messages::{
+    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DowngradeInfo, HashKvRequest,
+    HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse,
+    StatusRequest, StatusResponse,
+};
+use crate::services::kv::read_range;
+use crate::services::{Etcd, REQUEST_TIMEOUT};
+use crate::status::{Code, Status, precondition};
+
+/// Version of etcd that clients are told. Some of them need the features of at least this one.
+pub(crate) const ETCD_VERSION: &str = "3.6.0";
+
+/// Time for the leader to tell its alarms, in a call that must also work without a leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Etcd {
+    /// Lists, sets or clears alarms. The response to a change has the alarm that it concerns.
+    pub(crate) async fn alarm(&self, request: AlarmRequest) -> Result<AlarmResponse, Status> {
+        if request.action() != AlarmAction::Get {
+            self.check_administrator(self.node.user())?;
+        }
+        let read = |store: &Store| (store.revision(), store.alarms().collect::<BTreeSet<_>>());
+        let (revision, mut members) = self.node.read(Consistency::Linearizable, read).await?;
+        let member = request.member_id;
+        members.extend(self.members_out_of_space(REQUEST_TIMEOUT).await?);
+        match (request.action(), request.alarm()) {
+            (AlarmAction::Get, AlarmType::None | AlarmType::Nospace) => {}
+            (AlarmAction::Activate, AlarmType::Nospace) => {
+                self.write(Command::SetAlarm { member, is_on: true }).await?;
+                members = BTreeSet::from([member]);
+            }
+            (AlarmAction::Deactivate, AlarmType::Nospace) if members.contains(&member) => {
+                self.write(Command::SetAlarm { member, is_on: false }).await?;
+                members = BTreeSet::from([member]);
+            }
+            (AlarmAction::Activate, AlarmType::Corrupt) => {
+                return Err(Status::refusal(
+                    Code::Unimplemented,
+                    "only the alarm NOSPACE can be set",
+                ));
+            }
+            _ => members.clear(),
+        }
+        let alarm = |member_id| AlarmMember { member_id, alarm: AlarmType::Nospace.into() };
+        let alarms = members.into_iter().map(alarm).collect();
+        Ok(AlarmResponse { header: self.header(revision).await?, alarms })
+    }
+
+    /// Returns the members with an alarm. If no leader answers, these are only the ones that clients have set.
+    pub(crate) async fn known_alarms(&self) -> Result<BTreeSet<u64>, Status> {
+        let mut members = BTreeSet::new();
+        if *self.has_leader.borrow() {
+            // A client may have set or cleared an alarm through another member just now.
+            let node = self.node.with_timeout(LEADER_TIMEOUT);
+            let (_caught_up, full) =
+                tokio::join!(node.ready(), self.members_out_of_space(LEADER_TIMEOUT));
+            members.extend(full.unwrap_or_default());
+        }
+        self.node.read(Consistency::Local, |store| members.extend(store.alarms())).await?;
+        Ok(members)
+    }
+
+    /// Returns `true` if the leader refuses writes for lack of space.
+    pub(crate) async fn is_out_of_space(&self) -> Result<bool, Status> {
+        Ok(!self.members_out_of_space(REQUEST_TIMEOUT).await?.is_empty())
+    }
+
+    /// Asks the leader because of which members it refuses writes.
+    async fn members_out_of_space(&self, time_limit: Duration) -> Result<Vec<u64>, Status> {
+        // `/health` needs no login.
+        let view = self.node.as_user(UserId::ROOT).with_timeout(time_limit).members().await?;
+        Ok(view.out_of_space.iter().map(|id| id.0).collect())
+    }
+
+    async fn revision(&self) -> Result<u64, Status> {
+        Ok(self.node.read(Consistency::Local, Store::revision).await?)
+    }
+
+    pub(crate) async fn status(&self, _: StatusRequest) -> Result<StatusResponse, Status> {
+        let status = self.node.status().await?;
+        let map = status.stats.usage.iter().find(|usage| usage.what == "map");
+        let (bytes, quota) = map.map_or((0, 0), |map| (map.bytes, map.bytes_max));
+        let is_voter = |id| status.members.iter().any(|member| member.id == id && member.voter);
+        let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
+        let alarms = self.known_alarms().await?;
+        let alarms = alarms.iter().map(|member| format!("memberID:{member} alarm:NOSPACE"));
+        Ok(StatusResponse {
+            header: self.header(self.revision().await?).await?,
+            version: ETCD_VERSION.into(),
+            db_size: bytes.cast_signed(),
+            db_size_in_use: bytes.cast_signed(),
+            leader: status.leader.as_ref().map_or(0, |(id, _)| id.0),
+            raft_index: status.commit_index.0,
+            raft_term: status.term.0,
+            raft_applied_index: status.applied_index.0,
+            errors: no_leader.into_iter().chain(alarms).collect(),
+            is_learner: !is_voter(status.id),
+            storage_version: ETCD_VERSION.into(),
+            db_size_quota: quota.cast_signed(),
+            downgrade_info: Some(DowngradeInfo {}),
+        })
+    }
+
+    /// Hands leadership over from this member to another one.
+    pub(crate) async fn move_leader(
+        &self,
+        request: MoveLeaderRequest,
+    ) -> Result<MoveLeaderResponse, Status> {
+        let status = self.node.status().await?;
+        if status.leader.is_none_or(|(leader, _)| Some(leader) != status.id) {
+            return Err(precondition("not leader"));
+        }
+        let mut voters = status.members.iter().filter(|member| member.voter);
+        let target = voters.find(|member| member.id.is_some_and(|id| id.0 == request.target_id));
+        let address = target.and_then(|member| member.address.parse().ok());
+        let address = address.ok_or_else(|| precondition("bad leader transferee"))?;
+        let moved = timeout(REQUEST_TIMEOUT, self.node.transfer(&address)).await;
+        moved.map_err(|_| Status::timed_out())??;
+        Ok(MoveLeaderResponse { header: None })
+    }
+
+    /// Returns the hash of all keys at the newest revision.
+    pub(crate) async fn hash_newest(&self, _: HashRequest) -> Result<HashResponse, Status> {
+        let HashKvResponse { header, hash, .. } = self.hash(HashKvRequest::default()).await?;
+        Ok(HashResponse { header, hash })
+    }
+
+    /// Returns the hash of all keys at a revision. Members with the same data have the same hash.
+    pub(crate) async fn hash(&self, request: HashKvRequest) -> Result<HashKvResponse, Status> {
+        let revision = request.revision.max(0).cast_unsigned();
+        let mut range = Range { revision, ..Range::of(Keys::prefix("")) };
+        self.node.ready().await?;
+        let mut hash = 0;
+        // It is read in pages, so that no read delays commands for long.
+        loop {
+            let read = |store: &_| (read_range(store, &range), compacted_revision(store));
+            let (page, compacted) = self.node.read(Consistency::Local, read).await?;
+            let (newest, found) = page?;
+            for record in &found.records {
+                hash = crc32c::crc32c_append(hash, record.as_bytes());
+            }
+            match range.rest(newest, &found) {
+                Some(rest) => range = rest,
+                None => {
+                    let revision = if range.revision == 0 { newest } else { range.revision };
+                    return Ok(HashKvResponse {
+                        header: self.header(newest).await?,
+                        hash,
+                        // etcd reports -1 before the first compaction.
+                        compact_revision: if compacted == 0 { -1 } else { compacted.cast_signed() },
+                        hash_revision: revision.cast_signed(),
+                    });
+                }
+            }
+            yield_now().await;
+        }
+    }
+}

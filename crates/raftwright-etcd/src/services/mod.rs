@@ -1,0 +1,357 @@
+//! The gRPC services, one in each module. [`Etcd`] has the state that all handlers share, and chooses
+//! the handler for a call.
+
+pub(crate) mod auth;
+pub(crate) mod cluster;
+pub(crate) mod health;
+pub(crate) mod kv;
+pub(crate) mod lease;
+pub(crate) mod lock;
+pub(crate) mod maintenance;
+pub(crate) mod request_limits;
+pub(crate) mod watch;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message;
+use raftwright::client::Client;
+use raftwright::{Leadership, Node};
+use raftwright_protocol::client_core::ClientError;
+use raftwright_protocol::{Address, Consistency, UserId};
+use raftwright_store::{Answer, Command, Keys, Only, Query, Range, Store};
+use tokio::sync::watch::{Receiver, Sender};
+use tokio::sync::{OnceCell, Semaphore};
+use tokio::time::sleep;
+
+use crate::messages::{DefragmentRequest, DefragmentResponse, ResponseHeader};
+use crate::services::auth::password::PasswordHashes;
+use crate::services::cluster::Description;
+use crate::services::health::HEALTH_CHECK;
+use crate::services::lease::renewals::Renewals;
+use crate::services::request_limits::check_request;
+use crate::services::watch::feed::Feed;
+use crate::status::{Code, Status};
+
+/// Pause after an error of the node, before the next question.
+const RETRY: Duration = Duration::from_millis(100);
+
+/// After changes for many watchers, the feed pauses. Their responses take time on the thread that also answers
+/// writes. The pause lets those writes in, and the next response carries all their events.
+const MANY_WATCHERS: usize = 50;
+const PAUSE_PER_WATCHER: Duration = Duration::from_micros(30);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+
+/// Interval at which the counts in the status are updated.
+const COUNTS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time limit of a request to the cluster, as in etcd.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// Number of calls that ask the other members at the same time.
+const QUESTIONS_MAX: usize = 8;
+
+/// Bit that gives the id of a cluster all 16 hexadecimal digits. `etcdctl` prints a shorter one with spaces before it,
+/// which scripts do not expect.
+const FIRST_DIGIT: u64 = 1 << 60;
+
+/// Creates a client for the server at an address.
+type Connect = Arc<dyn Fn(Address) -> io::Result<Client> + Send + Sync>;
+
+/// Service that answers the calls of etcd's API from a node. Clones share everything but the user of the node's
+/// handle.
+#[derive(Clone)]
+pub struct Etcd {
+    pub(crate) node: Node<Store>,
+    /// Creates clients for other members, which know their own HTTP addresses.
+    pub(crate) connect: Connect,
+    /// Ids of the cluster and of this member, once they are known.
+    ids: Arc<OnceCell<(u64, u64)>>,
+    term: Arc<AtomicU64>,
+    /// Highest revision in the answer to a write through this member.
+    written: Arc<AtomicU64>,
+    /// `true` while this member knows a leader.
+    pub(crate) has_leader: Sender<bool>,
+    feed: Arc<Mutex<Feed>>,
+    /// Revision up to which the feed has all changes.
+    through: Sender<u64>,
+    pub(crate) renewals: Renewals,
+    pub(crate) passwords: Arc<PasswordHashes>,
+    /// This node has applied everything that was committed before its start.
+    pub(crate) is_current: Arc<AtomicBool>,
+    /// Limits how many calls ask the other members for their addresses.
+    pub(crate) member_questions: Arc<Semaphore>,
+    /// Last answer of each member, by its id.
+    pub(crate) descriptions: Arc<Mutex<BTreeMap<u64, Description>>>,
+}
+
+/// Numbers for metrics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Counts {
+    /// Keys in the map.
+    pub keys: u64,
+    /// Leases that have not ended.
+    pub leases: usize,
+    /// Watchers of this server.
+    pub watchers: usize,
+}
+
+impl std::fmt::Debug for Etcd {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Etcd").finish_non_exhaustive()
+    }
+}
+
+impl Etcd {
+    /// Starts the service for a node. Must be called within a tokio runtime; the tasks of the service end with
+    /// the node. `connect` creates clients for other members.
+    pub fn start(
+        node: Node<Store>,
+        connect: impl Fn(Address) -> io::Result<Client> + Send + Sync + 'static,
+    ) -> Arc<Self> {
+        let service = Arc::new(Self {
+            node: node.with_timeout(REQUEST_TIMEOUT),
+            connect: Arc::new(connect),
+            ids: Arc::default(),
+            term: Arc::default(),
+            written: Arc::default(),
+            has_leader: Sender::new(false),
+            feed: Arc::default(),
+            through: Sender::new(0),
+            renewals: Renewals::start(node.with_timeout(REQUEST_TIMEOUT)),
+            passwords: Arc::default(),
+            is_current: Arc::default(),
+            member_questions: Arc::new(Semaphore::new(QUESTIONS_MAX)),
+            descriptions: Arc::default(),
+        });
+        tokio::spawn(Arc::clone(&service).follow_terms());
+        tokio::spawn(Arc::clone(&service).follow_changes());
+        tokio::spawn(Arc::clone(&service).report_counts());
+        service
+    }
+
+    /// Returns the service for a client that has logged in as this user.
+    pub(crate) fn as_user(&self, user: UserId) -> Self {
+        Self { node: self.node.as_user(user), ..self.clone() }
+    }
+
+    async fn follow_terms(self: Arc<Self>) {
+        let mut changes = self.node.leadership();
+        while let Some(leadership) = changes.next().await {
+            if let Leadership::Leader { term } | Leadership::Follower { term, .. } = leadership {
+                self.term.store(term, Ordering::Relaxed);
+            }
+            self.has_leader.send_replace(leadership != Leadership::Unknown);
+        }
+    }
+
+    /// Reads all changes of the state, once for all watchers.
+    async fn follow_changes(self: Arc<Self>) {
+        // After a start, the node first applies old commands, which are no changes.
+        while self.node.ready().await.is_err() {
+            if self.node.has_ended() {
+                return;
+            }
+            sleep(RETRY).await;
+        }
+        self.is_current.store(true, Ordering::Relaxed);
+        let mut version = 0;
+        loop {
+            match self.read_changes(version).await {
+                Ok(newer) => version = newer,
+                Err(_) if self.node.has_ended() => return,
+                Err(_) => sleep(RETRY).await,
+            }
+        }
+    }
+
+    /// Reads the changes for the feed, and then waits for the next ones.
+    async fn read_changes(&self, version: u64) -> Result<u64, ClientError> {
+        let everything = Keys::From(Bytes::from_static(&[0]));
+        loop {
+            let (after, has_watchers) = {
+                let feed = self.feed();
+                (feed.through(), feed.has_watchers())
+            };
+            let read = |store: &Store| {
+                // Without watchers, only the revision is needed.
+                let changes = has_watchers.then(|| store.changes(&everything, after));
+                (changes, store.revision(), store.oldest_revision())
+            };
+            let (changes, revision, oldest) = self.node.read(Consistency::Local, read).await?;
+            let (through, marked) = match changes {
+                Some(Ok((changes, through))) => (through, self.feed().push(changes, through)),
+                missed => {
+                    let through = if missed.is_some() { oldest } else { revision };
+                    self.feed().restart(through);
+                    (through, 0)
+                }
+            };
+            self.through.send_replace(through);
+            if marked >= MANY_WATCHERS {
+                sleep(PAUSE_PER_WATCHER.mul_f64(marked as f64).min(PAUSE_MAX)).await;
+            }
+            if through >= revision {
+                return self.node.changed(version).await;
+            }
+        }
+    }
+
+    /// Returns a receiver that is notified of new changes.
+    pub(crate) fn changes(&self) -> Receiver<u64> {
+        self.through.subscribe()
+    }
+
+    /// Waits until the feed has all changes up to a revision.
+    pub(crate) async fn reach(&self, revision: u64) {
+        let mut through = self.changes();
+        // The sender lives as long as this service.
+        let _reached = through.wait_for(|through| *through >= revision).await;
+    }
+
+    pub(crate) fn feed(&self) -> MutexGuard<'_, Feed> {
+        self.feed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the numbers of keys, leases and watchers, unless the state cannot be read soon. Metrics must not
+    /// wait for the first leader of a restored cluster.
+    pub async fn counts(&self) -> Option<Counts> {
+        let keys = Keys::From(Bytes::from_static(&[0]));
+        let range = Query::Range(Range { keys, revision: 0, limit: 0, only: Only::Count });
+        let read = |store: &Store| (store.ask(&range), store.lease_count());
+        match self.node.with_timeout(COUNTS_INTERVAL).read(Consistency::Local, read).await {
+            Ok((Answer::Range { found, .. }, leases)) => {
+                Some(Counts { keys: found.count, leases, watchers: self.feed().watchers() })
+            }
+            _ => None,
+        }
+    }
+
+    /// Copies the counts to the status of the node, from which the live page gets them.
+    async fn report_counts(self: Arc<Self>) {
+        while !self.node.has_ended() {
+            if let Some(Counts { keys, leases, watchers }) = self.counts().await {
+                self.node.set_gauge("keys", keys);
+                self.node.set_gauge("leases", leases as u64);
+                self.node.set_gauge("watchers", watchers as u64);
+            }
+            sleep(COUNTS_INTERVAL).await;
+        }
+    }
+
+    /// Returns the ids of the cluster and of this member. After the first success, this cannot fail.
+    async fn ids(&self) -> Result<(u64, u64), Status> {
+        let ids = self.ids.get_or_try_init(|| async {
+            let status = self.node.as_user(UserId::ROOT).status().await?;
+            match (status.cluster, status.id) {
+                (Some(cluster), Some(member)) => Ok((cluster as u64 | FIRST_DIGIT, member.0)),
+                _ => Err(Status::starting()),
+            }
+        });
+        ids.await.copied()
+    }
+
+    /// Returns the header of a response. Clients leave a member whose term is older than one that they know.
+    pub(crate) async fn header(&self, revision: u64) -> Result<Option<ResponseHeader>, Status> {
+        let (cluster_id, member_id) = self.ids().await?;
+        let raft_term = self.term.load(Ordering::Relaxed);
+        let revision = revision.cast_signed();
+        Ok(Some(ResponseHeader { cluster_id, member_id, revision, raft_term }))
+    }
+
+    /// Sends a command to the leader. A refusal of the store is an error.
+    pub(crate) async fn write(&self, command: Command) -> Result<Answer, Status> {
+        let response = self.node.write(command.encode()).await?;
+        match Answer::decode(&response) {
+            Ok(Answer::Refused(refusal)) | Err(refusal) => Err(refusal.into()),
+            Ok(answer) => {
+                if let Answer::Txn { revision, .. } | Answer::Changed { revision } = answer {
+                    self.written.fetch_max(revision, Ordering::Relaxed);
+                }
+                Ok(answer)
+            }
+        }
+    }
+
+    /// Waits until this member has applied the writes that it has answered. A follower passes on the leader's
+    /// answer before that. Clients of etcd expect their writes in a serializable read, and before a new watch.
+    pub(crate) async fn apply_own_writes(&self) -> Result<(), Status> {
+        let written = self.written.load(Ordering::Relaxed);
+        let revision = self.node.read(Consistency::Local, Store::revision).await?;
+        // A member that was just added is empty until its snapshot arrives. To its clients, all keys would be gone.
+        let is_unfilled = revision == 1 && !self.is_current.load(Ordering::Relaxed);
+        if revision < written || is_unfilled {
+            self.node.ready().await?;
+        }
+        Ok(())
+    }
+
+    /// Answers a call with one request and one response, both encoded. `method` is the name of the service
+    /// and that of the call.
+    pub(crate) async fn call(
+        self: &Arc<Self>,
+        method: &str,
+        request: Bytes,
+    ) -> Result<Bytes, Status> {
+        check_request(method, &request)?;
+        if method == HEALTH_CHECK {
+            return Ok(encode(&self.check_health(&decode(request)?)?));
+        }
+        // A write that was applied must not fail for the lack of a header.
+        self.ids().await?;
+        Ok(match method {
+            "KV/Range" => encode(&self.range(decode(request)?).await?),
+            "KV/Put" => encode(&self.put(decode(request)?).await?),
+            "KV/DeleteRange" => encode(&self.delete_range(decode(request)?).await?),
+            "KV/Txn" => encode(&self.txn(decode(request)?).await?),
+            // The state of these calls is large, and would be copied for each of the frequent ones.
+            _ => Box::pin(self.call_rare(method, request)).await?,
+        })
+    }
+
+    async fn call_rare(self: &Arc<Self>, method: &str, request: Bytes) -> Result<Bytes, Status> {
+        // The user may have been removed while the request was on its way.
+        self.authorize(self.node.user(), method)?;
+        Ok(match method {
+            "KV/Compact" => encode(&self.compact(decode(request)?).await?),
+            "Lease/LeaseGrant" => encode(&self.grant_lease(decode(request)?).await?),
+            "Lease/LeaseRevoke" => encode(&self.revoke_lease(decode(request)?).await?),
+            "Lease/LeaseKeepAlive" => {
+                let responses = self.renew_leases(&[decode(request)?]).await?;
+                responses.first().map(encode).unwrap_or_default()
+            }
+            "Lease/LeaseTimeToLive" => encode(&self.lease_time(decode(request)?).await?),
+            "Lease/LeaseLeases" => encode(&self.list_leases(decode(request)?).await?),
+            "Cluster/MemberAdd" => encode(&self.add_member(decode(request)?).await?),
+            "Cluster/MemberRemove" => encode(&self.remove_member(decode(request)?).await?),
+            "Cluster/MemberUpdate" => encode(&self.update_member(decode(request)?).await?),
+            "Cluster/MemberPromote" => encode(&self.promote_member(decode(request)?).await?),
+            "Cluster/MemberList" => encode(&self.list_members(decode(request)?).await?),
+            "Maintenance/Alarm" => encode(&self.alarm(decode(request)?).await?),
+            "Maintenance/Status" => encode(&self.status(decode(request)?).await?),
+            // Memory is never fragmented in a way that needs this. In etcd, too, the response is empty.
+            "Maintenance/Defragment" => {
+                let DefragmentRequest {} = decode(request)?;
+                encode(&DefragmentResponse { header: None })
+            }
+            "Maintenance/Hash" => encode(&self.hash_newest(decode(request)?).await?),
+            "Maintenance/HashKV" => encode(&self.hash(decode(request)?).await?),
+            "Maintenance/MoveLeader" => encode(&self.move_leader(decode(request)?).await?),
+            _ if lock::serves(method) => self.call_queue(method, request).await?,
+            _ if method.starts_with("Auth/") => self.call_auth(method, request).await?,
+            _ => return Err(Status::new(Code::Unimplemented, "unknown method")),
+        })
+    }
+}
+
+pub(crate) fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
+    M::decode(bytes).map_err(Status::malformed)
+}
+
+pub(crate) fn encode(message: &impl Message) -> Bytes {
+    message.encode_to_vec().into()
+}

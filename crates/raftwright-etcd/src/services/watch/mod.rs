@@ -1,0 +1,452 @@
+//! The service Watch: streams of watchers. A watcher is a range of keys, and the revision up to which its client has all changes.
+//! The next response is only prepared when the client has read the last one.
+
+pub(crate) mod feed;
+
+use std::collections::BTreeMap;
+use std::mem;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{BufMut, Bytes};
+use futures_util::{Stream, StreamExt, stream};
+use prost::Message;
+use raftwright::users::Access;
+use raftwright_protocol::Consistency;
+use raftwright_store::watcher::{Cursor, Selection, allows_progress, compacted_revision};
+use raftwright_store::{Keys, Refusal, Store};
+use tokio::time::{Interval, interval, timeout};
+
+use crate::log_refusal;
+use crate::messages::watch_create_request::FilterType;
+use crate::messages::watch_request::RequestUnion;
+use crate::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
+use crate::services::Etcd;
+use crate::services::watch::feed::{EVENT_BYTES, EVENTS, Marks, watcher_bytes};
+use crate::status::Status;
+
+/// Maximum bytes of events in a response to a client that accepts fragments. Tests reach the small limit.
+const FRAGMENT_BYTES: usize = if cfg!(test) { 1024 } else { 1024 * 1024 };
+
+/// Maximum memory for the watchers of one stream in bytes.
+const STREAM_BYTES_MAX: usize = 32 * 1024 * 1024;
+
+/// Maximum time until this member knows a leader and has applied what was committed before its start.
+const START_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Interval at which idle watchers are told the revision, if they ask for it.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Id in responses that concern no watcher, or one that could not be created.
+const NO_WATCHER: i64 = -1;
+
+/// Reason for the end of a watch whose user may not read the keys, or not any more.
+const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
+
+/// Encoded response to a client. The events follow the other fields, and are shared by all watchers.
+#[derive(Debug)]
+pub(crate) struct Response {
+    fields: Bytes,
+    events: Vec<Bytes>,
+}
+
+#[derive(Debug)]
+struct Watcher {
+    selection: Selection,
+    cursor: Cursor,
+    has_progress: bool,
+    accepts_fragments: bool,
+    /// Nothing was sent since the last [`PROGRESS_INTERVAL`].
+    is_idle: bool,
+}
+
+/// A stream with its watchers.
+struct WatchStream {
+    etcd: Arc<Etcd>,
+    requests: Pin<Box<dyn Stream<Item = Result<WatchRequest, Status>> + Send>>,
+    /// Number of the stream, once the feed knows it.
+    number: Option<u64>,
+    watchers: BTreeMap<i64, Watcher>,
+    watcher_bytes: usize,
+    next_id: i64,
+    marks: Arc<Marks>,
+    /// Watcher that was the last one to get changes.
+    last_served: i64,
+    /// Newest revision in a response.
+    newest: u64,
+    /// The client asked for the revision up to which all watchers have all changes.
+    wants_progress: bool,
+    progress: Interval,
+    responses: Vec<Response>,
+}
+
+/// Returns the responses to the requests of one client, until it ends the stream. An error is the last item.
+pub(crate) fn serve(
+    etcd: Arc<Etcd>,
+    requests: impl Stream<Item = Result<WatchRequest, Status>> + Send + 'static,
+) -> impl Stream<Item = Result<Vec<Response>, Status>> + Send {
+    stream::unfold(Some(WatchStream::new(etcd, requests)), async |stream| {
+        let mut stream = stream?;
+        match stream.next().await {
+            Ok(responses) => Some((Ok(responses), Some(stream))),
+            Err(status) => Some((Err(status), None)),
+        }
+    })
+}
+
+impl Response {
+    pub(crate) fn len(&self) -> usize {
+        self.fields.len() + self.events.iter().map(Bytes::len).sum::<usize>()
+    }
+
+    /// Returns the parts of the encoded response.
+    pub(crate) fn into_parts(self) -> impl Iterator<Item = Bytes> {
+        [self.fields].into_iter().chain(self.events)
+    }
+
+    pub(crate) fn into_bytes(self) -> Bytes {
+        let mut bytes = Vec::with_capacity(self.len());
+        self.into_parts().for_each(|part| bytes.put(part));
+        bytes.into()
+    }
+}
+
+impl WatchStream {
+    fn new(
+        etcd: Arc<Etcd>,
+        requests: impl Stream<Item = Result<WatchRequest, Status>> + Send + 'static,
+    ) -> Self {
+        let mut progress = interval(PROGRESS_INTERVAL);
+        progress.reset();
+        Self {
+            etcd,
+            // A client that has no more requests still wants its events.
+            requests: Box::pin(requests.chain(stream::pending())),
+            number: None,
+            watchers: BTreeMap::new(),
+            watcher_bytes: 0,
+            next_id: 0,
+            marks: Arc::default(),
+            last_served: NO_WATCHER,
+            newest: 0,
+            wants_progress: false,
+            progress,
+            responses: Vec::new(),
+        }
+    }
+
+    /// Waits for the next responses.
+    async fn next(&mut self) -> Result<Vec<Response>, Status> {
+        let marks = Arc::clone(&self.marks);
+        while self.responses.is_empty() {
+            let wanted = if self.wants_progress { self.newest_known() } else { 0 };
+            tokio::select! {
+                biased;
+                _ = self.progress.tick() => self.notify_idle().await?,
+                Some(request) = self.requests.next() => self.handle(request?).await?,
+                () = marks.wait() => self.send_changes().await?,
+                () = self.etcd.reach(wanted), if self.wants_progress => self.send_progress().await?,
+            }
+        }
+        Ok(mem::take(&mut self.responses))
+    }
+
+    async fn respond(
+        &mut self,
+        revision: u64,
+        response: WatchResponse,
+        events: Vec<Bytes>,
+    ) -> Result<(), Status> {
+        let header = self.etcd.header(revision).await?;
+        let fields = WatchResponse { header, ..response }.encode_to_vec().into();
+        self.newest = self.newest.max(revision);
+        self.responses.push(Response { fields, events });
+        Ok(())
+    }
+
+    /// Returns the newest revision that the client knows. It must not get an older one as progress.
+    fn newest_known(&self) -> u64 {
+        self.watchers.values().map(|watcher| watcher.cursor.after()).fold(self.newest, u64::max)
+    }
+
+    async fn handle(&mut self, request: WatchRequest) -> Result<(), Status> {
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(request)) => self.create(request).await,
+            Some(RequestUnion::CancelRequest(request)) => {
+                let watch_id = request.watch_id;
+                if !self.remove(watch_id) {
+                    return Ok(());
+                }
+                let revision = self.etcd.feed().through().max(self.newest);
+                let response = WatchResponse { watch_id, canceled: true, ..Default::default() };
+                self.respond(revision, response, Vec::new()).await
+            }
+            Some(RequestUnion::ProgressRequest(_)) => {
+                self.wants_progress = true;
+                Ok(())
+            }
+            None => Ok(()),
+        }
+    }
+
+    async fn create(&mut self, request: WatchCreateRequest) -> Result<(), Status> {
+        // After a start, the node first applies old commands.
+        let started = timeout(START_TIMEOUT, self.etcd.reach(1)).await;
+        started.map_err(|_| Status::starting())?;
+        self.etcd.apply_own_writes().await?;
+        let read =
+            |store: &Store| (store.revision(), store.oldest_revision(), compacted_revision(store));
+        let (revision, oldest, compacted) = self.etcd.node.read(Consistency::Local, read).await?;
+        // Then the first response has all past changes, as in etcd.
+        self.etcd.reach(revision).await;
+        let cursor = Cursor::new(request.start_revision.max(0).cast_unsigned(), revision);
+        let watch_id = match request.watch_id {
+            0 => (self.next_id..).find(|id| !self.watchers.contains_key(id)).unwrap_or_default(),
+            id => id,
+        };
+        if let Err(reason) = self.add(watch_id, &request, cursor) {
+            let response = WatchResponse {
+                watch_id: NO_WATCHER,
+                created: true,
+                canceled: true,
+                cancel_reason: reason.into(),
+                ..Default::default()
+            };
+            return self.respond(revision, response, Vec::new()).await;
+        }
+        if request.watch_id == 0 {
+            self.next_id = watch_id + 1;
+        }
+        let response = WatchResponse { watch_id, created: true, ..Default::default() };
+        self.respond(revision, response, Vec::new()).await?;
+        if cursor.after() < oldest || (1..compacted.cast_signed()).contains(&request.start_revision)
+        {
+            return self.cancel_compacted(watch_id, compacted).await;
+        }
+        self.marks.mark(watch_id, cursor.after());
+        Ok(())
+    }
+
+    /// Adds a watcher. The error is the reason for a refusal.
+    fn add(
+        &mut self,
+        watch_id: i64,
+        request: &WatchCreateRequest,
+        cursor: Cursor,
+    ) -> Result<(), &'static str> {
+        let selection = Selection::from(request);
+        if request.start_revision < 0 {
+            return Err("etcdserver: mvcc: required revision has been compacted");
+        }
+        if self.watchers.contains_key(&watch_id) {
+            return Err("mvcc: duplicate watch ID provided on the WatchStream");
+        }
+        if matches!(&selection.keys, Keys::Between(from, end) if end <= from) {
+            return Err("mvcc: watcher range is empty");
+        }
+        if let Err(status) = self.etcd.check_access(Access::Read, &selection.keys) {
+            log_refusal("a watch", status.reason().unwrap_or_default());
+            return Err(DENIED);
+        }
+        let bytes = self.watcher_bytes + watcher_bytes(&selection.keys);
+        let mut feed = self.etcd.feed();
+        self.number = self.number.or_else(|| feed.add_stream());
+        let has_room = bytes <= STREAM_BYTES_MAX
+            && self
+                .number
+                .is_some_and(|number| feed.add(&selection.keys, (number, watch_id), &self.marks));
+        drop(feed);
+        if !has_room {
+            log_refusal("a watch", "there are too many watchers; watch prefixes instead of keys");
+            return Err("etcdserver: too many requests");
+        }
+        self.watcher_bytes = bytes;
+        let (has_progress, accepts_fragments) = (request.progress_notify, request.fragment);
+        let watcher = Watcher { selection, cursor, has_progress, accepts_fragments, is_idle: true };
+        self.watchers.insert(watch_id, watcher);
+        Ok(())
+    }
+
+    /// Removes a watcher. Returns `false` if it is unknown.
+    fn remove(&mut self, watch_id: i64) -> bool {
+        let Some(Watcher { selection, .. }) = self.watchers.remove(&watch_id) else { return false };
+        self.watcher_bytes -= watcher_bytes(&selection.keys);
+        if let Some(number) = self.number {
+            self.etcd.feed().remove(&selection.keys, (number, watch_id));
+        }
+        true
+    }
+
+    /// Ends a watcher that has missed changes, because the history of the store begins later.
+    async fn cancel_compacted(&mut self, watch_id: i64, compacted: u64) -> Result<(), Status> {
+        self.remove(watch_id);
+        let compact_revision = compacted.cast_signed();
+        let response =
+            WatchResponse { watch_id, canceled: true, compact_revision, ..Default::default() };
+        self.respond(0, response, Vec::new()).await
+    }
+
+    /// Ends a watcher whose user may not read the keys any more.
+    async fn cancel_denied(&mut self, watch_id: i64) -> Result<(), Status> {
+        self.remove(watch_id);
+        let cancel_reason = DENIED.into();
+        let response =
+            WatchResponse { watch_id, canceled: true, cancel_reason, ..Default::default() };
+        self.respond(self.newest, response, Vec::new()).await
+    }
+
+    /// Sends changes to the marked watchers by turns, until there are enough for the client to read.
+    async fn send_changes(&mut self) -> Result<(), Status> {
+        let mut bytes = 0;
+        while bytes < EVENT_BYTES
+            && let Some((watch_id, mark)) = self.marks.take_next(self.last_served)
+        {
+            self.last_served = watch_id;
+            bytes += self.send_changes_of(watch_id, mark).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends the next changes for a watcher. Its unread changes are after the revision `mark`. Returns their
+    /// size in bytes.
+    async fn send_changes_of(&mut self, watch_id: i64, mark: u64) -> Result<usize, Status> {
+        let Some(watcher) = self.watchers.get_mut(&watch_id) else { return Ok(0) };
+        watcher.cursor.advance(mark);
+        let after = watcher.cursor.after();
+        let recent = self.etcd.feed().read(&watcher.selection, after);
+        let (events, through) = match recent {
+            Some(read) => read,
+            None => match read_store(&self.etcd, &watcher.selection, after).await? {
+                Ok(read) => read,
+                Err(compacted) => {
+                    return self.cancel_compacted(watch_id, compacted).await.map(|()| 0);
+                }
+            },
+        };
+        // The permission may have ended since the last changes.
+        if self.etcd.check_access(Access::Read, &watcher.selection.keys).is_err() {
+            return self.cancel_denied(watch_id).await.map(|()| 0);
+        }
+        watcher.cursor.advance(through);
+        if through < self.etcd.feed().through() {
+            self.marks.mark(watch_id, through);
+        }
+        if events.is_empty() {
+            return Ok(0);
+        }
+        watcher.is_idle = false;
+        let accepts_fragments = watcher.accepts_fragments;
+        let bytes = events.iter().map(Bytes::len).sum();
+        let mut parts = split(events, accepts_fragments).into_iter().peekable();
+        while let Some(events) = parts.next() {
+            let fragment = parts.peek().is_some();
+            let response = WatchResponse { watch_id, fragment, ..Default::default() };
+            self.respond(through, response, events).await?;
+        }
+        Ok(bytes)
+    }
+
+    /// Tells the client the revision up to which all watchers have all changes.
+    async fn send_progress(&mut self) -> Result<(), Status> {
+        let wanted = self.newest_known();
+        let revision = {
+            let feed = self.etcd.feed();
+            Some(feed.through())
+                .filter(|through| allows_progress(*through, wanted, !self.marks.is_empty()))
+        };
+        let Some(revision) = revision else { return Ok(()) };
+        self.wants_progress = false;
+        let response = WatchResponse { watch_id: NO_WATCHER, ..Default::default() };
+        self.respond(revision, response, Vec::new()).await
+    }
+
+    /// Tells idle watchers the revision up to which they have all changes.
+    async fn notify_idle(&mut self) -> Result<(), Status> {
+        let mut idle = Vec::new();
+        let revision = {
+            let feed = self.etcd.feed();
+            for (id, watcher) in &mut self.watchers {
+                let is_idle = mem::replace(&mut watcher.is_idle, true);
+                let has_all = allows_progress(
+                    feed.through(),
+                    watcher.cursor.after(),
+                    self.marks.contains(*id),
+                );
+                if is_idle && watcher.has_progress && has_all {
+                    idle.push(*id);
+                }
+            }
+            feed.through()
+        };
+        for watch_id in idle {
+            let response = WatchResponse { watch_id, ..Default::default() };
+            self.respond(revision, response, Vec::new()).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for WatchStream {
+    fn drop(&mut self) {
+        if let Some(number) = self.number {
+            let mut feed = self.etcd.feed();
+            for (id, watcher) in &self.watchers {
+                feed.remove(&watcher.selection.keys, (number, *id));
+            }
+            feed.remove_stream();
+        }
+    }
+}
+
+impl From<&WatchCreateRequest> for Selection {
+    fn from(request: &WatchCreateRequest) -> Self {
+        // The fields of a request share the memory of all of it.
+        let key = match &*request.key {
+            [] => Bytes::from_static(&[0]),
+            key => Bytes::copy_from_slice(key),
+        };
+        let keys = match &*request.range_end {
+            [] => Keys::One(key),
+            [0] => Keys::From(key),
+            end => Keys::Between(key, Bytes::copy_from_slice(end)),
+        };
+        let has = |unwanted| request.filters().all(|filter| filter != unwanted);
+        let (has_puts, has_deletions) = (has(FilterType::Noput), has(FilterType::Nodelete));
+        Self { keys, has_puts, has_deletions, has_previous: request.prev_kv }
+    }
+}
+
+/// Reads the events after a revision from the store, like [`Feed::read`](crate::services::watch::feed::Feed::read). The error is
+/// the compacted revision, if the history begins later.
+async fn read_store(
+    etcd: &Etcd,
+    selection: &Selection,
+    after: u64,
+) -> Result<Result<(Vec<Bytes>, u64), u64>, Status> {
+    let read = |store: &Store| (store.changes(&selection.keys, after), compacted_revision(store));
+    let (changes, compacted) = etcd.node.read(Consistency::Local, read).await?;
+    match changes {
+        Ok((changes, through)) => Ok(Ok(selection.events(changes, through, EVENTS))),
+        Err(Refusal::Compacted { .. }) => Ok(Err(compacted)),
+        Err(refusal) => Err(refusal.into()),
+    }
+}
+
+/// Splits the events of a large response, if the client accepts that.
+fn split(events: Vec<Bytes>, accepts_fragments: bool) -> Vec<Vec<Bytes>> {
+    let (mut parts, mut part, mut bytes) = (Vec::new(), Vec::new(), 0);
+    for event in events {
+        if accepts_fragments && !part.is_empty() && bytes + event.len() > FRAGMENT_BYTES {
+            parts.push(mem::take(&mut part));
+            bytes = 0;
+        }
+        bytes += event.len();
+        part.push(event);
+    }
+    parts.push(part);
+    parts
+}
+
+#[cfg(test)]
+mod tests;

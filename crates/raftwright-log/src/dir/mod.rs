@@ -1,0 +1,406 @@
+//! The data directory: its owner, the lock against other processes, and its files.
+
+pub(crate) mod node_file;
+pub(crate) mod shown;
+
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+use std::{fmt, io};
+
+use crate::dir::node_file::{NodeFile, NodeFileError, NodeState, can_be_address};
+use crate::dir::shown::{SHOWN_NAME, SHOWN_TEMPORARY_NAME, Shown, ShownMark};
+use crate::disk::{Disk, DiskFile, remove_file_if_exists};
+use crate::error::{OpenError, OtherStateMachine, is_full};
+use crate::format::segment::{WAL_DIR, segment_number};
+use crate::nonces::NonceGenerator;
+use crate::recover::starts::{STARTS_NAME, STARTS_TEMPORARY_NAME};
+use crate::recover::{Log, LogOwner, any_segment_used, open_log};
+use crate::snapshot::{SNAPSHOT_DIR, Snapshots};
+use crate::write::spares::Options;
+
+const NODE_NAME: &str = "NODE";
+/// Private key of the server.
+const KEY_NAME: &str = "KEY";
+const NODE_TEMPORARY_NAME: &str = "NODE.tmp";
+const LOCK_NAME: &str = "LOCK";
+/// Size of LOCK in bytes. It is fixed, so that a shorter text leaves nothing of a longer one.
+const LOCK_BYTES: usize = 512;
+/// Size limit of NODE in bytes.
+const NODE_BYTES_MAX: u64 = 1024 * 1024;
+/// Size limit of KEY in bytes.
+const KEY_BYTES_MAX: u64 = 4096;
+/// Exists at the top of a file system; it does not mean that others use the directory.
+const LOST_AND_FOUND: &str = "lost+found";
+
+/// Process that holds the lock on a data directory. A second process that tries to open the
+/// directory gets this in its error.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LockHolder {
+    /// Process id.
+    pub pid: u32,
+    /// Address that the process serves.
+    pub address: String,
+}
+
+/// Identity of a data directory that is created.
+#[derive(Clone, PartialEq, Eq)]
+pub struct NewIdentity {
+    /// Number that identifies the directory.
+    pub incarnation: u128,
+    /// Private key to store in the directory, if it gets one.
+    pub private_key: Option<Vec<u8>>,
+    /// Name of the caller's state machine. `None` for a caller that only uses the log.
+    pub state_machine: Option<&'static str>,
+}
+
+/// An open data directory. No other process can open it until this value is dropped.
+#[derive(Debug)]
+pub struct DataDir {
+    disk: Arc<dyn Disk>,
+    node: NodeFile,
+    snapshots: OnceLock<Snapshots>,
+    /// The lock file; the lock is held while it is open.
+    _lock: Arc<dyn DiskFile>,
+}
+
+impl fmt::Debug for NewIdentity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let incarnation = format_args!("{:032x}", self.incarnation);
+        f.debug_struct("NewIdentity").field("incarnation", &incarnation).finish_non_exhaustive()
+    }
+}
+
+impl DataDir {
+    /// Locks a data directory and reads the server's identity from the file NODE. An empty
+    /// directory gets the state *new*. A directory with foreign files is refused and left
+    /// unchanged. This is for callers that only use the log: any state machine is accepted.
+    pub fn open(disk: Arc<dyn Disk>, holder: LockHolder) -> Result<Self, OpenError> {
+        Self::open_seeded(disk, holder, None)
+    }
+
+    /// Opens a data directory like `open`, but derives the random id of a new directory from the
+    /// seed.
+    pub fn open_seeded(
+        disk: Arc<dyn Disk>,
+        holder: LockHolder,
+        seed: Option<u64>,
+    ) -> Result<Self, OpenError> {
+        let incarnation = NonceGenerator::new(seed).next_u128();
+        Self::open_with(
+            disk,
+            holder,
+            NewIdentity { incarnation, private_key: None, state_machine: None },
+        )
+    }
+
+    /// Opens a data directory like `open`, but gets the identity of a new directory from the caller.
+    /// If the caller names a state machine, the directory of any other is refused and left unchanged.
+    pub fn open_with(
+        disk: Arc<dyn Disk>,
+        holder: LockHolder,
+        new: NewIdentity,
+    ) -> Result<Self, OpenError> {
+        let opening = DirectoryOpening { disk: &*disk };
+        let private = if opening.has_node()? {
+            // Taking the lock writes into the directory, so the check comes first.
+            opening.refuse_other_state_machine(&opening.read_node()?, &new)?;
+            disk.check_private()
+        } else {
+            opening.refuse_foreign_files()?;
+            disk.make_private()
+        };
+        private.map_err(|error| opening.error(".", "use", error))?;
+        let lock = opening.lock(&holder)?;
+        let node = if opening.has_node()? {
+            let node = opening.read_node()?;
+            opening.refuse_other_state_machine(&node, &new)?;
+            opening.refuse_older_node(&node)?;
+            // An earlier start may have renamed NODE into place and stopped before that was
+            // durable.
+            disk.sync_dir(".").map_err(|error| opening.error(".", "sync", error))?;
+            node
+        } else {
+            let NewIdentity { incarnation, private_key, state_machine } = new;
+            if let Some(key) = private_key {
+                write_private_key(&*disk, &key)
+                    .map_err(|error| opening.error(KEY_NAME, "write", error))?;
+            }
+            let state_machine = state_machine.map(str::to_owned);
+            let node = NodeFile { state_machine, state: NodeState::New { incarnation }, epoch: 0 };
+            ShownMark::create(&*disk, 0)
+                .map_err(|error| opening.error(SHOWN_NAME, "make", error))?;
+            write_node(&*disk, &node).map_err(|error| opening.error(NODE_NAME, "write", error))?;
+            node
+        };
+        Ok(Self { disk, node, snapshots: OnceLock::new(), _lock: lock })
+    }
+
+    /// Returns the state of the data directory: new, or the identity of a present or removed
+    /// member.
+    #[must_use]
+    pub fn identity(&self) -> &NodeState {
+        &self.node.state
+    }
+
+    /// Replaces the server's identity in the file NODE atomically. The change is durable when this
+    /// returns.
+    pub fn set_identity(&mut self, state: NodeState) -> io::Result<()> {
+        if state.incarnation() != self.node.state.incarnation() {
+            let what = "a directory keeps its incarnation";
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
+        }
+        let node = NodeFile { state, ..self.node.clone() };
+        write_node(&*self.disk, &node)?;
+        self.node = node;
+        Ok(())
+    }
+
+    /// Reads the private key of the server; returns `None` if the directory has none.
+    pub fn private_key(&self) -> io::Result<Option<Vec<u8>>> {
+        let file = match self.disk.open(KEY_NAME) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            opened => opened?,
+        };
+        let mut key = vec![0; usize::try_from(file.bytes()?.min(KEY_BYTES_MAX)).unwrap_or(0)];
+        let read = file.read_at(&mut key, 0)?;
+        key.truncate(read);
+        Ok(Some(key))
+    }
+
+    /// Opens the file SHOWN, which stores the index up to which the state machine's lines were
+    /// printed. Also returns the value that was read from it.
+    pub fn open_shown_mark(&self) -> io::Result<(ShownMark, Shown)> {
+        ShownMark::open(&*self.disk, self.node.state.cluster().unwrap_or(0))
+    }
+
+    /// Returns the snapshots of a present or former member; `None` if the directory is still new.
+    pub fn snapshots(&self) -> Option<Snapshots> {
+        let cluster = self.node.state.cluster()?;
+        let make = || Snapshots::new(Arc::clone(&self.disk), cluster);
+        Some(self.snapshots.get_or_init(make).clone())
+    }
+
+    /// Opens the log of a member: recovers it and begins a new segment. When this returns, the
+    /// start is counted and durable.
+    pub fn open_log(&mut self, options: Options) -> Result<Log, OpenError> {
+        let snapshots = self.snapshots();
+        let opening = DirectoryOpening { disk: &*self.disk };
+        let (NodeState::Member(identity), Some(snapshots)) = (&self.node.state, snapshots) else {
+            return Err(OpenError::NotMember { dir: self.disk.path(".") });
+        };
+        let owner = LogOwner {
+            cluster: identity.cluster,
+            incarnation: identity.incarnation,
+            epoch: self.node.epoch,
+        };
+        let mut log = open_log(Arc::clone(&self.disk), owner, options, snapshots)?;
+        // Counted only now, so that NODE never counts a start that no segment records.
+        let epoch = log.recovered.boot.epoch;
+        let node = NodeFile { epoch, ..self.node.clone() };
+        match write_node(&*self.disk, &node) {
+            Ok(()) => self.node = node,
+            // The count only serves to detect a lost segment; on a full disk it may lag behind.
+            Err(error) if is_full(&error) => {
+                let path = self.disk.path(NODE_NAME);
+                let note = format!("{}: start {epoch} not counted: {error}", path.display());
+                log.recovered.notes.push(note);
+            }
+            Err(error) => return Err(opening.error(NODE_NAME, "write", error)),
+        }
+        Ok(log)
+    }
+
+    /// Returns the [`Disk`] through which the files of this data directory are read and written.
+    #[must_use]
+    pub fn disk(&self) -> &Arc<dyn Disk> {
+        &self.disk
+    }
+}
+
+/// Steps of opening a data directory.
+struct DirectoryOpening<'a> {
+    disk: &'a dyn Disk,
+}
+
+impl DirectoryOpening<'_> {
+    fn has_node(&self) -> Result<bool, OpenError> {
+        let names = self.disk.list(".").map_err(|error| self.error(".", "list", error))?;
+        Ok(names.iter().any(|name| name == NODE_NAME))
+    }
+
+    /// Returns an error if a data directory without the file NODE contains more than the files that
+    /// an interrupted first start can leave.
+    fn refuse_foreign_files(&self) -> Result<(), OpenError> {
+        let list = |dir| self.disk.list(dir);
+        let ours = [
+            LOCK_NAME,
+            KEY_NAME,
+            SHOWN_NAME,
+            SHOWN_TEMPORARY_NAME,
+            NODE_TEMPORARY_NAME,
+            STARTS_NAME,
+            STARTS_TEMPORARY_NAME,
+        ];
+        let mut found = Vec::new();
+        for name in list(".").map_err(|error| self.error(".", "list", error))? {
+            if ours.contains(&&*name) || name == LOST_AND_FOUND {
+                continue;
+            }
+            let empty = match &*name {
+                WAL_DIR => {
+                    list(WAL_DIR).is_ok_and(|names| names.iter().all(|n| is_segment_file(n)))
+                }
+                // Snapshots beside a log are ours: in that case only NODE is missing.
+                SNAPSHOT_DIR => {
+                    list(SNAPSHOT_DIR).is_ok_and(|names| names.is_empty())
+                        || any_segment_used(self.disk).is_ok_and(|segment| segment.is_some())
+                }
+                _ => false,
+            };
+            if !empty {
+                found.push(name);
+            }
+        }
+        if !found.is_empty() {
+            if found.len() > 3 {
+                found.truncate(3);
+                found.push("…".into());
+            }
+            return Err(OpenError::ForeignFiles { dir: self.disk.path("."), found });
+        }
+        if let Some(segment) = any_segment_used(self.disk)? {
+            return Err(self.missing_node_error(&segment));
+        }
+        Ok(())
+    }
+
+    /// Returns an error if the caller names a state machine, and the file NODE does not name the same.
+    fn refuse_other_state_machine(
+        &self,
+        node: &NodeFile,
+        caller: &NewIdentity,
+    ) -> Result<(), OpenError> {
+        let Some(expected) = caller.state_machine else { return Ok(()) };
+        Ok(OtherStateMachine::check(self.disk.path("."), node.state_machine.as_deref(), expected)?)
+    }
+
+    /// Returns an error if the file NODE has the state *new* although the log was already used:
+    /// NODE is then an older copy.
+    fn refuse_older_node(&self, node: &NodeFile) -> Result<(), OpenError> {
+        let NodeState::New { .. } = node.state else { return Ok(()) };
+        match any_segment_used(self.disk)? {
+            Some(segment) => {
+                let segment = segment.display();
+                Err(self.damaged_node_error(format!(
+                    "says \"state new\", although {segment} holds a log"
+                )))
+            }
+            None => Ok(()),
+        }
+    }
+
+    fn missing_node_error(&self, segment: &Path) -> OpenError {
+        self.damaged_node_error(format!("missing, although {} holds a log", segment.display()))
+    }
+
+    fn lock(&self, holder: &LockHolder) -> Result<Arc<dyn DiskFile>, OpenError> {
+        let error = |error| self.error(LOCK_NAME, "lock", error);
+        let file = match self.disk.open(LOCK_NAME) {
+            Err(missing) if missing.kind() == io::ErrorKind::NotFound => {
+                match self.disk.create(LOCK_NAME) {
+                    Err(race) if race.kind() == io::ErrorKind::AlreadyExists => {
+                        self.disk.open(LOCK_NAME)
+                    }
+                    created => created,
+                }
+            }
+            opened => opened,
+        }
+        .map_err(error)?;
+        if !file.try_lock().map_err(error)? {
+            return Err(self.locked_error(&*file));
+        }
+        let text = format!("pid {}\naddress {}\n", holder.pid, holder.address.replace('\n', " "));
+        let mut padded = text.into_bytes();
+        padded.resize(LOCK_BYTES, b' ');
+        file.write_at(&[&padded], 0).map_err(error)?;
+        Ok(file)
+    }
+
+    fn locked_error(&self, file: &dyn DiskFile) -> OpenError {
+        let mut text = [0; LOCK_BYTES];
+        let read = file.read_at(&mut text, 0).unwrap_or(0);
+        let text = String::from_utf8_lossy(&text[..read]);
+        let value = |key| text.lines().find_map(|line| line.strip_prefix(key));
+        let pid = value("pid ").and_then(|pid| pid.trim().parse().ok());
+        // Any program may have written the file: text that is no address is not shown.
+        let address = value("address ").map(str::trim).filter(|text| can_be_address(text));
+        let address = address.map(str::to_owned);
+        OpenError::Locked { path: self.disk.path(LOCK_NAME), pid, address }
+    }
+
+    fn read_node(&self) -> Result<NodeFile, OpenError> {
+        let error = |error| self.error(NODE_NAME, "read", error);
+        let file = self.disk.open(NODE_NAME).map_err(error)?;
+        let bytes = file.bytes().map_err(error)?.min(NODE_BYTES_MAX);
+        let mut text = vec![0; usize::try_from(bytes).unwrap_or(0)];
+        let read = file.read_at(&mut text, 0).map_err(error)?;
+        text.truncate(read);
+        NodeFile::decode(&text).map_err(|error| match error {
+            NodeFileError::Damaged(what) => self.damaged_node_error(what),
+            NodeFileError::TooNew(version) => {
+                OpenError::TooNew { file: self.disk.path(NODE_NAME), version }
+            }
+        })
+    }
+
+    fn damaged_node_error(&self, what: String) -> OpenError {
+        let file = self.disk.path(NODE_NAME);
+        OpenError::Damaged { file, offset: 0, what, first: None, last: None }
+    }
+
+    fn error(&self, name: &str, doing: &'static str, source: io::Error) -> OpenError {
+        OpenError::Io { doing, path: self.disk.path(name), source }
+    }
+}
+
+/// Reads the file NODE of a data directory without changing anything; returns `None` if neither it
+/// nor a used log exists.
+pub(crate) fn read_node_file(disk: &dyn Disk) -> Result<Option<NodeFile>, OpenError> {
+    let opening = DirectoryOpening { disk };
+    if opening.has_node()? {
+        let node = opening.read_node()?;
+        opening.refuse_older_node(&node)?;
+        return Ok(Some(node));
+    }
+    match any_segment_used(disk)? {
+        Some(segment) => Err(opening.missing_node_error(&segment)),
+        None => Ok(None),
+    }
+}
+
+/// Returns `true` if this is the name of a segment file of the log, finished or temporary.
+fn is_segment_file(name: &str) -> bool {
+    let made = name.strip_suffix(".tmp").map(|stem| format!("{stem}.seg"));
+    segment_number(made.as_deref().unwrap_or(name)).is_some()
+}
+
+/// Writes the private key of a new directory. It is durable once NODE is written, which syncs the
+/// directory.
+fn write_private_key(disk: &dyn Disk, key: &[u8]) -> io::Result<()> {
+    remove_file_if_exists(disk, KEY_NAME)?;
+    let file = disk.create(KEY_NAME)?;
+    file.write_at(&[key], 0)?;
+    file.sync_all()
+}
+
+/// Replaces the file NODE atomically: writes it under a temporary name, syncs it, and renames it.
+fn write_node(disk: &dyn Disk, node: &NodeFile) -> io::Result<()> {
+    let text = node.encode()?;
+    remove_file_if_exists(disk, NODE_TEMPORARY_NAME)?;
+    let file = disk.create(NODE_TEMPORARY_NAME)?;
+    file.write_at(&[text.as_bytes()], 0)?;
+    file.sync_all()?;
+    disk.rename(NODE_TEMPORARY_NAME, NODE_NAME)?;
+    disk.sync_dir(".")
+}

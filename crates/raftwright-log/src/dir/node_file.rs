@@ -1,0 +1,343 @@
+//! NODE: the identity of a data directory. It is a small text file that a person can read, replaced
+//! as a whole, with a checksum in its last line.
+//!
+//! The first line, the `format` line and the checksum line stay the same in every future format, so
+//! that an old program can tell a newer file from a damaged one.
+
+use std::fmt::Write as _;
+use std::io;
+
+use raftwright_core::{Index, NodeId};
+
+use crate::format::entry::NUMBER_MAX;
+
+/// State of a data directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NodeState {
+    /// Not yet a member of any cluster.
+    New {
+        /// Random id, created with the directory.
+        incarnation: u128,
+    },
+    /// Member of a cluster; has a log.
+    Member(MemberIdentity),
+    /// Former member, removed at this index.
+    Removed(MemberIdentity, Index),
+}
+
+/// Identity of a member and its cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberIdentity {
+    /// Random id, created with the directory.
+    pub incarnation: u128,
+    /// Id of the cluster.
+    pub cluster: u128,
+    /// Id of the member.
+    pub id: NodeId,
+    /// Address of the member, as its peers know it.
+    pub address: String,
+    /// Initial members of the cluster, the configuration at index 0: sorted by address, with ids
+    /// from 1 on in this order.
+    pub initial_members: Vec<InitialMember>,
+}
+
+/// Address and directory id of a server with which the cluster was created.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct InitialMember {
+    /// Address of the initial member.
+    pub address: String,
+    /// Incarnation of the initial member's directory.
+    pub incarnation: u128,
+}
+
+impl NodeState {
+    /// Returns the random id that the data directory got when it was created.
+    #[must_use]
+    pub fn incarnation(&self) -> u128 {
+        match self {
+            Self::New { incarnation } => *incarnation,
+            Self::Member(identity) | Self::Removed(identity, _) => identity.incarnation,
+        }
+    }
+
+    /// Returns the id of the cluster that the data directory belongs to; `None` for a new
+    /// directory.
+    #[must_use]
+    pub fn cluster(&self) -> Option<u128> {
+        match self {
+            Self::New { .. } => None,
+            Self::Member(identity) | Self::Removed(identity, _) => Some(identity.cluster),
+        }
+    }
+}
+
+/// Contents of the file NODE: the state of the data directory, and the number of starts. If the
+/// newest segment of the log records fewer starts, the log has lost a segment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct NodeFile {
+    /// Name of the state machine whose data the directory holds; `None` for a log without one.
+    pub(crate) state_machine: Option<String>,
+    pub(crate) state: NodeState,
+    pub(crate) epoch: u64,
+}
+
+/// Reason why the file NODE cannot be decoded.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum NodeFileError {
+    Damaged(String),
+    TooNew(String),
+}
+
+const TITLE: &str = "raft data directory";
+const FORMAT: u64 = 1;
+
+/// Longest name of a state machine, in bytes.
+const NAME_BYTES_MAX: usize = 64;
+
+/// Returns `true` if the text can name a state machine: 1 to 64 printable ASCII characters, without
+/// spaces.
+#[must_use]
+pub fn is_state_machine_name(text: &str) -> bool {
+    (1..=NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
+impl NodeFile {
+    /// Encodes the file NODE; returns an error if an address cannot be written in it.
+    pub(crate) fn encode(&self) -> io::Result<String> {
+        let mut text = format!("{TITLE}\nformat {FORMAT}\n");
+        let (name, identity, removed_at) = match &self.state {
+            NodeState::New { .. } => ("new", None, None),
+            NodeState::Member(identity) => ("member", Some(identity), None),
+            NodeState::Removed(identity, at) => ("removed", Some(identity), Some(*at)),
+        };
+        let mut line = |key: &str, value: String| {
+            text.push_str(key);
+            text.push(' ');
+            text.push_str(&value);
+            text.push('\n');
+        };
+        if let Some(state_machine) = &self.state_machine {
+            line("state-machine", check_state_machine_name(state_machine)?);
+        }
+        line("state", name.to_owned());
+        line("incarnation", format!("{:032x}", self.state.incarnation()));
+        if let Some(identity) = identity {
+            line("cluster", format!("{:032x}", identity.cluster));
+            line("node", identity.id.0.to_string());
+            line("address", check_address(&identity.address)?);
+            for initial_member in &identity.initial_members {
+                let address = check_address(&initial_member.address)?;
+                line("founder", format!("{:032x} {address}", initial_member.incarnation));
+            }
+        }
+        if let Some(at) = removed_at {
+            line("removed-at", at.to_string());
+        }
+        line("epoch", self.epoch.to_string());
+        let crc = crc32c::crc32c(text.as_bytes());
+        let _ = writeln!(text, "checksum {crc:08x}");
+        Ok(text)
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, NodeFileError> {
+        let damaged = |what: &str| NodeFileError::Damaged(what.to_owned());
+        let text = std::str::from_utf8(bytes).map_err(|_| damaged("not a text"))?;
+        let body_len = text.rfind("checksum ").ok_or_else(|| damaged("no checksum line"))?;
+        let (body, last) = text.split_at(body_len);
+        if last != format!("checksum {:08x}\n", crc32c::crc32c(body.as_bytes())) {
+            return Err(damaged("checksum mismatch"));
+        }
+        let mut lines = NodeFileLines { lines: body.lines().peekable() };
+        if lines.lines.next() != Some(TITLE) {
+            return Err(damaged("does not begin with its title"));
+        }
+        let format: u64 = lines.number("format")?;
+        if format != FORMAT {
+            return Err(NodeFileError::TooNew(format.to_string()));
+        }
+        let state_machine = lines.optional_value("state-machine").map(check_state_machine_name);
+        let state_machine = state_machine.transpose().map_err(|why| damaged(&why.to_string()))?;
+        let name = lines.value("state")?;
+        let incarnation = lines.hex("incarnation")?;
+        let state = match name {
+            "new" => NodeState::New { incarnation },
+            "member" => NodeState::Member(lines.identity(incarnation)?),
+            "removed" => {
+                let identity = lines.identity(incarnation)?;
+                NodeState::Removed(identity, Index(lines.number("removed-at")?))
+            }
+            _ => return Err(damaged("unknown state")),
+        };
+        let epoch = lines.number("epoch")?;
+        if epoch >= NUMBER_MAX {
+            return Err(damaged("more starts than can be counted"));
+        }
+        match lines.lines.next() {
+            None => Ok(Self { state_machine, state, epoch }),
+            Some(line) => Err(NodeFileError::Damaged(format!("unexpected line {line:?}"))),
+        }
+    }
+}
+
+/// Reads the lines `key value` of the file NODE in their fixed order.
+struct NodeFileLines<'a> {
+    lines: std::iter::Peekable<std::str::Lines<'a>>,
+}
+
+impl<'a> NodeFileLines<'a> {
+    fn optional_value(&mut self, key: &str) -> Option<&'a str> {
+        let value = self.lines.peek()?.strip_prefix(key)?.strip_prefix(' ')?;
+        self.lines.next();
+        Some(value)
+    }
+
+    fn value(&mut self, key: &str) -> Result<&'a str, NodeFileError> {
+        self.optional_value(key).ok_or_else(|| NodeFileError::Damaged(format!("no line \"{key}\"")))
+    }
+
+    fn number(&mut self, key: &str) -> Result<u64, NodeFileError> {
+        let value = self.value(key)?;
+        value.parse().map_err(|_| NodeFileError::Damaged(format!("{:?}", format!("{key} {value}"))))
+    }
+
+    fn hex(&mut self, key: &str) -> Result<u128, NodeFileError> {
+        hex(self.value(key)?)
+    }
+
+    fn identity(&mut self, incarnation: u128) -> Result<MemberIdentity, NodeFileError> {
+        let cluster = self.hex("cluster")?;
+        let id = NodeId(self.number("node")?);
+        if id.0 == 0 || id.0 >= NUMBER_MAX {
+            return Err(NodeFileError::Damaged(format!("\"node {id}\"")));
+        }
+        let address = self.value("address").and_then(check_read_address)?;
+        let mut initial_members = Vec::new();
+        while let Some(value) = self.optional_value("founder") {
+            let (incarnation, place) = value
+                .split_once(' ')
+                .ok_or_else(|| NodeFileError::Damaged(format!("no address: founder {value:?}")))?;
+            initial_members.push(InitialMember {
+                address: check_read_address(place)?,
+                incarnation: hex(incarnation)?,
+            });
+        }
+        if initial_members.is_empty() {
+            return Err(NodeFileError::Damaged("no line \"founder\"".to_owned()));
+        }
+        Ok(MemberIdentity { incarnation, cluster, id, address, initial_members })
+    }
+}
+
+fn hex(value: &str) -> Result<u128, NodeFileError> {
+    u128::from_str_radix(value, 16).map_err(|_| NodeFileError::Damaged(format!("{value:?}")))
+}
+
+/// Checks a member's address that was read from the file NODE, so that it can also be written
+/// again.
+fn check_read_address(value: &str) -> Result<String, NodeFileError> {
+    check_address(value).map_err(|error| NodeFileError::Damaged(error.to_string()))
+}
+
+fn check_state_machine_name(name: &str) -> io::Result<String> {
+    if !is_state_machine_name(name) {
+        let what = format!("{name:?} is not the name of a state machine");
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
+    }
+    Ok(name.to_owned())
+}
+
+fn check_address(address: &str) -> io::Result<String> {
+    if !can_be_address(address) {
+        let what = format!("address {address:?} cannot stand in NODE");
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
+    }
+    Ok(address.to_owned())
+}
+
+/// Returns `true` if the text can be stored as an address in the file NODE: one word without
+/// control characters.
+pub(crate) fn can_be_address(text: &str) -> bool {
+    !text.is_empty() && !text.contains(|c: char| c.is_whitespace() || c.is_control())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn identity() -> MemberIdentity {
+        let initial_member =
+            |address: &str, incarnation| InitialMember { address: address.into(), incarnation };
+        MemberIdentity {
+            incarnation: 0xabc,
+            cluster: u128::MAX,
+            id: NodeId(2),
+            address: ":9991".into(),
+            initial_members: vec![initial_member(":9990", 1), initial_member(":9991", 0xabc)],
+        }
+    }
+
+    fn named(state: NodeState, epoch: u64) -> NodeFile {
+        NodeFile { state_machine: Some("counter".into()), state, epoch }
+    }
+
+    #[test]
+    fn every_state_is_decoded_again() {
+        for state in [
+            NodeState::New { incarnation: 5 },
+            NodeState::Member(identity()),
+            NodeState::Removed(identity(), Index(17)),
+        ] {
+            let file = named(state, 3);
+            let text = file.encode().unwrap();
+            assert_eq!(NodeFile::decode(text.as_bytes()), Ok(file));
+        }
+    }
+
+    #[test]
+    fn every_flipped_bit_and_every_cut_is_damage() {
+        let text = named(NodeState::Member(identity()), 3).encode().unwrap();
+        for bit in 0..text.len() * 8 {
+            let mut bad = text.clone().into_bytes();
+            bad[bit / 8] ^= 1 << (bit % 8);
+            let error = NodeFile::decode(&bad);
+            assert!(matches!(error, Err(NodeFileError::Damaged(_))), "bit {bit}: {error:?}");
+        }
+        for length in 0..text.len() {
+            assert!(NodeFile::decode(&text.as_bytes()[..length]).is_err(), "cut at {length}");
+        }
+    }
+
+    #[test]
+    fn a_newer_format_is_named() {
+        let body = "raft data directory\nformat 2\nanything\n";
+        let text = format!("{body}checksum {:08x}\n", crc32c::crc32c(body.as_bytes()));
+        let newer = NodeFileError::TooNew("2".into());
+        assert_eq!(NodeFile::decode(text.as_bytes()), Err(newer));
+    }
+
+    #[test]
+    fn the_error_shows_damaged_lines_as_escaped_text() {
+        let good = named(NodeState::Member(identity()), 7);
+        let text = good.encode().unwrap();
+        for (from, to) in [
+            ("node 2\n", "node \u{1b}[2J\n"),
+            ("counter", "\u{1b}c"),
+            ("epoch 7\n", "epoch 7\n\u{1b}c\n"),
+        ] {
+            let (body, _) = text.split_once("checksum ").unwrap();
+            let body = body.replace(from, to);
+            let bad = format!("{body}checksum {:08x}\n", crc32c::crc32c(body.as_bytes()));
+            let Err(NodeFileError::Damaged(what)) = NodeFile::decode(bad.as_bytes()) else {
+                panic!("{bad:?}")
+            };
+            assert!(what.contains("\\u{1b}") && !what.contains('\u{1b}'), "{what:?}");
+        }
+    }
+
+    #[test]
+    fn an_address_with_a_line_feed_is_refused() {
+        let mut identity = identity();
+        identity.address = ":1\nepoch 9".into();
+        assert!(named(NodeState::Member(identity), 0).encode().is_err());
+    }
+}

@@ -1,0 +1,6 @@
+//! Formats of the bytes in the log. `docs/disk-format.md` describes them.
+
+pub(crate) mod block;
+pub(crate) mod entry;
+pub(crate) mod le;
+pub(crate) mod segment;

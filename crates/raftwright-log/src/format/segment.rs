@@ -1,0 +1,335 @@
+//! Segments: the files `wal/NN.seg`, filled with zeros once, then reused. The name and size of a
+//! segment never change; its header describes its present use.
+//!
+//! The header has two copies, in pages 0 and 1. Page 0 is written and synced before page 1 is
+//! touched, and a copy that may be torn is mended before the segment is used again: a crash leaves
+//! at most one copy torn, so two torn copies are damage.
+
+use std::sync::Arc;
+
+use raftwright_core::{HardState, Index, LogId, NodeId, Term};
+
+use crate::disk::DiskFile;
+use crate::format::entry::NUMBER_MAX;
+use crate::format::le;
+
+/// Size of a page in bytes. Blocks begin at multiples of it; a copy of the header takes one page.
+pub(crate) const PAGE_BYTES: usize = 4096;
+/// Offset of the first block.
+pub(crate) const DATA_OFFSET: u64 = 2 * PAGE_BYTES as u64;
+/// Directory of the segments.
+pub(crate) const WAL_DIR: &str = "wal";
+/// Smallest segment in bytes: it has room for the blocks that every start writes.
+pub(crate) const SEGMENT_BYTES_MIN: u64 = 32 * 1024;
+/// Largest segment in bytes: more than the largest entry needs.
+pub(crate) const SEGMENT_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
+/// Highest number of peers in a segment header.
+pub const PEERS_MAX: usize = (PAGE_BYTES - PEERS_OFFSET) / PEER_BYTES;
+/// Size of a row of the peers' table in bytes.
+pub(crate) const PEER_BYTES: usize = 40;
+
+/// Upper bound of segment file numbers, so that there is always a next number.
+const SEGMENT_NUMBER_MAX: u32 = 1 << 30;
+const PEERS_OFFSET: usize = 256;
+const MAGIC: [u8; 8] = *b"RAFTSLOT";
+const MAJOR: u16 = 1;
+const MINOR: u16 = 0;
+const CRC_AT: usize = 12;
+/// Bit set of the required features that this version supports.
+const REQUIRED_FEATURES: u64 = COMPACTED;
+/// Feature bit: the log does not go back to segment 1, and the header names its first segment.
+const COMPACTED: u64 = 1;
+
+/// The last start of a peer's process, as the peer reported it when it connected. It is used to
+/// detect copies of data directories.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PeerBoot {
+    /// Id of the member.
+    pub id: NodeId,
+    /// Incarnation of its directory.
+    pub incarnation: u128,
+    /// Number of the start.
+    pub epoch: u64,
+    /// Random mark. Two starts with the same number and different marks mean that one directory is
+    /// a copy.
+    pub nonce: u64,
+}
+
+/// One start of a server's process: its number, and a random mark that distinguishes copies of a
+/// data directory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Boot {
+    /// Number of the start, from 1.
+    pub epoch: u64,
+    /// Random mark.
+    pub nonce: u64,
+}
+
+/// Header of a segment file: its place in the log, and the state of the log when the segment began.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SegmentHeader {
+    pub(crate) cluster: u128,
+    pub(crate) incarnation: u128,
+    /// Order number of the segment, from 1.
+    pub(crate) segment_seq: u64,
+    /// Random number of this use, so that blocks of an earlier use are not taken for present ones.
+    pub(crate) salt: u64,
+    pub(crate) segment_bytes: u64,
+    pub(crate) number: u32,
+    /// `true` if the file was used before, so that old bytes follow the last block.
+    pub(crate) recycled: bool,
+    /// Number of the first block in this segment, and the checksum of the previous block's header.
+    /// Earlier blocks in the previous segment are certified: they were proven durable.
+    pub(crate) base_block_seq: u64,
+    pub(crate) base_chain: u32,
+    /// Last block that was synced when this header was written: `base_block_seq - 1`, or the last
+    /// of the blocks that were rewritten into this segment before the header.
+    pub(crate) synced_seq: u64,
+    /// Order number of the segment with block `base_block_seq - 1`; zero if there is none.
+    pub(crate) previous_segment_seq: u64,
+    pub(crate) boot: Boot,
+    pub(crate) hard_state: HardState,
+    /// Order number of the log's first segment, all earlier ones being free; zero if nothing was
+    /// compacted.
+    pub(crate) first_segment_seq: u64,
+    /// Entry before the first one of the log: the last entry when the log's first segment began.
+    pub(crate) start: LogId,
+    /// Last entry after block `base_block_seq - 1`.
+    pub(crate) last: LogId,
+    pub(crate) commit_hint: Index,
+    pub(crate) peers: Vec<PeerBoot>,
+}
+
+/// Result of decoding one of the two copies of a segment file's header.
+#[derive(Debug)]
+pub(crate) enum HeaderCopy {
+    Valid(Box<SegmentHeader>),
+    /// The page was never written.
+    Zero,
+    Damaged,
+    TooNew(String),
+}
+
+/// An open segment file: one of the files of fixed size that make up the log.
+#[derive(Clone, Debug)]
+pub(crate) struct SegmentFile {
+    pub(crate) number: u32,
+    pub(crate) file: Arc<dyn DiskFile>,
+    pub(crate) bytes: u64,
+}
+
+/// Returns the name of a segment file, such as `wal/07.seg`.
+pub(crate) fn segment_name(number: u32) -> String {
+    format!("{WAL_DIR}/{number:02}.seg")
+}
+
+/// Parses the number in the name of a segment file, which is given without its directory.
+pub(crate) fn segment_number(name: &str) -> Option<u32> {
+    let number =
+        name.strip_suffix(".seg")?.parse().ok().filter(|number| *number < SEGMENT_NUMBER_MAX)?;
+    (segment_name(number).strip_prefix("wal/") == Some(name)).then_some(number)
+}
+
+impl SegmentHeader {
+    /// Encodes a segment header as a page, for the copy at `offset`.
+    pub(crate) fn encode(&self, offset: u64) -> [u8; PAGE_BYTES] {
+        let mut page = [0; PAGE_BYTES];
+        le::put(&mut page, 0, &MAGIC);
+        le::put(&mut page, 8, &MAJOR.to_le_bytes());
+        le::put(&mut page, 10, &MINOR.to_le_bytes());
+        le::put_u64(&mut page, 16, if self.first_segment_seq == 0 { 0 } else { COMPACTED });
+        le::put_u128(&mut page, 32, self.cluster);
+        le::put_u128(&mut page, 48, self.incarnation);
+        le::put_u64(&mut page, 64, self.segment_seq);
+        le::put_u64(&mut page, 72, self.salt);
+        le::put_u64(&mut page, 80, self.segment_bytes);
+        le::put_u32(&mut page, 88, self.number);
+        le::put_u32(&mut page, 92, u32::from(self.recycled));
+        le::put_u64(&mut page, 96, self.base_block_seq);
+        le::put_u32(&mut page, 104, self.base_chain);
+        le::put_u64(&mut page, 112, self.synced_seq);
+        le::put_u64(&mut page, 120, self.previous_segment_seq);
+        le::put_u64(&mut page, 128, self.boot.epoch);
+        le::put_u64(&mut page, 136, self.boot.nonce);
+        le::put_u64(&mut page, 144, self.hard_state.term.0);
+        le::put_u64(&mut page, 152, self.hard_state.voted_for.map_or(0, |id| id.0));
+        page[160] = u8::from(self.hard_state.voted_for.is_some());
+        le::put_u64(&mut page, 168, self.start.index.0);
+        le::put_u64(&mut page, 176, self.start.term.0);
+        le::put_u64(&mut page, 184, self.last.index.0);
+        le::put_u64(&mut page, 192, self.last.term.0);
+        le::put_u64(&mut page, 200, self.commit_hint.0);
+        le::put_u64(&mut page, 224, self.first_segment_seq);
+        assert!(self.peers.len() <= PEERS_MAX, "more peers than a segment header holds");
+        page[216] = u8::try_from(self.peers.len()).unwrap_or(u8::MAX);
+        let table = encode_peers(&self.peers);
+        le::put(&mut page, PEERS_OFFSET, &table);
+        let crc = page_crc(&page, offset);
+        le::put_u32(&mut page, CRC_AT, crc);
+        page
+    }
+
+    /// Returns `true` if all numbers in the segment header are within their limits and consistent
+    /// with each other.
+    pub(crate) fn has_valid_numbers(&self) -> bool {
+        let counts = [self.segment_seq, self.base_block_seq, self.synced_seq, self.boot.epoch];
+        let terms = [self.hard_state.term, self.start.term, self.last.term].map(|term| term.0);
+        let indexes = [self.start.index, self.last.index].map(|index| index.0);
+        let all = counts.iter().chain(&terms).chain(&indexes);
+        let compacted = self.first_segment_seq > 0;
+        self.segment_seq > 0
+            && self.base_block_seq > 0
+            && all.max() < Some(&NUMBER_MAX)
+            && self.first_segment_seq <= self.segment_seq
+            && compacted == (self.start.index > Index(0))
+            && (self.start.index < self.last.index || self.start == self.last)
+    }
+
+    /// Decodes a copy of a segment header, which was read at `offset`.
+    pub(crate) fn decode(page: &[u8; PAGE_BYTES], offset: u64) -> HeaderCopy {
+        if page.iter().all(|byte| *byte == 0) {
+            return HeaderCopy::Zero;
+        }
+        if !page.starts_with(&MAGIC) || page_crc(page, offset) != le::u32_at(page, CRC_AT) {
+            return HeaderCopy::Damaged;
+        }
+        let (major, minor) = (le::u16_at(page, 8), le::u16_at(page, 10));
+        if major != MAJOR {
+            return HeaderCopy::TooNew(format!("{major}.{minor}"));
+        }
+        let unknown = le::u64_at(page, 16) & !REQUIRED_FEATURES;
+        if unknown != 0 {
+            return HeaderCopy::TooNew(format!("{major}.{minor} with features {unknown:#x}"));
+        }
+        let at = |offset| le::u64_at(page, offset);
+        let rows = usize::from(page[216]) * PEER_BYTES;
+        let Some(table) = page[PEERS_OFFSET..].get(..rows) else { return HeaderCopy::Damaged };
+        let voted_for = (page[160] != 0).then(|| NodeId(at(152)));
+        HeaderCopy::Valid(Box::new(Self {
+            cluster: le::u128_at(page, 32),
+            incarnation: le::u128_at(page, 48),
+            segment_seq: at(64),
+            salt: at(72),
+            segment_bytes: at(80),
+            number: le::u32_at(page, 88),
+            recycled: le::u32_at(page, 92) != 0,
+            base_block_seq: at(96),
+            base_chain: le::u32_at(page, 104),
+            synced_seq: at(112),
+            previous_segment_seq: at(120),
+            boot: Boot { epoch: at(128), nonce: at(136) },
+            hard_state: HardState { term: Term(at(144)), voted_for },
+            first_segment_seq: at(224),
+            start: LogId::new(at(168), at(176)),
+            last: LogId::new(at(184), at(192)),
+            commit_hint: Index(at(200)),
+            peers: decode_peers(table),
+        }))
+    }
+}
+
+/// Encodes the last known starts of the peers, for storage in the log.
+pub(crate) fn encode_peers(peers: &[PeerBoot]) -> Vec<u8> {
+    let mut table = vec![0; peers.len() * PEER_BYTES];
+    for (row, peer) in table.chunks_exact_mut(PEER_BYTES).zip(peers) {
+        le::put_u64(row, 0, peer.id.0);
+        le::put_u128(row, 8, peer.incarnation);
+        le::put_u64(row, 24, peer.epoch);
+        le::put_u64(row, 32, peer.nonce);
+    }
+    table
+}
+
+/// Decodes the last known starts of the peers; ignores an incomplete row at the end.
+pub(crate) fn decode_peers(table: &[u8]) -> Vec<PeerBoot> {
+    let row = |row: &[u8]| PeerBoot {
+        id: NodeId(le::u64_at(row, 0)),
+        incarnation: le::u128_at(row, 8),
+        epoch: le::u64_at(row, 24),
+        nonce: le::u64_at(row, 32),
+    };
+    table.chunks_exact(PEER_BYTES).map(row).collect()
+}
+
+/// Returns the checksum of a segment header's page, without its checksum field, and of the page's
+/// offset.
+fn page_crc(page: &[u8; PAGE_BYTES], offset: u64) -> u32 {
+    let crc = crc32c::crc32c(&page[..CRC_AT]);
+    let crc = crc32c::crc32c_append(crc, &page[CRC_AT + 4..]);
+    crc32c::crc32c_append(crc, &offset.to_le_bytes())
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    pub(crate) fn header() -> SegmentHeader {
+        let peer = |id| PeerBoot { id: NodeId(id), incarnation: 9 << 90, epoch: 4, nonce: 5 };
+        SegmentHeader {
+            cluster: 1,
+            incarnation: 2,
+            segment_seq: 3,
+            salt: 4,
+            segment_bytes: 65536,
+            number: 5,
+            recycled: true,
+            base_block_seq: 6,
+            base_chain: 7,
+            synced_seq: 8,
+            previous_segment_seq: 2,
+            boot: Boot { epoch: 10, nonce: 11 },
+            hard_state: HardState { term: Term(12), voted_for: Some(NodeId(0)) },
+            first_segment_seq: 2,
+            start: LogId::new(5, 3),
+            last: LogId::new(13, 12),
+            commit_hint: Index(12),
+            peers: (1..=PEERS_MAX as u64).map(peer).collect(),
+        }
+    }
+
+    #[test]
+    fn decodes_what_it_encodes() {
+        let page = header().encode(4096);
+        assert!(
+            matches!(SegmentHeader::decode(&page, 4096), HeaderCopy::Valid(h) if *h == header())
+        );
+        assert!(
+            matches!(SegmentHeader::decode(&page, 0), HeaderCopy::Damaged),
+            "a misdirected copy"
+        );
+        assert!(matches!(SegmentHeader::decode(&[0; PAGE_BYTES], 0), HeaderCopy::Zero));
+    }
+
+    #[test]
+    fn every_flipped_bit_is_damage() {
+        let good = header().encode(0);
+        for bit in 0..PAGE_BYTES * 8 {
+            let mut bad = good;
+            bad[bit / 8] ^= 1 << (bit % 8);
+            assert!(matches!(SegmentHeader::decode(&bad, 0), HeaderCopy::Damaged), "bit {bit}");
+        }
+    }
+
+    #[test]
+    fn newer_versions_and_features_are_named() {
+        for (at, name) in [(8, "2.0"), (16, "1.0 with features 0x2")] {
+            let mut page = header().encode(0);
+            page[at] = 2;
+            let crc = page_crc(&page, 0);
+            le::put_u32(&mut page, CRC_AT, crc);
+            assert!(matches!(SegmentHeader::decode(&page, 0), HeaderCopy::TooNew(v) if v == name));
+        }
+    }
+
+    #[test]
+    fn names_and_numbers_match() {
+        assert_eq!(segment_name(7), "wal/07.seg");
+        assert_eq!(segment_number("07.seg"), Some(7));
+        assert_eq!(segment_number("123.seg"), Some(123));
+        for name in
+            ["4294967295.seg", "1073741824.seg", "7.seg", "007.seg", "07.tmp", "+7.seg", "seg"]
+        {
+            assert_eq!(segment_number(name), None, "{name}");
+        }
+    }
+}

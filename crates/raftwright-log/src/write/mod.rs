@@ -1,0 +1,408 @@
+//! The log writer, with group commit: all writes of one call take one positioned write and one sync
+//! in each segment that they touch.
+
+pub(crate) mod catalog;
+pub(crate) mod plan;
+pub(crate) mod spares;
+pub(crate) mod state;
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftwright_core::{HardState, Index, LogId};
+
+use crate::error::{SpareSegmentError, WriteError};
+use crate::format::block::{BLOCK_HEADER_BYTES, BlockHeader, Flags, block_bytes};
+use crate::format::segment::{Boot, DATA_OFFSET, PAGE_BYTES, PeerBoot, SegmentFile, SegmentHeader};
+use crate::nonces::NonceGenerator;
+use crate::write::catalog::{BlockLocation, SegmentUse};
+use crate::write::plan::{BlockDraft, SegmentPlan, WritePlanner};
+use crate::write::spares::{Options, RESERVED_BYTES, SharedLogState, SpareSegment};
+use crate::write::state::LogState;
+
+/// Changes to write to the log: entries, a truncation, or a new term and vote. Several of them form
+/// a group commit.
+#[derive(Clone, Debug, Default)]
+pub struct Write {
+    /// New term and vote, if they changed.
+    pub hard_state: Option<HardState>,
+    /// Removes everything that was written before; the log begins anew after this entry, which a
+    /// durable snapshot covers. After a crash either all of this has happened or nothing.
+    pub reset: Option<LogId>,
+    /// Removes all earlier entries from this index on.
+    pub truncate_from: Option<Index>,
+    /// Index of the first entry.
+    pub first: Index,
+    /// Encoded entries; each slice contains whole entries.
+    pub entries: Vec<Bytes>,
+    /// Number of entries.
+    pub count: u64,
+    /// Commit index at the time of the call. It is written along, but never synced for (R10).
+    pub commit_hint: Index,
+    /// Complete table of peers, if it changed.
+    pub peers: Option<Vec<PeerBoot>>,
+}
+
+/// Last entry and last block of the log that are durable after a write.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Synced {
+    /// Index of the last durable entry.
+    pub last_index: Index,
+    /// Number of the last durable block.
+    pub block_seq: u64,
+}
+
+/// Numbers of syncs, writes and bytes of the log writer since the log was opened.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WriteCounters {
+    /// Number of syncs of segments.
+    pub syncs: u64,
+    /// Number of positioned writes to segments.
+    pub writes: u64,
+    /// Bytes written, including padding.
+    pub bytes: u64,
+}
+
+/// Writes the log to the disk. There is one for each open log, and one thread at a time uses it.
+#[derive(Debug)]
+pub struct LogWriter {
+    pub(crate) shared: Arc<SharedLogState>,
+    pub(crate) options: Options,
+    pub(crate) owner: SegmentOwner,
+    pub(crate) segment: OpenSegment,
+    /// Number of the next block, and checksum of the previous block's header.
+    pub(crate) next_seq: u64,
+    pub(crate) chain: u32,
+    pub(crate) state: LogState,
+    /// Order number of the log's first segment; zero if nothing was compacted.
+    pub(crate) first_segment_seq: u64,
+    pub(crate) rng: NonceGenerator,
+    pub(crate) counters: WriteCounters,
+    /// `true` if the last block only states that all before it are durable.
+    pub(crate) attested: bool,
+    /// First failure. Nothing is written after it (R11).
+    pub(crate) failed: Option<(io::ErrorKind, String)>,
+}
+
+/// The cluster, the member and its start that a segment belongs to, repeated in every segment
+/// header.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SegmentOwner {
+    pub(crate) cluster: u128,
+    pub(crate) incarnation: u128,
+    pub(crate) boot: Boot,
+}
+
+/// The segment file to which the log is being written.
+#[derive(Clone, Debug)]
+pub(crate) struct OpenSegment {
+    pub(crate) file: SegmentFile,
+    pub(crate) segment_seq: u64,
+    pub(crate) salt: u64,
+    /// Offset of the next block.
+    pub(crate) cursor: u64,
+}
+
+/// Change of the index of log blocks, applied once the group commit is durable.
+enum CatalogChange {
+    Segment(SegmentUse),
+    Reset,
+    Truncated(Index),
+    Entries(BlockLocation),
+}
+
+const ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
+
+impl LogWriter {
+    /// Makes all writes durable, in order, as one group commit. Blocks on the disk.
+    ///
+    /// # Panics
+    /// If the writes contradict the log or each other: the caller's invariant is broken, and the
+    /// result could not be read back as a log.
+    pub fn write(&mut self, writes: &[Write]) -> Result<Synced, WriteError> {
+        self.check_not_failed()?;
+        let (segment_bytes, room) = (self.segment.file.bytes, self.segment.room());
+        let planner =
+            WritePlanner::new(&self.shared, &self.options, &self.state, segment_bytes, room);
+        let plan = match planner.plan(writes) {
+            Ok(plan) => plan,
+            Err(SpareSegmentError::NoSpace { path, bytes }) => {
+                return Err(WriteError::NoSpace { path, bytes });
+            }
+            Err(SpareSegmentError::Io { source, .. }) => return Err(self.record_failure(source)),
+        };
+        self.commit(plan).map_err(|error| self.record_failure(error))?;
+        // A commit hint without anything to write is kept for the next block.
+        for write in writes {
+            self.state.observe_commit(write.commit_hint);
+        }
+        Ok(self.synced())
+    }
+
+    /// Writes a block that records that everything before it is durable, unless the last block
+    /// already says so. Called after a pause and at a clean stop, so that later damage to the last
+    /// commit is noticed.
+    pub fn attest(&mut self) -> Result<Synced, WriteError> {
+        self.check_not_failed()?;
+        // The last page of a segment is for its SEAL block.
+        let fits = self.segment.cursor + RESERVED_BYTES <= self.segment.file.bytes;
+        if !self.attested && fits {
+            let drafts = vec![self.new_attest_block()];
+            let plan = vec![SegmentPlan { drafts, ..SegmentPlan::default() }];
+            self.commit(plan).map_err(|error| self.record_failure(error))?;
+        }
+        Ok(self.synced())
+    }
+
+    /// Removes entries that a durable snapshot covers. Segments without entries above `through`
+    /// become spares, except the newest of them, at least `keep_bytes` in total. Returns the entry
+    /// before the new beginning of the log. Nothing is written: the next segment's header records
+    /// the change, and a spare is written to only after that header. If the log is opened before
+    /// that, it may begin earlier.
+    ///
+    /// # Panics
+    /// If `through` is not an entry of the log: a broken invariant of the caller.
+    pub fn compact(&mut self, through: LogId, keep_bytes: u64) -> LogId {
+        if through.index > self.state.start().index {
+            let held = self.state.term_at(through.index) == Some(through.term);
+            assert!(held, "entry {through} is not in the log");
+            let compaction = self.shared.catalog_mut().compact(through.index, keep_bytes);
+            if let Some(compaction) = compaction {
+                self.state.compact(compaction.start);
+                self.first_segment_seq = compaction.first_segment_seq;
+                self.shared.pool().spares.extend(compaction.free);
+                self.publish_free_space();
+            }
+        }
+        self.state.start()
+    }
+
+    /// Returns the total size of the log's segment files in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.shared.catalog().segments.values().map(|segment| segment.file.bytes).sum()
+    }
+
+    /// Returns the numbers of syncs, writes and bytes of the log writer.
+    #[must_use]
+    pub fn counters(&self) -> WriteCounters {
+        self.counters
+    }
+
+    fn synced(&self) -> Synced {
+        Synced { last_index: self.state.last().index, block_seq: self.next_seq - 1 }
+    }
+
+    fn check_not_failed(&self) -> Result<(), WriteError> {
+        match &self.failed {
+            Some((kind, text)) => Err(WriteError::Failed(io::Error::new(*kind, text.clone()))),
+            None => Ok(()),
+        }
+    }
+
+    /// Records the first failed write or sync of the log, after which all later calls only return
+    /// the error: the contents of the disk are unknown, and a later sync may succeed although the
+    /// bytes are gone.
+    fn record_failure(&mut self, error: io::Error) -> WriteError {
+        self.failed = Some((error.kind(), error.to_string()));
+        WriteError::Failed(error)
+    }
+
+    fn new_attest_block(&self) -> BlockDraft {
+        let (first, commit_hint) = (self.state.last().index.next(), self.state.commit_hint);
+        BlockDraft { flags: Flags::ATTEST, first, commit_hint, ..BlockDraft::default() }
+    }
+
+    fn commit(&mut self, plan: Vec<SegmentPlan>) -> io::Result<()> {
+        let mut placed = Vec::new();
+        let mut segments = plan.into_iter().peekable();
+        while let Some(SegmentPlan { spare, reset, mut drafts }) = segments.next() {
+            if let Some(spare) = spare {
+                if let Some(at) = reset {
+                    self.state.reset(at);
+                    self.first_segment_seq = self.segment.segment_seq + 1;
+                    placed.push(CatalogChange::Reset);
+                }
+                let open = self.begin_segment(spare)?;
+                placed.push(CatalogChange::Segment(open));
+            }
+            if let Some(next) = segments.peek().and_then(|next| next.spare.as_ref()) {
+                // The segment is complete. Naming its successor makes a lost file noticeable.
+                let (flags, count) = (Flags::SEAL, next.file.number);
+                let mut first = self.state.last().index.next();
+                if let Some(draft) = drafts.last() {
+                    first = draft.next();
+                }
+                drafts.push(BlockDraft { flags, count, first, ..BlockDraft::default() });
+            }
+            if !drafts.is_empty() {
+                self.write_blocks(&drafts, &mut placed)?;
+                self.attested = drafts.last().is_some_and(|d| d.flags.has(Flags::ATTEST));
+            }
+        }
+        self.update_catalog(placed);
+        Ok(())
+    }
+
+    /// Continues the log in a spare segment file. All earlier blocks are durable, and the new
+    /// header certifies them. The header itself is durable before the first block of the segment is
+    /// written.
+    fn begin_segment(&mut self, spare: SpareSegment) -> io::Result<SegmentUse> {
+        let header = SegmentHeader {
+            cluster: self.owner.cluster,
+            incarnation: self.owner.incarnation,
+            segment_seq: self.segment.segment_seq + 1,
+            salt: self.rng.next_u64(),
+            segment_bytes: spare.file.bytes,
+            number: spare.file.number,
+            recycled: spare.recycled,
+            base_block_seq: self.next_seq,
+            base_chain: self.chain,
+            synced_seq: self.next_seq - 1,
+            previous_segment_seq: self.segment.segment_seq,
+            boot: self.owner.boot,
+            hard_state: self.state.hard_state,
+            first_segment_seq: self.first_segment_seq,
+            start: self.state.start(),
+            last: self.state.last(),
+            commit_hint: self.state.commit_hint,
+            peers: self.state.peers.clone(),
+        };
+        spare.repair_header()?;
+        write_header(&spare.file, &header, &mut self.counters)?;
+        let (segment_seq, salt) = (header.segment_seq, header.salt);
+        let file = spare.file;
+        self.segment = OpenSegment { file: file.clone(), segment_seq, salt, cursor: DATA_OFFSET };
+        self.attested = false;
+        Ok(SegmentUse { file, segment_seq, salt, before: header.last, torn: None })
+    }
+
+    /// Appends blocks to the log's current segment file in one write, and syncs it.
+    fn write_blocks(
+        &mut self,
+        drafts: &[BlockDraft],
+        placed: &mut Vec<CatalogChange>,
+    ) -> io::Result<()> {
+        // All blocks before this write are durable, because earlier writes were synced before they
+        // returned.
+        let synced_seq = self.next_seq - 1;
+        let begin = self.segment.cursor;
+        let mut headers = Vec::with_capacity(drafts.len());
+        for draft in drafts {
+            let header = draft.header(&self.segment, (self.next_seq, synced_seq), self.chain);
+            let (bytes, crc) = header.encode(self.segment.cursor);
+            headers.push(bytes);
+            placed.extend(draft.catalog_changes(&self.segment, &header));
+            draft.apply(&mut self.state);
+            self.chain = crc;
+            self.next_seq += 1;
+            self.segment.cursor += header.bytes();
+        }
+        let mut parts: Vec<&[u8]> = Vec::new();
+        for (draft, header) in drafts.iter().zip(&headers) {
+            parts.push(header);
+            parts.extend(draft.body.iter().map(|slice| &slice[..]));
+            let used = BLOCK_HEADER_BYTES + draft.body_len;
+            parts.push(&ZEROS[..block_bytes(draft.body_len) - used]);
+        }
+        let file = &self.segment.file.file;
+        file.write_pages(&parts, begin)?;
+        file.sync_data()?;
+        self.counters.writes += 1;
+        self.counters.syncs += 1;
+        self.counters.bytes += self.segment.cursor - begin;
+        Ok(())
+    }
+
+    /// Updates the log's free and used space for other threads, once a group commit is durable.
+    pub(crate) fn publish_free_space(&self) {
+        let log_bytes = self.bytes().saturating_sub(self.segment.room());
+        let mut pool = self.shared.pool();
+        (pool.room, pool.log_bytes) = (self.segment.room(), log_bytes);
+        pool.wanted_bytes = self.options.next_segment_bytes(self.segment.file.bytes);
+    }
+
+    fn update_catalog(&self, placed: Vec<CatalogChange>) {
+        let mut free = Vec::new();
+        {
+            let mut catalog = self.shared.catalog_mut();
+            for change in placed {
+                match change {
+                    CatalogChange::Reset => free.extend(catalog.clear()),
+                    CatalogChange::Segment(segment) => {
+                        drop(catalog.segments.insert(segment.file.number, segment))
+                    }
+                    CatalogChange::Truncated(from) => catalog.truncate_from(from),
+                    CatalogChange::Entries(at) => catalog.push_block(at),
+                }
+            }
+        }
+        self.shared.pool().spares.extend(free);
+        self.publish_free_space();
+    }
+}
+
+impl OpenSegment {
+    /// Returns the bytes left in the current segment file for all blocks but ATTEST and SEAL.
+    pub(crate) fn room(&self) -> u64 {
+        self.file.bytes.saturating_sub(RESERVED_BYTES + self.cursor)
+    }
+}
+
+impl BlockDraft {
+    fn header(&self, segment: &OpenSegment, (seq, synced): (u64, u64), chain: u32) -> BlockHeader {
+        BlockHeader {
+            flags: self.flags,
+            chain,
+            segment_seq: segment.segment_seq,
+            salt: segment.salt,
+            block_seq: seq,
+            synced_seq: synced,
+            group: 0,
+            first: self.first,
+            count: self.count,
+            body_len: u32::try_from(self.body_len).expect("an entry is at most 1 GiB"),
+            body_crc: self.body.iter().fold(0, |crc, slice| crc32c::crc32c_append(crc, slice)),
+            commit_hint: self.commit_hint,
+            hard_state: self.hard_state,
+            truncate_from: self.truncate_from,
+        }
+    }
+
+    fn catalog_changes(
+        &self,
+        segment: &OpenSegment,
+        header: &BlockHeader,
+    ) -> impl Iterator<Item = CatalogChange> {
+        let (number, offset) = (segment.file.number, segment.cursor);
+        let truncated = self.flags.has(Flags::TRUNCATE);
+        let entries = self.flags.has(Flags::ENTRIES).then(|| {
+            CatalogChange::Entries(BlockLocation::new(
+                self.first,
+                self.count,
+                number,
+                offset,
+                header.bytes(),
+            ))
+        });
+        truncated.then_some(CatalogChange::Truncated(self.truncate_from)).into_iter().chain(entries)
+    }
+}
+
+/// Writes both copies of a segment header, the second only once the first is durable: a crash tears
+/// at most one.
+pub(crate) fn write_header(
+    segment: &SegmentFile,
+    header: &SegmentHeader,
+    counters: &mut WriteCounters,
+) -> io::Result<()> {
+    for offset in [0, PAGE_BYTES as u64] {
+        segment.file.write_at(&[&header.encode(offset)], offset)?;
+        segment.file.sync_data()?;
+        counters.writes += 1;
+        counters.syncs += 1;
+        counters.bytes += PAGE_BYTES as u64;
+    }
+    Ok(())
+}

@@ -1,0 +1,328 @@
+//! Spare segments: a helper makes them ahead of need, and the writer takes them. This module also
+//! contains the state that the writer, the readers and the helper share.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+use crate::disk::{Disk, DiskFile, remove_file_if_exists};
+use crate::error::{SpareSegmentError, is_full};
+use crate::format::segment::{
+    DATA_OFFSET, HeaderCopy, PAGE_BYTES, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, SegmentFile,
+    SegmentHeader, WAL_DIR, segment_name,
+};
+use crate::write::catalog::Catalog;
+
+#[cfg(test)]
+mod tests;
+
+/// Space at a segment's end that only an ATTEST and a SEAL block may use, in bytes.
+pub(crate) const RESERVED_BYTES: u64 = 2 * PAGE_BYTES as u64;
+
+/// Options for opening a log.
+#[derive(Clone, Copy, Debug)]
+pub struct Options {
+    /// Size of the first segment in bytes: a power of two, at least 32 KiB.
+    pub segment_bytes_start: u64,
+    /// Size up to which segments double, in bytes; only an entry that does not fit gets a larger
+    /// one.
+    pub segment_bytes_max: u64,
+    /// Number of spare segments that the helper keeps ready.
+    pub spares: usize,
+    /// Seed for repeatable salts and nonces: a different one for each start, or `None`.
+    pub seed: Option<u64>,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self { segment_bytes_start: 1 << 20, segment_bytes_max: 64 << 20, spares: 2, seed: None }
+    }
+}
+
+impl Options {
+    pub(crate) fn validate(&self) {
+        let sizes = [self.segment_bytes_start, self.segment_bytes_max];
+        assert!(sizes.iter().all(|s| s.is_power_of_two()), "segment sizes are powers of two");
+        assert!(
+            SEGMENT_BYTES_MIN <= sizes[0] && sizes[0] <= sizes[1],
+            "segment sizes from 32 KiB up"
+        );
+        assert!(sizes[1] <= SEGMENT_BYTES_MAX, "segment sizes up to 4 GiB");
+    }
+
+    /// Returns the size of the new segment file that follows one of `bytes` bytes: sizes double up
+    /// to a limit.
+    pub(crate) fn next_segment_bytes(&self, bytes: u64) -> u64 {
+        bytes.saturating_mul(2).clamp(self.segment_bytes_start, self.segment_bytes_max)
+    }
+}
+
+/// Creates segment files for the log ahead of need, on any thread that may block on the disk.
+#[derive(Clone, Debug)]
+pub struct SpareMaker {
+    pub(crate) shared: Arc<SharedLogState>,
+}
+
+impl SpareMaker {
+    /// Returns the size of the segment file to create now, if the log needs another spare one.
+    #[must_use]
+    pub fn needed_spare_bytes(&self) -> Option<u64> {
+        let pool = self.shared.pool();
+        let ready = pool.spares.iter().filter(|spare| spare.file.bytes >= pool.wanted_bytes);
+        (ready.count() < pool.spares_wanted).then_some(pool.wanted_bytes)
+    }
+
+    /// Creates a spare segment file of at least `bytes` for the log. Blocks on the disk.
+    pub fn make(&self, bytes: u64) -> Result<(), SpareSegmentError> {
+        let _one_at_a_time = self.shared.lock_making();
+        self.shared.make_spare(bytes.next_power_of_two().max(SEGMENT_BYTES_MIN), None)
+    }
+
+    /// Like `make`, but in small steps and no faster than the log needs it, because every sync of
+    /// any log on this disk waits for the zeros written before it. Between steps `pause` sleeps for
+    /// some milliseconds, or returns `false` to give up. It is not called while the log fills up
+    /// faster than the new segment, or waits for it.
+    pub fn make_slowly(
+        &self,
+        bytes: u64,
+        pause: &mut dyn FnMut() -> bool,
+    ) -> Result<(), SpareSegmentError> {
+        let _one_at_a_time = self.shared.lock_making();
+        let bytes = bytes.next_power_of_two().max(SEGMENT_BYTES_MIN);
+        let free = self.free_bytes();
+        let mut pace = |filled: u64| {
+            // The segment is on time if it is complete when half of the free space is used up.
+            let used = free.saturating_sub(self.free_bytes());
+            let is_late =
+                u128::from(2 * used) * u128::from(bytes) > u128::from(filled) * u128::from(free);
+            if is_late || filled == bytes || self.shared.is_writer_waiting() || pause() {
+                return Ok(());
+            }
+            Err(io::Error::new(io::ErrorKind::Interrupted, "the log is closed"))
+        };
+        self.shared.make_spare(bytes, Some(&mut pace))
+    }
+
+    /// Returns the log bytes that can be written without new space on the disk.
+    #[must_use]
+    pub fn free_bytes(&self) -> u64 {
+        self.shared.pool().free_bytes()
+    }
+
+    /// Returns the disk space that the log uses, in bytes: whole pages, however little they
+    /// contain.
+    #[must_use]
+    pub fn log_bytes(&self) -> u64 {
+        self.shared.pool().log_bytes
+    }
+}
+
+/// A segment file that the log does not use at present and may reuse.
+#[derive(Clone, Debug)]
+pub(crate) struct SpareSegment {
+    pub(crate) file: SegmentFile,
+    pub(crate) recycled: bool,
+    /// Offset of the header copy that may be torn on the disk, if there is one.
+    pub(crate) torn: Option<u64>,
+}
+
+impl SpareSegment {
+    /// Makes both copies of the header sound before anything else is written to the segment.
+    /// Otherwise the next header could tear the other copy while this one is still torn. It could
+    /// also be torn itself in exactly the sectors that complete the old header, which would then
+    /// describe blocks that are no longer its own.
+    ///
+    /// The first copy is filled with zeros, or the second one is made equal to the first. If this
+    /// write is lost behind the cache too, the next start can tell from the contents which copy to
+    /// mend (R12).
+    pub(crate) fn repair_header(&self) -> io::Result<()> {
+        let file = &self.file.file;
+        match self.torn {
+            None => return Ok(()),
+            Some(0) => file.write_at(&[&[0; PAGE_BYTES]], 0)?,
+            Some(second_at) => {
+                let mut page = [0; PAGE_BYTES];
+                file.read_at(&mut page, 0)?;
+                let HeaderCopy::Valid(header) = SegmentHeader::decode(&page, 0) else {
+                    let what = "the first copy of the header is gone since it was read";
+                    return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+                };
+                file.write_at(&[&header.encode(second_at)], second_at)?;
+            }
+        }
+        file.sync_data()
+    }
+}
+
+/// The spare segment files of the log, and the free space in the segment that is being written.
+#[derive(Debug, Default)]
+pub(crate) struct SparePool {
+    pub(crate) spares: Vec<SpareSegment>,
+    pub(crate) spares_wanted: usize,
+    pub(crate) wanted_bytes: u64,
+    /// Number of the next segment file.
+    pub(crate) next_number: u32,
+    /// Bytes left in the segment that is being written.
+    pub(crate) room: u64,
+    /// Disk space that the log uses, in bytes.
+    pub(crate) log_bytes: u64,
+}
+
+impl SparePool {
+    /// Takes a spare segment file of at least `least` bytes: the smallest one with at least
+    /// `wanted` bytes, otherwise the largest.
+    pub(crate) fn take(&mut self, least: u64, wanted: u64) -> Option<SpareSegment> {
+        let fits = |spare: &&(usize, u64)| spare.1 >= least;
+        let sizes: Vec<(usize, u64)> =
+            self.spares.iter().enumerate().map(|(at, spare)| (at, spare.file.bytes)).collect();
+        let whole = sizes.iter().filter(fits).filter(|(_, bytes)| *bytes >= wanted);
+        let (at, _) = whole
+            .min_by_key(|(at, bytes)| (*bytes, *at))
+            .or_else(|| sizes.iter().filter(fits).max_by_key(|(at, bytes)| (*bytes, *at)))?;
+        Some(self.spares.remove(*at))
+    }
+
+    pub(crate) fn free_bytes(&self) -> u64 {
+        self.room + self.spares.iter().map(|spare| capacity(spare.file.bytes)).sum::<u64>()
+    }
+}
+
+/// State of the log that its writer, its readers and the thread for new segment files share. Its
+/// locks are held for look-ups only, never during a disk operation, except for `making`, which is
+/// held while a segment file is created.
+#[derive(Debug)]
+pub(crate) struct SharedLogState {
+    pub(crate) disk: Arc<dyn Disk>,
+    pool: Mutex<SparePool>,
+    making: Mutex<()>,
+    /// `true` while the writer waits for a segment that is being made.
+    waits: AtomicBool,
+    catalog: RwLock<Catalog>,
+}
+
+impl SharedLogState {
+    pub(crate) fn new(disk: Arc<dyn Disk>, pool: SparePool, catalog: Catalog) -> Self {
+        let (pool, catalog) = (Mutex::new(pool), RwLock::new(catalog));
+        Self { disk, pool, making: Mutex::new(()), waits: AtomicBool::new(false), catalog }
+    }
+
+    // A panic while a lock is held leaves nothing half done: each change is a single step.
+    pub(crate) fn pool(&self) -> MutexGuard<'_, SparePool> {
+        self.pool.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn catalog(&self) -> RwLockReadGuard<'_, Catalog> {
+        self.catalog.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn catalog_mut(&self) -> RwLockWriteGuard<'_, Catalog> {
+        self.catalog.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Locks the creation of segment files, because only one is created at a time.
+    fn lock_making(&self) -> MutexGuard<'_, ()> {
+        self.making.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns `true` if the log writer is blocked until a segment file is created.
+    fn is_writer_waiting(&self) -> bool {
+        self.waits.load(Ordering::Relaxed)
+    }
+
+    /// Takes a spare segment file for the log; creates one if there is none.
+    pub(crate) fn take_spare(
+        &self,
+        least: u64,
+        wanted: u64,
+    ) -> Result<SpareSegment, SpareSegmentError> {
+        if let Some(spare) = self.pool().take(least, wanted) {
+            return Ok(spare);
+        }
+        // The helper may be making a segment slowly.
+        self.waits.store(true, Ordering::Relaxed);
+        let _one_at_a_time = self.lock_making();
+        self.waits.store(false, Ordering::Relaxed);
+        loop {
+            if let Some(spare) = self.pool().take(least, wanted) {
+                return Ok(spare);
+            }
+            match self.make_spare(wanted.max(least), None) {
+                // A smaller one may still fit on a disk that is nearly full.
+                Err(SpareSegmentError::NoSpace { .. }) if wanted > least => {
+                    self.make_spare(least, None)?
+                }
+                made => made?,
+            }
+        }
+    }
+
+    /// Creates a segment file filled with zeros and adds it to the spares. Its size and name are
+    /// durable before the log uses it, so that later writes change neither. The caller holds
+    /// [`Self::lock_making`].
+    fn make_spare(
+        &self,
+        bytes: u64,
+        pace: Option<FillCallback<'_>>,
+    ) -> Result<(), SpareSegmentError> {
+        let number = self.pool().next_number;
+        let file = match self.fill_with_zeros(number, bytes, pace) {
+            Ok(file) => file,
+            Err(error) => {
+                let path = self.disk.path(&segment_name(number));
+                // Best effort: it is removed again before the next attempt.
+                drop(self.disk.remove(&temporary_name(number)));
+                return Err(make_error(error, path, bytes));
+            }
+        };
+        let mut pool = self.pool();
+        pool.next_number = number + 1;
+        let file = SegmentFile { number, file, bytes };
+        pool.spares.push(SpareSegment { file, recycled: false, torn: None });
+        Ok(())
+    }
+
+    fn fill_with_zeros(
+        &self,
+        number: u32,
+        bytes: u64,
+        pace: Option<FillCallback<'_>>,
+    ) -> io::Result<Arc<dyn DiskFile>> {
+        let temporary = temporary_name(number);
+        remove_file_if_exists(&*self.disk, &temporary)?;
+        let file = self.disk.create(&temporary)?;
+        match pace {
+            Some(pace) => file.fill_with_zeros_slowly(bytes, pace)?,
+            None => file.fill_with_zeros(bytes)?,
+        }
+        file.sync_all()?;
+        self.disk.rename(&temporary, &segment_name(number))?;
+        self.disk.sync_dir(WAL_DIR)?;
+        Ok(file)
+    }
+}
+
+/// Callback between the steps of making a segment. It gets the number of bytes filled so far.
+type FillCallback<'a> = &'a mut dyn FnMut(u64) -> io::Result<()>;
+
+/// Returns the space for log blocks in a segment file of this size, in bytes.
+pub(crate) fn capacity(segment_bytes: u64) -> u64 {
+    segment_bytes.saturating_sub(DATA_OFFSET + RESERVED_BYTES)
+}
+
+/// Returns the size of the smallest segment file that holds a log block of this size.
+pub(crate) fn segment_bytes_for_block(block: u64) -> u64 {
+    (block + DATA_OFFSET + RESERVED_BYTES).next_power_of_two().max(SEGMENT_BYTES_MIN)
+}
+
+fn temporary_name(number: u32) -> String {
+    format!("{WAL_DIR}/{number:02}.tmp")
+}
+
+fn make_error(source: io::Error, path: PathBuf, bytes: u64) -> SpareSegmentError {
+    if is_full(&source) {
+        SpareSegmentError::NoSpace { path, bytes }
+    } else {
+        SpareSegmentError::Io { path, source }
+    }
+}

@@ -1,0 +1,137 @@
+//! Tests the two copies of a segment's header against all sequences of failing syncs and power
+//! cuts: one copy is always sound.
+
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use crate::disk::{DiskFile, RealDisk};
+use crate::format::segment::{PAGE_BYTES, SegmentFile, SegmentHeader, tests::header};
+use crate::recover::{LogOwner, load_and_check_segment};
+use crate::write::{WriteCounters, write_header};
+
+/// Number of successive uses of the segment: a copy is torn, mending it fails, the other is torn.
+const USES: u64 = 4;
+
+type HeaderPage = [u8; PAGE_BYTES];
+
+/// The two pages of the header, as in the cache and as on the disk.
+#[derive(Clone, Copy, Debug)]
+struct Copies {
+    cache: [HeaderPage; 2],
+    disk: [HeaderPage; 2],
+    /// Pages written since the last sync.
+    dirty: [bool; 2],
+    /// Number of syncs before one fails, and the pages that then reach the disk.
+    fails: Option<(u32, Kept)>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Kept {
+    Nothing,
+    Garbage,
+    All,
+}
+
+/// The beginning of a segment's file.
+#[derive(Debug)]
+struct FakeSegmentFile(Mutex<Copies>);
+
+impl FakeSegmentFile {
+    fn copies(&self) -> MutexGuard<'_, Copies> {
+        self.0.lock().unwrap()
+    }
+}
+
+fn place(offset: u64) -> usize {
+    usize::try_from(offset).unwrap() / PAGE_BYTES
+}
+
+impl DiskFile for FakeSegmentFile {
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+        buffer.copy_from_slice(&self.copies().cache[place(offset)]);
+        Ok(buffer.len())
+    }
+
+    fn write_at(&self, parts: &[&[u8]], offset: u64) -> io::Result<()> {
+        let mut copies = self.copies();
+        copies.cache[place(offset)].copy_from_slice(&parts.concat());
+        copies.dirty[place(offset)] = true;
+        Ok(())
+    }
+
+    /// After a failure the system treats the pages as written: no later sync writes them.
+    fn sync_data(&self) -> io::Result<()> {
+        let mut copies = self.copies();
+        let kept = match &mut copies.fails {
+            Some((0, kept)) => Some(*kept),
+            Some((syncs, _)) => {
+                *syncs -= 1;
+                None
+            }
+            None => None,
+        };
+        for page in 0..2 {
+            if std::mem::take(&mut copies.dirty[page]) {
+                match kept {
+                    Some(Kept::Nothing) => {}
+                    Some(Kept::Garbage) => copies.disk[page].fill(0xaa),
+                    Some(Kept::All) | None => copies.disk[page] = copies.cache[page],
+                }
+            }
+        }
+        if kept.is_some() { Err(io::Error::other("input/output error")) } else { Ok(()) }
+    }
+
+    fn sync_all(&self) -> io::Result<()> {
+        self.sync_data()
+    }
+
+    fn bytes(&self) -> io::Result<u64> {
+        Ok(header().segment_bytes)
+    }
+
+    fn try_lock(&self) -> io::Result<bool> {
+        Ok(true)
+    }
+}
+
+/// Reuses the segment with every possible outcome; returns the number of outcomes checked.
+fn use_again(disk: &RealDisk, before: Copies, so_far: u64) -> u64 {
+    let fails = (0..3).flat_map(|syncs| {
+        [Kept::Nothing, Kept::Garbage, Kept::All].map(|kept| Some((syncs, kept)))
+    });
+    let mut ends = 0;
+    for fails in fails.chain([None]) {
+        let file = Arc::new(FakeSegmentFile(Mutex::new(Copies { fails, ..before })));
+        let SegmentHeader { cluster, incarnation, number, .. } = header();
+        let owner = LogOwner { cluster, incarnation, epoch: 0 };
+        let found =
+            load_and_check_segment(disk, number, "wal/05.seg", Arc::clone(&file) as _, &owner);
+        let found = found.unwrap_or_else(|error| panic!("after {so_far} uses: {error}"));
+        ends += 1;
+        if so_far == USES {
+            return ends;
+        }
+        let next = SegmentHeader { segment_seq: so_far + 3, ..header() };
+        let segment =
+            SegmentFile { number, file: Arc::clone(&file) as _, bytes: next.segment_bytes };
+        let used = found.spare().repair_header();
+        let used = used.and_then(|()| write_header(&segment, &next, &mut WriteCounters::default()));
+        assert_eq!(used.is_ok(), file.copies().fails.is_none_or(|(syncs, _)| syncs > 0));
+        let killed = *file.copies();
+        ends += use_again(disk, killed, so_far + 1);
+        if used.is_err() {
+            ends += use_again(disk, Copies { cache: killed.disk, ..killed }, so_far + 1);
+        }
+    }
+    ends
+}
+
+#[test]
+fn one_copy_of_a_header_is_sound_whatever_fails_in_a_row() {
+    let directory = tempfile::tempdir().unwrap();
+    let disk = RealDisk::open(directory.path()).unwrap();
+    let (zeros, dirty) = ([[0; PAGE_BYTES]; 2], [false; 2]);
+    let new = Copies { cache: zeros, disk: zeros, dirty, fails: None };
+    assert!(use_again(&disk, new, 0) > 100_000);
+}

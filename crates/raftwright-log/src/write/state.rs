@@ -1,0 +1,135 @@
+//! State derived from the log: term runs, term and vote, commit hint, peers. Recovery builds it
+//! block by block. The writer keeps it up to date, because every new segment's header repeats it.
+
+use raftwright_core::{HardState, Index, LogId, Term};
+
+use crate::format::segment::PeerBoot;
+
+/// State of the log after a block was read or written: its bounds and terms, the vote, the commit
+/// hint, and the starts of the peers.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LogState {
+    /// First index of each term, ascending.
+    runs: Vec<(Index, Term)>,
+    /// Entry before the first one of the log.
+    start: LogId,
+    /// Index of the last entry.
+    last: Index,
+    pub(crate) hard_state: HardState,
+    pub(crate) commit_hint: Index,
+    pub(crate) peers: Vec<PeerBoot>,
+}
+
+impl LogState {
+    pub(crate) fn last(&self) -> LogId {
+        let term = self.runs.last().map_or(Term(0), |(_, term)| *term);
+        LogId { term, index: self.last }
+    }
+
+    /// Returns the entry before the first one of the log.
+    pub(crate) fn start(&self) -> LogId {
+        self.start
+    }
+
+    /// Returns the term of a log entry, or of the one before the first; `None` for other indexes.
+    pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
+        if index < self.start.index || index > self.last {
+            return None;
+        }
+        let at = self.runs.partition_point(|(first, _)| *first <= index);
+        Some(at.checked_sub(1).and_then(|at| self.runs.get(at)).map_or(Term(0), |run| run.1))
+    }
+
+    /// Empties the log, which then continues after the committed entry `at`.
+    pub(crate) fn reset(&mut self, at: LogId) {
+        self.runs.clear();
+        if at.index > Index(0) {
+            self.runs.push((at.index, at.term));
+        }
+        (self.start, self.last, self.commit_hint) = (at, at.index, at.index);
+    }
+
+    /// Removes all entries up to `start`, which is in the log and committed, from the log's state.
+    pub(crate) fn compact(&mut self, start: LogId) {
+        let below = self.runs.iter().take_while(|(first, _)| *first <= start.index).count();
+        self.runs.splice(..below, [(start.index, start.term)]);
+        self.start = start;
+        self.observe_commit(start.index);
+    }
+
+    pub(crate) fn runs(&self) -> &[(Index, Term)] {
+        &self.runs
+    }
+
+    /// Adds the index and term of an appended entry to the log's state.
+    pub(crate) fn push_entry(&mut self, index: Index, term: Term) {
+        if self.runs.last().is_none_or(|(_, last)| *last != term) {
+            self.runs.push((index, term));
+        }
+        self.last = index;
+    }
+
+    /// Continues the log's state after an unreadable part whose last entry was `last`.
+    pub(crate) fn skip_to(&mut self, last: LogId) {
+        self.truncate_from(last.index.next());
+        if self.last() != last && last.index > Index(0) {
+            self.truncate_from(last.index);
+            self.push_entry(last.index, last.term);
+        }
+    }
+
+    /// Removes all entries at and above the index `from` from the log's state.
+    pub(crate) fn truncate_from(&mut self, from: Index) {
+        self.last = self.last.min(from.previous());
+        while self.runs.last().is_some_and(|(first, _)| *first >= from) {
+            self.runs.pop();
+        }
+    }
+
+    /// Raises the commit index that the log records. It is only a lower bound, and never beyond the
+    /// last entry.
+    pub(crate) fn observe_commit(&mut self, hint: Index) {
+        self.commit_hint = self.commit_hint.max(hint.min(self.last));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn truncating_restores_earlier_terms() {
+        let mut state = LogState::default();
+        for (index, term) in [(1, 1), (2, 1), (3, 2), (4, 5)] {
+            state.push_entry(Index(index), Term(term));
+        }
+        assert_eq!(state.last(), LogId::new(4, 5));
+        state.truncate_from(Index(3));
+        assert_eq!(state.last(), LogId::new(2, 1));
+        state.push_entry(Index(3), Term(6));
+        assert_eq!(state.runs(), [(Index(1), Term(1)), (Index(3), Term(6))]);
+        state.truncate_from(Index(1));
+        assert_eq!(state.last(), LogId::default());
+    }
+
+    #[test]
+    fn skipping_to_an_entry_makes_it_the_last() {
+        let mut state = LogState::default();
+        (1..=3).for_each(|index| state.push_entry(Index(index), Term(1)));
+        for last in [LogId::new(7, 2), LogId::new(5, 1), LogId::new(5, 2), LogId::default()] {
+            state.skip_to(last);
+            assert_eq!(state.last(), last);
+        }
+        assert_eq!(state.runs(), []);
+    }
+
+    #[test]
+    fn a_commit_hint_is_clamped_and_never_falls() {
+        let mut state = LogState::default();
+        state.push_entry(Index(1), Term(1));
+        state.observe_commit(Index(9));
+        assert_eq!(state.commit_hint, Index(1));
+        state.observe_commit(Index(0));
+        assert_eq!(state.commit_hint, Index(1));
+    }
+}

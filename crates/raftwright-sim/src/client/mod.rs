@@ -1,0 +1,503 @@
+//! A simulated client: the production `ClientCore` on simulated wires, and a user who submits
+//! operations.
+
+pub(crate) mod watchers;
+pub(crate) mod workload;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use raftwright_core::{RequestId, Time};
+use raftwright_protocol::client_core::{
+    ClientCore, ClientError, Op, OpId, Output, Settings, Success,
+};
+use raftwright_protocol::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role};
+use raftwright_protocol::wire::Frame;
+use raftwright_protocol::{
+    Answer, Changed, Consistency, Outcome, ReadAnswer, Reason, Refusal, Request, RequestName,
+    WaitCondition, WriteResult,
+};
+use raftwright_store::{COUNT, Keys, PRINT, Watch};
+
+use crate::checkers::{self, WatchProgress};
+use crate::host::observed_store::message_text;
+use crate::network::{Participant, WireEnd, WireId};
+use crate::trace::TraceEvent;
+use crate::world::World;
+
+/// A client and its connection.
+#[derive(Debug)]
+pub struct VirtualClient {
+    index: usize,
+    core: ClientCore,
+    /// Secret that proves to servers that the sessions belong to this client.
+    secret: u128,
+    endpoints: Vec<String>,
+    dial: u64,
+    wire: Option<WireId>,
+    welcome: bool,
+    last_op: u64,
+    asked: BTreeMap<OpId, SubmittedOperation>,
+    doubts: BTreeMap<OpId, UncertainWrite>,
+    watching: Option<Watching>,
+    /// Membership change in progress; there is one at a time.
+    change: Option<RequestId>,
+    /// Open sessions, except those that the client has begun to end.
+    sessions: BTreeSet<u64>,
+    /// Operations that ended since the last [`VirtualClient::take_ended`], with their results.
+    ended: Vec<(Op, Result<Success, ClientError>)>,
+}
+
+#[derive(Debug)]
+struct SubmittedOperation {
+    op: Op,
+    /// Record of the operation in the checkers, if it is a write.
+    write: Option<checkers::StartedWrite>,
+    /// Record of the operation in the checkers, if it is a read.
+    read: Option<checkers::StartedRead>,
+}
+
+/// Keys that the user watches.
+#[derive(Debug)]
+struct Watching {
+    watch: Watch,
+    /// Request that is in progress.
+    asked: Option<OpId>,
+    /// Server that answered last.
+    at: String,
+    shown: WatchProgress,
+}
+
+/// A write with an unknown outcome, for which the client asks.
+#[derive(Debug)]
+struct UncertainWrite {
+    command: Bytes,
+    write: checkers::StartedWrite,
+}
+
+impl VirtualClient {
+    /// Creates a client that uses these servers.
+    #[must_use]
+    pub fn new(world: &mut World, index: usize, endpoints: Vec<String>, timeout: u64) -> Self {
+        let secret = 1 + u128::from(world.random.next_u64());
+        let settings = Settings {
+            endpoints: endpoints.clone(),
+            timeout,
+            one_shot: world.random.below(4) == 0,
+            command_bytes_max: 1 << 20,
+            seed: world.random.next_u64(),
+            secret,
+        };
+        Self {
+            index,
+            core: ClientCore::new(settings),
+            secret,
+            endpoints,
+            dial: world.random.next_u64() << 8,
+            wire: None,
+            welcome: false,
+            last_op: 0,
+            asked: BTreeMap::new(),
+            doubts: BTreeMap::new(),
+            watching: None,
+            change: None,
+            sessions: BTreeSet::new(),
+            ended: Vec::new(),
+        }
+    }
+
+    /// Returns the number of operations in progress.
+    #[must_use]
+    pub fn pending(&self) -> usize {
+        self.asked.len()
+    }
+
+    /// Returns the operations that ended since the last call, with their results.
+    pub fn take_ended(&mut self) -> Vec<(Op, Result<Success, ClientError>)> {
+        std::mem::take(&mut self.ended)
+    }
+
+    /// Returns the time at which the client needs its timer.
+    #[must_use]
+    pub fn next_wake(&self) -> Option<Time> {
+        self.core.next_deadline()
+    }
+
+    /// Submits an operation of the user.
+    pub fn submit(&mut self, world: &mut World, op: Op) {
+        let client = self.index;
+        world
+            .checkers
+            .observer()
+            .record_event(|| TraceEvent::Asked { client, text: format!("{op:?}") });
+        self.last_op += 1;
+        let id = OpId(self.last_op);
+        let write = match &op {
+            Op::Write(command) => {
+                if world.is_limited(client) && ![COUNT, PRINT].contains(&&*message_text(command)) {
+                    world.checkers.limited_command_sent(message_text(command));
+                }
+                Some(world.checkers.write_started(self.index, world.now(), &message_text(command)))
+            }
+            _ => None,
+        };
+        let read = match &op {
+            Op::Read { query, consistency, .. } => {
+                world.checkers.read_started(self.index, world.now(), (query, *consistency))
+            }
+            _ => None,
+        };
+        self.asked.insert(id, SubmittedOperation { op: op.clone(), write, read });
+        self.run_core(world, |core, now, outputs| core.submit(now, id, op, outputs));
+    }
+
+    /// Asks for changes of the watched keys. If there are none yet, the client begins to watch
+    /// `keys`, after the revision `after`. Servers may wait up to `within` milliseconds for a
+    /// change.
+    pub fn watch(&mut self, world: &mut World, keys: Keys, after: u64, within: u32) {
+        let watching = self.watching.get_or_insert_with(|| Watching {
+            watch: Watch::new(keys.clone(), after, 0),
+            asked: None,
+            at: String::new(),
+            shown: WatchProgress { keys, through: after },
+        });
+        if watching.asked.is_some() {
+            return;
+        }
+        watching.asked = Some(OpId(self.last_op + 1));
+        let wait = Some(WaitCondition { after: watching.watch.version(), within });
+        let query = watching.watch.query();
+        self.submit(world, Op::Read { query, consistency: Consistency::Local, wait });
+    }
+
+    /// Handles the answer to a request for changes of the watched keys.
+    fn watch_answered(&mut self, world: &mut World, result: &Result<Box<Success>, ClientError>) {
+        let Some(Watching { watch, asked, at, shown }) = &mut self.watching else { return };
+        *asked = None;
+        let Ok(success) = result else { return };
+        let Answer::Read(ReadAnswer { response, version, .. }) = &success.answer else { return };
+        let Ok(answer) = raftwright_store::Answer::decode(response) else { return };
+        let Ok(events) = watch.take(answer, *version) else {
+            // The history does not go back that far, so the user has to begin again.
+            self.watching = None;
+            return;
+        };
+        world.checkers.check_watch_events(shown, &events, watch.after());
+        if !at.is_empty() && *at != success.contacted {
+            world.checkers.probe("watch goes on at another server");
+        }
+        at.clone_from(&success.contacted);
+    }
+
+    /// Asks the servers for the outcome of a write whose answer was lost.
+    fn look_up_outcome(&mut self, world: &mut World, request: RequestName, doubt: UncertainWrite) {
+        self.doubts.insert(OpId(self.last_op + 1), doubt);
+        self.submit(world, Op::Result(request));
+    }
+
+    /// Handles a timer.
+    pub fn wake(&mut self, world: &mut World) {
+        self.run_core(world, ClientCore::timer);
+    }
+
+    /// Ends the process of the client. Operations in progress get no result.
+    pub fn end(&mut self, world: &mut World) {
+        self.close_connection(world);
+    }
+
+    /// Handles the result of a dial.
+    pub fn dialled(&mut self, world: &mut World, dial: u64, result: Result<WireId, bool>) {
+        if dial != self.dial {
+            if let Ok(wire) = result {
+                world.close(wire, WireEnd::Dialler);
+            }
+            return;
+        }
+        match result {
+            Ok(wire) => {
+                self.wire = Some(wire);
+                let hello = Hello {
+                    protocol: Protocols::OURS,
+                    role: Role::Client,
+                    from: PeerIdentity { incarnation: self.secret, ..PeerIdentity::default() },
+                    to: ExpectedIdentity::default(),
+                    starts: Vec::new(),
+                };
+                world.send((wire, WireEnd::Dialler), Frame::Hello(hello).encode());
+            }
+            Err(_) => {
+                self.run_core(world, |core, now, out| {
+                    core.refused(now, "nobody listens there", out)
+                });
+            }
+        }
+    }
+
+    /// Handles bytes that arrived.
+    pub fn bytes(&mut self, world: &mut World, wire: WireId, bytes: &[u8]) {
+        if self.wire != Some(wire) {
+            return;
+        }
+        match world.receive(wire, WireEnd::Dialler, bytes) {
+            None => {}
+            Some(Err(_)) if world.network.has_corrupted_data(wire, WireEnd::Dialler) => {
+                world.checkers.probe("spoilt frame noticed");
+                self.ended(world, wire);
+            }
+            Some(Err(what)) => world.checkers.fail("codec", what),
+            Some(Ok(frames)) => {
+                for frame in frames {
+                    self.handle_frame(world, wire, frame);
+                }
+            }
+        }
+    }
+
+    /// Handles a frame from the server.
+    fn handle_frame(&mut self, world: &mut World, wire: WireId, frame: Frame) {
+        if self.wire != Some(wire) {
+            return;
+        }
+        match frame {
+            Frame::Welcome(_) => {
+                self.welcome = true;
+                self.run_core(world, ClientCore::connected);
+            }
+            Frame::Refused(refused) => {
+                self.close_connection(world);
+                self.run_core(world, |core, now, out| core.refused(now, &refused.to_string(), out));
+            }
+            Frame::Reply { id, reply } => {
+                self.check_session_kept(world, &reply.answer);
+                self.run_core(world, |core, now, outputs| core.reply(now, id, reply, outputs));
+            }
+            Frame::Pong { .. } => self.run_core(world, ClientCore::heard),
+            Frame::Ping { nonce } => {
+                world.send((wire, WireEnd::Dialler), Frame::Pong { nonce }.encode());
+            }
+            frame => {
+                let what = format!("client {} is told {frame:?}", self.index);
+                world.checkers.fail("conversation", what);
+            }
+        }
+    }
+
+    /// Checks that servers keep every session that its client has not ended. Only runs with
+    /// `few_sessions` may evict one.
+    fn check_session_kept(&mut self, world: &mut World, answer: &Answer) {
+        match answer {
+            Answer::Registered { session } => _ = self.sessions.insert(*session),
+            Answer::Refused(Refusal { reason: Reason::SessionExpired { session }, .. })
+                if self.sessions.remove(session) && !world.settings.few_sessions =>
+            {
+                let what = format!("session {session} of client {} is forgotten", self.index);
+                world.checkers.fail("sessions kept", what);
+            }
+            _ => {}
+        }
+    }
+
+    /// Handles the end of a wire.
+    pub fn ended(&mut self, world: &mut World, wire: WireId) {
+        if self.wire != Some(wire) {
+            return;
+        }
+        let welcome = self.welcome;
+        self.close_connection(world);
+        self.run_core(world, |core, now, outputs| match welcome {
+            true => core.disconnected(now, outputs),
+            false => core.refused(now, "hung up", outputs),
+        });
+    }
+
+    /// Closes the client's connection, if there is one.
+    fn close_connection(&mut self, world: &mut World) {
+        self.dial += 1;
+        self.welcome = false;
+        if let Some(wire) = self.wire.take() {
+            world.close(wire, WireEnd::Dialler);
+        }
+    }
+
+    /// Gives the client's core an input, and carries out its outputs.
+    fn run_core(
+        &mut self,
+        world: &mut World,
+        act: impl FnOnce(&mut ClientCore, Time, &mut Vec<Output>),
+    ) {
+        let mut outputs = Vec::new();
+        act(&mut self.core, world.now(), &mut outputs);
+        for output in outputs {
+            match output {
+                Output::Dial(place) => {
+                    self.close_connection(world);
+                    let address = self.endpoints.get(place).cloned().unwrap_or_default();
+                    world.start_dial(Participant::Client(self.index), address, self.dial);
+                }
+                Output::Close => self.close_connection(world),
+                Output::Send { request, body, .. } => {
+                    match &body {
+                        Request::Change { request, change } => {
+                            let before = self.change.replace(*request);
+                            if before.is_some_and(|before| before != *request) {
+                                let what = format!("{change:?} is sent again by another name");
+                                world.checkers.fail("changes of members", what);
+                            }
+                            world.checkers.change_requested(*request, change);
+                        }
+                        Request::EndSession { session } => _ = self.sessions.remove(session),
+                        _ => {}
+                    }
+                    if let Some(wire) = self.wire {
+                        let frame = Frame::Request { id: request, request: body };
+                        world.send((wire, WireEnd::Dialler), frame.encode());
+                    }
+                }
+                Output::Ping(nonce) => {
+                    if let Some(wire) = self.wire {
+                        world.send((wire, WireEnd::Dialler), Frame::Ping { nonce }.encode());
+                    }
+                }
+                Output::Done(id, result) => self.finish_operation(world, id, result),
+                Output::Notice(_) => {}
+            }
+        }
+    }
+
+    /// Reports the result of an operation to the checkers.
+    fn finish_operation(
+        &mut self,
+        world: &mut World,
+        id: OpId,
+        result: Result<Box<Success>, ClientError>,
+    ) {
+        let Some(SubmittedOperation { op, write, read }) = self.asked.remove(&id) else {
+            return world.checkers.fail("conversation", format!("{id:?} ends twice"));
+        };
+        world.checkers.observer().record_client_result(self.index, &op, &result);
+        if let Ok(success) = &result
+            && let Some(probe) = probe_for_answer(&success.answer)
+        {
+            world.checkers.probe(probe);
+        }
+        if world.is_limited(self.index) {
+            let answer = result.as_ref().map(|success| &success.answer);
+            world.checkers.check_limited_answer(answer.map_err(|error| &error.reason));
+        }
+        if let Some(reading) = read {
+            let answer = match result.as_ref().map(|success| &success.answer) {
+                Ok(Answer::Read(answer)) => Some(answer),
+                _ => None,
+            };
+            world.checkers.check_read(&reading, world.now(), answer);
+        }
+        if self.watching.as_ref().is_some_and(|watching| watching.asked == Some(id)) {
+            self.watch_answered(world, &result);
+        }
+        if matches!(op, Op::Change(_))
+            && let Some(request) = self.change.take()
+        {
+            match &result {
+                Ok(success) => {
+                    if let Answer::Changed(changed) = &success.answer {
+                        world.checkers.check_change_outcome(request, Ok(changed));
+                    }
+                }
+                Err(error) => world.checkers.check_change_outcome(request, Err(error.outcome)),
+            }
+        }
+        if let Err(ClientError { reason: Some(reason), .. }) = &result
+            && matches!(reason, Reason::Full { .. })
+            && world.settings.text_bytes_max.is_none()
+        {
+            world.checkers.fail("conversation", format!("{op:?} -> {reason}"));
+        }
+        if let Some(UncertainWrite { command, write }) = self.doubts.remove(&id) {
+            report_looked_up_outcome(world, &command, write, &result);
+        }
+        if let (Op::Write(command), Some(write)) = (&op, write) {
+            let command = message_text(command);
+            match write_to_look_up(&result) {
+                Some(request) => {
+                    self.look_up_outcome(world, request, UncertainWrite { command, write })
+                }
+                None => report_write_result(world, &command, write, &result),
+            }
+        }
+        self.ended.push((op, result.map(|success| *success)));
+    }
+}
+
+/// Returns the name of a write without an answer, if the user asks for its outcome. The user does
+/// so for every other write, and not at random, so that no random number is drawn.
+fn write_to_look_up(result: &Result<Box<Success>, ClientError>) -> Option<RequestName> {
+    let request = result.as_ref().err().and_then(|error| Some(error.request.as_ref()?.name));
+    request.filter(|request| (request.session + request.sequence).is_multiple_of(2))
+}
+
+/// Reports to the checkers the outcome of a write that the client asked for later.
+fn report_looked_up_outcome(
+    world: &mut World,
+    command: &Bytes,
+    write: checkers::StartedWrite,
+    result: &Result<Box<Success>, ClientError>,
+) {
+    let now = world.now();
+    let write_result = match result.as_ref().map(|success| &success.answer) {
+        Ok(Answer::WriteResult(write_result)) => Some(write_result),
+        _ => None,
+    };
+    match write_result {
+        Some(WriteResult::Applied { at, response }) => {
+            world.checkers.check_acknowledged_write(write, now, command, (*at, response));
+        }
+        Some(WriteResult::Withdrawn { .. }) => {
+            world.checkers.check_failed_write(write, now, command, Outcome::NotApplied);
+        }
+        Some(WriteResult::Forgotten | WriteResult::Expired) | None => {
+            world.checkers.check_failed_write(write, now, command, Outcome::Unknown);
+        }
+    }
+}
+
+/// Returns the probe that an answer to a client reaches, if any.
+fn probe_for_answer(answer: &Answer) -> Option<&'static str> {
+    match answer {
+        Answer::Changed(Changed::Added { .. }) => Some("member added"),
+        Answer::Changed(Changed::AlreadyMember { .. }) => Some("member there already"),
+        Answer::Changed(Changed::Removed { .. }) => Some("member removed"),
+        Answer::Changed(Changed::Undone { .. }) => Some("member given up"),
+        Answer::Changed(Changed::Demoted { .. }) => Some("member demoted"),
+        Answer::Changed(Changed::Replaced { address, old_address, .. }) => {
+            let refilled = address == old_address;
+            Some(if refilled { "member refilled at its address" } else { "member replaced" })
+        }
+        Answer::Changed(Changed::Updated { .. }) => Some("member moved"),
+        Answer::Transferred { .. } => Some("leadership transferred"),
+        _ => None,
+    }
+}
+
+/// Reports the result of a write to the checkers.
+fn report_write_result(
+    world: &mut World,
+    command: &Bytes,
+    asked: checkers::StartedWrite,
+    result: &Result<Box<Success>, ClientError>,
+) {
+    let now = world.now();
+    match result {
+        Ok(success) => match &success.answer {
+            Answer::Written { at, response } => {
+                world.checkers.check_acknowledged_write(asked, now, command, (*at, response));
+            }
+            other => world.checkers.fail("conversation", format!("{command:?} -> {other:?}")),
+        },
+        Err(error) => {
+            if error.reason == Some(Reason::DiskFull) {
+                world.checkers.write_refused_disk_full();
+            }
+            world.checkers.check_failed_write(asked, now, command, error.outcome);
+        }
+    }
+}

@@ -1,0 +1,477 @@
+//! The operations of the clients, drawn while the run goes on.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use raftwright_core::Random;
+use raftwright_protocol::Consistency::{Linearizable, Local};
+use raftwright_protocol::client_core::Op;
+use raftwright_protocol::credential::Credential;
+use raftwright_protocol::users::{AdminCommand, CERTIFICATE_PREFIX, Permission, Scope, UserId};
+use raftwright_protocol::{MemberChange, MemberName, WaitCondition};
+use raftwright_server::replica::ClientLimits;
+use raftwright_store::{
+    self as store, COUNT, Command, Compare, Is, Keys, Only, PRINT, Query, Range, Test, Txn, message,
+};
+
+use crate::client::VirtualClient;
+use crate::cluster::Cluster;
+use crate::host::{Host, address, alternative_address};
+use crate::network::Participant;
+use crate::plan::{Reach, Storage};
+use crate::schedule::Schedule;
+use crate::world::clock::ScheduledEvent;
+use crate::world::random::{pick, random_stream};
+
+/// Keys that all clients use, one at a time.
+pub(crate) const KEYS: [&[u8]; 3] = [b"beer", b"wine", b"water"];
+
+/// Keys that transactions change together. They sort after [`KEYS`], so that [`KEYS`] survive the
+/// deletion of all keys from one of these on.
+const YARD: [&[u8]; 5] = [b"yard/1", b"yard/2", b"yard/3", b"yard/4", b"yard/5"];
+
+/// One run in this many has a greedy client besides the others.
+const GREEDY_ONE_IN: u64 = 8;
+
+/// Name of the user with limited rights, and of the user's role.
+const USER: &str = "alice";
+
+/// Number of reads that the greedy client submits at once.
+const GREEDY_READS: usize = 200;
+
+/// Limits for the requests of clients. One greedy client is enough to reach the limit for busy
+/// clients.
+pub(crate) const CLIENT_LIMITS: ClientLimits = ClientLimits {
+    light_max: 64,
+    busy_max: 64,
+    busy_alone_max: 128,
+    client_max: 1024,
+    unread_bytes_max: 256 << 20,
+};
+
+impl Cluster {
+    /// Creates all simulated clients, and schedules their first operations. The last ones change
+    /// the membership, and after them comes one that sends very many requests.
+    pub(crate) fn create_clients(&mut self) {
+        let greedy = random_stream(self.world.plan.seed, "greedy", 0).below(GREEDY_ONE_IN) == 0;
+        for index in 0..self.world.first_greedy() + usize::from(greedy) {
+            self.world.set_current_actor(Participant::Client(index));
+            let client = self.new_client(index);
+            self.clients.push(client);
+            let delay = self.world.random.below(self.world.settings.t);
+            self.world.clock.schedule_after(delay, ScheduledEvent::Think { client: index });
+        }
+    }
+
+    fn new_client(&mut self, index: usize) -> VirtualClient {
+        let settings = &self.world.settings;
+        let hosts = settings.initial_members + settings.joiners;
+        let mut endpoints: Vec<String> = (0..hosts).map(address).collect();
+        let first = self.world.random.below(endpoints.len() as u64) as usize;
+        endpoints.rotate_left(first);
+        let timeout = [settings.t, 5 * settings.t][self.world.random.below(2) as usize];
+        if self.world.is_limited(index) {
+            let credential = Credential { key: None, user: UserId::of_certificate(USER) };
+            self.world.network.credentials.insert(Participant::Client(index), credential);
+        }
+        VirtualClient::new(&mut self.world, index, endpoints, timeout)
+    }
+
+    /// Returns the write of a new message to the text log.
+    fn next_message(&mut self) -> Bytes {
+        self.messages += 1;
+        // Some messages take several pages on the disk, so that more of them can be torn.
+        let large = self.world.random.below(10) == 0;
+        let padding = if large { self.world.random.below(9000) } else { 0 };
+        let padding = " beer".repeat(padding as usize / 5);
+        message(format!("message {}{padding}", self.messages).as_bytes())
+    }
+
+    /// Returns a read or write of a key that other clients use, too. No value is written twice.
+    fn key_operation(&mut self) -> Op {
+        let (t, random) = (self.world.settings.t, &mut self.world.random);
+        let place = random.below(self.values.len() as u64) as usize;
+        let key = Bytes::from_static(KEYS[place]);
+        let what = random.below(10);
+        if what < 5 {
+            let query = Query::Range(Range::of(Keys::One(key))).encode();
+            let consistency = pick(random, [Linearizable, Linearizable, Linearizable, Local]);
+            let wait =
+                Some(WaitCondition { after: random.below(9), within: random.below(2 * t) as u32 });
+            return Op::Read { query, consistency, wait: wait.filter(|_| what == 0) };
+        }
+        self.messages += 1;
+        let (old, new) = (self.values[place], self.messages);
+        self.values[place] = new;
+        let new = new.to_string();
+        let txn = match what {
+            5..8 => Txn::put(key, new),
+            _ => Txn::cas(key, Some(old.to_string().into()), new),
+        };
+        Op::Write(Command::from(txn).encode())
+    }
+
+    /// Returns a transaction that compares and changes several keys. No two transactions are equal.
+    fn random_transaction(&mut self) -> Op {
+        self.messages += 1;
+        let (number, revision) = (self.messages, self.world.checkers.map_revision());
+        let random = &mut self.world.random;
+        let compares =
+            (0..random.below(3)).map(|_| random_condition(random, number, revision)).collect();
+        let mut ops = |least: u64| -> Vec<store::Op> {
+            let count = least + random.below(3);
+            (0..count).map(|place| random_op(random, number, place < least)).collect()
+        };
+        let txn = Txn { compares, success: ops(1), failure: ops(0) };
+        Op::Write(Command::from(txn).encode())
+    }
+
+    /// Returns a read of several keys, at the newest revision or an older one.
+    fn random_range_read(&mut self) -> Op {
+        let (newest, random) = (self.world.checkers.map_revision(), &mut self.world.random);
+        let range = Range {
+            keys: random_keys(random),
+            // Sometimes a revision that does not exist yet.
+            revision: pick(random, [0, 1, 1]) * (newest + 2).saturating_sub(random.below(30)),
+            limit: pick(random, [0, 0, 2]),
+            only: pick(random, [Only::All, Only::All, Only::Keys, Only::Count]),
+        };
+        let consistency = pick(random, [Linearizable, Linearizable, Local]);
+        Op::Read { query: Query::Range(range).encode(), consistency, wait: None }
+    }
+
+    fn watch_keys(&mut self, index: usize) {
+        let (newest, t) = (self.world.checkers.map_revision(), self.world.settings.t);
+        let random = &mut self.world.random;
+        let after = newest.saturating_sub(random.below(6)).max(1);
+        let (keys, within) = (random_keys(random), random.below(2 * t) as u32);
+        self.clients[index].watch(&mut self.world, keys, after, within);
+    }
+
+    /// Submits many reads at once for the greedy client, and again after all of them have ended.
+    fn submit_many_reads(&mut self, index: usize) {
+        if self.resting || self.world.faults_ended {
+            return;
+        }
+        let delay = self.world.random.below(self.world.settings.t);
+        self.world.clock.schedule_after(delay, ScheduledEvent::Think { client: index });
+        drop(self.clients[index].take_ended());
+        if self.clients[index].pending() == 0 {
+            self.world.checkers.probe("greedy client");
+            let query = Query::Count.encode();
+            for _ in 0..GREEDY_READS {
+                let query = query.clone();
+                self.submit(index, Op::Read { query, consistency: Linearizable, wait: None });
+            }
+        }
+    }
+
+    /// Chooses and submits the next operation of a simulated client.
+    pub(crate) fn submit_next_operation(&mut self, index: usize) {
+        self.world.set_current_actor(Participant::Client(index));
+        if index >= self.world.first_greedy() {
+            return self.submit_many_reads(index);
+        }
+        let admin = index >= self.world.settings.clients;
+        let every = self.world.settings.change_every;
+        if self.resting || admin && (self.world.faults_ended || every == 0) {
+            return;
+        }
+        let pause = match (admin, self.world.faults_ended) {
+            (true, _) => every,
+            // Slow enough for all members to have the same state at some moment.
+            (false, true) if self.world.settings.reach == Reach::Wide => 2 * self.world.settings.t,
+            (false, true) => 400,
+            (false, false) => self.world.settings.think_every,
+        };
+        let delay = self.world.random.below(2 * pause);
+        self.world.clock.schedule_after(delay, ScheduledEvent::Think { client: index });
+        drop(self.clients[index].take_ended());
+        let pending = self.clients[index].pending();
+        let command = self.random_admin_command(index).filter(|_| pending <= 4);
+        let op = if let Some(command) = command {
+            Op::Administer(command)
+        } else if pending <= 4
+            && let Some(command) =
+                self.random_compaction(index).or_else(|| self.random_lease_command(index))
+        {
+            Op::Write(command.encode())
+        } else if admin {
+            if pending > 0 {
+                return;
+            }
+            self.random_change(index)
+        } else {
+            match self.world.random.below(40) {
+                _ if pending > 4 => return,
+                0 => Op::Write(message(COUNT)),
+                1 => Op::Write(message(PRINT)),
+                2 => Op::Members,
+                3 => Op::Status,
+                4 if pending == 0 => Op::EndSession,
+                5 if self.world.settings.snapshots.is_some() => Op::Snapshot,
+                6..15 => self.key_operation(),
+                15..21 => self.random_transaction(),
+                21..24 => self.random_range_read(),
+                24..27 => return self.watch_keys(index),
+                _ => Op::Write(self.next_message()),
+            }
+        };
+        self.submit(index, op);
+    }
+
+    /// Returns a change of the rights of the user with limited ones, now and then. It is drawn from random
+    /// numbers of its own, so that the other runs stay as they are.
+    fn random_admin_command(&self, index: usize) -> Option<AdminCommand> {
+        let is_root = index < self.world.settings.clients && !self.world.is_limited(index);
+        if !self.world.settings.has_users || !is_root {
+            return None;
+        }
+        let number = self.world.time().0 * 64 + index as u64;
+        let random = &mut random_stream(self.world.plan.seed, "administration", number);
+        let everything = [Scope::Log, Scope::all_keys()];
+        let permission = |scope| Permission { scope, read: true, write: true };
+        let (role, user) = (String::from(USER), format!("{CERTIFICATE_PREFIX}{USER}"));
+        let roles = BTreeSet::from([role.clone()]);
+        let permissions = everything.map(permission).to_vec();
+        Some(match random.below(60) {
+            0..3 => AdminCommand::SetRole { name: role, permissions },
+            3..6 => AdminCommand::SetUser { name: user, roles },
+            6 => AdminCommand::SetRole { name: role, permissions: Vec::new() },
+            7 => AdminCommand::SetUser { name: user, roles: BTreeSet::new() },
+            8 => AdminCommand::RemoveUser { name: user },
+            9 => AdminCommand::RemoveRole { name: role },
+            10 => AdminCommand::SetPassword { name: user, hash: number.to_string() },
+            11 => {
+                let token_key = random.below(2) == 0;
+                AdminCommand::RequireLogins { token_key: token_key.then(|| "key".into()) }
+            }
+            _ => return None,
+        })
+    }
+
+    /// Returns a command for a lease, now and then. It is drawn from random numbers of its own, so that the
+    /// other runs stay as they are.
+    fn random_lease_command(&mut self, index: usize) -> Option<Command> {
+        let is_client = index < self.world.settings.clients;
+        if !self.world.settings.has_leases || !is_client || self.world.faults_ended {
+            return None;
+        }
+        let (now, t) = (self.world.time().0, self.world.settings.t);
+        let random = &mut random_stream(self.world.plan.seed, "leases", now * 64 + index as u64);
+        let newest = self.leases;
+        let lease = newest.saturating_sub(random.below(3)).max(1);
+        // Each command is different, so that the checkers can tell them apart.
+        self.messages += 1;
+        let unique = (1 << 40) + self.messages;
+        let leader = self.current_leader().and_then(|host| self.hosts[host].member());
+        if leader.is_some_and(|leader| leader.replica().is_machine_busy())
+            && let Some((ends_next, _)) = self.world.checkers.next_lease_end()
+            && random.below(2) == 0
+        {
+            // The lease may end while this renewal waits.
+            return Some(Command::RenewLeases(vec![ends_next, unique]));
+        }
+        Some(match random.below(16) {
+            0 | 6 => {
+                self.leases += 1;
+                Command::GrantLease { id: self.leases, ttl_ms: t / 2 + random.below(3 * t) }
+            }
+            1 | 2 if newest > 0 => Command::RenewLeases(vec![lease, unique]),
+            3 if newest > 0 && random.below(4) == 0 => {
+                // No lease is revoked twice.
+                self.leases += 1;
+                Command::RevokeLease(newest)
+            }
+            3..6 if newest > 0 => {
+                let (key, value) = (random_key(random), Some(unique.to_string().into()));
+                let success = vec![store::Op::Update { key, value, lease: Some(lease) }];
+                Command::FullTxn(Txn { success, ..Txn::default() })
+            }
+            _ => return None,
+        })
+    }
+
+    /// Returns a compaction of the history, now and then. It is drawn from random numbers of its own, so that
+    /// the other runs stay as they are.
+    fn random_compaction(&mut self, index: usize) -> Option<Command> {
+        if !self.world.settings.has_compactions || index >= self.world.settings.clients {
+            return None;
+        }
+        let number = self.world.time().0 * 64 + index as u64;
+        let random = &mut random_stream(self.world.plan.seed, "compaction", number);
+        // Sometimes a revision that does not exist yet.
+        let revision = (self.world.checkers.map_revision() + 1).saturating_sub(random.below(5));
+        // Each command is different, so that the checkers can tell them apart.
+        if random.below(6) > 0 || revision <= self.compacted {
+            return None;
+        }
+        self.compacted = revision;
+        Some(Command::Compact(revision))
+    }
+
+    /// Submits an operation of a client.
+    pub(crate) fn submit(&mut self, index: usize, op: Op) {
+        self.world.set_current_actor(Participant::Client(index));
+        self.clients[index].submit(&mut self.world, op);
+    }
+
+    /// Returns a change of membership or leadership. With [`Schedule::ChurnWhileTransferring`], one
+    /// of the clients only transfers leadership.
+    fn random_change(&mut self, index: usize) -> Op {
+        if self.world.settings.mixed_versions && self.world.random.below(4) == 0 {
+            return Op::FinishUpgrade;
+        }
+        let initial_members = self.world.settings.initial_members as u64;
+        let hosts = initial_members + self.world.settings.joiners as u64;
+        let transfers = index == self.world.settings.clients + 1
+            && self.world.settings.schedule == Schedule::ChurnWhileTransferring;
+        let random = &mut self.world.random;
+        let what = if transfers { 10 + random.below(2) } else { random.below(12) };
+        let at = random.below(hosts);
+        let named = || MemberName::Address(address(at as usize));
+        let add = |host: u64| MemberChange::Add(address(host as usize));
+        let may_remove_host = self.world.damage_plan.may_remove_host(at as usize);
+        Op::Change(match what {
+            0..=2 if hosts > initial_members => {
+                add(initial_members + random.below(hosts - initial_members))
+            }
+            4 | 5 if may_remove_host => MemberChange::Remove(named()),
+            6 if may_remove_host => MemberChange::Demote(named()),
+            7 if may_remove_host && hosts > initial_members => {
+                let new =
+                    address((initial_members + random.below(hosts - initial_members)) as usize);
+                MemberChange::Replace { old: named(), new }
+            }
+            8 if self.replace_host(at as usize) => {
+                MemberChange::Replace { old: named(), new: address(at as usize) }
+            }
+            9 => {
+                // Back to the first address, if the member has the second.
+                let (one, other) = (address(at as usize), alternative_address(at as usize));
+                let (from, to) = pick(&mut self.world.random, [(&one, &other), (&other, &one)]);
+                let member = MemberName::Address(from.clone());
+                MemberChange::Update { member, address: to.clone() }
+            }
+            10 => return Op::Transfer(None),
+            11 => return Op::Transfer(Some(address(at as usize))),
+            _ => add(at),
+        })
+    }
+
+    /// Replaces a machine whose disk may be damaged by another one with an empty disk, at the same
+    /// address. Returns `true` if this host is lost, now or since an earlier call.
+    fn replace_host(&mut self, host: usize) -> bool {
+        let initial_members = self.world.settings.initial_members;
+        let is_bootstrapped = self.hosts[..initial_members]
+            .iter()
+            .all(|initial_member| initial_member.member().is_some());
+        let is_member = self.hosts[host].member().is_some();
+        // With `Storage::Exceeded`, the disks of all other members may be damaged, too.
+        let damage_plan = &self.world.damage_plan;
+        let is_spare =
+            damage_plan.storage() == Storage::Tolerated && damage_plan.hosts().contains(&host);
+        let may_be_lost = is_spare && is_bootstrapped && is_member;
+        if may_be_lost && self.lost.insert(host) {
+            self.stop_server(host, true);
+            let replacement = self.hosts.len();
+            let disk = random_stream(self.world.plan.seed, "disk", replacement as u64).next_u64();
+            // The settings of a first server name no other one.
+            let is_alone = disk.is_multiple_of(2);
+            let own = || vec![address(host).parse().expect("an address")];
+            let list = if is_alone { own() } else { self.initial_members() };
+            let mut new_host = Host::new(replacement, list, disk);
+            (new_host.address, new_host.is_reachable) = (address(host), is_alone);
+            self.hosts.push(new_host);
+            self.world.add_clock();
+            self.world.clock.schedule_after(0, ScheduledEvent::Start { host: replacement });
+            self.world.checkers.probe("disk lost");
+        }
+        self.lost.contains(&host)
+    }
+
+    /// Returns `true` while a membership change is requested or in progress.
+    pub(crate) fn is_changing(&self) -> bool {
+        let changing = |host: &Host| {
+            host.member().is_some_and(|member| {
+                let membership = member.replica().raft().membership();
+                membership.pending_change.is_some() || membership.is_joint()
+            })
+        };
+        self.check_no_pending_change().is_err() || self.hosts.iter().any(changing)
+    }
+
+    /// Returns an error while a client waits for a membership change.
+    pub(crate) fn check_no_pending_change(&self) -> Result<(), String> {
+        let settings = &self.world.settings;
+        let mut admins = self.clients.iter().skip(settings.clients).take(settings.admins);
+        match admins.any(|admin| admin.pending() > 0) {
+            true => Err("a change of members does not end".into()),
+            false => Ok(()),
+        }
+    }
+
+    /// Stops all clients from submitting operations, and waits for those in progress.
+    pub(crate) fn stop_clients(&mut self) {
+        self.resting = true;
+        // A write may time out, and then the request for its outcome.
+        let give_up = self.world.time() + 20 * self.world.settings.t;
+        while self.clients.iter().any(|client| client.pending() > 0) {
+            if self.world.time() >= give_up {
+                self.world.checkers.fail("liveness", "a client's operation does not end".into());
+            }
+            if self.world.checkers.violation().is_some() {
+                return;
+            }
+            self.run_until(self.world.time() + 10);
+        }
+    }
+
+    /// Ends a simulated client with all its operations, and creates another one in its place.
+    pub(crate) fn replace_client(&mut self, index: usize) {
+        self.world.set_current_actor(Participant::Client(index));
+        self.clients[index].end(&mut self.world);
+        self.clients[index] = self.new_client(index);
+    }
+}
+
+/// Returns a random one of the keys that transactions change.
+fn random_key(random: &mut Random) -> Bytes {
+    Bytes::from_static(pick(random, YARD))
+}
+
+/// Returns a random selection of the keys that transactions change.
+pub(crate) fn random_keys(random: &mut Random) -> Keys {
+    match random.below(4) {
+        0 => Keys::One(random_key(random)),
+        1 => Keys::Between(random_key(random), random_key(random)),
+        2 => Keys::From(random_key(random)),
+        _ => Keys::prefix("yard/"),
+    }
+}
+
+/// Returns a random condition for a transaction that may hold. It compares with values near
+/// `number`, which the current transaction writes, and with revisions near `revision`, the newest
+/// one.
+fn random_condition(random: &mut Random, number: u64, revision: u64) -> Compare {
+    let is = pick(random, [Is::Equal, Is::NotEqual, Is::Less, Is::Greater]);
+    let recent = |newest: u64, random: &mut Random| newest.saturating_sub(random.below(9));
+    let test = match random.below(5) {
+        0 => Test::Exists(random.below(2) == 0),
+        1 => Test::Value(is, recent(number, random).to_string().into()),
+        2 => Test::Version(is, random.below(4)),
+        3 => Test::Created(is, recent(revision, random)),
+        _ => Test::Modified(is, recent(revision, random)),
+    };
+    Compare { key: random_key(random), test }
+}
+
+/// Returns a random operation of a transaction. Some transactions change a key twice, which is
+/// refused.
+fn random_op(random: &mut Random, number: u64, puts: bool) -> store::Op {
+    match random.below(6) {
+        0 if !puts => store::Op::Get(Range::of(random_keys(random))),
+        1 if !puts => store::Op::Delete(random_keys(random)),
+        _ => store::Op::Put(random_key(random), number.to_string().into()),
+    }
+}

@@ -1,0 +1,219 @@
+//! Injects faults into the disks of the simulated servers, except those that power cuts cause.
+
+use raftwright_core::{Index, Random};
+
+use crate::cluster::Cluster;
+use crate::disk::{DamageKind, DamagedPart, SimulatedDisk, read_u64_at};
+use crate::faults::FaultKind;
+use crate::host::{Incoming, address};
+use crate::plan::Storage;
+use crate::world::World;
+use crate::world::clock::ScheduledEvent;
+use crate::world::random::pick;
+
+impl Cluster {
+    /// Injects a disk fault into this host, or into one whose disk may be damaged. Returns a
+    /// description, or `None` if nothing was done.
+    pub(crate) fn cause_disk_fault(
+        &mut self,
+        fault: FaultKind,
+        host: usize,
+        random: &mut Random,
+    ) -> Option<String> {
+        let (now, name) = (self.world.time(), address(host));
+        let t = self.world.settings.t;
+        let sim_disk = &self.hosts[host].sim_disk;
+        match fault {
+            FaultKind::ReadError => {
+                let reads = random.below(20);
+                sim_disk.fail_read_after(reads);
+                Some(format!("{name} after {reads} reads"))
+            }
+            FaultKind::SlowDisk => {
+                let time = random.below(4 * t);
+                sim_disk.slow_down(now + time);
+                Some(format!("{name} for {time} ms"))
+            }
+            FaultKind::DiskFull => {
+                // No space at all, or too little for a segment or a reserve.
+                let left = pick(random, [0, 2048, 40 * 1024, 300 * 1024]);
+                let time = random.below(3 * t);
+                sim_disk.fill_with_other_data(left);
+                self.world.checkers.probe("disk filled");
+                self.world.clock.schedule_after(time, ScheduledEvent::RoomAgain { host });
+                Some(format!("{name} up to {left} bytes, for {time} ms"))
+            }
+            FaultKind::AllDisksFull => {
+                let time = t + random.below(4 * t);
+                for host in 0..self.hosts.len() {
+                    self.hosts[host].sim_disk.fill_with_other_data(0);
+                    // A server looks at its disk whenever a monitor asks for its status.
+                    self.deliver_input(host, Incoming::DiskSeen(0));
+                    self.world.clock.schedule_after(time, ScheduledEvent::RoomAgain { host });
+                }
+                Some(format!("for {time} ms"))
+            }
+            FaultKind::MostDisksHang => {
+                let time = t + random.below(4 * t);
+                let others = (0..self.hosts.len()).filter(|other| *other != host);
+                others.for_each(|other| self.world.hang_disk(other, time));
+                Some(format!("all but that of {name}, for {time} ms"))
+            }
+            FaultKind::Rot => self.damage_random_disk(DamageKind::Rot, random),
+            FaultKind::Stale => self.damage_random_disk(DamageKind::Stale, random),
+            FaultKind::Misdirected => self.damage_random_disk(DamageKind::Misdirected, random),
+            FaultKind::SharedRot => self.damage_shared_snapshot_file(random),
+            FaultKind::SnapshotUnread => {
+                sim_disk.fail_next_snapshot_read();
+                Some(name)
+            }
+            FaultKind::CommitForgotten => self.damage_newest_commit_of_follower(random),
+            FaultKind::SegmentGone => self.damage_whole_segment(DamageKind::Gone, random),
+            FaultKind::SegmentReplaced => self.damage_whole_segment(DamageKind::Replaced, random),
+            _ => None,
+        }
+    }
+
+    /// Damages data on a random disk that may be damaged.
+    fn damage_random_disk(&mut self, kind: DamageKind, random: &mut Random) -> Option<String> {
+        let host = self.pick_disk_to_damage(random)?;
+        let (hosts, checkers) = (self.world.damage_plan.hosts(), &self.world.checkers);
+        let stable = !self.is_changing();
+        let without = match self.world.damage_plan.storage() {
+            Storage::Tolerated => hosts.clone(),
+            Storage::Exceeded => [host].into(),
+        };
+        let elsewhere =
+            |first, last| stable && checkers.are_on_quorum_without(first, last, &without);
+        // The newest commit is not damaged twice. The second damage could destroy a vote in it, or
+        // hit the commit before, which is the newest once the first one is forgotten.
+        let gap = (!checkers.may_forget_newest_commit(host)).then_some(&elsewhere as _);
+        let record = self.hosts[host].sim_disk.damage_random_place(kind, gap, random);
+        if kind == DamageKind::Misdirected {
+            return Some(format!("{}, the next that can", address(host)));
+        }
+        let record = record?;
+        let text = format!("{}: {record}", address(host));
+        let newest = record.part == DamagedPart::NewestCommit;
+        self.world.checkers.disk_damaged(host, record);
+        self.check_whole_log(host);
+        if newest && random.below(2) == 0 {
+            // The damage may go unnoticed only until something else is written.
+            self.stop_server(host, true);
+        }
+        Some(text)
+    }
+
+    /// Makes a follower lose power and the end of its log. It restarts soon, mostly before there is
+    /// another leader. Other members have the entries that it forgets.
+    fn damage_newest_commit_of_follower(&mut self, random: &mut Random) -> Option<String> {
+        let leader = self.current_leader()?;
+        let host = self.pick_disk_to_damage(random).filter(|host| *host != leader)?;
+        let (hosts, checkers) = (self.world.damage_plan.hosts(), &self.world.checkers);
+        if self.is_changing() || checkers.may_forget_newest_commit(host) {
+            return None;
+        }
+        let elsewhere = |first, last| checkers.are_on_quorum_without(first, last, hosts);
+        let record = self.hosts[host].sim_disk.flip_bit_in_newest_commit(&elsewhere, random)?;
+        let text = format!("{}: {record}", address(host));
+        self.world.checkers.disk_damaged(host, record);
+        self.stop_server(host, true);
+        self.hosts[host].sim_disk.clear_crash_point();
+        let delay = 1 + random.below(self.world.settings.t / 5);
+        self.world.clock.schedule_after(delay, ScheduledEvent::Start { host });
+        Some(text)
+    }
+
+    /// Draws a host from the damage plan. Returns `None` if its disk may not be damaged now.
+    fn pick_disk_to_damage(&self, random: &mut Random) -> Option<usize> {
+        let hosts = self.world.damage_plan.hosts();
+        let at = random.below(hosts.len() as u64) as usize;
+        let host = hosts.iter().nth(at).copied()?;
+        // Bootstrap needs the disks of all initial members. Until an entry is committed, a single
+        // server may have the only record of the bootstrap.
+        let checkers = &self.world.checkers;
+        let bootstrapped = checkers.was_member(host) && checkers.committed_count() > 0;
+        let is_lost = checkers.is_down(host) || checkers.has_damaged_segment(host);
+        (bootstrapped && !is_lost).then_some(host)
+    }
+
+    /// Cuts the power of a machine, and damages a file that its snapshots share.
+    fn damage_shared_snapshot_file(&mut self, random: &mut Random) -> Option<String> {
+        let host = self.pick_disk_to_damage(random)?;
+        let record = self.hosts[host].sim_disk.flip_bit_in_shared_snapshot_file(random)?;
+        let text = format!("{}: {record}", address(host));
+        self.world.checkers.disk_damaged(host, record);
+        self.stop_server(host, true);
+        Some(text)
+    }
+
+    /// Cuts the power of a machine, and removes a segment file of its log, or replaces it by
+    /// another one.
+    fn damage_whole_segment(&mut self, kind: DamageKind, random: &mut Random) -> Option<String> {
+        let host = self
+            .pick_disk_to_damage(random)
+            .filter(|host| !self.world.checkers.may_hide_damage(*host))?;
+        let other = random.below(self.hosts.len() as u64) as usize;
+        self.hosts[host].sim_disk.stop_misdirecting_writes();
+        self.stop_server(host, true);
+        let sim_disk = &self.hosts[host].sim_disk;
+        let record = match kind {
+            DamageKind::Replaced => {
+                sim_disk.replace_random_segment(&self.hosts[other].sim_disk, random)
+            }
+            _ => sim_disk.remove_random_segment(random),
+        }?;
+        let text = format!("{}: {record}", address(host));
+        self.world.checkers.disk_damaged(host, record);
+        Some(text)
+    }
+
+    /// Reads the whole log of a server. Each entry must be correct, or known to be damaged.
+    fn check_whole_log(&mut self, host: usize) {
+        let Some(member) = self.hosts[host].member() else { return };
+        let raft = member.replica().raft();
+        let (first, last) = (raft.log_start().index.next(), raft.last_log_id().index);
+        let Some(reader) = self.hosts[host].log_reader() else { return };
+        let mut next = first;
+        while next <= last {
+            let read = reader.read(next, last, 1);
+            let count = match &read {
+                Ok(range) => range.entries.len() as u64,
+                Err(_) => 1,
+            };
+            if let Ok(range) = read {
+                self.world.checkers.check_read_entries(host, &range);
+            }
+            next = Index(next.0 + count);
+        }
+    }
+}
+
+/// Records the misdirected write to this simulated disk, if there was one since the last call.
+/// Returns `true` if so.
+pub(crate) fn record_misdirected_write(
+    world: &mut World,
+    host: usize,
+    sim_disk: &SimulatedDisk,
+) -> bool {
+    let Some(record) = sim_disk.take_misdirected_write() else { return false };
+    world.trace(format_args!("{}: {record}", address(host)));
+    world.checkers.disk_damaged(host, record);
+    true
+}
+
+/// Counts the probes that the header of the newest log segment reveals, such as a recycled segment.
+/// The offsets are those in the description of the format.
+pub(crate) fn probe_newest_segment(world: &mut World, sim_disk: &SimulatedDisk) {
+    let Some(header) = sim_disk.newest_segment_header() else { return };
+    let [order, base, synced, previous] = [64, 96, 112, 120].map(|at| read_u64_at(&header, at));
+    if synced >= base {
+        world.checkers.probe("tail rewritten");
+    }
+    if previous + 1 < order {
+        world.checkers.probe("segment superseded");
+    }
+    if header[92] == 1 {
+        world.checkers.probe("segment recycled");
+    }
+}

@@ -1,0 +1,325 @@
+//! Unknown peers: servers outside of the simulation that dial a member. Some have a directory that does
+//! not belong there, and must be refused. Others claim that the member was removed, or that a
+//! server was added to a cluster that is not its own. These claims must have no effect.
+//!
+//! For a copy of a member's directory, real servers are started on the copy, and the last of them
+//! dials. As a member, such a server would do harm, because it forgot votes and exists twice. The
+//! refusal prevents this.
+
+use bytes::Bytes;
+use raftwright_core::{Index, NodeId, Random, Time};
+use raftwright_log::{DataDir, LockHolder, NodeState, PeerBoot};
+use raftwright_protocol::bootstrap::InitialMember;
+use raftwright_protocol::credential::{Credential, has_key};
+use raftwright_protocol::hello::{
+    ExpectedIdentity, Hello, HelloReason, HelloRefused, PeerIdentity, Protocols, Role,
+};
+use raftwright_protocol::wire::{Admit, EncodedFrame, Frame};
+use raftwright_server::binding::ConnectionId;
+use raftwright_server::replica::{Machine, initial_membership};
+use raftwright_server::server::{self, Action, LogSpace, Member, Server};
+use raftwright_server::snapshots::restore_newest_snapshot;
+
+use crate::cluster::Cluster;
+use crate::host::observed_store::ObservedStore;
+use crate::host::{Host, Incoming, NEWEST_FORMAT, address, credential_of};
+use crate::network::{Participant, WireEnd, WireId};
+use crate::world::clock::ScheduledEvent;
+use crate::world::random::{new_incarnation, pick};
+
+/// Format versions that an unknown peer offers: those of the newest program.
+const PROTOCOLS: Protocols = Protocols { max: NEWEST_FORMAT, ..Protocols::OURS };
+
+/// Id of a cluster to which no server of a run belongs.
+const FOREIGN: u128 = 99;
+
+/// False claim of an unknown peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Claim {
+    /// It belongs to another cluster, whose leader wants to add the dialled server.
+    OtherCluster,
+    /// It has the id of a member, but another incarnation, as if its directory was created again.
+    OtherIncarnation,
+    /// It claims to be an earlier start of a member.
+    OlderStart,
+    /// It claims to be the current start of a member.
+    ReferenceModel,
+    /// It names the current start of a member exactly, but does not have that member's key.
+    OtherKey,
+    /// It runs on a copy of a member's directory, which is older than the member's last start.
+    Copy,
+    /// It claims that the dialled member was removed.
+    Removal,
+    /// It claims that a server that waits for its cluster was added to another one.
+    Admission,
+}
+
+impl Cluster {
+    /// Connects a server from outside of the cluster to a member, with a false claim. Returns a
+    /// description of the claim.
+    pub(crate) fn connect_unknown_peer(
+        &mut self,
+        number: u32,
+        host: usize,
+        random: &mut Random,
+    ) -> Option<String> {
+        let claims = [
+            Claim::OtherCluster,
+            Claim::OtherIncarnation,
+            Claim::OlderStart,
+            Claim::ReferenceModel,
+            Claim::OtherKey,
+            Claim::Copy,
+            Claim::Copy,
+            Claim::Removal,
+            Claim::Admission,
+        ];
+        let claim = pick(random, claims);
+        let (host, waiting) = match claim {
+            Claim::Admission => {
+                let waits =
+                    |host: &Host| Some((host.index, host.incarnation_refusing_to_join(FOREIGN)?));
+                let found = self.hosts.iter().find_map(waits)?;
+                self.world.checkers.probe("false admission");
+                found
+            }
+            _ => (host, 0),
+        };
+        let peers = self.world.checkers.peer_starts_known_to(host);
+        // Most of them have the key for their claim, as the owner of a copied directory has.
+        let (says, incarnation) = match claim {
+            Claim::Copy => {
+                let (hello, incarnation) = self.hello_of_a_copy(host, &peers, random)?;
+                (vec![hello], incarnation)
+            }
+            Claim::Removal => (false_removal(self.hosts[host].member()?).to_vec(), 99),
+            Claim::Admission => (false_admission(waiting).to_vec(), FOREIGN),
+            _ => {
+                let hello = false_hello(claim, self.hosts[host].member()?, &peers, random)?;
+                let incarnation = match claim {
+                    Claim::OtherKey => new_incarnation(random),
+                    _ => hello.from.incarnation,
+                };
+                (vec![Frame::Hello(hello).encode()], incarnation)
+            }
+        };
+        let unknown_peer = Participant::UnknownPeer(number);
+        self.world.network.credentials.insert(unknown_peer, credential_of(incarnation));
+        let wire = self.world.network.connect(unknown_peer, Participant::Host(host));
+        if matches!(claim, Claim::Removal | Claim::Admission) {
+            self.claims.insert(wire);
+        }
+        self.deliver_input(host, Incoming::Accepted(wire));
+        says.into_iter().for_each(|frame| self.world.send((wire, WireEnd::Dialler), frame));
+        let time_limit = 2 * self.world.settings.t;
+        self.world.clock.schedule_after(time_limit, ScheduledEvent::Snap(wire));
+        Some(format!("{claim:?} at {}", address(host)))
+    }
+
+    /// Checks the answer of a member to a server from outside of the cluster. It must be a refusal,
+    /// unless the connection is in `claims`.
+    pub(crate) fn check_answer_to_unknown_peer(&mut self, wire: WireId, bytes: &Bytes) {
+        match self.world.receive(wire, WireEnd::Dialler, bytes) {
+            None => {}
+            Some(Ok(_)) if self.claims.contains(&wire) => {}
+            Some(Ok(frames)) => {
+                for frame in frames {
+                    if !matches!(frame, Frame::Refused(_)) {
+                        let what = format!("an unknown peer is not refused, but told {frame:?}");
+                        self.world.checkers.fail("unknown_peers", what);
+                    }
+                }
+            }
+            Some(Err(_)) if self.world.network.has_corrupted_data(wire, WireEnd::Dialler) => {
+                self.world.checkers.probe("spoilt frame noticed");
+            }
+            Some(Err(what)) => self.world.checkers.fail("codec", what),
+        }
+    }
+
+    /// Returns the first frame of a server that runs on an old copy of another server's directory, and
+    /// the incarnation of that directory.
+    /// Returns `None` if the dialled member has not seen a later start of that server.
+    fn hello_of_a_copy(
+        &self,
+        to: usize,
+        peers: &[PeerBoot],
+        random: &mut Random,
+    ) -> Option<(EncodedFrame, u128)> {
+        let any = random.below(self.hosts.len() as u64) as usize;
+        // A server that is off is preferred, because it cannot contradict its copy.
+        let is_off = |host: &&Host| host.process.is_none() && host.copies[1].is_some();
+        let host = self.hosts.iter().find(is_off).unwrap_or(&self.hosts[any]);
+        let other = Some(host.index).filter(|other| *other != to)?;
+        let members = &self.hosts[to].member()?.replica().raft().membership().members;
+        // If the server is off, only the older copy is from before its last start.
+        let disk = host.copies[usize::from(host.process.is_none())].as_ref()?.to_simulated_disk();
+        let holder = || LockHolder { pid: 1, address: String::new() };
+        let starts = 1 + random.below(4);
+        for start in 1..=starts {
+            let mut dir = DataDir::open(disk.mount(), holder()).ok()?;
+            let NodeState::Member(me) = dir.identity().clone() else { return None };
+            let log = dir.open_log(self.world.settings.log_options(random.next_u64())).ok()?;
+            let seen =
+                peers.iter().find(|peer| peer.id == me.id && members.contains_key(&me.id))?;
+            if start == 1 && log.recovered.boot.epoch > seen.epoch {
+                return None;
+            }
+            if start < starts {
+                continue;
+            }
+            let (store, _) = ObservedStore::hosted(self.world.store_limits(other));
+            let machine = Machine::new(Box::new(store), Index(u64::MAX), initial_membership(&me))
+                .with_sessions(self.world.settings.empty_session_table());
+            let start = server::Start {
+                settings: server::Settings {
+                    address: me.address.parse().ok()?,
+                    bind: None,
+                    cluster: Vec::new(),
+                    election_timeout: self.world.settings.t,
+                    newest_format: NEWEST_FORMAT,
+                    moved: false,
+                    state_machine: machine.name(),
+                },
+                config: self.world.settings.core_config(me.id),
+                limits: self.world.settings.replica_limits(),
+                me,
+                machine: restore_newest_snapshot(&log, machine).ok()?.0,
+                room: LogSpace::of(&log.spares),
+                log: &log.recovered,
+                earlier_starts: log.earlier_starts,
+                seed: random.next_u64(),
+                now: Time(0),
+            };
+            let incarnation = start.me.incarnation;
+            let member = Server::Member(Box::new(Member::new(start).ok()?));
+            return Some((self.first_frame_after_dial(member, to)?, incarnation));
+        }
+        None
+    }
+
+    /// Returns the first frame that a member sends after it has connected to this host.
+    fn first_frame_after_dial(&self, mut member: Server, to: usize) -> Option<EncodedFrame> {
+        let mut actions = Vec::new();
+        member.take_actions(&mut actions);
+        let dial = actions.iter().find_map(|action| match action {
+            Action::Dial { dial, address, .. } if self.host_at(address) == Some(to) => Some(*dial),
+            _ => None,
+        })?;
+        let connection = (ConnectionId(1), Credential::default());
+        member.handle_dial_result(Time(0), dial, Ok(connection));
+        actions.clear();
+        member.take_actions(&mut actions);
+        actions.into_iter().find_map(|action| match action {
+            Action::Push { frame, .. } => Some(frame),
+            _ => None,
+        })
+    }
+}
+
+/// Returns the frames of an unknown peer that asks to add this member, and then claims that it was
+/// removed.
+fn false_removal(member: &Member) -> [EncodedFrame; 2] {
+    let me = member.identity();
+    let (cluster, id, incarnation) = (Some(me.cluster), Some(me.id), me.incarnation);
+    let refused = PeerIdentity { cluster, id, incarnation, ..PeerIdentity::default() };
+    let refuser = PeerIdentity { id: Some(NodeId(99)), incarnation: 99, ..refused.clone() };
+    let hello = Hello {
+        protocol: PROTOCOLS,
+        role: Role::Admission,
+        from: refuser.clone(),
+        to: ExpectedIdentity::default(),
+        starts: Vec::new(),
+    };
+    let reason = HelloReason::Removed { at: Index(1 << 40) };
+    let refused = HelloRefused { reason, refuser, refused };
+    [Frame::Hello(hello).encode(), Frame::Refused(Box::new(refused)).encode()]
+}
+
+/// Returns the frames of a leader of another cluster that claims to have added the server with this
+/// incarnation.
+fn false_admission(incarnation: u128) -> [EncodedFrame; 2] {
+    let initial_member = InitialMember { address: ":9000".into(), incarnation: FOREIGN };
+    let from = PeerIdentity {
+        cluster: Some(FOREIGN),
+        id: Some(NodeId(1)),
+        incarnation: initial_member.incarnation,
+        epoch: 1,
+        address: initial_member.address.clone(),
+        ..PeerIdentity::default()
+    };
+    let hello = Hello {
+        protocol: PROTOCOLS,
+        role: Role::Admission,
+        from,
+        to: ExpectedIdentity::default(),
+        starts: Vec::new(),
+    };
+    let admit = Admit {
+        cluster: FOREIGN,
+        id: NodeId(2),
+        incarnation,
+        address: ":9001".into(),
+        initial_members: vec![initial_member],
+        at: Index(1 << 40),
+    };
+    [Frame::Hello(hello).encode(), Frame::Admit(admit).encode()]
+}
+
+/// Returns the first frame of an unknown peer with this claim. Returns `None` if the dialled member
+/// cannot detect that the claim is false: a copy of a server that it never saw is as good as that
+/// server.
+fn false_hello(
+    claim: Claim,
+    to: &Member,
+    peers: &[PeerBoot],
+    random: &mut Random,
+) -> Option<Hello> {
+    let (me, members) = (to.identity(), &to.replica().raft().membership().members);
+    let known: Vec<&PeerBoot> =
+        peers.iter().filter(|peer| members.contains_key(&peer.id) && peer.id != me.id).collect();
+    let peer = known.get(random.below(known.len() as u64) as usize);
+    let (cluster, other) = (me.cluster, new_incarnation(random));
+    let of_peer = |epoch: u64| {
+        let peer = peer?;
+        let (id, incarnation) = (Some(peer.id), peer.incarnation);
+        Some(PeerIdentity {
+            cluster: Some(cluster),
+            id,
+            incarnation,
+            epoch,
+            ..PeerIdentity::default()
+        })
+    };
+    let from = match claim {
+        Claim::OtherCluster => {
+            let (cluster, id) = (Some(other), Some(NodeId(1 + random.below(7))));
+            PeerIdentity {
+                cluster,
+                id,
+                incarnation: new_incarnation(random),
+                epoch: 1,
+                ..PeerIdentity::default()
+            }
+        }
+        Claim::OtherIncarnation => {
+            PeerIdentity { incarnation: other, ..of_peer(1 + random.below(peer?.epoch + 2))? }
+        }
+        Claim::OlderStart => of_peer(1 + random.below(peer?.epoch.checked_sub(2)? + 1))?,
+        Claim::ReferenceModel => of_peer(peer?.epoch)?,
+        Claim::OtherKey if has_key(peer?.incarnation) => of_peer(peer?.epoch)?,
+        Claim::OtherKey | Claim::Copy | Claim::Removal | Claim::Admission => return None,
+    };
+    let role = match claim {
+        Claim::OtherCluster => Role::Admission,
+        _ => Role::Peer,
+    };
+    let nonce = match claim {
+        Claim::OtherKey => peer?.nonce,
+        _ => random.next_u64(),
+    };
+    let from = PeerIdentity { nonce, address: ":9000".into(), ..from };
+    // The unknown peer's knowledge of the dialled member does not matter here.
+    let to = ExpectedIdentity { address: me.address.clone(), ..ExpectedIdentity::default() };
+    Some(Hello { protocol: PROTOCOLS, role, from, to, starts: Vec::new() })
+}

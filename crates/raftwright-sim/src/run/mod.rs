@@ -1,0 +1,160 @@
+//! One run: first faults happen, and then they end and the cluster must recover.
+
+pub(crate) mod recovery;
+pub(crate) mod shrink;
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use crate::checkers::Violation;
+use crate::cluster::Cluster;
+use crate::plan::{Plan, Reach, Storage};
+use crate::schedule::{InjectedFault, Schedule};
+use crate::trace::TraceLine;
+
+/// Result of a run without a violation.
+#[derive(Clone, Debug, Default)]
+pub struct RunReport {
+    /// Fault schedule that was used.
+    pub schedule: Option<Schedule>,
+    /// Worst disk damage that was allowed.
+    pub storage: Storage,
+    /// Kind of network.
+    pub reach: Reach,
+    /// Number of events: wakes of servers and clients, and scheduled events.
+    pub events: u64,
+    /// Number of servers that created the cluster.
+    pub members: usize,
+    /// Number of faults that were due, including those left out. All their numbers are below it.
+    pub due: u32,
+    /// Faults that were carried out.
+    pub faults: Vec<InjectedFault>,
+    /// Number of faults of each kind.
+    pub kinds: BTreeMap<&'static str, u64>,
+    /// Length of the run, in virtual milliseconds.
+    pub time: u64,
+    /// Entries committed.
+    pub committed: usize,
+    /// Commands applied.
+    pub commands: usize,
+    /// Writes acknowledged.
+    pub acknowledged: usize,
+    /// Milliseconds from the end of all faults until every member had accepted a write. Zero with
+    /// [`Storage::Exceeded`], where this is not checked.
+    pub healed_after: u64,
+    /// Number of times that each probe was reached.
+    pub probes: BTreeMap<&'static str, u64>,
+    /// Trace of the run, if it was requested.
+    pub trace: Vec<TraceLine>,
+    /// Trace hash: equal for equal plans.
+    pub hash: u128,
+}
+
+/// A run that ended with a violation.
+#[derive(Clone, Debug)]
+pub struct RunFailure {
+    /// The violation.
+    pub violation: Violation,
+    /// Time of the violation, in virtual milliseconds.
+    pub time: u64,
+    /// Planned length of the fault phase, in virtual milliseconds.
+    pub length: u64,
+    /// Number of servers that created the cluster.
+    pub members: usize,
+    /// Number of faults that were due, including those left out. All their numbers are below it.
+    pub due: u32,
+    /// Faults that were carried out.
+    pub faults: Vec<InjectedFault>,
+    /// Trace up to the violation, if it was requested.
+    pub trace: Vec<TraceLine>,
+}
+
+/// Runs a plan, and records its trace if `tracing` is set.
+///
+/// # Errors
+/// Returns the first violation.
+pub fn run(plan: &Plan, tracing: bool) -> Result<RunReport, Box<RunFailure>> {
+    let mut cluster = Cluster::new(plan, tracing);
+    let ran = catch_unwind(AssertUnwindSafe(|| run_cluster(&mut cluster)));
+    let healed_after = ran.unwrap_or_else(|panic| {
+        let text = panic.downcast_ref::<String>().map(String::as_str);
+        let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
+        let what = text.unwrap_or("something without words").to_owned();
+        cluster.world.checkers.fail("panic", what);
+        0
+    });
+    let world = &mut cluster.world;
+    if let Some(violation) = world.checkers.violation().cloned() {
+        return Err(Box::new(RunFailure {
+            violation,
+            time: world.time().0,
+            length: world.settings.fault_phase,
+            members: world.settings.initial_members,
+            due: world.injected_faults.due,
+            faults: std::mem::take(&mut world.injected_faults.done),
+            trace: world.checkers.observer().take_trace(),
+        }));
+    }
+    let hash = cluster.trace_hash();
+    let world = &mut cluster.world;
+    Ok(RunReport {
+        schedule: Some(world.settings.schedule),
+        storage: world.settings.storage,
+        reach: world.settings.reach,
+        events: world.events,
+        members: world.settings.initial_members,
+        due: world.injected_faults.due,
+        faults: std::mem::take(&mut world.injected_faults.done),
+        kinds: std::mem::take(&mut world.injected_faults.kinds),
+        time: world.time().0,
+        committed: world.checkers.committed_count(),
+        commands: world.checkers.applied_count(),
+        acknowledged: world.checkers.acknowledged_count(),
+        healed_after,
+        probes: world.probes(),
+        trace: world.checkers.observer().take_trace(),
+        hash,
+    })
+}
+
+/// Runs the cluster with faults for the planned time, and longer if too few events have happened by
+/// then.
+fn run_with_faults(cluster: &mut Cluster) {
+    let (begin, t) = (cluster.world.time(), cluster.world.settings.t);
+    // Upper limit, however few events happen.
+    let fault_phase_max = 60 * t;
+    cluster.run_until(begin + cluster.world.settings.fault_phase);
+    while cluster.world.events < cluster.world.settings.events_min
+        && cluster.world.settings.fault_phase < fault_phase_max
+        && cluster.world.checkers.violation().is_none()
+    {
+        cluster.world.settings.fault_phase += t / 10;
+        cluster.run_until(begin + cluster.world.settings.fault_phase);
+    }
+}
+
+/// Runs the cluster first with faults, then without. Returns the milliseconds that it needed to
+/// recover.
+fn run_cluster(cluster: &mut Cluster) -> u64 {
+    run_with_faults(cluster);
+    cluster.end_all_faults();
+    if cluster.world.settings.storage == Storage::Exceeded {
+        cluster.run_without_recovery_check();
+        return 0;
+    }
+    // In a short run the other clients rest from here on: the writes through all members prove as
+    // much without them, and end sooner.
+    cluster.resting |= cluster.world.plan.short;
+    let healed = cluster.world.time();
+    let time_limit = cluster.recovery_timeout();
+    let until = cluster.wait_for_agreement(time_limit);
+    cluster.write_through_all_members(until);
+    let healed_after = cluster.world.time() - healed;
+    cluster.finish_and_compare_members();
+    if cluster.world.settings.last_blackout {
+        cluster.test_last_power_cut();
+    }
+    cluster.wait_for_end_of_leases();
+    cluster.inspect_disks();
+    healed_after
+}

@@ -1,0 +1,483 @@
+//! The recovery phase at the end of a run: all faults end, and the cluster must recover in time.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use raftwright_core::{Index, NodeId, Term, Time};
+use raftwright_protocol::client_core::{ClientError, Op};
+use raftwright_protocol::{Address, Answer, Consistency, Reason};
+use raftwright_server::server::Member;
+use raftwright_store::{Keys, Query, Range, message};
+
+use crate::checkers::is_quorum;
+use crate::client::VirtualClient;
+use crate::client::workload::KEYS;
+use crate::cluster::Cluster;
+use crate::host::NEWEST_FORMAT;
+use crate::host::new_address;
+use crate::network::{Delays, Participant};
+use crate::plan::Reach;
+use crate::trace::TraceEvent;
+use crate::world::random::{random_stream, shuffle};
+
+impl Cluster {
+    /// Returns the milliseconds after the end of all faults within which every member must accept
+    /// writes.
+    const fn recovery_time_max(&self) -> u64 {
+        10 * self.world.settings.t
+    }
+
+    /// Returns the time limit for recovery during a membership change, in milliseconds. It is
+    /// longer, because the change may have to wait for a new member.
+    const fn change_time_max(&self) -> u64 {
+        30 * self.world.settings.t
+    }
+
+    /// Ends all faults of the simulated network and machines. In some runs only a majority of the
+    /// servers comes back, and the others never do.
+    pub(crate) fn end_all_faults(&mut self) {
+        self.world.checkers.observer().record_event(|| TraceEvent::FaultsEnded);
+        self.world.faults_ended = true;
+        self.world.store_limits.lift_size_limits();
+        self.world.network.delays = Delays::WITHOUT_FAULTS;
+        self.world.network.remove_all_link_faults(&mut self.world.clock);
+        for index in 0..self.hosts.len() {
+            self.hosts[index].paused_until = Time(0);
+            self.hosts[index].sim_disk.end_temporary_faults();
+            self.world.set_current_actor(Participant::Host(index));
+            self.hosts[index].complete_machine_job(&mut self.world);
+            if self.world.disk_hangs_for_good(index) {
+                self.stop_server(index, true);
+            } else if self.hosts[index].newest_format < NEWEST_FORMAT {
+                // From here on the newest program runs everywhere.
+                self.stop_server(index, false);
+            }
+            self.start_server(index);
+        }
+        if !self.has_running_majority() {
+            self.restart_stopped_minority();
+        }
+        if self.world.settings.minority_stays_dead {
+            self.stop_minority();
+        }
+    }
+
+    /// Starts the servers that were to stay down, because the others have no majority without them.
+    fn restart_stopped_minority(&mut self) {
+        std::mem::take(&mut self.dead).into_iter().for_each(|host| self.start_server(host));
+    }
+
+    /// Stops a minority of the servers for good. Does nothing during a membership change, because
+    /// the minority may be a majority of the new configuration.
+    fn stop_minority(&mut self) {
+        if self.is_changing() {
+            return;
+        }
+        let random = &mut random_stream(self.world.plan.seed, "burial", 0);
+        let mut hosts: Vec<usize> = (0..self.hosts.len()).collect();
+        shuffle(random, &mut hosts);
+        let many = 1 + random.below(hosts.len() as u64) as usize;
+        for host in hosts.into_iter().take(many) {
+            self.dead.insert(host);
+            if self.has_running_majority() {
+                self.stop_server(host, random.below(2) == 0);
+                self.world.checkers.probe("stays dead");
+            } else {
+                self.dead.remove(&host);
+            }
+        }
+    }
+
+    /// Runs the cluster for a while without requiring that it recovers. If more disks were damaged
+    /// than a cluster survives, a majority may refuse its disks: the servers that run must be
+    /// correct, but need not make progress.
+    pub(crate) fn run_without_recovery_check(&mut self) {
+        self.run_until(self.world.time() + self.recovery_time_max());
+        self.inspect_disks();
+    }
+
+    /// Returns all hosts on which a member runs, with their members.
+    fn running_members(&self) -> impl Iterator<Item = (usize, &Member)> {
+        self.hosts.iter().filter_map(|host| Some((host.index, host.member()?)))
+    }
+
+    /// Returns `true` if the servers that stay up have a majority in every configuration that one
+    /// of them uses. Servers whose disks may be damaged do not count.
+    fn has_running_majority(&self) -> bool {
+        let lives = |id: NodeId| {
+            let lasts = |host: &usize| {
+                !self.dead.contains(host) && !self.world.damage_plan.hosts().contains(host)
+            };
+            self.running_members().any(|(host, member)| member.identity().id == id && lasts(&host))
+        };
+        let mut living =
+            self.running_members().filter(|(host, _)| !self.dead.contains(host)).peekable();
+        living.peek().is_some()
+            && living.all(|(_, member)| is_quorum(member.replica().raft().membership(), lives))
+    }
+
+    /// Returns the milliseconds within which the cluster must recover, which are more during a
+    /// membership change.
+    pub(crate) fn recovery_timeout(&self) -> u64 {
+        if self.is_changing() { self.change_time_max() } else { self.recovery_time_max() }
+    }
+
+    /// Runs the cluster until its members agree, and reports a violation if this takes too long.
+    /// Returns the time limit.
+    pub(crate) fn wait_for_agreement(&mut self, time_limit: u64) -> Time {
+        let mut give_up = self.world.time() + time_limit;
+        while let Err(why) =
+            self.find_agreeing_members().and_then(|_| self.check_no_pending_change())
+        {
+            if self.world.time() >= give_up {
+                if self.dead.is_empty() || self.has_running_majority() {
+                    self.world.checkers.fail("liveness", format!("healed, but {why}"));
+                } else {
+                    // A membership change that was in progress has changed the majority.
+                    self.restart_stopped_minority();
+                    give_up = self.world.time() + time_limit;
+                }
+            }
+            if self.world.checkers.violation().is_some() {
+                break;
+            }
+            self.run_until(self.world.time() + 10);
+        }
+        give_up
+    }
+
+    /// Checks that all members of the newest configuration run, agree and have nothing left to do.
+    /// Returns their hosts and applied indexes. Members that stay down or refuse their disk are
+    /// left out.
+    pub(crate) fn find_agreeing_members(&self) -> Result<Vec<(usize, Index)>, String> {
+        let leader = self.running_members().find(|(_, member)| {
+            let raft = member.replica().raft();
+            raft.is_leader()
+                && raft.commit_index().0 == self.world.checkers.committed_count() as u64
+        });
+        let leader = leader.ok_or("nobody leads")?.1.replica().raft();
+        let membership = leader.membership();
+        if membership.pending_change.is_some() || membership.is_joint() {
+            return Err(format!("a change goes on: {membership}"));
+        }
+        let mut agreed = Vec::new();
+        for (id, peer) in &membership.members {
+            let found = self.running_members().find(|(_, member)| member.identity().id == *id);
+            let Some((host, member)) = found else {
+                let at = self.host_at(&peer.address);
+                let is_dead = at.is_some_and(|host| self.dead.contains(&host));
+                let own = self.world.checkers.host_of(*id);
+                let is_lost = own.is_some_and(|host| self.lost.contains(&host));
+                if is_dead || is_lost || self.world.checkers.is_member_down(*id) {
+                    continue;
+                }
+                return Err(format!("{id} does not run"));
+            };
+            let (applied, due) = (member.replica().applied_index(), leader.last_log_id().index);
+            if applied != due || member.replica().raft().last_log_id() != leader.last_log_id() {
+                return Err(format!("{id} has applied {applied} of {due}"));
+            }
+            let own = &self.hosts[host];
+            if own.moved && own.address != peer.address {
+                return Err(format!("{id} is at {}, and not {}", own.address, peer.address));
+            }
+            agreed.push((host, applied));
+        }
+        Ok(agreed)
+    }
+
+    /// Writes through every member, and checks that all writes are acknowledged before `until`, or
+    /// somewhat later on a wide-area network. It uses one member after the other. A short run uses
+    /// all at once, which takes less time.
+    pub(crate) fn write_through_all_members(&mut self, mut until: Time) {
+        let mut grace = Time(0);
+        let hosts =
+            self.find_agreeing_members().unwrap_or_default().into_iter().map(|(host, _)| host);
+        if self.world.plan.short {
+            let asked: Vec<(usize, usize)> =
+                hosts.map(|host| (host, self.write_through_host(host))).collect();
+            for (host, client) in asked {
+                self.wait_for_acknowledgements(host, client, &mut grace);
+            }
+        } else {
+            for host in hosts {
+                let client = self.write_through_host(host);
+                self.wait_for_acknowledgements(host, client, &mut grace);
+                if self.world.settings.reach == Reach::Wide {
+                    // Each client first has to connect, which takes long there.
+                    until = until + self.world.settings.t / 2;
+                }
+            }
+        }
+        let (now, until) = (self.world.time(), until.max(grace));
+        if now > until {
+            let what = format!(
+                "it took {} ms too long until every member had taken a write",
+                now.0 - until.0
+            );
+            self.world.checkers.fail("liveness", what);
+        }
+    }
+
+    /// Creates a client that uses only the server of this host, and submits a write and a read.
+    /// Returns the index of the client.
+    fn write_through_host(&mut self, host: usize) -> usize {
+        let client = self.add_client_of_host(host);
+        self.submit_write_and_read(host, client, 0);
+        client
+    }
+
+    /// Submits a write and a linearizable read of one client.
+    fn submit_write_and_read(&mut self, host: usize, client: usize, attempt: u64) {
+        let text = format!("after all, through {host}, client {client}, {attempt}");
+        self.submit(client, Op::Write(message(text.as_bytes())));
+        let query = Query::Range(Range::of(Keys::One(KEYS[host % KEYS.len()].into()))).encode();
+        let consistency = Consistency::Linearizable;
+        self.submit(client, Op::Read { query, consistency, wait: None });
+    }
+
+    /// Waits until all operations of a client have succeeded. Before `grace`, every failed one is
+    /// repeated.
+    fn wait_for_acknowledgements(&mut self, host: usize, client: usize, grace: &mut Time) {
+        let give_up = self.world.time() + self.recovery_time_max();
+        for attempt in 1.. {
+            while self.clients[client].pending() > 0 {
+                if self.world.checkers.violation().is_some() {
+                    return;
+                }
+                self.run_until(self.world.time() + 10);
+            }
+            if !self.dead.is_empty() && !self.has_running_majority() {
+                // A membership change that was in progress has changed the majority.
+                self.restart_stopped_minority();
+                *grace = self.world.time() + self.change_time_max();
+            }
+            let now = self.world.time();
+            let mut again = false;
+            for (op, result) in self.clients[client].take_ended() {
+                let well = match &result {
+                    // A client may ask for the outcome of a write that got no answer.
+                    Ok(success) => matches!(
+                        success.answer,
+                        Answer::Written { .. } | Answer::Read(_) | Answer::WriteResult(_)
+                    ),
+                    // A removal may have been in progress until now, although its client had gone.
+                    Err(ClientError { reason: Some(Reason::Removed { .. }), .. })
+                        if self.hosts[host].member().is_none() =>
+                    {
+                        true
+                    }
+                    Err(error) if now < *grace || can_succeed_later(error) && now < give_up => {
+                        again = true;
+                        continue;
+                    }
+                    Err(_) if self.world.checkers.is_down(host) => return,
+                    Err(_) => false,
+                };
+                if !well {
+                    let what =
+                        format!("healed, but {op:?} by {} -> {result:?}", self.hosts[host].address);
+                    self.world.checkers.fail("liveness", what);
+                }
+            }
+            if !again {
+                return;
+            }
+            self.submit_write_and_read(host, client, attempt);
+        }
+    }
+
+    /// Creates a client that uses only the server of this host, and returns the index of the
+    /// client.
+    pub(crate) fn add_client_of_host(&mut self, host: usize) -> usize {
+        let index = self.clients.len();
+        self.world.set_current_actor(Participant::Client(index));
+        let timeout = 10 * self.world.settings.t;
+        let client = VirtualClient::new(
+            &mut self.world,
+            index,
+            vec![self.hosts[host].address.clone()],
+            timeout,
+        );
+        self.clients.push(client);
+        index
+    }
+
+    /// Waits until every removed member is notified of its removal. Its leader may have died before
+    /// it could do so.
+    fn wait_for_removal_notices(&mut self) {
+        let give_up = self.world.time() + 12 * self.world.settings.t;
+        if self.find_removed_member().is_some() {
+            self.world.checkers.probe("removed and not told");
+        }
+        while let Some(id) = self.find_removed_member() {
+            if self.world.time() >= give_up {
+                let what = format!("healed, but {id} has not heard that it was removed");
+                self.world.checkers.fail("liveness", what);
+            }
+            if self.world.checkers.violation().is_some() {
+                break;
+            }
+            self.run_until(self.world.time() + 10);
+        }
+    }
+
+    /// Returns a member that still runs, but is not in the newest committed configuration.
+    fn find_removed_member(&mut self) -> Option<NodeId> {
+        let (_, newest) = self.world.checkers.final_configuration()?;
+        let stays = |id: &NodeId| newest.members.contains_key(id);
+        let runs =
+            |id: &NodeId| self.running_members().any(|(_, member)| member.identity().id == *id);
+        // A removed member can find out only if most of the other voters in its configuration run
+        // and are still members.
+        let mut unaware = self.running_members().filter(|(_, member)| {
+            let (own, known) = (member.identity().id, member.replica().raft().membership());
+            let voters = known.voters.iter().chain(known.old_voters.iter().flatten());
+            let others: BTreeSet<NodeId> = voters.copied().filter(|id| *id != own).collect();
+            let telling = others.iter().filter(|id| stays(id) && runs(id)).count();
+            !stays(&own) && 2 * telling > others.len()
+        });
+        unaware.next().map(|(_, member)| member.identity().id)
+    }
+
+    /// Lets all client operations end, and checks that all members have the same state.
+    pub(crate) fn finish_and_compare_members(&mut self) {
+        self.stop_clients();
+        self.wait_for_agreement(self.recovery_time_max());
+        self.wait_for_removal_notices();
+        // A removed member may have ended a leadership, because it was told to campaign before its
+        // removal.
+        self.wait_for_agreement(self.recovery_time_max());
+        match self.find_agreeing_members() {
+            Ok(members) => {
+                self.world.checkers.check_final_state(self.world.clock.now(), &members);
+                self.compare_member_states(&members);
+                if let Some((host, _)) = members.first() {
+                    self.watchers.finish(&mut self.world.checkers, &self.hosts[*host]);
+                }
+            }
+            Err(why) => self.world.checkers.fail("liveness", why),
+        }
+    }
+
+    /// Checks that each remaining lease ends soon after its time, although no client writes any more. A
+    /// connection may still break and end a leadership; then the wait begins again.
+    pub(crate) fn wait_for_end_of_leases(&mut self) {
+        while let Some((id, left)) = self.world.checkers.next_lease_end()
+            && self.world.checkers.violation().is_none()
+        {
+            self.world.checkers.probe("lease ends in an idle cluster");
+            // The clock of the leader may be slow.
+            let time_limit =
+                left * 1000 / (1000 - self.world.settings.skew) + self.world.settings.t;
+            let (give_up, term) = (self.world.time() + time_limit, self.newest_term());
+            while self.world.checkers.has_lease(id)
+                && self.world.time() < give_up
+                && self.world.checkers.violation().is_none()
+            {
+                self.run_until(self.world.time() + 10);
+            }
+            self.wait_for_agreement(self.recovery_time_max());
+            if self.world.checkers.has_lease(id) && self.newest_term() == term {
+                let what =
+                    format!("lease {id} had {left} ms left, and exists {time_limit} ms later");
+                self.world.checkers.fail("lease ends", what);
+            }
+        }
+    }
+
+    /// Returns the newest term in which a running member leads.
+    fn newest_term(&self) -> Option<Term> {
+        let members = self.running_members().map(|(_, member)| member.replica().raft());
+        members.filter(|raft| raft.is_leader()).map(|raft| raft.last_log_id().term).max()
+    }
+
+    /// Checks that members that have applied the same entries have the same state: every byte of
+    /// the text log, all sessions with their answers, and the committed configuration.
+    fn compare_member_states(&mut self, members: &[(usize, Index)]) {
+        let committed = self.world.checkers.final_configuration();
+        let committed = committed.as_ref().map(|(at, members)| (*at, &**members));
+        let state = |host: usize| {
+            let replica = self.hosts[host].member()?.replica();
+            let membership = Arc::clone(replica.raft().membership());
+            let final_membership = replica.final_membership();
+            let host = &self.hosts[host];
+            let sessions = replica.machine().sessions();
+            let history = (replica.machine().format(), replica.machine().digest());
+            Some((
+                (sessions, history),
+                membership,
+                final_membership,
+                host.messages()?,
+                host.values()?,
+            ))
+        };
+        let mut states = members.iter().map(|(host, _)| (*host, state(*host)));
+        let Some((first, Some(one))) = states.next() else { return };
+        if committed != Some(one.2) {
+            let what = format!("host {first} knows {:?}, and committed is {committed:?}", one.2);
+            return self.world.checkers.fail("state", what);
+        }
+        let different = states.find_map(|(host, other)| {
+            let what = match other {
+                None => "whether it runs",
+                Some(other) if other.0 != one.0 => "its sessions or its format",
+                Some(other) if other.1 != one.1 || other.2 != one.2 => "its configuration",
+                Some(other) if !other.3.iter().eq(one.3.iter()) => "its messages",
+                Some(other) if other.4 != one.4 => "its values",
+                Some(_) => return None,
+            };
+            Some(format!("hosts {first} and {host} have applied the same; {what} differ"))
+        });
+        if let Some(what) = different {
+            self.world.checkers.fail("state", what);
+        }
+    }
+
+    /// Gives new addresses to servers that are off, all at once. They are started with `--moved`.
+    fn move_members_to_new_addresses(&mut self, hosts: &[usize]) {
+        let parsed = |host: &usize| new_address(*host).parse().expect("an address");
+        let cluster: Vec<Address> = hosts.iter().map(parsed).collect();
+        for host in hosts {
+            self.hosts[*host].move_to(new_address(*host), cluster.clone());
+            self.world.checkers.address_changed(*host, new_address(*host));
+        }
+        self.world.checkers.probe("all members moved");
+    }
+
+    /// Cuts the power of all servers once more, in the middle of writes, and checks that all
+    /// acknowledged data is still there.
+    pub(crate) fn test_last_power_cut(&mut self) {
+        let Some((host, _)) =
+            self.find_agreeing_members().ok().and_then(|members| members.first().copied())
+        else {
+            return;
+        };
+        let random = &mut random_stream(self.world.plan.seed, "last cut", 0);
+        let client = self.add_client_of_host(host);
+        for number in 0..1 + random.below(20) {
+            let text = format!("before the last cut, {number}");
+            self.submit(client, Op::Write(message(text.as_bytes())));
+        }
+        self.run_until(self.world.time() + random.below(30));
+        let members: Vec<usize> = self.running_members().map(|(host, _)| host).collect();
+        self.blackout();
+        self.world.checkers.probe("last power cut");
+        let all_move = random.below(3) == 0;
+        if all_move {
+            self.move_members_to_new_addresses(&members);
+        }
+        self.run_until(self.world.time() + 20);
+        // The configuration receives the new addresses one after another.
+        let time_limit = if all_move { self.change_time_max() } else { self.recovery_time_max() };
+        let until = self.wait_for_agreement(time_limit);
+        self.write_through_all_members(until);
+        self.finish_and_compare_members();
+    }
+}
+
+/// Returns `true` if a client's failed operation can succeed later: a new session is opened, and a
+/// disk that has room again is noticed soon.
+fn can_succeed_later(error: &ClientError) -> bool {
+    matches!(error.reason, Some(Reason::SessionExpired { .. } | Reason::DiskFull))
+}

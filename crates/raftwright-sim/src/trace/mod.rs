@@ -1,0 +1,221 @@
+//! The trace of a run, line by line: for a person who replays the run, and for the diagram.
+
+pub mod diagram;
+pub mod hash;
+
+use std::fmt;
+
+use raftwright_core::{Index, NodeId, Output, RoleKind, Term, Time, WriteId};
+use raftwright_log::Write;
+use raftwright_server::replica::{OutgoingMessage, Ready};
+
+use crate::network::Participant;
+use crate::story::Sentence;
+
+/// An event of a simulated run with its time.
+#[derive(Clone, Debug)]
+pub struct TraceLine {
+    /// True time of the event.
+    pub at: Time,
+    /// The event.
+    pub what: TraceEvent,
+}
+
+/// An event of a simulated run, such as a crash or an election.
+#[derive(Clone, Debug)]
+pub enum TraceEvent {
+    /// Free text, which diagrams leave out.
+    Told(String),
+    /// An event in words, with the rule that caused it.
+    Story(Sentence),
+    /// A server started as a member.
+    Started {
+        /// Index of the host.
+        host: usize,
+        /// Id of the member.
+        id: NodeId,
+    },
+    /// A server stopped.
+    Stopped {
+        /// Index of the host.
+        host: usize,
+        /// `true` if its machine lost power.
+        dark: bool,
+    },
+    /// A member changed its role or entered a new term.
+    Role {
+        /// Index of the host.
+        host: usize,
+        /// New role.
+        role: RoleKind,
+        /// Current term of the member.
+        term: Term,
+    },
+    /// A member voted.
+    Voted {
+        /// Index of the host.
+        host: usize,
+        /// Candidate that got the vote.
+        candidate: NodeId,
+        /// Term of the vote.
+        term: Term,
+    },
+    /// A member handed a log change to its disk.
+    Wrote {
+        /// Index of the host.
+        host: usize,
+        /// Index of the first new entry.
+        first: Index,
+        /// Number of new entries.
+        count: u64,
+        /// Index from which old entries are removed first, if any are.
+        truncate_from: Option<Index>,
+    },
+    /// The commit index of a member rose.
+    Committed {
+        /// Index of the host.
+        host: usize,
+        /// New commit index.
+        through: Index,
+    },
+    /// A frame arrived.
+    Frame {
+        /// Sender.
+        from: Participant,
+        /// Receiver.
+        to: Participant,
+        /// Description of the frame.
+        text: String,
+        /// Short description for a diagram.
+        brief: String,
+        /// `true` for heartbeats, handshakes and other frames that diagrams leave out.
+        idle: bool,
+    },
+    /// A client submitted an operation.
+    Asked {
+        /// Index of the client.
+        client: usize,
+        /// Description of the operation.
+        text: String,
+    },
+    /// An operation of a client ended.
+    Answered {
+        /// Index of the client.
+        client: usize,
+        /// Description of the result.
+        text: String,
+    },
+    /// A fault began.
+    Fault {
+        /// Number of the fault.
+        number: u32,
+        /// Kind of the fault, and its details.
+        text: String,
+    },
+    /// All faults ended.
+    FaultsEnded,
+    /// A checker found a violation.
+    Violation(String),
+}
+
+impl fmt::Display for TraceLine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:>7} {}", self.at.0, self.what)
+    }
+}
+
+/// Prints a server as its address, such as `:7001`, and a client as `c` with its index.
+impl fmt::Display for Participant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Host(host) => f.pad(&crate::host::address(*host)),
+            Self::Client(client) => f.pad(&format!("c{client}")),
+            Self::UnknownPeer(number) => f.pad(&format!("unknown peer {number}")),
+        }
+    }
+}
+
+impl fmt::Display for TraceEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Told(text) => f.write_str(text),
+            Self::Frame { from, to, text, .. } => write!(f, "{from} -> {to}: {text}"),
+            Self::Fault { number, text } => write!(f, "fault {number}: {text}"),
+            Self::FaultsEnded => f.write_str("all faults end"),
+            Self::Violation(text) => write!(f, "VIOLATION {text}"),
+            other => match other.participant() {
+                Some(place) => write!(f, "{place} {}", other.describe()),
+                None => f.write_str(&other.describe()),
+            },
+        }
+    }
+}
+
+impl TraceEvent {
+    /// Returns the server or client of a trace event, if it concerns a single one.
+    #[must_use]
+    pub const fn participant(&self) -> Option<Participant> {
+        match self {
+            Self::Started { host, .. }
+            | Self::Stopped { host, .. }
+            | Self::Role { host, .. }
+            | Self::Voted { host, .. }
+            | Self::Wrote { host, .. }
+            | Self::Committed { host, .. } => Some(Participant::Host(*host)),
+            Self::Asked { client, .. } | Self::Answered { client, .. } => {
+                Some(Participant::Client(*client))
+            }
+            _ => None,
+        }
+    }
+
+    /// Describes a trace event in a few words, without its server or client.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        match self {
+            Self::Told(text) | Self::Frame { text, .. } | Self::Fault { text, .. } => text.clone(),
+            Self::Story(sentence) => sentence.text.clone(),
+            Self::Started { id, .. } => format!("starts as {id}"),
+            Self::Stopped { dark: true, .. } => "power lost".into(),
+            Self::Stopped { .. } => "ends".into(),
+            Self::Role { role, term, .. } => format!("{role}, term {term}"),
+            Self::Voted { candidate, term, .. } => format!("votes {candidate}, term {term}"),
+            Self::Wrote { first, count, truncate_from, .. } => {
+                let cut = truncate_from.map(|index| format!("cuts {index}.. "));
+                let last = first.0 + count.saturating_sub(1);
+                let entries = match count {
+                    0 => String::new(),
+                    1 => format!("appends {first}"),
+                    _ => format!("appends {first}..{last}"),
+                };
+                (cut.unwrap_or_default() + &entries).trim_end().to_owned()
+            }
+            Self::Committed { through, .. } => format!("commit {through}"),
+            Self::Asked { text, .. } => format!("asks {text}"),
+            Self::Answered { text, .. } => format!("gets {text}"),
+            Self::FaultsEnded => "all faults end".into(),
+            Self::Violation(text) => format!("VIOLATION {text}"),
+        }
+    }
+}
+
+/// Describes the messages, the write and the replies of a replica's step, for the trace.
+#[must_use]
+pub fn describe_ready(ready: &Ready) -> Vec<String> {
+    let send = |sent: &OutgoingMessage| {
+        Output::Send { to: sent.to, message: sent.message.clone() }.to_string()
+    };
+    let write = |(write_id, write): &(WriteId, Write)| {
+        format!(
+            "write {write_id}: {:?}, cut from {:?}, {} entries from {}",
+            write.hard_state, write.truncate_from, write.count, write.first
+        )
+    };
+    let replies = ready.replies.iter().map(|(origin, reply)| {
+        format!(
+            "reply to request {} of connection {}: {:?}",
+            origin.request, origin.connection, reply.answer
+        )
+    });
+    ready.messages.iter().map(send).chain(ready.write.iter().map(write)).chain(replies).collect()
+}

@@ -1,0 +1,395 @@
+//! The environment that all servers and clients of a simulation share: time, random numbers, the
+//! network, and the checkers that observe everything.
+
+pub mod clock;
+pub(crate) mod random;
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use raftwright_core::{Random, Time};
+use raftwright_protocol::wire::{EncodedFrame, Frame};
+use raftwright_store::HistoryLimits;
+
+use crate::checkers::Checkers;
+use crate::disk::DamagePlan;
+use crate::faults::RunSettings;
+use crate::host::address;
+use crate::host::observed_store::StoreLimits;
+use crate::network::{Network, Participant, WireEnd, WireId, byzantine};
+use crate::plan::Plan;
+use crate::schedule::InjectedFaults;
+use crate::story::Sentence;
+use crate::trace::TraceEvent;
+use crate::world::clock::{EventQueue, HostClock, ScheduledEvent};
+use crate::world::random::{pick, random_stream};
+
+/// Environment that all simulated servers and clients share: time, random numbers, network and
+/// checkers.
+#[derive(Debug)]
+pub struct World {
+    /// The true time, and the queue of scheduled events.
+    pub clock: EventQueue,
+    /// Random numbers of the current actor: see [`World::set_current_actor`].
+    pub random: Random,
+    /// The simulated network.
+    pub network: Network,
+    /// Checkers for everything that must never happen.
+    pub checkers: Checkers,
+    /// Plan of the run.
+    pub plan: Plan,
+    /// Settings that were drawn for this run.
+    pub settings: RunSettings,
+    /// Hosts whose disks may be damaged.
+    pub damage_plan: DamagePlan,
+    /// Faults of the run.
+    pub injected_faults: InjectedFaults,
+    /// Number of events so far: wakes of servers and clients, and scheduled events.
+    pub events: u64,
+    /// `true` after the end of all faults.
+    pub faults_ended: bool,
+    /// Limits for the stores of the servers.
+    pub(crate) store_limits: StoreLimits,
+    /// Number of older revisions that every member keeps.
+    history: u64,
+    /// Server, client or unknown peer that acts at the moment.
+    actor: Option<Participant>,
+    /// Places whose next wake time may have changed.
+    touched: Vec<Participant>,
+    /// Random numbers of all actors. The entry of the current actor is out of date.
+    random_streams: BTreeMap<Option<Participant>, Random>,
+    /// Clocks of the hosts.
+    clocks: Vec<HostClock>,
+    disks: BTreeMap<usize, DiskActivity>,
+}
+
+/// Hangs and current log write of a simulated machine's disk.
+#[derive(Clone, Copy, Debug, Default)]
+struct DiskActivity {
+    /// End of the current hang, or of the last one.
+    hangs_until: Time,
+    /// Start of the log write that is in progress.
+    writes_since: Option<Time>,
+}
+
+/// End of a hang that lasts until the machine is switched off.
+const FOR_GOOD: Time = Time(u64::MAX);
+
+impl World {
+    /// Creates the environment of a simulation run, at time zero.
+    #[must_use]
+    pub fn new(plan: &Plan, settings: RunSettings, traced: bool) -> Self {
+        // A member that sends false messages and damaged disks together can be more than a
+        // minority.
+        let damage_plan = match settings.byzantine {
+            Some(_) => DamagePlan::default(),
+            None => {
+                let hosts = (settings.initial_members, settings.joiners);
+                DamagePlan::draw(settings.storage, hosts, &mut random_stream(plan.seed, "atlas", 0))
+            }
+        };
+        let mut checkers = Checkers::default();
+        if traced {
+            checkers.observer().start_recording();
+        }
+        checkers.set_initial_sessions(settings.empty_session_table());
+        checkers.set_election_timeout(settings.t);
+        checkers.set_clock_skew(settings.skew);
+        let history = pick(
+            &mut random_stream(plan.seed, "history", 0),
+            [3, 20, HistoryLimits::DEFAULT.revisions_max],
+        );
+        checkers.set_history_limit(history);
+        let store_limits =
+            settings.text_bytes_max.map(StoreLimits::with_text_bytes_max).unwrap_or_default();
+        if let Some(host) = settings.byzantine {
+            checkers.set_false_sender(host);
+            let text = format!(
+                "In this run, the server at {} forges some of its messages.",
+                address(host)
+            );
+            checkers
+                .observer()
+                .record_event(|| TraceEvent::Story(Sentence { host: None, rule: None, text }));
+        }
+        Self {
+            clock: EventQueue::default(),
+            network: Network::new(plan.seed, &settings),
+            random: random_stream(plan.seed, "world", 0),
+            checkers,
+            settings,
+            damage_plan,
+            injected_faults: InjectedFaults::default(),
+            events: 0,
+            faults_ended: false,
+            store_limits,
+            history,
+            actor: None,
+            touched: Vec::new(),
+            random_streams: BTreeMap::new(),
+            clocks: Vec::new(),
+            disks: BTreeMap::new(),
+            plan: plan.clone(),
+        }
+    }
+
+    /// Returns the limits for the state machine of a server. Size limits may differ between
+    /// servers, because only those of the leader apply.
+    pub(crate) fn store_limits(&self, host: usize) -> StoreLimits {
+        let own = if host % 3 == 2 { StoreLimits::default() } else { self.store_limits.clone() };
+        let own = own.with_history(self.history);
+        if self.settings.has_small_parts() { own.with_small_parts() } else { own }
+    }
+
+    /// Returns `true` if a client belongs to the user with limited rights. It is the first one.
+    pub(crate) const fn is_limited(&self, client: usize) -> bool {
+        self.settings.has_users && client == 0
+    }
+
+    /// Returns the index of the first greedy client, if the run has one.
+    pub(crate) const fn first_greedy(&self) -> usize {
+        self.settings.clients + self.settings.admins
+    }
+
+    /// Makes `actor` the current actor: [`World::random`] becomes its own stream of random numbers,
+    /// and [`World::now`] returns the time on its clock.
+    pub fn set_current_actor(&mut self, actor: Participant) {
+        self.mark_wake_time_changed(actor);
+        if self.actor == Some(actor) {
+            return;
+        }
+        let (purpose, place) = match actor {
+            Participant::Host(host) => ("host", host),
+            Participant::Client(client) => ("client", client),
+            Participant::UnknownPeer(number) => ("unknown_peer", number as usize),
+        };
+        let own = self.random_streams.get(&Some(actor)).cloned();
+        let own = own.unwrap_or_else(|| random_stream(self.plan.seed, purpose, place as u64));
+        let other = std::mem::replace(&mut self.random, own);
+        self.random_streams.insert(self.actor.replace(actor), other);
+    }
+
+    /// Records that the next wake time of a server or client may have changed.
+    pub fn mark_wake_time_changed(&mut self, place: Participant) {
+        if !self.touched.contains(&place) {
+            self.touched.push(place);
+        }
+    }
+
+    /// Removes and returns a server or client whose next wake time may have changed, in no
+    /// particular order.
+    pub fn take_changed_participant(&mut self) -> Option<Participant> {
+        self.touched.pop()
+    }
+
+    /// Returns the true time, which no server can read.
+    #[must_use]
+    pub const fn time(&self) -> Time {
+        self.clock.now()
+    }
+
+    /// Returns the time on the clock of the current actor.
+    #[must_use]
+    pub fn now(&self) -> Time {
+        match self.actor {
+            Some(Participant::Host(host)) => self.clock_of(host).local_time_at(self.time()),
+            _ => self.time(),
+        }
+    }
+
+    /// Returns the clock of a simulated machine.
+    #[must_use]
+    pub fn clock_of(&self, host: usize) -> HostClock {
+        self.clocks.get(host).copied().unwrap_or(HostClock::new(0))
+    }
+
+    /// Adds a clock for the next simulated machine, which runs fast or slow by a random amount.
+    pub fn add_clock(&mut self) {
+        let (host, skew) = (self.clocks.len() as u64, self.settings.skew);
+        let drawn = random_stream(self.plan.seed, "clock", host).below(2 * skew + 1);
+        self.clocks.push(HostClock::new(drawn.cast_signed() - skew.cast_signed()));
+    }
+
+    /// Moves the clock of a simulated machine ahead by `by` milliseconds.
+    pub fn jump_clock_ahead(&mut self, host: usize, by: u64) {
+        let now = self.time();
+        self.mark_wake_time_changed(Participant::Host(host));
+        if let Some(clock) = self.clocks.get_mut(host) {
+            clock.jump_ahead(now, by);
+            self.checkers.clock_jumped(by);
+        }
+    }
+
+    /// Makes the disk of a simulated machine hang for `pause` milliseconds.
+    pub fn hang_disk(&mut self, host: usize, pause: u64) {
+        let until = self.time() + pause;
+        let disk = self.disks.entry(host).or_default();
+        disk.hangs_until = disk.hangs_until.max(until);
+    }
+
+    /// Makes a simulated disk hang until its machine is switched off: a write to it never ends.
+    pub fn hang_disk_for_good(&mut self, host: usize) {
+        self.disks.entry(host).or_default().hangs_until = FOR_GOOD;
+    }
+
+    /// Returns `true` if a disk hangs until its machine is switched off.
+    #[must_use]
+    pub fn disk_hangs_for_good(&self, host: usize) -> bool {
+        self.disks.get(&host).is_some_and(|disk| disk.hangs_until == FOR_GOOD)
+    }
+
+    /// Records that a simulated machine is switched off. A disk that hung until then works again.
+    pub fn switch_off(&mut self, host: usize) {
+        if self.disk_hangs_for_good(host) {
+            if self.log_write_start(host).is_some() {
+                self.checkers.probe("write without end");
+            }
+            self.disks.entry(host).or_default().hangs_until = Time(0);
+        }
+    }
+
+    /// Returns the time until which a simulated disk hangs, if it does.
+    #[must_use]
+    pub fn disk_hangs_until(&self, host: usize) -> Option<Time> {
+        let until = self.disks.get(&host)?.hangs_until;
+        (until > self.time() && !self.faults_ended).then_some(until)
+    }
+
+    /// Records the start of a log write. Returns its duration in milliseconds, if the disk does not
+    /// hang.
+    pub fn begin_sync(&mut self, host: usize) -> u64 {
+        self.disks.entry(host).or_default().writes_since = Some(self.time());
+        let hangs = self.settings.sync_hangs_one_in;
+        if !self.faults_ended && hangs > 0 && self.random.below(hangs) == 0 {
+            return self.random.below(3 * self.settings.t);
+        }
+        1 + self.random.below(if self.faults_ended { 3 } else { self.settings.sync })
+    }
+
+    /// Records the end of a simulated log write, which is complete or was abandoned.
+    pub fn end_sync(&mut self, host: usize) {
+        self.disks.entry(host).or_default().writes_since = None;
+    }
+
+    /// Returns the start time of the log write that is in progress on a host.
+    #[must_use]
+    pub fn log_write_start(&self, host: usize) -> Option<Time> {
+        self.disks.get(&host)?.writes_since
+    }
+
+    /// Returns the number of times that each probe was reached in this simulation run.
+    #[must_use]
+    pub fn probes(&mut self) -> BTreeMap<&'static str, u64> {
+        let mut probes = self.checkers.observer().probe_counts();
+        probes.extend(&self.network.counted);
+        probes
+    }
+
+    /// Schedules an event that happens after `delay` milliseconds on the clock of the current
+    /// server or client.
+    pub fn schedule_after(&mut self, delay: u64, what: ScheduledEvent) {
+        let delay = match self.actor {
+            Some(Participant::Host(host)) => {
+                let clock = self.clock_of(host);
+                clock.true_time_when(clock.local_time_at(self.time()) + delay) - self.time()
+            }
+            _ => delay,
+        };
+        self.clock.schedule_after(delay, what);
+    }
+
+    /// Returns `true` if the trace is recorded.
+    #[must_use]
+    pub const fn is_traced(&mut self) -> bool {
+        self.checkers.observer().is_recording()
+    }
+
+    /// Adds a line of text to the trace of the simulation run.
+    pub fn trace(&mut self, line: fmt::Arguments<'_>) {
+        self.checkers.observer().record_event(|| TraceEvent::Told(line.to_string()));
+    }
+
+    /// Counts an event, and adds its time and number to the trace hash.
+    pub fn record_event_time(&mut self, now: Time, number: u64) {
+        self.events += 1;
+        let observer = self.checkers.observer();
+        observer.set_time(now);
+        observer.hash().number(now.0);
+        observer.hash().number(number);
+    }
+
+    /// Returns the trace hash of all events so far, and of the state of all random number streams.
+    pub fn trace_hash(&mut self) -> u128 {
+        let hash = self.checkers.observer().hash();
+        let others = self.random_streams.iter().filter(|(of, _)| **of != self.actor);
+        let others = others.map(|(_, random)| random);
+        for random in others.chain([&self.random]).chain(self.network.random_streams()) {
+            hash.number(random.clone().next_u64());
+        }
+        hash.digest()
+    }
+
+    /// Closes one end of a simulated connection.
+    pub fn close(&mut self, wire: WireId, end: WireEnd) {
+        self.network.close_end(&mut self.clock, wire, end);
+    }
+
+    /// Sends a frame from one end of a simulated connection. A byzantine member may send a false
+    /// message instead.
+    pub fn send(&mut self, from: (WireId, WireEnd), frame: EncodedFrame) {
+        let frame = self.false_message(from, &frame).unwrap_or(frame);
+        let hash = self.checkers.observer().hash();
+        hash.number(from.0.0);
+        frame.slices().for_each(|part| hash.bytes(part));
+        self.network.send(&mut self.clock, from, frame);
+    }
+
+    /// Returns the false message that a byzantine member sends instead of this frame, if it does so
+    /// now.
+    fn false_message(
+        &mut self,
+        (wire, end): (WireId, WireEnd),
+        frame: &EncodedFrame,
+    ) -> Option<EncodedFrame> {
+        let byzantine = self.settings.byzantine.filter(|_| !self.faults_ended)?;
+        if self.network.participant_at(wire, end)? != Participant::Host(byzantine)
+            || self.random.below(6) > 0
+        {
+            return None;
+        }
+        let Participant::Host(receiver) = self.network.participant_at(wire, end.other())? else {
+            return None;
+        };
+        let known = self.checkers.last_commit_known_to(receiver);
+        let said = byzantine::false_message_for(frame, known, &mut self.random)?;
+        self.checkers.probe("nonsense said");
+        Some(said)
+    }
+
+    /// Passes received bytes to one end of a simulated connection, and returns the frames that are
+    /// complete now. Returns `None` if the end is closed.
+    pub fn receive(
+        &mut self,
+        wire: WireId,
+        end: WireEnd,
+        bytes: &[u8],
+    ) -> Option<Result<Vec<Frame>, String>> {
+        self.checkers.observer().hash().bytes(bytes);
+        let received = self.network.receive(wire, end, bytes)?;
+        let from = self.network.participant_at(wire, end.other());
+        let to = self.network.participant_at(wire, end);
+        if let (Ok(frames), Some(from), Some(to)) = (&received, from, to) {
+            for frame in frames {
+                self.checkers.observer().record_frame(from, to, frame);
+            }
+        }
+        Some(received)
+    }
+
+    /// Starts a dial in the simulated network, which reaches the other machine after a random
+    /// delay.
+    pub fn start_dial(&mut self, from: Participant, address: String, dial: u64) {
+        let delay = self.network.delays.draw(&mut self.random);
+        self.schedule_after(delay, ScheduledEvent::Knock { from, address, dial });
+    }
+}

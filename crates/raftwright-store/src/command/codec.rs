@@ -1,0 +1,106 @@
+//! Encoding of numbers and byte strings: little-endian, with a length before everything of variable
+//! length.
+
+use bytes::{Buf, BufMut, Bytes};
+
+use crate::command::refusal::Refusal;
+
+/// Appends a byte string, preceded by its length.
+pub(crate) fn put_piece(to: &mut Vec<u8>, piece: &[u8]) {
+    to.put_u32_le(piece.len() as u32);
+    to.put_slice(piece);
+}
+
+/// Appends a list, preceded by its length.
+pub(crate) fn put_list<T>(to: &mut Vec<u8>, list: &[T], put: impl Fn(&T, &mut Vec<u8>)) {
+    to.put_u32_le(list.len() as u32);
+    list.iter().for_each(|item| put(item, to));
+}
+
+/// Decoder of numbers and byte strings. The byte strings share memory with the input.
+pub(crate) struct Reader {
+    bytes: Bytes,
+    /// Number of items that all further lists may have together.
+    items_left: usize,
+}
+
+impl Reader {
+    /// Creates a reader for bytes that must begin with this format number.
+    pub(crate) fn of_format(bytes: &Bytes, format: u8) -> Result<Self, Refusal> {
+        let mut reader = Self { bytes: bytes.clone(), items_left: usize::MAX };
+        match reader.u8()? {
+            known if known == format => Ok(reader),
+            other => Err(Refusal::UnknownFormat { format: other }),
+        }
+    }
+
+    pub(crate) fn u8(&mut self) -> Result<u8, Refusal> {
+        self.bytes.try_get_u8().map_err(|_| Refusal::Malformed)
+    }
+
+    pub(crate) fn u32(&mut self) -> Result<u32, Refusal> {
+        self.bytes.try_get_u32_le().map_err(|_| Refusal::Malformed)
+    }
+
+    pub(crate) fn u64(&mut self) -> Result<u64, Refusal> {
+        self.bytes.try_get_u64_le().map_err(|_| Refusal::Malformed)
+    }
+
+    /// Decodes a `bool`; any other byte than 0 and 1 is an error.
+    pub(crate) fn flag(&mut self) -> Result<bool, Refusal> {
+        match self.u8()? {
+            0 => Ok(false),
+            1 => Ok(true),
+            _ => Err(Refusal::Malformed),
+        }
+    }
+
+    /// Decodes a value that may be absent; a byte before it tells.
+    pub(crate) fn optional<T>(
+        &mut self,
+        take: impl FnOnce(&mut Self) -> Result<T, Refusal>,
+    ) -> Result<Option<T>, Refusal> {
+        if self.flag()? { take(self).map(Some) } else { Ok(None) }
+    }
+
+    /// Decodes a byte string, which is preceded by its length.
+    pub(crate) fn piece(&mut self) -> Result<Bytes, Refusal> {
+        let length = self.u32()? as usize;
+        if length > self.bytes.len() {
+            Err(Refusal::Malformed)
+        } else {
+            Ok(self.bytes.split_to(length))
+        }
+    }
+
+    /// Reads a byte string, or the available part of it.
+    pub(crate) fn start_of_piece(&mut self) -> Result<Bytes, Refusal> {
+        let length = self.u32()? as usize;
+        Ok(self.bytes.split_to(length.min(self.bytes.len())))
+    }
+
+    /// Limits the number of items in all further lists together.
+    pub(crate) const fn limit_items(&mut self, max: usize) {
+        self.items_left = max;
+    }
+
+    /// Reads a list of at most `max` items. Memory grows with the items, not with the claimed
+    /// length.
+    pub(crate) fn list<T>(
+        &mut self,
+        max: usize,
+        take: impl Fn(&mut Self) -> Result<T, Refusal>,
+    ) -> Result<Vec<T>, Refusal> {
+        let count = self.u32()? as usize;
+        if count > max.min(self.items_left) {
+            return Err(Refusal::TooManyOps);
+        }
+        self.items_left -= count;
+        (0..count).map(|_| take(self)).collect()
+    }
+
+    /// Returns an error unless all bytes have been decoded.
+    pub(crate) fn end(self) -> Result<(), Refusal> {
+        if self.bytes.is_empty() { Ok(()) } else { Err(Refusal::Malformed) }
+    }
+}

@@ -1,0 +1,138 @@
+//! Conditions of transactions.
+
+use bytes::{BufMut, Bytes};
+
+use crate::command::codec::{Reader, put_piece};
+use crate::command::refusal::Refusal;
+use crate::command::txn::Keys;
+
+/// A condition of a transaction on one key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Compare {
+    /// The key.
+    pub key: Bytes,
+    /// Condition on the key.
+    pub test: Test,
+}
+
+/// Condition on a key in a transaction: on its existence, value, version or revisions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Test {
+    /// The key exists (`true`) or is missing (`false`).
+    Exists(bool),
+    /// Compares the value, in byte order.
+    Value(Is, Bytes),
+    /// Compares the version: the number of puts since the key was created.
+    Version(Is, u64),
+    /// Compares the revision that created the key.
+    Created(Is, u64),
+    /// Compares the revision that last changed the key.
+    Modified(Is, u64),
+    /// Compares the lease; a key without one has 0.
+    Lease(Is, u64),
+    /// The test holds for all keys from this one to before `end`, or to the last key. If there are none,
+    /// it must hold for a missing key.
+    Range {
+        /// First key after the range.
+        end: Option<Bytes>,
+        /// Test for each key; it is no range itself.
+        test: Box<Self>,
+    },
+}
+
+/// Comparison operator in a transaction's condition: equal, not equal, less or greater.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Is {
+    /// Equal.
+    Equal,
+    /// Not equal.
+    NotEqual,
+    /// Less than the given value.
+    Less,
+    /// Greater than the given value.
+    Greater,
+}
+
+impl Compare {
+    pub(crate) fn encode(&self, to: &mut Vec<u8>) {
+        put_piece(to, &self.key);
+        self.test.encode(to);
+    }
+
+    pub(crate) fn decode(from: &mut Reader) -> Result<Self, Refusal> {
+        Ok(Self { key: from.piece()?, test: Test::decode(from, true)? })
+    }
+
+    /// Returns the keys whose state decides.
+    pub(crate) fn keys(&self) -> Keys {
+        match &self.test {
+            Test::Range { end: Some(end), .. } => Keys::Between(self.key.clone(), end.clone()),
+            Test::Range { end: None, .. } => Keys::From(self.key.clone()),
+            _ => Keys::One(self.key.clone()),
+        }
+    }
+}
+
+impl Test {
+    fn encode(&self, to: &mut Vec<u8>) {
+        let mut number = |kind, is: Is, number: u64| {
+            to.put_u8(kind);
+            to.put_u8(is as u8);
+            to.put_u64_le(number);
+        };
+        match self {
+            Self::Version(is, version) => number(2, *is, *version),
+            Self::Created(is, revision) => number(3, *is, *revision),
+            Self::Modified(is, revision) => number(4, *is, *revision),
+            Self::Lease(is, lease) => number(5, *is, *lease),
+            Self::Exists(exists) => to.put_slice(&[0, u8::from(*exists)]),
+            Self::Value(is, value) => {
+                to.put_slice(&[1, *is as u8]);
+                put_piece(to, value);
+            }
+            Self::Range { end, test } => {
+                to.put_slice(&[6, u8::from(end.is_some())]);
+                end.iter().for_each(|end| put_piece(to, end));
+                test.encode(to);
+            }
+        }
+    }
+
+    fn decode(from: &mut Reader, may_be_range: bool) -> Result<Self, Refusal> {
+        Ok(match from.u8()? {
+            0 => Self::Exists(from.flag()?),
+            1 => Self::Value(Is::decode(from)?, from.piece()?),
+            2 => Self::Version(Is::decode(from)?, from.u64()?),
+            3 => Self::Created(Is::decode(from)?, from.u64()?),
+            4 => Self::Modified(Is::decode(from)?, from.u64()?),
+            5 => Self::Lease(Is::decode(from)?, from.u64()?),
+            6 if may_be_range => {
+                let end = from.optional(Reader::piece)?;
+                Self::Range { end, test: Box::new(Self::decode(from, false)?) }
+            }
+            _ => return Err(Refusal::Malformed),
+        })
+    }
+}
+
+impl Is {
+    /// Returns `true` if the comparison holds between `left` and `right`.
+    pub(crate) fn holds<T: Ord + ?Sized>(self, left: &T, right: &T) -> bool {
+        match self {
+            Self::Equal => left == right,
+            Self::NotEqual => left != right,
+            Self::Less => left < right,
+            Self::Greater => left > right,
+        }
+    }
+
+    fn decode(from: &mut Reader) -> Result<Self, Refusal> {
+        match from.u8()? {
+            0 => Ok(Self::Equal),
+            1 => Ok(Self::NotEqual),
+            2 => Ok(Self::Less),
+            3 => Ok(Self::Greater),
+            _ => Err(Refusal::Malformed),
+        }
+    }
+}

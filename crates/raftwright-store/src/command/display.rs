@@ -1,0 +1,113 @@
+//! Commands as text, for display when inspecting a log.
+
+use std::fmt;
+
+use crate::command::Command;
+use crate::command::compare::{Compare, Is, Test};
+use crate::command::txn::{Keys, Op, Txn};
+
+impl fmt::Display for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Message(text) => f.write_str(&String::from_utf8_lossy(text)),
+            Self::Txn(txn) | Self::FullTxn(txn) => txn.fmt(f),
+            Self::GrantLease { id, ttl_ms } => write!(f, "grant lease {id:x} for {ttl_ms} ms"),
+            Self::RenewLeases(ids) => {
+                let ids: Vec<String> = ids.iter().map(|id| format!("{id:x}")).collect();
+                write!(f, "renew leases {}", ids.join(", "))
+            }
+            Self::RevokeLease(id) => write!(f, "revoke lease {id:x}"),
+            Self::Compact(revision) => write!(f, "compact before revision {revision}"),
+            Self::MarkCompacted(revision) => write!(f, "mark revision {revision} as compacted"),
+            Self::SetAlarm { member, is_on: true } => write!(f, "set the alarm of {member:x}"),
+            Self::SetAlarm { member, is_on: false } => write!(f, "clear the alarm of {member:x}"),
+        }
+    }
+}
+
+impl fmt::Display for Txn {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !self.compares.is_empty() {
+            write!(f, "if {}: ", join_texts(&self.compares, " and "))?;
+        }
+        f.write_str(&join_texts(&self.success, ", "))?;
+        if self.failure.is_empty() {
+            return Ok(());
+        }
+        write!(f, "; else: {}", join_texts(&self.failure, ", "))
+    }
+}
+
+/// Formats the items of a list, with a separator between them.
+fn join_texts(list: &[impl fmt::Display], with: &str) -> String {
+    list.iter().map(ToString::to_string).collect::<Vec<_>>().join(with)
+}
+
+/// Formats a key or a value as quoted text.
+fn quote_bytes(bytes: &[u8]) -> String {
+    format!("{:?}", String::from_utf8_lossy(bytes))
+}
+
+impl fmt::Display for Keys {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::One(key) => f.write_str(&quote_bytes(key)),
+            Self::Between(first, end) => {
+                write!(f, "{} to before {}", quote_bytes(first), quote_bytes(end))
+            }
+            Self::From(first) => write!(f, "{} and above", quote_bytes(first)),
+        }
+    }
+}
+
+impl fmt::Display for Compare {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Test::Range { test, .. } = &self.test {
+            let each = Self { key: self.key.clone(), test: (**test).clone() };
+            return write!(f, "for {}: {each}", self.keys());
+        }
+        let key = quote_bytes(&self.key);
+        match &self.test {
+            Test::Exists(true) => write!(f, "{key} exists"),
+            Test::Exists(false) => write!(f, "{key} does not exist"),
+            Test::Value(is, value) => write!(f, "{key} {is} {}", quote_bytes(value)),
+            Test::Version(is, number) => write!(f, "version of {key} {is} {number}"),
+            Test::Created(is, number) => write!(f, "create_revision of {key} {is} {number}"),
+            Test::Modified(is, number) => write!(f, "mod_revision of {key} {is} {number}"),
+            Test::Lease(is, lease) => write!(f, "lease of {key} {is} {lease:x}"),
+            Test::Range { .. } => Ok(()),
+        }
+    }
+}
+
+impl fmt::Display for Is {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Equal => "=",
+            Self::NotEqual => "!=",
+            Self::Less => "<",
+            Self::Greater => ">",
+        })
+    }
+}
+
+impl fmt::Display for Op {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Put(key, value) => write!(f, "put {} = {}", quote_bytes(key), quote_bytes(value)),
+            Self::Delete(keys) => write!(f, "delete {keys}"),
+            Self::Get(range) => write!(f, "get {}", range.keys),
+            Self::Update { key, value, lease } => {
+                write!(f, "put {}", quote_bytes(key))?;
+                if let Some(value) = value {
+                    write!(f, " = {}", quote_bytes(value))?;
+                }
+                match lease {
+                    Some(lease) if *lease != 0 => write!(f, " with lease {lease:x}"),
+                    _ => Ok(()),
+                }
+            }
+            Self::Txn(txn) => write!(f, "({txn})"),
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! Short descriptions of commands, made from their first bytes.
+
+use bytes::Bytes;
+
+use crate::command::codec::Reader;
+use crate::command::compare::{Compare, Is, Test};
+use crate::command::refusal::Refusal;
+use crate::command::txn::{FULL_OPS_MAX, Op};
+use crate::command::{Command, FULL_TXN_FORMAT, LEASE_FORMAT, MESSAGE_FORMAT, TXN_FORMAT};
+
+/// Describes a command: a message by its text, a transaction as `put KEY`, `del KEY`, `cas KEY`, or
+/// `txn KEY` if it has other conditions, followed by ` ...` if it names more keys. The bytes of the
+/// command may be cut off anywhere.
+#[must_use]
+pub fn outline(start: &Bytes) -> String {
+    match start.split_first() {
+        Some((&MESSAGE_FORMAT, message)) => decode_text(message),
+        Some((&LEASE_FORMAT, _)) => {
+            Command::decode(start).map_or_else(|_| "leases".into(), |command| command.to_string())
+        }
+        _ => outline_transaction(start).unwrap_or_else(|_| "txn".into()),
+    }
+}
+
+/// Converts bytes to text, without a character that is cut off at the end.
+fn decode_text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).trim_end_matches(char::REPLACEMENT_CHARACTER).to_owned()
+}
+
+/// Describes a transaction by its first condition, or by its first operation if it has none.
+fn outline_transaction(start: &Bytes) -> Result<String, Refusal> {
+    let mut reader = reader_of(start)?;
+    let compares = reader.u32()?;
+    if compares > 0 {
+        let key = decode_text(&reader.start_of_piece()?);
+        let is_cas = is_cas(start).unwrap_or(false);
+        return Ok(match (is_cas, compares) {
+            (true, _) => format!("cas {key}"),
+            (false, 1) => format!("txn {key}"),
+            (false, _) => format!("txn {key} ..."),
+        });
+    }
+    let ops = reader.u32()?;
+    let (verb, is_one_key) = match (ops, reader.u8()?) {
+        (0, _) => return Ok("txn".into()),
+        (_, 0 | 3) => ("put", true),
+        (_, 4) => return Ok("txn".into()),
+        (_, 1) => ("del", reader.u8()? == 0),
+        (_, _) => ("get", reader.u8()? == 0),
+    };
+    let key = decode_text(&reader.start_of_piece()?);
+    Ok(format!("{verb} {key}{}", if ops == 1 && is_one_key { "" } else { " ..." }))
+}
+
+fn reader_of(start: &Bytes) -> Result<Reader, Refusal> {
+    let is_full = start.first() == Some(&FULL_TXN_FORMAT);
+    Reader::of_format(start, if is_full { FULL_TXN_FORMAT } else { TXN_FORMAT })
+}
+
+/// Returns `true` if the transaction only sets a value, on condition that the key has a given value
+/// or does not exist.
+fn is_cas(start: &Bytes) -> Result<bool, Refusal> {
+    let mut reader = reader_of(start)?;
+    let compares = reader.list(FULL_OPS_MAX, Compare::decode)?;
+    let ops = reader.list(FULL_OPS_MAX, |from| Op::decode(from, FULL_OPS_MAX, 0))?;
+    let ([Compare { key, test }], [Op::Put(changed, _)]) = (&*compares, &*ops) else {
+        return Ok(false);
+    };
+    Ok(key == changed && matches!(test, Test::Exists(false) | Test::Value(Is::Equal, _)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Command, Keys, Txn, message};
+
+    #[test]
+    fn commands_in_a_few_words() {
+        let txn = |txn: Txn| outline(&Command::from(txn).encode());
+        assert_eq!(outline(&message(b"I like beer.")), "I like beer.");
+        assert_eq!(outline(&message(&"caf\u{e9}".as_bytes()[..4])), "caf");
+        assert_eq!(txn(Txn::put("beer", "cold")), "put beer");
+        assert_eq!(txn(Txn::delete(Keys::One("beer".into()))), "del beer");
+        assert_eq!(txn(Txn::delete(Keys::prefix("b"))), "del b ...");
+        assert_eq!(txn(Txn::cas("beer", Some("cold".into()), "warm")), "cas beer");
+        assert_eq!(txn(Txn::default()), "txn");
+        let mut other = Txn::cas("beer", None, "warm");
+        other.success = vec![Op::Put("wine".into(), "red".into())];
+        assert_eq!(txn(other), "txn beer");
+    }
+
+    /// Only the first bytes of a command may be available.
+    #[test]
+    fn a_command_may_end_anywhere() {
+        let commands = [
+            Txn::put("beer", "cold"),
+            Txn::cas("beer", Some("cold".into()), "warm"),
+            Txn::delete(Keys::prefix("b")),
+        ];
+        for command in commands.map(|txn| Command::from(txn).encode()) {
+            (0..command.len()).for_each(|end| drop(outline(&command.slice(..end))));
+        }
+        let long = Command::from(Txn::put("k".repeat(100), "v")).encode();
+        assert_eq!(outline(&long.slice(..64)), format!("put {}", "k".repeat(50)));
+    }
+}

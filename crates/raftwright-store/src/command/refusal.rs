@@ -1,0 +1,128 @@
+//! Reasons for refusing a transaction or a query. A refused request changes nothing.
+
+use std::fmt;
+
+use bytes::BufMut;
+
+use crate::command::codec::Reader;
+use crate::command::txn::{CHANGE_BYTES_MAX, CHANGES_MAX, KEY_BYTES_MAX, NESTED_OPS_MAX, OPS_MAX};
+
+/// Reason for refusing a transaction or a query.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// This version does not know the format.
+    UnknownFormat {
+        /// Format number in the first byte.
+        format: u8,
+    },
+    /// The bytes are not a valid encoding.
+    Malformed,
+    /// More than [`OPS_MAX`] compares, or operations in one branch. Or more than
+    /// [`NESTED_OPS_MAX`] with those of inner transactions.
+    TooManyOps,
+    /// A key is empty.
+    EmptyKey,
+    /// A key has more than [`KEY_BYTES_MAX`] bytes.
+    KeyTooLong,
+    /// One branch changes the same key twice.
+    DuplicateKey,
+    /// More than [`CHANGES_MAX`] keys would be changed.
+    TooManyChanges,
+    /// The changes take more than [`CHANGE_BYTES_MAX`] bytes.
+    TooLarge,
+    /// A transaction reads an older revision; it may only read the current one.
+    OldRevision,
+    /// An operation keeps the value or the lease of a key that does not exist.
+    KeyNotFound,
+    /// The lease does not exist, or not any more.
+    LeaseNotFound,
+    /// There is a lease with this id already.
+    LeaseExists,
+    /// The revision is older than the history.
+    Compacted {
+        /// Oldest revision that can be read.
+        oldest: u64,
+    },
+    /// The revision does not exist yet.
+    Future {
+        /// Newest revision.
+        revision: u64,
+    },
+}
+
+impl Refusal {
+    pub(crate) fn encode(self, to: &mut Vec<u8>) {
+        let (code, number) = match self {
+            Self::UnknownFormat { format } => (0, u64::from(format)),
+            Self::Malformed => (1, 0),
+            Self::TooManyOps => (2, 0),
+            Self::EmptyKey => (3, 0),
+            Self::KeyTooLong => (4, 0),
+            Self::DuplicateKey => (5, 0),
+            Self::TooManyChanges => (6, 0),
+            Self::TooLarge => (7, 0),
+            Self::OldRevision => (8, 0),
+            Self::Compacted { oldest } => (9, oldest),
+            Self::Future { revision } => (10, revision),
+            Self::KeyNotFound => (11, 0),
+            Self::LeaseNotFound => (12, 0),
+            Self::LeaseExists => (13, 0),
+        };
+        to.put_u8(code);
+        to.put_u64_le(number);
+    }
+
+    pub(crate) fn decode(from: &mut Reader) -> Result<Self, Self> {
+        let (code, number) = (from.u8()?, from.u64()?);
+        let refusal = match (code, number) {
+            (9, oldest) => Self::Compacted { oldest },
+            (10, revision) => Self::Future { revision },
+            (0, format) => {
+                Self::UnknownFormat { format: format.try_into().map_err(|_| Self::Malformed)? }
+            }
+            (1, 0) => Self::Malformed,
+            (2, 0) => Self::TooManyOps,
+            (3, 0) => Self::EmptyKey,
+            (4, 0) => Self::KeyTooLong,
+            (5, 0) => Self::DuplicateKey,
+            (6, 0) => Self::TooManyChanges,
+            (7, 0) => Self::TooLarge,
+            (8, 0) => Self::OldRevision,
+            (11, 0) => Self::KeyNotFound,
+            (12, 0) => Self::LeaseNotFound,
+            (13, 0) => Self::LeaseExists,
+            _ => return Err(Self::Malformed),
+        };
+        Ok(refusal)
+    }
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::UnknownFormat { format } => {
+                write!(f, "format {format} is not known to this version")
+            }
+            Self::Malformed => f.write_str("the bytes are not what they claim to be"),
+            Self::TooManyOps => write!(
+                f,
+                "more than {OPS_MAX} compares or operations, or {NESTED_OPS_MAX} with inner ones"
+            ),
+            Self::EmptyKey => f.write_str("a key is empty"),
+            Self::KeyTooLong => write!(f, "a key has more than {KEY_BYTES_MAX} bytes"),
+            Self::DuplicateKey => f.write_str("a key is changed twice"),
+            Self::TooManyChanges => write!(f, "more than {CHANGES_MAX} keys would be changed"),
+            Self::TooLarge => write!(f, "the changes take more than {CHANGE_BYTES_MAX} bytes"),
+            Self::OldRevision => f.write_str("a transaction cannot read older revisions"),
+            Self::KeyNotFound => f.write_str("the key does not exist"),
+            Self::LeaseNotFound => f.write_str("the lease does not exist, or not any more"),
+            Self::LeaseExists => f.write_str("the lease exists already"),
+            Self::Compacted { oldest } => {
+                write!(f, "the history begins at revision {oldest}")
+            }
+            Self::Future { revision } => write!(f, "the newest revision is {revision}"),
+        }
+    }
+}
+
+impl std::error::Error for Refusal {}

@@ -1,0 +1,445 @@
+//! Transactions: compares, followed by one of two lists of operations, all at one revision.
+//!
+//! As in etcd, a missing key has the revisions and the version 0, and no compare of its value
+//! holds. The operations run in order, and each sees the effects of those before it. Every put
+//! stores the next revision as `mod_revision`. A transaction that changes nothing creates no
+//! revision.
+
+use std::collections::BTreeSet;
+use std::ops::Bound::{Included, Unbounded};
+
+use bytes::{BufMut, Bytes};
+use raftwright_server::end_of_prefix;
+
+use crate::command::answer::Found;
+use crate::command::codec::{Reader, put_list, put_piece};
+use crate::command::compare::{Compare, Is, Test};
+use crate::command::refusal::Refusal;
+use crate::map::RECORD_BYTES;
+
+/// Maximum number of compares in a transaction, and of operations in each branch.
+pub const OPS_MAX: usize = 128;
+/// The same for a [`Command::FullTxn`](crate::Command), in which one operation of a client may take two.
+pub const FULL_OPS_MAX: usize = 2 * OPS_MAX;
+/// Maximum number of transactions within each other.
+pub const NESTING_MAX: usize = 16;
+/// Maximum number of compares and operations in a transaction and all those within it.
+pub const NESTED_OPS_MAX: usize = 4096;
+/// Maximum bytes of a key.
+pub const KEY_BYTES_MAX: usize = 4096;
+/// Maximum number of keys that a [`Command::Txn`](crate::Command) may change. A
+/// [`Command::FullTxn`](crate::Command) has no such limit.
+pub const CHANGES_MAX: usize = 10_000;
+/// Maximum bytes that one transaction may put, with [`crate::RECORD_BYTES`] for each key. In a
+/// [`Command::Txn`](crate::Command), the deleted keys count too.
+pub const CHANGE_BYTES_MAX: usize = 16 * 1024 * 1024;
+
+/// A selection of keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Keys {
+    /// A single key.
+    One(Bytes),
+    /// Keys from the first (included) to the second (excluded), in byte order.
+    Between(Bytes, Bytes),
+    /// This key and all above it.
+    From(Bytes),
+}
+
+/// A read of some keys at one revision.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Range {
+    /// Keys to read.
+    pub keys: Keys,
+    /// Revision to read at; 0 for the newest.
+    pub revision: u64,
+    /// Maximum number of keys; 0 for as many as an answer may hold.
+    pub limit: u64,
+    /// Parts of the records to return.
+    pub only: Only,
+}
+
+/// Parts of the records that a range read returns: all, only the keys, or only their number.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Only {
+    /// Keys and values.
+    #[default]
+    All,
+    /// Keys without values.
+    Keys,
+    /// Only the number of keys.
+    Count,
+}
+
+/// A transaction on the key-value map: conditions, the operations to run if all of them hold, and
+/// those to run otherwise.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Txn {
+    /// Conditions: if all of them hold, `success` runs, otherwise `failure`.
+    pub compares: Vec<Compare>,
+    /// Operations of the first branch.
+    pub success: Vec<Op>,
+    /// Operations of the second branch.
+    pub failure: Vec<Op>,
+}
+
+/// An operation of a transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Op {
+    /// Sets a value. The key has no lease afterwards.
+    Put(Bytes, Bytes),
+    /// Deletes keys.
+    Delete(Keys),
+    /// Reads the state as the previous operations left it.
+    Get(Range),
+    /// Sets the value and the lease of a key. `None` keeps what an existing key has. This and the next
+    /// operation are only possible in a [`Command::FullTxn`](crate::Command).
+    Update {
+        /// The key.
+        key: Bytes,
+        /// The new value.
+        value: Option<Bytes>,
+        /// The new lease, which must exist; 0 for none.
+        lease: Option<u64>,
+    },
+    /// Runs another transaction. Its conditions are evaluated before all operations.
+    Txn(Box<Txn>),
+}
+
+impl Keys {
+    /// Selects all keys with this prefix; all keys if it is empty.
+    #[must_use]
+    pub fn prefix(prefix: impl Into<Bytes>) -> Self {
+        let prefix = prefix.into();
+        match end_of_prefix(&prefix) {
+            Some(end) => Self::Between(prefix, end),
+            None => Self::From(prefix),
+        }
+    }
+
+    /// Returns `true` if the key is selected.
+    #[must_use]
+    pub fn contains(&self, key: &[u8]) -> bool {
+        self.first() <= key && !self.is_before(key)
+    }
+
+    /// Returns the lower bound of the selected keys.
+    pub(crate) fn first(&self) -> &[u8] {
+        let (Self::One(key) | Self::Between(key, _) | Self::From(key)) = self;
+        key
+    }
+
+    /// Returns `true` if all selected keys are less than this key.
+    pub(crate) fn is_before(&self, key: &[u8]) -> bool {
+        match self {
+            Self::One(one) => &**one < key,
+            Self::Between(_, end) => &**end <= key,
+            Self::From(_) => false,
+        }
+    }
+
+    fn check(&self) -> Result<(), Refusal> {
+        match self {
+            Self::One(key) => check_key(key),
+            Self::From(key) => check_length(key),
+            Self::Between(key, end) => check_length(key).and(check_length(end)),
+        }
+    }
+
+    pub(crate) fn encode(&self, to: &mut Vec<u8>) {
+        let kind = match self {
+            Self::One(_) => 0,
+            Self::Between(..) => 1,
+            Self::From(_) => 2,
+        };
+        to.put_u8(kind);
+        put_piece(to, self.first());
+        if let Self::Between(_, end) = self {
+            put_piece(to, end);
+        }
+    }
+
+    pub(crate) fn decode(from: &mut Reader) -> Result<Self, Refusal> {
+        let keys = match from.u8()? {
+            0 => Self::One(from.piece()?),
+            1 => Self::Between(from.piece()?, from.piece()?),
+            2 => Self::From(from.piece()?),
+            _ => return Err(Refusal::Malformed),
+        };
+        keys.check().map(|()| keys)
+    }
+}
+
+/// Returns the lowest key above this one, if there is one.
+fn key_after(key: &[u8]) -> Option<Bytes> {
+    if key.len() < KEY_BYTES_MAX { Some([key, b"\0"].concat().into()) } else { end_of_prefix(key) }
+}
+
+fn check_key(key: &[u8]) -> Result<(), Refusal> {
+    if key.is_empty() { Err(Refusal::EmptyKey) } else { check_length(key) }
+}
+
+fn check_length(key: &[u8]) -> Result<(), Refusal> {
+    if key.len() > KEY_BYTES_MAX { Err(Refusal::KeyTooLong) } else { Ok(()) }
+}
+
+impl Range {
+    /// Reads these keys with their values at the newest revision.
+    #[must_use]
+    pub const fn of(keys: Keys) -> Self {
+        Self { keys, revision: 0, limit: 0, only: Only::All }
+    }
+
+    /// Returns the next range to read if `found` is incomplete, because an answer holds a limited
+    /// number of bytes. The next range has the same revision, so that all answers together are one
+    /// state. `revision` is that of the answer.
+    #[must_use]
+    pub fn rest(&self, revision: u64, found: &Found) -> Option<Self> {
+        let last = found.records.last().filter(|_| found.more)?;
+        let limit = match self.limit {
+            0 => 0,
+            limit => limit.checked_sub(found.records.len() as u64).filter(|left| *left > 0)?,
+        };
+        let next = key_after(last.key())?;
+        let keys = match &self.keys {
+            Keys::One(_) => return None,
+            Keys::Between(_, end) => Keys::Between(next, end.clone()),
+            Keys::From(_) => Keys::From(next),
+        };
+        let revision = if self.revision == 0 { revision } else { self.revision };
+        Some(Self { keys, revision, limit, only: self.only })
+    }
+
+    pub(crate) fn encode(&self, to: &mut Vec<u8>) {
+        self.keys.encode(to);
+        to.put_u64_le(self.revision);
+        to.put_u64_le(self.limit);
+        to.put_u8(self.only as u8);
+    }
+
+    pub(crate) fn decode(from: &mut Reader) -> Result<Self, Refusal> {
+        let (keys, revision, limit) = (Keys::decode(from)?, from.u64()?, from.u64()?);
+        let only = match from.u8()? {
+            0 => Only::All,
+            1 => Only::Keys,
+            2 => Only::Count,
+            _ => return Err(Refusal::Malformed),
+        };
+        Ok(Self { keys, revision, limit, only })
+    }
+}
+
+impl Txn {
+    /// Sets a value.
+    #[must_use]
+    pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
+        Self { success: vec![Op::Put(key.into(), value.into())], ..Self::default() }
+    }
+
+    /// Deletes keys.
+    #[must_use]
+    pub fn delete(keys: Keys) -> Self {
+        Self { success: vec![Op::Delete(keys)], ..Self::default() }
+    }
+
+    /// Sets a value if the present value equals `old`; otherwise reads the present record. With
+    /// `None`, the key must not exist.
+    #[must_use]
+    pub fn cas(key: impl Into<Bytes>, old: Option<Bytes>, new: impl Into<Bytes>) -> Self {
+        let key = key.into();
+        let test = old.map_or(Test::Exists(false), |old| Test::Value(Is::Equal, old));
+        Self {
+            compares: vec![Compare { key: key.clone(), test }],
+            success: vec![Op::Put(key.clone(), new.into())],
+            failure: vec![Op::Get(Range::of(Keys::One(key)))],
+        }
+    }
+
+    /// Returns the maximum number of bytes that the transaction may add to the map.
+    pub(crate) fn max_added_bytes(&self) -> u64 {
+        let bytes = |ops: &[Op]| -> u64 {
+            let put = |op: &Op| match op {
+                Op::Put(key, value) => (RECORD_BYTES + key.len() + value.len()) as u64,
+                Op::Update { key, value, .. } => {
+                    (RECORD_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len)) as u64
+                }
+                Op::Txn(txn) => txn.max_added_bytes(),
+                Op::Delete(_) | Op::Get(_) => 0,
+            };
+            ops.iter().map(put).sum()
+        };
+        bytes(&self.success).max(bytes(&self.failure))
+    }
+
+    /// Checks the rules for a [`Command::Txn`](crate::Command).
+    ///
+    /// # Errors
+    /// Returns a [`Refusal`] for the first rule that the transaction breaks.
+    pub fn check(&self) -> Result<(), Refusal> {
+        self.check_parts(OPS_MAX)?;
+        // Older versions refuse the other operations for the same reason.
+        if self.is_basic() { Ok(()) } else { Err(Refusal::OldRevision) }
+    }
+
+    fn check_parts(&self, ops_max: usize) -> Result<(), Refusal> {
+        let lists = [self.compares.len(), self.success.len(), self.failure.len()];
+        if lists.iter().any(|length| *length > ops_max) {
+            return Err(Refusal::TooManyOps);
+        }
+        self.compares.iter().try_for_each(|compare| check_key(&compare.key))?;
+        check_branch(&self.success)?;
+        check_branch(&self.failure)
+    }
+
+    fn is_basic(&self) -> bool {
+        let is_basic = |op: &Op| match op {
+            Op::Put(..) | Op::Delete(_) => true,
+            Op::Get(range) => range.revision == 0,
+            Op::Update { .. } | Op::Txn(_) => false,
+        };
+        let of_one_key =
+            |compare: &Compare| !matches!(compare.test, Test::Lease(..) | Test::Range { .. });
+        self.compares.iter().all(of_one_key)
+            && self.success.iter().chain(&self.failure).all(is_basic)
+    }
+
+    pub(crate) fn encode(&self, to: &mut Vec<u8>) {
+        put_list(to, &self.compares, Compare::encode);
+        put_list(to, &self.success, Op::encode);
+        put_list(to, &self.failure, Op::encode);
+    }
+
+    /// Decodes a transaction of the first format.
+    pub(crate) fn decode(from: &mut Reader) -> Result<Self, Refusal> {
+        let txn = Self::decode_parts(from, OPS_MAX, 0)?;
+        txn.check().map(|()| txn)
+    }
+
+    /// Decodes a transaction with all operations.
+    pub(crate) fn decode_full(from: &mut Reader) -> Result<Self, Refusal> {
+        // The memory for the parts, and the time of their checks, grow faster than their bytes.
+        from.limit_items(NESTED_OPS_MAX);
+        let txn = Self::decode_parts(from, FULL_OPS_MAX, NESTING_MAX)?;
+        txn.check_parts(FULL_OPS_MAX).map(|()| txn)
+    }
+
+    fn decode_parts(from: &mut Reader, ops_max: usize, nesting: usize) -> Result<Self, Refusal> {
+        let op = |from: &mut Reader| Op::decode(from, ops_max, nesting);
+        Ok(Self {
+            compares: from.list(ops_max, Compare::decode)?,
+            success: from.list(ops_max, op)?,
+            failure: from.list(ops_max, op)?,
+        })
+    }
+}
+
+/// Checks the operations in one branch of a transaction: all keys are valid, and no key is put twice or
+/// both put and deleted.
+fn check_branch(ops: &[Op]) -> Result<(), Refusal> {
+    ops.iter().try_for_each(|op| match op {
+        Op::Put(key, _) | Op::Update { key, .. } => check_key(key),
+        Op::Delete(keys) => keys.check(),
+        Op::Get(range) => range.keys.check(),
+        Op::Txn(txn) => txn.check_parts(FULL_OPS_MAX),
+    })?;
+    // A single operation, the usual case, needs no list.
+    if ops.len() > 1 { ChangedKeys::of(ops).map(drop) } else { Ok(()) }
+}
+
+/// Keys that operations change.
+#[derive(Default)]
+struct ChangedKeys<'a> {
+    put: BTreeSet<&'a [u8]>,
+    deleted: Vec<&'a Keys>,
+}
+
+impl<'a> ChangedKeys<'a> {
+    /// Returns the keys that some operations change, or an error if they change a key twice.
+    fn of(ops: &'a [Op]) -> Result<Self, Refusal> {
+        let mut all = Self::default();
+        for op in ops {
+            let mut more = Self::default();
+            match op {
+                Op::Put(key, _) | Op::Update { key, .. } => drop(more.put.insert(key)),
+                Op::Delete(keys) => more.deleted.push(keys),
+                Op::Get(_) => {}
+                // Only one of its branches runs, so both may change the same key.
+                Op::Txn(txn) => {
+                    more.add(Self::of(&txn.success)?);
+                    more.add(Self::of(&txn.failure)?);
+                }
+            }
+            let overlaps = |one: &Self, other: &Self| {
+                let first_put = |keys: &Keys| {
+                    one.put.range::<[u8], _>((Included(keys.first()), Unbounded)).next()
+                };
+                other
+                    .deleted
+                    .iter()
+                    .any(|keys| first_put(keys).is_some_and(|key| keys.contains(key)))
+            };
+            if !all.put.is_disjoint(&more.put) || overlaps(&all, &more) || overlaps(&more, &all) {
+                return Err(Refusal::DuplicateKey);
+            }
+            all.add(more);
+        }
+        Ok(all)
+    }
+
+    fn add(&mut self, mut more: Self) {
+        self.put.append(&mut more.put);
+        self.deleted.append(&mut more.deleted);
+    }
+}
+
+impl Op {
+    fn encode(&self, to: &mut Vec<u8>) {
+        match self {
+            Self::Put(key, value) => {
+                to.put_u8(0);
+                put_piece(to, key);
+                put_piece(to, value);
+            }
+            Self::Delete(keys) => {
+                to.put_u8(1);
+                keys.encode(to);
+            }
+            Self::Get(range) => {
+                to.put_u8(2);
+                range.encode(to);
+            }
+            Self::Update { key, value, lease } => {
+                to.put_u8(3);
+                put_piece(to, key);
+                to.put_u8(u8::from(value.is_some()));
+                value.iter().for_each(|value| put_piece(to, value));
+                to.put_u8(u8::from(lease.is_some()));
+                lease.iter().for_each(|lease| to.put_u64_le(*lease));
+            }
+            Self::Txn(txn) => {
+                to.put_u8(4);
+                txn.encode(to);
+            }
+        }
+    }
+
+    /// Decodes an operation with at most this many transactions within each other.
+    pub(crate) fn decode(
+        from: &mut Reader,
+        ops_max: usize,
+        nesting: usize,
+    ) -> Result<Self, Refusal> {
+        match from.u8()? {
+            0 => Ok(Self::Put(from.piece()?, from.piece()?)),
+            1 => Ok(Self::Delete(Keys::decode(from)?)),
+            2 => Ok(Self::Get(Range::decode(from)?)),
+            3 => {
+                let (key, value) = (from.piece()?, from.optional(Reader::piece)?);
+                Ok(Self::Update { key, value, lease: from.optional(Reader::u64)? })
+            }
+            4 if nesting > 0 => {
+                Txn::decode_parts(from, ops_max, nesting - 1).map(|txn| Self::Txn(Box::new(txn)))
+            }
+            _ => Err(Refusal::Malformed),
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! A client's watch of keys. Each query may go to another server: no change is reported twice, and
+//! none is left out.
+
+pub mod watcher;
+
+use bytes::Bytes;
+
+use crate::command::answer::{Answer, Query};
+use crate::command::txn::Keys;
+use crate::map::Record;
+
+/// A watch: it creates the next query for the changes of some keys.
+#[derive(Clone, Debug)]
+pub struct Watch {
+    keys: Keys,
+    after: u64,
+    version: u64,
+    /// First changes of a revision that takes several answers.
+    incomplete: Vec<Record>,
+}
+
+impl Watch {
+    /// Watches the changes after revision `after`. A server holds the query until its store has a
+    /// version above `version`; 0 requests an answer at once.
+    #[must_use]
+    pub const fn new(keys: Keys, after: u64, version: u64) -> Self {
+        Self { keys, after, version, incomplete: Vec::new() }
+    }
+
+    /// Returns the query for the changes after those already reported.
+    #[must_use]
+    pub fn query(&self) -> Bytes {
+        let (keys, after) = (self.keys.clone(), self.after);
+        match self.incomplete.len() as u64 {
+            0 => Query::Events { keys, after }.encode(),
+            skip => Query::MoreEvents { keys, after, skip }.encode(),
+        }
+    }
+
+    /// Returns the revision up to which all changes were reported.
+    #[must_use]
+    pub const fn after(&self) -> u64 {
+        self.after
+    }
+
+    /// Returns the version of the store above which there may be more changes.
+    #[must_use]
+    pub const fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// Processes the answer to the last query, from a store of this version. Returns the changes, only
+    /// those of whole revisions.
+    ///
+    /// # Errors
+    /// Returns the answer if it is not about changes. The watch is then unchanged.
+    pub fn take(&mut self, answer: Answer, version: u64) -> Result<Vec<Record>, Answer> {
+        let (revision, through, events) = match answer {
+            Answer::Events { revision, through, events } => (revision, through, events),
+            Answer::SomeEvents(events) => {
+                self.incomplete.extend(events);
+                self.version = 0;
+                return Ok(Vec::new());
+            }
+            answer => return Err(answer),
+        };
+        // A server that is behind may return a lower revision than was already reported.
+        self.after = self.after.max(through);
+        self.version = if through < revision { 0 } else { version };
+        // Without events, the server does not have the incomplete revision yet. It is read anew.
+        let incomplete = std::mem::take(&mut self.incomplete);
+        Ok(if events.is_empty() { events } else { [incomplete, events].concat() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn events(revision: u64, through: u64) -> Answer {
+        Answer::Events { revision, through, events: Vec::new() }
+    }
+
+    #[test]
+    fn a_watch_continues_after_the_last_reported_change() {
+        let mut watch = Watch::new(Keys::One("beer".into()), 7, 0);
+        let asks = |watch: &Watch| (watch.after(), watch.version());
+        assert_eq!(watch.take(events(9, 9), 20), Ok(Vec::new()));
+        assert_eq!(asks(&watch), (9, 20));
+        // There are more changes than fit into an answer, so the next query must not wait.
+        assert_eq!(watch.take(events(15, 12), 30), Ok(Vec::new()));
+        assert_eq!(asks(&watch), (12, 0));
+        // The answer of a server that is behind.
+        assert_eq!(watch.take(events(10, 10), 21), Ok(Vec::new()));
+        assert_eq!(asks(&watch), (12, 21));
+        assert_eq!(watch.take(Answer::Count(3), 40), Err(Answer::Count(3)));
+        assert_eq!(asks(&watch), (12, 21));
+        let after = Query::Events { keys: Keys::One("beer".into()), after: 12 };
+        assert_eq!(watch.query(), after.encode());
+    }
+}
