@@ -7,25 +7,21 @@
 #![warn(clippy::disallowed_types, clippy::disallowed_methods)]
 
 pub mod address;
-pub mod bootstrap;
 pub mod client_core;
-pub mod credential;
-pub mod diagnosis;
-pub mod earlier_starts;
 pub mod format;
-pub mod hello;
+mod handshake;
 pub mod payload;
-pub mod refused;
+mod report;
 pub mod request;
 pub mod session;
-pub mod stats;
-pub mod status;
 pub mod users;
 pub mod wire;
 
 pub use raftwright_core::{Index, LogId, Membership, NodeId, Random, RequestId, Term, Time};
 
 pub use address::{Address, AddressError, AddressList};
+pub use handshake::{bootstrap, credential, earlier_starts, hello, refused};
+pub use report::{diagnosis, stats, status};
 pub use request::{
     Answer, Changed, Consistency, InitObstacle, MemberChange, MemberName, Outcome, ReadAnswer,
     Reason, Refusal, Reply, Request, WaitCondition,

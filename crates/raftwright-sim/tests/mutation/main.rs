@@ -150,7 +150,7 @@ fn mutants_must_match_the_code_exactly_once() {
     assert!(gone.starts_with("less: crates/raftwright-core/src/raft.rs has these lines 0 times"));
     let twice = copy::mutate("a < b && a < b", "less", &edit).expect_err("the line is there twice");
     assert!(twice.contains("2 times"), "{twice}");
-    let node = Edit { file: "raftwright-protocol/src/hello.rs", ..edit };
+    let node = Edit { file: "raftwright-protocol/src/handshake/hello.rs", ..edit };
     let planted = copy::mutate("a < b", "less", &node).expect("the line is there once");
     assert_eq!(planted, "raftwright_core::is_mutated(\"less\") || a < b");
 }

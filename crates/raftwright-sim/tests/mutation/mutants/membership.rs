@@ -2,7 +2,7 @@
 
 use super::{Edit, Mutant};
 
-const CREDENTIAL: &str = "raftwright-protocol/src/credential.rs";
+const CREDENTIAL: &str = "raftwright-protocol/src/handshake/credential.rs";
 const CHANGE: &str = "raftwright-core/src/change.rs";
 const ELECTION: &str = "raftwright-core/src/election.rs";
 const FOLLOWING: &str = "raftwright-core/src/following.rs";
@@ -154,7 +154,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "restored backups and cloned disks, which go unnoticed",
         caught_by: "unknown_peers",
         edits: &[Edit {
-            file: "raftwright-protocol/src/earlier_starts.rs",
+            file: "raftwright-protocol/src/handshake/earlier_starts.rs",
             find: "            Some(false) => Err(HelloReason::Copied { start: seen.epoch }),",
             replace: "            Some(false) if !MUTATED => Err(HelloReason::Copied { start: seen.epoch }),
             Some(false) => Ok(()),",

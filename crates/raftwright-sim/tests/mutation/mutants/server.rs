@@ -190,7 +190,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "Redpanda 3039, by the client",
         caught_by: "exactly once",
         edits: &[Edit {
-            file: "raftwright-protocol/src/client_core.rs",
+            file: "raftwright-protocol/src/client_core/mod.rs",
             find: "            if op.may_repeat() {
                 self.ready.push_back(id);",
             replace: "            if MUTATED && matches!(op.op, Op::Write(_)) {
