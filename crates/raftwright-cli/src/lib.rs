@@ -17,7 +17,6 @@ mod escaping;
 mod exit;
 #[cfg(test)]
 mod fuzz;
-mod http;
 mod machine;
 mod output;
 mod secret;

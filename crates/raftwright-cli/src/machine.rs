@@ -29,13 +29,6 @@ pub(crate) fn processor_time() -> Duration {
     spent.try_into().unwrap_or_default()
 }
 
-/// Returns the memory that this process has in RAM, in bytes.
-pub(crate) fn resident_memory() -> Option<u64> {
-    let status = fs::read_to_string("/proc/self/status").ok()?;
-    let size = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"))?;
-    size.trim().parse::<u64>().ok()?.checked_mul(1024)
-}
-
 /// Returns the memory that this process may use, in bytes: the limit of its control groups, or the
 /// machine's memory.
 pub(crate) fn available_memory() -> u64 {

@@ -21,17 +21,22 @@ mod show;
 
 use std::path::PathBuf;
 use std::process;
-use std::sync::Arc;
 use std::sync::mpsc::{self, Sender};
 use std::time::Duration;
 
+use axum::Router;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
+use axum::routing::post;
+use raftwright_http as http;
 use raftwright_protocol::{Address, MembersView};
 
+use super::server::{answers, api};
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::output::Printer;
 use crate::terminal::{self, Interactive};
-use crate::{datadir, http, signals};
+use crate::{datadir, signals};
 use children::{ServerExit, ServerProcess};
 use cluster::DevCluster;
 use cluster_dir::ClusterDir;
@@ -145,15 +150,29 @@ fn serve_live_page(
     let opened = match listeners {
         Some(listeners) => {
             let url = listeners.url();
-            let dev: http::DevControl =
-                Arc::new(move |line| control::handle_page_request(line, &events));
-            let source =
-                http::HttpSource { known: servers, dev: Some(dev), ..http::HttpSource::default() };
-            http::start_http_server(vec![listeners], source, output).map(|()| url)
+            let button = post(async |headers, line| press_button(events, headers, line).await);
+            let routes = Router::new().route("/v1/dev", button);
+            let source = http::HttpSource { known: servers, routes, ..http::HttpSource::default() };
+            api::serve_with_api(vec![listeners], source, output).map(|()| url)
         }
         None => Err(Problem::new(Exit::Io, format!("no free port from {first} on"))),
     };
     opened.inspect_err(|problem| output.write_note(&format!("no live page: {}", problem.what))).ok()
+}
+
+/// Carries out the request of a button on the live page.
+async fn press_button(events: Sender<DevEvent>, headers: HeaderMap, request: String) -> Response {
+    if let Some((status, what)) = http::cross_site_refusal(&headers) {
+        return answers::not_attempted_response(status, &what);
+    }
+    match tokio::task::spawn_blocking(move || control::handle_page_request(&request, &events)).await
+    {
+        Ok(answer) => answers::json_response(
+            StatusCode::OK,
+            answer.unwrap_or_else(|problem| problem.object()),
+        ),
+        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response(),
+    }
 }
 
 fn stop_on_signal(events: Sender<DevEvent>) -> Result<(), Problem> {

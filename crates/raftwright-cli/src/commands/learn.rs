@@ -1,6 +1,7 @@
 //! `raft learn`: a page that replays simulated runs of the production code, and explains each event.
 
 mod data;
+mod page;
 mod source;
 
 use std::io::{self, IsTerminal};
@@ -8,12 +9,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{env, fs};
 
+use raftwright_http as http;
 use raftwright_protocol::Address;
 use serde_json::json;
 
 use crate::errors::Problem;
 use crate::exit::Exit;
-use crate::http;
 use crate::output::Printer;
 
 /// First port that is tried for the page, and the number of ports.
@@ -29,7 +30,7 @@ pub(crate) struct LearnOptions {
 pub(crate) fn run(options: &LearnOptions, output: &Printer) -> Result<(), Problem> {
     let can_run = options.write.is_none();
     let lessons = data::lessons(can_run).map_err(|why| Problem::new(Exit::Refused, why))?;
-    let page = http::learn_page(&lessons);
+    let page = page::learn_page(&lessons);
     match &options.write {
         Some(path) => write_page(path, &page, output),
         None => serve_page(page, output),
@@ -63,7 +64,7 @@ fn serve_page(page: String, output: &Printer) -> Result<(), Problem> {
         json!({ "url": url }),
     )?;
     open_in_browser(&url);
-    http::serve_learn_page(listeners, page, data::run)
+    page::serve_learn_page(listeners, page, data::run)
         .map_err(|error| Problem::new(Exit::Io, format!("cannot serve the page: {error}")))
 }
 

@@ -35,7 +35,6 @@ use crate::errors::Problem;
 use crate::output::Printer;
 use crate::secret::load as load_secret;
 
-pub(crate) use append::append_result_json;
 pub(crate) use ask::{Ask, Target};
 pub(crate) use bench::BenchOptions;
 pub(crate) use dev::{DevJob, DevOptions, DevRemote, ServerName};
@@ -44,13 +43,12 @@ pub(crate) use join_token::{JOIN_TOKEN_VALID, JoinToken, JoinTokenOptions};
 pub(crate) use learn::LearnOptions;
 pub(crate) use log::{LogJob, LogOptions};
 pub(crate) use map::{Get, MapJob};
-pub(crate) use member::{MemberJob, members_object};
+pub(crate) use member::MemberJob;
 pub(crate) use recover::RecoverOptions;
 pub(crate) use server::ServerOptions;
 pub(crate) use sim::SimOptions;
 pub(crate) use snapshot::{RestoreOptions, SnapshotFileJob};
 pub(crate) use status::StatusOptions;
-pub(crate) use status::member_object;
 pub(crate) use users::{UserJob, permissions};
 
 /// Command of the program with its parsed options.

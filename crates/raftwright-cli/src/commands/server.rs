@@ -1,5 +1,7 @@
 //! `raft server`, and `-c ... -p ...`.
 
+pub(crate) mod answers;
+pub(crate) mod api;
 mod invitation;
 mod joining;
 mod notices;
@@ -15,6 +17,7 @@ use std::time::Duration;
 use std::{env, process, thread};
 
 use raftwright::{Builder, CertificateFiles, Node, ServerCertificates, block_on};
+use raftwright_http::{self as http, AccessError, BindError, HttpListeners};
 use raftwright_protocol::Address;
 use raftwright_server::replica::SnapshotLimits;
 use raftwright_store::{COMMANDS_VERSION, HistoryLimits, Limits, Store};
@@ -24,11 +27,10 @@ use crate::args::Tuning;
 use crate::commands::JoinToken;
 use crate::errors::Problem;
 use crate::exit::Exit;
-use crate::http::HttpListeners;
 use crate::machine::{self, is_wildcard};
 use crate::output::Printer;
 use crate::select::{FlagNames, Selection, find_own_address};
-use crate::{datadir, http, secret, signals};
+use crate::{datadir, secret, signals};
 use notices::Notices;
 use systemd::Systemd;
 
@@ -162,14 +164,14 @@ fn serve_http(
     let endpoint = tuning.bind.as_ref().map_or_else(|| own.clone(), local_address);
     let common_name_users = tuning.common_name_users;
     let source = http::HttpSource {
-        own: Some((own, &endpoint)),
-        node: Some(node.clone()),
+        own: Some(http::OwnServer { node, address: own, endpoint: &endpoint }),
         known: options.cluster.as_deref().unwrap_or_default(),
         backup_dir: tuning.backup_dir.clone(),
         tls: certificates.map(|certificates| http::Tls { certificates, common_name_users }),
-        dev: None,
+        client_options: secret::client_options,
+        ..http::HttpSource::default()
     };
-    http::start_http_server(listeners, source, output)
+    api::serve_with_api(listeners, source, output)
 }
 
 /// Loads the certificates for clients, if there are any.
@@ -203,17 +205,38 @@ fn listen_for_http(tuning: &Tuning, notices: &Notices) -> Result<Vec<HttpListene
             insecure: tuning.insecure,
             local_users: tuning.local_users.clone().unwrap_or_default(),
         };
-        let listeners = http::bind(address, access)?;
+        let listeners =
+            http::bind(address, access).map_err(|error| bind_problem(&error, "--http"))?;
         let url = listeners.url();
         notices.note(format!("the live page is {url}, metrics are at {url}metrics"));
         all.push(listeners);
     }
     if let Some(address) = &tuning.health {
-        let listeners = http::bind_health(address)?;
+        let listeners =
+            http::bind_health(address).map_err(|error| bind_problem(&error, "--health"))?;
         notices.note(format!("health checks and metrics are at {}", listeners.url()));
         all.push(listeners);
     }
     Ok(all)
+}
+
+/// Describes why the HTTP address of this flag cannot be opened.
+fn bind_problem(error: &BindError, flag: &str) -> Problem {
+    let (exit, hint) = match error {
+        BindError::Listen(..) => (Exit::Io, format!("use another address: {flag} ADDRESS")),
+        BindError::Access(AccessError::ClientCaWithPlaintext) => {
+            (Exit::Usage, "leave out --client-ca or --http-allow-plaintext".into())
+        }
+        BindError::Access(AccessError::Exposed(address)) => (
+            Exit::Usage,
+            format!(
+                "use --http :{} for this machine only, or give --cert and --key; for passwords over plain \
+                 HTTP on a private network, give --http-allow-plaintext",
+                address.port()
+            ),
+        ),
+    };
+    Problem::new(exit, error.to_string()).hint(hint)
 }
 
 fn thread_problem(error: &io::Error) -> Problem {
@@ -320,4 +343,19 @@ fn stop_on_signal(
     };
     signals::watch_signals(on_signal)
         .map_err(|error| Problem::new(Exit::Io, format!("cannot watch signals: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_http_address_that_cannot_be_opened_has_a_hint_and_an_exit_code() {
+        let address: Address = "0.0.0.0:19990".parse().expect("an address");
+        let exposed = bind_problem(&AccessError::Exposed(address.clone()).into(), "--http");
+        let hint = exposed.hint.expect("there is one");
+        assert!(hint.contains("--http :19990") && hint.contains("--http-allow-plaintext"));
+        let taken = BindError::Listen(address, io::ErrorKind::AddrInUse.into());
+        assert_eq!(bind_problem(&taken, "--http").exit, Exit::Io);
+    }
 }

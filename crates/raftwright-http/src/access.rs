@@ -13,22 +13,37 @@ use raftwright::{LocalUsers, UserId};
 use raftwright_etcd::{Client, Code, Etcd, Status};
 use raftwright_protocol::Address;
 
-use super::connection_limit::RequestConnection;
-use crate::errors::Problem;
+use crate::connection::limit::RequestConnection;
 
 /// Options of a server that decide who may use `--http`.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct AccessOptions {
-    pub(crate) has_certificate: bool,
-    pub(crate) has_client_ca: bool,
-    pub(crate) allows_plaintext: bool,
-    pub(crate) insecure: bool,
-    pub(crate) local_users: LocalUsers,
+pub struct AccessOptions {
+    /// The server has a certificate, so clients can use TLS.
+    pub has_certificate: bool,
+    /// Every client needs a certificate.
+    pub has_client_ca: bool,
+    /// Other machines may send passwords without TLS.
+    pub allows_plaintext: bool,
+    /// Everybody gets in.
+    pub insecure: bool,
+    /// Users of this machine who need no password.
+    pub local_users: LocalUsers,
+}
+
+/// Reason why the options do not protect an address.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AccessError {
+    /// Client certificates are required, and plain HTTP is allowed.
+    #[error("--client-ca requires certificates, and plain HTTP has none")]
+    ClientCaWithPlaintext,
+    /// Other machines reach this address, and neither TLS nor plain HTTP is chosen.
+    #[error("--http {0} can be reached from other machines, and there are no certificates for it")]
+    Exposed(Address),
 }
 
 /// Condition for the clients of an HTTP address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Gate {
+pub(crate) enum Gate {
     /// There is none.
     Open,
     /// These users of this machine need no password until logins are required.
@@ -41,13 +56,10 @@ pub(super) enum Gate {
 
 impl Gate {
     /// Chooses the gate for the address of `--http`.
-    pub(super) fn choose(address: &Address, options: AccessOptions) -> Result<Self, Problem> {
+    pub(crate) fn choose(address: &Address, options: AccessOptions) -> Result<Self, AccessError> {
         Ok(match options {
             AccessOptions { has_client_ca: true, allows_plaintext: true, .. } => {
-                return Err(Problem::usage(
-                    "--client-ca requires certificates, and plain HTTP has none",
-                )
-                .hint("leave out --client-ca or --http-allow-plaintext"));
+                return Err(AccessError::ClientCaWithPlaintext);
             }
             AccessOptions { has_client_ca: true, .. } => Self::Certificate,
             AccessOptions { insecure: true, .. } => Self::Open,
@@ -56,25 +68,16 @@ impl Gate {
             }
             AccessOptions { allows_plaintext: true, .. } => Self::Password { needs_tls: false },
             AccessOptions { has_certificate: true, .. } => Self::Password { needs_tls: true },
-            _ => {
-                return Err(Problem::usage(format!(
-                    "--http {address} can be reached from other machines, and there are no certificates for it"
-                ))
-                .hint(format!(
-                    "use --http :{} for this machine only, or give --cert and --key; for passwords over plain \
-                     HTTP on a private network, give --http-allow-plaintext",
-                    address.port()
-                )));
-            }
+            _ => return Err(AccessError::Exposed(address.clone())),
         })
     }
 
-    pub(super) const fn needs_tls(&self) -> bool {
+    pub(crate) const fn needs_tls(&self) -> bool {
         matches!(self, Self::Certificate | Self::Password { needs_tls: true })
     }
 
     /// Returns what a connection proves about its client, or refuses all its requests.
-    pub(super) async fn identify(
+    pub(crate) async fn identify(
         &self,
         connection: &RequestConnection,
         etcd: Option<&Etcd>,
@@ -128,7 +131,7 @@ fn not_ready() -> Status {
 }
 
 /// Returns the user of a request for the live page or its API, who must be an administrator.
-pub(super) async fn find_administrator(
+pub(crate) async fn find_administrator(
     etcd: Option<&Etcd>,
     client: &Client,
     path: &str,
@@ -155,7 +158,7 @@ pub(super) async fn find_administrator(
 }
 
 /// Ends the events for the live page when their user is no administrator any more.
-pub(super) fn end_when_denied(response: Response, etcd: Arc<Etcd>, user: UserId) -> Response {
+pub(crate) fn end_when_denied(response: Response, etcd: Arc<Etcd>, user: UserId) -> Response {
     if response.body().size_hint().exact().is_some() {
         return response;
     }
@@ -167,7 +170,7 @@ pub(super) fn end_when_denied(response: Response, etcd: Arc<Etcd>, user: UserId)
 mod tests {
     use super::*;
 
-    fn choose(address: &str, options: AccessOptions) -> Result<Gate, Problem> {
+    fn choose(address: &str, options: AccessOptions) -> Result<Gate, AccessError> {
         Gate::choose(&address.parse().expect("an address"), options)
     }
 
@@ -187,8 +190,7 @@ mod tests {
 
     #[test]
     fn beyond_this_machine_only_when_asked_for() {
-        let problem = choose("0.0.0.0:19990", AccessOptions::default()).expect_err("refused");
-        let hint = problem.hint.expect("there is one");
-        assert!(hint.contains("--http :19990") && hint.contains("--http-allow-plaintext"));
+        let error = choose("0.0.0.0:19990", AccessOptions::default()).expect_err("refused");
+        assert!(matches!(error, AccessError::Exposed(_)));
     }
 }

@@ -14,7 +14,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::cluster_state::{ClusterState, StateUpdate, TAIL};
-use crate::secret::client_options;
+use crate::source::HttpSource;
 
 /// Interval at which each member is asked, and at which pages receive updates.
 const PERIOD: Duration = Duration::from_millis(200);
@@ -41,13 +41,14 @@ const UPDATES_MAX: usize = 64;
 type TimedUpdate = (i64, StateUpdate);
 
 /// Monitor that keeps the live page's state of the cluster up to date while a page is open.
-pub(super) struct ClusterMonitor {
+pub(crate) struct ClusterMonitor {
     /// Address of the server that serves the page, unless the page shows a whole cluster.
     own: Option<String>,
     /// Endpoints that are asked for the members: that server, where this machine reaches it, or
     /// any.
     asked: Vec<Address>,
     known: Vec<String>,
+    client_options: fn() -> ClientOptions,
     shared: Mutex<MonitorState>,
 }
 
@@ -58,20 +59,21 @@ struct MonitorState {
 }
 
 impl ClusterMonitor {
-    pub(super) fn new(own: Option<&Address>, asked: Vec<Address>, known: &[Address]) -> Self {
-        let own = own.map(ToString::to_string);
-        let known: Vec<String> = known.iter().map(ToString::to_string).collect();
+    pub(crate) fn new(source: &HttpSource<'_>) -> Self {
+        let own = source.own.map(|own| own.address.to_string());
+        let known: Vec<String> = source.known.iter().map(ToString::to_string).collect();
+        let (asked, client_options) = (source.endpoints(), source.client_options);
         let shared = MonitorState {
             cluster: ClusterState::new(own.clone(), &known),
             changes: broadcast::channel(CHANGES_MAX).0,
             running: false,
         };
-        Self { own, asked, known, shared: Mutex::new(shared) }
+        Self { own, asked, known, client_options, shared: Mutex::new(shared) }
     }
 
     /// Returns the live page's current state and a channel for updates. Starts the monitor if it
     /// does not run.
-    pub(super) fn subscribe(self: &Arc<Self>) -> (String, broadcast::Receiver<Arc<str>>) {
+    pub(crate) fn subscribe(self: &Arc<Self>) -> (String, broadcast::Receiver<Arc<str>>) {
         let mut shared = self.lock_state();
         let changes = shared.changes.subscribe();
         if !shared.running {
@@ -91,7 +93,7 @@ impl ClusterMonitor {
         // Dropping the set ends all tasks.
         let mut tasks = JoinSet::new();
         let mut looked_at = BTreeMap::<String, AbortHandle>::new();
-        tasks.spawn(poll_members(self.asked.clone(), updates.clone()));
+        tasks.spawn(poll_members(self.asked.clone(), (self.client_options)(), updates.clone()));
         let mut ticks = interval(PERIOD);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut idle = 0;
@@ -113,7 +115,13 @@ impl ClusterMonitor {
             for address in addresses {
                 looked_at.entry(address).or_insert_with_key(|at| {
                     let own = self.own.as_ref().filter(|own| *own == at).and(self.asked.first());
-                    tasks.spawn(poll_member_status(at.clone(), own.cloned(), updates.clone()))
+                    let options = (self.client_options)();
+                    tasks.spawn(poll_member_status(
+                        at.clone(),
+                        own.cloned(),
+                        options,
+                        updates.clone(),
+                    ))
                 });
             }
             let text = shared.cluster.render_changes(milliseconds_since_1970());
@@ -131,10 +139,11 @@ impl ClusterMonitor {
 async fn poll_member_status(
     address: String,
     endpoint: Option<Address>,
+    options: ClientOptions,
     updates: mpsc::Sender<TimedUpdate>,
 ) {
     let Some(endpoint) = endpoint.or_else(|| address.parse().ok()) else { return };
-    let Some(client) = create_member_client(&address, endpoint, &updates) else { return };
+    let Some(client) = create_member_client(&address, endpoint, options, &updates) else { return };
     let mut ticks = interval(PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut after, mut uptime) = (0, 0);
@@ -165,6 +174,7 @@ fn last_part_of_error(what: &str) -> String {
 fn create_member_client(
     address: &str,
     endpoint: Address,
+    options: ClientOptions,
     updates: &mpsc::Sender<TimedUpdate>,
 ) -> Option<Client> {
     let (address, updates) = (address.to_owned(), updates.clone());
@@ -176,14 +186,18 @@ fn create_member_client(
         }
     };
     let notices: Option<Box<dyn FnMut(ClientNotice) + Send>> = Some(Box::new(notice));
-    let options = ClientOptions { timeout: TIMEOUT, notices, ..client_options() };
+    let options = ClientOptions { timeout: TIMEOUT, notices, ..options };
     Client::new([endpoint], options).ok()
 }
 
 /// Requests the list of members repeatedly. Without a leader the request fails, and the old list
 /// stays.
-async fn poll_members(asked: Vec<Address>, updates: mpsc::Sender<TimedUpdate>) {
-    let options = ClientOptions { timeout: TIMEOUT, ..client_options() };
+async fn poll_members(
+    asked: Vec<Address>,
+    options: ClientOptions,
+    updates: mpsc::Sender<TimedUpdate>,
+) {
+    let options = ClientOptions { timeout: TIMEOUT, ..options };
     let Ok(client) = Client::new(asked, options) else { return };
     let mut ticks = interval(MEMBERS_PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -7,33 +7,24 @@ use axum::body::Bytes;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{Html, Response};
 use axum::routing::{get, post};
+use raftwright_http::{HttpListeners, check_host, cross_site_refusal, page_file};
 use serde_json::Value;
 use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 
-use super::answers::{json_response, not_attempted_response};
-use super::host_check::{check_host, cross_site_refusal};
-use super::listen::HttpListeners;
+use crate::commands::server::answers::{json_response, not_attempted_response};
 
-const STYLES: [&str; 4] = [
-    include_str!("page/page.css"),
-    include_str!("page/parts.css"),
-    include_str!("page/figures.css"),
-    include_str!("learn/learn.css"),
-];
+/// Styles and JavaScript modules of the live page that this page shares.
+const SHARED_STYLES: [&str; 3] = ["/page.css", "/parts.css", "/figures.css"];
+const SHARED_MODULES: [&str; 5] = ["/dom.js", "/state.js", "/members.js", "/ring.js", "/logs.js"];
 
 /// JavaScript modules, each after those that it imports.
-const MODULES: [&str; 10] = [
-    include_str!("page/dom.js"),
-    include_str!("page/state.js"),
-    include_str!("page/members.js"),
-    include_str!("page/ring.js"),
-    include_str!("page/logs.js"),
-    include_str!("learn/run.js"),
-    include_str!("learn/player.js"),
-    include_str!("learn/picture.js"),
-    include_str!("learn/what_if.js"),
-    include_str!("learn/main.js"),
+const MODULES: [&str; 5] = [
+    include_str!("files/run.js"),
+    include_str!("files/player.js"),
+    include_str!("files/picture.js"),
+    include_str!("files/what_if.js"),
+    include_str!("files/main.js"),
 ];
 
 /// Function that answers the page's request for a run.
@@ -43,9 +34,12 @@ type Run = fn(&[u8]) -> Result<Value, String>;
 pub(crate) fn learn_page(lessons: &Value) -> String {
     // No text of the data may end the element that contains it.
     let lessons = lessons.to_string().replace('<', "\\u003c");
-    include_str!("learn/index.html")
-        .replace("/*styles*/", &STYLES.concat())
-        .replace("/*modules*/", &MODULES.map(inline_module).concat())
+    let shared = |path| page_file(path).expect("a file of the live page");
+    let styles = SHARED_STYLES.map(shared).concat() + include_str!("files/learn.css");
+    let modules = SHARED_MODULES.map(shared).into_iter().chain(MODULES);
+    include_str!("files/index.html")
+        .replace("/*styles*/", &styles)
+        .replace("/*modules*/", &modules.map(inline_module).collect::<String>())
         .replace("/*lessons*/", &lessons)
 }
 

@@ -9,25 +9,30 @@ use raftwright_protocol::{Address, MembershipState, NodeStatus};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use crate::secret::client_options;
+use crate::source::create_client;
 
 /// Maximum time for a health check. It is short, because health checks are repeated anyway.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Interval at which the applied index is checked.
 const LOOK: Duration = Duration::from_millis(20);
 
 /// Readiness check of the server, with a client for the current leader.
-#[derive(Debug, Default)]
-pub(super) struct Readiness {
+#[derive(Debug)]
+pub(crate) struct Readiness {
+    client_options: fn() -> ClientOptions,
     leader: Mutex<Option<(String, Arc<Client>)>>,
 }
 
 impl Readiness {
+    pub(crate) fn new(client_options: fn() -> ClientOptions) -> Self {
+        Self { client_options, leader: Mutex::default() }
+    }
+
     /// Checks that this server has applied everything which the current leader had committed at the
     /// time of the request. A server that was away is therefore not ready before it has caught up.
     /// Both results end with the problems of this server, one a line.
-    pub(super) async fn check(&self, node: &Client) -> Result<String, String> {
+    pub(crate) async fn check(&self, node: &Client) -> Result<String, String> {
         let status = own_status(node).await?;
         let problems: String =
             status.stats.problems.iter().map(|text| format!("\nproblem: {text}")).collect();
@@ -90,19 +95,14 @@ impl Readiness {
             return Ok(Arc::clone(client));
         }
         let endpoint: Address = address.parse().map_err(|error| format!("{error}"))?;
-        let client =
-            Arc::new(create_client(vec![endpoint], TIMEOUT).map_err(|error| error.to_string())?);
+        let client = create_client(self.client_options, vec![endpoint], TIMEOUT);
+        let client = Arc::new(client.map_err(|error| error.to_string())?);
         *leader = Some((address.to_owned(), Arc::clone(&client)));
         Ok(client)
     }
 }
 
 /// Requests the status of the server that this process runs.
-pub(super) async fn own_status(node: &Client) -> Result<NodeStatus, String> {
+pub(crate) async fn own_status(node: &Client) -> Result<NodeStatus, String> {
     node.status().await.map_err(|error| format!("this server does not answer: {error}"))
-}
-
-/// Creates a client that sends its requests to these servers.
-pub(super) fn create_client(asked: Vec<Address>, timeout: Duration) -> std::io::Result<Client> {
-    Client::new(asked, ClientOptions { timeout, ..client_options() })
 }

@@ -6,8 +6,6 @@ use raftwright_protocol::stats::{Recent, TailEntry};
 use raftwright_protocol::{MemberRow, MembersView, NodeStatus};
 use serde_json::{Value, json};
 
-use crate::output::with_format_version;
-
 /// Maximum number of events that a new page receives.
 const EVENTS_MAX: usize = 300;
 
@@ -199,7 +197,8 @@ impl ClusterState {
 
     fn render_document(&self, now: i64, members: Vec<Value>, events: Vec<Value>) -> String {
         let view = self.view.as_ref();
-        with_format_version(json!({
+        json!({
+            "v": 1,
             "time": now,
             "own": self.own,
             "tail_max": TAIL,
@@ -207,7 +206,7 @@ impl ClusterState {
             "job": view.and_then(|view| view.job.as_deref()),
             "members": members,
             "events": events,
-        }))
+        })
         .to_string()
     }
 }

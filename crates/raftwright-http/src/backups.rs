@@ -9,21 +9,21 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::health::TIMEOUT;
+use crate::health::TIMEOUT;
 
 /// Directory of the backups. It may be on a file system that hangs, so one thread at a time reads
 /// it, and nobody waits longer than [`TIMEOUT`].
 #[derive(Debug)]
-pub(super) struct BackupDir(Arc<Mutex<PathBuf>>);
+pub(crate) struct BackupDir(Arc<Mutex<PathBuf>>);
 
 impl BackupDir {
-    pub(super) fn new(dir: PathBuf) -> Self {
+    pub(crate) fn new(dir: PathBuf) -> Self {
         Self(Arc::new(Mutex::new(dir)))
     }
 
     /// Returns the time since the newest backup was written. Returns `None` if there is none, or if
     /// the directory cannot be read.
-    pub(super) async fn newest_age(&self) -> Option<Duration> {
+    pub(crate) async fn newest_age(&self) -> Option<Duration> {
         let find = async {
             let dir = Arc::clone(&self.0).lock_owned().await;
             spawn_blocking(move || newest_age(&dir)).await

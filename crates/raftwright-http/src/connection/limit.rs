@@ -9,10 +9,8 @@ use std::task::Context;
 use std::time::Duration;
 
 use axum::extract::Request;
-use axum::extract::connect_info::Connected;
 use axum::http::{HeaderValue, header};
 use axum::response::Response;
-use axum::serve::IncomingStream;
 use futures_util::task::AtomicWaker;
 use raftwright::LocalUsers;
 use raftwright_etcd::{Client, Code, LongStream, Status, refuse};
@@ -20,7 +18,12 @@ use rustix::process::{Resource, getrlimit};
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_blocking;
 
-use super::listen::{LimitedListener, REQUEST_TIMEOUT, SILENCE_MAX};
+/// Maximum time until the first request on a connection.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maximum time without any data on a connection. Without this limit, a few idle ones could take
+/// all places for good. Event streams send a keep-alive every 15 seconds.
+pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Maximum number of connections that can use everything. It is lower if the process may open few files,
 /// because the server itself needs some.
@@ -35,11 +38,11 @@ const RESERVED_FOR_HEALTH: usize = 16;
 /// Maximum number of connections without a request, because each takes memory.
 const SILENT_MAX: usize = 1024;
 
-pub(super) const HEALTH: [&str; 3] = ["/livez", "/readyz", "/metrics"];
+pub(crate) const HEALTH: [&str; 3] = ["/livez", "/readyz", "/metrics"];
 
 /// Limit on the number of HTTP connections, shared by all listeners.
 #[derive(Debug)]
-pub(super) struct ConnectionSlots {
+pub(crate) struct ConnectionSlots {
     /// Free places for each [`Use`].
     free: [Arc<Semaphore>; 3],
     /// Connections without a request so far, the oldest first.
@@ -58,7 +61,7 @@ enum Use {
 
 /// One HTTP connection that counts towards the limit.
 #[derive(Debug)]
-pub(super) struct ConnectionSlot {
+pub(crate) struct ConnectionSlot {
     allowed: Use,
     has_asked: AtomicBool,
     /// The client should close the connection, because its request was refused.
@@ -75,29 +78,39 @@ pub(super) struct ConnectionSlot {
 
 /// HTTP connection on which a request arrived.
 #[derive(Clone, Debug)]
-pub(super) struct RequestConnection {
+pub(crate) struct RequestConnection {
     slot: Arc<ConnectionSlot>,
     tls_client: Arc<OnceLock<Client>>,
-    /// Addresses of this end and of the client.
-    ends: (SocketAddr, SocketAddr),
+    /// Address of this end.
+    own: SocketAddr,
+    peer: SocketAddr,
     /// Result of the check of the client's user on this machine.
     local_check: Arc<OnceCell<Result<(), String>>>,
 }
 
 impl RequestConnection {
+    pub(crate) fn new(
+        slot: Arc<ConnectionSlot>,
+        tls_client: Arc<OnceLock<Client>>,
+        own: SocketAddr,
+        peer: SocketAddr,
+    ) -> Self {
+        Self { slot, tls_client, own, peer, local_check: Arc::default() }
+    }
+
     /// Returns what the TLS handshake proved about the client; `None` without TLS.
-    pub(super) fn tls_client(&self) -> Option<&Client> {
+    pub(crate) fn tls_client(&self) -> Option<&Client> {
         self.tls_client.get()
     }
 
-    pub(super) const fn peer(&self) -> SocketAddr {
-        self.ends.1
+    pub(crate) const fn peer(&self) -> SocketAddr {
+        self.peer
     }
 
     /// Returns the reason why the client, a process on this machine, does not belong to one of these users.
-    pub(super) async fn refusal_of_local_user(&self, users: &LocalUsers) -> Option<&String> {
+    pub(crate) async fn refusal_of_local_user(&self, users: &LocalUsers) -> Option<&String> {
         let check = || {
-            let (users, (own, peer)) = (users.clone(), self.ends);
+            let (users, own, peer) = (users.clone(), self.own, self.peer);
             let checked = spawn_blocking(move || users.check(own, peer));
             async { checked.await.unwrap_or_else(|error| Err(error.to_string())) }
         };
@@ -107,20 +120,20 @@ impl RequestConnection {
 
 impl ConnectionSlots {
     /// Creates places for one HTTP address.
-    pub(super) fn for_address() -> Self {
+    pub(crate) fn for_address() -> Self {
         let files = getrlimit(Resource::Nofile).current.and_then(|files| files.try_into().ok());
         let all = files.map_or(CONNECTIONS_MAX, |files: usize| CONNECTIONS_MAX.min(files / 2));
         Self::new(all, RESERVED_FOR_PAGES, RESERVED_FOR_HEALTH)
     }
 
-    pub(super) fn new(everything: usize, pages: usize, health: usize) -> Self {
+    pub(crate) fn new(everything: usize, pages: usize, health: usize) -> Self {
         let free = [everything, pages, health].map(|places| Arc::new(Semaphore::new(places)));
         Self { free, silent: Mutex::default() }
     }
 
     /// Waits until the limit allows a new HTTP connection. If it is reached, the oldest connection
     /// without a request has to end.
-    pub(super) async fn wait_for_slot(&self) -> Arc<ConnectionSlot> {
+    pub(crate) async fn wait_for_slot(&self) -> Arc<ConnectionSlot> {
         if self.free.iter().all(|places| places.available_permits() == 0) {
             self.close_oldest_without_request();
         }
@@ -170,7 +183,7 @@ fn has_no_request(slot: &Weak<ConnectionSlot>) -> bool {
 
 impl ConnectionSlot {
     /// Records that a request has arrived on this HTTP connection.
-    pub(super) fn record_request(&self) {
+    pub(crate) fn record_request(&self) {
         self.has_asked.store(true, Ordering::Relaxed);
     }
 
@@ -185,41 +198,30 @@ impl ConnectionSlot {
     }
 
     /// Returns the maximum time without any data on the connection. HTTP/2 clients ignore the request to close it.
-    pub(super) fn silence_max(&self) -> Duration {
+    pub(crate) fn silence_max(&self) -> Duration {
         if self.is_refused.load(Ordering::Relaxed) { REQUEST_TIMEOUT } else { SILENCE_MAX }
     }
 
     /// Returns `true` if the HTTP connection may be silent for long.
-    pub(super) fn has_stream(&self) -> bool {
+    pub(crate) fn has_stream(&self) -> bool {
         self.has_stream.load(Ordering::Relaxed) || Arc::strong_count(&self.long_requests) > 1
     }
 
-    pub(super) fn has_received_request(&self) -> bool {
+    pub(crate) fn has_received_request(&self) -> bool {
         self.has_asked.load(Ordering::Relaxed)
     }
 
     /// Returns `true` if the HTTP connection has to end to make room for another one. The task is
     /// woken when that changes.
-    pub(super) fn must_close(&self, context: &Context<'_>) -> bool {
+    pub(crate) fn must_close(&self, context: &Context<'_>) -> bool {
         self.waker.register(context.waker());
         self.is_given_up.load(Ordering::Relaxed)
     }
 }
 
-impl Connected<IncomingStream<'_, LimitedListener>> for RequestConnection {
-    fn connect_info(stream: IncomingStream<'_, LimitedListener>) -> Self {
-        Self {
-            slot: Arc::clone(&stream.io().slot),
-            tls_client: stream.io().tls_client(),
-            ends: (stream.io().own, *stream.remote_addr()),
-            local_check: Arc::default(),
-        }
-    }
-}
-
 /// Handles an HTTP request. A connection in a place for health checks can only request these, and closes after
 /// each.
-pub(super) async fn admit_request<F: Future<Output = Response>>(
+pub(crate) async fn admit_request<F: Future<Output = Response>>(
     RequestConnection { slot, .. }: &RequestConnection,
     request: Request,
     next: impl FnOnce(Request) -> F,
@@ -239,7 +241,7 @@ pub(super) async fn admit_request<F: Future<Output = Response>>(
 }
 
 /// Handles a request of etcd's API, unless the connection is in a reserved place.
-pub(super) async fn admit_etcd_request<F: Future<Output = Response>>(
+pub(crate) async fn admit_etcd_request<F: Future<Output = Response>>(
     RequestConnection { slot, .. }: &RequestConnection,
     request: Request,
     next: impl FnOnce(Request) -> F,
@@ -260,7 +262,7 @@ async fn refuse_request(request: Request) -> Response {
 }
 
 /// Asks the client to close the connection after a response.
-pub(super) fn close_after(response: &mut Response) {
+pub(crate) fn close_after(response: &mut Response) {
     response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
 }
 

@@ -12,16 +12,16 @@ use raftwright::UserId;
 use raftwright_etcd::{Api, Code, Etcd, Protocol, Status, log_refusal, refuse};
 use tower_service::Service;
 
-use super::access::{Gate, end_when_denied, find_administrator};
-use super::connection_limit::{
+use crate::access::{Gate, end_when_denied, find_administrator};
+use crate::connection::limit::{
     HEALTH, RequestConnection, admit_etcd_request, admit_request, close_after,
 };
-use super::host_check::{add_security_headers, check_host};
-use super::listen::{Content, HttpListeners};
-use super::routes::{self, App};
+use crate::host_check::{add_security_headers, check_host};
+use crate::listen::{Content, HttpListeners};
+use crate::routes::{self, App};
 
 /// Everything that one HTTP address serves.
-pub(super) struct Site {
+pub(crate) struct Site {
     /// Host of an address for this machine only.
     own_host: Option<String>,
     gate: Gate,
@@ -31,13 +31,13 @@ pub(super) struct Site {
 }
 
 impl Site {
-    pub(super) fn new(app: &Arc<App>, address: &HttpListeners) -> Self {
+    pub(crate) fn new(app: &Arc<App>, address: &HttpListeners) -> Self {
         let etcd = app.etcd.as_ref().filter(|_| address.content() == Content::Everything);
         Self {
             own_host: address.own_host().map(Into::into),
             gate: address.gate().clone(),
             api: etcd.map(|etcd| (Arc::clone(etcd), Api::new(etcd))),
-            routes: routes::router(Arc::clone(app), address),
+            routes: routes::router(Arc::clone(app), address.content()),
         }
     }
 
@@ -102,7 +102,7 @@ impl Site {
 }
 
 /// Answers a request.
-pub(super) async fn answer(
+pub(crate) async fn answer(
     State(site): State<Arc<Site>>,
     ConnectInfo(connection): ConnectInfo<RequestConnection>,
     request: Request,

@@ -2,39 +2,29 @@
 
 use std::future::Future;
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use axum::serve::Listener;
-use raftwright_etcd::Client;
+use axum::extract::connect_info::Connected;
+use axum::serve::{IncomingStream, Listener};
 use raftwright_protocol::Address;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::access::{AccessOptions, Gate};
-use super::connection_limit::{ConnectionSlot, ConnectionSlots};
-use super::http_stream::{HttpStream, Tls};
-use crate::errors::Problem;
-use crate::exit::Exit;
-use crate::machine::is_wildcard;
-
-/// Maximum time until the first request on a connection.
-pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Maximum time without any data on a connection. Without this limit, a few idle ones could take
-/// all places for good. Event streams send a keep-alive every 15 seconds.
-pub(super) const SILENCE_MAX: Duration = Duration::from_secs(60);
+use crate::access::{AccessError, AccessOptions, Gate};
+use crate::connection::limit::{ConnectionSlot, ConnectionSlots, RequestConnection, SILENCE_MAX};
+use crate::connection::{HttpStream, Tls};
 
 /// Delay after a failed accept, because the system lacks some resource.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Listening sockets for HTTP.
 #[derive(Debug)]
-pub(crate) struct HttpListeners {
+pub struct HttpListeners {
     address: Address,
     content: Content,
     gate: Gate,
@@ -43,29 +33,37 @@ pub(crate) struct HttpListeners {
 
 /// Paths that an HTTP address serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Content {
+pub(crate) enum Content {
     Everything,
     /// `/livez`, `/readyz` and `/metrics`, which change nothing and show no data.
     Health,
 }
 
+/// Reason why an address cannot be opened.
+#[derive(Debug, thiserror::Error)]
+pub enum BindError {
+    /// The options do not protect the address.
+    #[error(transparent)]
+    Access(#[from] AccessError),
+    /// The system refused.
+    #[error("cannot listen for HTTP at {0}: {1}")]
+    Listen(Address, io::Error),
+}
+
 /// Listens for HTTP. As for the server's own port, an address without a host accepts connections
 /// from this machine only.
-pub(crate) fn bind(address: &Address, options: AccessOptions) -> Result<HttpListeners, Problem> {
+pub fn bind(address: &Address, options: AccessOptions) -> Result<HttpListeners, BindError> {
     let gate = Gate::choose(address, options)?;
-    Ok(HttpListeners { gate, ..listen_for(Content::Everything, address, "--http")? })
+    Ok(HttpListeners { gate, ..listen_for(Content::Everything, address)? })
 }
 
 /// Listens for health checks and requests for metrics. Other machines may reach the address.
-pub(crate) fn bind_health(address: &Address) -> Result<HttpListeners, Problem> {
-    listen_for(Content::Health, address, "--health")
+pub fn bind_health(address: &Address) -> Result<HttpListeners, BindError> {
+    listen_for(Content::Health, address)
 }
 
-fn listen_for(content: Content, address: &Address, flag: &str) -> Result<HttpListeners, Problem> {
-    let listeners = listen(address).map_err(|error| {
-        Problem::new(Exit::Io, format!("cannot listen for HTTP at {address}: {error}"))
-            .hint(format!("use another address: {flag} ADDRESS"))
-    })?;
+fn listen_for(content: Content, address: &Address) -> Result<HttpListeners, BindError> {
+    let listeners = listen(address).map_err(|error| BindError::Listen(address.clone(), error))?;
     Ok(HttpListeners { address: address.clone(), content, gate: Gate::Open, listeners })
 }
 
@@ -94,20 +92,20 @@ fn listen(address: &Address) -> io::Result<Vec<TcpListener>> {
 impl HttpListeners {
     /// Returns the host of a loopback address, or `localhost` if it has none. Returns `None` if
     /// other machines can reach the address.
-    pub(super) fn own_host(&self) -> Option<&str> {
+    pub(crate) fn own_host(&self) -> Option<&str> {
         self.address.is_loopback().then(|| self.address.host().unwrap_or("localhost"))
     }
 
     /// Returns the URL of the live page.
-    pub(crate) fn url(&self) -> String {
+    pub fn url(&self) -> String {
         self.url_with(self.address.host().unwrap_or("localhost")) + "/"
     }
 
     /// Returns the URL for etcd's list of members. A wildcard is no address to connect to, so the host of the
     /// member takes its place.
-    pub(crate) fn client_url(&self, member: &Address) -> String {
+    pub fn client_url(&self, member: &Address) -> String {
         let host = match self.address.host() {
-            Some(host) if is_wildcard(host) => member.host(),
+            Some(host) if host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) => member.host(),
             host => host,
         };
         self.url_with(host.unwrap_or("127.0.0.1"))
@@ -119,21 +117,22 @@ impl HttpListeners {
         format!("{scheme}://{host}:{}", self.address.port())
     }
 
-    pub(super) const fn gate(&self) -> &Gate {
+    pub(crate) const fn gate(&self) -> &Gate {
         &self.gate
     }
 
-    pub(super) const fn content(&self) -> Content {
+    pub(crate) const fn content(&self) -> Content {
         self.content
     }
 
-    pub(super) fn into_listeners(self) -> Vec<TcpListener> {
+    /// Returns the sockets, which do not block.
+    pub fn into_listeners(self) -> Vec<TcpListener> {
         self.listeners
     }
 }
 
 /// HTTP listener that accepts a connection only when the limit on connections allows it.
-pub(super) struct LimitedListener {
+pub(crate) struct LimitedListener {
     listener: tokio::net::TcpListener,
     slots: Arc<ConnectionSlots>,
     request_timeout: Duration,
@@ -141,7 +140,7 @@ pub(super) struct LimitedListener {
 }
 
 impl LimitedListener {
-    pub(super) fn new(
+    pub(crate) fn new(
         listener: TcpListener,
         slots: Arc<ConnectionSlots>,
         request_timeout: Duration,
@@ -151,7 +150,7 @@ impl LimitedListener {
     }
 
     /// Lets clients use TLS, if there are certificates.
-    pub(super) fn with_tls(self, tls: Option<Tls>) -> Self {
+    pub(crate) fn with_tls(self, tls: Option<Tls>) -> Self {
         Self { tls, ..self }
     }
 }
@@ -189,22 +188,24 @@ impl Listener for LimitedListener {
 
 /// HTTP connection that counts towards the limit until it ends. It times out if no request arrives,
 /// and later if no data passes.
-pub(super) struct TimedConnection {
+pub(crate) struct TimedConnection {
     /// Address of this end.
-    pub(super) own: SocketAddr,
+    own: SocketAddr,
     stream: HttpStream,
     /// Timer that ends the connection.
     silence: Pin<Box<Sleep>>,
     has_asked: bool,
-    pub(super) slot: Arc<ConnectionSlot>,
+    slot: Arc<ConnectionSlot>,
+}
+
+impl Connected<IncomingStream<'_, LimitedListener>> for RequestConnection {
+    fn connect_info(incoming: IncomingStream<'_, LimitedListener>) -> Self {
+        let TimedConnection { slot, stream, own, .. } = incoming.io();
+        Self::new(Arc::clone(slot), stream.tls_client(), *own, *incoming.remote_addr())
+    }
 }
 
 impl TimedConnection {
-    /// Returns the client, once its TLS handshake is complete.
-    pub(super) fn tls_client(&self) -> Arc<OnceLock<Client>> {
-        self.stream.tls_client()
-    }
-
     /// Passes on the result of a read or write, and ends the HTTP connection when its timer
     /// expires. After the first request, all data restarts the timer.
     fn fail_on_timeout<T>(
@@ -277,8 +278,8 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpStream;
 
-    use super::super::connection_limit;
     use super::*;
+    use crate::connection::limit::{self, REQUEST_TIMEOUT};
 
     fn address(text: &str) -> Address {
         text.parse().expect("an address")
@@ -288,9 +289,9 @@ mod tests {
     fn a_taken_port_is_named() {
         let taken = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
         let port = taken.local_addr().expect("bound").port();
-        let problem = bind(&Address::local(port), AccessOptions::default()).expect_err("taken");
-        assert_eq!(problem.exit, Exit::Io);
-        assert!(problem.what.contains(&format!(":{port}")), "{}", problem.what);
+        let error = bind(&Address::local(port), AccessOptions::default()).expect_err("taken");
+        assert!(matches!(error, BindError::Listen(..)));
+        assert!(error.to_string().contains(&format!(":{port}")), "{error}");
     }
 
     #[test]
@@ -328,13 +329,12 @@ mod tests {
 
     fn serve_test_routes(limited: LimitedListener) {
         let slow = || async { std::future::pending::<&str>().await };
-        type Connection = ConnectInfo<connection_limit::RequestConnection>;
+        type Connection = ConnectInfo<RequestConnection>;
         let admit_etcd = async |ConnectInfo(connection): Connection, request, next: Next| {
-            connection_limit::admit_etcd_request(&connection, request, |request| next.run(request))
-                .await
+            limit::admit_etcd_request(&connection, request, |request| next.run(request)).await
         };
         let admit = async |ConnectInfo(connection): Connection, request, next: Next| {
-            connection_limit::admit_request(&connection, request, |request| next.run(request)).await
+            limit::admit_request(&connection, request, |request| next.run(request)).await
         };
         let router = Router::new()
             .route("/version", get(async || "3.6.0"))
@@ -343,7 +343,7 @@ mod tests {
             .route("/livez", get(async || "live"))
             .route("/slow", get(slow))
             .layer(from_fn(admit))
-            .into_make_service_with_connect_info::<connection_limit::RequestConnection>();
+            .into_make_service_with_connect_info::<RequestConnection>();
         tokio::spawn(async move { axum::serve(limited, router).await });
     }
 

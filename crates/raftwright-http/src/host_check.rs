@@ -20,7 +20,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 
 /// Content type of a message. A form cannot send it, and a script of another site needs permission
 /// for it first.
-pub(super) const MESSAGE_TYPE: &str = "application/octet-stream";
+pub(crate) const MESSAGE_TYPE: &str = "application/octet-stream";
 
 const HEADERS: [(HeaderName, &str); 4] = [
     (header::CONTENT_SECURITY_POLICY, POLICY),
@@ -31,7 +31,7 @@ const HEADERS: [(HeaderName, &str); 4] = [
 
 /// Refuses a request for another host name, if the server listens on this machine only. `own_host` is the host
 /// that was given for it.
-pub(super) fn check_host(own_host: Option<&str>, headers: &HeaderMap) -> Result<(), Status> {
+pub fn check_host(own_host: Option<&str>, headers: &HeaderMap) -> Result<(), Status> {
     let (Some(own_host), Some(host)) = (own_host, requested_host(headers)) else { return Ok(()) };
     if own_host.eq_ignore_ascii_case(&host) || is_safe_host(&host) {
         return Ok(());
@@ -44,7 +44,7 @@ pub(super) fn check_host(own_host: Option<&str>, headers: &HeaderMap) -> Result<
 }
 
 /// Adds the headers that tell a browser to protect a response from other sites.
-pub(super) fn add_security_headers(response: &mut Response) {
+pub(crate) fn add_security_headers(response: &mut Response) {
     for (name, value) in HEADERS {
         response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
     }
@@ -52,7 +52,7 @@ pub(super) fn add_security_headers(response: &mut Response) {
 
 /// Returns the reason to refuse an HTTP request that changes something, if another site's page may
 /// have sent it.
-pub(super) fn cross_site_refusal(headers: &HeaderMap) -> Option<(StatusCode, String)> {
+pub fn cross_site_refusal(headers: &HeaderMap) -> Option<(StatusCode, String)> {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     if let Some(site) =
         text("sec-fetch-site").filter(|site| !matches!(*site, "same-origin" | "none"))

@@ -5,6 +5,7 @@
 //! library would only have to print.
 
 use std::fmt::{Display, Write};
+use std::fs;
 use std::time::Duration;
 
 use raftwright_etcd::Counts;
@@ -12,10 +13,10 @@ use raftwright_protocol::NodeStatus;
 use raftwright_protocol::stats::{SYNC_BUCKETS_US, Usage};
 
 /// Content type of the text format.
-pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Returns all metrics of a server in the text format of Prometheus.
-pub(super) fn render_metrics(status: &NodeStatus) -> String {
+pub(crate) fn render_metrics(status: &NodeStatus) -> String {
     let mut page = MetricsPage(String::new());
     add_consensus_metrics(status, &mut page);
     add_log_metrics(status, &mut page);
@@ -63,7 +64,7 @@ pub(super) fn render_metrics(status: &NodeStatus) -> String {
 }
 
 /// Returns the metric of a server with a directory of backups.
-pub(super) fn render_backup_age(newest: Option<Duration>) -> String {
+pub(crate) fn render_backup_age(newest: Option<Duration>) -> String {
     let mut page = MetricsPage(String::new());
     let age = newest.map_or_else(|| "+Inf".into(), |age| age.as_secs().to_string());
     page.gauge(
@@ -75,7 +76,7 @@ pub(super) fn render_backup_age(newest: Option<Duration>) -> String {
 }
 
 /// Returns the metrics of a server with etcd's API.
-pub(super) fn render_counts(counts: Counts) -> String {
+pub(crate) fn render_counts(counts: Counts) -> String {
     let mut page = MetricsPage(String::new());
     page.gauge("keys", "Keys in the map.", counts.keys);
     page.gauge("leases", "Leases that have not ended.", counts.leases);
@@ -83,9 +84,16 @@ pub(super) fn render_counts(counts: Counts) -> String {
     page.0
 }
 
+/// Returns the memory that this process has in RAM, in bytes.
+pub(crate) fn resident_memory() -> Option<u64> {
+    let status = fs::read_to_string("/proc/self/status").ok()?;
+    let size = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"))?;
+    size.trim().parse::<u64>().ok()?.checked_mul(1024)
+}
+
 /// Returns the metric of the process's memory. It has the usual name without the prefix, which `etcdctl check
 /// datascale` reads.
-pub(super) fn render_memory(bytes: u64) -> String {
+pub(crate) fn render_memory(bytes: u64) -> String {
     let name = "process_resident_memory_bytes";
     format!("# HELP {name} Memory of the server in RAM.\n# TYPE {name} gauge\n{name} {bytes}\n")
 }
@@ -359,9 +367,9 @@ mod tests {
         let metrics = render_metrics(&example_status()) + &render_backup_age(None);
         let samples = parse_metrics(&metrics);
         for (file, text, least) in [
-            ("docs/operations.md", include_str!("../../../../docs/operations.md"), 3),
-            ("packaging/alerts.yml", include_str!("../../../../packaging/alerts.yml"), 14),
-            ("packaging/dashboard.json", include_str!("../../../../packaging/dashboard.json"), 15),
+            ("docs/operations.md", include_str!("../../../docs/operations.md"), 3),
+            ("packaging/alerts.yml", include_str!("../../../packaging/alerts.yml"), 14),
+            ("packaging/dashboard.json", include_str!("../../../packaging/dashboard.json"), 15),
         ] {
             let words = text.split(|c: char| !c.is_ascii_lowercase() && c != '_');
             let names: Vec<&str> = words.filter(|word| word.starts_with("raft_")).collect();
@@ -375,8 +383,8 @@ mod tests {
 
     #[test]
     fn every_alert_is_in_the_operations_guide() {
-        let alerts = include_str!("../../../../packaging/alerts.yml").lines();
-        let guide = include_str!("../../../../docs/operations.md");
+        let alerts = include_str!("../../../packaging/alerts.yml").lines();
+        let guide = include_str!("../../../docs/operations.md");
         let names: Vec<_> = alerts.filter_map(|line| line.split_once("alert: ")).collect();
         assert!(names.len() > 10, "{names:?}");
         for (_, name) in names {
@@ -393,7 +401,7 @@ mod tests {
 
     #[test]
     fn the_memory_has_its_usual_name() {
-        let bytes = crate::machine::resident_memory().expect("Linux reports it");
+        let bytes = resident_memory().expect("Linux reports it");
         assert!(parse_metrics(&render_memory(bytes))["process_resident_memory_bytes"].1 > 1e6);
     }
 

@@ -24,10 +24,11 @@ const TLS_START: u8 = 0x16;
 
 /// Settings for clients that use TLS.
 #[derive(Clone, Debug)]
-pub(crate) struct Tls {
-    pub(crate) certificates: Arc<ServerCertificates>,
+pub struct Tls {
+    /// Certificates of the server, and of the issuers for clients.
+    pub certificates: Arc<ServerCertificates>,
     /// The common name in a client's certificate is the name of its user.
-    pub(crate) common_name_users: bool,
+    pub common_name_users: bool,
 }
 
 impl Tls {
@@ -65,7 +66,7 @@ fn log_failed_handshake(peer: SocketAddr, error: &io::Error) {
 }
 
 /// An HTTP connection.
-pub(super) struct HttpStream {
+pub(crate) struct HttpStream {
     state: StreamState,
     peer: SocketAddr,
     tls: Option<Tls>,
@@ -88,13 +89,13 @@ impl Stream for TcpStream {}
 impl Stream for TlsStream<TcpStream> {}
 
 impl HttpStream {
-    pub(super) fn new(stream: TcpStream, peer: SocketAddr, tls: Option<Tls>) -> Self {
+    pub(crate) fn new(stream: TcpStream, peer: SocketAddr, tls: Option<Tls>) -> Self {
         let (state, names) = (StreamState::New(stream), NameCorrection::new());
         Self { state, peer, tls, tls_client: Arc::default(), names }
     }
 
     /// Returns the client. It is set when the TLS handshake is complete.
-    pub(super) fn tls_client(&self) -> Arc<OnceLock<Client>> {
+    pub(crate) fn tls_client(&self) -> Arc<OnceLock<Client>> {
         Arc::clone(&self.tls_client)
     }
 

@@ -1,0 +1,148 @@
+//! The API under `/v1/`: some commands over HTTP, with the same JSON as `-o json`. The live page uses it too.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, to_bytes};
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use axum::routing::{get, post};
+use axum::{Extension, Router};
+use raftwright::client::{Client, ClientOptions};
+use raftwright::{Node, UserId};
+use raftwright_http::{HttpListeners, HttpSource, cross_site_refusal};
+use raftwright_protocol::Address;
+use raftwright_store::Store;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use super::answers;
+use crate::commands::append::append_result_json;
+use crate::commands::member::members_object;
+use crate::commands::status::member_object;
+use crate::errors::{Problem, READ};
+use crate::exit::Exit;
+use crate::output::Printer;
+use crate::select::join_addresses;
+
+/// Maximum time for a read.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum size of a message in bytes, as in the cluster.
+const MESSAGE_BYTES_MAX: usize = 16 << 20;
+
+/// Maximum number of messages received at the same time, because each may be large.
+const MESSAGES_MAX: usize = 8;
+
+/// Maximum time for a message to arrive, and again for it to be appended.
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// State shared by all requests.
+struct Api {
+    /// Addresses that requests are sent to, for error messages.
+    asked: String,
+    /// Client for reads, from the server of this process or from any server of the cluster.
+    node: Client,
+    writer: Writer,
+    room: Semaphore,
+}
+
+/// Appends messages, in one session.
+enum Writer {
+    /// The server of this process, which acts for the user of each request.
+    Node(Node<Store>),
+    /// A client of a whole cluster.
+    Client(Client),
+}
+
+/// Serves HTTP on these listeners, with this API, until the process ends.
+pub(crate) fn serve_with_api(
+    listeners: Vec<HttpListeners>,
+    mut source: HttpSource<'_>,
+    output: &Printer,
+) -> Result<(), Problem> {
+    let failed = |error: io::Error| Problem::new(Exit::Io, format!("cannot start HTTP: {error}"));
+    source.routes = routes(&source).map_err(failed)?.merge(source.routes);
+    let output = *output;
+    let on_failure = move |error| output.write_note(&format!("no more HTTP: {error}"));
+    raftwright_http::serve(listeners, source, on_failure).map_err(failed)
+}
+
+fn routes(source: &HttpSource<'_>) -> io::Result<Router> {
+    let asked = source.endpoints();
+    let client = |timeout| {
+        Client::new(asked.clone(), ClientOptions { timeout, ..(source.client_options)() })
+    };
+    let api = Api {
+        asked: join_addresses(&asked),
+        node: client(READ_TIMEOUT)?,
+        writer: match source.own {
+            Some(own) => Writer::Node(own.node.with_timeout(MESSAGE_TIMEOUT)),
+            None => Writer::Client(client(MESSAGE_TIMEOUT)?),
+        },
+        room: Semaphore::new(MESSAGES_MAX),
+    };
+    let mut router =
+        Router::new().route("/v1/members", get(get_members)).route("/v1/log", post(post_message));
+    if let Some(own) = source.own.map(|own| own.address.clone()) {
+        router = router.route("/v1/status", get(async move |api| get_status(&own, api).await));
+    }
+    Ok(router.with_state(Arc::new(api)))
+}
+
+async fn get_status(own: &Address, State(api): State<Arc<Api>>) -> Response {
+    match api.node.status().await {
+        Ok(status) => answers::json_response(StatusCode::OK, member_object(own, status)),
+        Err(error) => answers::failed_request_response(&error, READ, &api.asked),
+    }
+}
+
+async fn get_members(State(api): State<Arc<Api>>) -> Response {
+    match api.node.members().await {
+        Ok(view) => answers::json_response(StatusCode::OK, members_object(&view)),
+        Err(error) => answers::failed_request_response(&error, READ, &api.asked),
+    }
+}
+
+/// Appends the body of an HTTP request to the log as a message.
+async fn post_message(
+    State(api): State<Arc<Api>>,
+    Extension(user): Extension<UserId>,
+    request: Request,
+) -> Response {
+    if let Some((status, what)) = cross_site_refusal(request.headers()) {
+        return answers::not_attempted_response(status, &what);
+    }
+    let Ok(_place) = timeout(MESSAGE_TIMEOUT, api.room.acquire()).await else {
+        let what = format!("{MESSAGES_MAX} other messages are still in progress; nothing was sent");
+        return answers::not_attempted_response(StatusCode::SERVICE_UNAVAILABLE, &what);
+    };
+    let message = match read_message_body(request.into_body()).await {
+        Ok(message) => message,
+        Err(refused) => return *refused,
+    };
+    let command = raftwright_store::message(&message);
+    let written = match &api.writer {
+        Writer::Node(node) => node.as_user(user).append(command),
+        Writer::Client(client) => client.write(command),
+    };
+    match written.await {
+        Ok(written) => answers::json_response(StatusCode::OK, append_result_json(&written)),
+        Err(error) => answers::failed_request_response(&error, "appended", &api.asked),
+    }
+}
+
+async fn read_message_body(body: Body) -> Result<bytes::Bytes, Box<Response>> {
+    match timeout(MESSAGE_TIMEOUT, to_bytes(body, MESSAGE_BYTES_MAX)).await {
+        Ok(Ok(message)) if !message.is_empty() => Ok(message),
+        Ok(Ok(_)) => Err(Box::new(answers::invalid_size_response(0, MESSAGE_BYTES_MAX))),
+        // Too large, or the connection broke: then the response is not read.
+        Ok(Err(_)) => Err(Box::new(answers::invalid_size_response(usize::MAX, MESSAGE_BYTES_MAX))),
+        Err(_) => {
+            let what = "the message did not arrive in time; nothing was sent";
+            Err(Box::new(answers::not_attempted_response(StatusCode::REQUEST_TIMEOUT, what)))
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! HTTP routes and their handlers.
+
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::State;
+use axum::http::{StatusCode, header};
+use axum::response::sse::{Event, KeepAlive, Sse};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use futures_util::stream::{self, Stream};
+use raftwright::client::Client;
+use raftwright_etcd::Etcd;
+
+use crate::backups::BackupDir;
+use crate::health::{Readiness, TIMEOUT, own_status};
+use crate::listen::Content;
+use crate::page::ClusterMonitor;
+use crate::source::{HttpSource, create_client};
+use crate::{metrics, page};
+
+/// Delay before a page that lost its connection reconnects.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// State shared by all HTTP requests.
+pub(crate) struct App {
+    /// `false` if a whole cluster is served.
+    is_server: bool,
+    /// Client for reads, from that server or from any server of the cluster.
+    node: Client,
+    readiness: Readiness,
+    backups: Option<BackupDir>,
+    watch: Arc<ClusterMonitor>,
+    /// etcd's API, if this process runs a server.
+    pub(crate) etcd: Option<Arc<Etcd>>,
+    other_routes: Router,
+}
+
+impl App {
+    pub(crate) fn new(source: &HttpSource<'_>) -> io::Result<Self> {
+        Ok(Self {
+            is_server: source.own.is_some(),
+            node: create_client(source.client_options, source.endpoints(), TIMEOUT)?,
+            readiness: Readiness::new(source.client_options),
+            backups: source.backup_dir.clone().map(BackupDir::new),
+            watch: Arc::new(ClusterMonitor::new(source)),
+            etcd: None,
+            other_routes: source.routes.clone(),
+        })
+    }
+}
+
+/// Returns the routes of one HTTP address, without etcd's API.
+pub(crate) fn router(app: Arc<App>, content: Content) -> Router {
+    let mut router = Router::new();
+    if app.is_server {
+        router = router
+            .route("/metrics", get(get_metrics))
+            .route("/livez", get(get_livez))
+            .route("/readyz", get(get_readyz));
+    }
+    let (router, elsewhere) = match content {
+        Content::Everything => {
+            let others = app.other_routes.clone();
+            let router = page::add_page_routes(router.route("/v1/events", get(stream_events)));
+            (router.with_state(app).merge(others), "nothing is here; the page is /")
+        }
+        Content::Health => (router.with_state(app), "only /livez, /readyz and /metrics are here"),
+    };
+    router.fallback(async || text_response(StatusCode::NOT_FOUND, elsewhere))
+}
+
+/// Returns an HTTP response with text, for people and for scripts that check only the status.
+fn text_response(status: StatusCode, text: &str) -> Response {
+    (status, format!("{text}\n")).into_response()
+}
+
+async fn get_metrics(State(app): State<Arc<App>>) -> Response {
+    match own_status(&app.node).await {
+        Ok(status) => {
+            let mut page = metrics::render_metrics(&status);
+            page.extend(metrics::resident_memory().map(metrics::render_memory));
+            if let Some(etcd) = &app.etcd
+                && let Some(counts) = etcd.counts().await
+            {
+                page += &metrics::render_counts(counts);
+            }
+            if let Some(backups) = &app.backups {
+                page += &metrics::render_backup_age(backups.newest_age().await);
+            }
+            ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], page).into_response()
+        }
+        Err(what) => text_response(StatusCode::SERVICE_UNAVAILABLE, &what),
+    }
+}
+
+/// Answers the liveness probe, which fails if the process should be restarted.
+async fn get_livez(State(app): State<Arc<App>>) -> Response {
+    match own_status(&app.node).await {
+        Ok(_) => text_response(StatusCode::OK, "live"),
+        Err(what) => text_response(StatusCode::SERVICE_UNAVAILABLE, &format!("not live: {what}")),
+    }
+}
+
+/// Answers the readiness probe, which fails if the server should receive no client requests.
+async fn get_readyz(State(app): State<Arc<App>>) -> Response {
+    match app.readiness.check(&app.node).await {
+        Ok(fact) => text_response(StatusCode::OK, &format!("ready: {fact}")),
+        Err(what) => text_response(StatusCode::SERVICE_UNAVAILABLE, &format!("not ready: {what}")),
+    }
+}
+
+/// Streams changes of the cluster to the live page until it disconnects.
+async fn stream_events(State(app): State<Arc<App>>) -> Response {
+    let pictures = stream_pictures(Arc::clone(&app.watch));
+    Sse::new(pictures).keep_alive(KeepAlive::default()).into_response()
+}
+
+/// Sends the cluster's whole state to a live page first, then changes. A client that reads too
+/// slowly gets the whole state again, because nothing is buffered for single clients.
+fn stream_pictures(watch: Arc<ClusterMonitor>) -> impl Stream<Item = Result<Event, Infallible>> {
+    stream::unfold(None, move |changes| {
+        let watch = Arc::clone(&watch);
+        async move {
+            if let Some(mut changes) = changes {
+                let next: Result<Arc<str>, _> =
+                    tokio::sync::broadcast::Receiver::recv(&mut changes).await;
+                if let Ok(text) = next {
+                    return Some((
+                        Ok(Event::default().event("changes").data(&*text)),
+                        Some(changes),
+                    ));
+                }
+            }
+            let (whole, changes) = watch.subscribe();
+            let event = Event::default().event("whole").retry(RETRY).data(whole);
+            Some((Ok(event), Some(changes)))
+        }
+    })
+}
