@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Reads a data directory of format 1 and prints what a start would recover.
+"""Reads a data directory of format 2 and prints what a start would recover.
 
 usage: python3 docs/read_log.py DIRECTORY
 
@@ -22,7 +22,7 @@ BLOCKS_AT = 2 * PAGE
 HEADER = 128
 ENTRIES, HARD_STATE, TRUNCATE, PEERS, ATTEST, SEAL, KINDS = 1, 2, 4, 8, 16, 32, 63
 ENTRY_KINDS = {0: "no-op", 1: "membership", 2: "command", 3: "session",
-               4: "format", 5: "command", 6: "time", 7: "command", 8: "admin"}
+               4: "format", 6: "time", 7: "command", 8: "admin"}
 
 
 def read_node(path):
@@ -38,8 +38,8 @@ def read_node(path):
             node[word].append(tuple(value.split(" ", 1)))
         else:
             node[word] = value
-    if node["format"] != "1":
-        raise Refused(f"{path}: format {node['format']} is too new")
+    if node["format"] != "2":
+        raise Refused(f"{path}: format {node['format']} is not format 2")
     return node
 
 

@@ -57,7 +57,7 @@ Exit codes:
   0 done   1 refused, certainly not applied   2 usage   3 not found or unhealthy
   4 no leader reached in time, nothing sent   5 outcome unknown   6 access denied
   7 damaged data   8 write or sync failed   9 data directory held by another process
-  10 other cluster or identity   11 format too new   130 interrupted";
+  10 other cluster or identity   11 unknown format   130 interrupted";
 
 /// A replicated log and key-value store, based on the Raft consensus algorithm.
 #[derive(Debug, Parser)]

@@ -91,7 +91,7 @@ impl Exit {
             | FailureClass::OtherStateMachine
             | FailureClass::OtherAddress
             | FailureClass::InitialMembers => Self::Identity,
-            FailureClass::TooNew => Self::TooNew,
+            FailureClass::TooOld | FailureClass::TooNew => Self::TooNew,
             FailureClass::Usage | FailureClass::Exposed => Self::Usage,
         }
     }
@@ -105,7 +105,7 @@ impl Exit {
             OpenError::ForeignFiles { .. }
             | OpenError::OtherIdentity { .. }
             | OpenError::OtherStateMachine(_) => Self::Identity,
-            OpenError::TooNew { .. } => Self::TooNew,
+            OpenError::TooOld { .. } | OpenError::TooNew { .. } => Self::TooNew,
             OpenError::NotMember { .. } => Self::NotFound,
         }
     }

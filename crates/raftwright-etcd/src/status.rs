@@ -178,7 +178,7 @@ impl From<Refusal> for Status {
                 let text = format_args!("not applied: {refusal}; use a shorter key");
                 return Self::refusal(Code::InvalidArgument, text);
             }
-            Refusal::TooManyChanges | Refusal::TooLarge => return Self::too_large(refusal),
+            Refusal::TooLarge => return Self::too_large(refusal),
             Refusal::TooManyOps => {
                 return Self::new(Code::InvalidArgument, "too many operations in txn request")
                     .because(format_args!("a transaction has {refusal}; split it"));
@@ -193,7 +193,7 @@ impl From<Refusal> for Status {
             Refusal::Future { .. } => {
                 (Code::OutOfRange, "mvcc: required revision is a future revision")
             }
-            Refusal::UnknownFormat { .. } | Refusal::Malformed | Refusal::OldRevision => {
+            Refusal::UnknownFormat { .. } | Refusal::Malformed => {
                 let text = format_args!("{refusal}; check that all members run the same version");
                 return Self::refusal(Code::Internal, text);
             }

@@ -7,6 +7,9 @@ use std::path::PathBuf;
 use raftwright_core::Index;
 use thiserror::Error;
 
+const TOO_OLD: &str =
+    "written in disk format 1 by a development version; this program reads only format 2";
+
 /// Reason why a data directory or its log cannot be opened.
 #[derive(Debug, Error)]
 pub enum OpenError {
@@ -72,6 +75,12 @@ pub enum OpenError {
     /// The directory holds the data of another state machine.
     #[error(transparent)]
     OtherStateMachine(#[from] OtherStateMachine),
+    /// A development version of the program wrote the file.
+    #[error("{}: {TOO_OLD}", file.display())]
+    TooOld {
+        /// File in the older format.
+        file: PathBuf,
+    },
     /// A newer version of the program wrote the file.
     #[error("{}: written in format {version}, newer than this program knows", file.display())]
     TooNew {
@@ -175,6 +184,12 @@ pub enum SnapshotError {
         offset: u64,
         /// Description of the damage.
         what: String,
+    },
+    /// A development version of the program wrote the file.
+    #[error("{}: {TOO_OLD}", file.display())]
+    TooOld {
+        /// File in the older format.
+        file: PathBuf,
     },
     /// A newer version of the program wrote the file.
     #[error("{}: written in format {version}, newer than this program knows", file.display())]

@@ -1,16 +1,8 @@
 //! Format version of a cluster: which log entries, frames and snapshots its members write.
 //!
-//! | version | written since | adds |
-//! |---|---|---|
-//! | 1 | raft 0.1.0 | |
-//! | 2 | raft 0.2.0 | owners of sessions, digests of the log |
-//! | 3 | raft 0.2.0 | cluster time in log entries and heartbeats |
-//! | 4 | raft 0.2.0 | users and roles |
-//! | 5 | raft 0.2.0 | passwords |
-//! | 6 | raft 0.2.0 | invitations of servers |
-//!
-//! A program that embeds the library has versions of its own commands. They are part of the same number:
-//! each adds [`COMMANDS_STEP`]. So a release with newer commands must not use an older library.
+//! The number has two parts. This library has one version so far. An application has versions of its own
+//! commands, from zero on, each of which adds [`COMMANDS_STEP`]. So a release with newer commands must not use an
+//! older library.
 //!
 //! A program understands a range of versions. A cluster uses one of them, which is part of its
 //! replicated state. A new cluster uses the newest; an existing one keeps its version until `raft
@@ -20,20 +12,7 @@
 /// The oldest version that this program reads and writes.
 pub const FORMAT_OLDEST: u32 = 1;
 /// The newest version that this program reads and writes.
-pub const FORMAT_NEWEST: u32 = 6;
-
-/// From this version on, a session belongs to the client that registered it.
-pub const FORMAT_SESSION_OWNERS: u32 = 2;
-/// From this version on, members compare digests of their logs.
-pub const FORMAT_DIGESTS: u32 = 2;
-/// From this version on, commands contain the cluster time.
-pub const FORMAT_CLUSTER_TIME: u32 = 3;
-/// From this version on, there are users and roles.
-pub const FORMAT_USERS: u32 = 4;
-/// From this version on, users can have passwords, and etcd's API can require logins.
-pub const FORMAT_PASSWORDS: u32 = 5;
-/// From this version on, a server can be invited before it runs.
-pub const FORMAT_INVITATIONS: u32 = 6;
+pub const FORMAT_NEWEST: u32 = 1;
 
 /// Step of the format version from one version of an embedding program's commands to the next.
 pub const COMMANDS_STEP: u32 = 1000;

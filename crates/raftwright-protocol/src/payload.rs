@@ -1,8 +1,7 @@
 //! Payloads of log entries, by the kind of the entry.
 //!
-//! A command is `session u64 | sequence u64 | lowest unacknowledged u64 | the client's bytes`. From
-//! format version 3 on, the cluster time and the leader's date (u64 each, in milliseconds) precede the
-//! client's bytes. A time entry contains only these two numbers. Commands of users other than root, and
+//! A command is `session u64 | sequence u64 | lowest unacknowledged u64 | cluster time u64 | date u64 | the
+//! client's bytes`. A time entry contains only the two times. Commands of users other than root, and
 //! changes of the users and roles, have the user (u128) after the times.
 //!
 //! A session entry begins with one byte: 0 registers a session, 1 registers one for a single write, 2
@@ -19,10 +18,7 @@ use crate::wire::{decode_admin_command, decode_membership};
 use crate::{ClientId, RequestName};
 
 /// Number of bytes before the client's bytes in the payload of a command.
-pub const COMMAND_HEADER_BYTES: usize = 24;
-
-/// Number of bytes before the client's bytes in the payload of a command with a time.
-pub const TIMED_COMMAND_HEADER_BYTES: usize = 40;
+pub const COMMAND_HEADER_BYTES: usize = 40;
 
 /// Number of bytes before the client's bytes in the payload of a command with a user.
 pub const USER_COMMAND_HEADER_BYTES: usize = 56;
@@ -51,8 +47,8 @@ pub enum Payload {
         sequence: u64,
         /// Lowest sequence whose answer the client still needs.
         lowest_unacknowledged: u64,
-        /// Time of the command, from format version 3 on.
-        time: Option<EntryTime>,
+        /// Time of the command.
+        time: EntryTime,
         /// User who sent the command.
         user: UserId,
         /// The client's bytes.
@@ -111,7 +107,7 @@ impl Payload {
                 Ok(membership) => Ok(Self::Membership(Box::new(membership))),
                 Err(error) => Err(error.to_string()),
             },
-            Kind::COMMAND | Kind::TIMED_COMMAND | Kind::USER_COMMAND => {
+            Kind::COMMAND | Kind::USER_COMMAND => {
                 decode_command(kind, payload).ok_or_else(|| "a command without its header".into())
             }
             Kind::ADMIN => decode_admin(payload)
@@ -131,18 +127,10 @@ impl Payload {
 fn decode_command(kind: Kind, payload: &Bytes) -> Option<Payload> {
     let (session, sequence) = (decode_number(payload, 0)?, decode_number(payload, 8)?);
     let lowest_unacknowledged = decode_number(payload, 16)?;
-    let (time, header_bytes) = match kind {
-        Kind::TIMED_COMMAND => {
-            (Some(decode_time(payload, COMMAND_HEADER_BYTES)?), TIMED_COMMAND_HEADER_BYTES)
-        }
-        Kind::USER_COMMAND => {
-            (Some(decode_time(payload, COMMAND_HEADER_BYTES)?), USER_COMMAND_HEADER_BYTES)
-        }
-        _ => (None, COMMAND_HEADER_BYTES),
-    };
-    let user = match kind {
-        Kind::USER_COMMAND => decode_user(payload)?,
-        _ => UserId::ROOT,
+    let time = decode_time(payload, 24)?;
+    let (user, header_bytes) = match kind {
+        Kind::USER_COMMAND => (decode_user(payload)?, USER_COMMAND_HEADER_BYTES),
+        _ => (UserId::ROOT, COMMAND_HEADER_BYTES),
     };
     let bytes = payload.slice(header_bytes..);
     Some(Payload::Command { session, sequence, lowest_unacknowledged, time, user, bytes })
@@ -151,13 +139,13 @@ fn decode_command(kind: Kind, payload: &Bytes) -> Option<Payload> {
 fn decode_admin(payload: &Bytes) -> Option<Payload> {
     let (session, sequence) = (decode_number(payload, 0)?, decode_number(payload, 8)?);
     let (lowest_unacknowledged, user) = (decode_number(payload, 16)?, decode_user(payload)?);
-    let time = decode_time(payload, COMMAND_HEADER_BYTES)?;
+    let time = decode_time(payload, 24)?;
     let command = decode_admin_command(&payload.slice(USER_COMMAND_HEADER_BYTES..))?;
     Some(Payload::Admin { session, sequence, lowest_unacknowledged, time, user, command })
 }
 
 fn decode_user(payload: &Bytes) -> Option<UserId> {
-    let bytes = payload.get(TIMED_COMMAND_HEADER_BYTES..USER_COMMAND_HEADER_BYTES)?;
+    let bytes = payload.get(COMMAND_HEADER_BYTES..USER_COMMAND_HEADER_BYTES)?;
     Some(UserId(u128::from_le_bytes(bytes.try_into().ok()?)))
 }
 
@@ -202,23 +190,19 @@ mod tests {
 
     #[test]
     fn every_kind() {
-        let command: Vec<u8> =
-            [[3_u64, 1, 1].map(u64::to_le_bytes).concat(), b"beer".to_vec()].concat();
         let bytes = Bytes::from_static(b"beer");
         let command_of = |user, time| {
             let (bytes, session, sequence, lowest_unacknowledged) = (bytes.clone(), 3, 1, 1);
             Payload::Command { session, sequence, lowest_unacknowledged, time, user, bytes }
         };
-        let command_at = |time| command_of(UserId::ROOT, time);
-        assert_eq!(decode(Kind::COMMAND, &command), Ok(command_at(None)));
         let timed = [[3_u64, 1, 1, 70, 80].map(u64::to_le_bytes).concat(), b"beer".to_vec()];
         let time = EntryTime { cluster_ms: 70, date_ms: 80 };
-        assert_eq!(decode(Kind::TIMED_COMMAND, &timed.concat()), Ok(command_at(Some(time))));
+        assert_eq!(decode(Kind::COMMAND, &timed.concat()), Ok(command_of(UserId::ROOT, time)));
         let numbers = [3_u64, 1, 1, 70, 80].map(u64::to_le_bytes).concat();
         let header = [&numbers[..], &9_u128.to_le_bytes()].concat();
         let of_user = [&header[..], b"beer"].concat();
         let user = UserId::of_number(9);
-        assert_eq!(decode(Kind::USER_COMMAND, &of_user), Ok(command_of(user, Some(time))));
+        assert_eq!(decode(Kind::USER_COMMAND, &of_user), Ok(command_of(user, time)));
         let command = AdminCommand::RemoveUser { name: "alice".into() };
         let admin = [&header[..], &encode_admin_command(&command)].concat();
         let (session, sequence, lowest_unacknowledged) = (3, 1, 1);
@@ -243,8 +227,7 @@ mod tests {
     #[test]
     fn unknown_payloads_are_named_in_the_error() {
         let cases = [
-            (Kind::COMMAND, &[0; 23][..], "a command without its header"),
-            (Kind::TIMED_COMMAND, &[0; 39], "a command without its header"),
+            (Kind::COMMAND, &[0; 39][..], "a command without its header"),
             (Kind::USER_COMMAND, &[0; 55], "a command without its header"),
             (Kind::ADMIN, &[0; 56], "a change of the users and roles of unknown form"),
             (Kind::TIME, &[0; 17], "a time entry of unknown form"),

@@ -11,8 +11,6 @@ use bytes::Bytes;
 use raftwright_core::Index;
 use sha2::{Digest, Sha256};
 
-use crate::format::{FORMAT_INVITATIONS, FORMAT_PASSWORDS, FORMAT_USERS};
-
 /// Role that allows everything, including the administration of the cluster. It always exists.
 pub const ROOT_ROLE: &str = "root";
 
@@ -354,21 +352,6 @@ impl fmt::Display for Scope {
         }
         let until = until.as_deref().map(String::from_utf8_lossy).unwrap_or_default();
         write!(f, "{text}..{until}")
-    }
-}
-
-impl AdminCommand {
-    /// Returns the format version that all members must know before this command may be in the log.
-    #[must_use]
-    pub fn needed_format(&self) -> u32 {
-        match self {
-            Self::IfUnchanged { commands, .. } => {
-                commands.iter().map(Self::needed_format).fold(FORMAT_PASSWORDS, u32::max)
-            }
-            Self::SetPassword { .. } | Self::RequireLogins { .. } => FORMAT_PASSWORDS,
-            Self::Invite { .. } | Self::EndInvitation(_) => FORMAT_INVITATIONS,
-            _ => FORMAT_USERS,
-        }
     }
 }
 

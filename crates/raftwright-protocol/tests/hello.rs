@@ -137,8 +137,18 @@ fn the_newest_common_protocol_version_is_used() {
     assert_eq!(server().judge(&unknown_peer), Err(HelloReason::Unsupported { ours, theirs }));
     assert_eq!(
         server().text(&unknown_peer),
-        ":9992 (n2) refuses :9991 (n1): it speaks protocol 7 to 8, and :9992 (n2) speaks 1 to 6"
+        ":9992 (n2) refuses :9991 (n1): it speaks protocol 2 to 3, and :9992 (n2) speaks 1"
     );
+}
+
+/// Development versions name their formats in field 1 of the hello, which is skipped.
+#[test]
+fn a_development_version_is_refused() {
+    for role in [Role::Peer, Role::Client, Role::InitialMember, Role::Admission, Role::Snapshot] {
+        let old = Hello { protocol: Protocols { min: 0, max: 0 }, ..hello(role, party(1)) };
+        let text = server().text(&old);
+        assert!(text.contains("runs a development version"), "{role:?}: {text}");
+    }
 }
 
 #[test]
@@ -295,7 +305,7 @@ fn a_copy_is_detected_after_any_number_of_starts() {
         copied[0].nonce = 7;
         assert_eq!(comes(epoch, copied), Err(HelloReason::Copied { start: 3 }), "start {epoch}");
     }
-    // An older version does not send its starts, and did not record them.
+    // A server has lost the record of its starts.
     assert_eq!(comes(9, Vec::new()), Ok(()));
     assert_eq!(comes(9, starts(5..=8)), Ok(()));
     // The list does not reach back to start 3.
@@ -318,7 +328,7 @@ fn the_acceptor_must_name_the_start_that_was_seen() {
     for (earlier, start, verdict) in [
         (starts(1..=999), Some(seen), Ok(())),
         (vec![other], Some(seen), Err(HelloReason::Copied { start: 3 })),
-        // An older version, and starts that an older version did not record.
+        // No starts, and starts that were lost.
         (Vec::new(), Some(seen), Ok(())),
         (starts(5..=999), Some(seen), Ok(())),
         // The acceptor has seen another start since the hello was sent.

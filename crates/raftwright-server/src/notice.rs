@@ -144,10 +144,7 @@ impl Notice {
             HelloReason::DuplicateIdentity { .. } => {
                 ("stop the process that runs on a copy of the data directory", None)
             }
-            HelloReason::NoKey => (
-                "start it with its own data directory; for an older version, update it first",
-                None,
-            ),
+            HelloReason::NoKey => ("start it with its own data directory", None),
             HelloReason::StartNotNamed { .. }
             | HelloReason::Denied(_)
             | HelloReason::New

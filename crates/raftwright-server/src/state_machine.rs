@@ -201,8 +201,7 @@ pub struct Entry<'a, C = Bytes> {
     /// Position of the command in the log.
     pub id: LogId,
     /// Cluster time in milliseconds. Only the leader's monotonic clock advances it, and it never goes
-    /// back. It is the same on all members, and stands still while the cluster cannot take commands. It
-    /// is zero only in a cluster that an older version created, until its upgrade is finished.
+    /// back. It is the same on all members, and stands still while the cluster cannot take commands.
     pub time_ms: u64,
     /// Date of the leader in milliseconds since 1970, for display. It may jump.
     pub date_ms: u64,

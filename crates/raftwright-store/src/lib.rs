@@ -50,7 +50,7 @@ use raftwright_server::{
 use command::answer::encode_txn;
 use command::parse_single_put;
 use flags::Flags;
-use map::{TxnRules, VersionedMap};
+use map::VersionedMap;
 use snapshot::StoreSnapshot;
 
 pub use command::answer::{ANSWER_BYTES_MAX, Answer, Done, FORMAT, Found, Query};
@@ -58,12 +58,11 @@ pub use command::compare::{Compare, Is, Test};
 pub use command::outline::outline;
 pub use command::refusal::Refusal;
 pub use command::txn::{
-    CHANGE_BYTES_MAX, CHANGES_MAX, FULL_OPS_MAX, KEY_BYTES_MAX, Keys, NESTED_OPS_MAX, NESTING_MAX,
-    OPS_MAX, Only, Op, Range, Txn,
+    CHANGE_BYTES_MAX, COMMAND_OPS_MAX, KEY_BYTES_MAX, Keys, NESTED_OPS_MAX, NESTING_MAX, OPS_MAX,
+    Only, Op, Range, Txn,
 };
 pub use command::{
-    COMMANDS_VERSION, Command, FULL_TXN_FORMAT, LEASE_FORMAT, MESSAGE_FORMAT, RENEWED_MAX,
-    TXN_FORMAT, message,
+    COMMANDS_VERSION, Command, LEASE_FORMAT, MESSAGE_FORMAT, RENEWED_MAX, TXN_FORMAT, message,
 };
 pub use map::{HistoryLimits, KeyChange, Lease, MapView, RECORD_BYTES, Record};
 pub use text_log::{Messages, View};
@@ -206,8 +205,7 @@ impl Store {
     pub fn ask(&self, query: &Query) -> Answer {
         match query {
             Query::Range(range) => self.map.range(range),
-            Query::Events { keys, after } => self.map.events(keys, *after, 0),
-            Query::MoreEvents { keys, after, skip } => self.map.events(keys, *after, *skip),
+            Query::Events { keys, after, skip } => self.map.events(keys, *after, *skip),
             Query::Count => Answer::Count(self.messages.count()),
         }
     }
@@ -256,7 +254,7 @@ impl Store {
 /// Returns the maximum number of bytes that a command adds to the map.
 fn added_map_bytes(command: &Command) -> u64 {
     match command {
-        Command::Txn(txn) | Command::FullTxn(txn) => txn.max_added_bytes(),
+        Command::Txn(txn) => txn.max_added_bytes(),
         Command::GrantLease { .. } => LEASE_BYTES,
         _ => 0,
     }
@@ -290,8 +288,7 @@ impl StateMachine for Store {
         }
         let answer = match command {
             Ok(Command::Message(text)) => return Ok(self.append_message(&text, entry.output)),
-            Ok(Command::Txn(txn)) => self.map.apply(&txn, TxnRules::BASIC),
-            Ok(Command::FullTxn(txn)) => self.map.apply(&txn, TxnRules::FULL),
+            Ok(Command::Txn(txn)) => self.map.apply(&txn),
             Ok(Command::GrantLease { id, ttl_ms }) => {
                 self.map.grant_lease(id, ttl_ms, entry.time_ms)
             }
@@ -313,10 +310,6 @@ impl StateMachine for Store {
             Err(refusal) => Answer::Refused(refusal),
         };
         Ok(answer.encode())
-    }
-
-    fn needed_version(command: &Bytes) -> u32 {
-        Command::needed_version(command)
     }
 
     fn next_wake(&self) -> Option<u64> {
@@ -367,7 +360,7 @@ impl StateMachine for Store {
         match Query::decode(query) {
             // Each step of the version is a revision or a message, so at most this many were
             // revisions.
-            Ok(Query::Events { keys, after }) => {
+            Ok(Query::Events { keys, after, skip: 0 }) => {
                 let oldest = self.map.revision().saturating_sub(version - since);
                 self.map.has_events(&keys, after, oldest)
             }
@@ -387,7 +380,7 @@ impl StateMachine for Store {
         let length = command.len() as u64 + MESSAGE_BYTES;
         let (usage, growth) = match command.first() {
             Some(&MESSAGE_FORMAT) => (self.text_log_usage(), 1),
-            Some(&(TXN_FORMAT | FULL_TXN_FORMAT | LEASE_FORMAT)) => (self.map_usage(), GROWTH),
+            Some(&(TXN_FORMAT | LEASE_FORMAT)) => (self.map_usage(), GROWTH),
             first => {
                 let format = first.copied().unwrap_or_default();
                 return Err(NotAdmitted::Invalid(Refusal::UnknownFormat { format }.to_string()));

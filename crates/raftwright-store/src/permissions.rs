@@ -19,7 +19,7 @@ pub(crate) fn permits(permissions: &Permissions, command: &Command) -> bool {
             permissions.allow(Access::Write, &Scope::Log)
                 && (!reads || permissions.allow(Access::Read, &Scope::Log))
         }
-        Command::Txn(txn) | Command::FullTxn(txn) => permits_txn(permissions, txn),
+        Command::Txn(txn) => permits_txn(permissions, txn),
         // A new lease has no keys. For the others, see `permits_leases`.
         Command::GrantLease { .. } | Command::RenewLeases(_) | Command::RevokeLease(_) => true,
         // They may delete the history of any key, or stop all puts.
@@ -35,7 +35,7 @@ pub(crate) fn permits_leases(store: &Store, permissions: &Permissions, command: 
     let ids = match command {
         Command::RenewLeases(ids) => ids.iter().copied().collect(),
         Command::RevokeLease(id) => BTreeSet::from([*id]),
-        Command::FullTxn(txn) => leases_of(txn),
+        Command::Txn(txn) => leases_of(txn),
         _ => BTreeSet::new(),
     };
     let mut keys = ids.into_iter().filter_map(|id| store.lease(id)).flat_map(|lease| &lease.keys);
@@ -69,7 +69,7 @@ fn permits_txn(permissions: &Permissions, txn: &Txn) -> bool {
 pub(crate) fn permits_query(permissions: &Permissions, query: &Query) -> bool {
     let scope = match query {
         Query::Range(range) => scope_of(&range.keys),
-        Query::Events { keys, .. } | Query::MoreEvents { keys, .. } => scope_of(keys),
+        Query::Events { keys, .. } => scope_of(keys),
         Query::Count => Scope::Log,
     };
     permissions.allow(Access::Read, &scope)
@@ -119,7 +119,7 @@ mod tests {
     fn a_lease_needs_permission_for_all_its_keys() {
         let attach = |key: &'static str, lease| {
             let put = Op::Update { key: key.into(), value: Some("".into()), lease: Some(lease) };
-            Command::FullTxn(Txn { success: vec![put], ..Txn::default() })
+            Command::Txn(Txn { success: vec![put], ..Txn::default() })
         };
         let grant = |id| Command::GrantLease { id, ttl_ms: 1000 };
         let mut store = Store::default();
@@ -146,7 +146,7 @@ mod tests {
         let log = Permission { scope: Scope::Log, read: true, write: false };
         let log = Permissions(vec![log]);
         assert!(permits_query(&log, &Query::Count));
-        let events = Query::Events { keys: Keys::One("log".into()), after: 0 };
+        let events = Query::Events { keys: Keys::One("log".into()), after: 0, skip: 0 };
         assert!(!permits_query(&log, &events));
     }
 }

@@ -3,9 +3,7 @@
 //! | part | bytes |
 //! |---|---|
 //! | a segment | `1 u8`, format u8, number of the segment u64, number of messages u64, the messages |
-//! | the rest | `2 u8`, format u8, number of sealed segments u64, number of messages u64, the messages, the map |
-//!
-//! If there are [`Flags`], the rest begins with `3 u8`, format u8, and them.
+//! | the rest | `2 u8`, format u8, number of sealed segments u64, number of messages u64, the messages, the map, the [`Flags`] |
 //!
 //! Each message is preceded by its length, u32. All numbers are little-endian. A sealed segment is
 //! identified by its number, counted from 0.
@@ -20,13 +18,10 @@ use crate::map::{HistoryLimits, MapView, VersionedMap};
 use crate::text_log::{Messages, Segment};
 
 /// Format version of both kinds of parts.
-const FORMAT: u8 = 2;
+const FORMAT: u8 = 1;
 
-/// Format version of the rest if the map has leases.
-const LEASES_FORMAT: u8 = 3;
 const SEGMENT: u8 = 1;
 const REST: u8 = 2;
-const FLAGS: u8 = 3;
 
 /// Buffer size in bytes for reading a snapshot.
 const BUFFER_BYTES: usize = 64 * 1024;
@@ -48,27 +43,23 @@ impl Snapshot for StoreSnapshot {
     fn write(&self, part: usize, to: &mut dyn Write) -> io::Result<()> {
         let (sealed, open) = self.messages.segments();
         if let Some(segment) = sealed.get(part) {
-            write_messages([SEGMENT, FORMAT], part, segment, to)?;
+            write_messages(SEGMENT, part, segment, to)?;
         } else if part == sealed.len() {
-            if self.flags != Flags::default() {
-                to.write_all(&[FLAGS, FORMAT])?;
-                self.flags.write(to)?;
-            }
-            let format = if self.map.has_leases() { LEASES_FORMAT } else { FORMAT };
-            write_messages([REST, format], part, open, to)?;
+            write_messages(REST, part, open, to)?;
             self.map.write(to)?;
+            self.flags.write(to)?;
         }
         Ok(())
     }
 }
 
 fn write_messages(
-    head: [u8; 2],
+    kind: u8,
     number: usize,
     segment: &Segment,
     to: &mut dyn Write,
 ) -> io::Result<()> {
-    to.write_all(&head)?;
+    to.write_all(&[kind, FORMAT])?;
     to.write_all(&(number as u64).to_le_bytes())?;
     to.write_all(&segment.count().to_le_bytes())?;
     segment.iter().try_for_each(|message| write_piece(to, message))
@@ -80,18 +71,13 @@ pub(crate) fn read_snapshot(
     from: &mut dyn Read,
 ) -> io::Result<(Messages, VersionedMap, Flags)> {
     let from = &mut SnapshotReader(BufReader::with_capacity(BUFFER_BYTES, from));
-    let (mut messages, mut flags) = (Messages::default(), Flags::default());
-    let has_leases = loop {
+    let mut messages = Messages::default();
+    loop {
         let [kind, format] = from.array()?;
-        let has_leases = kind == REST && format == LEASES_FORMAT;
-        if format != FORMAT && !has_leases {
+        if format != FORMAT {
             let what =
                 format!("the store's snapshot has format {format}; this version reads {FORMAT}");
             return Err(io::Error::new(io::ErrorKind::Unsupported, what));
-        }
-        if kind == FLAGS {
-            flags = Flags::read(from)?;
-            continue;
         }
         let sealed = messages.segments().0.len() as u64;
         if !matches!(kind, SEGMENT | REST) || from.u64()? != sealed {
@@ -108,10 +94,10 @@ pub(crate) fn read_snapshot(
         } else if now.len() as u64 != sealed {
             return Err(damage_error("the rest of the text log is more than a segment"));
         } else {
-            break has_leases;
+            break;
         }
-    };
-    let map = VersionedMap::read(limits, has_leases, from)?;
+    }
+    let (map, flags) = (VersionedMap::read(limits, from)?, Flags::read(from)?);
     from.end()?;
     Ok((messages, map, flags))
 }

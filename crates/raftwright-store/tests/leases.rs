@@ -25,7 +25,7 @@ fn wake(store: &mut Store, time_ms: u64) {
 }
 
 fn ops(success: Vec<Op>) -> Command {
-    Command::FullTxn(Txn { success, ..Txn::default() })
+    Command::Txn(Txn { success, ..Txn::default() })
 }
 
 fn update(key: &'static str, value: Option<&'static str>, lease: Option<u64>) -> Op {

@@ -7,8 +7,8 @@ mod support;
 use bytes::Bytes;
 use raftwright_server::{Index, StateMachine};
 use raftwright_store::{
-    Answer, CHANGES_MAX, Command, Compare, Done, HistoryLimits, Is, KEY_BYTES_MAX, Keys, Limits,
-    OPS_MAX, Only, Op, Query, Range, Record, Refusal, Store, Test, Txn, Watch,
+    Answer, COMMAND_OPS_MAX, Command, Compare, Done, HistoryLimits, Is, KEY_BYTES_MAX, Keys,
+    Limits, OPS_MAX, Only, Op, Query, Range, Record, Refusal, Store, Test, Txn, Watch,
 };
 
 use support::chance::Chance;
@@ -53,18 +53,19 @@ fn compare_reads(store: &Store, reference_model: &ReferenceModel, chance: &mut C
         assert_eq!(found, expected, "{range:?}\n{how}");
         let keys = chance.some_keys();
         let expected = reference_model.events(&keys, revision);
-        let events = match store.ask(&Query::Events { keys: keys.clone(), after: revision }) {
-            Answer::Events { events, through, .. } => {
-                assert_eq!(through, revision.max(reference_model.revision), "{how}");
-                assert!(events.is_sorted_by_key(Record::mod_revision), "{how}");
-                let mut events: Vec<Row> = events.iter().map(row).collect();
-                // Those of one revision are in the order of the operations.
-                events.sort_by_key(|row| (row.3, row.0.clone()));
-                Ok(events)
-            }
-            Answer::Refused(refusal) => Err(refusal),
-            other => panic!("{other:?}"),
-        };
+        let events =
+            match store.ask(&Query::Events { keys: keys.clone(), after: revision, skip: 0 }) {
+                Answer::Events { events, through, .. } => {
+                    assert_eq!(through, revision.max(reference_model.revision), "{how}");
+                    assert!(events.is_sorted_by_key(Record::mod_revision), "{how}");
+                    let mut events: Vec<Row> = events.iter().map(row).collect();
+                    // Those of one revision are in the order of the operations.
+                    events.sort_by_key(|row| (row.3, row.0.clone()));
+                    Ok(events)
+                }
+                Answer::Refused(refusal) => Err(refusal),
+                other => panic!("{other:?}"),
+            };
         assert_eq!(events, expected, "{keys:?} after {revision}\n{how}");
     }
 }
@@ -122,7 +123,7 @@ fn full_transactions() {
         for step in 0..150 {
             let txn = chance.full_txn(reference_model.oldest, reference_model.revision);
             let expected = reference_model.apply(&txn);
-            let answer = apply(&mut store, &Command::FullTxn(txn.clone()).encode());
+            let answer = apply(&mut store, &Command::Txn(txn.clone()).encode());
             let answer = Answer::decode(&answer).expect("an answer");
             assert_eq!(outcome(answer), expected, "{txn}\n{how}");
             if step % 5 == 0 {
@@ -285,7 +286,7 @@ fn a_transaction_has_one_revision_and_sees_its_own_changes() {
     let a = vec![("a".into(), "1".into(), 3, 3, 1)];
     assert_eq!(done, [(0, vec![]), (0, vec![]), (1, a.clone()), (1, vec![]), (1, a)]);
     let Answer::Events { events, .. } =
-        store.ask(&Query::Events { keys: Keys::prefix(""), after: 2 })
+        store.ask(&Query::Events { keys: Keys::prefix(""), after: 2, skip: 0 })
     else {
         panic!("no events")
     };
@@ -331,17 +332,15 @@ fn transactions_that_exceed_a_limit_change_nothing() {
     put(&mut store, "a", "1");
     let long = Bytes::from(vec![b'k'; KEY_BYTES_MAX + 1]);
     let twice = |keys| vec![Op::Put("a".into(), "2".into()), Op::Delete(keys)];
-    let old = Range { revision: 1, ..Range::of(one("a")) };
     let many = |count| (0..count).map(|n: usize| Op::Put(n.to_string().into(), Bytes::new()));
     let cases = [
-        (many(OPS_MAX + 1).collect(), Refusal::TooManyOps),
+        (many(COMMAND_OPS_MAX + 1).collect(), Refusal::TooManyOps),
         (vec![Op::Put(Bytes::new(), Bytes::new())], Refusal::EmptyKey),
         (vec![Op::Delete(Keys::One(long.clone()))], Refusal::KeyTooLong),
         (vec![Op::Put(long, Bytes::new())], Refusal::KeyTooLong),
         (twice(one("a")), Refusal::DuplicateKey),
         (twice(Keys::prefix("")), Refusal::DuplicateKey),
         ([many(1), many(1)].into_iter().flatten().collect(), Refusal::DuplicateKey),
-        (vec![Op::Get(old)], Refusal::OldRevision),
     ];
     for (ops, refusal) in cases {
         for failure in [false, true] {
@@ -352,26 +351,15 @@ fn transactions_that_exceed_a_limit_change_nothing() {
         }
     }
     assert_eq!((store.revision(), get(&store, "b")), (2, None));
-    let full = Txn { success: many(OPS_MAX).collect(), ..Txn::default() };
+    let of = |count| Txn { success: many(count).collect(), ..Txn::default() };
+    assert_eq!((of(OPS_MAX).check(), of(OPS_MAX + 1).check()), (Ok(()), Err(Refusal::TooManyOps)));
+    let full = of(COMMAND_OPS_MAX);
     assert_eq!(outcome(run(&mut store, full)).0, 3);
 }
 
 #[test]
 fn the_changes_of_a_transaction_are_limited() {
     let mut store = Store::default();
-    let key = |n: usize| format!("key {n:05}");
-    for first in (0..=CHANGES_MAX).step_by(OPS_MAX) {
-        let put = |n| Op::Put(key(n).into(), Bytes::new());
-        let success = (first..(first + OPS_MAX).min(CHANGES_MAX + 1)).map(put).collect();
-        run(&mut store, Txn { success, ..Txn::default() });
-    }
-    let before = store.revision();
-    let all = Txn::delete(Keys::prefix("key"));
-    assert_eq!(run(&mut store, all.clone()), Answer::Refused(Refusal::TooManyChanges));
-    assert_eq!(store.revision(), before);
-    run(&mut store, Txn::delete(Keys::One(key(0).into())));
-    assert_eq!(outcome(run(&mut store, all)).2, [(CHANGES_MAX as u64, vec![])]);
-
     let large = Bytes::from(vec![0; 8 << 20]);
     let puts = |keys: &[&'static str]| Txn {
         success: keys.iter().map(|key| Op::Put((*key).into(), large.clone())).collect(),
@@ -383,15 +371,15 @@ fn the_changes_of_a_transaction_are_limited() {
 }
 
 #[test]
-fn a_full_transaction_deletes_any_number_of_keys() {
+fn a_transaction_deletes_any_number_of_keys() {
     let mut store = Store::default();
     // The events of the deletion take three answers.
-    let keys: Vec<Bytes> = (0..=CHANGES_MAX).map(|n| format!("{n:04000}").into()).collect();
+    let keys: Vec<Bytes> = (0..=10_000).map(|n| format!("{n:04000}").into()).collect();
     for key in &keys {
         run(&mut store, Txn::put(key.clone(), ""));
     }
     let mut watch = Watch::new(Keys::prefix(""), store.revision(), 0);
-    let all = Command::FullTxn(Txn::delete(Keys::prefix("")));
+    let all = Command::Txn(Txn::delete(Keys::prefix("")));
     apply(&mut store, &all.encode());
     run(&mut store, Txn::put("later", ""));
     let mut next = |store: &Store| {
@@ -425,13 +413,14 @@ fn large_answers_are_shortened() {
     assert_eq!(ask(Range { revision: 3, ..all() }), (2, 2, false));
     assert_eq!(ask(Range { only: Only::Keys, ..all() }), (3, 3, false));
     assert_eq!(ask(Range { only: Only::Count, ..all() }), (0, 3, false));
-    let events = |after| match store.ask(&Query::Events { keys: Keys::prefix(""), after }) {
+    let events = |after| match store.ask(&Query::Events { keys: Keys::prefix(""), after, skip: 0 })
+    {
         Answer::Events { events, through, revision } => (events.len(), through, revision),
         other => panic!("{other:?}"),
     };
     assert_eq!((events(1), events(3), events(9)), ((2, 3, 4), (1, 4, 4), (0, 9, 4)));
-    // The answer of a transaction is stored in the session, so it has a smaller limit.
-    let gets = ["a", "b"].map(|key| Op::Get(Range::of(one(key))));
+    // The answer of a transaction has the same limit, for all its operations together.
+    let gets = ["a", "b", "c"].map(|key| Op::Get(Range::of(one(key))));
     let txn = Txn { success: gets.into(), ..Txn::default() };
     let Answer::Txn { done, .. } = run(&mut store, txn) else { panic!("refused") };
     let told: Vec<_> = done
@@ -441,7 +430,7 @@ fn large_answers_are_shortened() {
             other => panic!("{other:?}"),
         })
         .collect();
-    assert_eq!(told, [(1, 1, false), (0, 1, true)]);
+    assert_eq!(told, [(1, 1, false), (1, 1, false), (0, 1, true)]);
 }
 
 #[test]
@@ -450,7 +439,8 @@ fn events_end_with_a_whole_revision() {
     run(&mut store, Txn::put("a", vec![0; 9 << 20]));
     let puts = ["b", "c"].map(|key| Op::Put(key.into(), vec![0; 4 << 20].into()));
     run(&mut store, Txn { success: puts.into(), ..Txn::default() });
-    let events = |after| match store.ask(&Query::Events { keys: Keys::prefix(""), after }) {
+    let events = |after| match store.ask(&Query::Events { keys: Keys::prefix(""), after, skip: 0 })
+    {
         Answer::Events { events, through, .. } => (events.len(), through),
         other => panic!("{other:?}"),
     };
@@ -473,7 +463,7 @@ fn events_of_a_full_revision_have_their_own_answer() {
     (0..1000).map(|less| (16 << 20) - less).find(fits).expect("one of these sizes fits");
     run(&mut store, Txn::put("c", vec![0; 1 << 20]));
     let Answer::Events { events, through, .. } =
-        store.ask(&Query::Events { keys: Keys::prefix(""), after: 1 })
+        store.ask(&Query::Events { keys: Keys::prefix(""), after: 1, skip: 0 })
     else {
         panic!("refused")
     };

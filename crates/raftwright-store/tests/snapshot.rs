@@ -35,7 +35,7 @@ fn command(chance: &mut Chance, revision: u64) -> Bytes {
 fn everything(store: &Store) -> Vec<Bytes> {
     let ask = |query: Query| store.query(&query.encode());
     let at = |revision| ask(Query::Range(Range { revision, ..Range::of(Keys::prefix("")) }));
-    let after = |after| ask(Query::Events { keys: Keys::prefix(""), after });
+    let after = |after| ask(Query::Events { keys: Keys::prefix(""), after, skip: 0 });
     let mut all: Vec<Bytes> = (0..=store.revision()).flat_map(|n| [at(n), after(n)]).collect();
     all.push(ask(Query::Count));
     all.extend(store.messages().iter().map(Bytes::copy_from_slice));
@@ -134,7 +134,7 @@ fn sealed_text_is_a_separate_part_that_never_changes() {
     }
 }
 
-/// A small store. The test below contains its expected bytes in both formats.
+/// A small store. The test below contains its expected bytes.
 fn small() -> Store {
     let mut store = store();
     apply(&mut store, &message(b"beer"));
@@ -158,7 +158,7 @@ fn the_snapshot_formats_do_not_change() {
         let head = format!("{length}{created}{modified}{version}{}", number(0));
         format!("{head}01000000{}{}", hex(key.as_bytes()), hex(value.as_bytes()))
     };
-    let text = format!("0202{}{}0400000062656572", number(0), number(1));
+    let text = format!("0201{}{}0400000062656572", number(0), number(1));
     let current = format!("{}{}", number(1), record("z", "", [5, 5, 1]));
     // The record that each revision replaced: none, `v`, `w`, none.
     let replaced = [("k", "", [0, 0, 0]), ("k", "v", [2, 2, 1]), ("k", "w", [2, 3, 2])];
@@ -168,13 +168,17 @@ fn the_snapshot_formats_do_not_change() {
     };
     let changes: String = replaced.map(change).collect();
     let map = format!("{}{}{current}{}{changes}", number(5), number(1), number(4));
-    assert_eq!(hex(&saved(&small())), format!("{text}{map}"));
+    let no_leases_or_flags = number(0).repeat(3);
+    assert_eq!(hex(&saved(&small())), format!("{text}{map}{no_leases_or_flags}"));
 
     let put = Command::from(Txn::put("k", "v")).encode();
     assert_eq!(hex(&put), "02000000000100000000010000006b010000007600000000");
     assert_eq!(hex(&message(b"m")), "016d");
-    let query = Query::Events { keys: Keys::prefix("k"), after: 2 };
-    assert_eq!(hex(&query.encode()), format!("010101010000006b010000006c{}", number(2)));
+    let query = Query::Events { keys: Keys::prefix("k"), after: 2, skip: 0 };
+    assert_eq!(
+        hex(&query.encode()),
+        format!("010101010000006b010000006c{}{}", number(2), number(0))
+    );
     let answer = small().ask(&Query::Range(Range::of(Keys::prefix(""))));
     let found = format!("{}0001000000{}", number(1), record("z", "", [5, 5, 1]));
     assert_eq!(hex(&answer.encode()), format!("0101{}{found}", number(5)));
@@ -195,18 +199,19 @@ fn invalid_snapshots_are_refused_and_change_nothing() {
     newer[1] = 9;
     let error = store.restore(&mut &newer[..]).expect_err("a newer format");
     assert_eq!(error.kind(), ErrorKind::Unsupported);
-    assert_eq!(error.to_string(), "the store's snapshot has format 9; this version reads 2");
+    assert_eq!(error.to_string(), "the store's snapshot has format 9; this version reads 1");
     let longer = [&bytes[..], &[0]].concat();
     let error = store.restore(&mut &longer[..]).expect_err("additional bytes").to_string();
     assert_eq!(error, "the store's snapshot is damaged: something follows its end");
     assert!(saved(&store) == before);
 }
 
-/// All numbers must be consistent with each other. Only leases and values may have any content.
+/// All numbers must be consistent with each other. Only former leases, values and the mark of a
+/// compaction may have any content.
 #[test]
 fn inconsistent_histories_are_refused() {
     let bytes = saved(&small());
-    let (text, leases, values) = (2 + 8 + 8 + 4 + 4, 3 * 8, 2);
+    let (text, leases, values, mark) = (2 + 8 + 8 + 4 + 4, 2 * 8, 2, 8);
     let (mut taken, mut why) = (0, BTreeSet::new());
     for place in text..bytes.len() {
         for flip in [1, 2, 4, 0x80] {
@@ -218,7 +223,7 @@ fn inconsistent_histories_are_refused() {
             }
         }
     }
-    assert_eq!(taken, 4 * (leases + values));
+    assert_eq!(taken, 4 * (leases + values + mark));
     let damaged = |what| format!("the store's snapshot is damaged: {what}");
     for what in [
         "a change of the map cannot be",
@@ -314,8 +319,9 @@ fn only_changes_of_the_requested_keys_are_changes() {
         apply(store, &Command::from(Txn::put(key.to_owned(), "cold")).encode());
         since
     };
-    let asks =
-        |prefix: &'static str, after| Query::Events { keys: Keys::prefix(prefix), after }.encode();
+    let asks = |prefix: &'static str, after| {
+        Query::Events { keys: Keys::prefix(prefix), after, skip: 0 }.encode()
+    };
     let since = put(&mut store, "beer/1");
     assert!(store.has_changes(&asks("beer/", 1), since) && store.has_changes(&asks("", 1), since));
     assert!(!store.has_changes(&asks("wine/", 1), since), "a change of another key");

@@ -315,7 +315,7 @@ fn thread_failure(error: &std::io::Error) -> Failure {
 }
 
 /// Opens the data directory, and reads the private key in it. A new directory gets a new key. One
-/// without a key gets another at each start: an earlier version created it, or it was restored from
+/// without a key gets another at each start: it was restored from
 /// a snapshot.
 fn open_data_dir(
     disk: Arc<RealDisk>,
@@ -372,6 +372,7 @@ impl From<OpenError> for Failure {
             | OpenError::OtherIdentity { .. }
             | OpenError::NotMember { .. } => FailureClass::Identity,
             OpenError::OtherStateMachine(_) => FailureClass::OtherStateMachine,
+            OpenError::TooOld { .. } => FailureClass::TooOld,
             OpenError::TooNew { .. } => FailureClass::TooNew,
         };
         Self { class, what: error.to_string() }
@@ -382,6 +383,7 @@ impl From<SnapshotError> for Failure {
     fn from(error: SnapshotError) -> Self {
         let class = match &error {
             SnapshotError::Io { .. } | SnapshotError::NoSpace { .. } => FailureClass::Disk,
+            SnapshotError::TooOld { .. } => FailureClass::TooOld,
             SnapshotError::TooNew { .. } | SnapshotError::Unusable { .. } => FailureClass::TooNew,
             SnapshotError::OtherStateMachine(_) => FailureClass::OtherStateMachine,
             SnapshotError::Damaged { .. } | SnapshotError::OtherCluster { .. } => {

@@ -167,6 +167,8 @@ pub enum FailureClass {
     OtherAddress,
     /// The initial members were started with different lists, or with the same address.
     InitialMembers,
+    /// The data was written by a development version, in a format that is no longer read.
+    TooOld,
     /// The data was written by a newer version.
     TooNew,
     /// The state machine returned an error or panicked. Nothing is lost: the command is applied again at

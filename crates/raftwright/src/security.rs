@@ -280,7 +280,6 @@ impl Security {
         with_keys: bool,
     ) -> io::Result<NewConnection> {
         let is_local = is_local(stream.local_addr()?, stream.peer_addr()?);
-        // An insecure server without a secret may talk to older programs.
         let is_trusted = is_local || (self.insecure && self.secret.is_empty());
         if is_trusted && !with_keys && self.secret.user().is_root() {
             return new_connection(stream, None, Credential::default());

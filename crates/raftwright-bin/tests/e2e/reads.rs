@@ -72,7 +72,7 @@ fn long_lists_are_complete() {
     // A transaction has a single answer, which may not have space for all keys.
     fs::write(cluster.scene.join("txn"), "then get '' --prefix\n").expect("written");
     let told = typed(&cluster, "$RAFT txn txn -o plain >part").exits(8);
-    told.says(["the transaction was applied, but only 1 of 3 keys are shown", "--rev 4"]);
+    told.says(["the transaction was applied, but only 2 of 3 keys are shown", "--rev 4"]);
 }
 
 #[test]

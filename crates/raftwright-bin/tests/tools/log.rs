@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::support::{Scene, copy_dir, golden};
+use crate::support::{Scene, copy_dir, golden, kept};
 
 const PAGE: usize = 4096;
 
@@ -174,4 +174,26 @@ fn a_directory_in_use() {
     assert!(dump.contains(r"\u{1b}[2Jbeer\u{202e}\n"), "control characters are escaped");
     assert!(!dump.contains('\u{1b}'));
     scene.ok(&["append", "and it runs", "--endpoints", address]);
+}
+
+#[test]
+fn the_data_of_a_development_version_is_refused_and_not_changed() {
+    let scene = Scene::new();
+    copy_dir(&kept("v1"), &scene.path("d"));
+    fs::copy(kept("v1.snapshot"), scene.path("backup")).expect("copied");
+    for (file, line) in [
+        ("NODE", "server --listen :1 --data-dir d"),
+        ("NODE", "log verify d"),
+        ("NODE", "recover d --force-new-cluster --yes"),
+        ("NODE", "snapshot save d saved"),
+        ("backup", "snapshot inspect backup"),
+        ("backup", "snapshot restore backup --data-dir new --listen :1"),
+    ] {
+        let done = scene.run(&line.split(' ').collect::<Vec<_>>());
+        let what = format!("{file}: written in disk format 1 by a development version");
+        let is_told = done.err.contains(&what) && done.err.contains("the program that wrote it");
+        assert!(done.code == Some(11) && is_told, "{line}: {:?}: {}", done.code, done.err);
+        let files = fs::read_dir(scene.path("d")).expect("listed").count();
+        assert_eq!((files, scene.path("new").exists()), (1, false), "{line}");
+    }
 }

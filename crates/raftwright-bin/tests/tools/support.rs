@@ -164,9 +164,9 @@ impl Drop for Running {
     }
 }
 
-/// The stored data directory of format 1.
+/// The stored data directory of format 2.
 pub(crate) fn golden() -> PathBuf {
-    kept("v1")
+    kept("v2")
 }
 
 /// A stored data directory of raftwright-log.

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::ask::Ask;
 use super::log;
 use super::progress_line::ProgressLine;
-use crate::errors::{OTHER_STATE_MACHINE_HINT, Problem, READ};
+use crate::errors::{OTHER_STATE_MACHINE_HINT, Problem, READ, TOO_OLD_HINT};
 use crate::exit::Exit;
 use crate::output::Printer;
 
@@ -155,6 +155,7 @@ pub(super) fn snapshot_problem(error: &SnapshotError) -> Problem {
             "use another copy of the snapshot; to list those in a data directory: raft snapshot ls \
              DIR",
         ),
+        SnapshotError::TooOld { .. } => (Exit::TooNew, TOO_OLD_HINT),
         SnapshotError::TooNew { .. } | SnapshotError::Unusable { .. } => {
             (Exit::TooNew, "use the program version that wrote it, or a newer one")
         }

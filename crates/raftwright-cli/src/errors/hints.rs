@@ -21,6 +21,10 @@ pub(crate) fn init_or_join(address: &str) -> String {
     )
 }
 
+/// Next step for data in a format that is no longer read.
+pub(crate) const TOO_OLD_HINT: &str = "nothing was changed; read the data with the program that wrote it, and \
+    write it to a new cluster in an empty directory";
+
 /// Next step for the user of a tool that found the data of another state machine.
 pub(crate) const OTHER_STATE_MACHINE_HINT: &str =
     "nothing was changed; only the program that wrote this data can use it";
@@ -153,6 +157,7 @@ pub(super) fn hint_after_server_failure(
             "start all initial members with the same list (-c or --cluster), each with an address \
              of its own"
         }
+        FailureClass::TooOld => TOO_OLD_HINT,
         FailureClass::TooNew => "nothing was changed; use the newer program",
         FailureClass::StateMachine => {
             "nothing was lost; start a repaired program, which continues at the same entry"
@@ -230,6 +235,7 @@ pub(super) fn hint_unreadable_dir(error: &OpenError) -> &'static str {
         }
         OpenError::OtherIdentity { .. } => "put back the file that belongs there",
         OpenError::OtherStateMachine(_) => OTHER_STATE_MACHINE_HINT,
+        OpenError::TooOld { .. } => TOO_OLD_HINT,
         OpenError::TooNew { .. } => "use the newer program",
     }
 }

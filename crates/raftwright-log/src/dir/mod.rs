@@ -348,6 +348,7 @@ impl DirectoryOpening<'_> {
         text.truncate(read);
         NodeFile::decode(&text).map_err(|error| match error {
             NodeFileError::Damaged(what) => self.damaged_node_error(what),
+            NodeFileError::TooOld => OpenError::TooOld { file: self.disk.path(NODE_NAME) },
             NodeFileError::TooNew(version) => {
                 OpenError::TooNew { file: self.disk.path(NODE_NAME), version }
             }

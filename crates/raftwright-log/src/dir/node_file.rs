@@ -85,11 +85,12 @@ pub(crate) struct NodeFile {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum NodeFileError {
     Damaged(String),
+    TooOld,
     TooNew(String),
 }
 
 const TITLE: &str = "raft data directory";
-const FORMAT: u64 = 1;
+const FORMAT: u64 = 2;
 
 /// Longest name of a state machine, in bytes.
 const NAME_BYTES_MAX: usize = 64;
@@ -152,7 +153,10 @@ impl NodeFile {
             return Err(damaged("does not begin with its title"));
         }
         let format: u64 = lines.number("format")?;
-        if format != FORMAT {
+        if format < FORMAT {
+            return Err(NodeFileError::TooOld);
+        }
+        if format > FORMAT {
             return Err(NodeFileError::TooNew(format.to_string()));
         }
         let state_machine = lines.optional_value("state-machine").map(check_state_machine_name);
@@ -309,9 +313,9 @@ mod tests {
 
     #[test]
     fn a_newer_format_is_named() {
-        let body = "raft data directory\nformat 2\nanything\n";
+        let body = "raft data directory\nformat 3\nanything\n";
         let text = format!("{body}checksum {:08x}\n", crc32c::crc32c(body.as_bytes()));
-        let newer = NodeFileError::TooNew("2".into());
+        let newer = NodeFileError::TooNew("3".into());
         assert_eq!(NodeFile::decode(text.as_bytes()), Err(newer));
     }
 

@@ -36,17 +36,15 @@ impl Kind {
     pub const NOOP: Self = Self(0);
     /// Cluster configuration.
     pub const MEMBERSHIP: Self = Self(1);
-    /// Command for the state machine, before format version 3.
+    /// Command for the state machine, with the cluster time.
     pub const COMMAND: Self = Self(2);
     /// Start or end of a client session.
     pub const SESSION: Self = Self(3);
-    /// Change of the cluster's format version. Programs that know only format 1 stop at it.
+    /// Change of the cluster's format version.
     pub const FORMAT: Self = Self(4);
-    /// Command for the state machine with the cluster time, from format version 3 on.
-    pub const TIMED_COMMAND: Self = Self(5);
     /// Cluster time alone, which wakes the state machine.
     pub const TIME: Self = Self(6);
-    /// Command of a user other than root, from format version 4 on.
+    /// Command of a user other than root.
     pub const USER_COMMAND: Self = Self(7);
     /// Change of the users and roles.
     pub const ADMIN: Self = Self(8);

@@ -39,7 +39,7 @@ use crate::write::spares::{Options, SpareMaker, SparePool, SpareSegment};
 pub struct Log {
     /// State found on the disk.
     pub recovered: RecoveredLog,
-    /// Earlier starts, by number. Starts of programs that did not record them may be missing.
+    /// Earlier starts, by number. Some may be missing after damage.
     pub earlier_starts: Vec<Boot>,
     /// Writer of the log.
     pub writer: LogWriter,

@@ -2,8 +2,7 @@
 //! so that other members can tell a directory from a copy that was started separately.
 //!
 //! A start records the ones before it, as found in the headers of the segments. Its own number and
-//! mark are in the header of its new segment. Programs that do not support this file leave gaps in
-//! it.
+//! mark are in the header of its new segment.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;

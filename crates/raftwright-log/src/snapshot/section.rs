@@ -21,7 +21,7 @@ pub(super) const SECTION_BYTES_MAX: usize = 1024 * 1024;
 const END_BODY_BYTES: usize = 40;
 const END_BYTES: usize = SECTION_HEADER_BYTES + END_BODY_BYTES;
 
-const MAJOR: u16 = 1;
+const MAJOR: u16 = 2;
 const SECTION_MAGIC: u32 = u32::from_le_bytes(*b"RSEC");
 
 /// Kind of a snapshot file. The first bytes of the file identify it.
@@ -126,7 +126,10 @@ impl FileId {
             return damaged("the header does not match its checksum");
         }
         let (major, features) = (le::u16_at(bytes, 8), le::u64_at(bytes, 16));
-        if major != MAJOR || features != 0 {
+        if major < MAJOR {
+            return Err(FileRefusal::TooOld);
+        }
+        if major > MAJOR || features != 0 {
             let minor = le::u16_at(bytes, 10);
             return Err(FileRefusal::TooNew(format!(
                 "{major}.{minor} with features {features:#x}"
@@ -194,6 +197,7 @@ impl EndSection {
 #[derive(Clone, Debug)]
 pub(super) enum FileRefusal {
     Damaged(String),
+    TooOld,
     TooNew(String),
     OtherCluster(String),
 }
@@ -321,6 +325,7 @@ impl SectionReader {
         let file = self.path.clone();
         match verdict {
             FileRefusal::Damaged(what) => SnapshotError::Damaged { file, offset: 0, what },
+            FileRefusal::TooOld => SnapshotError::TooOld { file },
             FileRefusal::TooNew(version) => SnapshotError::TooNew { file, version },
             FileRefusal::OtherCluster(what) => SnapshotError::OtherCluster { file, what },
         }

@@ -1,5 +1,4 @@
-//! Tests with data directories that earlier versions wrote in format 1. Every later version must
-//! open them.
+//! Tests with stored data directories of format 2. Every later version must open them.
 //!
 //! `RAFT_LOG_WRITE_FIXTURE=1` writes missing directories. Existing ones are never changed, because
 //! users have the same bytes.
@@ -23,13 +22,13 @@ use raftwright_log::{
 type History = fn(&MemDisk);
 
 const KEPT: [(&str, History); 7] = [
-    ("v1", two_starts),
-    ("v1-new", never_a_member),
-    ("v1-removed", removed),
-    ("v1-torn", torn),
-    ("v1-recycled", recycled),
-    ("v1-compacted", compacted),
-    ("v1-installed", installed),
+    ("v2", two_starts),
+    ("v2-new", never_a_member),
+    ("v2-removed", removed),
+    ("v2-torn", torn),
+    ("v2-recycled", recycled),
+    ("v2-compacted", compacted),
+    ("v2-installed", installed),
 ];
 
 fn fixture(name: &str) -> PathBuf {
@@ -196,7 +195,7 @@ fn sizes(log: &Log) -> Vec<usize> {
 
 #[test]
 fn a_member_opens() {
-    let (_temp, dir) = opened("v1");
+    let (_temp, dir) = opened("v2");
     let mut dir = dir.unwrap();
     let NodeState::Member(member) = dir.identity().clone() else { panic!("not a member") };
     assert_eq!(member, identity(member.incarnation));
@@ -214,9 +213,17 @@ fn a_member_opens() {
     assert_eq!(sizes(&log), [8, 1000, 1000, 1000, 1000, 500, 500, 800, 800, 800]);
 }
 
+/// `v1` is the file NODE of a development version.
+#[test]
+fn a_directory_of_format_1_is_refused_and_not_changed() {
+    let (temp, dir) = opened("v1");
+    assert!(matches!(dir, Err(OpenError::TooOld { .. })), "{dir:?}");
+    assert_eq!(files_in(temp.path()), 1);
+}
+
 #[test]
 fn a_new_directory_opens() {
-    let (_temp, dir) = opened("v1-new");
+    let (_temp, dir) = opened("v2-new");
     let mut dir = dir.unwrap();
     assert!(matches!(dir.identity(), NodeState::New { .. }));
     assert_eq!(dir.open_shown_mark().unwrap().1, Shown::At(Index(0)));
@@ -225,7 +232,7 @@ fn a_new_directory_opens() {
 
 #[test]
 fn the_directory_of_a_removed_member_opens_without_a_log() {
-    let (_temp, dir) = opened("v1-removed");
+    let (_temp, dir) = opened("v2-removed");
     let mut dir = dir.unwrap();
     let incarnation = dir.identity().incarnation();
     assert_eq!(*dir.identity(), NodeState::Removed(identity(incarnation), Index(3)));
@@ -237,7 +244,7 @@ fn the_directory_of_a_removed_member_opens_without_a_log() {
 
 #[test]
 fn an_incomplete_last_commit_keeps_its_vote() {
-    let (_temp, dir) = opened("v1-torn");
+    let (_temp, dir) = opened("v2-torn");
     let log = dir.unwrap().open_log(options(3)).unwrap();
     let recovered = &log.recovered;
     assert!(recovered.tail_ambiguous);
@@ -247,7 +254,7 @@ fn an_incomplete_last_commit_keeps_its_vote() {
 
 #[test]
 fn a_directory_with_reused_segments_opens() {
-    let (_temp, dir) = opened("v1-recycled");
+    let (_temp, dir) = opened("v2-recycled");
     let log = dir.unwrap().open_log(options(9)).unwrap();
     let recovered = &log.recovered;
     assert_eq!(recovered.boot.epoch, 5);
@@ -259,7 +266,7 @@ fn a_directory_with_reused_segments_opens() {
 
 #[test]
 fn a_compacted_directory_opens() {
-    let (_temp, dir) = opened("v1-compacted");
+    let (_temp, dir) = opened("v2-compacted");
     let mut dir = dir.unwrap();
     let log = dir.open_log(options(9)).unwrap();
     let recovered = &log.recovered;
@@ -280,7 +287,7 @@ fn a_compacted_directory_opens() {
 
 #[test]
 fn a_directory_after_a_reset_opens() {
-    let (_temp, dir) = opened("v1-installed");
+    let (_temp, dir) = opened("v2-installed");
     let log = dir.unwrap().open_log(options(9)).unwrap();
     let recovered = &log.recovered;
     let id = LogId::new(40, 3);
@@ -294,7 +301,7 @@ fn a_directory_after_a_reset_opens() {
 /// the format. An intended change needs a new format number and new directories. The old ones must
 /// remain readable.
 #[test]
-fn format_1_is_still_written() {
+fn format_2_is_still_written() {
     let write = std::env::var_os("RAFT_LOG_WRITE_FIXTURE").is_some();
     for (kept, history) in KEPT {
         let disk = MemDisk::default();
@@ -306,11 +313,10 @@ fn format_1_is_still_written() {
                 fs::write(dir.join(&name), disk.read(&name)).unwrap();
             }
         }
-        // The first programs with format 1 did not write this file, and it is optional.
-        let names: Vec<_> = disk.names().into_iter().filter(|name| name != "STARTS").collect();
+        let names = disk.names();
         for name in &names {
             let was = fs::read(dir.join(name)).unwrap();
-            assert!(disk.read(name) == was, "{kept}/{name} differs from format 1");
+            assert!(disk.read(name) == was, "{kept}/{name} differs from format 2");
         }
         assert_eq!(names.len(), files_in(&dir), "files of {kept}");
     }

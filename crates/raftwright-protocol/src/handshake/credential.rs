@@ -5,8 +5,8 @@
 //! each member has. The runtime checks during the TLS handshake that the other end has the private
 //! key, and passes the result to the server as a [`Credential`].
 //!
-//! Directories that an earlier version created, or that were restored from a snapshot, have no such
-//! key. Their incarnations are plain numbers, which nothing can prove.
+//! Directories that were restored from a snapshot have no such key.
+//! Their incarnations are plain numbers, which nothing can prove.
 
 use crate::users::UserId;
 

@@ -28,7 +28,7 @@ pub enum EarlierStarts<'a> {
 }
 
 /// Returns `true` if the earlier starts of a directory include `start`; `None` if the list has no
-/// start of that number, because an older program ran then.
+/// start of that number, because its file was damaged.
 #[must_use]
 pub fn contains_start(earlier: &[Start], start: Start) -> Option<bool> {
     let mut same = earlier.iter().filter(|other| other.epoch == start.epoch).peekable();

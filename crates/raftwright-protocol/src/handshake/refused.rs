@@ -97,6 +97,10 @@ impl HelloRefused {
     pub fn why(&self) -> String {
         let Self { reason, refuser, refused } = self;
         match reason {
+            HelloReason::Unsupported { theirs, .. } if theirs.max == 0 => {
+                "one of them runs a development version of the program, with another protocol"
+                    .into()
+            }
             HelloReason::Unsupported { ours, theirs } => {
                 format!("it speaks protocol {theirs}, and {refuser} speaks {ours}")
             }

@@ -57,8 +57,7 @@ pub struct LogDigest {
     pub through: Index,
     /// Value of the digest.
     pub value: u64,
-    /// In a [`PeerMessage`], the leader's current cluster time in milliseconds; zero before format
-    /// version 3.
+    /// In a [`PeerMessage`], the leader's current cluster time in milliseconds.
     pub time: u64,
 }
 

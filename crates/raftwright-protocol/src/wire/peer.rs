@@ -14,7 +14,8 @@ use crate::status::MembershipState;
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct HelloBody {
-    #[prost(message, optional, tag = "1")]
+    /// Development versions had field 1 for this, with other numbers. So they and this one refuse each other.
+    #[prost(message, optional, tag = "6")]
     protocol: Option<ProtocolsBody>,
     /// 1 peer, 2 client, 3 initial member, 4 admission, 5 snapshot.
     #[prost(uint32, tag = "2")]

@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn users_of_an_older_snapshot_have_no_passwords() {
+    fn users_without_passwords_need_no_fields_for_them() {
         let bytes = b"\x0a\x0c\x0a\x05alice\x12\x01r\x18\x09";
         let view = decode_users(&Bytes::from_static(bytes)).unwrap();
         let alice = User { number: 9, roles: ["r".into()].into(), password_hash: String::new() };

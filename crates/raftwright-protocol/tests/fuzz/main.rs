@@ -212,7 +212,7 @@ fn encode_command(command: Payload, has_user: bool) -> Vec<u8> {
     else {
         return Vec::new();
     };
-    let times = time.into_iter().flat_map(|time| [time.cluster_ms, time.date_ms]);
+    let times = [time.cluster_ms, time.date_ms];
     let head = [session, sequence, lowest_unacknowledged].into_iter().chain(times);
     let mut encoded: Vec<u8> = head.flat_map(u64::to_le_bytes).collect();
     encoded.extend(has_user.then(|| user.0.to_le_bytes()).into_iter().flatten());
@@ -224,7 +224,7 @@ fn encode_command(command: Payload, has_user: bool) -> Vec<u8> {
 fn entry_payload() {
     let target = Target {
         name: "entry_payload",
-        words: &[&[0; 24], &[0xff; 8], &[1, 1, 0x12]],
+        words: &[&[0; 40], &[0xff; 8], &[1, 1, 0x12]],
         bytes_max: 2000,
         runs: 20_000,
         check: |input| {

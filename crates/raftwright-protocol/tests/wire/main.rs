@@ -41,6 +41,16 @@ fn the_bytes_never_change() {
     assert_eq!(found.lines().count(), golden.lines().count());
 }
 
+#[test]
+fn the_hello_of_a_development_version_offers_no_format() {
+    let old = "390000000100000000000000000000009c8d603f390000000a040801100110021a121a1000000000\
+               000000000000000000000000221b08021210000000000000000000000000000000221a053a39393932";
+    let byte = |at| u8::from_str_radix(&old[at..at + 2], 16).expect("hexadecimal");
+    let bytes: Vec<u8> = (0..old.len()).step_by(2).map(byte).collect();
+    let Ok(Some(Frame::Hello(hello))) = decode(&bytes) else { panic!("no hello") };
+    assert_eq!(hello.protocol.max, 0);
+}
+
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |text, byte| text + &format!("{byte:02x}"))
 }

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use raftwright_core::{Index, Input, LogId, NodeId, RequestId, Term, Time};
 use raftwright_log::{Kind, LogBuffer, encoded_len};
-use raftwright_protocol::format::FORMAT_USERS;
 use raftwright_protocol::{Answer, MemberChange, Outcome, Reason, Reply, Request};
 
 use super::diagnosis::requested_operation;
@@ -125,7 +124,6 @@ impl Replica {
 
     /// Handles a client's request: answers it, queues it for the log, or forwards it to the leader.
     pub(super) fn dispatch_request(&mut self, now: Time, origin: Origin, request: Request) {
-        let origin = self.with_known_user(origin);
         if let Err(reason) = self.check_user(&origin, &request) {
             return self.ready.refuse(origin, Outcome::NotApplied, reason);
         }
@@ -183,7 +181,8 @@ impl Replica {
             }
             Request::Administer { session, sequence, lowest_unacknowledged, command } => {
                 if self.is_new_write(origin, session, sequence) {
-                    self.administer(origin, [session, sequence, lowest_unacknowledged], &command);
+                    let numbers = [session, sequence, lowest_unacknowledged];
+                    self.queue_admin_command(origin, numbers, &command);
                 }
             }
             Request::Users { audit_records } => self.list_users(origin, audit_records),
@@ -201,16 +200,9 @@ impl Replica {
     fn forward_request(&mut self, origin: Origin, request: Request) {
         let leader = self.raft.leader().filter(|id| *id != self.clients.id);
         let named = leader.and_then(|id| self.address_of(id)).map(str::to_owned);
-        let has_user = !origin.user.is_root();
-        let needs_newest = has_user && !self.machine.has_feature(FORMAT_USERS)
-            || matches!(
-                request,
-                Request::FinishUpgrade | Request::Administer { .. } | Request::Users { .. }
-            );
         let refusal = match leader {
-            // An older program would treat a new request as corrupt and close the connection, and
-            // carry out every request with the rights of root.
-            Some(to) if needs_newest && !self.is_newest(to) => {
+            // That leader knows of no upgrade, and would call it finished.
+            Some(to) if request == Request::FinishUpgrade && !self.is_newest(to) => {
                 let leader = named.unwrap_or_default();
                 Reason::Invalid(format!("the leader {leader} runs an older program"))
             }

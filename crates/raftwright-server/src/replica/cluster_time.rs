@@ -24,7 +24,6 @@
 use bytes::Bytes;
 use raftwright_core::{Index, Term, Time};
 use raftwright_log::Kind;
-use raftwright_protocol::format::FORMAT_CLUSTER_TIME;
 use raftwright_protocol::payload::EntryTime;
 use raftwright_protocol::users::AdminCommand;
 use raftwright_protocol::wire::encode_admin_command;
@@ -172,16 +171,10 @@ impl Replica {
     ) {
         let numbers =
             [session, sequence, lowest_unacknowledged, self.entry_time(), self.clock.date];
-        if !origin.user.is_root() {
-            let header = EntryHeader::with_user(numbers, origin.user);
-            let kind = Kind::USER_COMMAND;
-            return self.queue_request(QueuedRequest { origin, kind, header, command });
-        }
-        let (kind, numbers) = match self.machine.has_feature(FORMAT_CLUSTER_TIME) {
-            true => (Kind::TIMED_COMMAND, &numbers[..]),
-            false => (Kind::COMMAND, &numbers[..3]),
+        let (kind, header) = match origin.user.is_root() {
+            true => (Kind::COMMAND, EntryHeader::new(None, &numbers)),
+            false => (Kind::USER_COMMAND, EntryHeader::with_user(numbers, origin.user)),
         };
-        let header = EntryHeader::new(None, numbers);
         self.queue_request(QueuedRequest { origin, kind, header, command });
     }
 
@@ -234,7 +227,7 @@ impl Replica {
 
     /// Returns the cluster time until this member must append an entry that wakes the state machine.
     fn time_until_wake(&self) -> Option<u64> {
-        if self.is_machine_busy() || !self.machine.has_feature(FORMAT_CLUSTER_TIME) {
+        if self.is_machine_busy() {
             return None;
         }
         let wake = self.clock.wake_time(self.machine.next_wake(), self.machine.time())?;

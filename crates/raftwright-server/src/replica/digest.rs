@@ -4,7 +4,6 @@
 use raftwright_core::{Index, Term, Time};
 use raftwright_log::Entry;
 use raftwright_protocol::Reason;
-use raftwright_protocol::format::FORMAT_CLUSTER_TIME;
 use raftwright_protocol::wire::LogDigest;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -23,12 +22,8 @@ impl Replica {
     /// Returns the digest of the applied log, for comparison by other members, and the cluster time.
     #[must_use]
     pub fn digest(&self) -> Option<LogDigest> {
-        let digest = self.machine.digest().filter(|_| self.diverged_at.is_none())?;
-        let time = match self.machine.has_feature(FORMAT_CLUSTER_TIME) {
-            true => self.clock.settled_time(),
-            false => 0,
-        };
-        Some(LogDigest { time, ..digest })
+        let digest = LogDigest { time: self.clock.settled_time(), ..self.machine.digest() };
+        self.diverged_at.is_none().then_some(digest)
     }
 
     /// Receives the digest from the leader of a term. It is compared with this member's digest once the
@@ -41,9 +36,8 @@ impl Replica {
         let waits = self.expected.is_some_and(|before| before.through > self.machine.applied());
         if digest.through >= self.machine.applied() && !waits {
             self.expected = Some(digest);
-            if let Some(own) = self.machine.digest() {
-                self.compare_digests(own.through, own.value);
-            }
+            let own = self.machine.digest();
+            self.compare_digests(own.through, own.value);
         }
     }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raftwright_core::{EntryKind, EntryMeta, Index, Input, LogId, Message, Time};
 use raftwright_log::Kind;
-use raftwright_protocol::format::{FORMAT_OLDEST, FormatChange};
+use raftwright_protocol::format::FormatChange;
 use raftwright_protocol::wire::encode_membership;
 
 use super::apply::entry_metadata;
@@ -77,9 +77,8 @@ impl Replica {
                 // The first entry of a cluster states the format version that the cluster starts
                 // with.
                 let first = (at.index == Index(1)).then(|| self.first_format());
-                let newer = first.filter(|format| *format > FORMAT_OLDEST);
                 let format =
-                    newer.map_or_else(Vec::new, |format| FormatChange::to(format).encode());
+                    first.map_or_else(Vec::new, |format| FormatChange::to(format).encode());
                 self.buffer.append(at.term, Kind::NOOP, &[&format]);
             }
         }

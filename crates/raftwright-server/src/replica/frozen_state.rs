@@ -6,7 +6,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 use raftwright_core::{Index, LogId, Membership, RequestId, Snapshot};
-use raftwright_protocol::format::FORMAT_OLDEST;
 use raftwright_protocol::wire::{decode_membership, encode_membership, encode_users};
 
 use crate::sessions::{Sessions, SessionsBody};
@@ -32,9 +31,10 @@ pub struct FrozenState {
 }
 
 /// The part of a snapshot that precedes the state machine's own data, such as the configuration and
-/// the client sessions. The first field is the version of this encoding.
+/// the client sessions.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct ReplicaStateBody {
+    /// The cluster's format version.
     #[prost(uint32, tag = "1")]
     pub(super) format: u32,
     #[prost(uint64, tag = "2")]
@@ -49,9 +49,6 @@ pub(super) struct ReplicaStateBody {
     pub(super) last_change: Option<Bytes>,
     #[prost(message, optional, tag = "7")]
     pub(super) sessions: Option<SessionsBody>,
-    /// The cluster's format version; zero if it is the oldest.
-    #[prost(uint32, tag = "8")]
-    pub(super) cluster_format: u32,
     #[prost(fixed64, tag = "9")]
     pub(super) digest: u64,
     #[prost(uint64, tag = "10")]
@@ -71,14 +68,6 @@ struct StateMachineBody {
     state_machine: Option<String>,
 }
 
-const OWN_FORMAT: u32 = 1;
-
-/// Version of the encoding with withdrawn requests.
-const OWN_FORMAT_WITHDRAWN: u32 = 2;
-
-/// Version of the encoding for clusters with a newer format version than the oldest.
-const OWN_FORMAT_VERSIONED: u32 = 3;
-
 impl FrozenState {
     /// Returns the last log entry that the copied state contains.
     #[must_use]
@@ -95,20 +84,14 @@ impl FrozenState {
     /// Encodes the part of a snapshot that precedes the state machine's data.
     #[must_use]
     pub fn own(&self) -> Vec<u8> {
-        let is_versioned = self.format > FORMAT_OLDEST;
         let body = ReplicaStateBody {
-            format: match self.sessions.has_withdrawn() {
-                _ if is_versioned => OWN_FORMAT_VERSIONED,
-                true => OWN_FORMAT_WITHDRAWN,
-                false => OWN_FORMAT,
-            },
+            format: self.format,
             membership_index: self.is.membership_index.0,
             membership: encode_membership(&self.is.membership),
             final_membership_index: self.final_membership.0.0,
             final_membership: encode_membership(&self.final_membership.1),
             last_change: self.last_change.map(|id| Bytes::copy_from_slice(&id.0.to_be_bytes())),
             sessions: Some(self.sessions.encode_sessions()),
-            cluster_format: if is_versioned { self.format } else { 0 },
             digest: self.digest,
             time: self.time,
             users: encode_users(self.users.whole_view()),
@@ -123,7 +106,7 @@ impl FrozenState {
 /// [`FrozenState::own`].
 ///
 /// # Errors
-/// Returns an error if `own` is damaged or has a format that this version does not know.
+/// Returns an error if `own` is damaged.
 pub fn decode_configuration(own: &[u8]) -> io::Result<(Index, Membership)> {
     let own = decode_replica_state(own)?;
     let membership = decode_membership(&own.membership).map_err(|e| invalid_data(e.to_string()))?;
@@ -137,13 +120,7 @@ pub(crate) fn decode_state_machine_name(own: &[u8]) -> io::Result<Option<String>
 
 /// Decodes the part of a snapshot that precedes the state machine's data.
 pub(super) fn decode_replica_state(own: &[u8]) -> io::Result<ReplicaStateBody> {
-    let own = ReplicaStateBody::decode(own).map_err(|error| invalid_data(error.to_string()))?;
-    if !(OWN_FORMAT..=OWN_FORMAT_VERSIONED).contains(&own.format) {
-        let known = OWN_FORMAT_VERSIONED;
-        let what = format!("a snapshot of format {}; this version reads {known}", own.format);
-        return Err(io::Error::new(io::ErrorKind::Unsupported, what));
-    }
-    Ok(own)
+    ReplicaStateBody::decode(own).map_err(invalid_data)
 }
 
 pub(super) fn invalid_data(what: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {

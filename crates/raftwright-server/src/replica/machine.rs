@@ -7,9 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftwright_core::{ChangeOutcome, Index, LogId, Membership, RequestId, Snapshot};
 use raftwright_log::Entry;
-use raftwright_protocol::format::{
-    COMMANDS_STEP, FORMAT_DIGESTS, FORMAT_NEWEST, FORMAT_OLDEST, FormatChange, commands_version,
-};
+use raftwright_protocol::format::{FORMAT_NEWEST, FORMAT_OLDEST, FormatChange, commands_version};
 use raftwright_protocol::payload::{EntryTime, Payload};
 use raftwright_protocol::stats::Usage;
 use raftwright_protocol::wire::{LogDigest, decode_membership, decode_users};
@@ -41,7 +39,7 @@ pub struct Machine {
     format: u32,
     /// Newest format version that this program understands.
     newest_format: u32,
-    /// Digest of all applied entries, from format [`FORMAT_DIGESTS`] on.
+    /// Digest of all applied entries.
     digest: u64,
     /// Cluster time of the last applied entry that has one.
     pub(super) time: u64,
@@ -107,26 +105,15 @@ impl Machine {
         self.format
     }
 
-    /// Returns `true` if the cluster uses a feature, given the format version that added it.
-    pub(super) const fn has_feature(&self, added_in: u32) -> bool {
-        self.format % COMMANDS_STEP >= added_in
-    }
-
     /// Returns the newest format version that this state machine understands.
     pub(super) const fn newest_format(&self) -> u32 {
         self.newest_format
     }
 
-    /// Returns the digest of all applied entries, or `None` if the cluster does not use digests
-    /// yet.
+    /// Returns the digest of all applied entries.
     #[must_use]
-    pub fn digest(&self) -> Option<LogDigest> {
-        let through = self.applied;
-        (self.has_feature(FORMAT_DIGESTS)).then_some(LogDigest {
-            through,
-            value: self.digest,
-            time: self.time,
-        })
+    pub const fn digest(&self) -> LogDigest {
+        LogDigest { through: self.applied, value: self.digest, time: self.time }
     }
 
     /// Returns this state machine with another table of client sessions. All replicas must use the
@@ -332,8 +319,8 @@ impl Machine {
     /// unusable then.
     pub fn restore(&mut self, at: LogId, own: &[u8], state: &mut dyn Read) -> io::Result<()> {
         let own = decode_replica_state(own)?;
-        if own.cluster_format > self.newest_format {
-            let (theirs, ours) = (own.cluster_format, self.newest_format);
+        if own.format > self.newest_format {
+            let (theirs, ours) = (own.format, self.newest_format);
             let what = format!(
                 "a snapshot of a cluster with format version {theirs}; this program understands \
                  up to {ours}: start the newer program"
@@ -363,7 +350,7 @@ impl Machine {
         self.suppress_output_until(at.index);
         self.last_change = last_change.map(|bytes| RequestId(u128::from_be_bytes(bytes)));
         self.final_membership = (final_membership_index, Arc::new(final_membership));
-        (self.format, self.digest) = (own.cluster_format.max(FORMAT_OLDEST), own.digest);
+        (self.format, self.digest) = (own.format, own.digest);
         (self.time, self.users) = (own.time, Arc::new(Users::new(users)));
         self.awaits_bump = own.awaits_bump;
         self.base = Some(Snapshot { at, membership_index, membership: Arc::new(membership) });
@@ -406,7 +393,7 @@ impl Machine {
         let answer = match payload.map_err(|what| Halt::for_unknown_entry(at, &what))? {
             Payload::Noop => None,
             Payload::Command { session, sequence, lowest_unacknowledged, time, user, bytes } => {
-                let EntryTime { cluster_ms, date_ms } = time.unwrap_or_default();
+                let EntryTime { cluster_ms, date_ms } = time;
                 self.time = self.time.max(cluster_ms);
                 let time_ms = self.time;
                 let request = (RequestName { session, sequence }, lowest_unacknowledged);
@@ -463,9 +450,7 @@ impl Machine {
                 Some(Answer::UpgradeFinished { format: self.format })
             }
         };
-        if self.has_feature(FORMAT_DIGESTS) {
-            self.digest = digest::extend(self.digest, entry);
-        }
+        self.digest = digest::extend(self.digest, entry);
         self.applied = entry.index;
         Ok(answer)
     }

@@ -1,17 +1,15 @@
 //! Requests about sessions. Only the client that opened a session may use it.
 
-use raftwright_protocol::format::FORMAT_SESSION_OWNERS;
 use raftwright_protocol::{Answer, Outcome, Reason, RequestName, WriteResult};
 
 use super::clients::QueuedRequest;
 use super::{Origin, Replica};
 
 impl Replica {
-    /// Opens a session for a client. From format version [`FORMAT_SESSION_OWNERS`] on, the session
-    /// belongs to that client.
+    /// Opens a session for a client, to which it belongs if the client has a secret.
     pub(super) fn register_session(&mut self, origin: Origin, one_shot: bool) {
         let owner = origin.owner;
-        let queued = match owner.is_known() && self.machine.has_feature(FORMAT_SESSION_OWNERS) {
+        let queued = match owner.is_known() {
             true => {
                 let halves = [owner.0 as u64, (owner.0 >> 64) as u64];
                 QueuedRequest::session_entry(origin, 4 + u8::from(one_shot), &halves)

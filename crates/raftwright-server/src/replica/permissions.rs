@@ -5,10 +5,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftwright_core::LogId;
 use raftwright_log::Kind;
-use raftwright_protocol::format::{FORMAT_PASSWORDS, FORMAT_USERS};
 use raftwright_protocol::payload::EntryTime;
 use raftwright_protocol::users::{AdminCommand, Permissions};
-use raftwright_protocol::{Answer, Outcome, Reason, Request, RequestName, UserId};
+use raftwright_protocol::{Answer, Reason, Request, RequestName, UserId};
 
 use super::{Halt, Machine, Origin, Replica};
 use crate::users::Users;
@@ -53,33 +52,10 @@ impl Replica {
         }
     }
 
-    /// Gives a client of etcd's API all rights if the cluster uses a format version without passwords. Only the
-    /// leader does this, because other members may not know the present version yet.
-    pub(super) fn with_known_user(&self, origin: Origin) -> Origin {
-        let is_known = self.raft.is_leader() && self.machine.applied() >= self.clients.leads_from;
-        match origin.user {
-            UserId::ANONYMOUS if is_known && !self.machine.has_feature(FORMAT_PASSWORDS) => {
-                Origin { user: UserId::ROOT, ..origin }
-            }
-            _ => origin,
-        }
-    }
-
-    /// Handles a change of the users and roles.
-    pub(super) fn administer(&mut self, origin: Origin, numbers: [u64; 3], command: &AdminCommand) {
-        if self.machine.has_feature(command.needed_format()) {
-            return self.queue_admin_command(origin, numbers, command);
-        }
-        let what = "the cluster uses an older format version, which does not have this yet: finish the upgrade".into();
-        self.ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(what));
-    }
-
     /// Writes an administrative change into the log.
     pub(super) fn audit(&mut self, origin: Origin, what: String) {
-        if self.machine.has_feature(FORMAT_USERS) {
-            let origin = Origin { user: origin.user, ..Origin::NOBODY };
-            self.queue_admin_command(origin, [0; 3], &AdminCommand::Note(what));
-        }
+        let origin = Origin { user: origin.user, ..Origin::NOBODY };
+        self.queue_admin_command(origin, [0; 3], &AdminCommand::Note(what));
     }
 
     /// Lists the users and roles, and the last audit records.
@@ -161,5 +137,5 @@ impl Machine {
 
 /// Returns `true` if an entry of this kind contains a command for the state machine.
 pub(super) const fn is_command(kind: Kind) -> bool {
-    matches!(kind, Kind::COMMAND | Kind::TIMED_COMMAND | Kind::USER_COMMAND)
+    matches!(kind, Kind::COMMAND | Kind::USER_COMMAND)
 }

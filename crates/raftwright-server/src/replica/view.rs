@@ -3,9 +3,7 @@
 use bytes::Bytes;
 use raftwright_core::{Index, Member, Membership, NodeId, RoleKind};
 use raftwright_log::{Entry, Kind};
-use raftwright_protocol::payload::{
-    COMMAND_HEADER_BYTES, Payload, TIMED_COMMAND_HEADER_BYTES, USER_COMMAND_HEADER_BYTES,
-};
+use raftwright_protocol::payload::{COMMAND_HEADER_BYTES, Payload, USER_COMMAND_HEADER_BYTES};
 use raftwright_protocol::stats::{Recent, Stats, TAIL_TEXT_BYTES, TailEntry};
 use raftwright_protocol::{KnownMember, MembershipState, NodeStatus, SnapshotsView};
 
@@ -75,9 +73,6 @@ impl Replica {
                 Kind::NOOP => ("noop", Bytes::new()),
                 Kind::MEMBERSHIP => ("membership", Bytes::new()),
                 Kind::COMMAND => ("command", command_text(&entry, COMMAND_HEADER_BYTES)),
-                Kind::TIMED_COMMAND => {
-                    ("command", command_text(&entry, TIMED_COMMAND_HEADER_BYTES))
-                }
                 Kind::USER_COMMAND => ("command", command_text(&entry, USER_COMMAND_HEADER_BYTES)),
                 Kind::ADMIN => ("admin", admin_text(&entry).into()),
                 Kind::TIME => ("time", Bytes::new()),

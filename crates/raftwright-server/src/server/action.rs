@@ -70,7 +70,7 @@ pub enum Action {
         /// Address of the other server.
         address: String,
         /// `true` if both ends must prove that they have their keys. `false` if neither data directory
-        /// has one: an older program may run there, which cannot do it.
+        /// has one, as after a restore.
         with_keys: bool,
     },
     /// Cancel this dial.

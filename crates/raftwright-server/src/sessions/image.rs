@@ -73,14 +73,6 @@ impl Sessions {
         }
     }
 
-    /// Returns `true` if a client session contains withdrawn requests. A version that does not know
-    /// these would apply them.
-    pub(crate) fn has_withdrawn(&self) -> bool {
-        let classes = [&self.clients, &self.one_shots];
-        let mut sessions = classes.into_iter().flat_map(|class| class.sessions.values());
-        sessions.any(|session| !session.withdrawn.is_empty())
-    }
-
     /// Decodes a table of client sessions from a snapshot, and checks it against the limits of this
     /// one.
     pub(crate) fn decode_sessions(&self, image: SessionsBody) -> Result<Self, &'static str> {

@@ -71,7 +71,8 @@ fn entry(index: u64, term: u64, kind: Kind, payload: &[u8]) -> Bytes {
 
 /// A command that adds to the counter, as a request of session 1.
 fn add(index: u64, term: u64, sequence: u64, number: u64) -> Bytes {
-    let header: Vec<u8> = [1, sequence, 1].iter().flat_map(|n: &u64| n.to_le_bytes()).collect();
+    let header: Vec<u8> =
+        [1, sequence, 1, 0, 0].iter().flat_map(|n: &u64| n.to_le_bytes()).collect();
     entry(index, term, Kind::COMMAND, &[&header[..], &number.encode()].concat())
 }
 

@@ -362,6 +362,7 @@ pub(crate) fn open_error_from(error: SnapshotError) -> OpenError {
         SnapshotError::Io { doing, path, source } => OpenError::Io { doing, path, source },
         SnapshotError::NoSpace { path } => OpenError::NoSpace { path, bytes: 0 },
         SnapshotError::Damaged { file, offset, what } => damaged(file, offset, what),
+        SnapshotError::TooOld { file } => damaged(file, 0, "an older format".into()),
         SnapshotError::TooNew { file, version } => damaged(file, 0, version),
         SnapshotError::OtherCluster { file, what } => damaged(file, 0, what),
         SnapshotError::OtherStateMachine(other) => other.into(),

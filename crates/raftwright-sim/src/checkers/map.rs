@@ -100,7 +100,7 @@ impl MapModel {
             return Ok(());
         }
         let due = match Command::decode(&seen.command) {
-            Ok(Command::Txn(txn) | Command::FullTxn(txn)) => self.apply_transaction(at, &txn),
+            Ok(Command::Txn(txn)) => self.apply_transaction(at, &txn),
             Ok(Command::Message(_)) => return Ok(()),
             Ok(Command::GrantLease { id, ttl_ms }) => {
                 self.leases.insert(id, (ttl_ms, now + ttl_ms));
@@ -275,7 +275,7 @@ impl MapModel {
         let (oldest, newest) = (self.oldest_revision(applied), self.revision_at(applied));
         let compacted = Answer::Refused(Refusal::Compacted { oldest });
         Some(match query {
-            Query::Count | Query::MoreEvents { .. } => return None,
+            Query::Count | Query::Events { skip: 1.., .. } => return None,
             Query::Range(range) => match range.revision {
                 revision if revision > newest => {
                     Answer::Refused(Refusal::Future { revision: newest })
@@ -288,7 +288,7 @@ impl MapModel {
                 }
             },
             Query::Events { after, .. } if *after < oldest => compacted,
-            Query::Events { keys, after } => {
+            Query::Events { keys, after, .. } => {
                 let events = self.expected_events(keys, *after, newest);
                 Answer::Events { revision: newest, through: newest.max(*after), events }
             }

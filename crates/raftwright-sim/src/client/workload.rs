@@ -286,7 +286,7 @@ impl Cluster {
             3..6 if newest > 0 => {
                 let (key, value) = (random_key(random), Some(unique.to_string().into()));
                 let success = vec![store::Op::Update { key, value, lease: Some(lease) }];
-                Command::FullTxn(Txn { success, ..Txn::default() })
+                Command::Txn(Txn { success, ..Txn::default() })
             }
             _ => return None,
         })

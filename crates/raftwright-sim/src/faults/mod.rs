@@ -367,12 +367,12 @@ impl RunSettings {
         // In the other runs, the end of the log may be forgotten, or a session.
         let is_whole = settings.storage == Storage::Tolerated && !settings.few_sessions;
         settings.has_users = has_users && is_whole && settings.clients > 1;
-        // Older programs have no leases and no compactions.
+        // Leases and compactions need version 1 of the commands. Until the upgrade, compactions are refused.
         let has_leases = random_stream(plan.seed, "leases", 0).below(LEASES_ONE_IN) == 0;
         settings.has_leases = has_leases && !settings.mixed_versions;
         settings.slow_down_machine_for_leases(plan.seed);
         let compacts = random_stream(plan.seed, "compactions", 0).below(COMPACTIONS_ONE_IN) == 0;
-        settings.has_compactions = compacts && !settings.mixed_versions;
+        settings.has_compactions = compacts || settings.mixed_versions;
         if settings.storage == Storage::Exceeded {
             // Every other fault is damage. A missing or replaced file is certain to be noticed only on a
             // disk without other damage.

@@ -178,7 +178,9 @@ impl ProcessResources {
         if let Some(notice) = &lost {
             world.trace(format_args!("{}: {notice}", me.address));
         }
-        let (store, store_observer) = ObservedStore::hosted(world.store_limits(self.index));
+        let mut limits = world.store_limits(self.index);
+        limits.is_older_program = self.settings.newest_format < NEWEST_FORMAT;
+        let (store, store_observer) = ObservedStore::hosted(limits);
         world.checkers.machine_started(self.index, mark.index(), lost.is_some());
         let machine = Machine::new(Box::new(store), mark.index(), initial_membership(me))
             .with_sessions(world.settings.empty_session_table())

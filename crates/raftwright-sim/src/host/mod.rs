@@ -21,7 +21,7 @@ use raftwright_server::binding::ConnectionId;
 use raftwright_server::replica::{Chunk, MachineJob, Origin};
 use raftwright_server::server::{Action, LOCAL, Member, Server};
 use raftwright_server::snapshots::{SnapshotDone, SnapshotJob};
-use raftwright_store::{COMMANDS_VERSION, Messages};
+use raftwright_store::Messages;
 
 use raftwright_server::StateMachine;
 
@@ -36,8 +36,8 @@ use sockets::ServerSockets;
 
 pub use sockets::connection_id;
 
-/// Newest format version that the newest program understands.
-pub(crate) const NEWEST_FORMAT: u32 = newest_format(COMMANDS_VERSION);
+/// Newest format version that the newest program understands. An older one has version 0 of the commands.
+pub(crate) const NEWEST_FORMAT: u32 = newest_format(observed_store::COMMANDS_VERSION);
 
 /// A simulated machine with a disk, which runs a server most of the time.
 #[derive(Debug)]
@@ -245,10 +245,11 @@ impl Host {
         world.trace(format_args!("{} starts", self.address));
         let holder = LockHolder { pid: self.lives as u32, address: self.address.clone() };
         let seed = world.random.next_u64();
-        // In some runs, an older version created the cluster, whose directories have no keys.
+        // In some runs, the directories of the initial members have no keys, as after a restore.
         let is_initial_member = self.index < world.settings.initial_members && self.lives == 1;
-        let is_old = is_initial_member && random_stream(world.plan.seed, "keys", 0).below(4) == 0;
-        let incarnation = match is_old {
+        let is_keyless =
+            is_initial_member && random_stream(world.plan.seed, "keys", 0).below(4) == 0;
+        let incarnation = match is_keyless {
             true => u128::from(seed),
             false => new_incarnation(&mut Random::new(seed)),
         };

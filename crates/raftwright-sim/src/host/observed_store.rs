@@ -32,6 +32,9 @@ pub struct AppliedCommand {
     pub wakes: u32,
 }
 
+/// Version of the simulated application that added leases and compactions. The store has always had them.
+pub(crate) const COMMANDS_VERSION: u32 = 1;
+
 /// Command that stands for the end of leases at an entry without a command.
 pub(crate) const LEASES_ENDED: Bytes = Bytes::from_static(&[LEASE_FORMAT, u8::MAX]);
 
@@ -82,6 +85,8 @@ pub struct StoreObserver(StateView<ObservedStore>);
 /// use, the size of the parts in their snapshots, and the length of their history.
 #[derive(Clone, Debug)]
 pub struct StoreLimits {
+    /// The program has version 0 of the commands, and fails at a newer one.
+    pub(crate) is_older_program: bool,
     size_limits: Arc<Mutex<Limits>>,
     sealed: usize,
     history: HistoryLimits,
@@ -89,7 +94,12 @@ pub struct StoreLimits {
 
 impl Default for StoreLimits {
     fn default() -> Self {
-        Self { size_limits: Arc::default(), sealed: SEALED, history: HistoryLimits::DEFAULT }
+        Self {
+            is_older_program: false,
+            size_limits: Arc::default(),
+            sealed: SEALED,
+            history: HistoryLimits::DEFAULT,
+        }
     }
 }
 
@@ -241,6 +251,9 @@ impl StateMachine for ObservedStore {
     type Response = Bytes;
 
     fn apply(&mut self, entry: Entry<'_>) -> io::Result<Bytes> {
+        if self.limits.is_older_program && Self::needed_version(&entry.command) > 0 {
+            return Err(io::Error::other("a new command is in the log before the upgrade"));
+        }
         let (at, time_ms, command) = (entry.id, entry.time_ms, message_text(&entry.command));
         let state = self.state.get_mut();
         if state.trail.last().is_some_and(|last| last.at == at) {
@@ -283,7 +296,7 @@ impl StateMachine for ObservedStore {
     }
 
     fn needed_version(command: &Bytes) -> u32 {
-        Store::needed_version(command)
+        if command.first() == Some(&LEASE_FORMAT) { COMMANDS_VERSION } else { 0 }
     }
 
     fn query(&self, query: &[u8]) -> Bytes {

@@ -104,7 +104,7 @@ impl RunSettings {
         if self.has_outages() && random.below(OUTAGE_EVERY * self.t) < self.fault_every {
             return Some(pick(random, OUTAGES));
         }
-        let random = &mut random_stream(seed, "strangers", u64::from(number));
+        let random = &mut random_stream(seed, "unknown peers", u64::from(number));
         if self.rare_one_in > 0 && random.below(UNKNOWN_PEERS_ONE_IN) == 0 {
             return Some(FaultKind::UnknownPeer);
         }

@@ -5,7 +5,7 @@ use bytes::{BufMut, Bytes};
 use crate::command::RENEWED_MAX;
 use crate::command::codec::{Reader, put_list, put_piece};
 use crate::command::refusal::Refusal;
-use crate::command::txn::{FULL_OPS_MAX, Keys, NESTING_MAX, Range};
+use crate::command::txn::{COMMAND_OPS_MAX, Keys, NESTING_MAX, Range};
 use crate::map::Record;
 
 /// Format version of queries and answers, which is their first byte.
@@ -29,18 +29,11 @@ pub enum Query {
         keys: Keys,
         /// Last revision whose changes the client already has.
         after: u64,
+        /// Number of later changes that the client has, from an [`Answer::SomeEvents`].
+        skip: u64,
     },
     /// Reads the number of messages in the text log.
     Count,
-    /// Continues [`Query::Events`] after an [`Answer::SomeEvents`].
-    MoreEvents {
-        /// Keys whose changes are returned.
-        keys: Keys,
-        /// Last revision of which the client has all changes.
-        after: u64,
-        /// Number of later changes that the client has.
-        skip: u64,
-    },
 }
 
 /// Answer to a transaction or a query.
@@ -87,7 +80,7 @@ pub enum Answer {
         /// Time of each lease in milliseconds; 0 if it does not exist.
         ttls_ms: Vec<u64>,
     },
-    /// A part of the changes of one revision, which are too many for one answer. [`Query::MoreEvents`] reads
+    /// A part of the changes of one revision, which are too many for one answer. [`Query::Events`] reads
     /// the next part. The last one is an [`Answer::Events`].
     SomeEvents(Vec<Record>),
 }
@@ -131,18 +124,13 @@ impl Query {
                 bytes.put_u8(0);
                 range.encode(&mut bytes);
             }
-            Self::Events { keys, after } => {
+            Self::Events { keys, after, skip } => {
                 bytes.put_u8(1);
-                keys.encode(&mut bytes);
-                bytes.put_u64_le(*after);
-            }
-            Self::Count => bytes.put_u8(2),
-            Self::MoreEvents { keys, after, skip } => {
-                bytes.put_u8(3);
                 keys.encode(&mut bytes);
                 bytes.put_u64_le(*after);
                 bytes.put_u64_le(*skip);
             }
+            Self::Count => bytes.put_u8(2),
         }
         bytes.into()
     }
@@ -155,13 +143,12 @@ impl Query {
         let mut reader = Reader::of_format(bytes, FORMAT)?;
         let query = match reader.u8()? {
             0 => Self::Range(Range::decode(&mut reader)?),
-            1 => Self::Events { keys: Keys::decode(&mut reader)?, after: reader.u64()? },
-            2 => Self::Count,
-            3 => Self::MoreEvents {
+            1 => Self::Events {
                 keys: Keys::decode(&mut reader)?,
                 after: reader.u64()?,
                 skip: reader.u64()?,
             },
+            2 => Self::Count,
             _ => return Err(Refusal::Malformed),
         };
         reader.end().map(|()| query)
@@ -225,7 +212,7 @@ impl Answer {
             0 => Self::Txn {
                 revision: from.u64()?,
                 succeeded: from.flag()?,
-                done: from.list(FULL_OPS_MAX, Done::decode)?,
+                done: from.list(COMMAND_OPS_MAX, Done::decode)?,
             },
             1 => Self::Range { revision: from.u64()?, found: Found::decode(from)? },
             2 => Self::Events {
@@ -288,7 +275,7 @@ impl Done {
             2 => Ok(Self::Got(Found::decode(from)?)),
             3 if nesting > 0 => {
                 let inner = |from: &mut Reader| Self::decode_within(from, nesting - 1);
-                Ok(Self::Txn { succeeded: from.flag()?, done: from.list(FULL_OPS_MAX, inner)? })
+                Ok(Self::Txn { succeeded: from.flag()?, done: from.list(COMMAND_OPS_MAX, inner)? })
             }
             _ => Err(Refusal::Malformed),
         }

@@ -10,7 +10,7 @@ impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Message(text) => f.write_str(&String::from_utf8_lossy(text)),
-            Self::Txn(txn) | Self::FullTxn(txn) => txn.fmt(f),
+            Self::Txn(txn) => txn.fmt(f),
             Self::GrantLease { id, ttl_ms } => write!(f, "grant lease {id:x} for {ttl_ms} ms"),
             Self::RenewLeases(ids) => {
                 let ids: Vec<String> = ids.iter().map(|id| format!("{id:x}")).collect();

@@ -20,14 +20,11 @@ pub const MESSAGE_FORMAT: u8 = 1;
 /// First byte of a transaction.
 pub const TXN_FORMAT: u8 = 2;
 
-/// First byte of a transaction with all operations.
-pub const FULL_TXN_FORMAT: u8 = 3;
-
 /// First byte of a command for leases, the history or alarms.
-pub const LEASE_FORMAT: u8 = 4;
+pub const LEASE_FORMAT: u8 = 3;
 
-/// Newest version of the commands. The first one has only messages and [`Command::Txn`].
-pub const COMMANDS_VERSION: u32 = 1;
+/// Version of the commands. A release with a new command increases it, and tells in `needed_version`.
+pub const COMMANDS_VERSION: u32 = 0;
 
 /// Maximum number of leases that one command renews.
 pub const RENEWED_MAX: usize = 10_000;
@@ -37,14 +34,8 @@ pub const RENEWED_MAX: usize = 10_000;
 pub enum Command {
     /// Text to append to the text log.
     Message(Bytes),
-    /// Transaction on the map, without [`Op::Update`](crate::Op), [`Op::Txn`](crate::Op) and reads of older
-    /// revisions.
+    /// Transaction on the map.
     Txn(Txn),
-    /// Transaction with all operations.
-    ///
-    /// This and the following commands need version 1 of the commands, which all members understand once
-    /// the upgrade of the cluster is finished.
-    FullTxn(Txn),
     /// Creates a lease. When it ends, its keys are deleted.
     GrantLease {
         /// Number of the lease, above zero.
@@ -89,11 +80,6 @@ impl Command {
                 txn.encode(&mut bytes);
                 bytes.into()
             }
-            Self::FullTxn(txn) => {
-                let mut bytes = vec![FULL_TXN_FORMAT];
-                txn.encode(&mut bytes);
-                bytes.into()
-            }
             Self::GrantLease { id, ttl_ms } => encode_numbers(0, &[*id, *ttl_ms]),
             Self::RenewLeases(ids) => encode_numbers(1, ids),
             Self::RevokeLease(id) => encode_numbers(2, &[*id]),
@@ -103,11 +89,6 @@ impl Command {
         }
     }
 
-    /// Returns the version of the commands that a member needs for this one.
-    pub(crate) fn needed_version(bytes: &[u8]) -> u32 {
-        u32::from(bytes.first().is_some_and(|format| *format >= FULL_TXN_FORMAT))
-    }
-
     /// Decodes a command and checks it against the limits.
     ///
     /// # Errors
@@ -115,11 +96,6 @@ impl Command {
     pub fn decode(bytes: &Bytes) -> Result<Self, Refusal> {
         if bytes.first() == Some(&MESSAGE_FORMAT) {
             return Ok(Self::Message(bytes.slice(1..)));
-        }
-        if bytes.first() == Some(&FULL_TXN_FORMAT) {
-            let mut reader = Reader::of_format(bytes, FULL_TXN_FORMAT)?;
-            let txn = Txn::decode_full(&mut reader)?;
-            return reader.end().map(|()| Self::FullTxn(txn));
         }
         if bytes.first() == Some(&LEASE_FORMAT) {
             return Self::decode_numbers(bytes);

@@ -5,8 +5,8 @@ use bytes::Bytes;
 use crate::command::codec::Reader;
 use crate::command::compare::{Compare, Is, Test};
 use crate::command::refusal::Refusal;
-use crate::command::txn::{FULL_OPS_MAX, Op};
-use crate::command::{Command, FULL_TXN_FORMAT, LEASE_FORMAT, MESSAGE_FORMAT, TXN_FORMAT};
+use crate::command::txn::{COMMAND_OPS_MAX, Op};
+use crate::command::{Command, LEASE_FORMAT, MESSAGE_FORMAT, TXN_FORMAT};
 
 /// Describes a command: a message by its text, a transaction as `put KEY`, `del KEY`, `cas KEY`, or
 /// `txn KEY` if it has other conditions, followed by ` ...` if it names more keys. The bytes of the
@@ -29,7 +29,7 @@ fn decode_text(bytes: &[u8]) -> String {
 
 /// Describes a transaction by its first condition, or by its first operation if it has none.
 fn outline_transaction(start: &Bytes) -> Result<String, Refusal> {
-    let mut reader = reader_of(start)?;
+    let mut reader = Reader::of_format(start, TXN_FORMAT)?;
     let compares = reader.u32()?;
     if compares > 0 {
         let key = decode_text(&reader.start_of_piece()?);
@@ -52,17 +52,12 @@ fn outline_transaction(start: &Bytes) -> Result<String, Refusal> {
     Ok(format!("{verb} {key}{}", if ops == 1 && is_one_key { "" } else { " ..." }))
 }
 
-fn reader_of(start: &Bytes) -> Result<Reader, Refusal> {
-    let is_full = start.first() == Some(&FULL_TXN_FORMAT);
-    Reader::of_format(start, if is_full { FULL_TXN_FORMAT } else { TXN_FORMAT })
-}
-
 /// Returns `true` if the transaction only sets a value, on condition that the key has a given value
 /// or does not exist.
 fn is_cas(start: &Bytes) -> Result<bool, Refusal> {
-    let mut reader = reader_of(start)?;
-    let compares = reader.list(FULL_OPS_MAX, Compare::decode)?;
-    let ops = reader.list(FULL_OPS_MAX, |from| Op::decode(from, FULL_OPS_MAX, 0))?;
+    let mut reader = Reader::of_format(start, TXN_FORMAT)?;
+    let compares = reader.list(COMMAND_OPS_MAX, Compare::decode)?;
+    let ops = reader.list(COMMAND_OPS_MAX, |from| Op::decode(from, 0))?;
     let ([Compare { key, test }], [Op::Put(changed, _)]) = (&*compares, &*ops) else {
         return Ok(false);
     };

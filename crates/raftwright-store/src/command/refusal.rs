@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::BufMut;
 
 use crate::command::codec::Reader;
-use crate::command::txn::{CHANGE_BYTES_MAX, CHANGES_MAX, KEY_BYTES_MAX, NESTED_OPS_MAX, OPS_MAX};
+use crate::command::txn::{CHANGE_BYTES_MAX, KEY_BYTES_MAX, NESTED_OPS_MAX, OPS_MAX};
 
 /// Reason for refusing a transaction or a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,12 +26,8 @@ pub enum Refusal {
     KeyTooLong,
     /// One branch changes the same key twice.
     DuplicateKey,
-    /// More than [`CHANGES_MAX`] keys would be changed.
-    TooManyChanges,
     /// The changes take more than [`CHANGE_BYTES_MAX`] bytes.
     TooLarge,
-    /// A transaction reads an older revision; it may only read the current one.
-    OldRevision,
     /// An operation keeps the value or the lease of a key that does not exist.
     KeyNotFound,
     /// The lease does not exist, or not any more.
@@ -59,14 +55,12 @@ impl Refusal {
             Self::EmptyKey => (3, 0),
             Self::KeyTooLong => (4, 0),
             Self::DuplicateKey => (5, 0),
-            Self::TooManyChanges => (6, 0),
-            Self::TooLarge => (7, 0),
-            Self::OldRevision => (8, 0),
-            Self::Compacted { oldest } => (9, oldest),
-            Self::Future { revision } => (10, revision),
-            Self::KeyNotFound => (11, 0),
-            Self::LeaseNotFound => (12, 0),
-            Self::LeaseExists => (13, 0),
+            Self::TooLarge => (6, 0),
+            Self::Compacted { oldest } => (7, oldest),
+            Self::Future { revision } => (8, revision),
+            Self::KeyNotFound => (9, 0),
+            Self::LeaseNotFound => (10, 0),
+            Self::LeaseExists => (11, 0),
         };
         to.put_u8(code);
         to.put_u64_le(number);
@@ -75,8 +69,8 @@ impl Refusal {
     pub(crate) fn decode(from: &mut Reader) -> Result<Self, Self> {
         let (code, number) = (from.u8()?, from.u64()?);
         let refusal = match (code, number) {
-            (9, oldest) => Self::Compacted { oldest },
-            (10, revision) => Self::Future { revision },
+            (7, oldest) => Self::Compacted { oldest },
+            (8, revision) => Self::Future { revision },
             (0, format) => {
                 Self::UnknownFormat { format: format.try_into().map_err(|_| Self::Malformed)? }
             }
@@ -85,12 +79,10 @@ impl Refusal {
             (3, 0) => Self::EmptyKey,
             (4, 0) => Self::KeyTooLong,
             (5, 0) => Self::DuplicateKey,
-            (6, 0) => Self::TooManyChanges,
-            (7, 0) => Self::TooLarge,
-            (8, 0) => Self::OldRevision,
-            (11, 0) => Self::KeyNotFound,
-            (12, 0) => Self::LeaseNotFound,
-            (13, 0) => Self::LeaseExists,
+            (6, 0) => Self::TooLarge,
+            (9, 0) => Self::KeyNotFound,
+            (10, 0) => Self::LeaseNotFound,
+            (11, 0) => Self::LeaseExists,
             _ => return Err(Self::Malformed),
         };
         Ok(refusal)
@@ -111,9 +103,7 @@ impl fmt::Display for Refusal {
             Self::EmptyKey => f.write_str("a key is empty"),
             Self::KeyTooLong => write!(f, "a key has more than {KEY_BYTES_MAX} bytes"),
             Self::DuplicateKey => f.write_str("a key is changed twice"),
-            Self::TooManyChanges => write!(f, "more than {CHANGES_MAX} keys would be changed"),
             Self::TooLarge => write!(f, "the changes take more than {CHANGE_BYTES_MAX} bytes"),
-            Self::OldRevision => f.write_str("a transaction cannot read older revisions"),
             Self::KeyNotFound => f.write_str("the key does not exist"),
             Self::LeaseNotFound => f.write_str("the lease does not exist, or not any more"),
             Self::LeaseExists => f.write_str("the lease exists already"),

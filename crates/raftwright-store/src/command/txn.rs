@@ -17,21 +17,17 @@ use crate::command::compare::{Compare, Is, Test};
 use crate::command::refusal::Refusal;
 use crate::map::RECORD_BYTES;
 
-/// Maximum number of compares in a transaction, and of operations in each branch.
+/// Maximum number of compares in a client's transaction, and of operations in each branch.
 pub const OPS_MAX: usize = 128;
-/// The same for a [`Command::FullTxn`](crate::Command), in which one operation of a client may take two.
-pub const FULL_OPS_MAX: usize = 2 * OPS_MAX;
+/// The same for a command, in which one operation of an etcd client may take two.
+pub const COMMAND_OPS_MAX: usize = 2 * OPS_MAX;
 /// Maximum number of transactions within each other.
 pub const NESTING_MAX: usize = 16;
 /// Maximum number of compares and operations in a transaction and all those within it.
 pub const NESTED_OPS_MAX: usize = 4096;
 /// Maximum bytes of a key.
 pub const KEY_BYTES_MAX: usize = 4096;
-/// Maximum number of keys that a [`Command::Txn`](crate::Command) may change. A
-/// [`Command::FullTxn`](crate::Command) has no such limit.
-pub const CHANGES_MAX: usize = 10_000;
-/// Maximum bytes that one transaction may put, with [`crate::RECORD_BYTES`] for each key. In a
-/// [`Command::Txn`](crate::Command), the deleted keys count too.
+/// Maximum bytes that one transaction may put, with [`crate::RECORD_BYTES`] for each key.
 pub const CHANGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// A selection of keys.
@@ -91,8 +87,7 @@ pub enum Op {
     Delete(Keys),
     /// Reads the state as the previous operations left it.
     Get(Range),
-    /// Sets the value and the lease of a key. `None` keeps what an existing key has. This and the next
-    /// operation are only possible in a [`Command::FullTxn`](crate::Command).
+    /// Sets the value and the lease of a key. `None` keeps what an existing key has.
     Update {
         /// The key.
         key: Bytes,
@@ -270,14 +265,12 @@ impl Txn {
         bytes(&self.success).max(bytes(&self.failure))
     }
 
-    /// Checks the rules for a [`Command::Txn`](crate::Command).
+    /// Checks a client's transaction before it is sent.
     ///
     /// # Errors
     /// Returns a [`Refusal`] for the first rule that the transaction breaks.
     pub fn check(&self) -> Result<(), Refusal> {
-        self.check_parts(OPS_MAX)?;
-        // Older versions refuse the other operations for the same reason.
-        if self.is_basic() { Ok(()) } else { Err(Refusal::OldRevision) }
+        self.check_parts(OPS_MAX)
     }
 
     fn check_parts(&self, ops_max: usize) -> Result<(), Refusal> {
@@ -290,44 +283,25 @@ impl Txn {
         check_branch(&self.failure)
     }
 
-    fn is_basic(&self) -> bool {
-        let is_basic = |op: &Op| match op {
-            Op::Put(..) | Op::Delete(_) => true,
-            Op::Get(range) => range.revision == 0,
-            Op::Update { .. } | Op::Txn(_) => false,
-        };
-        let of_one_key =
-            |compare: &Compare| !matches!(compare.test, Test::Lease(..) | Test::Range { .. });
-        self.compares.iter().all(of_one_key)
-            && self.success.iter().chain(&self.failure).all(is_basic)
-    }
-
     pub(crate) fn encode(&self, to: &mut Vec<u8>) {
         put_list(to, &self.compares, Compare::encode);
         put_list(to, &self.success, Op::encode);
         put_list(to, &self.failure, Op::encode);
     }
 
-    /// Decodes a transaction of the first format.
     pub(crate) fn decode(from: &mut Reader) -> Result<Self, Refusal> {
-        let txn = Self::decode_parts(from, OPS_MAX, 0)?;
-        txn.check().map(|()| txn)
-    }
-
-    /// Decodes a transaction with all operations.
-    pub(crate) fn decode_full(from: &mut Reader) -> Result<Self, Refusal> {
         // The memory for the parts, and the time of their checks, grow faster than their bytes.
         from.limit_items(NESTED_OPS_MAX);
-        let txn = Self::decode_parts(from, FULL_OPS_MAX, NESTING_MAX)?;
-        txn.check_parts(FULL_OPS_MAX).map(|()| txn)
+        let txn = Self::decode_parts(from, NESTING_MAX)?;
+        txn.check_parts(COMMAND_OPS_MAX).map(|()| txn)
     }
 
-    fn decode_parts(from: &mut Reader, ops_max: usize, nesting: usize) -> Result<Self, Refusal> {
-        let op = |from: &mut Reader| Op::decode(from, ops_max, nesting);
+    fn decode_parts(from: &mut Reader, nesting: usize) -> Result<Self, Refusal> {
+        let op = |from: &mut Reader| Op::decode(from, nesting);
         Ok(Self {
-            compares: from.list(ops_max, Compare::decode)?,
-            success: from.list(ops_max, op)?,
-            failure: from.list(ops_max, op)?,
+            compares: from.list(COMMAND_OPS_MAX, Compare::decode)?,
+            success: from.list(COMMAND_OPS_MAX, op)?,
+            failure: from.list(COMMAND_OPS_MAX, op)?,
         })
     }
 }
@@ -339,7 +313,7 @@ fn check_branch(ops: &[Op]) -> Result<(), Refusal> {
         Op::Put(key, _) | Op::Update { key, .. } => check_key(key),
         Op::Delete(keys) => keys.check(),
         Op::Get(range) => range.keys.check(),
-        Op::Txn(txn) => txn.check_parts(FULL_OPS_MAX),
+        Op::Txn(txn) => txn.check_parts(COMMAND_OPS_MAX),
     })?;
     // A single operation, the usual case, needs no list.
     if ops.len() > 1 { ChangedKeys::of(ops).map(drop) } else { Ok(()) }
@@ -423,11 +397,7 @@ impl Op {
     }
 
     /// Decodes an operation with at most this many transactions within each other.
-    pub(crate) fn decode(
-        from: &mut Reader,
-        ops_max: usize,
-        nesting: usize,
-    ) -> Result<Self, Refusal> {
+    pub(crate) fn decode(from: &mut Reader, nesting: usize) -> Result<Self, Refusal> {
         match from.u8()? {
             0 => Ok(Self::Put(from.piece()?, from.piece()?)),
             1 => Ok(Self::Delete(Keys::decode(from)?)),
@@ -437,7 +407,7 @@ impl Op {
                 Ok(Self::Update { key, value, lease: from.optional(Reader::u64)? })
             }
             4 if nesting > 0 => {
-                Txn::decode_parts(from, ops_max, nesting - 1).map(|txn| Self::Txn(Box::new(txn)))
+                Txn::decode_parts(from, nesting - 1).map(|txn| Self::Txn(Box::new(txn)))
             }
             _ => Err(Refusal::Malformed),
         }

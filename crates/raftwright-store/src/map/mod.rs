@@ -29,7 +29,6 @@ pub use history::KeyChange;
 pub use leases::Lease;
 use leases::Leases;
 pub use record::{RECORD_BYTES, Record};
-pub(crate) use transaction::TxnRules;
 use tree::Tree;
 
 /// Limits of the history. They are part of the replicated behaviour, so they change only with the
@@ -52,10 +51,6 @@ impl Default for HistoryLimits {
         Self::DEFAULT
     }
 }
-
-/// Maximum bytes of records that the operations of one transaction return together, because the
-/// answer is kept for its session.
-pub(crate) const TXN_ANSWER_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The map with its recent changes, so that it can also be read as it was at an earlier revision.
 #[derive(Debug)]

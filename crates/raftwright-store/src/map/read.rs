@@ -2,13 +2,12 @@
 
 use crate::command::answer::{ANSWER_BYTES_MAX, Answer, Found};
 use crate::command::refusal::Refusal;
-use crate::command::txn::{CHANGE_BYTES_MAX, CHANGES_MAX, Keys, Only, Range};
+use crate::command::txn::{CHANGE_BYTES_MAX, Keys, NESTED_OPS_MAX, Only, Range};
 
 use super::{KeyChange, Record, VersionedMap};
 
-/// Maximum bytes of events in an answer, with the length of each. The events of a
-/// [`Command::Txn`](crate::Command) always fit, because older clients cannot ask for more.
-const EVENT_BYTES_MAX: u64 = (CHANGE_BYTES_MAX + 4 * CHANGES_MAX) as u64;
+/// Maximum bytes of events in an answer, with the length of each. The puts of one transaction always fit.
+const EVENT_BYTES_MAX: u64 = (CHANGE_BYTES_MAX + 4 * NESTED_OPS_MAX) as u64;
 
 /// Number of bytes that may still be added to an answer.
 pub(crate) struct Budget {

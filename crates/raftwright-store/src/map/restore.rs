@@ -3,7 +3,7 @@
 //! `revision u64 | oldest u64 | number of records u64 | records | number of changes u64 | changes`.
 //! Records are in the order of their keys, and changes in the order of their revisions. A change is
 //! `revision u64 | record`, with the record that it replaced, or the key with zeros if there was none. Each
-//! record is preceded by its length, u32. If there are leases, their number follows, u64, and for each of
+//! record is preceded by its length, u32. The number of leases follows, u64, and for each of
 //! them id, duration and end, u64.
 //!
 //! The new record of a change is not written: it is the one that the key's next change replaced, or
@@ -39,15 +39,9 @@ impl MapView {
                 None => write_piece(to, Record::missing_key(record.key()).as_bytes()),
             }
         })?;
-        if self.has_leases() {
-            to.write_all(&(self.leases.len() as u64).to_le_bytes())?;
-        }
+        to.write_all(&(self.leases.len() as u64).to_le_bytes())?;
         let mut numbers = self.leases.iter().flatten();
         numbers.try_for_each(|number| to.write_all(&number.to_le_bytes()))
-    }
-
-    pub(crate) const fn has_leases(&self) -> bool {
-        !self.leases.is_empty()
     }
 }
 
@@ -57,7 +51,6 @@ type Replaced = (u64, Record);
 impl VersionedMap {
     pub(crate) fn read(
         limits: HistoryLimits,
-        has_leases: bool,
         from: &mut SnapshotReader<impl Read>,
     ) -> io::Result<Self> {
         let mut map = Self::new(limits);
@@ -78,9 +71,7 @@ impl VersionedMap {
         }
         let changes = map.read_changes(from)?;
         map.rebuild_history(changes)?;
-        if has_leases {
-            map.read_leases(from)?;
-        }
+        map.read_leases(from)?;
         Ok(map)
     }
 

@@ -1,31 +1,15 @@
 //! Transactions on the map: conditions, checks, and operations.
 
+use bytes::Bytes;
+
 use crate::command::answer::{ANSWER_BYTES_MAX, Answer, Done};
 use crate::command::compare::{Compare, Test};
 use crate::command::refusal::Refusal;
-use crate::command::txn::{CHANGE_BYTES_MAX, CHANGES_MAX, Keys, Op, Txn};
+use crate::command::txn::{CHANGE_BYTES_MAX, Keys, Op, Txn};
 
 use super::read::Budget;
 use super::tree::LeafRecord;
-use super::{RECORD_BYTES, Record, TXN_ANSWER_BYTES_MAX, VersionedMap};
-
-/// Rules for a kind of transaction. They are part of the replicated behaviour.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct TxnRules {
-    /// Deleted keys count towards [`CHANGES_MAX`] and [`CHANGE_BYTES_MAX`].
-    limits_deletions: bool,
-    answer_bytes_max: u64,
-}
-
-impl TxnRules {
-    /// Rules for [`Command::Txn`](crate::Command).
-    pub(crate) const BASIC: Self =
-        Self { limits_deletions: true, answer_bytes_max: TXN_ANSWER_BYTES_MAX };
-
-    /// Rules for [`Command::FullTxn`](crate::Command).
-    pub(crate) const FULL: Self =
-        Self { limits_deletions: false, answer_bytes_max: ANSWER_BYTES_MAX };
-}
+use super::{RECORD_BYTES, Record, VersionedMap};
 
 /// A transaction whose conditions were evaluated.
 struct TxnPlan<'a> {
@@ -35,32 +19,14 @@ struct TxnPlan<'a> {
     inner: Vec<Self>,
 }
 
-/// Number and size of the changes that a transaction is going to make.
-#[derive(Default)]
-struct ChangeSize {
-    changes: usize,
-    bytes: usize,
-}
-
-impl ChangeSize {
-    fn add(&mut self, bytes: usize, rules: TxnRules) -> Result<(), Refusal> {
-        self.changes += 1;
-        self.bytes += bytes + RECORD_BYTES;
-        if rules.limits_deletions && self.changes > CHANGES_MAX {
-            return Err(Refusal::TooManyChanges);
-        }
-        if self.bytes > CHANGE_BYTES_MAX { Err(Refusal::TooLarge) } else { Ok(()) }
-    }
-}
-
 impl VersionedMap {
     /// Applies a transaction that was already checked.
-    pub(crate) fn apply(&mut self, txn: &Txn, rules: TxnRules) -> Answer {
+    pub(crate) fn apply(&mut self, txn: &Txn) -> Answer {
         let plan = self.plan(txn);
-        if let Err(refusal) = self.check_plan(&plan, rules, &mut ChangeSize::default()) {
+        if let Err(refusal) = self.check_plan(&plan, &mut 0) {
             return Answer::Refused(refusal);
         }
-        let done = self.run(&plan, &mut Budget::new(rules.answer_bytes_max));
+        let done = self.run(&plan, &mut Budget::new(ANSWER_BYTES_MAX));
         self.commit_changes();
         Answer::Txn { revision: self.revision, succeeded: plan.succeeded, done }
     }
@@ -89,20 +55,11 @@ impl VersionedMap {
         }
     }
 
-    /// Checks that all operations are possible, and do not change too much.
-    fn check_plan(
-        &self,
-        plan: &TxnPlan<'_>,
-        rules: TxnRules,
-        size: &mut ChangeSize,
-    ) -> Result<(), Refusal> {
+    /// Checks that all operations are possible, and adds the bytes that they put, which are limited.
+    fn check_plan(&self, plan: &TxnPlan<'_>, bytes: &mut usize) -> Result<(), Refusal> {
         for op in plan.ops {
             match op {
-                Op::Put(key, value) => size.add(key.len() + value.len(), rules)?,
-                Op::Delete(keys) if rules.limits_deletions => {
-                    let mut gone = self.current_records(keys);
-                    gone.try_for_each(|record| size.add(record.key().len(), rules))?;
-                }
+                Op::Put(key, value) => *bytes += RECORD_BYTES + key.len() + value.len(),
                 Op::Get(range) => self.check_revision(range.revision)?,
                 Op::Update { key, value, lease } => {
                     let record = self.current.get(key);
@@ -113,12 +70,15 @@ impl VersionedMap {
                         return Err(Refusal::LeaseNotFound);
                     }
                     let kept = record.map_or(0, |record| record.value().len());
-                    size.add(key.len() + value.as_ref().map_or(kept, bytes::Bytes::len), rules)?;
+                    *bytes += RECORD_BYTES + key.len() + value.as_ref().map_or(kept, Bytes::len);
                 }
                 Op::Delete(_) | Op::Txn(_) => {}
             }
+            if *bytes > CHANGE_BYTES_MAX {
+                return Err(Refusal::TooLarge);
+            }
         }
-        plan.inner.iter().try_for_each(|plan| self.check_plan(plan, rules, size))
+        plan.inner.iter().try_for_each(|plan| self.check_plan(plan, bytes))
     }
 
     fn run(&mut self, plan: &TxnPlan<'_>, budget: &mut Budget) -> Vec<Done> {

@@ -30,11 +30,8 @@ impl Watch {
     /// Returns the query for the changes after those already reported.
     #[must_use]
     pub fn query(&self) -> Bytes {
-        let (keys, after) = (self.keys.clone(), self.after);
-        match self.incomplete.len() as u64 {
-            0 => Query::Events { keys, after }.encode(),
-            skip => Query::MoreEvents { keys, after, skip }.encode(),
-        }
+        let skip = self.incomplete.len() as u64;
+        Query::Events { keys: self.keys.clone(), after: self.after, skip }.encode()
     }
 
     /// Returns the revision up to which all changes were reported.
@@ -95,7 +92,7 @@ mod tests {
         assert_eq!(asks(&watch), (12, 21));
         assert_eq!(watch.take(Answer::Count(3), 40), Err(Answer::Count(3)));
         assert_eq!(asks(&watch), (12, 21));
-        let after = Query::Events { keys: Keys::One("beer".into()), after: 12 };
+        let after = Query::Events { keys: Keys::One("beer".into()), after: 12, skip: 0 };
         assert_eq!(watch.query(), after.encode());
     }
 }

@@ -102,7 +102,7 @@ fn query() {
         let mut made = vec![Query::Count];
         for revision in 0..8 {
             made.push(Query::Range(chance.range(revision)));
-            made.push(Query::Events { keys: chance.some_keys(), after: revision });
+            made.push(Query::Events { keys: chance.some_keys(), after: revision, skip: 0 });
         }
         let mut made = named("a question", made.iter().map(Query::encode));
         made.extend(named("not a question", [Bytes::new(), Bytes::from_static(&[1, 9])]));
@@ -137,7 +137,9 @@ fn answer() {
         let all = Range::of(Keys::prefix(""));
         let ask = |query: Query| store.query(&query.encode());
         let mut made = vec![ask(Query::Count), ask(Query::Range(all))];
-        made.extend((0..12).map(|after| ask(Query::Events { keys: Keys::prefix(""), after })));
+        made.extend(
+            (0..12).map(|after| ask(Query::Events { keys: Keys::prefix(""), after, skip: 0 })),
+        );
         let mut again = lived(4, 0).0;
         let txns = commands.iter().skip(2);
         made.extend(txns.map(|command| apply(&mut again, command)));
@@ -184,7 +186,7 @@ fn check_snapshot(input: &[u8]) -> Verdict {
     for revision in store.revision().saturating_sub(8)..=store.revision() {
         let range = Query::Range(chance.range(revision));
         drop(store.ask(&range));
-        drop(store.ask(&Query::Events { keys: chance.some_keys(), after: revision }));
+        drop(store.ask(&Query::Events { keys: chance.some_keys(), after: revision, skip: 0 }));
     }
     if store.revision() < u64::MAX - 20 {
         for _ in 0..8 {

@@ -69,12 +69,12 @@ impl Chance {
         Compare { key: self.key(), test }
     }
 
-    /// A valid transaction for [`Command::FullTxn`](raftwright_store::Command), without leases. Revisions from
+    /// A valid transaction with all kinds of operations, but without leases. Revisions from
     /// `oldest` to `newest` can be read.
     pub fn full_txn(&mut self, oldest: u64, newest: u64) -> Txn {
         loop {
             let txn = self.full_parts(oldest, newest, 2);
-            let encoded = Command::FullTxn(txn.clone()).encode();
+            let encoded = Command::Txn(txn.clone()).encode();
             if Command::decode(&encoded).is_ok() {
                 return txn;
             }

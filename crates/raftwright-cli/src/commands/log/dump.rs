@@ -370,9 +370,7 @@ fn entry_object(entry: &InspectedEntry, is_store: bool) -> Map<String, Value> {
     put("size", payload.len().into());
     match Payload::decode(entry.entry.kind, payload) {
         Ok(Payload::Command { session, sequence, lowest_unacknowledged, time, user, bytes }) => {
-            if let Some(time) = time {
-                put_time(time, &mut put);
-            }
+            put_time(time, &mut put);
             put("session", session.into());
             put("sequence", sequence.into());
             put("lowest_unacknowledged", lowest_unacknowledged.into());
@@ -385,7 +383,7 @@ fn entry_object(entry: &InspectedEntry, is_store: bool) -> Map<String, Value> {
                 Some(Command::Message(text)) => {
                     output::insert_text_and_base64("text", &text, &mut object)
                 }
-                Some(txn @ (Command::Txn(_) | Command::FullTxn(_))) => {
+                Some(txn @ Command::Txn(_)) => {
                     drop(object.insert("transaction".into(), txn.to_string().into()));
                 }
                 Some(other) => drop(object.insert("change".into(), other.to_string().into())),

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use raftwright::client::Written;
-use raftwright_store::{Answer, Command, Done, Found, Keys, Op, Range, Refusal, Txn};
+use raftwright_store::{Answer, Command, Done, Found, Keys, Op, Range, Txn};
 use serde_json::{Value, json};
 
 use super::get::no_such_key_problem;
@@ -141,16 +141,8 @@ fn submit_transaction(
 ) -> Result<TxnOutcome, Problem> {
     let client = ask.store_client(output)?;
     ask::exit_on_interrupt("interrupted: the change may have been applied", output)?;
-    let write = |command: Command| {
-        client.write(command.encode()).wait().map_err(|error| ask.problem(&error, action))
-    };
-    // Older servers know only this command, which deletes a limited number of keys.
-    let mut written = write(Command::Txn(txn.clone()))?;
-    if let Ok(Answer::Refused(Refusal::TooManyChanges | Refusal::TooLarge)) =
-        Answer::decode(&written.response)
-    {
-        written = write(Command::FullTxn(txn))?;
-    }
+    let written = client.write(Command::Txn(txn).encode()).wait();
+    let written = written.map_err(|error| ask.problem(&error, action))?;
     ask::note_forwarded(&written.served, output);
     decode_transaction_outcome(written)
 }
@@ -238,7 +230,7 @@ mod tests {
         };
         let done = Answer::Txn { revision: 3, succeeded: true, done: vec![Done::Put] };
         assert_eq!(exit(done.encode().into()), Ok(3));
-        let refused = Answer::Refused(Refusal::Compacted { oldest: 2 });
+        let refused = Answer::Refused(raftwright_store::Refusal::Compacted { oldest: 2 });
         assert_eq!(exit(refused.encode().into()), Err(Exit::NotFound));
         for strange in [vec![], vec![0xff; 9]] {
             assert_eq!(exit(strange), Err(Exit::Unknown));

@@ -113,7 +113,7 @@ fn hint_without_majority(report: &StatusReport) -> Option<String> {
 /// Describes how to start a new cluster from the data of one member.
 fn describe_recovery(own: &str, status: &NodeStatus, others: &[&str]) -> String {
     let recover = match status.stats.data_dir.as_str() {
-        // A server of an older version does not report its directory.
+        // A node in another program may not report its directory.
         "" => "run `raft recover` on its data directory".to_owned(),
         dir => format!("run `{}` on its machine", recover::recover_command_line(dir)),
     };

@@ -113,11 +113,11 @@ impl StatusReport {
     }
 
     /// Returns the format version of the cluster, as reported by the member with the highest
-    /// applied index. Version 0.1.0 of the program does not report it, and supports format 1 only.
+    /// applied index.
     pub(super) fn format(&self) -> Option<u32> {
         let statuses = self.rows.iter().filter_map(|row| row.answer.as_ref().ok());
         let members = statuses.filter(|status| is_member_of_cluster(status, self.cluster));
-        members.max_by_key(|status| status.applied_index).map(|status| status.formats.0.max(1))
+        members.max_by_key(|status| status.applied_index).map(|status| status.formats.0)
     }
 
     /// Returns the overall problem of the cluster in one line, with the first step to fix it;

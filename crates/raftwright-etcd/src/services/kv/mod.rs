@@ -213,7 +213,7 @@ impl Etcd {
     async fn run_operation(&self, operation: &Request) -> Result<(u64, Results), Status> {
         let mut txn = Txn::default();
         add_operation(operation, &mut txn.success)?;
-        let (revision, _, results) = self.run(Command::FullTxn(txn)).await?;
+        let (revision, _, results) = self.run(Command::Txn(txn)).await?;
         Ok((revision, results))
     }
 

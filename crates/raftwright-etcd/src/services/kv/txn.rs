@@ -223,7 +223,7 @@ impl Results {
 
 impl Etcd {
     pub(crate) async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
-        let command = Command::FullTxn(txn_of(&request)?);
+        let command = Command::Txn(txn_of(&request)?);
         let (revision, succeeded, mut results) = self.run(command).await?;
         let is_new = results.0.as_slice().iter().any(has_changed);
         let mut revisions = Revisions { current: revision - u64::from(is_new), last: revision };

@@ -98,7 +98,7 @@ impl Etcd {
             success: vec![put.clone()],
             failure: vec![Op::Get(Range::of(Keys::One(key.clone())))],
         };
-        let (revision, is_new, mut results) = self.run(Command::FullTxn(txn)).await?;
+        let (revision, is_new, mut results) = self.run(Command::Txn(txn)).await?;
         if is_new {
             return Ok(Place { key, created: revision.cast_signed(), lease });
         }
@@ -118,7 +118,7 @@ impl Etcd {
         let test = Test::Created(Is::Equal, place.created.cast_unsigned());
         let compares = vec![Compare { key: place.key.clone(), test }];
         let txn = Txn { compares, success: vec![op], failure: Vec::new() };
-        let (revision, is_held, _) = self.run(Command::FullTxn(txn)).await?;
+        let (revision, is_held, _) = self.run(Command::Txn(txn)).await?;
         Ok((revision, is_held))
     }
 

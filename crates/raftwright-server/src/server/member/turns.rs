@@ -41,8 +41,8 @@ const ROUND_MAX: u64 = 1000;
 /// keep the whole read buffer in memory.
 const COPIED_BYTES_MAX: usize = 16 * 1024;
 
-/// Units that may wait for one forwarded client, because members of earlier versions forward
-/// without a limit. Requests beyond that go to the replica, which refuses what is too much.
+/// Units that may wait for one forwarded client, because its member cannot be trusted to keep
+/// a limit. Requests beyond that go to the replica, which refuses what is too much.
 const FORWARDED_UNITS_MAX: u64 = 16 * 1024;
 
 /// Key of a client: its connection, and its number there if another member forwards its requests.

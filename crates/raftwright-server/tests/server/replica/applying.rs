@@ -9,7 +9,7 @@ use super::bench::Bench;
 
 #[test]
 fn lines_at_or_below_the_shown_mark_are_not_shown_again() {
-    let command = |text: &[u8]| [&[0; 24][..], text].concat();
+    let command = |text: &[u8]| [&[0; 40][..], text].concat();
     let payload = command(b"a");
     let register: (Kind, &[u8]) = (Kind::SESSION, &[0]);
     let mut commands = vec![register];

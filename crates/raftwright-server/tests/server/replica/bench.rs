@@ -10,6 +10,7 @@ use raftwright_core::{
     Membership, Message, NodeId, Recovered, Term, Time, VoteResponse, WriteId,
 };
 use raftwright_log::{Kind, Write, decode_entries, encode_entry};
+use raftwright_protocol::format::newest_format;
 use raftwright_protocol::stats::Usage;
 use raftwright_protocol::{Answer, Consistency, ReadAnswer, Refusal, Request, WaitCondition};
 use raftwright_server::replica::{
@@ -38,6 +39,10 @@ impl StateMachine for Counter {
         let text = Bytes::from(self.0.to_string());
         entry.output.show(|| Show::Text(text.clone()));
         Ok(text)
+    }
+
+    fn needed_version(command: &Bytes) -> u32 {
+        u32::from(command == "new")
     }
 
     fn query(&self, _: &[u8]) -> Bytes {
@@ -100,12 +105,18 @@ impl Bench {
     }
 
     pub(crate) fn with(limits: Limits, shown: Index) -> Self {
+        Self::of_program(0, limits, shown)
+    }
+
+    /// A replica in a program with this version of the commands.
+    pub(crate) fn of_program(commands_version: u32, limits: Limits, shown: Index) -> Self {
         let recovered = Recovered {
             memberships: vec![(Index(0), Arc::new(initial_members()))],
             ..Recovered::default()
         };
         let counter = Box::new(Hosted::new(Counter::default));
-        let machine = Machine::new(counter, shown, initial_members());
+        let machine = Machine::new(counter, shown, initial_members())
+            .with_newest_format(newest_format(commands_version));
         let replica = Replica::new(Config::new(N1), recovered, machine, limits, 1, Time(0));
         Self {
             replica,

@@ -50,7 +50,7 @@ impl Leader {
         let entries = bytes.flat_map(|bytes| decode_entries(bytes).expect("entries"));
         let time = |entry: raftwright_log::Entry| match Payload::decode(entry.kind, &entry.payload)
         {
-            Ok(Payload::Command { time, .. }) => time.map(|time| time.cluster_ms),
+            Ok(Payload::Command { time, .. }) => Some(time.cluster_ms),
             _ => None,
         };
         entries.filter_map(time).collect()

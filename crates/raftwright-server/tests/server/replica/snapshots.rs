@@ -107,7 +107,7 @@ impl Bench {
 
 /// A machine with the state of a snapshot of nine entries of term 2, one of them a command.
 fn machine() -> Machine {
-    let mut command = [1u64; 3].map(u64::to_le_bytes).concat();
+    let mut command = [1u64; 5].map(u64::to_le_bytes).concat();
     command.push(b'a');
     let mut entries = vec![NOOP; 9];
     entries[..2].copy_from_slice(&[(Kind::SESSION, &[0]), (Kind::COMMAND, &command)]);

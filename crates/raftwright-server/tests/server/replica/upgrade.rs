@@ -3,16 +3,23 @@
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, Term};
 use raftwright_log::Kind;
-use raftwright_protocol::format::{FORMAT_NEWEST, FORMAT_OLDEST, FormatChange};
+use raftwright_protocol::format::{FORMAT_OLDEST, FormatChange, newest_format};
 use raftwright_protocol::wire::LogDigest;
 use raftwright_protocol::{Answer, ClientId, Outcome, Reason, Request, RequestName};
-use raftwright_server::replica::Origin;
+use raftwright_server::replica::{Limits, Origin};
 
-use super::bench::{Bench, N2, N3, asked_by, call, write};
+use super::bench::{Bench, N2, N3, asked_by, call, link, write};
+
+/// Format version of a program with version 1 of the commands.
+const NEW: u32 = newest_format(1);
+
+fn new_program() -> Bench {
+    Bench::of_program(1, Limits::default(), Index(0))
+}
 
 /// A leader of a cluster with the oldest format.
 fn old_cluster() -> Bench {
-    let mut bench = Bench::new();
+    let mut bench = new_program();
     bench.understands(FORMAT_OLDEST);
     bench.lead();
     assert_eq!(bench.replica.machine().format(), FORMAT_OLDEST);
@@ -43,7 +50,9 @@ impl Bench {
 
 #[test]
 fn a_new_cluster_starts_with_the_newest_format() {
-    assert_eq!(Bench::leading().replica.machine().format(), FORMAT_NEWEST);
+    let mut bench = new_program();
+    bench.lead();
+    assert_eq!(bench.replica.machine().format(), NEW);
 }
 
 #[test]
@@ -54,23 +63,53 @@ fn an_upgrade_ends_when_every_member_understands_the_new_format() {
         panic!("the refusal `invalid`")
     };
     assert!(why.contains(":9992 runs a program that understands only version 1"), "{why}");
-    bench.replica.set_peer_format(N2, FORMAT_NEWEST);
+    bench.replica.set_peer_format(N2, NEW);
     let origin = bench.ask(Request::FinishUpgrade);
     assert_eq!(bench.refusal(origin).outcome, Outcome::NotApplied, "n3 does not support it yet");
-    bench.understands(FORMAT_NEWEST);
+    bench.understands(NEW);
     let origin = bench.ask(Request::FinishUpgrade);
     bench.commit_last();
-    let finished = Some(Answer::UpgradeFinished { format: FORMAT_NEWEST });
+    let finished = Some(Answer::UpgradeFinished { format: NEW });
     assert_eq!(bench.answer(origin), finished);
-    assert_eq!(bench.replica.machine().format(), FORMAT_NEWEST);
+    assert_eq!(bench.replica.machine().format(), NEW);
     let origin = bench.ask(Request::FinishUpgrade);
     assert_eq!(bench.answer(origin), finished, "no further entry is needed");
 }
 
 #[test]
+fn a_new_command_is_refused_until_the_upgrade_is_finished() {
+    let mut bench = old_cluster();
+    bench.understands(NEW);
+    let origin = bench.ask(Request::Register { one_shot: false });
+    bench.commit_last();
+    let Some(Answer::Registered { session }) = bench.answer(origin) else { panic!("no session") };
+    let origin = bench.ask(write(session, 1, b"new"));
+    assert!(matches!(bench.refusal(origin).reason, Reason::Invalid(_)));
+    bench.ask(Request::FinishUpgrade);
+    bench.commit_last();
+    let origin = bench.ask(write(session, 1, b"new"));
+    bench.commit_last();
+    assert!(matches!(bench.answer(origin), Some(Answer::Written { .. })));
+}
+
+#[test]
+fn a_leader_with_the_older_program_is_not_asked_to_finish_the_upgrade() {
+    let mut bench = new_program();
+    bench.step(vec![link(N2, true)]);
+    bench.follow(LogId::default(), &[(Kind::NOOP, b"")], 1);
+    bench.understands(FORMAT_OLDEST);
+    let origin = bench.ask(Request::FinishUpgrade);
+    let older = Reason::Invalid("the leader :9992 runs an older program".into());
+    assert_eq!(bench.refusal(origin).reason, older);
+    bench.understands(NEW);
+    bench.ask(Request::FinishUpgrade);
+    assert_eq!(bench.find(|ready| ready.forwards.first().map(|forward| forward.to)), Some(N2));
+}
+
+#[test]
 fn a_format_of_a_newer_program_stops_a_member_and_names_the_program() {
-    let mut bench = Bench::new();
-    let newer = FormatChange { version: FORMAT_NEWEST + 1, program: "9.9.9".into() }.encode();
+    let mut bench = new_program();
+    let newer = FormatChange { version: NEW + 1, program: "9.9.9".into() }.encode();
     bench.follow(LogId::default(), &[(Kind::NOOP, b""), (Kind::FORMAT, &newer)], 2);
     bench.persisted();
     let halt = bench.find(|ready| ready.halt.clone()).expect("a reason to stop").to_string();
@@ -118,8 +157,8 @@ fn a_write_to_a_session_that_is_not_open_is_refused() {
 
 #[test]
 fn a_member_with_a_different_log_stops_serving() {
-    let mut bench = Bench::new();
-    let first = FormatChange::to(FORMAT_NEWEST).encode();
+    let mut bench = new_program();
+    let first = FormatChange::to(NEW).encode();
     bench.follow(LogId::default(), &[(Kind::NOOP, &first)], 1);
     bench.persisted();
     let own = bench.replica.digest().expect("a digest");

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use raftwright_core::{Index, LogId};
 use raftwright_log::Kind;
-use raftwright_protocol::format::FORMAT_NEWEST;
 use raftwright_protocol::users::{AdminCommand, Permission, Scope};
 use raftwright_protocol::{Answer, Consistency, Outcome, Reason, Request, UserId};
 use raftwright_server::replica::Origin;
@@ -201,10 +200,6 @@ fn a_follower_names_the_user_to_the_leader() {
     let (user, command) = (UserId::of_certificate(ALICE), Bytes::from_static(b"x"));
     let request = Request::Write { session: 1, sequence: 1, lowest_unacknowledged: 1, command };
     let origin = Origin { connection: 9, request: 1, user, ..Origin::default() };
-    // A leader with an older program would not know the user, and give the request all rights.
-    bench.step(vec![asked_by(origin, request.clone())]);
-    assert!(matches!(bench.refusal(origin).reason, Reason::Invalid(_)));
-    bench.replica.set_peer_format(super::bench::N2, FORMAT_NEWEST);
     bench.step(vec![asked_by(origin, request)]);
     let named = bench.find(|ready| ready.forwards.first().map(|forward| forward.user));
     assert_eq!(named, Some(user));

@@ -96,7 +96,7 @@ pub(super) const ALL: &[Mutant] = &[
                 find: "            let bytes = queued.encoded_bytes() as u64;
             self.pending",
                 replace: "            let bytes = queued.encoded_bytes() as u64;
-            if MUTATED && matches!(queued.kind, Kind::COMMAND | Kind::TIMED_COMMAND) {
+            if MUTATED && queued.kind == Kind::COMMAND {
                 let at = LogId { term: first.term, index };
                 ready.reply(queued.origin, Answer::Written { at, response: Bytes::new() });
             }

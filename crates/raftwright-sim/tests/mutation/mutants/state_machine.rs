@@ -14,7 +14,7 @@ pub(super) const ALL: &[Mutant] = &[
         edits: &[Edit {
             file: JOBS,
             find: "        self.last_job += 1;",
-            replace: "        let is_command = |entry: &&Entry| entry.kind == raftwright_log::Kind::TIMED_COMMAND;
+            replace: "        let is_command = |entry: &&Entry| entry.kind == raftwright_log::Kind::COMMAND;
         for entry in entries.iter().filter(is_command).filter(|_| MUTATED) {
             let at = LogId { term: entry.term, index: entry.index };
             let answer = Answer::Written { at, response: bytes::Bytes::new() };
