@@ -10,22 +10,22 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use crate::config::{Config, Recovered};
-use crate::election::ElectionTimer;
-use crate::history::MembershipHistory;
-use crate::input::Input;
-use crate::links::Link;
-use crate::log::LogMetadata;
-use crate::membership::Membership;
-use crate::message::{AppendResult, Message, ReadRefused, VoteRefusal};
-use crate::output::Output;
-use crate::pending_writes::PendingWrites;
-use crate::progress::PeerProgress;
+use crate::interface::config::{Config, Recovered};
+use crate::interface::input::Input;
+use crate::interface::membership::Membership;
+use crate::interface::message::{AppendResult, Message, ReadRefused, VoteRefusal};
+use crate::interface::output::Output;
+use crate::interface::types::{EntryKind, HardState, Index, LogId, NodeId, Term, Time, WriteId};
 use crate::random::Random;
-use crate::reads::PendingReads;
-use crate::refusals::{Refusals, Refused};
-use crate::role::{Campaign, Follower, Leader, RoleState};
-use crate::types::{EntryKind, HardState, Index, LogId, NodeId, Term, Time, WriteId};
+use crate::rules::election::ElectionTimer;
+use crate::rules::reads::PendingReads;
+use crate::state::history::MembershipHistory;
+use crate::state::links::Link;
+use crate::state::log::LogMetadata;
+use crate::state::pending_writes::PendingWrites;
+use crate::state::progress::PeerProgress;
+use crate::state::refusals::{Refusals, Refused};
+use crate::state::role::{Campaign, Follower, Leader, RoleState};
 
 /// Consensus state of one member: a pure state machine without clock, socket, file or thread. The
 /// same inputs and the same seed give the same outputs.

@@ -8,15 +8,15 @@ use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
 use core::ops::Range;
 
-use crate::config::Config;
-use crate::log::LogMetadata;
-use crate::membership::Membership;
-use crate::pending_writes::PendingWrites;
-use crate::progress::Inflight;
-use crate::random::Random;
-use crate::types::{
+use crate::interface::config::Config;
+use crate::interface::membership::Membership;
+use crate::interface::types::{
     EntryKind, EntryMeta, HardState, Index, LogId, NoTerm, NodeId, Term, Time, WriteId,
 };
+use crate::random::Random;
+use crate::state::log::LogMetadata;
+use crate::state::pending_writes::PendingWrites;
+use crate::state::progress::Inflight;
 
 const SEEDS: Range<u64> = 0..500;
 

@@ -6,16 +6,12 @@
 
 #![warn(clippy::disallowed_types, clippy::disallowed_methods)]
 
-pub mod binding;
-pub mod bootstrap;
-pub mod group_commit;
 pub mod notice;
-pub mod recovery;
 pub mod replica;
 pub mod server;
 pub mod sessions;
-pub mod snapshots;
 pub mod state_machine;
+pub mod storage;
 pub mod users;
 
 pub use bytes::Bytes;

@@ -11,11 +11,14 @@ use raftwright_core::{Config, Direction, Index, LogId, Membership, NodeId, Rando
 use raftwright_log::{DataDir, LockHolder, Log, NodeState, Options, decode_entries};
 use raftwright_protocol::wire::SnapshotAnswer;
 use raftwright_protocol::{Answer, Consistency, Request};
-use raftwright_server::recovery::{self, InitialMembers, Revisions, create_member_directory};
 use raftwright_server::replica::{
     Chunk, Limits, Machine, Origin, OutgoingMessage, Ready, Replica, initial_membership, recovered,
 };
-use raftwright_server::{Hosted, StateView, snapshots};
+use raftwright_server::storage::recovery::{
+    self, InitialMembers, Revisions, create_member_directory,
+};
+use raftwright_server::storage::snapshots;
+use raftwright_server::{Hosted, StateView};
 use raftwright_sim::disk::SimulatedDisk;
 use raftwright_store::{Command, Keys, Query, Range, Store, Txn};
 

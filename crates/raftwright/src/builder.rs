@@ -18,18 +18,21 @@ use raftwright_server::server::Settings;
 use raftwright_server::{Hosted, StateMachine};
 use tokio::sync::mpsc;
 
-use crate::certificates::ServerCertificates;
-use crate::context::NodeContext;
-use crate::handshake_threads::HandshakeThreads;
-use crate::life::{self, NodeResources};
-use crate::listen::ListenAddress;
-use crate::local_users::LocalUsers;
-use crate::observe::{Labels, Observed};
-use crate::output::Lines;
-use crate::secret::Secret;
-use crate::security::Security;
-use crate::tls::TlsKey;
-use crate::{Failure, FailureClass, Node, node_threads, notice, tls};
+use crate::net::handshake_threads::HandshakeThreads;
+use crate::net::listen::ListenAddress;
+use crate::runtime::context::NodeContext;
+use crate::runtime::node_threads;
+use crate::runtime::notice;
+use crate::runtime::observe::{Labels, Observed};
+use crate::runtime::runs::{self, NodeResources};
+use crate::security::certificates::ServerCertificates;
+use crate::security::local_users::LocalUsers;
+use crate::security::policy::Security;
+use crate::security::secret::Secret;
+use crate::security::tls;
+use crate::security::tls::TlsKey;
+use crate::workers::output::Lines;
+use crate::{Failure, FailureClass, Node};
 
 /// Default election timeout.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -258,9 +261,9 @@ impl Builder {
         let (machine, lines) = (Box::new(machine), self.lines);
         let resources = NodeResources { dir, machine, lines, limits };
         let jobs = Arc::clone(&context.jobs);
-        // As in `life::create_member`.
+        // As in `runs::create_member`.
         let heartbeat = self.election_timeout / 10;
-        let running = life::run(context, resources, listen_address);
+        let running = runs::run(context, resources, listen_address);
         let end = node_threads::start(jobs, heartbeat, running);
         let end = end.map_err(|error| thread_failure(&error))?;
         Ok(Node::new(events, end, own, state))

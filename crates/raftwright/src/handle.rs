@@ -15,14 +15,14 @@ use raftwright_server::users::Users;
 use raftwright_server::{Codec, StateMachine, StateView};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::driver::Submission;
-use crate::incoming::{NodeRequest, ReactorEvent};
-use crate::local_client::DEFAULT_TIMEOUT;
-use crate::node_threads::End;
-use crate::observe::Observed;
-use crate::pending::Pending;
-use crate::remote_client::{Written, written_from};
-use crate::security::Security;
+use crate::clients::driver::Submission;
+use crate::clients::local_client::DEFAULT_TIMEOUT;
+use crate::clients::pending::Pending;
+use crate::clients::remote_client::{Written, written_from};
+use crate::runtime::incoming::{NodeRequest, ReactorEvent};
+use crate::runtime::node_threads::End;
+use crate::runtime::observe::Observed;
+use crate::security::policy::Security;
 use crate::{Failure, Faults};
 
 /// A running member of a cluster. Clones are cheap and refer to the same node.
@@ -80,7 +80,7 @@ impl LeadershipChanges {
 }
 
 impl<M: StateMachine> Node<M> {
-    pub(super) fn new(
+    pub(crate) fn new(
         events: mpsc::UnboundedSender<ReactorEvent>,
         end: watch::Receiver<End>,
         (security, address, observed): (Arc<Security>, Address, Arc<Observed>),
@@ -385,7 +385,7 @@ impl<M: StateMachine> Node<M> {
         let timeout = self.timeout.map(|timeout| {
             u64::try_from(timeout.as_millis())
                 .unwrap_or(u64::MAX)
-                .min(crate::remote_client::TIMEOUT_MAX)
+                .min(crate::clients::remote_client::TIMEOUT_MAX)
         });
         self.shared.submit(Submission {
             op,
@@ -447,7 +447,7 @@ impl<M> fmt::Debug for Node<M> {
 
 impl Leadership {
     /// Returns the state of a node that learned of a leader, which may be itself.
-    pub(super) fn of(leader: &str, term: u64, is_own: bool) -> Self {
+    pub(crate) fn of(leader: &str, term: u64, is_own: bool) -> Self {
         match is_own {
             true => Self::Leader { term },
             false => Self::Follower { leader: leader.to_owned(), term },
@@ -456,7 +456,7 @@ impl Leadership {
 }
 
 /// Returns the error of an operation whose node or client has ended.
-pub(super) fn ended_error(what: &str) -> ClientError {
+pub(crate) fn ended_error(what: &str) -> ClientError {
     let what = what.to_owned();
     ClientError { outcome: Outcome::Unknown, reason: None, what, request: None }
 }

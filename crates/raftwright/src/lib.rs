@@ -51,50 +51,19 @@
 //! that of `tracing_appender::non_blocking`.
 
 mod builder;
-mod certificates;
-mod connection;
-mod context;
-mod dial;
-mod driver;
-mod faults;
+mod clients;
 mod handle;
-mod handshake_socket;
-mod handshake_threads;
-mod helper;
-mod incoming;
-mod join_tokens;
-mod life;
-mod listen;
-mod local_client;
-mod local_users;
-mod node_threads;
-mod notice;
-mod observe;
-mod output;
-mod pending;
-mod reactor;
-mod reader;
-mod remote_client;
-mod secret;
+mod net;
+mod runtime;
 mod security;
-mod snapshots;
-mod sockets;
-mod tls;
-mod transport;
-mod wal;
-mod worker;
+mod workers;
 
 use std::{fmt, io};
 
 pub use builder::{Builder, node};
 pub use bytes::Bytes;
-pub use certificates::{
-    CertificateFiles, ServerCertificates, common_name_in_certificate, name_in_certificate,
-};
-pub use faults::Faults;
+pub use clients::pending::{Pending, block_on};
 pub use handle::{Leadership, LeadershipChanges, Node};
-pub use local_users::LocalUsers;
-pub use pending::{Pending, block_on};
 pub use raftwright_protocol::client_core::ClientError;
 pub use raftwright_protocol::{
     Address, AddressList, Consistency, LogId, NodeStatus, Outcome, UserId,
@@ -103,7 +72,12 @@ pub use raftwright_protocol::{
 pub use raftwright_server::json_codec;
 pub use raftwright_server::replica::SnapshotLimits;
 pub use raftwright_server::{Codec, Entry, Snapshot, StateMachine};
-pub use secret::{Secret, new_secret_advice};
+pub use runtime::faults::Faults;
+pub use security::certificates::{
+    CertificateFiles, ServerCertificates, common_name_in_certificate, name_in_certificate,
+};
+pub use security::local_users::LocalUsers;
+pub use security::secret::{Secret, new_secret_advice};
 
 /// Clients in other processes, which connect to the members of a cluster.
 pub mod client {
@@ -112,9 +86,9 @@ pub mod client {
         WaitCondition, WriteResult,
     };
 
-    pub use crate::certificates::ClientCertificate;
-    pub use crate::join_tokens::{create_join_token, redeem_join_token};
-    pub use crate::remote_client::{Client, ClientOptions, Served, Written};
+    pub use crate::clients::remote_client::{Client, ClientOptions, Served, Written};
+    pub use crate::security::certificates::ClientCertificate;
+    pub use crate::security::join_tokens::{create_join_token, redeem_join_token};
 }
 
 /// Users and roles, for [`client::Client::administer`] and for the permissions of state machines.
@@ -130,7 +104,7 @@ pub mod users {
 pub mod state_machine {
     pub use raftwright_server::{Index, NotAdmitted, Output, Part, Render, Show, Usage};
 
-    pub use crate::output::{Line, Lines};
+    pub use crate::workers::output::{Line, Lines};
 }
 
 /// Reason why a node could not start, or had to end.

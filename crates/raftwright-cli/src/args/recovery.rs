@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use raftwright_protocol::Address;
-use raftwright_server::recovery::Revisions;
+use raftwright_server::storage::recovery::Revisions;
 
 use super::{ClientArgs, address};
 

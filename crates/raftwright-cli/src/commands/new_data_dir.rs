@@ -9,9 +9,9 @@ use std::{io, mem, process};
 use jiff::Timestamp;
 use raftwright_log::{LockHolder, RealDisk};
 use raftwright_protocol::{LogId, Term};
-use raftwright_server::recovery;
-use raftwright_server::recovery::{InitialMembers, RecoveryError, Revisions};
 use raftwright_server::replica::{Halt, Machine};
+use raftwright_server::storage::recovery;
+use raftwright_server::storage::recovery::{InitialMembers, RecoveryError, Revisions};
 
 use super::snapshot;
 use crate::errors::Problem;

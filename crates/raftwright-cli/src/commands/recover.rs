@@ -15,8 +15,8 @@ use raftwright_log::{
 };
 use raftwright_protocol::Index;
 use raftwright_protocol::format::newest_format;
-use raftwright_server::recovery::{InitialMembers, Origin, Revisions, apply_whole_log};
 use raftwright_server::replica::{Machine, initial_membership};
+use raftwright_server::storage::recovery::{InitialMembers, Origin, Revisions, apply_whole_log};
 use raftwright_server::{Hosted, StateMachine};
 use raftwright_store::{COMMANDS_VERSION, Store};
 use serde_json::json;

@@ -180,7 +180,7 @@ pub struct ExpectedIdentity {
 }
 
 /// Checks the [`Hello`] of a new connection, at the server that was dialled, and returns its
-/// answer. A peer that gets a welcome still has to be bound: see `raftwright_server::binding`.
+/// answer. A peer that gets a welcome still has to be bound: see `raftwright_server::server::binding`.
 pub fn check_hello(
     known: &HandshakeState<'_>,
     credential: Credential,
@@ -357,7 +357,7 @@ fn check_member(
         _ => {
             let Some(seen) = known.peers.get(&id) else { return Ok(()) };
             match seen.compare_start(&other.boot()) {
-                // `raftwright_server::binding` finds out if the other process of the two still runs.
+                // `raftwright_server::server::binding` finds out if the other process of the two still runs.
                 Err(HelloReason::DuplicateIdentity { .. }) if role == Role::Peer => Ok(()),
                 Err(reason) => Err(reason),
                 Ok(true) => earlier.check_last_start(seen.start()),

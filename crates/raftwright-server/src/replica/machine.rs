@@ -16,10 +16,10 @@ use raftwright_protocol::{Answer, Reason, Refusal, RequestName};
 use super::digest;
 use super::frozen_state::{FrozenState, decode_replica_state, invalid_data};
 use super::jobs::{AppliedEntry, Halt};
-use crate::recovery::Revisions;
 use crate::sessions::{Admission, Sessions};
 use crate::state_machine;
 use crate::state_machine::{DynStateMachine, NotAdmitted, NotApplied, Output, Show};
+use crate::storage::recovery::Revisions;
 use crate::users::Users;
 
 /// State machine together with the client sessions, and the index up to which both are applied.
@@ -46,7 +46,7 @@ pub struct Machine {
     /// Users and roles.
     pub(super) users: Arc<Users>,
     /// The state comes from another cluster, whose clients may have seen later writes. It serves nobody until
-    /// the first leader's entry has bumped its revision: see [`crate::recovery`].
+    /// the first leader's entry has bumped its revision: see [`crate::storage::recovery`].
     pub(super) awaits_bump: bool,
     /// Version of the state, and the time at which the state machine wants to be woken, after its last
     /// work.

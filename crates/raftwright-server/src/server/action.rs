@@ -6,11 +6,11 @@ use raftwright_protocol::Reply;
 use raftwright_protocol::refused::HelloRefused;
 use raftwright_protocol::wire::{EncodedFrame, Frame};
 
-use crate::binding::ConnectionId;
 use crate::notice::Notice;
 use crate::replica::{Compaction, Origin};
-use crate::snapshots::SnapshotJob;
+use crate::server::binding::ConnectionId;
 use crate::state_machine::Show;
+use crate::storage::snapshots::SnapshotJob;
 
 /// Number of an attempt to connect to another server. Unique within one life of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -14,7 +14,7 @@ use raftwright_protocol::hello::{
 use raftwright_protocol::wire::{Admit, Frame};
 
 use super::action::{Action, DialId, NoConnection};
-use crate::binding::ConnectionId;
+use crate::server::binding::ConnectionId;
 
 /// The first and the longest pause between two dials, in milliseconds.
 const PAUSE_MIN: u64 = 50;

@@ -7,6 +7,8 @@
 //! order. `Node` does this with real sockets, the simulator with simulated ones.
 
 mod action;
+pub mod binding;
+pub mod bootstrap;
 mod claims;
 mod dials;
 mod joining;
@@ -18,9 +20,9 @@ use raftwright_protocol::credential::Credential;
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Address, Request};
 
-use crate::binding::ConnectionId;
 use crate::notice::Notice;
 use crate::replica::{Halt, Machine, Origin, Unusable, recovered};
+use crate::server::binding::ConnectionId;
 
 pub use action::{Action, DialId, LOCAL, NoConnection, WriteStatus};
 pub use joining::Joining;

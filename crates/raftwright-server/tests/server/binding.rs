@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use raftwright_core::{Direction, NodeId, Time};
 use raftwright_protocol::hello::Boot;
 use raftwright_protocol::refused::HelloReason;
-use raftwright_server::binding::{ConnectionBindings, ConnectionId, Output};
+use raftwright_server::server::binding::{ConnectionBindings, ConnectionId, Output};
 
 const PEER: NodeId = NodeId(1);
 /// The election timeout, in milliseconds.

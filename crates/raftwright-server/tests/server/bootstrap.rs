@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use raftwright_core::Random;
 use raftwright_protocol::bootstrap::{AddressUse, Formed, InitialMember, Report, View};
-use raftwright_server::binding::ConnectionId;
-use raftwright_server::bootstrap::{Bootstrap, Obstacle, Output, cluster_id};
 use raftwright_server::notice::{Notice, Remedy};
+use raftwright_server::server::binding::ConnectionId;
+use raftwright_server::server::bootstrap::{Bootstrap, Obstacle, Output, cluster_id};
 
 /// A server: the contents of its directory, and its bootstrap while it runs.
 struct Server {

@@ -11,12 +11,12 @@ use raftwright_log::{
     Write, decode_entries, encode_entry, inspect,
 };
 use raftwright_protocol::Answer;
-use raftwright_server::bootstrap::cluster_id;
-use raftwright_server::recovery::{
+use raftwright_server::replica::{Machine, initial_membership, recovered};
+use raftwright_server::server::bootstrap::cluster_id;
+use raftwright_server::storage::recovery::{
     InitialMembers, Origin, Revisions, apply_whole_log, create_member_directory,
 };
-use raftwright_server::replica::{Machine, initial_membership, recovered};
-use raftwright_server::snapshots::restore_newest_snapshot;
+use raftwright_server::storage::snapshots::restore_newest_snapshot;
 use raftwright_server::{Codec, Entry, Hosted, Output, Snapshot, StateMachine};
 
 const ORIGIN: Origin = Origin {

@@ -11,9 +11,9 @@ use raftwright_log::{
     SnapshotError, Write, encode_entry,
 };
 use raftwright_server::Hosted;
-use raftwright_server::recovery::Revisions;
 use raftwright_server::replica::{Machine, initial_membership};
-use raftwright_server::snapshots::{
+use raftwright_server::storage::recovery::Revisions;
+use raftwright_server::storage::snapshots::{
     SnapshotDone, SnapshotJob, SnapshotWorker, restore_newest_snapshot, write,
 };
 

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use raftwright_core::NodeId;
 use raftwright_log::{InitialMember, MemberIdentity, NodeState};
-use raftwright_server::bootstrap::cluster_id;
+use raftwright_server::server::bootstrap::cluster_id;
 
 use super::CheckResult;
 

@@ -36,8 +36,8 @@ use raftwright_core::{Index, LogId, Message, NodeId, Raft, Snapshot, Term, Time}
 use raftwright_log::{Log, MemberIdentity, NodeState, PeerBoot, Write};
 use raftwright_protocol::Request;
 use raftwright_protocol::wire::{Frame, PeerContent, PeerMessage};
-use raftwright_server::binding::ConnectionId;
 use raftwright_server::replica::{Origin, Replica, initial_membership};
+use raftwright_server::server::binding::ConnectionId;
 
 use crate::disk::SimulatedDisk;
 use crate::host::observed_store::MachineActivity;

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use raftwright_protocol::wire::Frame;
-use raftwright_server::binding::ConnectionId;
 use raftwright_server::replica::Origin;
+use raftwright_server::server::binding::ConnectionId;
 
 use super::CheckResult;
 

@@ -15,10 +15,10 @@ use raftwright_protocol::hello::{
     ExpectedIdentity, Hello, HelloReason, HelloRefused, PeerIdentity, Protocols, Role,
 };
 use raftwright_protocol::wire::{Admit, EncodedFrame, Frame};
-use raftwright_server::binding::ConnectionId;
 use raftwright_server::replica::{Machine, initial_membership};
+use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{self, Action, LogSpace, Member, Server};
-use raftwright_server::snapshots::restore_newest_snapshot;
+use raftwright_server::storage::snapshots::restore_newest_snapshot;
 
 use crate::cluster::Cluster;
 use crate::host::observed_store::ObservedStore;

@@ -12,7 +12,7 @@ use raftwright_server::StateMachine;
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::{Halt, Limits, Machine, initial_membership, read_shown_mark};
 use raftwright_server::server::{End, Joining, LogSpace, Member, Next, Server, Settings, Start};
-use raftwright_server::snapshots::restore_newest_snapshot;
+use raftwright_server::storage::snapshots::restore_newest_snapshot;
 
 use super::NEWEST_FORMAT;
 use super::snapshots::SnapshotJobs;

@@ -17,10 +17,10 @@ use raftwright_log::{DataDir, LockHolder, LogReader, NewIdentity, OpenError, Spa
 use raftwright_protocol::credential::{Credential, has_key};
 use raftwright_protocol::format::{FORMAT_OLDEST, newest_format};
 use raftwright_protocol::{Address, Request};
-use raftwright_server::binding::ConnectionId;
 use raftwright_server::replica::{Chunk, MachineJob, Origin};
+use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{Action, LOCAL, Member, Server};
-use raftwright_server::snapshots::{SnapshotDone, SnapshotJob};
+use raftwright_server::storage::snapshots::{SnapshotDone, SnapshotJob};
 use raftwright_store::Messages;
 
 use raftwright_server::StateMachine;

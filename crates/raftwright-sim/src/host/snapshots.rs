@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use raftwright_log::Snapshots;
-use raftwright_server::snapshots::{SnapshotDone, SnapshotJob, SnapshotWorker};
+use raftwright_server::storage::snapshots::{SnapshotDone, SnapshotJob, SnapshotWorker};
 
 use super::{Incoming, Process};
 use crate::disk::{FailureMode, SimulatedDisk};

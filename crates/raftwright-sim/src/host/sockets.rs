@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use raftwright_core::{Index, NodeId};
 use raftwright_protocol::wire::EncodedFrame;
-use raftwright_server::binding::ConnectionId;
+use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{DialId, NoConnection, WriteStatus};
 
 use super::{Process, credential_of};

@@ -3,8 +3,8 @@
 
 use raftwright_core::{Time, WriteId};
 use raftwright_log::{LogWriter, Write, WriteError};
-use raftwright_server::group_commit::{CommitReport, GroupCommit, Task};
 use raftwright_server::replica::Compaction;
+use raftwright_server::storage::group_commit::{CommitReport, GroupCommit, Task};
 
 use super::lifecycle::MemberWorkers;
 use super::{Incoming, Process};

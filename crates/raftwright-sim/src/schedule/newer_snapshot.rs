@@ -1,7 +1,7 @@
 //! A follower is offered a newer snapshot while its disk still works on the one before.
 
 use raftwright_core::Random;
-use raftwright_server::snapshots::SnapshotJob;
+use raftwright_server::storage::snapshots::SnapshotJob;
 
 use super::injected_faults::FaultTrigger;
 use super::triggered_faults::TriggerResult;

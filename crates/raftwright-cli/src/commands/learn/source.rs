@@ -8,15 +8,15 @@ macro_rules! core_files {
 
 /// Names and contents of the files in `raftwright-core` that rules name.
 const FILES: [(&str, &str); 9] = core_files![
-    "change.rs",
-    "election.rs",
-    "following.rs",
-    "leading.rs",
-    "log.rs",
-    "quorum.rs",
+    "rules/change.rs",
+    "rules/election.rs",
+    "rules/following.rs",
+    "rules/leading.rs",
+    "state/log.rs",
+    "state/quorum.rs",
     "raft.rs",
-    "replication.rs",
-    "snapshots.rs"
+    "rules/replication.rs",
+    "rules/snapshots.rs"
 ];
 
 /// Returns the line at which a method begins, and its source with its comment.

@@ -9,7 +9,7 @@ use raftwright_protocol::format::newest_format;
 use raftwright_protocol::{Index, Membership};
 use raftwright_server::Hosted;
 use raftwright_server::replica::Machine;
-use raftwright_server::snapshots::restore_from_reader;
+use raftwright_server::storage::snapshots::restore_from_reader;
 use raftwright_store::{Answer, COMMANDS_VERSION, Keys, Only, Query, Range, Store};
 use serde_json::json;
 

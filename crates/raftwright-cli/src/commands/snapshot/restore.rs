@@ -5,7 +5,7 @@ use std::{fs, io};
 
 use jiff::Timestamp;
 use raftwright_protocol::Address;
-use raftwright_server::recovery::{InitialMembers, Origin, Revisions};
+use raftwright_server::storage::recovery::{InitialMembers, Origin, Revisions};
 use serde_json::json;
 
 use super::super::new_data_dir::{NewDataDir, describe_revisions, new_unique_token, sync_parent};

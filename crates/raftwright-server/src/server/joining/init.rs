@@ -4,8 +4,8 @@ use raftwright_protocol::bootstrap::{Formed, InitialMember};
 use raftwright_protocol::{Answer, InitObstacle, MembershipState, Reason, Refusal};
 
 use super::{End, Joining};
-use crate::bootstrap::cluster_id;
 use crate::replica::Origin;
+use crate::server::bootstrap::cluster_id;
 
 impl Joining {
     /// Returns `true` if this server has no cluster, and creates one on request.

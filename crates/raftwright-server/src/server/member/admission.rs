@@ -9,8 +9,8 @@ use raftwright_protocol::{MembershipState, Reason, hello};
 
 use super::moves::OWN;
 use super::{Action, Member};
-use crate::binding::ConnectionId;
 use crate::server::action::{DialId, NoConnection};
+use crate::server::binding::ConnectionId;
 use crate::server::dials::DialOutcome;
 
 impl Member {

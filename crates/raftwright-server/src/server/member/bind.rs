@@ -12,7 +12,7 @@ use raftwright_protocol::{ClientId, MembershipState, hello};
 
 use super::moves::is_same_address;
 use super::{Action, ConnectionKind, Member};
-use crate::binding::{ConnectionBindings, ConnectionId, Output};
+use crate::server::binding::{ConnectionBindings, ConnectionId, Output};
 
 impl Member {
     /// Returns the report for an initial member that starts late: the cluster exists already.

@@ -8,8 +8,8 @@ use raftwright_protocol::wire::{AppendHead, Frame, PeerContent, PeerMessage};
 
 use super::turns::request_cost;
 use super::{Action, ConnectionKind, Member};
-use crate::binding::ConnectionId;
 use crate::replica::{Chunk, Origin, entry_metadata};
+use crate::server::binding::ConnectionId;
 
 impl Member {
     /// Handles frames from a connection. An earlier frame may change how the later ones are

@@ -7,9 +7,9 @@ use raftwright_protocol::wire::{Frame, SnapshotAnswer};
 
 use super::snapshot_transfers::WINDOW_BYTES;
 use super::{Action, Member};
-use crate::binding::ConnectionId;
 use crate::notice::Notice;
-use crate::snapshots::SnapshotJob;
+use crate::server::binding::ConnectionId;
+use crate::storage::snapshots::SnapshotJob;
 
 /// Milliseconds for which the sender is told, at most, that work on its snapshot continues. A disk
 /// that hangs must not keep a leader in office for ever.

@@ -28,10 +28,10 @@ use super::action::Action;
 use super::claims::Claims;
 use super::dials::Dials;
 use super::{End, Settings};
-use crate::binding::{ConnectionBindings, ConnectionId};
 use crate::replica::{
     Chunk, Limits, Machine, MachineJob, MachineResult, Origin, Ready, Replica, Unusable, recovered,
 };
+use crate::server::binding::{ConnectionBindings, ConnectionId};
 use moves::MovedMembers;
 use removal::RemovalEvidence;
 use removed_peers::RemovedPeers;

@@ -13,10 +13,10 @@ use raftwright_protocol::{
 };
 
 use super::{Action, Member};
-use crate::binding::ConnectionId;
 use crate::notice::Notice;
 use crate::replica::Origin;
 use crate::server::LOCAL;
+use crate::server::binding::ConnectionId;
 
 /// Number of this member's own requests. Requests of programs and to new servers are numbered from
 /// 1.

@@ -6,13 +6,13 @@ use raftwright_protocol::{Answer, Reason, Refusal, Reply};
 
 use super::moves::OWN;
 use super::{Action, End, Member, events};
-use crate::binding::ConnectionId;
 use crate::notice::{Notice, Remedy};
 use crate::replica::{
     Forward, InstalledSnapshot, LogRead, Origin, OutgoingMessage, Ready, RoleChange, URGENT,
 };
+use crate::server::binding::ConnectionId;
 use crate::server::{LOCAL, REPLY_BYTES_MAX};
-use crate::snapshots::SnapshotJob;
+use crate::storage::snapshots::SnapshotJob;
 
 /// Bytes that wait for a leader at which no more requests are forwarded to it.
 const FORWARD_BYTES_MAX: usize = 16 * 1024 * 1024;

@@ -16,9 +16,9 @@ use raftwright_protocol::{SnapshotTransfer, hello};
 
 use super::incoming::IncomingSnapshot;
 use super::{Action, ConnectionKind, Member};
-use crate::binding::ConnectionId;
 use crate::notice::Notice;
-use crate::snapshots::{CHUNK_BYTES, SnapshotDone, SnapshotJob};
+use crate::server::binding::ConnectionId;
+use crate::storage::snapshots::{CHUNK_BYTES, SnapshotDone, SnapshotJob};
 
 /// Bytes that may be sent beyond the offset that the receiver asked for.
 pub(super) const WINDOW_BYTES: u64 = 4 * CHUNK_BYTES as u64;

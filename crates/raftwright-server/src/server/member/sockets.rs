@@ -11,9 +11,9 @@ use raftwright_protocol::{ClientId, UserId};
 
 use super::turns::{ClientAccount, ClientScheduler};
 use super::{Action, ConnectionKind, ConnectionState, Member};
-use crate::binding::ConnectionId;
 use crate::server::REPLY_BYTES_MAX;
 use crate::server::action::WriteStatus;
+use crate::server::binding::ConnectionId;
 
 /// Number of accounts for another member's clients at which idle accounts are removed.
 const PASSED_ON_MAX: usize = 1024;

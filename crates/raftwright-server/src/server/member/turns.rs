@@ -12,8 +12,8 @@ use bytes::Bytes;
 use raftwright_core::Time;
 use raftwright_protocol::Request;
 
-use crate::binding::ConnectionId;
 use crate::replica::{ClientLimits, Origin};
+use crate::server::binding::ConnectionId;
 
 /// Bytes of a request that count as one unit.
 const UNIT_BYTES: usize = 4096;

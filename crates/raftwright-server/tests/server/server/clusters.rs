@@ -8,7 +8,7 @@ use raftwright_protocol::wire::SnapshotAnswer;
 use raftwright_protocol::{MemberChange, MemberName, Request};
 use raftwright_server::replica::Origin;
 use raftwright_server::server::{LOCAL, Server, Settings};
-use raftwright_server::snapshots::{SnapshotDone, SnapshotJob};
+use raftwright_server::storage::snapshots::{SnapshotDone, SnapshotJob};
 
 use super::net::{Net, T, member, settings};
 use super::{LIST, identity};

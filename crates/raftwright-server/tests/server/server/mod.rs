@@ -15,8 +15,8 @@ use raftwright_protocol::hello::{
 };
 use raftwright_protocol::wire::{Admit, Frame};
 use raftwright_protocol::{Answer, MembershipState, Outcome, Reason, Request};
-use raftwright_server::binding::ConnectionId;
 use raftwright_server::replica::Origin;
+use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{
     Action, DialId, End, Joining, LOCAL, Next, NoConnection, Server, WriteStatus,
 };

@@ -10,13 +10,13 @@ use raftwright_protocol::credential::Credential;
 use raftwright_protocol::format::FORMAT_NEWEST;
 use raftwright_protocol::wire::{EncodedFrame, FRAME_BYTES_MAX, Frame, FrameDecoder, RawFrame};
 use raftwright_protocol::{Answer, UserId};
-use raftwright_server::binding::ConnectionId;
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::{Limits, Machine, initial_membership};
+use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{
     Action, End, Joining, LogSpace, Member, NoConnection, Server, Settings, Start, WriteStatus,
 };
-use raftwright_server::snapshots::SnapshotJob;
+use raftwright_server::storage::snapshots::SnapshotJob;
 use raftwright_server::{DynStateMachine, Hosted};
 
 use crate::Echo;

@@ -8,8 +8,8 @@ use raftwright_core::{NodeId, Time, WriteId};
 use raftwright_protocol::hello::{PeerIdentity, Role};
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{ClientId, Consistency, Request, UserId};
-use raftwright_server::binding::ConnectionId;
 use raftwright_server::replica::{ClientLimits, Limits, Origin, Replica, URGENT};
+use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{Action, End, ReplicaHooks, Server, WriteStatus};
 use raftwright_server::{Entry, Hosted, Snapshot, StateMachine};
 

@@ -2,11 +2,11 @@
 
 use super::{Edit, Mutant};
 
-const ELECTION: &str = "raftwright-core/src/election.rs";
-const FOLLOWING: &str = "raftwright-core/src/following.rs";
-const LEADING: &str = "raftwright-core/src/leading.rs";
+const ELECTION: &str = "raftwright-core/src/rules/election.rs";
+const FOLLOWING: &str = "raftwright-core/src/rules/following.rs";
+const LEADING: &str = "raftwright-core/src/rules/leading.rs";
 const RAFT: &str = "raftwright-core/src/raft.rs";
-const PENDING_WRITES: &str = "raftwright-core/src/pending_writes.rs";
+const PENDING_WRITES: &str = "raftwright-core/src/state/pending_writes.rs";
 
 pub(super) const ALL: &[Mutant] = &[
     Mutant {
@@ -33,7 +33,7 @@ pub(super) const ALL: &[Mutant] = &[
             self.pending_writes.hard_state(),
         );",
             replace: "let until = match MUTATED {
-                true => crate::types::WriteId(0),
+                true => crate::WriteId(0),
                 false => self.pending_writes.hard_state(),
             };
             self.answer_when_durable(to, Message::RequestVoteResponse(response), until);",
@@ -334,7 +334,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "thesis 6.4.1 with 3.10: a hand-over does not wait for a lease",
         caught_by: "linearizability",
         edits: &[Edit {
-            file: "raftwright-core/src/reads.rs",
+            file: "raftwright-core/src/rules/reads.rs",
             find: "let answered = |id| leader.peers().get(&id).is_some_and(|peer| peer.round >= round);",
             replace: "let lease = self.config.election_timeout;
         let answered = |id| {
@@ -349,7 +349,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "invented for this project",
         caught_by: "codec",
         edits: &[Edit {
-            file: "raftwright-core/src/validate.rs",
+            file: "raftwright-core/src/interface/validate.rs",
             find: "    if term.0 > max { Err",
             replace: "    if term.0 > max && !MUTATED { Err",
         }],

@@ -3,12 +3,12 @@
 use super::{Edit, Mutant};
 
 const CREDENTIAL: &str = "raftwright-protocol/src/handshake/credential.rs";
-const CHANGE: &str = "raftwright-core/src/change.rs";
-const ELECTION: &str = "raftwright-core/src/election.rs";
-const FOLLOWING: &str = "raftwright-core/src/following.rs";
-const LEADING: &str = "raftwright-core/src/leading.rs";
-const PROGRESS: &str = "raftwright-core/src/progress.rs";
-const QUORUM: &str = "raftwright-core/src/quorum.rs";
+const CHANGE: &str = "raftwright-core/src/rules/change.rs";
+const ELECTION: &str = "raftwright-core/src/rules/election.rs";
+const FOLLOWING: &str = "raftwright-core/src/rules/following.rs";
+const LEADING: &str = "raftwright-core/src/rules/leading.rs";
+const PROGRESS: &str = "raftwright-core/src/state/progress.rs";
+const QUORUM: &str = "raftwright-core/src/state/quorum.rs";
 
 pub(super) const ALL: &[Mutant] = &[
     Mutant {
@@ -180,7 +180,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "invented for this project",
         caught_by: "bootstrap",
         edits: &[Edit {
-            file: "raftwright-server/src/server/joining.rs",
+            file: "raftwright-server/src/server/joining/mod.rs",
             find: "        if !self.may_join(admit.cluster) {",
             replace: "        if !self.may_join(admit.cluster) && !MUTATED {",
         }],

@@ -69,7 +69,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "invented for this project: no simulator drove the log's thread",
         caught_by: "durable before sent",
         edits: &[Edit {
-            file: "raftwright-server/src/group_commit.rs",
+            file: "raftwright-server/src/storage/group_commit.rs",
             find: "self.report.durable = Some(self.writing);",
             replace: "self.report.durable = Some(if MUTATED { self.queued_write_id } else { self.writing });",
         }],
@@ -134,7 +134,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "Redpanda 3039; FoundationDB's unknown result",
         caught_by: "exactly once",
         edits: &[Edit {
-            file: "raftwright-server/src/sessions.rs",
+            file: "raftwright-server/src/sessions/mod.rs",
             find: "            Some((at, response)) => Admission::Duplicate",
             replace: "            Some(_) if MUTATED => Admission::Fresh,
             Some((at, response)) => Admission::Duplicate",

@@ -2,7 +2,7 @@
 
 use super::{Edit, Mutant};
 
-const CORE: &str = "raftwright-core/src/snapshots.rs";
+const CORE: &str = "raftwright-core/src/rules/snapshots.rs";
 const INCOMING: &str = "raftwright-server/src/server/member/incoming.rs";
 const FROZEN: &str = "raftwright-server/src/replica/frozen_state.rs";
 const RECEIVER: &str = "raftwright-log/src/snapshot/receiver.rs";

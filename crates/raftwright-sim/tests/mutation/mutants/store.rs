@@ -3,7 +3,7 @@
 
 use super::{Edit, Mutant};
 
-const CHANGE: &str = "raftwright-core/src/change.rs";
+const CHANGE: &str = "raftwright-core/src/rules/change.rs";
 const MAP: &str = "raftwright-store/src/map/mod.rs";
 const READ: &str = "raftwright-store/src/map/read.rs";
 const WATCHER: &str = "raftwright-store/src/watch/watcher.rs";
@@ -330,7 +330,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "invented for this project",
         caught_by: "sessions kept",
         edits: &[Edit {
-            file: "raftwright-server/src/sessions.rs",
+            file: "raftwright-server/src/sessions/mod.rs",
             find: "while self.sessions.len() >= self.limits.sessions_max && self.expire_oldest() {}",
             replace: "let room = if MUTATED { 2 } else { self.limits.sessions_max };
         while self.sessions.len() >= room && self.expire_oldest() {}",

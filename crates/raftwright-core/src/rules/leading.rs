@@ -1,0 +1,379 @@
+//! The leader's side of replication, the commit rule, and the conditions under which a leader steps
+//! down by itself (paper, figure 2, "Leaders"; thesis 6.2 and 10.2).
+
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+
+use crate::interface::message::{AppendEntriesResponse, AppendResult};
+use crate::interface::output::{Output, ProposeRefused};
+use crate::interface::types::{EntryKind, EntryMeta, Index, LogId, NodeId, Time};
+use crate::raft::Raft;
+use crate::state::links::can_send_to;
+use crate::state::progress::{PeerProgress, PeerRemoval, SendContext, SendPause};
+use crate::state::role::{Leader, RoleState};
+
+/// Bytes of an entry's header, on disk and on the wire.
+const ENTRY_HEADER_BYTES: u32 = 32;
+
+impl Raft {
+    // ---- appending -----------------------------------------------------------------------------
+
+    pub(crate) fn on_propose(&mut self, sizes: &[u32]) {
+        let RoleState::Leader(leader) = &self.role else {
+            let refused = ProposeRefused::NotLeader { leader: self.leader() };
+            return self.outputs.push(Output::ProposeRefused(refused));
+        };
+        if let Some(transfer) = leader.transfer {
+            let refused = ProposeRefused::HandingOver { to: transfer.to };
+            return self.outputs.push(Output::ProposeRefused(refused));
+        }
+        let (term, first) = (self.term(), self.log.last_index().next());
+        self.start_progress_timeout();
+        for &size in sizes {
+            self.append_entry(EntryMeta { term, size, kind: EntryKind::Command });
+        }
+        let first = LogId { term, index: first };
+        self.outputs.push(Output::Proposed { first, count: sizes.len() as u64 });
+    }
+
+    /// Appends an entry that the leader's core itself creates: a no-op or a configuration.
+    pub(crate) fn append_core_entry(&mut self, kind: EntryKind) -> Index {
+        self.start_progress_timeout();
+        let entry = EntryMeta { term: self.term(), size: estimate_entry_bytes(&kind), kind };
+        let at = LogId { term: entry.term, index: self.log.last_index().next() };
+        self.outputs.push(Output::Appended { at, entry: entry.clone() });
+        let index = self.append_entry(entry);
+        self.update_peers_to_membership();
+        index
+    }
+
+    /// Starts the time limit for progress if no other entry waits to be committed. A leader that
+    /// makes no progress in time steps down (rule R15).
+    fn start_progress_timeout(&mut self) {
+        if self.commit_index == self.log.last_index()
+            && let RoleState::Leader(leader) = &mut self.role
+        {
+            leader.progressed = self.now;
+        }
+    }
+
+    /// Makes the leader replicate to new members of the configuration in force. Removed members
+    /// receive entries until they have learnt of their removal, for a limited time.
+    fn update_peers_to_membership(&mut self) {
+        let RoleState::Leader(leader) = &mut self.role else { return };
+        let (at, membership) = (self.history.current_index(), self.history.current());
+        let next_index = self.log.last_index().next();
+        for &id in membership.members.keys().filter(|&&id| id != self.id) {
+            leader.progress.entry(id).or_insert_with(|| PeerProgress::new(next_index));
+        }
+        let until = self.now + 10 * self.config.election_timeout;
+        for (id, progress) in &mut leader.progress {
+            if !membership.members.contains_key(id) && progress.removal.is_none() {
+                progress.removal = Some(PeerRemoval { at, until });
+            }
+        }
+    }
+
+    // ---- sending -------------------------------------------------------------------------------
+
+    /// Sends every peer the entries that it lacks, and every voter the pending round of reads. The
+    /// leader does not wait for its own disk (rule R4, thesis 10.2.1).
+    pub(crate) fn replicate(&mut self) {
+        let round_is_pending = self.reads.is_round_pending();
+        self.with_send_context(|leader, context| {
+            for (&peer, progress) in &mut leader.progress {
+                if context.may_send_to(peer) {
+                    progress.replicate(peer, context);
+                    let confirms = round_is_pending && context.membership.is_voter(peer);
+                    if confirms && progress.round_sent < context.round {
+                        progress.send_append(peer, Vec::new(), 0, context);
+                    }
+                }
+            }
+            leader.announce = leader.announce.filter(|_| {
+                leader.progress.iter().any(|(&peer, progress)| {
+                    context.may_send_to(peer) && progress.lacks_commit(context.commit_index)
+                })
+            });
+        });
+    }
+
+    fn with_send_context(&mut self, act: impl FnOnce(&mut Leader, &mut SendContext<'_>)) {
+        let RoleState::Leader(leader) = &mut self.role else { return };
+        let mut context = SendContext {
+            term: self.hard_state.term,
+            commit_index: self.commit_index,
+            log: &self.log,
+            membership: self.history.current(),
+            links: &self.links,
+            config: &self.config,
+            now: self.now,
+            round: self.reads.round,
+            log_reads: &mut self.log_reads,
+            outputs: &mut self.outputs,
+        };
+        act(leader, &mut context);
+    }
+
+    /// Sends an empty `AppendEntries` to every peer for which `wanted` returns `true`.
+    pub(crate) fn send_heartbeats(&mut self, wanted: impl Fn(&PeerProgress) -> bool) {
+        self.with_send_context(|leader, context| {
+            for (&peer, progress) in &mut leader.progress {
+                if context.may_send_to(peer) && wanted(progress) {
+                    progress.send_append(peer, Vec::new(), 0, context);
+                }
+            }
+        });
+    }
+
+    pub(crate) fn on_log_read(&mut self, request: u64, entries: Vec<EntryMeta>) {
+        let log = &self.log;
+        let fits = |first: Index, entries: &[EntryMeta]| {
+            let mut index = first;
+            entries.iter().all(|entry| {
+                let fits = log.term_at(index) == Ok(entry.term);
+                index = index.next();
+                fits
+            })
+        };
+        let RoleState::Leader(leader) = &mut self.role else { return };
+        let asked = leader.progress.iter_mut().find(
+            |(_, p)| matches!(p.pause, Some(SendPause::Read { request: r, .. }) if r == request),
+        );
+        let Some((&peer, progress)) = asked else { return };
+        let Some(SendPause::Read { first, .. }) = progress.pause.take() else { return };
+        if first != progress.next_index || !can_send_to(&self.links, peer) {
+            return;
+        }
+        if entries.is_empty() || !fits(first, &entries) {
+            progress.pause = Some(SendPause::Retry);
+            return;
+        }
+        let bytes = entries.iter().map(|entry| u64::from(entry.size)).sum();
+        self.with_send_context(|leader, context| {
+            if let Some(progress) = leader.progress.get_mut(&peer) {
+                progress.send_append(peer, entries, bytes, context);
+            }
+        });
+    }
+
+    // ---- responses -----------------------------------------------------------------------------
+
+    pub(crate) fn on_append_response(&mut self, from: NodeId, response: AppendEntriesResponse) {
+        let (now, commit_index, last_index) = (self.now, self.commit_index, self.log.last_index());
+        let votes = self.history.current().is_voter(from);
+        let RoleState::Leader(leader) = &mut self.role else { return };
+        let Some(progress) = leader.progress.get_mut(&from) else { return };
+        progress.answered = Some(now);
+        progress.commit_index = progress.commit_index.max(response.commit_index);
+        if response.round > self.reads.round {
+            return self.quarantine_peer(from, "answered a heartbeat that was not sent to it");
+        }
+        // An answer may belong to a round sent on the previous connection: that confirms nothing.
+        if response.round <= progress.round_sent {
+            progress.round = progress.round.max(response.round);
+        }
+        match response.result {
+            AppendResult::Match(index) if index > last_index => {
+                return self
+                    .quarantine_peer(from, "acknowledged entries that the leader does not have");
+            }
+            AppendResult::Match(index) => {
+                let wanted = progress.confirmed <= commit_index;
+                let is_new = progress.record_match(index, &self.log);
+                let complete = progress.match_index == last_index;
+                if is_new || complete {
+                    leader.record_peer_progress(from, now, is_new && wanted && votes);
+                }
+            }
+            AppendResult::Conflict { prev_index, hint } => {
+                progress.handle_log_conflict(prev_index, hint, &self.log);
+            }
+            AppendResult::StaleTerm => {}
+        }
+        if leader.progress.get(&from).is_some_and(PeerProgress::knows_removal) {
+            leader.progress.remove(&from);
+        }
+    }
+
+    /// Counts bytes of an entry that a peer's socket accepted as progress of the leader, if the
+    /// next commit needs that entry (rule R15).
+    pub(crate) fn on_sent(&mut self, peer: NodeId, through: Index, bytes: u64) {
+        let (now, wanted) = (self.now, self.commit_index.next());
+        let votes = self.history.current().is_voter(peer);
+        let RoleState::Leader(leader) = &mut self.role else { return };
+        let Some(progress) = leader.progress.get_mut(&peer) else { return };
+        let lacks = progress.confirmed < wanted;
+        // A socket may accept bytes although the peer receives none. But if it was full in the
+        // middle of an entry and now accepts more, the peer has received some.
+        let was_full = progress.accepted.1 > 0;
+        if progress.record_accepted(through, bytes, wanted) {
+            if was_full {
+                progress.received_part_at = Some(now);
+            }
+            leader.record_peer_progress(peer, now, lacks && votes);
+        }
+    }
+
+    // ---- commit --------------------------------------------------------------------------------
+
+    /// Advances the commit index: "If there exists an N such that N > commitIndex, a majority of
+    /// matchIndex >= N, and the term of entry N is currentTerm: set commitIndex = N" (paper, figure
+    /// 2; the last condition is section 5.4.2 and figure 8). R5: a leader counts its own disk like
+    /// any other, so N may exceed what is durable here; a leader outside the configuration is not
+    /// counted at all.
+    pub(crate) fn advance_commit(&mut self) {
+        let RoleState::Leader(leader) = &self.role else { return };
+        if self.commit_index == self.log.last_index() {
+            return;
+        }
+        let durable_index = self.pending_writes.durable_index();
+        let match_index = |id| {
+            if id == self.id {
+                return durable_index;
+            }
+            leader.progress.get(&id).map_or(Index(0), |progress| progress.match_index)
+        };
+        let Some(agreed) = self.membership().highest_quorum_value(match_index) else { return };
+        if self.log.term_at(agreed) == Ok(self.term()) {
+            self.commit_to(agreed);
+        }
+    }
+
+    // ---- timeouts ------------------------------------------------------------------------------
+
+    /// Ends this member's leadership if it has lost its quorum or makes no progress, and sends the
+    /// heartbeats that are due.
+    pub(crate) fn on_leader_timer(&mut self) {
+        let RoleState::Leader(leader) = &self.role else { return };
+        let (now, interval) = (self.now, self.config.heartbeat_interval);
+        if self.step_down_deadline(leader).is_some_and(|end| end <= now) {
+            return self.become_follower(self.term(), None);
+        }
+        self.transfer_from_slow_disk();
+        self.end_expired_transfer();
+        let RoleState::Leader(leader) = &mut self.role else { return };
+        leader.progress.retain(|_, p| p.removal.is_none_or(|removal| removal.until > now));
+        for progress in leader.progress.values_mut() {
+            if progress.pause == Some(SendPause::Retry)
+                && next_heartbeat_time(progress, interval) <= now
+            {
+                progress.pause = None;
+            }
+        }
+        if leader.announce.is_some_and(|at| at <= now) {
+            leader.announce = None;
+            let commit_index = self.commit_index;
+            self.send_heartbeats(|progress| progress.lacks_commit(commit_index));
+        }
+        self.send_heartbeats(|progress| next_heartbeat_time(progress, interval) <= now);
+    }
+
+    /// Returns the time at which this leader steps down if nothing changes: after T without answers
+    /// from a quorum (check-quorum, thesis 6.2); after 3 T without progress while entries wait to
+    /// be committed; after 2 T with an unfinished write to the own disk (rule R15: leadership needs
+    /// progress, not only heartbeats).
+    fn step_down_deadline(&self, leader: &Leader) -> Option<Time> {
+        let timeout = self.config.election_timeout;
+        let heard = self.membership().highest_quorum_value(|id| {
+            if id == self.id { Time(u64::MAX) } else { leader.last_heard_from(id) }
+        });
+        let quorum = heard.map(|time| time + timeout);
+        let pending = self.log.last_index() > self.commit_index;
+        let stuck = pending.then_some(leader.progressed + 3 * timeout);
+        let disk = self.pending_writes.oldest_write_time().map(|since| since + 2 * timeout);
+        quorum.into_iter().chain(stuck).chain(disk).min().filter(|&end| end < Time(u64::MAX))
+    }
+
+    /// Transfers leadership if an own write has been unfinished for T, because another member may
+    /// have a better disk.
+    fn transfer_from_slow_disk(&mut self) {
+        let timeout = self.config.election_timeout;
+        let since = self.pending_writes.oldest_write_time();
+        let RoleState::Leader(leader) = &mut self.role else { return };
+        if since.is_some_and(|since| since + timeout <= self.now) && leader.slow_write != since {
+            leader.slow_write = since;
+            self.start_transfer(None);
+        }
+    }
+
+    pub(crate) fn leader_deadline(&self, leader: &Leader) -> Option<Time> {
+        let timeout = self.config.election_timeout;
+        let may_send_to = |peer: NodeId| {
+            self.membership().added_at(peer) <= self.commit_index && self.can_send_to(peer)
+        };
+        let peers =
+            || leader.progress.iter().filter(|(peer, _)| may_send_to(**peer)).map(|(_, p)| p);
+        let heartbeat = peers()
+            .map(|progress| next_heartbeat_time(progress, self.config.heartbeat_interval))
+            .min();
+        let announce = leader
+            .announce
+            .filter(|_| peers().any(|progress| progress.lacks_commit(self.commit_index)));
+        let since = self
+            .pending_writes
+            .oldest_write_time()
+            .filter(|&since| leader.slow_write != Some(since));
+        let removals = leader.progress.values().filter_map(|progress| progress.removal);
+        [
+            self.step_down_deadline(leader),
+            heartbeat,
+            announce,
+            since.map(|since| since + timeout),
+            leader.transfer.map(|transfer| transfer.deadline),
+            removals.map(|removal| removal.until).min(),
+            self.catch_up_deadline(leader),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
+    }
+}
+
+impl Leader {
+    /// Records that a peer received more than before. `counts` is `true` if the commit waits for it
+    /// (rule R15).
+    pub(crate) fn record_peer_progress(&mut self, id: NodeId, now: Time, counts: bool) {
+        if counts {
+            self.progressed = now;
+        }
+        if let Some(catch_up) = self.catch_up.as_mut().filter(|c| c.id == id) {
+            catch_up.progressed = now;
+        }
+    }
+
+    /// Returns the time when the leader last received an answer from this peer, or the peer a part
+    /// of a large entry. It is never before the start of this leadership, so that a new leader
+    /// gives every peer one T.
+    pub(crate) fn last_heard_from(&self, id: NodeId) -> Time {
+        let progress = self.progress.get(&id);
+        let heard = progress.and_then(|p| p.answered.max(p.received_part_at));
+        heard.map_or(self.since, |heard| heard.max(self.since))
+    }
+
+    /// Returns `true` if this peer answered at or after `time`.
+    pub(crate) fn answered_since(&self, id: NodeId, time: Time) -> bool {
+        self.progress.get(&id).and_then(|p| p.answered).is_some_and(|answered| answered >= time)
+    }
+
+    pub(crate) const fn peers(&self) -> &BTreeMap<NodeId, PeerProgress> {
+        &self.progress
+    }
+}
+
+fn next_heartbeat_time(progress: &PeerProgress, interval: u64) -> Time {
+    progress.sent.map_or(Time(0), |sent| sent + interval.max(1))
+}
+
+/// Estimates the encoded size of a log entry that the core creates. The payload is made outside the
+/// core, and only send windows depend on this number.
+fn estimate_entry_bytes(kind: &EntryKind) -> u32 {
+    let payload = match kind {
+        EntryKind::Noop | EntryKind::Command => 0,
+        EntryKind::Membership(membership) => {
+            let members = membership.members.values().map(|m| m.address.len() + 40);
+            64 + members.sum::<usize>() + 40 * membership.outcomes.len()
+        }
+    };
+    ENTRY_HEADER_BYTES + u32::try_from(payload).unwrap_or(u32::MAX / 2)
+}

@@ -1,0 +1,89 @@
+//! Leadership transfer (thesis 3.10): the leader stops taking proposals, brings the target up to
+//! date, and tells it to campaign at once. If the target has not taken over within T, the leader
+//! continues as before.
+
+use crate::interface::message::Message;
+use crate::interface::output::Output;
+use crate::interface::types::{Index, NodeId};
+use crate::raft::Raft;
+use crate::state::links::can_send_to;
+use crate::state::role::{Leader, RoleState, Transfer};
+
+impl Raft {
+    pub(crate) fn on_transfer(&mut self, to: Option<NodeId>) {
+        if !self.is_leader() || to == Some(self.id) {
+            let to = to.filter(|_| self.is_leader());
+            return self.outputs.push(Output::TransferEnded { to, told: false });
+        }
+        if self.handing_over().is_none() && !self.start_transfer(to) {
+            self.outputs.push(Output::TransferEnded { to: None, told: false });
+        }
+    }
+
+    /// Starts a leadership transfer unless one is under way. Returns `false` if there is no
+    /// suitable target.
+    pub(crate) fn start_transfer(&mut self, to: Option<NodeId>) -> bool {
+        let named = to.filter(|id| self.membership().voters.contains(id) && *id != self.id);
+        let target = if to.is_some() { named } else { self.best_successor() };
+        let deadline = self.now + self.config.election_timeout;
+        let RoleState::Leader(leader) = &mut self.role else { return false };
+        if let Some(to) = target
+            && leader.transfer.is_none()
+        {
+            leader.transfer = Some(Transfer { to, deadline, told: false });
+        }
+        target.is_some()
+    }
+
+    /// Returns the best target for a leadership transfer: the reachable voter with the longest
+    /// match; in a joint configuration, one of the new half.
+    fn best_successor(&self) -> Option<NodeId> {
+        let RoleState::Leader(leader) = &self.role else { return None };
+        let voters = self.membership().voters.iter().copied();
+        voters.filter(|&id| id != self.id && self.can_send_to(id)).max_by_key(|id| {
+            let match_index = leader.peers().get(id).map_or(Index(0), |p| p.match_index);
+            (match_index, core::cmp::Reverse(*id))
+        })
+    }
+
+    /// Tells the target of a leadership transfer to campaign as soon as it has the whole log.
+    pub(crate) fn advance_transfer(&mut self) {
+        let last_index = self.log.last_index();
+        let RoleState::Leader(leader) = &mut self.role else { return };
+        let Leader { transfer: Some(transfer), progress, .. } = &mut **leader else { return };
+        let ready = progress.get(&transfer.to).is_some_and(|p| p.match_index == last_index);
+        if ready && !transfer.told && can_send_to(&self.links, transfer.to) {
+            transfer.told = true;
+            let message = Message::TimeoutNow { term: self.hard_state.term };
+            self.outputs.push(Output::Send { to: transfer.to, message });
+        }
+    }
+
+    pub(crate) fn end_expired_transfer(&mut self) {
+        let RoleState::Leader(leader) = &mut self.role else { return };
+        if let Some(late) = leader.transfer.take_if(|transfer| transfer.deadline <= self.now) {
+            self.outputs.push(Output::TransferEnded { to: None, told: late.told });
+        }
+    }
+
+    /// Ends the pending membership requests of a leader that steps down. If it was transferring
+    /// leadership, starts to wait for the new leader.
+    pub(crate) fn end_leadership(&mut self, was: Leader) {
+        let leader = self.leader();
+        for waiting in was.waiting {
+            self.outputs.push(Output::ChangeUnknown { request: waiting.request, leader });
+        }
+        self.successor_by = was.transfer.map(|transfer| transfer.deadline.max(self.now + 1));
+    }
+
+    /// Reports the end of a transfer when a former leader learns the new leader.
+    pub(crate) fn report_successor(&mut self) {
+        if self.successor_by.is_some()
+            && let Some(leader) = self.leader()
+        {
+            self.successor_by = None;
+            let to = (leader != self.id).then_some(leader);
+            self.outputs.push(Output::TransferEnded { to, told: false });
+        }
+    }
+}

@@ -1,0 +1,533 @@
+//! A server outside of a cluster. It creates a cluster with the other servers of its list or on
+//! request, or waits to be added to one. Until then it answers clients only with its status.
+
+use std::collections::BTreeMap;
+
+use raftwright_core::{NodeId, Time};
+use raftwright_log::{MemberIdentity, NodeState};
+use raftwright_protocol::bootstrap::{Formed, InitialMember};
+use raftwright_protocol::credential::Credential;
+use raftwright_protocol::format::FORMAT_OLDEST;
+use raftwright_protocol::hello::{
+    self, ExpectedIdentity, HandshakeState, Hello, PeerIdentity, Protocols, Role,
+};
+use raftwright_protocol::wire::{Admit, FRAME_BYTES_MAX, Frame};
+use raftwright_protocol::{AddressClaim, InitObstacle, MembershipState, UserId};
+
+use super::action::{Action, DialId, NoConnection, WriteStatus};
+use super::claims::Claims;
+use super::dials::{DialOutcome, Dials, redial_time_max};
+use super::{End, REPLY_BYTES_MAX, Settings};
+use crate::notice::{Notice, Remedy};
+use crate::replica::Origin;
+use crate::server::binding::ConnectionId;
+use crate::server::bootstrap::{Bootstrap, Obstacle, Output};
+
+mod init;
+mod status;
+
+/// Milliseconds before this server reports that it waits for others.
+const REPORT_DELAY: u64 = 500;
+
+/// A server that is no member of a cluster yet, or was removed from one. It waits until a cluster
+/// is formed with it, or adds it.
+#[derive(Debug)]
+pub struct Joining {
+    settings: Settings,
+    own: PeerIdentity,
+    membership_state: MembershipState,
+    /// Address of another initial member, which may still be a member; used by a removed server.
+    other_initial_member: Option<String>,
+    bootstrap: Option<Bootstrap>,
+    connections: BTreeMap<ConnectionId, OpenConnection>,
+    /// Dials to the other initial members, by their place in the list: they have no ids yet.
+    dials: Dials,
+    /// Clusters of the members that this server dialled, by the members' place in the list.
+    clusters: BTreeMap<u64, u128>,
+    pub(super) claims: Claims,
+    /// Time by which every running cluster with a member at this address has dialled it; `None`
+    /// once it has passed.
+    claims_due: Option<Time>,
+    /// A request to create a cluster, which waits for that time.
+    init: Option<Origin>,
+    pub(super) actions: Vec<Action>,
+    report_at: Time,
+    reported: Option<Notice>,
+    end: Option<End>,
+    /// Time at which this server ends after an error: the others receive its report before.
+    leave_at: Option<Time>,
+}
+
+/// An inbound connection of a server that is no member, or its connection to another initial
+/// member.
+#[derive(Debug)]
+struct OpenConnection {
+    party: RemoteRole,
+    since: Time,
+    waiting: usize,
+    /// Nothing is read from the connection until the other end has read its replies.
+    paused: bool,
+}
+
+/// Role of the other end of a connection to a server that is no member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RemoteRole {
+    /// Unknown: no hello has arrived yet.
+    UnknownPeer(Credential),
+    Client(UserId),
+    /// An initial member, with its place in the list if this server dialled it.
+    InitialMember(Option<u64>),
+    Admission,
+    Leaving,
+}
+
+impl Joining {
+    /// Creates a server whose data directory is new, or belongs to a removed member.
+    #[must_use]
+    pub fn new(settings: Settings, state: &NodeState, seed: u64, now: Time) -> Self {
+        let own = PeerIdentity {
+            cluster: state.cluster(),
+            incarnation: state.incarnation(),
+            address: settings.address.to_string(),
+            state_machine: settings.state_machine.into(),
+            ..PeerIdentity::default()
+        };
+        let mut outputs = Vec::new();
+        let (membership_state, bootstrap) = match state {
+            NodeState::Removed(_, at) => (MembershipState::Removed { at: *at }, None),
+            NodeState::New { .. } | NodeState::Member(_) => {
+                let initial_member =
+                    InitialMember { address: own.address.clone(), incarnation: own.incarnation };
+                let list = if settings.needs_init() { &[] } else { &settings.cluster[..] };
+                let list: Vec<String> = list.iter().map(ToString::to_string).collect();
+                (MembershipState::New, Some(Bootstrap::new(initial_member, &list, &mut outputs)))
+            }
+        };
+        let formats = Protocols { min: FORMAT_OLDEST, max: settings.newest_format };
+        let (own_party, timeout) = (own.clone(), settings.election_timeout);
+        let dials = Dials::new(own_party, Vec::new(), formats, timeout, seed);
+        let mut joining = Self {
+            other_initial_member: other_initial_member(state, &own.address),
+            claims: Claims::new(own.clone(), timeout),
+            claims_due: Some(now + redial_time_max(timeout)),
+            init: None,
+            settings,
+            own,
+            membership_state,
+            bootstrap,
+            connections: BTreeMap::new(),
+            dials,
+            clusters: BTreeMap::new(),
+            actions: Vec::new(),
+            report_at: now + REPORT_DELAY,
+            reported: None,
+            end: None,
+            leave_at: None,
+        };
+        joining.dial_others(now);
+        joining.bootstrap_outputs(now, outputs);
+        joining
+    }
+
+    /// Connects to the other initial members.
+    fn dial_others(&mut self, now: Time) {
+        let Some(bootstrap) = &self.bootstrap else { return };
+        for (place, address) in bootstrap.addresses_to_dial().enumerate() {
+            let to =
+                ExpectedIdentity { address: address.to_owned(), ..ExpectedIdentity::default() };
+            self.dials.keep_connected(
+                now,
+                (place as u64, Role::InitialMember),
+                to,
+                &mut self.actions,
+            );
+        }
+    }
+
+    /// Handles a new inbound connection to this server, which is no member.
+    pub fn handle_inbound_connection(
+        &mut self,
+        now: Time,
+        id: ConnectionId,
+        credential: Credential,
+    ) {
+        self.add_connection(now, id, RemoteRole::UnknownPeer(credential));
+    }
+
+    /// Records a new connection, and the time at which it began.
+    fn add_connection(&mut self, since: Time, id: ConnectionId, party: RemoteRole) {
+        self.connections.insert(id, OpenConnection { party, since, waiting: 0, paused: false });
+    }
+
+    /// Handles the result of an attempt to connect to another server.
+    pub fn handle_dial_result(
+        &mut self,
+        now: Time,
+        dial: DialId,
+        result: Result<(ConnectionId, Credential), NoConnection>,
+    ) {
+        let outcome = self.dials.handle_dial_result(now, dial, result, &mut self.actions);
+        self.handle_dial_outcome(now, outcome);
+    }
+
+    /// Handles the outcome of connecting to another server, with the handshake.
+    fn handle_dial_outcome(&mut self, now: Time, outcome: Option<DialOutcome>) {
+        match outcome {
+            Some(DialOutcome::Welcomed { number, connection, welcome, .. }) => {
+                self.add_connection(now, connection, RemoteRole::InitialMember(Some(number)));
+                self.clusters.extend(welcome.from.cluster.map(|cluster| (number, cluster)));
+                self.handle_member_connection(now, connection, &welcome.from);
+            }
+            Some(DialOutcome::Unwelcome { refused, .. }) => {
+                self.actions.push(Action::TellRefused(refused));
+            }
+            // Initial members are dialled until they answer, and no other servers are dialled.
+            Some(
+                DialOutcome::Refused { .. }
+                | DialOutcome::Denied { .. }
+                | DialOutcome::Met { .. }
+                | DialOutcome::SnapshotPath { .. }
+                | DialOutcome::NoSnapshotPath { .. },
+            )
+            | None => {}
+        }
+    }
+
+    /// Handles frames from a connection.
+    pub fn handle_frames(&mut self, now: Time, id: ConnectionId, frames: Vec<Frame>) {
+        for frame in frames {
+            match self.connections.get(&id).map(|connection| connection.party) {
+                Some(party) => self.handle_frame(now, id, party, frame),
+                None => {
+                    let outcome = self.dials.handle_frame(now, id, frame, &mut self.actions);
+                    self.handle_dial_outcome(now, outcome);
+                }
+            }
+        }
+        match self.connections.get_mut(&id) {
+            Some(connection) if connection.party == RemoteRole::Leaving => self.close(now, id),
+            Some(connection) => {
+                connection.paused = true;
+                self.resume_if_read(id);
+            }
+            None if self.dials.is_in_handshake(id) => self.actions.push(Action::Resume(id)),
+            None => {}
+        }
+    }
+
+    /// Handles one frame from a client or another server.
+    fn handle_frame(&mut self, now: Time, id: ConnectionId, party: RemoteRole, frame: Frame) {
+        match (party, frame) {
+            (RemoteRole::UnknownPeer(credential), Frame::Hello(hello)) => {
+                self.hello_from(now, id, credential, &hello);
+            }
+            (RemoteRole::Client(user), Frame::Request { id: request, request: body }) => {
+                let origin = Origin { connection: id.0, request, user, ..Origin::default() };
+                self.handle_request(origin, &body);
+            }
+            (RemoteRole::InitialMember(_), Frame::Bootstrap(report)) => {
+                self.update_bootstrap(now, |bootstrap, out| {
+                    bootstrap.handle_report(id, report, out)
+                });
+            }
+            (RemoteRole::Admission, Frame::Admit(admit)) => self.handle_admission(admit),
+            (_, Frame::Ping { nonce }) => self.push(id, &Frame::Pong { nonce }),
+            _ => self.close(now, id),
+        }
+    }
+
+    /// Handles the hello on an inbound connection: accepts or refuses the other end.
+    fn hello_from(&mut self, now: Time, id: ConnectionId, credential: Credential, hello: &Hello) {
+        let known = HandshakeState {
+            own: &self.own,
+            membership_state: self.membership_state,
+            membership: None,
+            committed: None,
+            peers: &BTreeMap::new(),
+            starts: &[],
+            frame_bytes_max: u32::try_from(FRAME_BYTES_MAX).unwrap_or(u32::MAX),
+            formats: self.dials.formats,
+        };
+        let (party, frame) = match hello::check_hello(&known, credential, hello) {
+            Ok(welcome) => {
+                let party = match hello.role {
+                    Role::Client => RemoteRole::Client(credential.user),
+                    Role::InitialMember => RemoteRole::InitialMember(None),
+                    Role::Admission => RemoteRole::Admission,
+                    Role::Peer | Role::Snapshot => RemoteRole::Leaving,
+                };
+                (party, Frame::Welcome(welcome))
+            }
+            Err(refused) => {
+                self.claims.note_hello(now, credential, hello);
+                (RemoteRole::Leaving, Frame::Refused(refused))
+            }
+        };
+        self.push(id, &frame);
+        self.actions.push(Action::AllowLargeFrames(id));
+        if let Some(connection) = self.connections.get_mut(&id) {
+            connection.party = party;
+        }
+        if party == RemoteRole::InitialMember(None) {
+            self.handle_member_connection(now, id, &hello.from);
+        }
+    }
+
+    /// Handles a connection to another initial member, or to a member of an existing cluster.
+    fn handle_member_connection(&mut self, now: Time, id: ConnectionId, party: &PeerIdentity) {
+        let initial_member =
+            InitialMember { address: party.address.clone(), incarnation: party.incarnation };
+        self.update_bootstrap(now, |bootstrap, out| {
+            bootstrap.handle_connection(id, initial_member, out)
+        });
+    }
+
+    fn push(&mut self, id: ConnectionId, frame: &Frame) {
+        let action = Action::push(id, frame);
+        if let (Action::Push { frame, .. }, Some(connection)) =
+            (&action, self.connections.get_mut(&id))
+        {
+            connection.waiting += frame.byte_count();
+        }
+        self.actions.push(action);
+    }
+
+    /// Handles the end of a connection.
+    pub fn handle_closed_connection(&mut self, now: Time, id: ConnectionId) {
+        if self.dials.is_in_handshake(id) {
+            let outcome = self.dials.handle_closed_connection(now, id, &mut self.actions);
+            return self.handle_dial_outcome(now, outcome);
+        }
+        self.close(now, id);
+    }
+
+    /// Closes a connection of this server, which is no member.
+    fn close(&mut self, now: Time, id: ConnectionId) {
+        let Some(OpenConnection { party, .. }) = self.connections.remove(&id) else { return };
+        self.actions.push(Action::Close(id));
+        self.init.take_if(|origin| origin.connection == id.0);
+        if let RemoteRole::InitialMember(dialled) = party {
+            if let Some(bootstrap) = &mut self.bootstrap {
+                bootstrap.handle_closed_connection(id);
+            }
+            if let Some(place) = dialled {
+                self.dials.handle_lost_connection(now, place, false, &mut self.actions);
+            }
+        }
+    }
+
+    /// Handles the write status of a connection: reading resumes once the other end has read its
+    /// replies.
+    pub fn handle_write_status(&mut self, now: Time, id: ConnectionId, flushed: WriteStatus) {
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        connection.waiting = flushed.waiting;
+        if connection.party == RemoteRole::Leaving && flushed.waiting == 0 {
+            return self.close(now, id);
+        }
+        self.resume_if_read(id);
+    }
+
+    /// Reads from a paused connection again, once the other end has read enough of its replies.
+    fn resume_if_read(&mut self, id: ConnectionId) {
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        if connection.paused && connection.waiting < REPLY_BYTES_MAX {
+            connection.paused = false;
+            self.actions.push(Action::Resume(id));
+        }
+    }
+
+    /// Passes an event to the bootstrap, and carries out the resulting outputs.
+    fn update_bootstrap(&mut self, now: Time, act: impl FnOnce(&mut Bootstrap, &mut Vec<Output>)) {
+        let mut outputs = Vec::new();
+        if let Some(bootstrap) = &mut self.bootstrap {
+            act(bootstrap, &mut outputs);
+        }
+        self.bootstrap_outputs(now, outputs);
+    }
+
+    /// Carries out the outputs of the bootstrap.
+    fn bootstrap_outputs(&mut self, now: Time, outputs: Vec<Output>) {
+        for output in outputs {
+            match output {
+                Output::Formed(formed) => self.join_formed_cluster(formed),
+                Output::Send(id, report) => self.push(id, &Frame::Bootstrap(report)),
+                Output::Obstacle(obstacle) => self.handle_obstacle(now, &obstacle),
+            }
+        }
+    }
+
+    /// Handles an obstacle to the bootstrap. If the lists of initial members differ, or another
+    /// server has the same address, this server ends; otherwise the operator is told.
+    fn handle_obstacle(&mut self, now: Time, obstacle: &Obstacle) {
+        if matches!(obstacle, Obstacle::DifferentLists { .. } | Obstacle::AddressClash { .. }) {
+            self.end.get_or_insert(End::Misfit(obstacle.to_string()));
+            self.leave_at = Some(now + self.settings.election_timeout / 2);
+        } else {
+            self.actions.push(Action::Tell(obstacle.operator_notice()));
+        }
+    }
+
+    /// Makes this server a member of the cluster that the initial members have formed.
+    fn join_formed_cluster(&mut self, formed: Formed) {
+        let Formed { cluster, initial_members } = formed;
+        let own = (&self.own.address, self.own.incarnation);
+        let place = initial_members.iter().position(|f| (&f.address, f.incarnation) == own);
+        let Some(place) = place else { return };
+        self.become_member(cluster, NodeId(place as u64 + 1), initial_members);
+    }
+
+    /// Returns `true` if this server can be added to that cluster. It cannot if the servers at the
+    /// addresses of `-c` are members of other clusters only.
+    #[must_use]
+    pub fn may_join(&self, cluster: u128) -> bool {
+        self.clusters.is_empty() || self.clusters.values().any(|own| *own == cluster)
+    }
+
+    /// Handles a leader's message that this server is a member now. Ignores it if it is from
+    /// another cluster, or older than the removal of this server.
+    fn handle_admission(&mut self, admit: Admit) {
+        if !self.may_join(admit.cluster) {
+            return self.actions.push(Action::WarnProtocolError(format!(
+                "a server of cluster {:032x} wants to add this one, and the members that it was \
+                 started with belong to another one; it was not added",
+                admit.cluster
+            )));
+        }
+        let is_stale =
+            matches!(self.membership_state, MembershipState::Removed { at } if admit.at <= at);
+        if admit.incarnation == self.own.incarnation && !is_stale {
+            self.refuse_waiting_init(InitObstacle::Joining);
+            self.become_member(admit.cluster, admit.id, admit.initial_members);
+        }
+    }
+
+    /// Makes this server a member, also after a restart. The member keeps the address that this
+    /// server was started with, because the operator may have added it by another name.
+    fn become_member(&mut self, cluster: u128, id: NodeId, initial_members: Vec<InitialMember>) {
+        let me = MemberIdentity {
+            incarnation: self.own.incarnation,
+            cluster,
+            id,
+            address: self.own.address.clone(),
+            initial_members,
+        };
+        self.actions.push(Action::Store(NodeState::Member(me)));
+        // A server that is to stop becomes a member at its next start.
+        if self.end != Some(End::Stopped) {
+            (self.end, self.leave_at) = (Some(End::Member), None);
+        }
+    }
+
+    /// Stops this server, which is no member of a cluster.
+    pub fn stop(&mut self) {
+        (self.end, self.leave_at) = (Some(End::Stopped), None);
+    }
+
+    /// Carries out everything that is due at `now`, such as to connect to other servers.
+    pub fn step(&mut self, now: Time) {
+        for outcome in self.dials.handle_timeouts(now, &mut self.actions) {
+            self.handle_dial_outcome(now, Some(outcome));
+        }
+        self.claims.expire(now);
+        self.claims_due.take_if(|due| *due <= now);
+        self.continue_init();
+        if self.report_at <= now && self.end != Some(End::Member) {
+            self.report_waiting();
+        }
+        if self.report_at <= now {
+            self.report_at = now + REPORT_DELAY;
+            self.close_temporary_connections(now);
+        }
+        self.leave_at.take_if(|at| *at <= now);
+    }
+
+    /// Returns the time at which [`Self::step`] must be called.
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<Time> {
+        [self.leave_at, Some(self.report_at), self.dials.next_deadline()]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    /// Returns the reason why this server stopped waiting for a cluster, such as that it became a
+    /// member, once its last actions are taken.
+    pub fn take_end(&mut self) -> Option<End> {
+        let stays = self.leave_at.is_some() || !self.actions.is_empty();
+        self.end.take_if(|_| !stays)
+    }
+
+    /// Reports what this server waits for, if that has changed since the last report.
+    fn report_waiting(&mut self) {
+        let notice = match (&self.bootstrap, self.membership_state) {
+            // The servers of a list say themselves what is missing.
+            (Some(bootstrap), _) if bootstrap.addresses_to_dial().next().is_none() => {
+                self.lone_waiting_notice(bootstrap)
+            }
+            (Some(bootstrap), _) => bootstrap.waiting_notice(),
+            (None, MembershipState::Removed { at }) => Some(Notice::ChangeNeeded {
+                text: format!("removed from its cluster at index {at}; it can be added again"),
+                remedy: Remedy {
+                    replaces: None,
+                    address: self.own.address.clone(),
+                    member: self.other_initial_member.clone(),
+                },
+            }),
+            (None, _) => None,
+        };
+        if notice != self.reported {
+            self.reported.clone_from(&notice);
+            self.actions.extend(notice.map(Action::Tell));
+        }
+    }
+
+    /// Returns what a new server waits for that knows no other server.
+    fn lone_waiting_notice(&self, bootstrap: &Bootstrap) -> Option<Notice> {
+        let address = self.own.address.clone();
+        match self.claims.iter().min_by_key(|claim| claim.member.is_none()) {
+            Some(AddressClaim { member: Some(id), by, .. }) => Some(Notice::ChangeNeeded {
+                text: format!(
+                    "waiting to be replaced: {by} looks for its member {id} at this address, and \
+                     this server does not have the data of {id}"
+                ),
+                remedy: Remedy {
+                    replaces: Some(id.to_string()),
+                    address,
+                    member: Some(by.clone()),
+                },
+            }),
+            Some(AddressClaim { by, .. }) => Some(Notice::LacksSecret { by: by.clone() }),
+            None if self.awaits_init() => Some(Notice::AwaitsInit { address }),
+            // It is not known yet if this server is to be added, or replaces a member.
+            None if self.claims_due.is_some() => None,
+            None => bootstrap.waiting_notice(),
+        }
+    }
+
+    /// Closes inbound connections whose other end never said hello, or does not hang up.
+    fn close_temporary_connections(&mut self, now: Time) {
+        let time_limit = self.settings.idle_connection_timeout();
+        let is_late = |connection: &OpenConnection| match connection.party {
+            RemoteRole::UnknownPeer(_) | RemoteRole::Admission | RemoteRole::Leaving => {
+                now - connection.since >= time_limit
+            }
+            RemoteRole::Client(_) | RemoteRole::InitialMember(_) => false,
+        };
+        let late = self
+            .connections
+            .iter()
+            .filter(|(_, connection)| is_late(connection))
+            .map(|(id, _)| *id);
+        for id in late.collect::<Vec<_>>() {
+            self.close(now, id);
+        }
+    }
+}
+
+/// Returns the address of another initial member of the cluster from which this server was removed.
+fn other_initial_member(state: &NodeState, own: &str) -> Option<String> {
+    let NodeState::Removed(me, _) = state else { return None };
+    let mut initial_members =
+        me.initial_members.iter().map(|initial_member| &initial_member.address);
+    initial_members.find(|address| *address != own).cloned()
+}

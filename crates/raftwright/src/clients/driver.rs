@@ -1,0 +1,293 @@
+//! The driver of a client: provides sockets and a clock for [`ClientCore`].
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftwright_core::Time;
+use raftwright_protocol::client_core::{
+    ClientCore, ClientError, ClientNotice, Op, OpId, Output, Settings, Success,
+};
+use raftwright_protocol::hello::{
+    ExpectedIdentity, Hello, HelloReason, PeerIdentity, Protocols, Role, Welcome,
+};
+use raftwright_protocol::wire::Frame;
+use raftwright_protocol::{Reason, UserId};
+use raftwright_server::server::binding::ConnectionId;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep_until};
+
+use crate::net::connection::Connection;
+use crate::net::dial::{DialError, dial_and_handshake};
+use crate::net::handshake_socket::HandshakeSocket;
+use crate::runtime::incoming::ReactorEvent;
+use crate::security::policy::Security;
+
+/// An operation of a client, and the channel for its result.
+#[derive(Debug)]
+pub(crate) struct Submission {
+    pub(crate) op: Op,
+    /// User of the operation. Only the client inside a node acts for several.
+    pub(crate) user: UserId,
+    /// Time limit in milliseconds, if it differs from that of the client.
+    pub(crate) timeout: Option<u64>,
+    /// The operation does not wait behind others. Only the client inside a node can do that.
+    pub(crate) is_urgent: bool,
+    pub(crate) done: oneshot::Sender<Result<Success, ClientError>>,
+}
+
+/// Number of a client's attempt to connect to a server, and its result.
+type DialResult = (u64, Result<(HandshakeSocket, Welcome), DialError>);
+
+/// Runs the operations of a [`Client`](crate::client::Client): provides the connection and the clock for
+/// the client logic.
+pub(crate) struct Driver {
+    core: ClientCore,
+    endpoints: Vec<String>,
+    /// Identity that the client sends in each hello.
+    identity: PeerIdentity,
+    time_limit: Duration,
+    security: Arc<Security>,
+    notices: Option<Box<dyn FnMut(ClientNotice) + Send>>,
+    submissions: mpsc::UnboundedReceiver<Submission>,
+    waiting: BTreeMap<OpId, oneshot::Sender<Result<Success, ClientError>>>,
+    last_op: u64,
+    dials: (mpsc::UnboundedSender<DialResult>, mpsc::UnboundedReceiver<DialResult>),
+    arrivals: (mpsc::UnboundedSender<ReactorEvent>, mpsc::UnboundedReceiver<ReactorEvent>),
+    /// Number of the last dial or connection. Events of earlier ones are ignored.
+    attempt: u64,
+    connection: Option<Arc<Connection>>,
+    origin: Instant,
+    outputs: Vec<Output>,
+}
+
+impl Driver {
+    pub(crate) fn new(
+        settings: Settings,
+        security: Security,
+        state_machine: Option<&str>,
+        notices: Option<Box<dyn FnMut(ClientNotice) + Send>>,
+        submissions: mpsc::UnboundedReceiver<Submission>,
+    ) -> Self {
+        Self {
+            endpoints: settings.endpoints.clone(),
+            identity: PeerIdentity {
+                incarnation: settings.secret,
+                state_machine: state_machine.unwrap_or_default().into(),
+                ..PeerIdentity::default()
+            },
+            time_limit: Duration::from_millis(settings.timeout),
+            security: Arc::new(security),
+            core: ClientCore::new(settings),
+            notices,
+            submissions,
+            waiting: BTreeMap::new(),
+            last_op: 0,
+            dials: mpsc::unbounded_channel(),
+            arrivals: mpsc::unbounded_channel(),
+            attempt: 0,
+            connection: None,
+            origin: Instant::now(),
+            outputs: Vec::new(),
+        }
+    }
+
+    /// Runs the client's operations until the client is dropped.
+    pub(crate) async fn run(mut self) {
+        // One timer serves all deadlines. It is reset only when it has expired or must fire
+        // earlier, because most deadlines are over before they are due.
+        let mut timer = pin!(sleep_until(self.origin));
+        loop {
+            let deadline = self.core.next_deadline();
+            let at = self.origin + Duration::from_millis(deadline.map_or(0, |time| time.0));
+            if deadline.is_some() && (timer.is_elapsed() || at < timer.deadline()) {
+                timer.as_mut().reset(at);
+            }
+            tokio::select! {
+                biased;
+                Some(incoming) = self.arrivals.1.recv() => self.handle_event(incoming),
+                Some(dialled) = self.dials.1.recv() => self.handle_dial_result(dialled),
+                submission = self.submissions.recv() => match submission {
+                    Some(submission) => self.handle_submission(submission),
+                    None => break,
+                },
+                () = &mut timer, if deadline.is_some() => {}
+            }
+            while let Ok(incoming) = self.arrivals.1.try_recv() {
+                self.handle_event(incoming);
+            }
+            while let Ok(submission) = self.submissions.try_recv() {
+                self.handle_submission(submission);
+            }
+            let now = self.now();
+            if self.core.next_deadline().is_some_and(|deadline| deadline <= now) {
+                self.core.timer(now, &mut self.outputs);
+            }
+            let mut outputs = std::mem::take(&mut self.outputs);
+            for output in outputs.drain(..) {
+                self.execute_output(output);
+            }
+            self.outputs = outputs;
+            if let Some(connection) = &self.connection {
+                connection.flush();
+            }
+        }
+        if let Some(connection) = &self.connection {
+            connection.close();
+        }
+    }
+
+    fn now(&self) -> Time {
+        Time(u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(u64::MAX))
+    }
+
+    /// Passes a new operation of the client to the client logic.
+    fn handle_submission(&mut self, submission: Submission) {
+        self.last_op += 1;
+        let id = OpId(self.last_op);
+        self.waiting.insert(id, submission.done);
+        self.core.submit(self.now(), id, submission.op, &mut self.outputs);
+    }
+
+    /// Handles an event of the client's connection.
+    fn handle_event(&mut self, incoming: ReactorEvent) {
+        let now = self.now();
+        match incoming {
+            ReactorEvent::Frames { connection, frames } if connection.0 == self.attempt => {
+                for frame in frames {
+                    match frame {
+                        Frame::Reply { id, reply } => {
+                            self.core.reply(now, id, reply, &mut self.outputs);
+                        }
+                        Frame::Pong { .. } => self.core.heard(now, &mut self.outputs),
+                        Frame::Ping { nonce } => self.push(&Frame::Pong { nonce }),
+                        // A frame that this version does not support, or that is not for clients.
+                        _ => {}
+                    }
+                }
+                if let Some(connection) = &self.connection {
+                    connection.resume();
+                }
+            }
+            ReactorEvent::Closed { connection, .. } if connection.0 == self.attempt => {
+                self.close_connection();
+                self.core.disconnected(now, &mut self.outputs);
+            }
+            // On a slow connection, a long answer or request delays pings and pongs.
+            ReactorEvent::Arriving { connection } if connection.0 == self.attempt => {
+                self.core.arriving(now, &mut self.outputs);
+            }
+            ReactorEvent::Wrote { connection } | ReactorEvent::Drained { connection }
+                if connection.0 == self.attempt =>
+            {
+                self.core.heard(now, &mut self.outputs);
+            }
+            // An event of an earlier connection, or one that does not concern clients.
+            _ => {}
+        }
+    }
+
+    /// Handles the result of connecting to a server.
+    fn handle_dial_result(&mut self, (attempt, result): DialResult) {
+        if attempt != self.attempt {
+            return;
+        }
+        let now = self.now();
+        match result {
+            Ok((talk, welcome)) => {
+                if let Some(cluster) = welcome.from.cluster {
+                    self.core.set_cluster(cluster, &mut self.outputs);
+                }
+                let connection = Connection::start(
+                    ConnectionId(attempt),
+                    talk,
+                    self.arrivals.0.clone(),
+                    Arc::default(),
+                );
+                connection.allow_large_frames();
+                self.connection = Some(connection);
+                self.core.connected(now, &mut self.outputs);
+            }
+            Err(DialError::Denied(what)) => {
+                self.core.denied(now, &Reason::Denied { what }, &mut self.outputs);
+            }
+            Err(DialError::Unwelcome(refused))
+                if refused.reason == HelloReason::OtherStateMachine =>
+            {
+                let reason = Reason::OtherStateMachine { name: refused.refuser.state_machine };
+                self.core.denied(now, &reason, &mut self.outputs);
+            }
+            Err(error) => {
+                let error = match error {
+                    DialError::Refused => "nobody listens there".to_owned(),
+                    DialError::Unwelcome(refused) => refused.to_string(),
+                    DialError::Denied(why) => why,
+                    DialError::Failed(error) => error.to_string(),
+                };
+                self.core.refused(now, &error, &mut self.outputs);
+            }
+        }
+    }
+
+    /// Carries out one output of the client logic.
+    fn execute_output(&mut self, output: Output) {
+        match output {
+            Output::Dial(place) => self.dial(place),
+            Output::Close => self.close_connection(),
+            Output::Send { request, body, .. } => {
+                self.push(&Frame::Request { id: request, request: body });
+            }
+            Output::Ping(nonce) => self.push(&Frame::Ping { nonce }),
+            Output::Done(id, result) => {
+                if let Some(done) = self.waiting.remove(&id) {
+                    // The requester may have stopped waiting.
+                    let _told = done.send(result.map(|success| *success));
+                }
+            }
+            Output::Notice(notice) => {
+                if let Some(notices) = &mut self.notices {
+                    notices(notice);
+                }
+            }
+        }
+    }
+
+    /// Queues a frame on the client's connection.
+    fn push(&self, frame: &Frame) {
+        if let Some(connection) = &self.connection {
+            connection.push(frame.encode());
+        }
+    }
+
+    /// Closes the client's connection. Later events of it, or of an attempt to connect that is
+    /// under way, are ignored.
+    fn close_connection(&mut self) {
+        self.attempt += 1;
+        if let Some(connection) = self.connection.take() {
+            connection.close();
+        }
+    }
+
+    /// Starts to connect to the server at this place in the client's list.
+    fn dial(&mut self, place: usize) {
+        self.close_connection();
+        let attempt = self.attempt;
+        let Some(address) = self.endpoints.get(place).cloned() else { return };
+        let (time_limit, answer) = (self.time_limit, self.dials.0.clone());
+        let security = Arc::clone(&self.security);
+        let from = self.identity.clone();
+        tokio::spawn(async move {
+            let hello = Hello {
+                protocol: Protocols::OURS,
+                role: Role::Client,
+                from,
+                to: ExpectedIdentity { address: address.clone(), ..ExpectedIdentity::default() },
+                starts: Vec::new(),
+            };
+            let result = dial_and_handshake(&address, &security, hello, time_limit).await;
+            // The driver may have ended.
+            let _told = answer.send((attempt, result));
+        });
+    }
+}

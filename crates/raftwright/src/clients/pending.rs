@@ -1,0 +1,84 @@
+//! Handle of a client's operation until it ends.
+
+use std::fmt;
+use std::future::Future;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake};
+use std::thread::{self, Thread};
+
+use raftwright_protocol::client_core::{ClientError, Success};
+use tokio::sync::oneshot;
+
+use crate::handle::ended_error;
+
+/// A client's operation under way. Await it as a future, or block on it with [`Pending::wait`].
+#[must_use = "the result says if the operation succeeded"]
+pub struct Pending<T> {
+    result: oneshot::Receiver<Result<Success, ClientError>>,
+    take: fn(Success) -> Option<T>,
+}
+
+impl<T> fmt::Debug for Pending<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Pending")
+    }
+}
+
+impl<T> Pending<T> {
+    pub(crate) const fn new(
+        result: oneshot::Receiver<Result<Success, ClientError>>,
+        take: fn(Success) -> Option<T>,
+    ) -> Self {
+        Self { result, take }
+    }
+
+    /// Blocks this thread until the client's operation ends.
+    ///
+    /// # Errors
+    /// The error says what may be concluded about the operation, and why.
+    pub fn wait(self) -> Result<T, ClientError> {
+        let take = self.take;
+        finish(block_on(self.result), take)
+    }
+}
+
+impl<T> Future for Pending<T> {
+    type Output = Result<T, ClientError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let take = self.take;
+        Pin::new(&mut self.result).poll(context).map(|result| finish(result, take))
+    }
+}
+
+/// Blocks this thread until the future is ready. For programs without a runtime: inside of one, it blocks
+/// a worker thread.
+pub fn block_on<F: Future>(future: F) -> F::Output {
+    let waker = Arc::new(Unpark(thread::current())).into();
+    let mut future = pin!(future);
+    loop {
+        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            Poll::Ready(output) => return output,
+            Poll::Pending => thread::park(),
+        }
+    }
+}
+
+/// Wakes a thread that waits in [`block_on`].
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+/// Converts the end of a client's operation to its result.
+fn finish<T>(
+    result: Result<Result<Success, ClientError>, oneshot::error::RecvError>,
+    take: fn(Success) -> Option<T>,
+) -> Result<T, ClientError> {
+    let success = result.map_err(|_| ended_error("the node or client has ended"))??;
+    take(success).ok_or_else(|| ended_error("the server answered something else than was asked"))
+}

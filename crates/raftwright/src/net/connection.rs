@@ -1,0 +1,469 @@
+//! One socket: received bytes become frames, and frames to send wait in one queue.
+//!
+//! A [reader](super::reader) task delivers the frames of one read, and then waits until the reactor
+//! has processed them. So a connection never has more than one batch in memory. The reactor itself
+//! writes, once per cycle; a flusher task writes what a full socket leaves.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use std::{io, mem};
+
+use bytes::{Bytes, BytesMut};
+use raftwright_core::Index;
+use raftwright_protocol::wire::EncodedFrame;
+use raftwright_server::server::binding::ConnectionId;
+use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::task::AbortHandle;
+
+use crate::net::handshake_socket::HandshakeSocket;
+use crate::net::reader::{FREE_BYTES, TransferSpeed, read};
+use crate::net::transport::Transport;
+use crate::runtime::incoming::ReactorEvent;
+use crate::runtime::observe::count;
+
+/// Size in bytes below which slices are copied into one buffer, so that the system gets few large
+/// pieces.
+const SMALL_SLICE_BYTES: usize = 2048;
+
+/// Capacity in bytes above which a buffer is not kept for the next cycle.
+const SMALL_BUFFER_BYTES_MAX: usize = 64 * 1024;
+
+/// Numbers of reads and writes on a node's sockets that moved bytes.
+#[derive(Debug, Default)]
+pub(crate) struct SocketCounters {
+    pub(crate) reads: AtomicU64,
+    pub(crate) writes: AtomicU64,
+}
+
+/// An open connection of a node or a client: a socket, with the bytes that wait to be written to
+/// it.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    pub(crate) id: ConnectionId,
+    pub(crate) transport: Transport,
+    out: Mutex<Outbox>,
+    pub(crate) may_read: Notify,
+    must_flush: Notify,
+    flushing: Flag,
+    /// The reactor must write to this connection at the end of its cycle.
+    pub(crate) touched: Flag,
+    pub(crate) trusted: Flag,
+    /// The other end is a client.
+    pub(crate) is_client: Flag,
+    pub(crate) members_only: Option<u64>,
+    /// Budget, shared by all clients, for large frames that have arrived only in part.
+    pub(crate) half_frames: Option<Arc<Semaphore>>,
+    pub(crate) meter: Arc<SocketCounters>,
+    tasks: Mutex<Vec<AbortHandle>>,
+}
+
+/// A flag of a connection. Only one thread at a time uses a connection, so its order does not matter.
+#[derive(Debug, Default)]
+pub(crate) struct Flag(AtomicBool);
+
+impl Flag {
+    pub(crate) fn get(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set(&self, value: bool) {
+        self.0.store(value, Ordering::Relaxed);
+    }
+
+    /// Sets the flag, and returns its previous value.
+    pub(crate) fn replace(&self, value: bool) -> bool {
+        let before = self.get();
+        self.set(value);
+        before
+    }
+}
+
+/// Bytes that wait to be written to a socket, with the positions of the log entries in them.
+#[derive(Debug, Default)]
+struct Outbox {
+    slices: VecDeque<Bytes>,
+    /// Small slices, to be written after `slices`.
+    small: BytesMut,
+    waiting: usize,
+    /// Bytes written and bytes queued since the connection began.
+    written: u64,
+    queued: u64,
+    /// Positions in the stream at which entries begin and end.
+    marks: VecDeque<EntryRangeMark>,
+    /// Progress of sent entries, as last seen and as last reported: the index up to which the
+    /// socket has taken all entries, and the bytes that it has taken of the following ones.
+    sent: (Index, u64),
+    told: (Index, u64),
+}
+
+/// Position of log entries in the bytes that are written to a socket.
+#[derive(Clone, Copy, Debug)]
+struct EntryRangeMark {
+    start: u64,
+    end: u64,
+    /// Index before the first entry of this range, and index of the last one.
+    prev: Index,
+    through: Index,
+}
+
+/// Result of writing a connection's waiting bytes to its socket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FlushResult {
+    /// No bytes wait any more.
+    All,
+    /// The socket is full; the flusher task continues.
+    Blocked,
+    /// The socket is broken; the reader task reports it.
+    Broken,
+}
+
+impl Outbox {
+    /// Queues a frame to be written to the socket.
+    fn push_frame(&mut self, frame: EncodedFrame) {
+        frame.into_slices().for_each(|slice| self.push(slice));
+    }
+
+    /// Queues bytes to be written to the socket.
+    fn push(&mut self, slice: Bytes) {
+        self.waiting += slice.len();
+        self.queued += slice.len() as u64;
+        if slice.len() < SMALL_SLICE_BYTES {
+            self.small.extend_from_slice(&slice);
+        } else {
+            self.finish_small_slices();
+            self.slices.push_back(slice);
+        }
+    }
+
+    /// Moves the buffer of small slices to the queue for the socket, as one slice. Unless the
+    /// buffer is large, its memory is used again once it is written.
+    fn finish_small_slices(&mut self) {
+        if self.small.is_empty() {
+            return;
+        }
+        let keep = self.small.capacity() <= SMALL_BUFFER_BYTES_MAX;
+        let small = if keep { self.small.split() } else { mem::take(&mut self.small) };
+        self.slices.push_back(small.freeze());
+    }
+}
+
+impl Connection {
+    /// Takes over a socket, and starts the tasks that read from it and write to it. From now on its
+    /// frames arrive as [`ReactorEvent::Frames`].
+    pub(crate) fn start(
+        id: ConnectionId,
+        talk: HandshakeSocket,
+        incoming: mpsc::UnboundedSender<ReactorEvent>,
+        meter: Arc<SocketCounters>,
+    ) -> Arc<Self> {
+        let HandshakeSocket { transport, decoder, members_only, half_frames } = talk;
+        let connection = Arc::new(Self {
+            id,
+            transport,
+            out: Mutex::default(),
+            may_read: Notify::new(),
+            must_flush: Notify::new(),
+            flushing: Flag::default(),
+            touched: Flag::default(),
+            trusted: Flag::default(),
+            is_client: Flag::default(),
+            members_only,
+            half_frames,
+            meter,
+            tasks: Mutex::default(),
+        });
+        let reader = tokio::spawn(read(Arc::clone(&connection), decoder, incoming.clone()));
+        let flusher = tokio::spawn(flush(Arc::clone(&connection), incoming));
+        *connection.tasks() = vec![reader.abort_handle(), flusher.abort_handle()];
+        connection
+    }
+
+    /// Allows the connection's reader task to read again.
+    pub(crate) fn resume(&self) {
+        self.may_read.notify_one();
+    }
+
+    /// Queues a frame to be written to the socket.
+    pub(crate) fn push(&self, frame: EncodedFrame) {
+        self.outbox().push_frame(frame);
+    }
+
+    fn outbox(&self) -> MutexGuard<'_, Outbox> {
+        self.out.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn tasks(&self) -> MutexGuard<'_, Vec<AbortHandle>> {
+        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Queues a frame whose last bytes are the log entries after `prev` up to `through`.
+    pub(crate) fn push_entries(&self, frame: EncodedFrame, prev: Index, through: Index) {
+        let mut out = self.outbox();
+        let start = out.queued;
+        out.push_frame(frame);
+        let end = out.queued;
+        out.marks.push_back(EntryRangeMark { start, end, prev, through });
+    }
+
+    /// Returns the number of bytes that wait to be written to the socket.
+    pub(crate) fn waiting(&self) -> usize {
+        self.outbox().waiting
+    }
+
+    /// Writes as many of the waiting bytes as the socket takes.
+    pub(crate) fn flush(&self) -> FlushResult {
+        let mut out = self.outbox();
+        out.finish_small_slices();
+        while out.waiting > 0 {
+            match self.transport.write_some(&mut out.slices) {
+                Ok(written) => {
+                    count(&self.meter.writes);
+                    out.waiting -= written;
+                    out.written += written as u64;
+                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    if !self.flushing.replace(true) {
+                        self.must_flush.notify_one();
+                    }
+                    return FlushResult::Blocked;
+                }
+                Err(_) => return FlushResult::Broken,
+            }
+        }
+        FlushResult::All
+    }
+
+    /// Returns the progress of sent log entries, if it has changed: the index up to which the
+    /// socket has taken all entries, and the bytes that it has taken of the following ones.
+    pub(crate) fn take_sent(&self) -> Option<(Index, u64)> {
+        let mut out = self.outbox();
+        let written = out.written;
+        while let Some(mark) = out.marks.pop_front_if(|mark| mark.end <= written) {
+            out.sent = (mark.through, 0);
+        }
+        if let Some(mark) = out.marks.front().copied().filter(|mark| mark.start < written) {
+            out.sent = (mark.prev, written - mark.start);
+        }
+        let wait = (out.sent != out.told).then_some(out.sent);
+        out.told = out.sent;
+        wait
+    }
+
+    /// Limits the time for which the other end may take none of the sent data; then the connection
+    /// fails. By default the system retransmits at growing intervals, and after a minute's
+    /// partition it would wait another minute.
+    pub(crate) fn set_user_timeout(&self, time_limit: Duration) {
+        #[cfg(target_os = "linux")]
+        // An error means that the socket is broken already.
+        let _set = self.transport.socket().set_tcp_user_timeout(Some(time_limit));
+        #[cfg(not(target_os = "linux"))]
+        let _ = time_limit;
+    }
+
+    /// Raises the limit on the size of received frames, once the other end is known.
+    pub(crate) fn allow_large_frames(&self) {
+        self.trusted.set(true);
+    }
+
+    /// Ends the tasks of the connection. Its socket is closed when the last reference to the
+    /// connection is dropped.
+    pub(crate) fn close(&self) {
+        for task in self.tasks().drain(..) {
+            task.abort();
+        }
+    }
+}
+
+/// Lets the reader tasks deliver what is in the sockets' buffers. During the first yield the
+/// runtime asks the system which sockets are readable, during the second the readers run.
+pub(crate) async fn let_readers_deliver() {
+    for _ in 0..2 {
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Writes the waiting bytes of a connection whenever its socket takes more. Runs as a task.
+async fn flush(connection: Arc<Connection>, incoming: mpsc::UnboundedSender<ReactorEvent>) {
+    loop {
+        connection.must_flush.notified().await;
+        let mut pace = TransferSpeed::default();
+        loop {
+            // A client may leave a few bytes unread for as long as it likes.
+            let is_bounded = connection.is_client.get() && connection.waiting() > FREE_BYTES;
+            let writable = match is_bounded {
+                true => {
+                    pace.wait_at_minimum_speed(connection.transport.writable(), "takes its answers")
+                        .await
+                }
+                false => connection.transport.writable().await,
+            };
+            if let Err(error) = writable {
+                // The reader task reports a socket that is broken.
+                let _sent = is_bounded.then(|| {
+                    incoming.send(ReactorEvent::Closed { connection: connection.id, error })
+                });
+                return;
+            }
+            let before = connection.waiting();
+            if connection.flush() != FlushResult::Blocked {
+                break;
+            }
+            pace.count_moved_bytes(before.saturating_sub(connection.waiting()));
+            // A large frame takes time on a slow connection. As long as bytes move, the other end
+            // is alive.
+            let _sent = incoming.send(ReactorEvent::Wrote { connection: connection.id });
+        }
+        connection.flushing.set(false);
+        let _sent = incoming.send(ReactorEvent::Drained { connection: connection.id });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+
+    use raftwright_protocol::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role};
+    use raftwright_protocol::wire::Frame;
+    use tokio::time::{Instant, sleep_until};
+
+    use super::*;
+
+    type Pair = (Arc<Connection>, std::net::TcpStream, mpsc::UnboundedReceiver<ReactorEvent>);
+
+    /// Returns a connection whose other end belongs to the test.
+    async fn pair(members_only: Option<u64>) -> Pair {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let other = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (stream, _) = listener.accept().await.unwrap();
+        let (sender, incoming) = mpsc::unbounded_channel();
+        let talk = HandshakeSocket {
+            members_only,
+            ..HandshakeSocket::new(Transport::plain(stream)).unwrap()
+        };
+        (Connection::start(ConnectionId(1), talk, sender, Arc::default()), other, incoming)
+    }
+
+    fn in_a_reactor(test: impl Future<Output = ()>) {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(test);
+    }
+
+    #[test]
+    fn a_deadline_that_passed_comes_after_what_lies_in_the_sockets() {
+        in_a_reactor(async {
+            let (_connection, mut other, mut incoming) = pair(None).await;
+            let_readers_deliver().await;
+            // This thread stalls. Meanwhile the leader sends a message, and the deadline passes.
+            let deadline = Instant::now() - Duration::from_millis(50);
+            for slice in (Frame::Ping { nonce: 7 }).encode().slices() {
+                other.write_all(slice).unwrap();
+            }
+            tokio::select! {
+                biased;
+                _ = incoming.recv() => panic!("nothing can have been read yet"),
+                () = sleep_until(deadline) => {}
+            }
+            let_readers_deliver().await;
+            assert!(matches!(
+                incoming.try_recv(),
+                Ok(ReactorEvent::Frames { connection: ConnectionId(1), .. })
+            ));
+        });
+    }
+
+    #[test]
+    fn a_large_entry_that_moves_is_progress() {
+        in_a_reactor(async {
+            let (connection, mut other, mut incoming) = pair(None).await;
+            let size = 32 * 1024 * 1024;
+            let frame = EncodedFrame {
+                head: Bytes::from_static(b"head"),
+                trailer: vec![vec![0; size].into()],
+            };
+            connection.push_entries(frame, Index(6), Index(7));
+            assert_eq!(connection.flush(), FlushResult::Blocked);
+            let mut told = vec![connection.take_sent().unwrap()];
+            other.set_nonblocking(true).unwrap();
+            let mut bytes = vec![0; 64 * 1024];
+            // Read in small steps, so that the socket can only take the entry in many.
+            while connection.waiting() > 0 {
+                if let Err(error) = other.read(&mut bytes) {
+                    assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
+                }
+                let_readers_deliver().await;
+                while let Ok(ReactorEvent::Wrote { .. } | ReactorEvent::Drained { .. }) =
+                    incoming.try_recv()
+                {
+                    told.extend(connection.take_sent());
+                }
+            }
+            assert_eq!(told.pop(), Some((Index(7), 0)));
+            assert!(told.len() > 2, "{told:?}");
+            assert!(told.is_sorted() && told.iter().all(|(prev, _)| *prev == Index(6)), "{told:?}");
+        });
+    }
+
+    /// Returns all events that one frame from the other end causes.
+    async fn first_word(role: Role, members_only: Option<u64>) -> Vec<ReactorEvent> {
+        let (_connection, mut other, mut incoming) = pair(members_only).await;
+        let hello = Hello {
+            protocol: Protocols::OURS,
+            role,
+            from: PeerIdentity::default(),
+            to: ExpectedIdentity::default(),
+            starts: Vec::new(),
+        };
+        for slice in Frame::Hello(hello).encode().slices() {
+            other.write_all(slice).unwrap();
+        }
+        let mut heard = vec![incoming.recv().await.unwrap()];
+        while let Ok(more) = incoming.try_recv() {
+            heard.push(more);
+        }
+        heard
+    }
+
+    #[test]
+    fn the_last_descriptors_are_for_members() {
+        in_a_reactor(async {
+            for (role, members_only) in
+                [(Role::Peer, Some(9)), (Role::Snapshot, Some(9)), (Role::Client, None)]
+            {
+                let heard = first_word(role, members_only).await;
+                assert!(matches!(&heard[..], [ReactorEvent::Frames { .. }]), "{heard:?}");
+            }
+            let heard = first_word(Role::Client, Some(9)).await;
+            let turned_away = matches!(
+                &heard[..],
+                [ReactorEvent::Crowded { limit: 9 }, ReactorEvent::Closed { .. }]
+            );
+            assert!(turned_away, "{heard:?}");
+        });
+    }
+
+    #[test]
+    fn a_long_frame_is_heard_while_it_comes() {
+        in_a_reactor(async {
+            let (connection, mut other, mut incoming) = pair(None).await;
+            connection.allow_large_frames();
+            let (nonce, bytes) = (Frame::Ping { nonce: 7 }, vec![0; 1 << 20]);
+            let long = Frame::SnapshotChunk { offset: 0, bytes: bytes.into() }.encode();
+            for slice in nonce.encode().slices() {
+                other.write_all(slice).unwrap();
+            }
+            assert!(matches!(incoming.recv().await, Some(ReactorEvent::Frames { .. })));
+            connection.resume();
+            // As slowly as it is read.
+            for byte in long.slices().flatten() {
+                other.write_all(&[*byte]).unwrap();
+                let_readers_deliver().await;
+                if let Ok(heard) = incoming.try_recv() {
+                    return assert!(matches!(heard, ReactorEvent::Arriving { .. }), "{heard:?}");
+                }
+            }
+            panic!("nothing was said of it");
+        });
+    }
+}

@@ -1,0 +1,102 @@
+//! Connecting to an address, and the hello of a client.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use raftwright_protocol::Address;
+use raftwright_protocol::hello::{Hello, HelloReason, HelloRefused, Welcome};
+use raftwright_protocol::wire::Frame;
+use raftwright_server::server::NoConnection;
+use tokio::net::{TcpStream, lookup_host};
+use tokio::time::timeout;
+
+use crate::net::handshake_socket::HandshakeSocket;
+use crate::net::transport::Transport;
+use crate::security::policy::{DeniedMember, Security};
+
+/// Reason why connecting to a server did not lead to a welcome.
+#[derive(Debug)]
+pub(crate) enum DialError {
+    /// The connection was refused: no process listens at the address.
+    Refused,
+    /// The server at the address refused the hello.
+    Unwelcome(Box<HelloRefused>),
+    /// The server does not let this user or machine in.
+    Denied(String),
+    /// Any other error.
+    Failed(io::Error),
+}
+
+impl From<io::Error> for DialError {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::ConnectionRefused => Self::Refused,
+            io::ErrorKind::PermissionDenied => Self::Denied(error.to_string()),
+            _ => Self::Failed(error),
+        }
+    }
+}
+
+/// Connects to an address, sends a hello, and waits for the welcome.
+pub(crate) async fn dial_and_handshake(
+    address: &str,
+    security: &Security,
+    hello: Hello,
+    time_limit: Duration,
+) -> Result<(HandshakeSocket, Welcome), DialError> {
+    let conversation = async {
+        let stream = connect(address).await?;
+        let connection = match &security.login {
+            Some(certificate) => {
+                Security::log_in_with(certificate, stream, &parse(address)?).await?
+            }
+            None => security.secure_dialled(stream, !security.secret.is_empty()).await?,
+        };
+        let mut talk = HandshakeSocket::new(Transport::new(connection)?)?;
+        talk.send_frame(&Frame::Hello(hello)).await?;
+        match talk.receive_frame().await? {
+            Frame::Welcome(welcome) => {
+                talk.allow_large_frames();
+                Ok((talk, welcome))
+            }
+            Frame::Refused(refused) => match refused.reason {
+                HelloReason::Denied(what) => Err(DialError::Denied(what)),
+                _ => Err(DialError::Unwelcome(refused)),
+            },
+            _ => Err(io::Error::new(io::ErrorKind::InvalidData, "no welcome").into()),
+        }
+    };
+    match timeout(time_limit, conversation).await {
+        Ok(result) => result,
+        Err(_) => Err(DialError::Failed(io::ErrorKind::TimedOut.into())),
+    }
+}
+
+/// Connects to an address. Host names are resolved at every attempt, because a member may move.
+pub(crate) async fn connect(address: &str) -> io::Result<TcpStream> {
+    TcpStream::connect(&*resolve(&parse(address)?).await?).await
+}
+
+pub(crate) fn parse(address: &str) -> io::Result<Address> {
+    let invalid = |error| io::Error::new(io::ErrorKind::InvalidInput, format!("{error}"));
+    address.parse().map_err(invalid)
+}
+
+/// Resolves an address to its current socket addresses. An error means that the host name does not
+/// resolve.
+pub(crate) async fn resolve(address: &Address) -> io::Result<Vec<SocketAddr>> {
+    let Some(host) = address.host() else {
+        return Ok(vec![SocketAddr::from(([127, 0, 0, 1], address.port()))]);
+    };
+    lookup_host((host, address.port())).await.map(Iterator::collect)
+}
+
+/// Converts the I/O error of a failed dial to the error that the server gets.
+pub(crate) fn no_connection(error: &io::Error) -> NoConnection {
+    match (error.kind(), DeniedMember::in_error(error)) {
+        (io::ErrorKind::ConnectionRefused, _) => NoConnection::Refused,
+        (_, Some(DeniedMember { cluster })) => NoConnection::Denied { cluster },
+        _ => NoConnection::Failed(error.to_string()),
+    }
+}

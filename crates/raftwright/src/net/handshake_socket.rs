@@ -1,0 +1,85 @@
+//! Reading and writing of frames on a socket, also for the handshake of a client.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use raftwright_protocol::wire::{FRAME_BYTES_MAX, Frame, FrameDecoder, RawFrame, WireError};
+use socket2::TcpKeepalive;
+use tokio::sync::Semaphore;
+
+use crate::net::transport::Transport;
+
+/// Smallest buffer space for a read, in bytes.
+pub(crate) const READ_BYTES_MIN: usize = 4 * 1024;
+
+/// Time without data after which the system checks that the other end still exists. A machine that
+/// loses its power does not close its connections.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+
+/// A socket before it becomes a [`Connection`](super::connection::Connection). Clients use it for
+/// the handshake.
+#[derive(Debug)]
+pub(crate) struct HandshakeSocket {
+    pub(crate) transport: Transport,
+    pub(crate) decoder: FrameDecoder,
+    /// Limit on file descriptors, if too few are left for clients: then only members are accepted.
+    pub(crate) members_only: Option<u64>,
+    /// Budget in KiB, shared by all clients, for large frames that have arrived only in part.
+    pub(crate) half_frames: Option<Arc<Semaphore>>,
+}
+
+impl HandshakeSocket {
+    pub(crate) fn new(transport: Transport) -> io::Result<Self> {
+        let socket = transport.socket();
+        socket.set_tcp_nodelay(true)?;
+        let probes = TcpKeepalive::new().with_time(SILENCE_MAX).with_interval(SILENCE_MAX / 3);
+        socket.set_tcp_keepalive(&probes)?;
+        let mut decoder = FrameDecoder::default();
+        transport.take_early_bytes(&mut decoder)?;
+        Ok(Self { transport, decoder, members_only: None, half_frames: None })
+    }
+
+    /// Sends a frame during the handshake.
+    pub(crate) async fn send_frame(&mut self, frame: &Frame) -> io::Result<()> {
+        let mut slices: VecDeque<Bytes> = frame.encode().into_slices().collect();
+        let mut waiting: usize = slices.iter().map(Bytes::len).sum();
+        while waiting > 0 {
+            self.transport.writable().await?;
+            match self.transport.write_some(&mut slices) {
+                Ok(written) => waiting -= written,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for the next frame during the handshake.
+    pub(crate) async fn receive_frame(&mut self) -> io::Result<Frame> {
+        loop {
+            if let Some(frame) = next(&mut self.decoder).map_err(invalid_data_error)? {
+                return Ok(frame);
+            }
+            self.transport.readable().await?;
+            self.transport.read_some(&mut self.decoder, READ_BYTES_MIN)?;
+        }
+    }
+
+    /// Raises the limit on the size of received frames, once the other end is known.
+    pub(crate) fn allow_large_frames(&mut self) {
+        self.decoder.set_frame_bytes_max(FRAME_BYTES_MAX);
+    }
+}
+
+/// Converts an error in a received frame to an I/O error.
+pub(crate) fn invalid_data_error(error: WireError) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, error)
+}
+
+/// Returns the next complete frame that was received, if there is one.
+pub(crate) fn next(decoder: &mut FrameDecoder) -> Result<Option<Frame>, WireError> {
+    decoder.next_frame()?.map(RawFrame::decode).transpose()
+}

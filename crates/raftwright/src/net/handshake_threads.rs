@@ -1,0 +1,254 @@
+//! The threads that accept and open connections, with their handshakes. So the event loop does not wait
+//! for cryptography, however many clients connect at once, and neither do connections to other members.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, TcpListener};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use raftwright_server::server::DialId;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use tokio::net::TcpStream;
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::mpsc::UnboundedSender;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::task::AbortHandle;
+use tokio::time::{sleep, timeout};
+
+use crate::net::dial;
+use crate::net::listen;
+use crate::runtime::incoming::ReactorEvent;
+use crate::runtime::notice;
+use crate::security::policy::{DeniedMember, Security};
+
+/// Time for the handshake of an inbound connection, at most.
+const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
+
+/// Handshakes under way at the same time with one other machine, at most. Further ones wait.
+const HANDSHAKES_MAX: usize = 32;
+
+/// Number of other machines at which those without a handshake are forgotten.
+const MACHINES_MAX: usize = 1024;
+
+/// Pause after an error of a listening socket: no descriptor is free, or the other end has gone.
+const ACCEPT_RETRY: Duration = Duration::from_millis(10);
+
+/// The two running threads. They end when this value is dropped.
+#[derive(Debug)]
+pub(crate) struct HandshakeThreads {
+    accepting: RuntimeThread,
+    dialling: RuntimeThread,
+    security: Arc<Security>,
+    /// Own address of the server, for refused connections.
+    address: Arc<str>,
+}
+
+/// Limits of the handshakes with each other machine, so that one machine can neither take all time and
+/// memory for them, nor the places of the others.
+#[derive(Debug, Default)]
+struct HandshakeLimits(Mutex<BTreeMap<IpAddr, Arc<Semaphore>>>);
+
+impl HandshakeLimits {
+    /// Waits until another handshake with this machine may begin. It ends when the permit is dropped.
+    async fn begin(&self, peer: IpAddr) -> Option<OwnedSemaphorePermit> {
+        let limit = {
+            let mut limits = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            if limits.len() >= MACHINES_MAX {
+                limits.retain(|_, limit| Arc::strong_count(limit) > 1);
+            }
+            let limit = limits.entry(peer);
+            Arc::clone(limit.or_insert_with(|| Arc::new(Semaphore::new(HANDSHAKES_MAX))))
+        };
+        // It is never closed.
+        limit.acquire_owned().await.ok()
+    }
+}
+
+/// A thread that runs the tasks of a runtime.
+#[derive(Debug)]
+struct RuntimeThread {
+    runtime: Handle,
+    stop: Option<oneshot::Sender<()>>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl RuntimeThread {
+    fn start(name: &str) -> io::Result<Self> {
+        let runtime = Builder::new_current_thread().enable_io().enable_time().build()?;
+        let handle = runtime.handle().clone();
+        let (stop, stopped) = oneshot::channel::<()>();
+        let thread = notice::spawn(name, move || {
+            let _dropped = runtime.block_on(stopped);
+            // A host name lookup that is under way must not keep the node from ending.
+            runtime.shutdown_background();
+        })?;
+        Ok(Self { runtime: handle, stop: Some(stop), thread: Some(thread) })
+    }
+}
+
+impl HandshakeThreads {
+    pub(crate) fn start(security: Arc<Security>, address: &str) -> io::Result<Self> {
+        let accepting = RuntimeThread::start("raft-accept")?;
+        let dialling = RuntimeThread::start("raft-dial")?;
+        Ok(Self { accepting, dialling, security, address: address.into() })
+    }
+
+    /// Returns `true` if other machines may connect without encryption and without a secret.
+    pub(crate) fn is_insecure(&self) -> bool {
+        self.security.insecure
+    }
+
+    /// Sets the cluster of which this server is a member, for the next handshakes.
+    pub(crate) fn set_cluster(&self, cluster: Option<u128>) {
+        *self.security.cluster.lock().unwrap_or_else(PoisonError::into_inner) = cluster;
+    }
+
+    /// Returns the seconds until the certificate for clients expires; `None` without one.
+    pub(crate) fn certificate_seconds_left(&self) -> Option<i64> {
+        self.security.certificates.as_ref().map(|certificates| certificates.seconds_left())
+    }
+
+    /// Accepts connections from these listening sockets for as long as the node runs.
+    pub(crate) fn accept_from(
+        &self,
+        listeners: Vec<TcpListener>,
+        events: &UnboundedSender<ReactorEvent>,
+    ) -> io::Result<()> {
+        let _runtime = self.accepting.runtime.enter();
+        if let Some(certificates) = &self.security.certificates {
+            tokio::spawn(Arc::clone(certificates).reload_on_change());
+        }
+        if let Some(file) = self.security.secret_file.clone() {
+            let (security, events) = (Arc::clone(&self.security), events.clone());
+            let on_withdrawal = move || {
+                security.join_tokens.clear();
+                // The node may have ended.
+                let _sent = events.send(ReactorEvent::SecretWithdrawn);
+            };
+            tokio::spawn(self.security.secret.clone().reload_on_change(file, on_withdrawal));
+        }
+        let limits = Arc::<HandshakeLimits>::default();
+        for listener in listeners {
+            let listener = tokio::net::TcpListener::from_std(listener)?;
+            let (security, address) = (Arc::clone(&self.security), Arc::clone(&self.address));
+            let (events, limits) = (events.clone(), Arc::clone(&limits));
+            tokio::spawn(async move {
+                loop {
+                    let Ok((stream, _)) = listener.accept().await else {
+                        sleep(ACCEPT_RETRY).await;
+                        continue;
+                    };
+                    let (security, address) = (Arc::clone(&security), Arc::clone(&address));
+                    let (events, limits) = (events.clone(), Arc::clone(&limits));
+                    tokio::spawn(async move {
+                        // The node may have ended.
+                        let _sent = accept(stream, &security, &address, &limits)
+                            .await
+                            .map(|event| events.send(event));
+                    });
+                }
+            });
+        }
+        Ok(())
+    }
+
+    /// Connects to the address of another server. The lookup of its host name continues if the
+    /// attempt is cancelled, because it may take long to find out that a name does not resolve.
+    pub(crate) fn dial(
+        &self,
+        dial: DialId,
+        address: String,
+        with_keys: bool,
+        events: UnboundedSender<ReactorEvent>,
+    ) -> AbortHandle {
+        let (security, failed) = (Arc::clone(&self.security), events.clone());
+        let place = address.clone();
+        let task = async move {
+            let look_up = tokio::spawn(async move {
+                let address = dial::parse(&address)?;
+                let found = dial::resolve(&address).await;
+                if let (Err(error), Some(host)) = (&found, address.host()) {
+                    let (host, error) = (host.to_owned(), error.to_string());
+                    // The server may have restarted since the dial.
+                    let _sent = failed.send(ReactorEvent::Unresolved { host, error });
+                }
+                found
+            });
+            let result = match look_up.await {
+                Ok(Ok(found)) => match TcpStream::connect(&*found).await {
+                    Ok(stream) => security.secure_dialled(stream, with_keys).await,
+                    Err(error) => Err(error),
+                },
+                Ok(Err(error)) => Err(error),
+                Err(error) => Err(error.into()),
+            };
+            if let Err(error) = &result
+                && error.kind() == ErrorKind::PermissionDenied
+            {
+                let text = format!("cannot connect to {place}: {error}");
+                let _sent = events.send(ReactorEvent::Denied { text });
+            }
+            // The server may have restarted since the dial.
+            let _sent = events.send(ReactorEvent::Dialled { dial, result });
+        };
+        self.dialling.runtime.spawn(task).abort_handle()
+    }
+}
+
+/// Does the handshake on a new inbound connection. Returns the event for the reactor, if there is one.
+async fn accept(
+    stream: TcpStream,
+    security: &Security,
+    address: &str,
+    limits: &HandshakeLimits,
+) -> Option<ReactorEvent> {
+    if let Some(limit) = listen::lacks_descriptors(&stream, listen::KEPT) {
+        return Some(ReactorEvent::Crowded { limit });
+    }
+    let kept = listen::KEPT + listen::KEPT_FOR_MEMBERS;
+    let members_only = listen::lacks_descriptors(&stream, kept);
+    let peer = stream.peer_addr().ok()?.ip().to_canonical();
+    // Without this, silent connections would take the places of others.
+    timeout(HANDSHAKE_MAX, stream.peek(&mut [0])).await.ok()?.ok()?;
+    let _permit = match peer.is_loopback() {
+        true => None,
+        false => limits.begin(peer).await,
+    };
+    if has_gone(&stream) {
+        return None;
+    }
+    match timeout(HANDSHAKE_MAX, security.secure_accepted(stream, address)).await.ok()? {
+        Ok(connection) => {
+            connection.map(|connection| ReactorEvent::Accepted { connection, members_only })
+        }
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            if let Some(DeniedMember { cluster }) = DeniedMember::in_error(&error) {
+                return Some(ReactorEvent::DeniedMember { cluster, from: peer });
+            }
+            let text = format!("refused a connection from {peer}: {error}");
+            Some(ReactorEvent::Denied { text })
+        }
+        // The other end has gone, or speaks no protocol of this server.
+        Err(_) => None,
+    }
+}
+
+/// Returns `true` if the other end has closed the connection, perhaps after it has sent something. Then a
+/// handshake would be in vain.
+fn has_gone(stream: &TcpStream) -> bool {
+    let mut end = [PollFd::new(stream, PollFlags::RDHUP)];
+    let now = Timespec { tv_sec: 0, tv_nsec: 0 };
+    poll(&mut end, Some(&now)).is_ok_and(|ended| ended > 0)
+}
+
+impl Drop for RuntimeThread {
+    fn drop(&mut self) {
+        drop(self.stop.take());
+        // The thread owns the listening sockets. They must be closed when the node has ended.
+        if let Some(thread) = self.thread.take() {
+            let _ended = thread.join();
+        }
+    }
+}

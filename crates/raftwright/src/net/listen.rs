@@ -1,0 +1,193 @@
+//! Listening sockets of a node.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
+use std::os::fd::{AsRawFd, RawFd};
+use std::pin::pin;
+use std::time::Duration;
+
+use raftwright_protocol::Address;
+use raftwright_server::notice::Notice;
+use rustix::process::{Resource, getrlimit};
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use crate::net::dial;
+use crate::runtime::context::NodeContext;
+use crate::runtime::notice;
+use crate::{Failure, FailureClass};
+
+/// Connections that may wait to be accepted.
+const BACKLOG: i32 = 1024;
+
+/// File descriptors that are kept free of connections, because the log needs two for each segment,
+/// and snapshots and dials need some.
+pub(crate) const KEPT: u64 = 128;
+
+/// Further file descriptors that are kept free of clients. Without connections to the other
+/// members, a member drops out of the cluster, however many clients it serves.
+pub(crate) const KEPT_FOR_MEMBERS: u64 = 64;
+
+/// Pause before the next lookup of a host name that did not resolve.
+const NAME_RETRY: Duration = Duration::from_secs(1);
+
+/// Address at which a node listens, and its listening sockets.
+#[derive(Debug)]
+pub(crate) struct ListenAddress {
+    /// Address to listen at.
+    address: Address,
+    /// Other members and clients dial another address.
+    is_bound: bool,
+    /// Listening sockets; `None` until the host name resolves.
+    listeners: Option<Vec<TcpListener>>,
+}
+
+impl ListenAddress {
+    /// Listens at `bind`, or without it at the node's own address.
+    pub(crate) fn open(own: &Address, bind: Option<Address>) -> Result<Self, Failure> {
+        let is_bound = bind.is_some();
+        let address = bind.unwrap_or_else(|| own.clone());
+        let listeners = listen(&address)?;
+        Ok(Self { address, is_bound, listeners })
+    }
+
+    /// Returns the listening sockets, once the host name resolves. Returns `None` if the node is
+    /// asked to stop before that.
+    pub(crate) async fn listeners(
+        self,
+        context: &mut NodeContext,
+    ) -> Result<Option<Vec<TcpListener>>, Failure> {
+        let Self { address, is_bound, listeners } = self;
+        let listeners = match listeners {
+            Some(listeners) => listeners,
+            None => match wait_for_name(context, &address).await? {
+                Some(listeners) => listeners,
+                None => return Ok(None),
+            },
+        };
+        let is_local = |listener: &TcpListener| {
+            listener.local_addr().is_ok_and(|address| address.ip().is_loopback())
+        };
+        let loopback = listeners.iter().all(is_local);
+        notice::emit(&Notice::Listening { address: address.to_string(), loopback });
+        if is_bound {
+            let own = &context.settings.address;
+            notice::emit(&Notice::Fact(format!("other servers and clients dial {own}")));
+        } else if loopback && !address.is_loopback() {
+            warn_of_loopback(context);
+        }
+        Ok(Some(listeners))
+    }
+}
+
+/// Looks up the host name of the node's listening address until it resolves, then listens.
+async fn wait_for_name(
+    context: &mut NodeContext,
+    address: &Address,
+) -> Result<Option<Vec<TcpListener>>, Failure> {
+    context.tell_unresolved(address.host().unwrap_or_default(), "this server is to listen there");
+    let mut listening = pin!(async {
+        loop {
+            sleep(NAME_RETRY).await;
+            let wanted = address.clone();
+            match spawn_blocking(move || listen(&wanted)).await {
+                Ok(Ok(None)) => {}
+                Ok(done) => return done,
+                Err(_) => return Err(Failure::for_panicked_thread()),
+            }
+        }
+    });
+    loop {
+        tokio::select! {
+            done = &mut listening => return done,
+            Some(incoming) = context.next() => {
+                if context.stops_without_server(incoming) {
+                    return Ok(None);
+                }
+            }
+        }
+    }
+}
+
+/// Warns if the node's own host name resolves to a loopback address, as `/etc/hosts` often says,
+/// while an initial member is on another machine.
+fn warn_of_loopback(context: &NodeContext) {
+    let own = context.settings.address.clone();
+    let others: Vec<Address> =
+        context.settings.cluster.iter().filter(|other| **other != own).cloned().collect();
+    tokio::spawn(async move {
+        for other in others {
+            let Ok(found) = dial::resolve(&other).await else { continue };
+            if found.iter().any(|at| !at.ip().is_loopback()) {
+                return notice::emit(&Notice::Unreachable {
+                    member: other.to_string(),
+                    host: own.host().unwrap_or_default().to_owned(),
+                    bind: format!("0.0.0.0:{}", own.port()),
+                });
+            }
+        }
+    });
+}
+
+/// Listens at an address. Without a host, only this machine can connect, over IPv4 and IPv6.
+/// Returns `None` if the host name does not resolve.
+fn listen(address: &Address) -> Result<Option<Vec<TcpListener>>, Failure> {
+    let failed = |error: io::Error| Failure {
+        class: FailureClass::Address(error.kind()),
+        what: format!("cannot listen at {address}: {error}"),
+    };
+    if !address.is_hostless() {
+        let host = address.host().unwrap_or_default();
+        let Ok(found) = (host, address.port()).to_socket_addrs() else { return Ok(None) };
+        return found.map(listen_at).collect::<io::Result<_>>().map(Some).map_err(failed);
+    }
+    let four = listen_at(SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), address.port()));
+    let four = four.map_err(failed)?;
+    match listen_at(SocketAddr::new(IpAddr::V6(Ipv6Addr::LOCALHOST), address.port())) {
+        Ok(six) => Ok(Some(vec![four, six])),
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse => Err(failed(error)),
+        // This machine has no IPv6.
+        Err(_) => Ok(Some(vec![four])),
+    }
+}
+
+/// Opens a listening socket at this address.
+fn listen_at(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+    if address.is_ipv6() {
+        // `[::]` stands for every address of this machine.
+        socket.set_only_v6(!address.ip().is_unspecified())?;
+    }
+    // Take the port even if old connections to it still linger.
+    socket.set_reuse_address(true)?;
+    socket.bind(&address.into())?;
+    socket.listen(BACKLOG)?;
+    socket.set_nonblocking(true)?;
+    Ok(socket.into())
+}
+
+/// Returns the limit on this process's file descriptors, if fewer than `kept` are left after this
+/// connection.
+pub(crate) fn lacks_descriptors(connection: &impl AsRawFd, kept: u64) -> Option<u64> {
+    let limit = getrlimit(Resource::Nofile).current?;
+    leaves_too_few_descriptors(connection.as_raw_fd(), limit, kept).then_some(limit)
+}
+
+/// Returns `true` if fewer than `kept` file descriptors are left. The system assigns the lowest
+/// free number, so all lower ones are in use.
+fn leaves_too_few_descriptors(number: RawFd, limit: u64, kept: u64) -> bool {
+    u64::try_from(number).is_ok_and(|number| number + kept >= limit)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_descriptors_are_not_for_connections() {
+        assert!(!leaves_too_few_descriptors(871, 1000, KEPT));
+        assert!(leaves_too_few_descriptors(872, 1000, KEPT));
+        assert!(leaves_too_few_descriptors(9, 20, KEPT), "of so few, none is for connections");
+    }
+}

@@ -1,0 +1,207 @@
+//! Reads frames from a socket, and limits the memory that clients' frames take.
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use raftwright_protocol::hello::Role;
+use raftwright_protocol::wire::{FRAME_BYTES_MAX, Frame, FrameDecoder};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::time::timeout_at;
+
+use crate::net::connection::Connection;
+use crate::net::handshake_socket::{READ_BYTES_MIN, invalid_data_error, next};
+use crate::net::transport::Transport;
+use crate::runtime::incoming::ReactorEvent;
+use crate::runtime::observe::count;
+
+/// Largest buffer space for one read, in bytes. After a read that filled its space, the next one
+/// gets twice as much. So many connections take little memory, and busy ones need few system calls.
+const READ_BYTES_MAX: usize = 256 * 1024;
+
+/// Frames that are decoded at once. The others stay encoded, because that takes less memory.
+const FRAMES_MAX: usize = 1024;
+
+/// Shortest time between two reports that a long frame is arriving. The shortest election timeout
+/// is a few times as long.
+const ARRIVING_EVERY: Duration = Duration::from_millis(10);
+
+/// Size in bytes up to which a client's frame needs no part of the shared budget. The same number
+/// of unread answer bytes may wait without a time limit.
+pub(crate) const FREE_BYTES: usize = 256 * 1024;
+
+/// Budget in KiB, shared by all clients of a member, for larger frames that have arrived only in
+/// part.
+pub(crate) const HALF_FRAMES_KIB: usize = 64 * 1024;
+
+/// Bytes that a client must move in every [`PACE_TIME`] while it sends a frame, or has many answers
+/// to read. Otherwise its connection is closed, because it keeps memory that others need.
+const PACE_BYTES: usize = 64 * 1024;
+const PACE_TIME: Duration = Duration::from_secs(10);
+
+/// Measures the speed of a transfer on a socket, to detect a client that is too slow.
+#[derive(Debug, Default)]
+pub(crate) struct TransferSpeed {
+    /// Start of the current interval, and the bytes moved since then.
+    since: Option<Instant>,
+    bytes: usize,
+}
+
+/// Limits for a client's frames that have arrived only in part.
+struct PartialFrameLimits {
+    half_frames: Arc<Semaphore>,
+    permit: Option<OwnedSemaphorePermit>,
+    pace: TransferSpeed,
+}
+
+impl TransferSpeed {
+    /// Counts bytes that a client has sent or taken.
+    pub(crate) const fn count_moved_bytes(&mut self, bytes: usize) {
+        self.bytes += bytes;
+    }
+
+    /// Waits until a socket is ready. Returns an error if the client at the other end is too slow.
+    pub(crate) async fn wait_at_minimum_speed(
+        &mut self,
+        ready: impl Future<Output = io::Result<()>>,
+        doing: &str,
+    ) -> io::Result<()> {
+        let mut ready = std::pin::pin!(ready);
+        loop {
+            let since = *self.since.get_or_insert_with(Instant::now);
+            let ended = timeout_at((since + PACE_TIME).into(), &mut ready).await;
+            if since.elapsed() >= PACE_TIME {
+                if self.bytes < PACE_BYTES {
+                    let limit = PACE_BYTES >> 10;
+                    let seconds = PACE_TIME.as_secs();
+                    let what = format!("it {doing} at less than {limit} KiB in {seconds} s");
+                    return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+                }
+                *self = Self::default();
+            }
+            if let Ok(ended) = ended {
+                return ended;
+            }
+        }
+    }
+}
+
+impl PartialFrameLimits {
+    fn new(half_frames: Arc<Semaphore>) -> Self {
+        Self { half_frames, permit: None, pace: TransferSpeed::default() }
+    }
+
+    /// Waits for more bytes of a client's frame of this size. The size is zero if no frame has
+    /// begun.
+    async fn readable(&mut self, stream: &Transport, begun_bytes: usize) -> io::Result<()> {
+        if begun_bytes == 0 {
+            return stream.readable().await;
+        }
+        if begun_bytes > FREE_BYTES && self.permit.is_none() {
+            let kib = u32::try_from(begun_bytes >> 10).unwrap_or(u32::MAX);
+            // The semaphore is never closed.
+            self.permit = Arc::clone(&self.half_frames).acquire_many_owned(kib).await.ok();
+            self.pace = TransferSpeed::default();
+        }
+        self.pace.wait_at_minimum_speed(stream.readable(), "sends a request").await
+    }
+
+    /// Releases this client's part of the shared memory budget for large frames, because all
+    /// complete frames are processed.
+    fn release_budget(&mut self) {
+        (self.permit, self.pace) = (None, TransferSpeed::default());
+    }
+}
+
+/// Returns the buffer space for the next read from a socket, given the space and the received bytes
+/// of the last one.
+fn next_buffer_size(room: usize, taken: usize) -> usize {
+    if taken >= room {
+        READ_BYTES_MAX.min(2 * room)
+    } else if taken < room / 4 {
+        READ_BYTES_MIN.max(room / 2)
+    } else {
+        room
+    }
+}
+
+/// Returns `true` if the frame is the hello of a client.
+fn is_client(frame: &Frame) -> bool {
+    matches!(frame, Frame::Hello(hello) if hello.role == Role::Client)
+}
+
+/// Reads frames from a connection until it ends, and passes them to the reactor.
+pub(crate) async fn read(
+    connection: Arc<Connection>,
+    mut decoder: FrameDecoder,
+    incoming: mpsc::UnboundedSender<ReactorEvent>,
+) {
+    let id = connection.id;
+    // Expected number of frames: as many as the last time.
+    let mut expected = 1;
+    let mut room = READ_BYTES_MIN;
+    let (mut grew, mut told) = (false, Instant::now());
+    let mut bounds = None;
+    let error = loop {
+        if connection.trusted.get() {
+            decoder.set_frame_bytes_max(FRAME_BYTES_MAX);
+        }
+        let mut frames = Vec::with_capacity(expected);
+        let ended = loop {
+            if frames.len() == FRAMES_MAX {
+                break None;
+            }
+            match next(&mut decoder) {
+                Ok(Some(frame)) => frames.push(frame),
+                Ok(None) => break None,
+                Err(error) => break Some(invalid_data_error(error)),
+            }
+        };
+        if !connection.trusted.get() && frames.iter().any(is_client) {
+            if let Some(limit) = connection.members_only {
+                let _sent = incoming.send(ReactorEvent::Crowded { limit });
+                break io::Error::other("too few descriptors are left for clients");
+            }
+            connection.is_client.set(true);
+            bounds = connection.half_frames.clone().map(PartialFrameLimits::new);
+        }
+        let count_of_frames = frames.len();
+        if count_of_frames > 0 {
+            expected = count_of_frames;
+            // The reactor outlives its connections.
+            let _sent = incoming.send(ReactorEvent::Frames { connection: id, frames });
+            connection.may_read.notified().await;
+            bounds.iter_mut().for_each(PartialFrameLimits::release_budget);
+        } else if grew && told.elapsed() >= ARRIVING_EVERY {
+            told = Instant::now();
+            let _sent = incoming.send(ReactorEvent::Arriving { connection: id });
+        }
+        grew = false;
+        if let Some(error) = ended {
+            break error;
+        }
+        if count_of_frames == FRAMES_MAX {
+            continue;
+        }
+        let readable = match &mut bounds {
+            Some(bounds) => {
+                bounds.readable(&connection.transport, decoder.incoming_frame_bytes()).await
+            }
+            None => connection.transport.readable().await,
+        };
+        if let Err(error) = readable {
+            break error;
+        }
+        match connection.transport.read_some(&mut decoder, room) {
+            Ok(0) => {}
+            Ok(taken) => {
+                count(&connection.meter.reads);
+                room = next_buffer_size(room, taken);
+                grew = true;
+                bounds.iter_mut().for_each(|bounds| bounds.pace.count_moved_bytes(taken));
+            }
+            Err(error) => break error,
+        }
+    };
+    let _sent = incoming.send(ReactorEvent::Closed { connection: id, error });
+}

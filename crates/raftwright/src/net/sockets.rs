@@ -1,0 +1,185 @@
+//! The sockets of one life: open connections, and dials under way.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftwright_core::Index;
+use raftwright_protocol::credential::Credential;
+use raftwright_protocol::wire::EncodedFrame;
+use raftwright_server::server::binding::ConnectionId;
+use raftwright_server::server::{self, DialId};
+use tokio::sync::Semaphore;
+use tokio::sync::mpsc::UnboundedSender;
+use tokio::task::AbortHandle;
+
+use crate::net::connection::{Connection, FlushResult};
+use crate::net::handshake_socket::HandshakeSocket;
+use crate::net::reader::HALF_FRAMES_KIB;
+use crate::net::transport::{NewConnection, Transport};
+use crate::runtime::context::NodeContext;
+use crate::runtime::incoming::ReactorEvent;
+
+/// All open connections of a node, and the attempts to connect that are under way.
+#[derive(Debug)]
+pub(crate) struct Sockets {
+    connections: BTreeMap<ConnectionId, Arc<Connection>>,
+    half_frames: Arc<Semaphore>,
+    dials: BTreeMap<DialId, AbortHandle>,
+    /// Connections that have something to write, or have just written all of it.
+    touched: BTreeSet<ConnectionId>,
+}
+
+impl Default for Sockets {
+    fn default() -> Self {
+        Self {
+            connections: BTreeMap::new(),
+            half_frames: Arc::new(Semaphore::new(HALF_FRAMES_KIB)),
+            dials: BTreeMap::new(),
+            touched: BTreeSet::new(),
+        }
+    }
+}
+
+impl Sockets {
+    /// Takes over a new connection. Returns an error if its socket is broken already.
+    pub(crate) fn add(
+        &mut self,
+        context: &mut NodeContext,
+        connection: NewConnection,
+        members_only: Option<u64>,
+    ) -> std::io::Result<(ConnectionId, Credential)> {
+        let credential = connection.credential;
+        let half_frames = Some(Arc::clone(&self.half_frames));
+        let talk = HandshakeSocket::new(Transport::new(connection)?)?;
+        let talk = HandshakeSocket { members_only, half_frames, ..talk };
+        let id = context.number_connection();
+        let meter = Arc::clone(&context.observed.meter);
+        let connection = Connection::start(id, talk, context.sender.clone(), meter);
+        self.connections.insert(id, connection);
+        Ok((id, credential))
+    }
+
+    /// Queues a frame on a connection. If it ends with log entries, `entries` is the index before
+    /// the first and that of the last.
+    pub(crate) fn push(
+        &mut self,
+        id: ConnectionId,
+        frame: EncodedFrame,
+        entries: Option<(Index, Index)>,
+    ) {
+        let Some(connection) = self.connections.get(&id) else { return };
+        match entries {
+            Some((prev, through)) => connection.push_entries(frame, prev, through),
+            None => connection.push(frame),
+        }
+        if !connection.touched.replace(true) {
+            self.touched.insert(id);
+        }
+    }
+
+    /// Records that the socket of a connection was full and takes bytes again.
+    pub(crate) fn mark_writable(&mut self, id: ConnectionId) {
+        if let Some(connection) = self.connections.get(&id) {
+            connection.touched.set(true);
+            self.touched.insert(id);
+        }
+    }
+
+    /// Returns `true` if [`Self::flush_next`] must be called: a connection has something to send,
+    /// or has just sent all of it.
+    pub(crate) fn is_touched(&self) -> bool {
+        !self.touched.is_empty()
+    }
+
+    /// Writes once to the next connection that has something to send, and returns its write status.
+    /// The status is `None` if the socket is broken: its reader may be paused, and would never
+    /// notice.
+    pub(crate) fn flush_next(&mut self) -> Option<(ConnectionId, Option<server::WriteStatus>)> {
+        loop {
+            let id = self.touched.pop_first()?;
+            if let Some(connection) = self.connections.get(&id) {
+                connection.touched.set(false);
+                let broken = connection.flush() == FlushResult::Broken;
+                return Some((id, (!broken).then(|| write_status(connection))));
+            }
+        }
+    }
+
+    /// Returns the current write status of a connection: the bytes that wait, and the entries that
+    /// the socket has taken.
+    pub(crate) fn write_status(&self, id: ConnectionId) -> Option<server::WriteStatus> {
+        self.connections.get(&id).map(|connection| write_status(connection))
+    }
+
+    /// Closes a connection, after writing as much of the queued frames as the socket takes.
+    pub(crate) fn close(&mut self, id: ConnectionId) {
+        if let Some(connection) = self.connections.remove(&id) {
+            connection.flush();
+            connection.close();
+        }
+    }
+
+    /// Ends all connections of clients, and those that may still turn out to be. Members prove their own keys.
+    pub(crate) fn cut_clients(&self, events: &UnboundedSender<ReactorEvent>) {
+        for (id, connection) in &self.connections {
+            if connection.is_client.get() || !connection.trusted.get() {
+                // The receiver belongs to the caller.
+                let _sent = events.send(ReactorEvent::Cut(*id));
+            }
+        }
+    }
+
+    /// Allows the connection to deliver more frames.
+    pub(crate) fn resume(&self, id: ConnectionId) {
+        if let Some(connection) = self.connections.get(&id) {
+            connection.resume();
+        }
+    }
+
+    /// Raises the limit on the size of received frames on a connection.
+    pub(crate) fn allow_large_frames(&self, id: ConnectionId) {
+        if let Some(connection) = self.connections.get(&id) {
+            connection.allow_large_frames();
+        }
+    }
+
+    /// Lets a connection fail if the other end takes no data for `time_limit` milliseconds.
+    pub(crate) fn set_user_timeout(&self, id: ConnectionId, time_limit: u64) {
+        if let Some(connection) = self.connections.get(&id) {
+            connection.set_user_timeout(Duration::from_millis(time_limit));
+        }
+    }
+
+    /// Connects to the address of another server.
+    pub(crate) fn dial(
+        &mut self,
+        context: &NodeContext,
+        dial: DialId,
+        address: String,
+        with_keys: bool,
+    ) {
+        let events = context.sender.clone();
+        let task = context.handshakes.dial(dial, address, with_keys, events);
+        self.dials.insert(dial, task);
+    }
+
+    /// Ends an attempt to connect that is finished, or that is no longer needed.
+    pub(crate) fn end_dial(&mut self, dial: DialId) {
+        if let Some(task) = self.dials.remove(&dial) {
+            task.abort();
+        }
+    }
+}
+
+impl Drop for Sockets {
+    fn drop(&mut self) {
+        self.dials.values().for_each(AbortHandle::abort);
+        self.connections.values().for_each(|connection| connection.close());
+    }
+}
+
+/// Returns the current write status of an open connection.
+fn write_status(connection: &Connection) -> server::WriteStatus {
+    server::WriteStatus { waiting: connection.waiting(), sent: connection.take_sent() }
+}

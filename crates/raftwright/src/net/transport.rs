@@ -1,0 +1,169 @@
+//! The bytes of a connection: on a socket, with or without TLS.
+
+use std::collections::VecDeque;
+use std::io::{self, IoSlice};
+use std::sync::{Mutex, PoisonError};
+
+use bytes::{Bytes, BytesMut};
+use raftwright_protocol::credential::Credential;
+use raftwright_protocol::wire::FrameDecoder;
+use socket2::SockRef;
+use tokio::net::TcpStream;
+
+use crate::security::tls::{TlsStream, advance};
+
+/// Slices in one write call, at most.
+const SLICES_MAX: usize = 64;
+
+/// A socket, with its encryption if it has one.
+#[derive(Debug)]
+pub(crate) struct Transport {
+    stream: TcpStream,
+    /// Only one thread at a time uses a connection, so nothing waits for this lock.
+    tls: Option<Mutex<TlsStream>>,
+}
+
+/// A new connection on its way from the thread that did the handshake.
+#[derive(Debug)]
+pub(crate) struct NewConnection {
+    pub(crate) stream: std::net::TcpStream,
+    pub(crate) tls: Option<Box<TlsStream>>,
+    pub(crate) credential: Credential,
+}
+
+impl Transport {
+    /// Takes over a new connection into the runtime of this thread.
+    pub(crate) fn new(new: NewConnection) -> io::Result<Self> {
+        let NewConnection { stream, tls, .. } = new;
+        Ok(Self { stream: TcpStream::from_std(stream)?, tls: tls.map(|tls| Mutex::new(*tls)) })
+    }
+
+    /// Uses a socket without encryption.
+    pub(crate) const fn plain(stream: TcpStream) -> Self {
+        Self { stream, tls: None }
+    }
+
+    /// Waits until the socket has received bytes.
+    pub(crate) async fn readable(&self) -> io::Result<()> {
+        self.stream.readable().await
+    }
+
+    /// Waits until the socket takes bytes.
+    pub(crate) async fn writable(&self) -> io::Result<()> {
+        self.stream.writable().await
+    }
+
+    /// Returns the socket, to set its options.
+    pub(crate) fn socket(&self) -> SockRef<'_> {
+        SockRef::from(&self.stream)
+    }
+
+    /// Takes bytes that arrived together with the end of the TLS handshake: the socket does not become
+    /// readable for them.
+    pub(crate) fn take_early_bytes(&self, decoder: &mut FrameDecoder) -> io::Result<()> {
+        let Some(tls) = &self.tls else { return Ok(()) };
+        tls.lock().unwrap_or_else(PoisonError::into_inner).take_decrypted(decoder.buffer())
+    }
+
+    /// Reads the bytes that have arrived, about `room` at most. Returns zero if there are none. The
+    /// end of the stream is an error.
+    pub(crate) fn read_some(&self, decoder: &mut FrameDecoder, room: usize) -> io::Result<usize> {
+        let buffer = decoder.buffer();
+        if buffer.is_empty() && buffer.capacity() > 4 * room {
+            // Release a buffer that is much larger than needed now.
+            *buffer = BytesMut::new();
+        }
+        buffer.reserve(room);
+        if let Some(tls) = &self.tls {
+            let mut tls = tls.lock().unwrap_or_else(PoisonError::into_inner);
+            return tls.read(&self.stream, buffer, room);
+        }
+        match self.stream.try_read_buf(buffer) {
+            Ok(0) => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the other end closed it")),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(0),
+            other => other,
+        }
+    }
+
+    /// Writes as many bytes as the socket takes at once. Returns their number. With encryption, some
+    /// bytes may leave `slices` before the socket has taken them: then the next call returns them.
+    pub(crate) fn write_some(&self, slices: &mut VecDeque<Bytes>) -> io::Result<usize> {
+        if let Some(tls) = &self.tls {
+            let mut tls = tls.lock().unwrap_or_else(PoisonError::into_inner);
+            return tls.write(&self.stream, slices);
+        }
+        let mut parts = [IoSlice::new(&[]); SLICES_MAX];
+        let count = parts.len().min(slices.len());
+        for (part, bytes) in parts.iter_mut().zip(slices.iter()) {
+            *part = IoSlice::new(bytes);
+        }
+        let written = self.stream.try_write_vectored(&parts[..count])?;
+        advance(slices, written);
+        Ok(written)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::ErrorKind;
+
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::security::tls::{TlsKey, receive_hello};
+
+    /// Returns both ends of an encrypted connection.
+    async fn encrypted_pair() -> (Transport, Transport) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let dialled = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (accepted, _) = listener.accept().await.unwrap();
+        let [ours, theirs] = [(); 2].map(|()| TlsKey::create().unwrap());
+        let accept = async { theirs.accept(&accepted, receive_hello(&accepted).await?).await };
+        let (one, other) = tokio::join!(ours.dial(&dialled), accept);
+        let ((one, their_hash), (other, our_hash)) = (one.unwrap(), other.unwrap());
+        assert_eq!((our_hash, their_hash), (ours.hash(), theirs.hash()));
+        let transport = |stream, tls| Transport { stream, tls: Some(Mutex::new(tls)) };
+        (transport(dialled, one), transport(accepted, other))
+    }
+
+    /// The sender fills the socket, so that it has to continue in the middle of a record.
+    #[test]
+    fn a_long_encrypted_stream_arrives_unchanged() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async {
+            let (one, other) = encrypted_pair().await;
+            let sent: Vec<u8> = (0..8_u32 << 20).map(|number| (number % 251) as u8).collect();
+            let mut slices = VecDeque::new();
+            let mut rest = Bytes::from(sent.clone());
+            for size in [1, 70_000, 16_384, 5, 1 << 20].into_iter().cycle() {
+                slices.push_back(rest.split_to(size.min(rest.len())));
+                if rest.is_empty() {
+                    break;
+                }
+            }
+            let write = async {
+                let mut waiting = sent.len();
+                while waiting > 0 {
+                    one.writable().await.unwrap();
+                    match one.write_some(&mut slices) {
+                        Ok(written) => waiting -= written,
+                        Err(error) => assert_eq!(error.kind(), ErrorKind::WouldBlock),
+                    }
+                }
+            };
+            let mut decoder = FrameDecoder::default();
+            let read = async {
+                while decoder.buffer().len() < sent.len() {
+                    other.readable().await.unwrap();
+                    other.read_some(&mut decoder, 64 * 1024).unwrap();
+                }
+            };
+            tokio::join!(write, read);
+            assert!(decoder.buffer()[..] == sent[..], "the bytes differ");
+            drop(one);
+            other.readable().await.unwrap();
+            let end = other.read_some(&mut decoder, 4096).unwrap_err();
+            assert_eq!(end.kind(), ErrorKind::UnexpectedEof);
+        });
+    }
+}

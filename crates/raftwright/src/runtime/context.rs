@@ -1,0 +1,197 @@
+//! State of a node that outlasts a single life of its server: listening sockets, and the queue of
+//! events.
+
+use std::net::TcpListener;
+use std::sync::Arc;
+
+use raftwright_core::Time;
+use raftwright_protocol::hello::HelloRefused;
+use raftwright_server::notice::{Notice, escaped};
+use raftwright_server::server::Settings;
+use raftwright_server::server::binding::ConnectionId;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use crate::clients::local_client::LocalClient;
+use crate::handle::Leadership;
+use crate::net::handshake_threads::HandshakeThreads;
+use crate::net::listen;
+use crate::runtime::faults::FaultState;
+use crate::runtime::incoming::{NodeRequest, ReactorEvent};
+use crate::runtime::node_threads::JobSlot;
+use crate::runtime::notice::{self, Reported};
+use crate::runtime::observe::Observed;
+
+/// State of a node that outlives its server, which starts anew when the node becomes a member or is
+/// removed.
+#[derive(Debug)]
+pub(crate) struct NodeContext {
+    pub(crate) settings: Settings,
+    pub(crate) observed: Arc<Observed>,
+    pub(crate) jobs: Arc<JobSlot>,
+    pub(crate) client: LocalClient,
+    pub(crate) handshakes: HandshakeThreads,
+    /// The leader that this node knows, and those who are told of its changes. `None` before the
+    /// first life of the server.
+    leadership: Option<Leadership>,
+    leadership_watches: Vec<mpsc::UnboundedSender<Leadership>>,
+    /// Events from outside: inbound connections, and requests of the program.
+    doors: (mpsc::UnboundedSender<ReactorEvent>, mpsc::UnboundedReceiver<ReactorEvent>),
+    /// Events of the current life: from its connections, dials and threads. Events of earlier lives
+    /// are dropped.
+    incoming: mpsc::UnboundedReceiver<ReactorEvent>,
+    pub(crate) sender: mpsc::UnboundedSender<ReactorEvent>,
+    pub(crate) faults: FaultState,
+    last_connection: u64,
+    reported: Reported,
+}
+
+impl NodeContext {
+    pub(crate) fn new(
+        settings: Settings,
+        handshakes: HandshakeThreads,
+        observed: Arc<Observed>,
+        doors: (mpsc::UnboundedSender<ReactorEvent>, mpsc::UnboundedReceiver<ReactorEvent>),
+    ) -> Self {
+        let (sender, incoming) = mpsc::unbounded_channel();
+        let client = LocalClient::new(settings.address.to_string());
+        Self {
+            settings,
+            client,
+            handshakes,
+            leadership: None,
+            leadership_watches: Vec::new(),
+            observed,
+            jobs: Arc::default(),
+            doors,
+            incoming,
+            sender,
+            faults: FaultState::new(),
+            last_connection: 0,
+            reported: Reported::default(),
+        }
+    }
+
+    /// Begins a new life of the server. Events that belong to an earlier life no longer arrive.
+    pub(crate) fn begin_life(&mut self) {
+        (self.sender, self.incoming) = mpsc::unbounded_channel();
+        let now = self.now();
+        self.client.handle_new_server(now);
+        self.set_leadership(Leadership::Unknown);
+    }
+
+    /// Reports a change of the known leader to the program.
+    pub(crate) fn set_leadership(&mut self, leadership: Leadership) {
+        if self.leadership.as_ref() != Some(&leadership) {
+            self.leadership_watches.retain(|watch| watch.send(leadership.clone()).is_ok());
+            self.leadership = Some(leadership);
+        }
+    }
+
+    /// Reports the known leader to the program, and each change from now on.
+    pub(crate) fn watch_leadership(&mut self, watch: mpsc::UnboundedSender<Leadership>) {
+        if self.leadership.clone().is_none_or(|leadership| watch.send(leadership).is_ok()) {
+            self.leadership_watches.push(watch);
+        }
+    }
+
+    /// Handles an event while there is no server yet. Inbound connections are closed, and requests
+    /// get no answer. Returns `true` if the node is asked to stop.
+    pub(crate) fn stops_without_server(&mut self, event: ReactorEvent) -> bool {
+        match event {
+            ReactorEvent::NodeRequest(NodeRequest::WatchLeadership(watch)) => {
+                self.watch_leadership(watch);
+                false
+            }
+            ReactorEvent::NodeRequest(NodeRequest::SetFaults(faults)) => {
+                self.faults.set(faults, &self.sender);
+                false
+            }
+            event => matches!(event, ReactorEvent::NodeRequest(NodeRequest::Stop)),
+        }
+    }
+
+    /// Waits for the reactor's next event.
+    pub(crate) async fn next(&mut self) -> Option<ReactorEvent> {
+        tokio::select! {
+            biased;
+            incoming = self.incoming.recv() => incoming,
+            outside = self.doors.1.recv() => outside,
+        }
+    }
+
+    /// Returns an event for the reactor that has arrived already, if there is one.
+    pub(crate) fn next_ready(&mut self) -> Option<ReactorEvent> {
+        self.incoming.try_recv().or_else(|_| self.doors.1.try_recv()).ok()
+    }
+
+    /// Accepts connections from these listening sockets for as long as the node runs.
+    pub(crate) fn accept_from(&self, listeners: Vec<TcpListener>) -> std::io::Result<()> {
+        self.handshakes.accept_from(listeners, &self.doors.0)
+    }
+
+    /// Tells the operator about a refused connection, unless the same refusal was reported before.
+    pub(crate) fn tell_refused(&mut self, refused: &HelloRefused) {
+        if self.reported.is_new_refusal(refused) {
+            self.report_peer_problem(&Notice::for_refused_connection(refused));
+        }
+    }
+
+    /// Tells the operator about a protocol error of another server or client, once for each text.
+    pub(crate) fn warn_protocol_error(&mut self, text: String) {
+        if self.reported.is_new(&text) {
+            self.report_peer_problem(&Notice::Warning(text));
+        }
+    }
+
+    /// Tells the operator that a host name does not resolve, and what it is needed for; once for
+    /// each name.
+    pub(crate) fn tell_unresolved(&mut self, host: &str, purpose: &str) {
+        if self.reported.is_new(host) {
+            self.report_peer_problem(&Notice::Warning(format!(
+                "waiting for the host name {host} to resolve ({purpose}): it is looked up again \
+                 and again"
+            )));
+        }
+    }
+
+    /// Tells the operator that one end of a connection has no access to the other; once for each text.
+    pub(crate) fn tell_denied(&mut self, text: String) {
+        if self.reported.is_new_denial(&text) {
+            self.report_peer_problem(&Notice::Warning(text));
+        }
+    }
+
+    /// Tells the operator once that a connection was closed because too few file descriptors are
+    /// left.
+    pub(crate) fn tell_crowded(&mut self, limit: u64) {
+        self.warn_protocol_error(format!(
+            "too many connections: this process may have {limit} open files, and {} of them are \
+             kept for its log and its peers; let clients share connections, or raise the limit \
+             (ulimit -n)",
+            listen::KEPT + listen::KEPT_FOR_MEMBERS
+        ));
+    }
+
+    /// Emits a notice about another server or a client, and records it as an event.
+    fn report_peer_problem(&self, notice: &Notice) {
+        self.observed.event("notice", escaped(&notice.to_string()).into_owned());
+        notice::emit(notice);
+    }
+
+    /// Returns the time since the node started.
+    pub(crate) fn now(&self) -> Time {
+        self.faults.now()
+    }
+
+    /// Converts a time since the node's start to an [`Instant`].
+    pub(crate) fn to_instant(&self, time: Time) -> Instant {
+        self.faults.to_instant(time)
+    }
+
+    /// Returns the number of a new connection. Zero stands for the program itself.
+    pub(crate) const fn number_connection(&mut self) -> ConnectionId {
+        self.last_connection += 1;
+        ConnectionId(self.last_connection)
+    }
+}

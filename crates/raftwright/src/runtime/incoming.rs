@@ -1,0 +1,78 @@
+//! Events that reach the reactor.
+
+use std::io;
+use std::net::IpAddr;
+
+use raftwright_log::SpareSegmentError;
+use raftwright_protocol::wire::Frame;
+use raftwright_server::replica::{Chunk, MachineResult};
+use raftwright_server::server::DialId;
+use raftwright_server::server::binding::ConnectionId;
+use raftwright_server::storage::snapshots::SnapshotDone;
+use tokio::sync::mpsc;
+
+use crate::clients::driver::Submission;
+use crate::net::transport::NewConnection;
+use crate::{Failure, Faults, Leadership};
+
+/// An event for the reactor, such as received frames or the result of a disk operation.
+#[derive(Debug)]
+pub(crate) enum ReactorEvent {
+    /// A new inbound connection. If `members_only` is set, too few file descriptors are left for
+    /// clients; it contains the limit of this process.
+    Accepted { connection: NewConnection, members_only: Option<u64> },
+    /// An inbound connection was closed at once, because too few of `limit` file descriptors are
+    /// left.
+    Crowded { limit: u64 },
+    /// A connection was refused by one of its ends, because the other has no access.
+    Denied { text: String },
+    /// A secret is no longer accepted, so clients that may have used it have to connect again.
+    SecretWithdrawn,
+    /// A member of `cluster` dialled this server from the IP address `from`, with another secret.
+    DeniedMember { cluster: u128, from: IpAddr },
+    /// Frames from a connection, which reads no more until it is resumed.
+    Frames { connection: ConnectionId, frames: Vec<Frame> },
+    /// Part of a frame has arrived, and more is coming.
+    Arriving { connection: ConnectionId },
+    /// A connection ended.
+    Closed { connection: ConnectionId, error: io::Error },
+    /// A full socket has taken some more bytes.
+    Wrote { connection: ConnectionId },
+    /// A socket that was full takes bytes again.
+    Drained { connection: ConnectionId },
+    /// Result of a dial.
+    Dialled { dial: DialId, result: io::Result<NewConnection> },
+    /// The host name of a dialled address does not resolve, for the reason in `error`.
+    Unresolved { host: String, error: String },
+    /// Entries that were read back from the log.
+    LogRead { request: u64, chunk: Option<Chunk> },
+    /// A thread could not do its work, such as reading entries back or writing a snapshot.
+    WorkFailed { failure: Failure },
+    /// Result of creating a spare segment, if the log needed one.
+    Spare { result: Result<(), SpareSegmentError> },
+    /// Disk space in bytes: used by the data directory, and free on its file system.
+    Disk { used: u64, free: u64 },
+    /// Result of a job of the state machine during which another thread took over the event loop.
+    MachineDone(Box<MachineResult>),
+    /// Result of a snapshot job.
+    Snapshot(SnapshotDone),
+    /// Request of the program that embeds this node.
+    NodeRequest(NodeRequest),
+    /// A connection has to end, because the node is cut off or a secret was withdrawn.
+    Cut(ConnectionId),
+    /// An event that slow motion has held back.
+    Delayed(Box<Self>),
+}
+
+/// A request of the program that embeds this node.
+#[derive(Debug)]
+pub(crate) enum NodeRequest {
+    /// An operation like those of clients.
+    Submit(Submission),
+    /// Report each change of the leader from now on.
+    WatchLeadership(mpsc::UnboundedSender<Leadership>),
+    /// Have these faults from now on.
+    SetFaults(Faults),
+    /// Hand leadership over, then end.
+    Stop,
+}

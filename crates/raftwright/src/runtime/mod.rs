@@ -1,0 +1,10 @@
+//! The event loop that runs the server, and the threads that drive it.
+
+pub(crate) mod context;
+pub(crate) mod faults;
+pub(crate) mod incoming;
+pub(crate) mod node_threads;
+pub(crate) mod notice;
+pub(crate) mod observe;
+pub(crate) mod reactor;
+pub(crate) mod runs;

@@ -1,0 +1,97 @@
+//! Notices of a node, as `tracing` events with the target `raft`.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::thread::{self, JoinHandle};
+
+use raftwright_protocol::refused::{HelloReason, HelloRefused};
+use raftwright_server::notice::{Notice, Remedy, escaped};
+use tracing::subscriber::NoSubscriber;
+use tracing::{Dispatch, dispatcher, error, info, warn};
+
+/// Maximum number of different refusals that are reported. More would not help the reader.
+const REFUSALS_MAX: usize = 256;
+
+/// Maximum number of other different messages about servers and clients that are reported.
+const MESSAGES_MAX: usize = 64;
+
+/// Emits a notice for the operator as a `tracing` event. Data that a program needs to add a command
+/// or a flag is in the fields `replaces`, `address` and `member`, in `bind`, in `init`, or in
+/// `needs_secret`.
+pub(crate) fn emit(notice: &Notice) {
+    let text = notice.to_string();
+    let text = escaped(&text);
+    match notice {
+        Notice::Fact(_)
+        | Notice::Listening { .. }
+        | Notice::Leads { .. }
+        | Notice::NoLeader { .. } => info!(target: "raft", "{text}"),
+        Notice::Warning(_)
+        | Notice::LinesSkipped { .. }
+        | Notice::OutputClosed { .. }
+        | Notice::MarkFailed { .. } => warn!(target: "raft", "{text}"),
+        Notice::Unreachable { bind, .. } => warn!(target: "raft", bind, "{text}"),
+        Notice::AwaitsInit { address } => warn!(target: "raft", init = address, "{text}"),
+        Notice::LacksSecret { .. } => warn!(target: "raft", needs_secret = true, "{text}"),
+        Notice::ChangeNeeded { remedy: Remedy { replaces, address, member }, .. } => {
+            warn!(target: "raft", replaces, address, member, "{text}");
+        }
+        Notice::Diverged { remedy: Remedy { replaces, address, member }, .. } => {
+            error!(target: "raft", replaces, address, member, "{text}");
+        }
+        Notice::NoSpace { .. } => error!(target: "raft", "{text}"),
+    }
+}
+
+/// Starts a thread whose `tracing` events go to the subscriber of the current thread.
+pub(crate) fn spawn<T: Send + 'static>(
+    name: &str,
+    run: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<JoinHandle<T>> {
+    let subscriber = dispatcher::get_default(Dispatch::clone);
+    thread::Builder::new().name(name.into()).spawn(move || {
+        if subscriber.is::<NoSubscriber>() {
+            // The program may still set a global subscriber, which then receives the events.
+            return run();
+        }
+        dispatcher::with_default(&subscriber, run)
+    })
+}
+
+/// Messages about other servers and clients that were reported already. Other servers retry for
+/// ever, and would cause the same messages again.
+#[derive(Debug, Default)]
+pub(crate) struct Reported {
+    refusals: BTreeSet<String>,
+    denials: BTreeSet<String>,
+    messages: BTreeSet<String>,
+}
+
+impl Reported {
+    /// Returns `true` if a refused connection is to be reported: the refusal is new, and the limit
+    /// is not reached.
+    pub(crate) fn is_new_refusal(&mut self, refused: &HelloRefused) -> bool {
+        // The expected server was added again under another id. A dialler of the old id is about to
+        // receive the new configuration.
+        if let HelloReason::WrongNode { believed } = &refused.reason
+            && [refused.refuser.incarnation, refused.refused.incarnation]
+                .iter()
+                .any(|incarnation| believed.incarnation == Some(*incarnation))
+        {
+            return false;
+        }
+        self.refusals.len() < REFUSALS_MAX && self.refusals.insert(refused.to_string())
+    }
+
+    /// Returns `true` if a connection without access is to be reported. Unknown peers can cause any number of
+    /// these, so they have a limit of their own.
+    pub(crate) fn is_new_denial(&mut self, text: &str) -> bool {
+        self.denials.len() < MESSAGES_MAX && self.denials.insert(text.to_owned())
+    }
+
+    /// Returns `true` if a message about another server or client is to be reported: it is new, and
+    /// the limit is not reached.
+    pub(crate) fn is_new(&mut self, text: &str) -> bool {
+        self.messages.len() < MESSAGES_MAX && self.messages.insert(text.to_owned())
+    }
+}

@@ -1,0 +1,347 @@
+//! Counters and recent events of a node. Counting costs an addition, and never waits for a reader.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use hdrhistogram::Histogram;
+use raftwright_core::{NodeId, Term};
+use raftwright_protocol::stats::{RecentEvent, SYNC_BUCKETS_US, Stats};
+
+use crate::net::connection::SocketCounters;
+
+/// Events that are kept, and bytes that are kept of the text of each.
+const EVENTS_MAX: usize = 512;
+const EVENT_BYTES_MAX: usize = 1024;
+
+/// Bytes of event text in one answer, which has to fit into a frame's body.
+const TOLD_BYTES_MAX: usize = 24 * 1024;
+
+/// Length of a window. Latencies are reported for the current and the previous one.
+const WINDOW: Duration = Duration::from_secs(30);
+
+/// Number of syncs below which no 99th percentile is reported.
+const PERCENTILE_MIN: u64 = 100;
+
+/// Upper limit of recorded latencies: an hour, in microseconds.
+const LATENCY_MAX_US: u64 = 3_600_000_000;
+
+/// Counters and events of a node, shared by its threads.
+#[derive(Debug)]
+pub(crate) struct Observed {
+    born: Instant,
+    pub(crate) counters: AtomicCounters,
+    pub(crate) meter: Arc<SocketCounters>,
+    pub(crate) syncs: Latencies,
+    pub(crate) requests: Latencies,
+    sync_buckets: [AtomicU64; SYNC_BUCKETS_US.len() + 1],
+    /// Start of the current write to the log, in microseconds since the node started; zero if there
+    /// is none.
+    log_write_since_us: AtomicU64,
+    events: Mutex<Events>,
+    labels: Labels,
+    /// Numbers that the program reports, by name.
+    gauges: Mutex<BTreeMap<String, u64>>,
+}
+
+/// Texts that the program gives for the node's status. Each may be empty.
+#[derive(Debug, Default)]
+pub(crate) struct Labels {
+    pub(crate) name: String,
+    /// Address at which this program serves HTTP.
+    pub(crate) http: String,
+    /// URL at which clients reach that address.
+    pub(crate) client_url: String,
+}
+
+/// Counters since the start of the node, and the disk space in bytes at the last check.
+#[derive(Debug, Default)]
+pub(crate) struct AtomicCounters {
+    pub(crate) syncs: AtomicU64,
+    pub(crate) sync_total_us: AtomicU64,
+    pub(crate) log_writes: AtomicU64,
+    pub(crate) log_bytes: AtomicU64,
+    pub(crate) appends_sent: AtomicU64,
+    pub(crate) appends_received: AtomicU64,
+    pub(crate) entries_sent: AtomicU64,
+    pub(crate) requests: AtomicU64,
+    pub(crate) refused: AtomicU64,
+    pub(crate) wakeups: AtomicU64,
+    pub(crate) leader_changes: AtomicU64,
+    pub(crate) disk_used: AtomicU64,
+    pub(crate) disk_free: AtomicU64,
+}
+
+/// Adds one to a counter of the node.
+pub(crate) fn count(counter: &AtomicU64) {
+    add(counter, 1);
+}
+
+/// Adds `many` to a counter of the node.
+pub(crate) fn add(counter: &AtomicU64, many: u64) {
+    counter.fetch_add(many, Ordering::Relaxed);
+}
+
+/// Durations of requests or disk syncs in the last minute, for percentiles.
+#[derive(Debug)]
+pub(crate) struct Latencies(Mutex<Windows>);
+
+/// Histograms of the recorded durations, for the current and the previous time window.
+#[derive(Debug)]
+struct Windows {
+    since: Instant,
+    now: Histogram<u64>,
+    before: Histogram<u64>,
+}
+
+/// The node's recent events, for its status.
+#[derive(Debug, Default)]
+struct Events {
+    last: u64,
+    kept: VecDeque<RecentEvent>,
+}
+
+impl Latencies {
+    fn new() -> Self {
+        let windows = Windows { since: Instant::now(), now: histogram(), before: histogram() };
+        Self(Mutex::new(windows))
+    }
+
+    /// Records durations in microseconds, for the percentiles in the node's status.
+    pub(crate) fn record(&self, micros: impl IntoIterator<Item = u64>) {
+        let mut windows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        windows.rotate_windows();
+        for value in micros {
+            // The histogram grows as needed.
+            let _recorded = windows.now.record(value.clamp(1, LATENCY_MAX_US));
+        }
+    }
+
+    /// Returns the median, the 99th percentile and the maximum of the recorded durations in
+    /// microseconds, and their number.
+    fn summary(&self) -> (u64, u64, u64, u64) {
+        let mut windows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        windows.rotate_windows();
+        let mut both = windows.before.clone();
+        // Both histograms have the same bounds.
+        let _added = both.add(&windows.now);
+        if both.is_empty() {
+            return (0, 0, 0, 0);
+        }
+        (both.value_at_quantile(0.5), both.value_at_quantile(0.99), both.max(), both.len())
+    }
+}
+
+impl Windows {
+    /// Begins a new time window of durations when the current one is over.
+    fn rotate_windows(&mut self) {
+        if self.since.elapsed() >= WINDOW {
+            let stale = self.since.elapsed() >= 2 * WINDOW;
+            std::mem::swap(&mut self.now, &mut self.before);
+            self.now.reset();
+            if stale {
+                self.before.reset();
+            }
+            self.since = Instant::now();
+        }
+    }
+}
+
+/// Returns an empty histogram of durations. Its error of one percent is small enough; its range
+/// grows as needed.
+fn histogram() -> Histogram<u64> {
+    let mut histogram = Histogram::new(2).unwrap_or_else(|_| unreachable!("2 digits are allowed"));
+    histogram.auto(true);
+    histogram
+}
+
+impl Observed {
+    pub(crate) fn new(labels: Labels) -> Arc<Self> {
+        // Until the first check of the disk, no shortage is assumed.
+        let counters =
+            AtomicCounters { disk_free: AtomicU64::new(u64::MAX), ..AtomicCounters::default() };
+        Arc::new(Self {
+            born: Instant::now(),
+            counters,
+            meter: Arc::default(),
+            syncs: Latencies::new(),
+            requests: Latencies::new(),
+            sync_buckets: Default::default(),
+            log_write_since_us: AtomicU64::new(0),
+            events: Mutex::default(),
+            labels,
+            gauges: Mutex::default(),
+        })
+    }
+
+    /// Returns the microseconds since the node started.
+    pub(crate) fn now_us(&self) -> u64 {
+        u64::try_from(self.born.elapsed().as_micros()).unwrap_or(u64::MAX)
+    }
+
+    /// Records that the log's thread begins to work on the disk.
+    pub(crate) fn log_write_begins(&self) {
+        self.log_write_since_us.store(self.now_us().max(1), Ordering::Relaxed);
+    }
+
+    /// Records that the log's thread waits for more work, or for space on the disk.
+    pub(crate) fn log_write_ends(&self) {
+        self.log_write_since_us.store(0, Ordering::Relaxed);
+    }
+
+    /// Records the duration of a sync of the log.
+    pub(crate) fn synced(&self, took: Duration) {
+        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+        count(&self.counters.syncs);
+        add(&self.counters.sync_total_us, micros);
+        let bucket = SYNC_BUCKETS_US.iter().position(|bound| micros <= *bound);
+        count(&self.sync_buckets[bucket.unwrap_or(SYNC_BUCKETS_US.len())]);
+        self.syncs.record([micros]);
+    }
+
+    /// Records an event of the node, for its status.
+    pub(crate) fn event(&self, kind: &str, text: String) {
+        self.record_event(kind, text, None);
+    }
+
+    /// Records a vote of this node as an event.
+    pub(crate) fn vote(&self, candidate: NodeId, term: Term, text: String) {
+        self.record_event("vote", text, Some((candidate, term)));
+    }
+
+    /// Adds an event to the node's recent events, and drops the oldest one if there are too many.
+    fn record_event(&self, kind: &str, mut text: String, vote: Option<(NodeId, Term)>) {
+        text.truncate(text.floor_char_boundary(EVENT_BYTES_MAX));
+        let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        events.last += 1;
+        let event = RecentEvent {
+            number: events.last,
+            at_ms: self.now_us() / 1000,
+            kind: kind.to_owned(),
+            text,
+            voted_for: vote.map(|(candidate, _)| candidate.0),
+            vote_term: vote.map(|(_, term)| term.0),
+        };
+        events.kept.push_back(event);
+        if events.kept.len() > EVENTS_MAX {
+            events.kept.pop_front();
+        }
+    }
+
+    /// Returns the node's events after the one with this number, as many as fit into one answer.
+    pub(crate) fn events_after(&self, number: u64) -> Vec<RecentEvent> {
+        let events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut room = TOLD_BYTES_MAX;
+        let fits = |event: &&RecentEvent| {
+            let rest = room.checked_sub(event.text.len());
+            room = rest.unwrap_or(0);
+            rest.is_some()
+        };
+        events.kept.iter().filter(|event| event.number > number).take_while(fits).cloned().collect()
+    }
+
+    pub(crate) fn set_gauge(&self, name: &str, value: u64) {
+        self.gauges.lock().unwrap_or_else(PoisonError::into_inner).insert(name.into(), value);
+    }
+
+    /// Returns the node's counters and durations, for its status.
+    pub(crate) fn stats(&self) -> Stats {
+        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let counters = &self.counters;
+        let (sync_p50_us, sync_p99_us, sync_max_us, syncs) = self.syncs.summary();
+        let (request_p50_us, request_p99_us, ..) = self.requests.summary();
+        let log_write_ms = match read(&self.log_write_since_us) {
+            0 => 0,
+            since => self.now_us().saturating_sub(since) / 1000,
+        };
+        Stats {
+            uptime_ms: self.now_us() / 1000,
+            syncs: read(&counters.syncs),
+            sync_total_us: read(&counters.sync_total_us),
+            log_writes: read(&counters.log_writes),
+            log_bytes: read(&counters.log_bytes),
+            appends_sent: read(&counters.appends_sent),
+            appends_received: read(&counters.appends_received),
+            entries_sent: read(&counters.entries_sent),
+            socket_reads: read(&self.meter.reads),
+            socket_writes: read(&self.meter.writes),
+            requests: read(&counters.requests),
+            refused: read(&counters.refused),
+            wakeups: read(&counters.wakeups),
+            processor_us: processor_us(),
+            leader_changes: read(&counters.leader_changes),
+            sync_p50_us,
+            sync_p99_us: if syncs < PERCENTILE_MIN { 0 } else { sync_p99_us },
+            sync_max_us,
+            request_p50_us,
+            request_p99_us,
+            sync_buckets: self.sync_buckets.iter().map(read).collect(),
+            disk_used: read(&counters.disk_used),
+            disk_free: Some(read(&counters.disk_free)).filter(|free| *free < u64::MAX).unwrap_or(0),
+            log_write_ms,
+            data_dir: String::new(),
+            free_log_bytes: 0,
+            usage: Vec::new(),
+            problems: Vec::new(),
+            http: self.labels.http.clone(),
+            name: self.labels.name.clone(),
+            client_url: self.labels.client_url.clone(),
+            insecure: false,
+            certificate_seconds: None,
+            gauges: self.gauges.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+        }
+    }
+}
+
+/// Returns the processor time that this process has used, in microseconds.
+fn processor_us() -> u64 {
+    let spent = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
+    Duration::try_from(spent).map_or(0, |spent| spent.as_micros() as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Other servers choose part of the text. However long it is, all events can be read in the
+    /// end.
+    #[test]
+    fn long_events_are_told_one_answer_after_the_other() {
+        let observed = Observed::new(Labels::default());
+        (0..EVENTS_MAX).for_each(|_| observed.event("link", "ä".repeat(10_000)));
+        let (mut last, mut told) = (0, 0);
+        loop {
+            let events = observed.events_after(last);
+            let Some(event) = events.last() else { break };
+            last = event.number;
+            told += events.len();
+            let bytes: usize = events.iter().map(|event| event.text.len()).sum();
+            assert!(bytes <= TOLD_BYTES_MAX, "{bytes}");
+        }
+        assert_eq!(told, EVENTS_MAX);
+    }
+
+    #[test]
+    fn fewer_than_100_syncs_have_no_99th_percentile() {
+        let observed = Observed::new(Labels::default());
+        (1..100).for_each(|_| observed.synced(Duration::from_millis(70)));
+        let stats = observed.stats();
+        assert_eq!((stats.syncs, stats.sync_p99_us), (99, 0));
+        assert!(stats.sync_p50_us > 69_000 && stats.sync_max_us > 69_000, "{stats:?}");
+        observed.synced(Duration::from_millis(70));
+        assert!(observed.stats().sync_p99_us > 69_000);
+    }
+
+    #[test]
+    fn latencies_are_told_as_they_were() {
+        let latencies = Latencies::new();
+        assert_eq!(latencies.summary(), (0, 0, 0, 0));
+        latencies.record((1..=100).map(|millis| millis * 1000));
+        let (half, most, longest, count) = latencies.summary();
+        assert_eq!(count, 100);
+        assert!((49_000..=51_000).contains(&half), "{half}");
+        assert!((98_000..=100_000).contains(&most), "{most}");
+        assert!((99_000..=101_000).contains(&longest), "{longest}");
+    }
+}

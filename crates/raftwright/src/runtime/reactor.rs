@@ -1,0 +1,513 @@
+//! The reactor: the event loop that owns the sockets and runs the server. It makes no decisions:
+//! events go into the [`Server`], and the server's actions are carried out.
+//!
+//! A cycle processes everything that arrived, steps the server once, carries out its actions, and
+//! writes once to every socket that has something to send. Deadlines are checked after the sockets
+//! were drained. So a node that was stalled never starts an election while messages wait in its
+//! buffers.
+
+use std::future::ready;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::{io, thread};
+
+use raftwright_core::Time;
+use raftwright_log::{DataDir, NodeState, SpareMaker};
+use raftwright_protocol::stats::complete_status;
+use raftwright_protocol::{Answer, Reply};
+use raftwright_server::notice::Notice;
+use raftwright_server::replica::MachineResult;
+use raftwright_server::server::{Action, EventCounts, LogSpace, Member, Next, Server};
+use raftwright_server::storage::snapshots::SnapshotJob;
+use tokio::sync::Notify;
+use tokio::time::sleep_until;
+
+use crate::net::connection::let_readers_deliver;
+use crate::net::dial::no_connection;
+use crate::net::sockets::Sockets;
+use crate::net::transport::NewConnection;
+use crate::runtime::context::NodeContext;
+use crate::runtime::incoming::{NodeRequest, ReactorEvent};
+use crate::runtime::notice;
+use crate::runtime::observe::{add, count};
+use crate::security::policy::DeniedMember;
+use crate::workers::helper::{HelperJob, Read};
+use crate::workers::output::OutputThread;
+use crate::workers::wal::Wal;
+use crate::workers::worker::Worker;
+use crate::{Failure, FailureClass, Leadership};
+
+/// Number of times, at most, that the sockets are read before a cycle.
+const TURNS_MAX: u32 = 32;
+
+/// Time for which a thread that had little to do checks for work instead of sleeping. The next
+/// event of a lone client's request arrives within it.
+pub(crate) const AWAKE: Duration = Duration::from_micros(200);
+
+/// Duration below which a cycle is short. After a longer one, other threads need the processor.
+const SHORT: Duration = Duration::from_micros(50);
+
+/// Threads that work for a member: for the log, for snapshots, and for other disk work.
+#[derive(Debug)]
+pub(crate) struct Workers {
+    pub(crate) wal: Wal,
+    pub(crate) helper: Worker<HelperJob>,
+    pub(crate) snapshots: Worker<SnapshotJob>,
+    pub(crate) spares: SpareMaker,
+}
+
+/// Event loop that runs a server: passes events to it and carries out its actions.
+pub(crate) struct Reactor<'a> {
+    context: &'a mut NodeContext,
+    dir: &'a mut DataDir,
+    output: Option<&'a OutputThread>,
+    server: Server,
+    workers: Option<Workers>,
+    /// Notified by the WAL thread.
+    wal_wake: Arc<Notify>,
+    sockets: Sockets,
+    actions: Vec<Action>,
+    /// The last cycle was short.
+    was_short: bool,
+    failure: Option<Failure>,
+}
+
+impl<'a> Reactor<'a> {
+    pub(crate) fn new(
+        (context, dir): (&'a mut NodeContext, &'a mut DataDir),
+        output: Option<&'a OutputThread>,
+        server: Server,
+        (workers, wal_wake): (Option<Workers>, Arc<Notify>),
+    ) -> Self {
+        Self {
+            context,
+            dir,
+            output,
+            server,
+            workers,
+            wal_wake,
+            sockets: Sockets::default(),
+            actions: Vec::new(),
+            was_short: false,
+            failure: None,
+        }
+    }
+
+    /// Runs the event loop until the server ends or must start anew, and returns the next step.
+    /// Submitted log writes are completed first.
+    pub(crate) async fn run(mut self) -> Result<Next, Failure> {
+        self.carry_out();
+        loop {
+            self.flush();
+            if let Some(failure) = self.failure.take() {
+                return Err(failure);
+            }
+            if let Some(end) = self.server.take_end() {
+                return Ok(self.server.into_next(end));
+            }
+            let deadlines = [self.server.next_deadline(), self.context.client.next_deadline()];
+            let deadline = deadlines.into_iter().flatten().min();
+            self.wait(deadline).await;
+            if deadline.is_some_and(|deadline| deadline <= self.context.now()) {
+                // Read the sockets first: see the top of this file.
+                let_readers_deliver().await;
+            }
+            let begun = Instant::now();
+            self.process_all_events().await;
+            self.run_cycle();
+            self.run_job().await;
+            self.was_short = begun.elapsed() < SHORT;
+        }
+    }
+
+    /// Waits until there is something to do: an event, a result of a log write, or the server's
+    /// deadline. Returns at once if work is left.
+    async fn wait(&mut self, deadline: Option<Time>) {
+        let has_requests = self.context.client.has_requests();
+        if self.server.has_work() || has_requests || self.sockets.is_touched() {
+            tokio::task::yield_now().await;
+            return;
+        }
+        if self.was_short && self.poll_briefly_for_work().await {
+            return;
+        }
+        let at = self.context.to_instant(deadline.unwrap_or_default());
+        let wake = Arc::clone(&self.wal_wake);
+        tokio::select! {
+            biased;
+            Some(incoming) = self.context.next() => self.handle_event(incoming),
+            () = wake.notified() => {}
+            () = sleep_until(at), if deadline.is_some() => {}
+        }
+    }
+
+    /// Checks for events repeatedly for a short time, and lets other threads run in between. More
+    /// work often follows soon, and it takes time to wake a thread that sleeps. Returns `true` if
+    /// there is something to do.
+    async fn poll_briefly_for_work(&mut self) -> bool {
+        let begun = Instant::now();
+        while begun.elapsed() < AWAKE {
+            thread::yield_now();
+            tokio::task::yield_now().await;
+            if let Some(incoming) = self.context.next_ready() {
+                self.handle_event(incoming);
+                return true;
+            }
+            tokio::select! {
+                biased;
+                () = self.wal_wake.notified() => return true,
+                () = ready(()) => {}
+            }
+        }
+        false
+    }
+
+    /// Processes all events that have arrived. Repeats this while there are more, because the
+    /// runtime polls only a limited number of connections before this task runs again, and each
+    /// part would be a batch of its own. This ends, because a connection delivers no more frames
+    /// before the cycle.
+    async fn process_all_events(&mut self) {
+        for _ in 0..TURNS_MAX {
+            let mut heard = false;
+            while let Some(incoming) = self.context.next_ready() {
+                self.handle_event(incoming);
+                heard = true;
+            }
+            if !heard {
+                return;
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Passes the results of log writes to the server, steps it once, and carries out its actions.
+    fn run_cycle(&mut self) {
+        count(&self.context.observed.counters.wakeups);
+        self.handle_wal_report();
+        let now = self.context.now();
+        self.context.client.handle_timeouts(now);
+        for (origin, request) in self.context.client.take_requests(self.context.observed.now_us()) {
+            self.server.handle_request(origin, request);
+        }
+        if let Some(member) = self.server.member_mut() {
+            // A clock before 1970 is wrong anyway.
+            let date = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+            member.set_date(u64::try_from(date.as_millis()).unwrap_or(u64::MAX));
+        }
+        self.server.step(now, &mut ());
+        self.carry_out();
+        self.record_measurements();
+    }
+
+    /// Passes the results of log writes and compactions to the member.
+    fn handle_wal_report(&mut self) {
+        let (Some(workers), Some(member)) = (&self.workers, self.server.member_mut()) else {
+            return;
+        };
+        let report = match workers.wal.take_report() {
+            Ok(report) => report,
+            Err(failure) => return self.failure = Some(failure),
+        };
+        if let Some(durable) = report.durable {
+            member.persisted(self.context.now(), durable, LogSpace::of(&workers.spares));
+        }
+        if let Some(start) = report.start {
+            member.compacted(self.context.now(), start);
+        }
+        if let Some(what) = report.no_space {
+            member.no_space(what);
+        }
+    }
+
+    /// Lets the state machine do its next work, if there is any. The answers are written to the sockets
+    /// together with everything else of this cycle. If the work takes long, its result arrives as an
+    /// event.
+    async fn run_job(&mut self) {
+        let Some(job) = self.server.member_mut().and_then(Member::take_job) else { return };
+        if let Some(result) = self.context.jobs.run(job, &self.context.sender).await {
+            self.finish_job(*result);
+            self.carry_out();
+            self.record_measurements();
+        }
+    }
+
+    /// Passes the result of a job of the state machine to the member.
+    fn finish_job(&mut self, result: MachineResult) {
+        if let Some(member) = self.server.member_mut() {
+            member.finish_job(self.context.now(), result, &mut ());
+        }
+    }
+
+    /// Writes to all sockets that have something to send. New output that results from this waits
+    /// for the next cycle.
+    fn flush(&mut self) {
+        while let Some((id, flushed)) = self.sockets.flush_next() {
+            let now = self.context.now();
+            match flushed {
+                Some(flushed) => self.server.handle_write_status(now, id, flushed),
+                None => self.server.handle_closed_connection(now, id, None),
+            }
+        }
+        self.carry_out();
+    }
+
+    /// Records the counts of this cycle of the event loop, the durations of the requests that it
+    /// answered, and that the member is ready.
+    fn record_measurements(&mut self) {
+        let Some(member) = self.server.member_mut() else { return };
+        let observed = &self.context.observed;
+        let EventCounts {
+            appends_sent,
+            appends_received,
+            entries_sent,
+            requests,
+            refused,
+            leader_changes,
+        } = member.take_counts();
+        let counters = &observed.counters;
+        for (counter, many) in [
+            (&counters.appends_sent, appends_sent),
+            (&counters.appends_received, appends_received),
+            (&counters.entries_sent, entries_sent),
+            (&counters.requests, requests),
+            (&counters.refused, refused),
+            (&counters.leader_changes, leader_changes),
+        ] {
+            if many > 0 {
+                add(counter, many);
+            }
+        }
+        let mut answered = member.take_answered().peekable();
+        if answered.peek().is_some() {
+            let now = observed.now_us();
+            observed.requests.record(answered.map(|since| now.saturating_sub(since)));
+        }
+    }
+
+    /// Passes a new inbound connection to the server, unless its socket is broken already.
+    fn accept(&mut self, now: Time, connection: NewConnection, members_only: Option<u64>) {
+        if let Ok((id, credential)) = self.sockets.add(self.context, connection, members_only) {
+            self.server.handle_inbound_connection(now, id, credential);
+        }
+    }
+
+    /// Handles one event. Most events are passed to the server.
+    fn handle_event(&mut self, event: ReactorEvent) {
+        let Some(event) = self.context.faults.disturb(event, &self.context.sender) else { return };
+        let now = self.context.now();
+        match event {
+            ReactorEvent::Accepted { connection, members_only } => {
+                self.accept(now, connection, members_only)
+            }
+            ReactorEvent::Denied { text } => self.context.tell_denied(text),
+            ReactorEvent::SecretWithdrawn => self.sockets.cut_clients(&self.context.sender),
+            ReactorEvent::DeniedMember { cluster, from } => {
+                self.handle_denied_member(cluster, from)
+            }
+            ReactorEvent::Crowded { limit } => self.context.tell_crowded(limit),
+            ReactorEvent::Frames { connection, frames } => {
+                self.server.handle_frames(now, connection, frames, self.context.observed.now_us());
+            }
+            ReactorEvent::Arriving { connection } => {
+                self.server.note_partial_frame(now, connection)
+            }
+            ReactorEvent::Closed { connection, error } => {
+                let is_nonsense = error.kind() == io::ErrorKind::InvalidData;
+                let nonsense = is_nonsense.then(|| error.to_string());
+                self.server.handle_closed_connection(now, connection, nonsense);
+            }
+            ReactorEvent::Cut(connection) => {
+                self.server.handle_closed_connection(now, connection, None);
+                self.sockets.close(connection);
+            }
+            ReactorEvent::Wrote { connection } => {
+                if let Some(flushed) = self.sockets.write_status(connection) {
+                    self.server.handle_write_status(now, connection, flushed);
+                }
+            }
+            ReactorEvent::Drained { connection } => self.sockets.mark_writable(connection),
+            ReactorEvent::Dialled { dial, result } => {
+                self.sockets.end_dial(dial);
+                let result = result
+                    .and_then(|connection| self.sockets.add(self.context, connection, None))
+                    .inspect(|(connection, _)| self.context.faults.add_peer(*connection))
+                    .map_err(|error| no_connection(&error));
+                self.server.handle_dial_result(now, dial, result);
+            }
+            ReactorEvent::Unresolved { host, error } => self.context.tell_unresolved(&host, &error),
+            ReactorEvent::LogRead { request, chunk } => {
+                if let Some(member) = self.server.member_mut() {
+                    member.log_read(now, request, chunk);
+                }
+            }
+            ReactorEvent::WorkFailed { failure } => self.failure = Some(failure),
+            ReactorEvent::Disk { used, free } => self.handle_disk_space(used, free),
+            ReactorEvent::Spare { result } => {
+                if let (Some(workers), Some(member)) = (&self.workers, self.server.member_mut()) {
+                    member.segment_made(now, result, LogSpace::of(&workers.spares));
+                }
+            }
+            ReactorEvent::MachineDone(result) => self.finish_job(*result),
+            ReactorEvent::Snapshot(done) => {
+                if let Some(member) = self.server.member_mut() {
+                    member.snapshot_done(now, done);
+                }
+            }
+            ReactorEvent::NodeRequest(request) => self.handle_node_request(request),
+            // `disturb` has unpacked it.
+            ReactorEvent::Delayed(_) => {}
+        }
+    }
+
+    fn handle_denied_member(&mut self, cluster: u128, from: IpAddr) {
+        let cause = DeniedMember { cluster };
+        self.context.tell_denied(format!("refused a connection from {from}: {cause}"));
+        self.server.handle_denied_member(self.context.now(), cluster, from.to_string());
+    }
+
+    fn handle_disk_space(&mut self, used: u64, free: u64) {
+        let counters = &self.context.observed.counters;
+        counters.disk_used.store(used, Ordering::Relaxed);
+        counters.disk_free.store(free, Ordering::Relaxed);
+        if let Some(member) = self.server.member_mut() {
+            member.disk_seen(self.context.now(), free);
+        }
+    }
+
+    fn handle_node_request(&mut self, request: NodeRequest) {
+        let (now, context) = (self.context.now(), &mut *self.context);
+        match request {
+            NodeRequest::Submit(submission) => context.client.submit(now, submission),
+            NodeRequest::WatchLeadership(watch) => context.watch_leadership(watch),
+            NodeRequest::SetFaults(faults) => context.faults.set(faults, &context.sender),
+            NodeRequest::Stop => self.server.stop(now),
+        }
+    }
+
+    /// Carries out all actions of the server, up to one that fails.
+    fn carry_out(&mut self) {
+        let mut actions = std::mem::take(&mut self.actions);
+        self.server.take_actions(&mut actions);
+        for action in actions.drain(..) {
+            if self.failure.is_some() {
+                break;
+            }
+            self.execute(action);
+        }
+        self.actions = actions;
+    }
+
+    /// Carries out one action of the server.
+    fn execute(&mut self, action: Action) {
+        match action {
+            Action::Push { to, frame, entries } => self.sockets.push(to, frame, entries),
+            Action::Resume(id) => self.sockets.resume(id),
+            Action::AllowLargeFrames(id) => self.sockets.allow_large_frames(id),
+            Action::SetUserTimeout(id) => {
+                self.sockets.set_user_timeout(id, 2 * self.context.settings.election_timeout)
+            }
+            Action::Close(id) => {
+                self.context.faults.remove(id);
+                self.sockets.close(id);
+            }
+            Action::Dial { dial, address, with_keys } => {
+                self.sockets.dial(self.context, dial, address, with_keys);
+            }
+            Action::CancelDial(dial) => self.sockets.end_dial(dial),
+            Action::Write { write_id, write } => {
+                self.with_workers(|workers| workers.wal.submit(write_id, write));
+            }
+            Action::ReadLog { request, first, last, bytes_max } => {
+                let read = HelperJob::Read(Read { request, first, last, bytes_max });
+                self.with_workers(|workers| workers.helper.submit(read));
+            }
+            Action::Compact(compaction) => {
+                self.with_workers(|workers| workers.wal.compact(compaction))
+            }
+            Action::Snapshot(job) => self.with_workers(|workers| workers.snapshots.submit(job)),
+            Action::MakeSegment => {
+                self.with_workers(|workers| workers.helper.submit(HelperJob::Spare))
+            }
+            Action::LookAtDisk => {
+                self.with_workers(|workers| workers.helper.submit(HelperJob::Disk))
+            }
+            Action::Store(state) => self.store_node_state(state),
+            Action::Show { index, lines } => {
+                if let Some(output) = self.output {
+                    output.show(index, lines);
+                }
+            }
+            Action::Answer { request, reply } => {
+                let now = self.context.now();
+                self.context.client.handle_reply(now, request, *reply);
+            }
+            Action::Report { origin, reply } => {
+                let reply = self.add_runtime_status(*reply);
+                self.execute(Action::reply(origin, reply));
+            }
+            Action::Tell(notice) => {
+                match &notice {
+                    Notice::Leads { address, term, own } => {
+                        self.context.set_leadership(Leadership::of(address, *term, *own));
+                        let now = self.context.now();
+                        self.context.client.handle_new_leader(now);
+                    }
+                    Notice::NoLeader { .. } => self.context.set_leadership(Leadership::Unknown),
+                    _ => {}
+                }
+                notice::emit(&notice);
+            }
+            Action::TellRefused(refused) => self.context.tell_refused(&refused),
+            Action::WarnProtocolError(text) => self.context.warn_protocol_error(text),
+            Action::RecordEvent(kind, text) => self.context.observed.event(kind, text),
+            Action::RecordVote { candidate, term, text } => {
+                self.context.observed.vote(candidate, term, text);
+            }
+        }
+    }
+
+    /// Passes work to a member's threads. Only members order such work.
+    fn with_workers(&self, act: impl FnOnce(&Workers)) {
+        if let Some(workers) = &self.workers {
+            act(workers);
+        }
+    }
+
+    /// Writes the state of the node into the data directory.
+    fn store_node_state(&mut self, state: NodeState) {
+        if let Err(error) = self.dir.set_identity(state) {
+            self.failure = Some(Failure {
+                class: FailureClass::Disk,
+                what: format!(
+                    "cannot write the identity of this server into its data directory: {error}"
+                ),
+            });
+        }
+    }
+
+    /// Adds the values that only the runtime knows to the server's status.
+    fn add_runtime_status(&self, mut reply: Reply) -> Reply {
+        let observed = &self.context.observed;
+        let status = match &mut reply.answer {
+            Answer::Status(status) => &mut **status,
+            Answer::Recent(recent) => {
+                recent.events = observed.events_after(recent.after);
+                &mut recent.status
+            }
+            Answer::Why(diagnosis) => &mut diagnosis.status,
+            _ => return reply,
+        };
+        let mut stats = observed.stats();
+        stats.insecure = self.context.handshakes.is_insecure();
+        stats.certificate_seconds = self.context.handshakes.certificate_seconds_left();
+        let dir = self.dir.disk().path(".");
+        stats.data_dir = std::path::absolute(&dir).unwrap_or(dir).display().to_string();
+        if let Some(workers) = &self.workers {
+            stats.free_log_bytes = workers.spares.free_bytes();
+        }
+        complete_status(status, stats, self.context.settings.election_timeout);
+        reply
+    }
+}

@@ -1,0 +1,226 @@
+//! The lives of a node's server: outside of a cluster, as a member, and outside again after its
+//! removal.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftwright_core::Config;
+use raftwright_log::{DataDir, MemberIdentity, NodeState, OpenError, Options};
+use raftwright_server::DynStateMachine;
+use raftwright_server::notice::Notice;
+use raftwright_server::replica::{Halt, Limits, Machine, initial_membership, read_shown_mark};
+use raftwright_server::server::{Joining, LogSpace, Member, Next, Server, Start};
+use raftwright_server::storage::snapshots::restore_newest_snapshot;
+use rand::RngExt;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until};
+
+use crate::net::listen::ListenAddress;
+use crate::runtime::context::NodeContext;
+use crate::runtime::notice;
+use crate::runtime::reactor::{Reactor, Workers};
+use crate::workers::helper;
+use crate::workers::output::{Lines, OutputThread};
+use crate::workers::snapshots;
+use crate::workers::wal::Wal;
+use crate::{Failure, FailureClass};
+
+/// Pause between two attempts to open the log on a full disk.
+const NO_SPACE_RETRY: Duration = Duration::from_millis(500);
+
+/// Data directory, state machine and settings that a node keeps when its server starts anew.
+pub(crate) struct NodeResources {
+    pub(crate) dir: DataDir,
+    pub(crate) machine: Box<dyn DynStateMachine>,
+    pub(crate) lines: Lines,
+    pub(crate) limits: Limits,
+}
+
+/// Runs a node until it ends.
+pub(crate) async fn run(
+    mut context: NodeContext,
+    resources: NodeResources,
+    listen_address: ListenAddress,
+) -> Result<(), Failure> {
+    let Some(listeners) = listen_address.listeners(&mut context).await? else { return Ok(()) };
+    context.accept_from(listeners).map_err(system_failure("watch sockets"))?;
+    run_node(context, resources).await
+}
+
+/// Returns a function that turns an I/O error into a failure. `doing` names the action that failed.
+fn system_failure(doing: &str) -> impl FnOnce(std::io::Error) -> Failure {
+    move |error| Failure { class: FailureClass::Disk, what: format!("cannot {doing}: {error}") }
+}
+
+/// Runs the node's server. When the server becomes a member or is removed, it starts anew.
+async fn run_node(mut context: NodeContext, resources: NodeResources) -> Result<(), Failure> {
+    let NodeResources { mut dir, machine, lines, limits } = resources;
+    let mut output = None;
+    let mut fresh = Some((machine, lines));
+    let mut machine = None;
+    loop {
+        context.begin_life();
+        let seed = rand::rng().random();
+        let wal_wake = Arc::new(Notify::new());
+        let (server, workers) = match dir.identity().clone() {
+            NodeState::Member(mut me) => {
+                context.settings.member_start_notices(&me).for_each(|notice| notice::emit(&notice));
+                let Some(log) = open_log(&mut context, &mut dir).await? else { return Ok(()) };
+                for note in &log.recovered.notes {
+                    notice::emit(&Notice::Fact(note.clone()));
+                }
+                if let Some((apply, lines)) = fresh.take() {
+                    let (mark, lost) = read_shown_mark(&dir, log.recovered.last_index)
+                        .map_err(system_failure("read or write which lines were shown"))?;
+                    lost.iter().for_each(notice::emit);
+                    let new = Machine::new(apply, mark.index(), initial_membership(&me));
+                    machine = Some(new.with_newest_format(context.settings.newest_format));
+                    let started = OutputThread::start(mark, lines);
+                    output = Some(started.map_err(system_failure("start a thread"))?);
+                }
+                let Some(machine) = machine.take() else { return Ok(()) };
+                let (machine, damaged) = restore_newest_snapshot(&log, machine)?;
+                damaged.iter().for_each(notice::emit);
+                check_own_address(&context, &mut dir, &mut me, (&log, &machine))?;
+                let (member, workers) = create_member(
+                    &context,
+                    &dir,
+                    (me, log, machine),
+                    (seed, limits.clone(), &wal_wake),
+                )?;
+                (Server::Member(Box::new(member)), Some(workers))
+            }
+            state => {
+                let joining = Joining::new(context.settings.clone(), &state, seed, context.now());
+                (Server::Joining(Box::new(joining)), None)
+            }
+        };
+        context.handshakes.set_cluster(server.member().map(|member| member.identity().cluster));
+        let threads = (workers, wal_wake);
+        let reactor = Reactor::new((&mut context, &mut dir), output.as_ref(), server, threads);
+        match reactor.run().await? {
+            Next::Stop(None) => return Ok(()),
+            Next::Stop(Some(state)) => return store_removal(&mut dir, *state),
+            Next::Misfit(what) => {
+                return Err(Failure { class: FailureClass::InitialMembers, what });
+            }
+            Next::Halted(Halt::TooNew(what)) => {
+                return Err(Failure { class: FailureClass::TooNew, what });
+            }
+            Next::Halted(Halt::StateMachine(what)) => {
+                return Err(Failure { class: FailureClass::StateMachine, what });
+            }
+            Next::Live(Some(left)) => {
+                let (state, kept) = *left;
+                machine = Some(kept);
+                store_removal(&mut dir, state)?;
+            }
+            Next::Live(None) => {}
+        }
+    }
+}
+
+/// Writes the state of a removed member into the data directory.
+fn store_removal(dir: &mut DataDir, state: NodeState) -> Result<(), Failure> {
+    dir.set_identity(state)
+        .map_err(system_failure("write into the data directory that it was removed"))
+}
+
+/// Opens the log of a member. On a full disk, waits for space: the member's promises are in its
+/// log, and it must record its new start there before it sends anything. Returns `None` if the node
+/// is asked to stop meanwhile.
+async fn open_log(
+    context: &mut NodeContext,
+    dir: &mut DataDir,
+) -> Result<Option<raftwright_log::Log>, Failure> {
+    let mut told = false;
+    loop {
+        match dir.open_log(Options::default()) {
+            Err(error @ OpenError::NoSpace { .. }) => {
+                if !std::mem::replace(&mut told, true) {
+                    let what = format!("{error}; the server starts as soon as there is room");
+                    notice::emit(&Notice::NoSpace { what });
+                }
+            }
+            other => return Ok(Some(other?)),
+        }
+        let again = Instant::now() + NO_SPACE_RETRY;
+        while Instant::now() < again {
+            tokio::select! {
+                Some(incoming) = context.next() => {
+                    if context.stops_without_server(incoming) {
+                        return Ok(None);
+                    }
+                }
+                () = sleep_until(again) => {}
+            }
+        }
+    }
+}
+
+/// Checks that the member may start at this server's address: the directory or the log's
+/// configuration has that address, or the operator said that the member moved. Then writes the
+/// address into the directory, if it is new.
+fn check_own_address(
+    context: &NodeContext,
+    dir: &mut DataDir,
+    me: &mut MemberIdentity,
+    (log, machine): (&raftwright_log::Log, &Machine),
+) -> Result<(), Failure> {
+    let settings = &context.settings;
+    if settings.may_start_member(me, &log.recovered, machine.restored_snapshot())? {
+        if !settings.is_own_address(&me.address) {
+            me.address = settings.address.to_string();
+            dir.set_identity(NodeState::Member(me.clone())).map_err(system_failure(
+                "write the member's new address into the data directory",
+            ))?;
+        }
+        return Ok(());
+    }
+    Err(Failure {
+        class: FailureClass::OtherAddress,
+        what: format!(
+            "{}: belongs to the member at {}, and this server is to listen at {}",
+            dir.disk().path(".").display(),
+            me.address,
+            settings.address
+        ),
+    })
+}
+
+/// Creates a member from its log, and starts the threads that work for it.
+fn create_member(
+    context: &NodeContext,
+    dir: &DataDir,
+    (me, log, machine): (MemberIdentity, raftwright_log::Log, Machine),
+    (seed, limits, wal_wake): (u64, Limits, &Arc<Notify>),
+) -> Result<(Member, Workers), Failure> {
+    let timeout = context.settings.election_timeout;
+    let config = Config {
+        election_timeout: timeout,
+        heartbeat_interval: (timeout / 10).max(1),
+        ..Config::new(me.id)
+    };
+    let start = Start {
+        settings: context.settings.clone(),
+        config,
+        limits,
+        me,
+        log: &log.recovered,
+        earlier_starts: log.earlier_starts,
+        machine,
+        room: LogSpace::of(&log.spares),
+        seed,
+        now: context.now(),
+    };
+    let member = Member::new(start).map_err(Failure::from)?;
+    let spares = log.spares.clone();
+    let wal = Wal::start(log.writer, Arc::clone(wal_wake), Arc::clone(&context.observed))
+        .map_err(system_failure("start a thread"))?;
+    let disk = Arc::clone(dir.disk());
+    let helper = helper::start(log.reader, log.spares, disk, context.sender.clone())
+        .map_err(system_failure("start a thread"))?;
+    let snapshots = snapshots::start(log.snapshots, context.sender.clone())
+        .map_err(system_failure("start a thread"))?;
+    Ok((member, Workers { wal, helper, snapshots, spares }))
+}

@@ -1,0 +1,333 @@
+//! Certificates (X.509) with which clients log in, instead of a secret.
+//!
+//! An organisation that issues certificates for its programs can use them here. Members never identify each
+//! other with them, so an expired certificate keeps out clients, but never stops a cluster.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use raftwright_protocol::{Address, UserId};
+use raftwright_server::notice::Notice;
+use rustls::client::Resumption;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{
+    CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime,
+};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{NoServerSessionStorage, VerifierBuilderError, WebPkiClientVerifier};
+use rustls::version::TLS13;
+use rustls::{ClientConfig, ClientConnection, Connection, RootCertStore, ServerConfig};
+use tokio::net::TcpStream;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use webpki::{EndEntityCert, KeyUsage};
+
+use crate::runtime::notice;
+use crate::security::tls::{TlsStream, complete_handshake, invalid_data_error, provider};
+
+/// Name of the protocol inside TLS for clients with certificates.
+pub(crate) const PROTOCOL: &[u8] = b"raft-certificate";
+
+/// Protocols inside TLS that a server offers: this one, and those of its HTTP address.
+const PROTOCOLS: [&[u8]; 3] = [PROTOCOL, b"h2", b"http/1.1"];
+
+/// Interval at which the files are checked for changes.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Text in every file with certificates.
+const PEM_BEGIN: &str = "-----BEGIN ";
+
+/// Type of the common name in DER: the object identifier 2.5.4.3.
+const COMMON_NAME: &[u8] = &[6, 3, 0x55, 4, 3];
+
+/// Type of the number of a revocation list in DER: the object identifier 2.5.29.20.
+const CRL_NUMBER: &[u8] = &[6, 3, 0x55, 0x1d, 20];
+
+/// Tags of the DER strings that are UTF-8 or ASCII.
+const TEXT_TAGS: [u8; 3] = [0x0c, 0x13, 0x16];
+
+/// Files with certificates, in the format PEM.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CertificateFiles {
+    /// Certificate of the server, followed by those of its issuers.
+    pub certificate: PathBuf,
+    /// Private key of that certificate.
+    pub key: PathBuf,
+    /// Certificates of the issuers whose clients are accepted. Without them, no client is asked for a
+    /// certificate, and none can log in with one.
+    pub client_ca: Option<PathBuf>,
+    /// Lists of the client certificates that these issuers have revoked. One list may also be in the format DER.
+    pub client_crl: Option<PathBuf>,
+}
+
+/// Certificates of a server for its clients. A running node reads them again when their files change.
+#[derive(Debug)]
+pub struct ServerCertificates {
+    files: CertificateFiles,
+    /// State of the files when they were read first.
+    stamps: Vec<FileStamp>,
+    current: Mutex<Loaded>,
+}
+
+#[derive(Debug)]
+struct Loaded {
+    config: Arc<ServerConfig>,
+    expires: SystemTime,
+}
+
+/// Distinguishes versions of a file: time of the last change, inode and size.
+type FileStamp = Option<(i64, i64, u64, u64)>;
+
+/// Certificate of a client, with its private key and the certificates of those who issue certificates for
+/// servers.
+#[derive(Clone, Debug)]
+pub struct ClientCertificate(Arc<ClientConfig>);
+
+impl CertificateFiles {
+    fn stamps(&self) -> Vec<FileStamp> {
+        let stamp = |file: &PathBuf| {
+            let found = fs::metadata(file).ok()?;
+            Some((found.mtime(), found.mtime_nsec(), found.ino(), found.size()))
+        };
+        let optional = self.client_ca.iter().chain(&self.client_crl);
+        [&self.certificate, &self.key].into_iter().chain(optional).map(stamp).collect()
+    }
+
+    /// Returns the check for the certificates of clients.
+    fn client_verifier(&self) -> Result<Arc<dyn ClientCertVerifier>, String> {
+        let Some(client_ca) = &self.client_ca else {
+            return Ok(WebPkiClientVerifier::no_client_auth());
+        };
+        let issuers = Arc::new(root_store(read_certificates(client_ca)?));
+        let revoked = self.client_crl.as_deref().map(read_revocation_lists).transpose()?;
+        WebPkiClientVerifier::builder_with_provider(issuers, Arc::new(provider()))
+            .with_crls(revoked.unwrap_or_default())
+            // An issuer without a list has revoked nothing.
+            .allow_unknown_revocation_status()
+            .build()
+            .map_err(|error| match (&error, &self.client_crl) {
+                (VerifierBuilderError::InvalidCrl(_), Some(file)) => {
+                    format!("{}: {error}", file.display())
+                }
+                _ => format!("{}: {error}", client_ca.display()),
+            })
+    }
+
+    fn load(&self) -> Result<Loaded, String> {
+        let chain = read_certificates(&self.certificate)?;
+        let key = PrivateKeyDer::from_pem_file(&self.key)
+            .map_err(|error| format!("{}: {error}", self.key.display()))?;
+        let verifier = self.client_verifier()?;
+        let expires = chain.first().and_then(expiry_of).ok_or("the certificate has no end")?;
+        let mut config = ServerConfig::builder_with_provider(Arc::new(provider()))
+            .with_protocol_versions(&[&TLS13])
+            .map(|builder| builder.with_client_cert_verifier(verifier))
+            .and_then(|builder| builder.with_single_cert(chain, key))
+            .map_err(|error| format!("{}: {error}", self.certificate.display()))?;
+        // A resumed session would not check the certificate again, which may have expired.
+        config.send_tls13_tickets = 0;
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).into();
+        Ok(Loaded { config: Arc::new(config), expires })
+    }
+}
+
+impl ServerCertificates {
+    /// Reads the files.
+    ///
+    /// # Errors
+    /// The reason why the certificates cannot be used, with the name of the file.
+    pub fn load(files: CertificateFiles) -> Result<Self, String> {
+        let (stamps, loaded) = (files.stamps(), files.load()?);
+        Ok(Self { files, stamps, current: Mutex::new(loaded) })
+    }
+
+    fn current(&self) -> MutexGuard<'_, Loaded> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Reads the files again whenever they change. If they cannot be used, the old certificates stay in use.
+    pub(crate) async fn reload_on_change(self: Arc<Self>) {
+        let mut stamps = self.stamps.clone();
+        loop {
+            sleep(RELOAD_INTERVAL).await;
+            let (files, before) = (self.files.clone(), stamps.clone());
+            let read = spawn_blocking(move || {
+                let stamps = files.stamps();
+                (stamps != before).then(|| (stamps, files.load()))
+            });
+            let Ok(Some((newer, loaded))) = read.await else { continue };
+            stamps = newer;
+            notice::emit(&match loaded {
+                Ok(loaded) => {
+                    *self.current() = loaded;
+                    Notice::Fact("the certificates for clients were read again".into())
+                }
+                Err(why) => Notice::Warning(format!(
+                    "the new certificates for clients cannot be used: {why}"
+                )),
+            });
+        }
+    }
+
+    /// Returns the TLS settings for new connections.
+    #[must_use]
+    pub fn config(&self) -> Arc<ServerConfig> {
+        Arc::clone(&self.current().config)
+    }
+
+    /// Returns the seconds until the certificate of the server expires; negative afterwards.
+    #[must_use]
+    pub fn seconds_left(&self) -> i64 {
+        let seconds = |time: Duration| i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
+        match self.current().expires.duration_since(SystemTime::now()) {
+            Ok(left) => seconds(left),
+            Err(past) => -seconds(past.duration()),
+        }
+    }
+}
+
+impl ClientCertificate {
+    /// Returns `true` if the text of a file with a login is a certificate, and not a secret.
+    #[must_use]
+    pub fn is_in(text: &str) -> bool {
+        text.contains(PEM_BEGIN)
+    }
+
+    /// Reads the certificate of a client from a text in the format PEM. It contains the certificate, then
+    /// those of its issuers, and the private key. The servers must have certificates of the same issuers.
+    ///
+    /// # Errors
+    /// The reason why it cannot be used.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let chain = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>();
+        let chain = chain.map_err(|error| error.to_string())?;
+        let issuers = chain.get(1..).filter(|issuers| !issuers.is_empty());
+        let issuers =
+            issuers.ok_or("it needs the certificate of the client and that of its issuer")?;
+        let key = PrivateKeyDer::from_pem_slice(text.as_bytes())
+            .map_err(|error| format!("it needs the private key of the client: {error}"))?;
+        let mut config = ClientConfig::builder_with_provider(Arc::new(provider()))
+            .with_protocol_versions(&[&TLS13])
+            .map(|builder| builder.with_root_certificates(root_store(issuers.to_vec())))
+            .and_then(|builder| builder.with_client_auth_cert(chain, key))
+            .map_err(|error| error.to_string())?;
+        config.alpn_protocols = vec![PROTOCOL.to_vec()];
+        config.resumption = Resumption::disabled();
+        Ok(Self(Arc::new(config)))
+    }
+
+    /// Does the TLS handshake on a connection to the server at this address, whose certificate must
+    /// contain the host name or the IP address.
+    pub(crate) async fn shake_hands(
+        &self,
+        stream: &TcpStream,
+        address: &Address,
+    ) -> io::Result<TlsStream> {
+        let host = address.host().unwrap_or("localhost").to_owned();
+        let name = ServerName::try_from(host).map_err(io::Error::other)?;
+        let connection = ClientConnection::new(Arc::clone(&self.0), name);
+        let connection = Connection::from(connection.map_err(invalid_data_error)?);
+        complete_handshake(connection, stream).await
+    }
+}
+
+fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+    let problem = |error: &dyn std::fmt::Display| format!("{}: {error}", file.display());
+    let found = CertificateDer::pem_file_iter(file).map_err(|error| problem(&error))?;
+    let found = found.collect::<Result<Vec<_>, _>>().map_err(|error| problem(&error))?;
+    if found.is_empty() { Err(problem(&"there is no certificate in it")) } else { Ok(found) }
+}
+
+fn read_revocation_lists(
+    file: &Path,
+) -> Result<Vec<CertificateRevocationListDer<'static>>, String> {
+    let problem = |error: &dyn std::fmt::Display| format!("{}: {error}", file.display());
+    let bytes = fs::read(file).map_err(|error| problem(&error))?;
+    let lists = CertificateRevocationListDer::pem_slice_iter(&bytes).collect::<Result<Vec<_>, _>>();
+    let mut lists = lists.map_err(|error| problem(&error))?;
+    // Only the first list of each issuer is looked at. If nothing tells two apart, the later one is newer.
+    lists.sort_by_cached_key(|list| version_of_list(list));
+    lists.reverse();
+    Ok(if lists.is_empty() { vec![bytes.into()] } else { lists })
+}
+
+/// Returns the number and the date of a revocation list (RFC 5280, 5.1), each with its length, so that those of a
+/// newer list are greater.
+fn version_of_list(list: &[u8]) -> Option<[(usize, Vec<u8>); 2]> {
+    let signed = der_contents(list).flat_map(der_contents).next()?;
+    // Version, algorithm and issuer come before the date, and the extensions last.
+    let (date, extensions) = (der_contents(signed).nth(3)?, der_contents(signed).last()?);
+    let mut extensions = der_contents(extensions).flat_map(der_contents);
+    let value =
+        extensions.find_map(|extension| der_contents(extension.strip_prefix(CRL_NUMBER)?).last());
+    let number = value.and_then(|value| der_contents(value).next()).unwrap_or_default();
+    Some([number, date].map(|bytes| (bytes.len(), bytes.to_vec())))
+}
+
+/// Returns the issuers that can be used.
+fn root_store(certificates: Vec<CertificateDer<'static>>) -> RootCertStore {
+    let mut store = RootCertStore::empty();
+    store.add_parsable_certificates(certificates);
+    store
+}
+
+/// Returns the time at which a certificate expires. It follows from the error of a check at the end of all
+/// time.
+fn expiry_of(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
+    let end = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
+    let parsed = EndEntityCert::try_from(certificate).ok()?;
+    match parsed.verify_for_usage(&[], &[], &[], end, KeyUsage::server_auth(), None, None) {
+        Err(webpki::Error::CertExpired { not_after, .. }) => {
+            SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(not_after.as_secs()))
+        }
+        _ => None,
+    }
+}
+
+/// Returns the name in the certificate of a client: its first URI, or else its first DNS name. With
+/// [`CERTIFICATE_PREFIX`](raftwright_protocol::users::CERTIFICATE_PREFIX), it is the name of a user.
+#[must_use]
+pub fn name_in_certificate(certificate: &CertificateDer<'_>) -> Option<String> {
+    let parsed = EndEntityCert::try_from(certificate).ok()?;
+    let name = parsed.valid_uri_names().next().or_else(|| parsed.valid_dns_names().next());
+    name.map(str::to_owned)
+}
+
+/// Returns the common name (CN) of a certificate's subject; the last one if there are several.
+#[must_use]
+pub fn common_name_in_certificate(certificate: &CertificateDer<'_>) -> Option<String> {
+    let parsed = EndEntityCert::try_from(certificate).ok()?;
+    // The subject is a list of sets, whose elements have a type and a value.
+    let attributes = der_contents(parsed.subject()).flat_map(der_contents);
+    let value = attributes.filter_map(|attribute| attribute.strip_prefix(COMMON_NAME)).last()?;
+    let is_text = value.first().is_some_and(|tag| TEXT_TAGS.contains(tag));
+    let text = der_contents(value).next().filter(|_| is_text)?;
+    str::from_utf8(text).ok().map(str::to_owned)
+}
+
+/// Returns the contents of consecutive DER values, without their tags and lengths.
+fn der_contents(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let (length, rest) = match bytes {
+            [_, length @ 0..=0x7f, rest @ ..] => (usize::from(*length), rest),
+            [_, count @ 0x81..=0x84, rest @ ..] => {
+                let (digits, rest) = rest.split_at_checked(usize::from(count - 0x80))?;
+                (digits.iter().fold(0, |length, digit| length << 8 | usize::from(*digit)), rest)
+            }
+            _ => return None,
+        };
+        let (content, rest) = rest.split_at_checked(length)?;
+        bytes = rest;
+        Some(content)
+    })
+}
+
+/// Returns the user of a connection with this certificate.
+pub(crate) fn user_of_certificate(certificate: &CertificateDer<'_>) -> Option<UserId> {
+    name_in_certificate(certificate).map(|name| UserId::of_certificate(&name))
+}

@@ -1,0 +1,169 @@
+//! Join tokens: each lets a few machines or people get the secret of the cluster, for a limited time.
+//!
+//! A join token is valid only at the server that created it, and until that server stops. So no other server
+//! has to know how often it was used.
+
+use std::io::{self, ErrorKind};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use raftwright_protocol::{Address, UserId};
+use tokio::time::timeout;
+
+use crate::clients::remote_client::ClientOptions;
+use crate::net::dial;
+use crate::security::policy::{Purpose, Security};
+use crate::security::secret::{Proof, Secret};
+use crate::security::tls::KeyHash;
+
+/// Time for an exchange about a join token, at most.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Number of join tokens that are valid at the same time. A further one replaces the oldest.
+const JOIN_TOKENS_MAX: usize = 100;
+
+/// Longest time for which a join token is valid: a year.
+const VALID_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// Join tokens that a server created.
+#[derive(Debug, Default)]
+pub(crate) struct JoinTokens(Mutex<Vec<JoinToken>>);
+
+#[derive(Debug)]
+struct JoinToken {
+    secret: Secret,
+    /// Secret of the cluster that its creator knows. While the secret is being changed, a join token must not
+    /// lead from the old one to the new one.
+    gives: Secret,
+    /// Number of machines or people that may still use it.
+    uses: u16,
+    until: Instant,
+}
+
+impl JoinTokens {
+    fn lock(&self) -> MutexGuard<'_, Vec<JoinToken>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Creates a join token, and returns its secret.
+    pub(crate) fn create(&self, gives: Secret, uses: u16, valid: Duration) -> String {
+        let (text, now) = (Secret::create(), Instant::now());
+        let mut join_tokens = self.lock();
+        join_tokens.retain(|join_token| join_token.until > now && join_token.uses > 0);
+        if join_tokens.len() >= JOIN_TOKENS_MAX {
+            join_tokens.remove(0);
+        }
+        let until = now + valid.min(VALID_MAX);
+        join_tokens.push(JoinToken { secret: Secret::single(&text), gives, uses, until });
+        text
+    }
+
+    /// Ends all join tokens.
+    pub(crate) fn clear(&self) {
+        self.lock().clear();
+    }
+
+    /// Returns the secret of the join token that the owner of this key has, and the secret of the cluster, if
+    /// the join token is valid. This uses it once.
+    pub(crate) fn redeem(&self, proof: &Proof, key: &KeyHash) -> Option<(Secret, Secret)> {
+        let (mut join_tokens, now) = (self.lock(), Instant::now());
+        let mut valid = join_tokens.iter_mut().filter(|join_token| join_token.until > now);
+        let join_token =
+            valid.find(|join_token| join_token.secret.proven_by(proof, key).is_some())?;
+        join_token.uses = join_token.uses.checked_sub(1)?;
+        Some((join_token.secret.clone(), join_token.gives.clone()))
+    }
+}
+
+/// Asks a server for a join token with which this many machines or people can get the secret of a user.
+/// A server needs the secret of the cluster, which is that of [`UserId::ROOT`]. Must be called within a tokio
+/// runtime with I/O and time.
+///
+/// # Errors
+/// The server cannot be reached, does not accept this user, or has no secret itself.
+pub async fn create_join_token(
+    server: &Address,
+    options: &ClientOptions,
+    user: UserId,
+    uses: u16,
+    valid: Duration,
+) -> io::Result<String> {
+    let seconds = u32::try_from(valid.as_secs()).unwrap_or(u32::MAX).max(1);
+    let security = Security {
+        secret: options.cluster_secret.clone(),
+        insecure: options.insecure,
+        ..Security::default()
+    };
+    let join_token =
+        exchange(server, &security, Purpose::CreateJoinToken { uses, seconds }, user).await?;
+    if join_token.is_empty() {
+        return Err(io::Error::other("this server has no secret"));
+    }
+    Ok(join_token)
+}
+
+/// Uses a join token at the server that created it. Returns the secret of the cluster, as text for
+/// [`Secret::parse`], and the address of the server. Needs a tokio runtime with I/O and time.
+///
+/// # Errors
+/// The text is no join token (`InvalidInput`), the join token is not valid any more (`PermissionDenied`), or the
+/// server cannot be reached.
+pub async fn redeem_join_token(join_token: &str) -> io::Result<(String, Address)> {
+    let invalid = || {
+        io::Error::new(
+            ErrorKind::InvalidInput,
+            "a join token has 32 digits and an address, such as 7c0d…@a:9990",
+        )
+    };
+    let (secret, address) = join_token.trim().split_once('@').ok_or_else(invalid)?;
+    let address: Address = address.parse().map_err(|_| invalid())?;
+    let is_whole = secret.len() == 32 && secret.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let secret = Secret::parse(secret).ok().filter(|_| is_whole).ok_or_else(invalid)?;
+    let security = Security { secret, ..Security::default() };
+    let text = exchange(&address, &security, Purpose::RedeemJoinToken, UserId::ROOT).await?;
+    Secret::parse(&text).map_err(|why| io::Error::new(ErrorKind::InvalidData, why))?;
+    Ok((text, address))
+}
+
+async fn exchange(
+    server: &Address,
+    security: &Security,
+    about: Purpose,
+    user: UserId,
+) -> io::Result<String> {
+    let talk = async {
+        let stream = dial::connect(&server.to_string()).await?;
+        security.ask_for_text(&stream, about, user).await
+    };
+    timeout(TIMEOUT, talk).await.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_join_token_lets_in_as_many_as_it_says() {
+        let join_tokens = JoinTokens::default();
+        let text = join_tokens.create(Secret::default(), 2, Duration::from_secs(3600));
+        let secret = Secret::parse(&text).unwrap();
+        let redeem = |key: u8| join_tokens.redeem(&secret.proof(&[key; 32]), &[key; 32]).is_some();
+        assert!(redeem(1) && redeem(2) && !redeem(3) && !redeem(1));
+        let other =
+            Secret::parse(&join_tokens.create(Secret::default(), 1, Duration::from_secs(3600)))
+                .unwrap();
+        assert!(join_tokens.redeem(&other.proof(&[3; 32]), &[4; 32]).is_none(), "another key");
+    }
+
+    #[test]
+    fn a_join_token_ends() {
+        let join_tokens = JoinTokens::default();
+        let secret =
+            Secret::parse(&join_tokens.create(Secret::default(), 9, Duration::ZERO)).unwrap();
+        assert!(join_tokens.redeem(&secret.proof(&[1; 32]), &[1; 32]).is_none());
+        join_tokens.create(Secret::default(), 1, Duration::MAX);
+        assert_eq!(join_tokens.lock().len(), 1, "ended join tokens are removed");
+        (0..200).for_each(|_| drop(join_tokens.create(Secret::default(), 1, Duration::MAX)));
+        assert_eq!(join_tokens.lock().len(), JOIN_TOKENS_MAX);
+    }
+}

@@ -1,0 +1,491 @@
+//! Rules for new connections: which of them are encrypted, and who may connect.
+//!
+//! Servers prove their keys to each other on every connection. Within a machine the connection goes
+//! on without encryption afterwards, and clients need no key, because the system tells which user
+//! connects. From and to other machines everything is encrypted, and both ends prove that they know
+//! the secret of the cluster.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::io::{self, ErrorKind};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use raftwright_protocol::credential::{Credential, incarnation_of_key};
+use raftwright_protocol::hello::{HelloReason, HelloRefused, PeerIdentity};
+use raftwright_protocol::wire::Frame;
+use raftwright_protocol::{Address, UserId};
+use rustls::server::Accepted;
+use tokio::net::TcpStream;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use crate::net::handshake_socket::HandshakeSocket;
+use crate::net::transport::{NewConnection, Transport};
+use crate::security::certificates::{
+    ClientCertificate, PROTOCOL, ServerCertificates, user_of_certificate,
+};
+use crate::security::join_tokens::JoinTokens;
+use crate::security::local_users::{LocalAccess, LocalUsers, is_local};
+use crate::security::secret::{Proof, Secret};
+use crate::security::tls::{self, KeyHash, TlsKey, TlsStream};
+
+/// First bytes of a TLS connection. As the length of a frame they would be more than the first frame
+/// of a connection may have.
+const TLS_START: [u8; 3] = [0x16, 0x03, 0x01];
+
+/// First bytes of HTTP/2 and of the usual requests of HTTP/1.1. They are too large for that length, too.
+const HTTP_STARTS: [&[u8; 3]; 3] = [b"PRI", b"GET", b"POS"];
+
+/// Reason to refuse an etcd client or a browser.
+const WRONG_PORT: &str = "it speaks HTTP at the port of the members; etcd clients and browsers need the address of --http";
+
+/// Pause before the first bytes are looked at again, if fewer than three have arrived.
+const FIRST_BYTES_RETRY: Duration = Duration::from_millis(500);
+
+/// Buffer space for the first messages after the TLS handshake, in bytes.
+const OPENING_ROOM: usize = 1024;
+
+/// Settings that decide about new connections.
+#[derive(Debug, Default)]
+pub(crate) struct Security {
+    /// Key of this process; without one, each connection gets a new key.
+    pub(crate) key: Option<TlsKey>,
+    pub(crate) secret: Secret,
+    /// File whose changes the secret follows.
+    pub(crate) secret_file: Option<PathBuf>,
+    pub(crate) local_users: LocalUsers,
+    /// Other machines may connect without encryption and without the secret.
+    pub(crate) insecure: bool,
+    pub(crate) join_tokens: JoinTokens,
+    /// Certificates with which clients can log in to this server.
+    pub(crate) certificates: Option<Arc<ServerCertificates>>,
+    /// Certificate with which this client logs in.
+    pub(crate) login: Option<ClientCertificate>,
+    /// Cluster of which this server is a member. It is told even to servers with another secret, so
+    /// that a server which has lost both its data and its secret notices its old cluster.
+    pub(crate) cluster: Mutex<Option<u128>>,
+}
+
+/// Cause of a denied connection: the other end has another secret, and says that it is a member of
+/// this cluster. Nothing proves that.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DeniedMember {
+    pub(crate) cluster: u128,
+}
+
+impl DeniedMember {
+    /// Returns the cause of an error, if it is this one.
+    pub(crate) fn in_error(error: &io::Error) -> Option<Self> {
+        error.get_ref()?.downcast_ref().copied()
+    }
+}
+
+impl fmt::Display for DeniedMember {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "it has another secret, and is a member of cluster {:016x}", self.cluster >> 64)
+    }
+}
+
+impl std::error::Error for DeniedMember {}
+
+impl From<DeniedMember> for io::Error {
+    fn from(cause: DeniedMember) -> Self {
+        Self::new(ErrorKind::PermissionDenied, cause)
+    }
+}
+
+/// Purpose of a connection, in the message that both ends send after the TLS handshake.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// Frames follow. If `is_plain` is set by both ends, they are not encrypted.
+    Frames { is_plain: bool },
+    /// The acceptor answers with a new join token, for the user in the message.
+    CreateJoinToken { uses: u16, seconds: u32 },
+    /// The dialler has a join token, and the acceptor answers with the secret of the cluster.
+    RedeemJoinToken,
+}
+
+/// The message that both ends send after the TLS handshake, the dialler first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Opening {
+    purpose: Purpose,
+    user: UserId,
+    proof: Proof,
+    /// Cluster of which the sender is a member.
+    cluster: Option<u128>,
+    /// Only in an answer: the acceptor does not let the dialler in.
+    is_denied: bool,
+}
+
+impl Opening {
+    const BYTES: usize = 72;
+
+    fn encode(self) -> Vec<u8> {
+        let (kind, uses, seconds) = match self.purpose {
+            Purpose::Frames { is_plain: false } => (0, 0, 0),
+            Purpose::Frames { is_plain: true } => (1, 0, 0),
+            Purpose::CreateJoinToken { uses, seconds } => (2, uses, seconds),
+            Purpose::RedeemJoinToken => (3, 0, 0),
+        };
+        let user = self.user.0.to_le_bytes();
+        let cluster = self.cluster.unwrap_or(0).to_le_bytes();
+        let first = [kind, self.is_denied.into()];
+        [&first[..], &uses.to_le_bytes(), &seconds.to_le_bytes(), &user, &cluster, &self.proof]
+            .concat()
+    }
+
+    fn decode(bytes: &[u8; Self::BYTES]) -> Option<Self> {
+        let [kind, denied @ (0 | 1), u0, u1, s0, s1, s2, s3, ref rest @ ..] = *bytes else {
+            return None;
+        };
+        let (uses, seconds) = (u16::from_le_bytes([u0, u1]), u32::from_le_bytes([s0, s1, s2, s3]));
+        let (user, rest) = rest.split_first_chunk()?;
+        let (cluster, proof) = rest.split_first_chunk()?;
+        let cluster = Some(u128::from_le_bytes(*cluster)).filter(|cluster| *cluster != 0);
+        let (user, proof) = (UserId(u128::from_le_bytes(*user)), proof.try_into().ok()?);
+        let purpose = match kind {
+            0 | 1 => Purpose::Frames { is_plain: kind == 1 },
+            2 => Purpose::CreateJoinToken { uses, seconds },
+            3 => Purpose::RedeemJoinToken,
+            _ => return None,
+        };
+        Some(Self { purpose, user, proof, cluster, is_denied: denied == 1 })
+    }
+}
+
+/// A connection on which the TLS handshake is done.
+struct SecuredSocket<'a> {
+    stream: &'a TcpStream,
+    tls: TlsStream,
+    /// Bytes that were received too early.
+    received: BytesMut,
+}
+
+impl SecuredSocket<'_> {
+    async fn send(&mut self, bytes: Vec<u8>) -> io::Result<()> {
+        let mut slices = VecDeque::from([Bytes::from(bytes)]);
+        loop {
+            match self.tls.write(self.stream, &mut slices) {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    self.stream.writable().await?;
+                }
+                written => return written.map(drop),
+            }
+        }
+    }
+
+    /// Sends an opening, followed by a text with its length.
+    async fn send_text(&mut self, mut opening: Vec<u8>, text: &str) -> io::Result<()> {
+        let length = u16::try_from(text.len()).map_err(|_| ErrorKind::InvalidData)?;
+        opening.extend(length.to_le_bytes());
+        opening.extend(text.as_bytes());
+        self.send(opening).await
+    }
+
+    async fn receive(&mut self, bytes: usize) -> io::Result<BytesMut> {
+        self.tls.take_decrypted(&mut self.received)?;
+        while self.received.len() < bytes {
+            self.stream.readable().await?;
+            self.tls.read(self.stream, &mut self.received, OPENING_ROOM)?;
+        }
+        Ok(self.received.split_to(bytes))
+    }
+
+    async fn receive_opening(&mut self) -> io::Result<Opening> {
+        let bytes = self.receive(Opening::BYTES).await?;
+        let opening = <&[u8; Opening::BYTES]>::try_from(&bytes[..]).ok().and_then(Opening::decode);
+        opening.ok_or_else(|| ErrorKind::InvalidData.into())
+    }
+}
+
+impl Security {
+    fn key(&self) -> io::Result<TlsKey> {
+        self.key.clone().map_or_else(TlsKey::create, Ok)
+    }
+
+    /// Returns the message that this process sends after the TLS handshake.
+    fn opening(&self, purpose: Purpose, user: UserId, proof: Proof) -> Opening {
+        let cluster = *self.cluster.lock().unwrap_or_else(PoisonError::into_inner);
+        Opening { purpose, user, proof, cluster, is_denied: false }
+    }
+
+    /// Tells a dialler that its proof is not accepted. Returns the reason as an error.
+    async fn deny(&self, mut socket: SecuredSocket<'_>, dialler: Opening) -> io::Error {
+        let answer = self.opening(dialler.purpose, dialler.user, Proof::default());
+        // Only members compare their clusters.
+        let cluster = answer.cluster.filter(|_| dialler.cluster.is_some());
+        // The denial holds even if the dialler has gone.
+        let _told = socket.send(Opening { cluster, is_denied: true, ..answer }.encode()).await;
+        match (dialler.purpose, dialler.cluster) {
+            (Purpose::RedeemJoinToken, _) => denied("it has no valid join token"),
+            (_, Some(cluster)) => DeniedMember { cluster }.into(),
+            (_, None) => denied("it did not prove that it knows the secret"),
+        }
+    }
+
+    /// Returns a new join token for the server with this address, which leads to the secret of `user`. It is
+    /// derived from `secret`, or else from the one in use. Returns `None` if the server has no secret.
+    pub(crate) fn create_join_token(
+        &self,
+        address: &str,
+        secret: Option<Secret>,
+        user: UserId,
+        uses: u16,
+        valid: Duration,
+    ) -> Option<String> {
+        let gives = secret.or_else(|| self.secret.first())?.of_user(user);
+        Some(format!("{}@{address}", self.join_tokens.create(gives, uses, valid)))
+    }
+
+    /// Opens a connection that this process dialled: does the TLS handshake, and exchanges the proofs.
+    /// Returns the purpose on which both ends agree, too. The message names `user`.
+    async fn open<'a>(
+        &self,
+        stream: &'a TcpStream,
+        purpose: Purpose,
+        user: UserId,
+    ) -> io::Result<(SecuredSocket<'a>, KeyHash, Purpose)> {
+        let is_trusted = self.insecure || is_local(stream.local_addr()?, stream.peer_addr()?);
+        let needs_secret = purpose == Purpose::RedeemJoinToken || !is_trusted;
+        if needs_secret && self.secret.is_empty() {
+            return Err(denied("it is on another machine, and no secret is set"));
+        }
+        let key = self.key()?;
+        let (tls, peer) = key.dial(stream).await?;
+        let mut socket = SecuredSocket { stream, tls, received: BytesMut::new() };
+        let proof = self.secret.proof(&key.hash());
+        socket.send(self.opening(purpose, user, proof).encode()).await?;
+        let answer = socket.receive_opening().await?;
+        if answer.is_denied {
+            return Err(match (purpose, answer.cluster) {
+                (Purpose::RedeemJoinToken, _) => {
+                    denied("the join token is not valid, or not any more")
+                }
+                (_, Some(cluster)) => DeniedMember { cluster }.into(),
+                (_, None) => denied("it did not accept the secret"),
+            });
+        }
+        if needs_secret && self.secret.proven_by(&answer.proof, &peer).is_none() {
+            return Err(denied("it did not prove that it knows the secret"));
+        }
+        Ok((socket, peer, answer.purpose))
+    }
+
+    /// Does the handshake on a connection that this process opened. With `with_keys`, both ends prove
+    /// their keys even where nothing has to be encrypted.
+    pub(crate) async fn secure_dialled(
+        &self,
+        stream: TcpStream,
+        with_keys: bool,
+    ) -> io::Result<NewConnection> {
+        let is_local = is_local(stream.local_addr()?, stream.peer_addr()?);
+        let is_trusted = is_local || (self.insecure && self.secret.is_empty());
+        if is_trusted && !with_keys && self.secret.user().is_root() {
+            return new_connection(stream, None, Credential::default());
+        }
+        let purpose = Purpose::Frames { is_plain: is_local };
+        let (socket, peer, agreed) = self.open(&stream, purpose, self.secret.user()).await?;
+        let is_plain = is_local && agreed == Purpose::Frames { is_plain: true };
+        let tls = (!is_plain).then_some(socket.tls);
+        new_connection(stream, tls, Credential::of_key(incarnation_of_key(&peer)))
+    }
+
+    /// Does the handshake on a connection that this process opened to create or redeem a join token. Returns
+    /// the answer of the server.
+    pub(crate) async fn ask_for_text(
+        &self,
+        stream: &TcpStream,
+        purpose: Purpose,
+        user: UserId,
+    ) -> io::Result<String> {
+        let (mut socket, ..) = self.open(stream, purpose, user).await?;
+        let length = socket.receive(2).await?;
+        let length = u16::from_le_bytes([length[0], length[1]]);
+        let text = socket.receive(length.into()).await?;
+        String::from_utf8(text.to_vec()).map_err(|_| ErrorKind::InvalidData.into())
+    }
+
+    /// Returns what the other end of a connection may do if it does not prove that it knows the secret.
+    async fn access_without_secret(&self, stream: &TcpStream) -> io::Result<LocalAccess> {
+        let (own, peer) = (stream.local_addr()?, stream.peer_addr()?);
+        let access = if is_local(own, peer) {
+            let users = self.local_users.clone();
+            spawn_blocking(move || users.access(own, peer)).await?
+        } else {
+            let what = "other machines must encrypt their connections, and know the secret";
+            LocalAccess::Denied(what.into())
+        };
+        Ok(match access {
+            LocalAccess::Denied(_) if self.insecure => LocalAccess::Allowed,
+            access => access,
+        })
+    }
+
+    /// Does the handshake on a connection that another process opened. `address` is that of this
+    /// server. Returns `None` if the exchange is complete. An error of the kind `PermissionDenied`
+    /// contains the reason for a refusal.
+    pub(crate) async fn secure_accepted(
+        &self,
+        stream: TcpStream,
+        address: &str,
+    ) -> io::Result<Option<NewConnection>> {
+        let access = self.access_without_secret(&stream).await?;
+        if !begins_with_tls(&stream).await? {
+            return match access {
+                LocalAccess::Denied(why) => {
+                    Err(refuse(Transport::plain(stream), address, why).await?)
+                }
+                _ => new_connection(stream, None, Credential::default()).map(Some),
+            };
+        }
+        let hello = tls::receive_hello(&stream).await?;
+        let offers = |protocol: &[u8]| {
+            hello.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == protocol))
+        };
+        if offers(PROTOCOL) {
+            return self.accept_certificate(stream, hello, address).await.map(Some);
+        }
+        if offers(b"h2") || offers(b"http/1.1") {
+            return Err(denied(WRONG_PORT));
+        }
+        self.accept_key(stream, hello, &access, address).await
+    }
+
+    /// Does the rest of the handshake with a server or client that has a bare public key.
+    async fn accept_key(
+        &self,
+        stream: TcpStream,
+        hello: Accepted,
+        access: &LocalAccess,
+        address: &str,
+    ) -> io::Result<Option<NewConnection>> {
+        let is_local = is_local(stream.local_addr()?, stream.peer_addr()?);
+        let is_denied = matches!(access, LocalAccess::Denied(_));
+        let key = self.key()?;
+        let (tls, peer) = key.accept(&stream, hello).await?;
+        let mut socket = SecuredSocket { stream: &stream, tls, received: BytesMut::new() };
+        let opening @ Opening { purpose, user, proof, .. } = socket.receive_opening().await?;
+        let mut given = None;
+        let (secret, is_allowed) = match purpose {
+            Purpose::RedeemJoinToken => {
+                let (join_token, gives) = self.join_tokens.redeem(&proof, &peer).unzip();
+                given = gives;
+                (join_token, false)
+            }
+            Purpose::CreateJoinToken { .. } => {
+                (self.secret.proven_by(&proof, &peer), *access == LocalAccess::Owner)
+            }
+            Purpose::Frames { .. } => {
+                (self.secret.of_user(user).proven_by(&proof, &peer), !is_denied)
+            }
+        };
+        if secret.is_none() && !is_allowed {
+            return Err(self.deny(socket, opening).await);
+        }
+        let agreed = match purpose {
+            // Another user of this machine could pass on the handshake of somebody who knows the secret,
+            // and then send messages of its own.
+            Purpose::Frames { is_plain } => {
+                Purpose::Frames { is_plain: is_plain && is_local && !is_denied }
+            }
+            _ => purpose,
+        };
+        let proof = secret.clone().unwrap_or_default().proof(&key.hash());
+        let user = match agreed {
+            // A client that needs no secret may do everything, also with the login for another cluster.
+            Purpose::Frames { .. } if secret.is_none() => UserId::ROOT,
+            _ => user,
+        };
+        let answer = self.opening(agreed, user, proof).encode();
+        let text = match agreed {
+            Purpose::Frames { is_plain } => {
+                socket.send(answer).await?;
+                let tls = (!is_plain).then_some(socket.tls);
+                let credential = Credential { key: Some(incarnation_of_key(&peer)), user };
+                return new_connection(stream, tls, credential).map(Some);
+            }
+            Purpose::CreateJoinToken { uses, seconds } => {
+                let valid = Duration::from_secs(seconds.into());
+                self.create_join_token(address, secret, user, uses, valid).unwrap_or_default()
+            }
+            Purpose::RedeemJoinToken => given.unwrap_or_default().text(),
+        };
+        socket.send_text(answer, &text).await?;
+        Ok(None)
+    }
+}
+
+impl Security {
+    /// Logs in with a certificate on a connection that this process opened.
+    pub(crate) async fn log_in_with(
+        certificate: &ClientCertificate,
+        stream: TcpStream,
+        address: &Address,
+    ) -> io::Result<NewConnection> {
+        let tls = certificate.shake_hands(&stream, address).await?;
+        new_connection(stream, Some(tls), Credential::default())
+    }
+
+    /// Does the rest of the handshake with a client that has a certificate.
+    async fn accept_certificate(
+        &self,
+        stream: TcpStream,
+        hello: Accepted,
+        address: &str,
+    ) -> io::Result<NewConnection> {
+        let certificates = self.certificates.as_ref();
+        let certificates =
+            certificates.ok_or_else(|| denied("this server accepts no certificates"))?;
+        let connection = tls::answer_hello(&stream, hello, certificates.config())?;
+        let tls = tls::complete_handshake(connection, &stream).await?;
+        let Some(user) = user_of_certificate(tls.peer_certificate()?) else {
+            let why = "the certificate names no user: it needs a URI or a DNS name";
+            let connection = new_connection(stream, Some(tls), Credential::default())?;
+            return Err(refuse(Transport::new(connection)?, address, why.into()).await?);
+        };
+        new_connection(stream, Some(tls), Credential { key: None, user })
+    }
+}
+
+/// Returns the error for a connection that is not allowed.
+fn denied(what: &str) -> io::Error {
+    io::Error::new(ErrorKind::PermissionDenied, what)
+}
+
+fn new_connection(
+    stream: TcpStream,
+    tls: Option<TlsStream>,
+    credential: Credential,
+) -> io::Result<NewConnection> {
+    Ok(NewConnection { stream: stream.into_std()?, tls: tls.map(Box::new), credential })
+}
+
+/// Returns `true` if the other end begins with a TLS handshake, and an error if it begins with HTTP.
+async fn begins_with_tls(stream: &TcpStream) -> io::Result<bool> {
+    let mut first = [0; TLS_START.len()];
+    loop {
+        match stream.peek(&mut first).await? {
+            0 => return Err(ErrorKind::UnexpectedEof.into()),
+            _ if HTTP_STARTS.contains(&&first) => return Err(denied(WRONG_PORT)),
+            count if first[..count] != TLS_START[..count] => return Ok(false),
+            count if count == first.len() => return Ok(true),
+            _ => sleep(FIRST_BYTES_RETRY).await,
+        }
+    }
+}
+
+/// Tells the other end why it is refused, without any information about the cluster. Returns the
+/// reason as an error.
+async fn refuse(transport: Transport, address: &str, why: String) -> io::Result<io::Error> {
+    let refuser = PeerIdentity { address: address.to_owned(), ..PeerIdentity::default() };
+    let reason = HelloReason::Denied(why.clone());
+    let refused = HelloRefused { reason, refuser, refused: PeerIdentity::default() };
+    let mut socket = HandshakeSocket::new(transport)?;
+    // The hello is read first: closing a socket with unread bytes would discard the answer.
+    let _hello = socket.receive_frame().await?;
+    socket.send_frame(&Frame::Refused(Box::new(refused))).await?;
+    Ok(io::Error::new(ErrorKind::PermissionDenied, why))
+}

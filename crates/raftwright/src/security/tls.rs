@@ -1,0 +1,470 @@
+//! TLS 1.3 with bare public keys (RFC 7250). Both ends prove that they have the private key of the
+//! public key that they show. There are no certificates, so nothing expires, and neither clocks nor
+//! host names matter.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::io::{self, BufRead, IoSlice, Read, Write};
+use std::sync::Arc;
+
+use aws_lc_rs::digest::{SHA256, digest};
+use aws_lc_rs::rand::SystemRandom;
+use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair};
+use bytes::{Buf, Bytes, BytesMut};
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{AlwaysResolvesClientRawPublicKeys, Resumption};
+use rustls::crypto::aws_lc_rs::{default_provider, kx_group};
+use rustls::crypto::{
+    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key,
+};
+use rustls::pki_types::{
+    CertificateDer, PrivatePkcs8KeyDer, ServerName, SubjectPublicKeyInfoDer, UnixTime,
+};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{Accepted, AcceptedAlert, Acceptor, AlwaysResolvesServerRawPublicKeys};
+use rustls::sign::CertifiedKey;
+use rustls::version::TLS13;
+use rustls::{
+    AlertDescription, ClientConfig, ClientConnection, Connection, DigitallySignedStruct,
+    DistinguishedName, ServerConfig, SignatureScheme,
+};
+use tokio::net::TcpStream;
+
+/// SHA-256 hash of a public key.
+pub(crate) type KeyHash = [u8; 32];
+
+/// Name of the protocol inside TLS.
+const PROTOCOL: &[u8] = b"raft";
+
+/// Plain bytes that are encrypted at once, at most. The socket takes all of them before the next.
+const ENCRYPTED_BYTES_MAX: usize = 64 * 1024;
+
+/// Slices that are encrypted at once, at most.
+const SLICES_MAX: usize = 64;
+
+/// A private key, with the TLS settings that use it.
+#[derive(Clone)]
+pub(crate) struct TlsKey {
+    hash: KeyHash,
+    client: Arc<ClientConfig>,
+    server: Arc<ServerConfig>,
+}
+
+/// The TLS part of a connection.
+pub(crate) struct TlsStream {
+    connection: Connection,
+    /// Plain bytes that are encrypted already, and that the socket has not taken completely.
+    unsent: usize,
+    /// Encrypted bytes from the socket.
+    received: BytesMut,
+}
+
+/// A socket that does not block.
+struct Socket<'a>(&'a TcpStream);
+
+/// Accepts every key, and checks that the other end has the private part. The hash of the key
+/// decides later what the other end may do.
+#[derive(Debug)]
+struct AnyKey(WebPkiSupportedAlgorithms);
+
+/// Creates a private key in the format PKCS#8.
+pub(crate) fn create_private_key() -> io::Result<Vec<u8>> {
+    let made = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &SystemRandom::new());
+    let key = made.map_err(|_| io::Error::other("the system provides no random numbers"))?;
+    Ok(key.as_ref().to_vec())
+}
+
+/// Returns the cryptography that all connections use. Its defaults contain key exchanges that take
+/// many times as long.
+pub(crate) fn provider() -> CryptoProvider {
+    let kx_groups = vec![kx_group::X25519MLKEM768, kx_group::X25519];
+    CryptoProvider { kx_groups, ..default_provider() }
+}
+
+impl TlsKey {
+    /// Creates a new key, which is not stored.
+    pub(crate) fn create() -> io::Result<Self> {
+        Self::load(create_private_key()?)
+    }
+
+    /// Uses a private key that [`create_private_key`] created.
+    pub(crate) fn load(private_key: Vec<u8>) -> io::Result<Self> {
+        Self::configure(private_key).map_err(invalid_data_error)
+    }
+
+    fn configure(private_key: Vec<u8>) -> Result<Self, rustls::Error> {
+        let provider = Arc::new(provider());
+        let private_key = PrivatePkcs8KeyDer::from(private_key).into();
+        let key = provider.key_provider.load_private_key(private_key)?;
+        let public_key = key.public_key().map(|key| key.as_ref().to_vec());
+        let public_key =
+            public_key.ok_or(rustls::Error::General("a key of another kind".into()))?;
+        let hash = hash_of_key(&public_key);
+        let key = Arc::new(CertifiedKey::new(vec![CertificateDer::from(public_key)], key));
+        let verifier = Arc::new(AnyKey(provider.signature_verification_algorithms));
+        let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
+            .with_protocol_versions(&[&TLS13])?
+            .with_client_cert_verifier(Arc::clone(&verifier) as _)
+            .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(Arc::clone(&key))));
+        let mut client = ClientConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&TLS13])?
+            .dangerous()
+            .with_custom_certificate_verifier(verifier)
+            .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(key)));
+        // Each connection proves the keys anew.
+        server.send_tls13_tickets = 0;
+        client.resumption = Resumption::disabled();
+        client.enable_sni = false;
+        server.alpn_protocols = vec![PROTOCOL.to_vec()];
+        client.alpn_protocols = vec![PROTOCOL.to_vec()];
+        Ok(Self { hash, client: Arc::new(client), server: Arc::new(server) })
+    }
+
+    /// Returns the hash of the public key.
+    pub(crate) const fn hash(&self) -> KeyHash {
+        self.hash
+    }
+
+    /// Does the TLS handshake on a connection that this process opened. Returns the hash of the other
+    /// end's key, too.
+    pub(crate) async fn dial(&self, stream: &TcpStream) -> io::Result<(TlsStream, KeyHash)> {
+        let name = ServerName::try_from("raft").map_err(io::Error::other)?;
+        let connection = ClientConnection::new(Arc::clone(&self.client), name);
+        Self::complete(connection.map_err(invalid_data_error)?.into(), stream).await
+    }
+
+    /// Does the rest of the TLS handshake on a connection that another process opened, after its first
+    /// message. Returns the hash of the other end's key, too.
+    pub(crate) async fn accept(
+        &self,
+        stream: &TcpStream,
+        hello: Accepted,
+    ) -> io::Result<(TlsStream, KeyHash)> {
+        Self::complete(answer_hello(stream, hello, Arc::clone(&self.server))?, stream).await
+    }
+
+    async fn complete(
+        connection: Connection,
+        stream: &TcpStream,
+    ) -> io::Result<(TlsStream, KeyHash)> {
+        let tls = complete_handshake(connection, stream).await?;
+        let hash = hash_of_key(tls.peer_certificate()?);
+        Ok((tls, hash))
+    }
+}
+
+/// Waits for the first message of a TLS handshake.
+pub(crate) async fn receive_hello(stream: &TcpStream) -> io::Result<Accepted> {
+    let mut acceptor = Acceptor::default();
+    loop {
+        stream.readable().await?;
+        if ignore_full_socket(acceptor.read_tls(&mut Socket(stream)))? == Some(0) {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        match acceptor.accept() {
+            Ok(Some(hello)) => return Ok(hello),
+            Ok(None) => {}
+            Err((error, alert)) => return Err(send_alert(stream, error, alert)),
+        }
+    }
+}
+
+/// Begins the answer to the first message of a TLS handshake.
+pub(crate) fn answer_hello(
+    stream: &TcpStream,
+    hello: Accepted,
+    config: Arc<ServerConfig>,
+) -> io::Result<Connection> {
+    let connection = hello.into_connection(config);
+    connection.map(Connection::from).map_err(|(error, alert)| send_alert(stream, error, alert))
+}
+
+/// Tells the other end why the handshake failed. Returns the reason.
+fn send_alert(stream: &TcpStream, error: rustls::Error, mut alert: AcceptedAlert) -> io::Error {
+    // The other end may have gone.
+    let _sent = alert.write(&mut Socket(stream));
+    invalid_data_error(error)
+}
+
+/// Exchanges the messages of a TLS handshake until it is complete.
+pub(crate) async fn complete_handshake(
+    mut connection: Connection,
+    stream: &TcpStream,
+) -> io::Result<TlsStream> {
+    connection.set_buffer_limit(None);
+    loop {
+        while connection.wants_write() {
+            stream.writable().await?;
+            ignore_full_socket(connection.write_tls(&mut Socket(stream)))?;
+        }
+        if !connection.is_handshaking() {
+            return Ok(TlsStream { connection, unsent: 0, received: BytesMut::new() });
+        }
+        stream.readable().await?;
+        if ignore_full_socket(connection.read_tls(&mut Socket(stream)))? == Some(0) {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        if let Err(error) = connection.process_new_packets() {
+            // The alert tells the other end why.
+            let _sent = connection.write_tls(&mut Socket(stream));
+            return Err(invalid_data_error(error));
+        }
+    }
+}
+
+impl TlsStream {
+    /// Returns the certificate of the other end, or its bare public key.
+    pub(crate) fn peer_certificate(&self) -> io::Result<&CertificateDer<'static>> {
+        let shown = self.connection.peer_certificates().and_then(<[_]>::first);
+        shown.ok_or_else(|| io::ErrorKind::InvalidData.into())
+    }
+
+    /// Reads once from the socket, at most about `room` bytes, and adds the decrypted bytes to
+    /// `buffer`. Returns their number; zero if no record is complete.
+    pub(crate) fn read(
+        &mut self,
+        stream: &TcpStream,
+        buffer: &mut BytesMut,
+        room: usize,
+    ) -> io::Result<usize> {
+        if self.received.capacity() > 4 * room {
+            self.received = BytesMut::new();
+        }
+        self.received.reserve(room);
+        if ignore_full_socket(stream.try_read_buf(&mut self.received))? == Some(0) {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        let before = buffer.len();
+        let received = std::mem::take(&mut self.received);
+        let mut rest = &received[..];
+        while !rest.is_empty() {
+            self.connection.read_tls(&mut rest)?;
+            self.connection.process_new_packets().map_err(invalid_data_error)?;
+            self.take_decrypted(buffer)?;
+        }
+        self.received = received;
+        self.received.clear();
+        Ok(buffer.len() - before)
+    }
+
+    /// Adds the bytes that are decrypted already to `buffer`.
+    pub(crate) fn take_decrypted(&mut self, buffer: &mut BytesMut) -> io::Result<()> {
+        let mut reader = self.connection.reader();
+        loop {
+            match reader.fill_buf() {
+                // The other end said that it closes the connection.
+                Ok([]) => return Err(io::ErrorKind::ConnectionAborted.into()),
+                Ok(chunk) => {
+                    let taken = chunk.len();
+                    buffer.extend_from_slice(chunk);
+                    reader.consume(taken);
+                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Encrypts some of the bytes in `slices`, and writes them to the socket. Returns their number
+    /// once the socket has taken all of them. An error of the kind `WouldBlock` means that the same
+    /// bytes need another call.
+    pub(crate) fn write(
+        &mut self,
+        stream: &TcpStream,
+        slices: &mut VecDeque<Bytes>,
+    ) -> io::Result<usize> {
+        if self.unsent == 0 {
+            let mut parts = Vec::with_capacity(SLICES_MAX.min(slices.len()));
+            let mut room = ENCRYPTED_BYTES_MAX;
+            for slice in slices.iter().take(SLICES_MAX) {
+                let part = &slice[..slice.len().min(room)];
+                room -= part.len();
+                parts.push(IoSlice::new(part));
+            }
+            let taken = self.connection.writer().write_vectored(&parts)?;
+            advance(slices, taken);
+            self.unsent = taken;
+        }
+        while self.connection.wants_write() {
+            self.connection.write_tls(&mut Socket(stream))?;
+        }
+        Ok(std::mem::take(&mut self.unsent))
+    }
+}
+
+/// Removes bytes from the beginning of a queue.
+pub(crate) fn advance(slices: &mut VecDeque<Bytes>, mut taken: usize) {
+    while let Some(front) = slices.front_mut() {
+        if taken < front.len() {
+            front.advance(taken);
+            break;
+        }
+        taken -= front.len();
+        slices.pop_front();
+    }
+}
+
+/// Converts the error of a socket that has or takes no bytes at present to `None`.
+fn ignore_full_socket(result: io::Result<usize>) -> io::Result<Option<usize>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+fn hash_of_key(public_key: &[u8]) -> KeyHash {
+    let mut hash = KeyHash::default();
+    hash.copy_from_slice(digest(&SHA256, public_key).as_ref());
+    hash
+}
+
+/// Converts an error of a connection. Its kind is `PermissionDenied` if one end does not accept the
+/// certificate of the other.
+pub(crate) fn invalid_data_error(error: impl Into<rustls::Error>) -> io::Error {
+    use AlertDescription as Alert;
+    let error = error.into();
+    let kind = match error {
+        rustls::Error::InvalidCertificate(_)
+        | rustls::Error::NoCertificatesPresented
+        | rustls::Error::AlertReceived(
+            Alert::BadCertificate
+            | Alert::CertificateExpired
+            | Alert::CertificateRequired
+            | Alert::CertificateRevoked
+            | Alert::CertificateUnknown
+            | Alert::NoApplicationProtocol
+            | Alert::UnknownCA,
+        ) => io::ErrorKind::PermissionDenied,
+        _ => io::ErrorKind::InvalidData,
+    };
+    io::Error::new(kind, error)
+}
+
+impl Read for Socket<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.try_read(buffer)
+    }
+}
+
+impl Write for Socket<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.try_write(bytes)
+    }
+
+    fn write_vectored(&mut self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
+        self.0.try_write_vectored(parts)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl AnyKey {
+    fn verify(
+        &self,
+        message: &[u8],
+        key: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        let key = SubjectPublicKeyInfoDer::from(key.as_ref());
+        verify_tls13_signature_with_raw_key(message, &key, signature, &self.0)
+    }
+}
+
+/// The error for a signature of an older TLS version, which is never negotiated.
+fn old_version_error() -> rustls::Error {
+    rustls::Error::General("only TLS 1.3 is supported".into())
+}
+
+impl ServerCertVerifier for AnyKey {
+    fn verify_server_cert(
+        &self,
+        _key: &CertificateDer<'_>,
+        _intermediates: &[CertificateDer<'_>],
+        _name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        _now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _message: &[u8],
+        _key: &CertificateDer<'_>,
+        _signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Err(old_version_error())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        key: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.verify(message, key, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_schemes()
+    }
+
+    fn requires_raw_public_keys(&self) -> bool {
+        true
+    }
+}
+
+impl ClientCertVerifier for AnyKey {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        _key: &CertificateDer<'_>,
+        _intermediates: &[CertificateDer<'_>],
+        _now: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        Ok(ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _message: &[u8],
+        _key: &CertificateDer<'_>,
+        _signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Err(old_version_error())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        key: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.verify(message, key, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_schemes()
+    }
+
+    fn requires_raw_public_keys(&self) -> bool {
+        true
+    }
+}
+
+impl fmt::Debug for TlsKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TlsKey").finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for TlsStream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TlsStream").field("unsent", &self.unsent).finish_non_exhaustive()
+    }
+}

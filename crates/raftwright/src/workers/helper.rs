@@ -1,0 +1,135 @@
+//! The helper thread, for slow disk work that must not delay the writing of the log. It reads old
+//! entries for members that lag and for a state machine that catches up, and creates spare
+//! segments.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::time::Duration;
+
+use raftwright_core::Index;
+use raftwright_log::{Disk, LogReader, ReadError, SpareMaker};
+use tokio::sync::mpsc::UnboundedSender;
+
+use crate::runtime::incoming::ReactorEvent;
+use crate::workers::worker::Worker;
+use crate::{Failure, FailureClass};
+
+/// Disk work that the helper thread does, so that the reactor does not wait for it.
+#[derive(Debug)]
+pub(crate) enum HelperJob {
+    /// Read entries back from the log.
+    Read(Read),
+    /// Create a spare segment, if the log needs one.
+    Spare,
+    /// Check how full the disk is.
+    Disk,
+}
+
+/// Job for the helper thread: log entries to read back from disk.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Read {
+    pub(crate) request: u64,
+    pub(crate) first: Index,
+    pub(crate) last: Index,
+    pub(crate) bytes_max: u64,
+}
+
+/// Pause between two steps of creating a segment, while the log does not need it sooner.
+const PAUSE: Duration = Duration::from_millis(4);
+
+/// Starts the helper thread.
+pub(crate) fn start(
+    reader: LogReader,
+    spares: SpareMaker,
+    disk: Arc<dyn Disk>,
+    answers: UnboundedSender<ReactorEvent>,
+) -> io::Result<Worker<HelperJob>> {
+    let helper = Helper { reader, spares, disk, answers: answers.clone() };
+    Worker::start("raft-helper", answers, move |job, others| {
+        Some(match job {
+            HelperJob::Read(read) => helper.read(&read),
+            HelperJob::Disk => helper.measure_disk(),
+            HelperJob::Spare => helper.make_segment(others),
+        })
+    })
+}
+
+/// State of the helper thread, which reads old log entries, checks the free disk space and creates
+/// log segments.
+struct Helper {
+    reader: LogReader,
+    spares: SpareMaker,
+    disk: Arc<dyn Disk>,
+    answers: UnboundedSender<ReactorEvent>,
+}
+
+impl Helper {
+    /// Reads log entries back from disk.
+    fn read(&self, read: &Read) -> ReactorEvent {
+        let Read { request, first, last, bytes_max } = *read;
+        match self.reader.read(first, last, bytes_max) {
+            Ok(read) => ReactorEvent::LogRead { request, chunk: Some(read.into()) },
+            // The entries were removed after they were requested. The requester then asks for what
+            // is there.
+            Err(ReadError::Missing { .. }) => ReactorEvent::LogRead { request, chunk: None },
+            Err(error) => ReactorEvent::WorkFailed { failure: failure(&error) },
+        }
+    }
+
+    /// Measures the free disk space, and the size of the data directory.
+    fn measure_disk(&self) -> ReactorEvent {
+        ReactorEvent::Disk {
+            used: used_bytes(&*self.disk),
+            // If the free space is unknown, no shortage is assumed: a write that finds no space
+            // reports it.
+            free: self.disk.free_bytes().unwrap_or(u64::MAX),
+        }
+    }
+
+    /// Creates a spare log segment slowly, and reads old entries in the pauses. Gives up when the
+    /// reactor ends. A disk check waits for the end, because half a segment is neither free space
+    /// nor a segment.
+    fn make_segment(&self, others: &Receiver<HelperJob>) -> ReactorEvent {
+        let Some(bytes) = self.spares.needed_spare_bytes() else {
+            return ReactorEvent::Spare { result: Ok(()) };
+        };
+        let mut looks = false;
+        let result = self.spares.make_slowly(bytes, &mut || {
+            match others.recv_timeout(PAUSE) {
+                // If the reactor has ended, the next pause notices it.
+                Ok(HelperJob::Read(read)) => drop(self.answers.send(self.read(&read))),
+                Ok(HelperJob::Disk) => looks = true,
+                // A segment is being created already.
+                Ok(HelperJob::Spare) | Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return false,
+            }
+            true
+        });
+        if looks {
+            // Report the segment first, then the space that is left beside it.
+            drop(self.answers.send(ReactorEvent::Spare { result }));
+            return self.measure_disk();
+        }
+        ReactorEvent::Spare { result }
+    }
+}
+
+/// Converts an error in reading the log to the failure that ends the node.
+fn failure(error: &ReadError) -> Failure {
+    let class = match error {
+        ReadError::Io { .. } => FailureClass::Disk,
+        ReadError::Missing { .. } | ReadError::Corrupt { .. } => FailureClass::Damaged,
+    };
+    Failure { class, what: error.to_string() }
+}
+
+/// Returns the size of all files in the data directory. Files that cannot be read count as zero.
+fn used_bytes(disk: &dyn Disk) -> u64 {
+    let of = |dir: &str, prefix: &str| -> u64 {
+        let names = disk.list(dir).unwrap_or_default();
+        let size = |name: &String| disk.open(&format!("{prefix}{name}")).ok()?.bytes().ok();
+        names.iter().filter_map(size).sum()
+    };
+    of(".", "") + of("wal", "wal/") + of("snap", "snap/")
+}

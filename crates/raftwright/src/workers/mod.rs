@@ -1,0 +1,7 @@
+//! Threads for work that blocks, so that the event loop never waits for a disk or a terminal.
+
+pub(crate) mod helper;
+pub(crate) mod output;
+pub(crate) mod snapshots;
+pub(crate) mod wal;
+pub(crate) mod worker;

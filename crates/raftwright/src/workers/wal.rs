@@ -1,0 +1,231 @@
+//! The WAL thread, which writes the log. [`GroupCommit`] decides what is written and reported; this
+//! file provides the thread, the clock and the disk.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use raftwright_core::{Time, WriteId};
+use raftwright_log::{LogWriter, Write, WriteCounters};
+use raftwright_server::replica::Compaction;
+use raftwright_server::storage::group_commit::{CommitReport, GroupCommit, Task};
+use tokio::sync::Notify;
+
+use crate::runtime::observe::Observed;
+use crate::runtime::reactor::AWAKE;
+use crate::{Failure, FailureClass};
+
+/// Entries in one commit up to which the thread stays awake, because a lone client may send the
+/// next one.
+const FEW: u64 = 4;
+
+/// Handle of the thread that writes the log.
+#[derive(Debug)]
+pub(crate) struct Wal {
+    shared: Arc<SharedCommits>,
+    thread: Option<JoinHandle<()>>,
+}
+
+/// Queue of log writes that the reactor shares with the log's thread.
+#[derive(Debug)]
+struct SharedCommits {
+    commits: Mutex<GroupCommit>,
+    ready: Condvar,
+    /// Notified when there are results.
+    wake: Arc<Notify>,
+    has_panicked: AtomicBool,
+}
+
+impl Wal {
+    /// Starts the thread that writes the log. `wake` is notified whenever there are results.
+    pub(crate) fn start(
+        writer: LogWriter,
+        wake: Arc<Notify>,
+        observed: Arc<Observed>,
+    ) -> std::io::Result<Self> {
+        let shared = Arc::new(SharedCommits {
+            commits: Mutex::default(),
+            ready: Condvar::new(),
+            wake,
+            has_panicked: AtomicBool::new(false),
+        });
+        let theirs = Arc::clone(&shared);
+        let thread = thread::Builder::new()
+            .name("raft-wal".into())
+            .spawn(move || run(writer, &theirs, &observed))?;
+        Ok(Self { shared, thread: Some(thread) })
+    }
+
+    /// Queues a durable write to the log. Without a write id, its completion is not reported.
+    pub(crate) fn submit(&self, write_id: Option<WriteId>, write: Write) {
+        self.shared.update_queue(|commits| commits.submit(write_id, write));
+    }
+
+    /// Requests a compaction of the log, which runs before all queued writes.
+    pub(crate) fn compact(&self, compaction: Compaction) {
+        self.shared.update_queue(|commits| commits.compact(compaction));
+    }
+
+    /// Returns the results of log writes since the last call, or the failure that ended the log's
+    /// thread.
+    pub(crate) fn take_report(&self) -> Result<CommitReport, Failure> {
+        if self.shared.has_panicked.load(Ordering::Acquire) {
+            return Err(Failure::for_panicked_thread());
+        }
+        let report = self.shared.lock().take_report();
+        match report.failed {
+            Some(what) => Err(Failure { class: FailureClass::Disk, what }),
+            None => Ok(report),
+        }
+    }
+}
+
+impl Drop for Wal {
+    /// Writes what is queued, attests it, and ends the thread.
+    fn drop(&mut self) {
+        self.shared.update_queue(GroupCommit::stop);
+        if let Some(thread) = self.thread.take() {
+            // A panic of the WAL thread was reported by the thread itself.
+            let _ended = thread.join();
+        }
+    }
+}
+
+impl SharedCommits {
+    /// Locks the queue of log writes, even after a panic: a thread that panicked here left nothing
+    /// half changed.
+    fn lock(&self) -> MutexGuard<'_, GroupCommit> {
+        self.commits.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Changes the queue of log writes, and wakes the log's thread.
+    fn update_queue(&self, what: impl FnOnce(&mut GroupCommit)) {
+        what(&mut self.lock());
+        self.ready.notify_one();
+    }
+
+    /// Records the result of a log write or compaction, and wakes the reactor.
+    fn record_result(&self, what: impl FnOnce(&mut GroupCommit)) {
+        what(&mut self.lock());
+        self.wake.notify_one();
+    }
+
+    /// Waits for the next task of the log's thread. For the duration `awake`, it checks repeatedly
+    /// instead of sleeping.
+    fn next_task(&self, clock: Instant, batch: &mut Vec<Write>, awake: Duration) -> Task {
+        let idle_since = Instant::now();
+        let mut commits = self.lock();
+        loop {
+            let now = elapsed_since(clock);
+            let task = commits.next(now, batch);
+            let Task::Wait(until) = task else { return task };
+            commits = if idle_since.elapsed() < awake {
+                drop(commits);
+                thread::yield_now();
+                self.lock()
+            } else if let Some(until) = until {
+                let pause = Duration::from_millis(until - now);
+                let waited = self.ready.wait_timeout(commits, pause);
+                waited.unwrap_or_else(PoisonError::into_inner).0
+            } else {
+                self.ready.wait(commits).unwrap_or_else(PoisonError::into_inner)
+            };
+        }
+    }
+}
+
+/// Reports a panic of the log's thread to the reactor, because queued writes will never be made.
+struct LogPanicGuard<'a>(&'a SharedCommits);
+
+impl Drop for LogPanicGuard<'_> {
+    fn drop(&mut self) {
+        if thread::panicking() {
+            self.0.has_panicked.store(true, Ordering::Release);
+            self.0.wake.notify_one();
+        }
+    }
+}
+
+/// Carries out the tasks of the log's thread until one fails or the [`Wal`] is dropped.
+fn run(mut writer: LogWriter, shared: &SharedCommits, observed: &Observed) {
+    let _watch = LogPanicGuard(shared);
+    let clock = Instant::now();
+    let mut batch: Vec<Write> = Vec::new();
+    let mut awake = Duration::ZERO;
+    loop {
+        observed.log_write_ends();
+        let task = shared.next_task(clock, &mut batch, awake);
+        observed.log_write_begins();
+        let begun = Instant::now();
+        let result = match task {
+            Task::Compact(compaction) => {
+                let start = compaction.carry_out(&mut writer);
+                shared.record_result(|commits| commits.compacted(start));
+                continue;
+            }
+            Task::Write => writer.write(&batch),
+            Task::Attest => writer.attest(),
+            Task::Wait(_) => continue,
+            Task::End => return,
+        };
+        if let Err(error) = result {
+            shared.record_result(|commits| commits.failed(elapsed_since(clock), &error));
+            continue;
+        }
+        observed.synced(begun.elapsed());
+        let WriteCounters { writes: made, bytes, .. } = writer.counters();
+        observed.counters.log_writes.store(made, Ordering::Relaxed);
+        observed.counters.log_bytes.store(bytes, Ordering::Relaxed);
+        let entries: u64 = batch.iter().map(|write| write.count).sum();
+        awake = if (1..=FEW).contains(&entries) { AWAKE } else { Duration::ZERO };
+        if task == Task::Write {
+            shared.record_result(|commits| commits.written(elapsed_since(clock)));
+            batch.clear();
+        }
+    }
+}
+
+/// Returns the time since `clock`.
+fn elapsed_since(clock: Instant) -> Time {
+    Time(u64::try_from(clock.elapsed().as_millis()).unwrap_or(u64::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use raftwright_core::{Index, NodeId, Term};
+    use raftwright_log::{
+        DataDir, Kind, LockHolder, MemberIdentity, NodeState, RealDisk, encode_entry,
+    };
+
+    use super::*;
+
+    #[test]
+    fn a_writer_that_panics_is_a_failure() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Arc::new(RealDisk::open(dir.path()).unwrap());
+        let mut data = DataDir::open(disk, LockHolder { pid: 0, address: String::new() }).unwrap();
+        let identity = MemberIdentity {
+            incarnation: data.identity().incarnation(),
+            cluster: 1,
+            id: NodeId(1),
+            address: ":1".into(),
+            initial_members: Vec::new(),
+        };
+        data.set_identity(NodeState::Member(identity)).unwrap();
+        let log = data.open_log(raftwright_log::Options::default()).unwrap();
+        let wake = Arc::new(Notify::new());
+        let wal =
+            Wal::start(log.writer, Arc::clone(&wake), Observed::new(Default::default())).unwrap();
+        // An entry that cannot follow the empty log.
+        let entry = encode_entry(Index(5), Term(1), Kind::NOOP, &[]);
+        let write = Write { first: Index(5), count: 1, entries: vec![entry], ..Write::default() };
+        wal.submit(Some(WriteId(1)), write);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let woken = runtime.block_on(async {
+            tokio::time::timeout(Duration::from_secs(20), wake.notified()).await
+        });
+        assert!(woken.is_ok(), "the reactor is not told");
+        assert_eq!(wal.take_report(), Err(Failure::for_panicked_thread()));
+    }
+}
