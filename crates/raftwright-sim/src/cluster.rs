@@ -266,31 +266,31 @@ impl Cluster {
         }
     }
 
-    /// Handles an event of a server's disk or helper threads. The event is dropped if that life of
+    /// Handles an event of a server's disk or helper threads. The event is dropped if that start of
     /// the server has ended.
     fn handle_device_event(&mut self, event: ScheduledEvent) {
-        let (host, life) = match &event {
-            ScheduledEvent::Written { host, life }
-            | ScheduledEvent::LogTimer { host, life }
-            | ScheduledEvent::Read { host, life, .. }
-            | ScheduledEvent::Snapshot { host, life }
-            | ScheduledEvent::Spare { host, life }
-            | ScheduledEvent::MachineWorked { host, life }
-            | ScheduledEvent::Look { host, life } => (*host, *life),
+        let (host, start) = match &event {
+            ScheduledEvent::Written { host, start }
+            | ScheduledEvent::LogTimer { host, start }
+            | ScheduledEvent::Read { host, start, .. }
+            | ScheduledEvent::Snapshot { host, start }
+            | ScheduledEvent::Spare { host, start }
+            | ScheduledEvent::MachineWorked { host, start }
+            | ScheduledEvent::Look { host, start } => (*host, *start),
             _ => return,
         };
         let hangs =
             matches!(event, ScheduledEvent::Written { .. } | ScheduledEvent::Snapshot { .. });
         let hangs = if hangs { self.world.disk_hangs_until(host) } else { None };
         let until = self.hosts[host].paused_until.max(hangs.unwrap_or_default());
-        if until > self.world.time() && self.hosts[host].process_in_life(life).is_some() {
+        if until > self.world.time() && self.hosts[host].process_of_start(start).is_some() {
             // The threads of a suspended process stand still, and a hung disk completes nothing.
             // Either state may end early, so the event is retried soon.
             let delay = (until - self.world.time()).min(self.world.settings.t / 10);
             return self.world.clock.schedule_after(delay, event);
         }
         self.world.set_current_actor(Participant::Host(host));
-        let Some(process) = self.hosts[host].process_in_life(life) else { return };
+        let Some(process) = self.hosts[host].process_of_start(start) else { return };
         if let ScheduledEvent::Written { .. } = event {
             self.world.end_sync(host);
         }

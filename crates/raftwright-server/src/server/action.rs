@@ -12,7 +12,7 @@ use crate::server::binding::ConnectionId;
 use crate::state_machine::Show;
 use crate::storage::snapshots::SnapshotJob;
 
-/// Number of an attempt to connect to another server. Unique within one life of a server.
+/// Number of an attempt to connect to another server. Unique within one run of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DialId(pub u64);
 

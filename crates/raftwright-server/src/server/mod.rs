@@ -57,7 +57,7 @@ pub struct Settings {
     pub moved: bool,
 }
 
-/// Reason why one life of a server ended, such as that it became a member or was removed.
+/// Reason why one run of a server ended, such as that it became a member or was removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
     /// The server was asked to stop, and has handed leadership over if it could.
@@ -72,7 +72,7 @@ pub enum End {
     Halted(Halt),
 }
 
-/// Next step after one life of a server has ended: begin another, or end the server.
+/// Next step after one run of a server has ended: begin another, or end the server.
 #[derive(Debug)]
 pub enum Next {
     /// The server ends normally. The state of a removed member must be written into the data
@@ -82,12 +82,12 @@ pub enum Next {
     Misfit(String),
     /// The server must end: the state machine failed, or a newer version wrote an entry.
     Halted(Halt),
-    /// Another life begins, according to the data directory. If a member was removed, its new state
-    /// must be written there first. The next life takes over the state machine that its log built.
+    /// Another run begins, according to the data directory. If a member was removed, its new state
+    /// must be written there first. The next run takes over the state machine that its log built.
     Live(Option<Box<(NodeState, Machine)>>),
 }
 
-/// One life of a server. A new life begins when the server becomes a member, and when it is
+/// One run of a server. A new run begins when the server becomes a member, and when it is
 /// removed.
 #[derive(Debug)]
 pub enum Server {
@@ -310,7 +310,7 @@ impl Server {
         }
     }
 
-    /// Returns the reason why this life of the server ended, once it has ended and its last actions
+    /// Returns the reason why this run of the server ended, once it has ended and its last actions
     /// are taken.
     pub fn take_end(&mut self) -> Option<End> {
         match self {
@@ -319,7 +319,7 @@ impl Server {
         }
     }
 
-    /// Returns the next step after this life, given the reason for its end.
+    /// Returns the next step after this run, given the reason for its end.
     #[must_use]
     pub fn into_next(self, end: End) -> Next {
         match (end, self) {

@@ -1,4 +1,4 @@
-//! Term, vote, commit index and applied index never go back while a process lives (paper,
+//! Term, vote, commit index and applied index never go back while a process runs (paper,
 //! figure 2: "increases monotonically"), and a vote is never changed within its term.
 
 use std::collections::BTreeMap;

@@ -350,7 +350,7 @@ impl Checkers {
     /// Checks the sessions and the configuration of a state machine that is about to continue from
     /// a snapshot, of a leader or its own.
     pub fn check_restored_machine(&mut self, host: usize, machine: &Machine) {
-        // A machine that was kept from an earlier life has applied more since.
+        // A machine that was kept from an earlier start has applied more since.
         let base = machine.restored_snapshot().filter(|base| base.at.index == machine.applied());
         let Some(base) = base else { return };
         let checked =

@@ -39,19 +39,19 @@ pub(crate) struct Watchers {
     due: Time,
     format: EventFormat,
     recent_bytes_max: usize,
-    feeds: BTreeMap<MemberLife, RecentChanges>,
+    feeds: BTreeMap<MemberStart, RecentChanges>,
     watchers: Vec<Watcher>,
 }
 
-/// Index of a host, and the life of its server.
-type MemberLife = (usize, u64);
+/// Index of a host, and the start of its server.
+type MemberStart = (usize, u64);
 
 #[derive(Debug)]
 struct Watcher {
     selection: Selection,
     /// The watcher acts in one turn of this many.
     acts_one_in: u64,
-    member: Option<MemberLife>,
+    member: Option<MemberStart>,
     state: WatcherState,
 }
 
@@ -117,7 +117,7 @@ impl Watchers {
 
     /// Checks that each watch gets its remaining events from a member that has applied all entries.
     pub(crate) fn finish(&mut self, checkers: &mut Checkers, host: &Host) {
-        let Some(member) = host.member_life() else { return };
+        let Some(member) = host.member_start() else { return };
         host.read_store(|state| {
             for index in 0..self.watchers.len() {
                 if self.watchers[index].member != Some(member) {
@@ -145,7 +145,7 @@ impl Watchers {
             let host = &hosts[member.0];
             let has_leader = host.member().and_then(|own| own.replica().raft().leader()).is_some();
             let probe = match random.below(32) {
-                _ if host.member_life() != Some(member) => Probe::WatcherLostMember,
+                _ if host.member_start() != Some(member) => Probe::WatcherLostMember,
                 0..4 if !has_leader => Probe::WatcherWithoutLeader,
                 4 => Probe::WatcherReconnects,
                 _ => return,
@@ -154,11 +154,16 @@ impl Watchers {
                 checkers.observer().count_probe(probe);
             }
         }
-        watcher.move_to(hosts[random.below(hosts.len() as u64) as usize].member_life());
+        watcher.move_to(hosts[random.below(hosts.len() as u64) as usize].member_start());
     }
 
     /// Reads the new changes of a member into its feed, and marks their watchers.
-    fn read_changes(&mut self, member: MemberLife, checkers: &mut Checkers, state: StoreState<'_>) {
+    fn read_changes(
+        &mut self,
+        member: MemberStart,
+        checkers: &mut Checkers,
+        state: StoreState<'_>,
+    ) {
         let StoreState { store, restored_revision, .. } = state;
         let feed = self.feeds.entry(member).or_insert_with(|| {
             let mut feed = RecentChanges::new(self.format, self.recent_bytes_max);
@@ -197,7 +202,7 @@ impl Watchers {
     fn act(
         &mut self,
         index: usize,
-        member: MemberLife,
+        member: MemberStart,
         checkers: &mut Checkers,
         state: StoreState<'_>,
     ) {
@@ -247,7 +252,7 @@ impl Watcher {
     }
 
     /// Connects to another member. A watch resumes after the last revision that the client knows.
-    fn move_to(&mut self, member: Option<MemberLife>) {
+    fn move_to(&mut self, member: Option<MemberStart>) {
         self.member = member;
         if let WatcherState::Watching(watch) = &self.state {
             self.state = WatcherState::Starting(watch.history.known_revision() + 1);

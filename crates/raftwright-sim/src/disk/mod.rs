@@ -55,7 +55,7 @@ pub struct SimulatedDisk(Arc<Mutex<DiskState>>, DiskRecorder);
 #[derive(Debug)]
 struct DiskState {
     random: Random,
-    life: u64,
+    start: u64,
     files: BTreeMap<u64, File>,
     /// Names as processes see them now. Directories are included, as file 0.
     names: BTreeMap<String, u64>,
@@ -128,16 +128,16 @@ impl SimulatedDisk {
     #[must_use]
     pub fn mount(&self) -> Arc<dyn Disk> {
         let mut state = lock_state(&self.0);
-        state.life += 1;
+        state.start += 1;
         state.locked.clear();
         state.dead = false;
-        self.1.watch(Arc::new(MountedDisk { state: Arc::clone(&self.0), life: state.life }))
+        self.1.watch(Arc::new(MountedDisk { state: Arc::clone(&self.0), start: state.start }))
     }
 
     /// Ends the process that uses the simulated disk. Its writes stay in the machine's cache.
     pub fn end_process(&self) {
         let mut state = lock_state(&self.0);
-        state.life += 1;
+        state.start += 1;
         (state.crash_point, state.reads_until_error, state.snapshot_fails) = (None, None, false);
     }
 
@@ -357,7 +357,7 @@ impl DiskState {
     const fn new(random: Random) -> Self {
         Self {
             random,
-            life: 0,
+            start: 0,
             files: BTreeMap::new(),
             names: BTreeMap::new(),
             durable_names: BTreeMap::new(),
@@ -390,8 +390,8 @@ impl DiskState {
 
     /// Turns the state of a simulated disk into a disk for one process.
     fn into_disk(self) -> Arc<dyn Disk> {
-        let life = self.life;
-        Arc::new(MountedDisk { state: Arc::new(Mutex::new(self)), life })
+        let start = self.start;
+        Arc::new(MountedDisk { state: Arc::new(Mutex::new(self)), start })
     }
 
     /// Applies a power cut.
@@ -420,8 +420,8 @@ impl DiskState {
 
     /// Counts an operation of the simulated disk. Returns an error if the crash point is reached,
     /// or if the process has ended.
-    fn count_operation(&mut self, life: u64) -> io::Result<()> {
-        self.check_process_runs(life)?;
+    fn count_operation(&mut self, start: u64) -> io::Result<()> {
+        self.check_process_runs(start)?;
         let Some(crash_point) = &mut self.crash_point else { return Ok(()) };
         if crash_point.left > 0 {
             crash_point.left -= 1;
@@ -434,8 +434,8 @@ impl DiskState {
     }
 
     /// Returns an error if a read from the simulated disk is to fail now.
-    fn check_read_succeeds(&mut self, life: u64, file: u64) -> io::Result<()> {
-        self.check_process_runs(life)?;
+    fn check_read_succeeds(&mut self, start: u64, file: u64) -> io::Result<()> {
+        self.check_process_runs(start)?;
         if self.snapshot_fails && self.file_name_of(file).is_some_and(|name| is_snapshot(name)) {
             self.snapshot_fails = false;
             return Err(io::Error::other("the simulated disk cannot read a snapshot"));
@@ -453,8 +453,8 @@ impl DiskState {
     }
 
     /// Returns an error if the process that opened the simulated disk has ended.
-    fn check_process_runs(&self, life: u64) -> io::Result<()> {
-        if self.dead || self.life != life {
+    fn check_process_runs(&self, start: u64) -> io::Result<()> {
+        if self.dead || self.start != start {
             return Err(io::Error::other("the simulated process is gone"));
         }
         Ok(())

@@ -18,7 +18,7 @@ pub(super) const ROOT: &str = "/simulated";
 #[derive(Clone, Debug)]
 pub(super) struct MountedDisk {
     pub(super) state: Arc<Mutex<DiskState>>,
-    pub(super) life: u64,
+    pub(super) start: u64,
 }
 
 /// An open file of a simulated disk.
@@ -43,14 +43,14 @@ impl MountedDisk {
 impl Disk for MountedDisk {
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let state = lock_state(&self.state);
-        state.check_process_runs(self.life)?;
+        state.check_process_runs(self.start)?;
         let file = state.names.get(name).copied().ok_or_else(|| not_found(name))?;
         Ok(self.open_file(file))
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = lock_state(&self.state);
-        state.count_operation(self.life)?;
+        state.count_operation(self.start)?;
         if state.names.contains_key(name) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
@@ -63,7 +63,7 @@ impl Disk for MountedDisk {
 
     fn create_dir(&self, name: &str) -> io::Result<()> {
         let mut state = lock_state(&self.state);
-        state.count_operation(self.life)?;
+        state.count_operation(self.start)?;
         if !state.names.contains_key(name) {
             state.apply_name_change(NameChange::Made(name.into(), 0));
         }
@@ -72,7 +72,7 @@ impl Disk for MountedDisk {
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut state = lock_state(&self.state);
-        state.count_operation(self.life)?;
+        state.count_operation(self.start)?;
         let file = state.names.get(from).copied().ok_or_else(|| not_found(from))?;
         state.apply_name_change(NameChange::Moved(from.into(), to.into(), file));
         Ok(())
@@ -80,18 +80,18 @@ impl Disk for MountedDisk {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut state = lock_state(&self.state);
-        state.check_process_runs(self.life)?;
+        state.check_process_runs(self.start)?;
         if !state.names.contains_key(name) {
             return Err(not_found(name));
         }
-        state.count_operation(self.life)?;
+        state.count_operation(self.start)?;
         state.apply_name_change(NameChange::Removed(name.into()));
         Ok(())
     }
 
     fn list(&self, dir: &str) -> io::Result<Vec<String>> {
         let state = lock_state(&self.state);
-        state.check_process_runs(self.life)?;
+        state.check_process_runs(self.start)?;
         let inside = state.names.keys().filter(|name| directory(name) == dir);
         let last = |name: &String| name.rsplit('/').next().unwrap_or_default().to_owned();
         Ok(inside.map(last).collect())
@@ -99,7 +99,7 @@ impl Disk for MountedDisk {
 
     fn sync_dir(&self, dir: &str) -> io::Result<()> {
         let mut state = lock_state(&self.state);
-        state.count_operation(self.life)?;
+        state.count_operation(self.start)?;
         let DiskState { name_changes, durable_names, .. } = &mut *state;
         name_changes.retain(|change| {
             let ours = change.directory() == dir;
@@ -113,7 +113,7 @@ impl Disk for MountedDisk {
 
     fn free_bytes(&self) -> io::Result<u64> {
         let state = lock_state(&self.state);
-        state.check_process_runs(self.life)?;
+        state.check_process_runs(self.start)?;
         Ok(state.free_bytes())
     }
 
@@ -125,8 +125,8 @@ impl Disk for MountedDisk {
 impl MountedFile {
     fn sync(&self) -> io::Result<()> {
         let mut state = lock_state(&self.mount.state);
-        state.check_process_runs(self.mount.life)?;
-        let passed = state.count_operation(self.mount.life);
+        state.check_process_runs(self.mount.start)?;
+        let passed = state.count_operation(self.mount.start);
         let DiskState { files, random, dead, .. } = &mut *state;
         // A removed file exists as long as it is open.
         let file = files.entry(self.file).or_default();
@@ -143,8 +143,8 @@ impl MountedFile {
     fn write(&self, mut bytes: Bytes, offset: u64) -> io::Result<()> {
         let offset = usize::try_from(offset).map_err(io::Error::other)?;
         let mut state = lock_state(&self.mount.state);
-        state.check_process_runs(self.mount.life)?;
-        let mut passed = state.count_operation(self.mount.life);
+        state.check_process_runs(self.mount.start)?;
+        let mut passed = state.count_operation(self.mount.start);
         if passed.is_err() {
             bytes.truncate(state.random.below(bytes.len() as u64 + 1) as usize);
         }
@@ -166,7 +166,7 @@ impl MountedFile {
 impl DiskFile for MountedFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         let mut state = lock_state(&self.mount.state);
-        state.check_read_succeeds(self.mount.life, self.file)?;
+        state.check_read_succeeds(self.mount.start, self.file)?;
         let offset = usize::try_from(offset).unwrap_or(usize::MAX);
         Ok(state.files.get(&self.file).map_or(0, |file| file.cache.read(buffer, offset)))
     }
@@ -196,13 +196,13 @@ impl DiskFile for MountedFile {
 
     fn bytes(&self) -> io::Result<u64> {
         let state = lock_state(&self.mount.state);
-        state.check_process_runs(self.mount.life)?;
+        state.check_process_runs(self.mount.start)?;
         Ok(state.files.get(&self.file).map_or(0, |file| file.cache.length() as u64))
     }
 
     fn try_lock(&self) -> io::Result<bool> {
         let mut state = lock_state(&self.mount.state);
-        state.check_process_runs(self.mount.life)?;
+        state.check_process_runs(self.mount.start)?;
         Ok(state.locked.insert(self.file))
     }
 }

@@ -9,7 +9,7 @@ use raftwright_log::{Disk, DiskFile};
 
 use crate::trace::hash::TraceHash;
 
-/// Hash of all requests to one simulated disk and of their results, through all lives of its
+/// Hash of all requests to one simulated disk and of their results, through all starts of its
 /// server.
 #[derive(Clone, Debug, Default)]
 pub struct DiskRecorder(Arc<Mutex<TraceHash>>);

@@ -12,12 +12,12 @@ use raftwright_core::{
 use super::disk::{DurableState, UnfinishedWrite};
 use super::{Bounds, Fault, rules};
 
-/// Member that created a log entry, and in which of its lives. Two entries are the same if and only
+/// Member that created a log entry, and in which of its starts. Two entries are the same if and only
 /// if all fields of [`EntryWithCreator`] are equal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct EntryCreator {
     pub(super) id: NodeId,
-    pub(super) life: u8,
+    pub(super) start: u8,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -46,7 +46,7 @@ pub(super) struct MemberState {
     /// Unfinished log reads of a leader, by the peer that needs them: first and last entry.
     reads: BTreeMap<NodeId, (Index, Index)>,
     /// Number of restarts.
-    pub(super) life: u8,
+    pub(super) start: u8,
     /// `true` if it leads, as of the output that is being carried out.
     pub(super) leads: bool,
     fault: Option<Fault>,
@@ -139,7 +139,7 @@ impl MemberState {
 
     /// Starts a member from its disk alone. All connections exist at once, because a slow
     /// connection has the same effect as slow messages.
-    fn start(id: NodeId, disk: DurableState, life: u8, setting: &Setting) -> Self {
+    fn start(id: NodeId, disk: DurableState, start: u8, setting: &Setting) -> Self {
         let mut config = Config::new(id);
         if setting.one_entry_a_message {
             config.append_bytes_max = 1;
@@ -160,7 +160,7 @@ impl MemberState {
             disk,
             writes,
             reads: BTreeMap::new(),
-            life,
+            start,
             leads: false,
             fault,
             changes: setting.changes,
@@ -259,7 +259,7 @@ impl MemberState {
                     Some(Fault::LosesTail) => drop(disk.log.pop()),
                     Some(Fault::ConfirmsEarly | Fault::SkipsWrites) | None => {}
                 }
-                *self = Self::start(self.id, disk, self.life + 1, setting);
+                *self = Self::start(self.id, disk, self.start + 1, setting);
             }
             MemberEvent::Read(peer) => {
                 if let Some((first, last)) = self.reads.remove(&peer) {
@@ -424,7 +424,7 @@ impl MemberState {
 
     /// Adds an entry that this member creates as leader to its log.
     fn append_own(&mut self, meta: EntryMeta) {
-        let creator = EntryCreator { id: self.id, life: self.life };
+        let creator = EntryCreator { id: self.id, start: self.start };
         self.log.push(EntryWithCreator { meta, creator });
     }
 

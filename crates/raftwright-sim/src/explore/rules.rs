@@ -56,12 +56,12 @@ impl Chronicle {
         sent.iter().try_for_each(|envelope| check_acknowledged(members, now, envelope))
     }
 
-    /// Checks that a term has at most one leader: one member, in one of its lives.
+    /// Checks that a term has at most one leader: one member, in one of its starts.
     fn election_safety(&mut self, now: &MemberState) -> RuleResult {
         if !now.leads {
             return Ok(());
         }
-        let (term, creator) = (now.term(), EntryCreator { id: now.id, life: now.life });
+        let (term, creator) = (now.term(), EntryCreator { id: now.id, start: now.start });
         let place = term.0 as usize - 1;
         if self.leaders.len() <= place {
             self.leaders.resize(place + 1, None);

@@ -70,7 +70,7 @@ impl ReplicaHooks for ReplicaObserver<'_> {
             world.checkers.fail("digests", format!("another history up to index {at}"));
         }
         match &ready.halt {
-            // An older program stops at an upgrade: see `Process::begin_next_life`.
+            // An older program stops at an upgrade: see `Process::start_again`.
             Some(Halt::TooNew(_)) if world.settings.mixed_versions => {}
             Some(why) => world.checkers.fail("halt", why.to_string()),
             None => {}
@@ -149,7 +149,7 @@ impl Process {
     /// Carries out one action of the simulated server, such as sending a frame or writing to the
     /// log.
     fn execute_action(&mut self, world: &mut World, action: Action) {
-        let (host, life) = (self.index, self.life);
+        let (host, start) = (self.index, self.start);
         match action {
             Action::Push { to, frame, entries } => {
                 self.sockets.send_frame(world, to, frame, entries);
@@ -164,16 +164,16 @@ impl Process {
             Action::Write { write_id, write } => self.queue_log_write(world, write_id, write),
             Action::ReadLog { request, first, last, bytes_max } => {
                 let delay = world.random.below(10);
-                let read = ScheduledEvent::Read { host, life, request, first, last, bytes_max };
+                let read = ScheduledEvent::Read { host, start, request, first, last, bytes_max };
                 world.schedule_after(delay, read);
             }
             Action::MakeSegment => {
                 let delay = world.random.below(200);
-                world.schedule_after(delay, ScheduledEvent::Spare { host, life });
+                world.schedule_after(delay, ScheduledEvent::Spare { host, start });
             }
             Action::LookAtDisk => {
                 let delay = world.random.below(10);
-                world.schedule_after(delay, ScheduledEvent::Look { host, life });
+                world.schedule_after(delay, ScheduledEvent::Look { host, start });
             }
             Action::Store(state) => self.write_identity(world, state),
             Action::Show { index, lines } => self.show_lines(world, index, &lines),

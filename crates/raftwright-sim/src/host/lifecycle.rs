@@ -1,5 +1,5 @@
 //! The start of a simulated server, and its change between membership and waiting for a cluster. A
-//! period between two such changes is called a life.
+//! period between two such changes counts as a start of its own.
 
 use std::collections::VecDeque;
 
@@ -219,7 +219,7 @@ impl Process {
         let (server, workers) = resources.create_server(world)?;
         let mut process = Self {
             index,
-            life: host.lives,
+            start: host.starts,
             address: host.address.clone(),
             resources,
             inbox: VecDeque::new(),
@@ -249,13 +249,13 @@ impl Process {
     }
 
     /// Replaces the server inside the same process after it joined or left a cluster.
-    pub(super) fn begin_next_life(
+    pub(super) fn start_again(
         &mut self,
         world: &mut World,
         end: End,
-        life: u64,
+        start: u64,
     ) -> Result<(), OpenError> {
-        world.trace(format_args!("{} ends a life: {end:?}", self.address));
+        world.trace(format_args!("{} ends: {end:?}", self.address));
         // Stored now, because the member no longer exists when the process ends.
         self.met_upgrade = self.is_upgraded();
         self.sockets.close_all(world);
@@ -263,17 +263,17 @@ impl Process {
         self.machine_job = None;
         self.finish_log_writes(world);
         self.finish_snapshot_jobs(world);
-        self.life = life;
+        self.start = start;
         self.workers = None;
         let (settings, state) = (self.resources.settings.clone(), self.resources.dir.identity());
-        let empty = Server::Joining(Box::new(Joining::new(settings, state, life, world.now())));
+        let empty = Server::Joining(Box::new(Joining::new(settings, state, start, world.now())));
         match std::mem::replace(&mut self.server, empty).into_next(end) {
             Next::Stop(state) => {
                 state.into_iter().for_each(|state| self.record_removal(world, *state));
                 self.ends.get_or_insert("it was asked to".into());
             }
             Next::Live(_) if self.is_stopping => {
-                world.checkers.fail("lives", "it was asked to stop, and lives on".into());
+                world.checkers.fail("starts", "it was asked to stop, and runs on".into());
             }
             Next::Live(Some(left)) => {
                 let (state, machine) = *left;
@@ -289,8 +289,8 @@ impl Process {
                 self.met_upgrade = true;
                 self.ends.get_or_insert(why.to_string());
             }
-            Next::Misfit(why) => world.checkers.fail("lives", why),
-            Next::Halted(why) => world.checkers.fail("lives", why.to_string()),
+            Next::Misfit(why) => world.checkers.fail("starts", why),
+            Next::Halted(why) => world.checkers.fail("starts", why.to_string()),
         }
         if self.ends.is_none() {
             (self.server, self.workers) = self.resources.create_server(world)?;

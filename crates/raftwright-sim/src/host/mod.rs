@@ -61,9 +61,9 @@ pub struct Host {
     pub paused_until: Time,
     /// `true` without power: the machine does not even refuse connections.
     pub dark: bool,
-    /// Number of lives so far. A life begins when a process starts, and when its server enters or
+    /// Number of starts so far. A start begins when a process starts, and when its server enters or
     /// leaves a cluster.
-    lives: u64,
+    starts: u64,
     /// Newest format version that the server's program understands.
     pub(crate) newest_format: u32,
     /// `true` if the cluster uses the newest format: an older program cannot start here any more.
@@ -77,8 +77,8 @@ pub struct Host {
 #[derive(Debug)]
 pub struct Process {
     index: usize,
-    /// Number of the current life.
-    life: u64,
+    /// Number of the current start.
+    start: u64,
     address: String,
     resources: ProcessResources,
     inbox: VecDeque<Incoming>,
@@ -93,7 +93,7 @@ pub struct Process {
     actions: Vec<Action>,
     /// Work of the state machine that takes time.
     machine_job: Option<Box<MachineJob>>,
-    /// `true` if an earlier life used the newest format, or met an upgrade that its program does
+    /// `true` if an earlier start used the newest format, or met an upgrade that its program does
     /// not understand.
     met_upgrade: bool,
     /// `true` after the request to stop.
@@ -152,7 +152,7 @@ impl Host {
             process: None,
             paused_until: Time(0),
             dark: false,
-            lives: 0,
+            starts: 0,
             newest_format: NEWEST_FORMAT,
             is_upgraded: false,
             copies: [None, None],
@@ -206,9 +206,9 @@ impl Host {
         Some(self.process.as_ref()?.resources.store_observer.values())
     }
 
-    /// Returns the server's process, unless the given life of the server has ended.
-    pub fn process_in_life(&mut self, life: u64) -> Option<&mut Process> {
-        self.process.as_mut().filter(|process| process.life == life)
+    /// Returns the server's process, unless the given start of the server has ended.
+    pub fn process_of_start(&mut self, start: u64) -> Option<&mut Process> {
+        self.process.as_mut().filter(|process| process.start == start)
     }
 
     /// Returns the time on the host's clock at which the process next needs to run.
@@ -237,16 +237,16 @@ impl Host {
         }
         self.dark = false;
         self.paused_until = Time(0);
-        self.lives += 1;
+        self.starts += 1;
         let may_be_older =
             world.settings.mixed_versions && !self.is_upgraded && !world.faults_ended;
         let is_older = may_be_older && world.random.below(2) == 0;
         self.newest_format = if is_older { FORMAT_OLDEST } else { NEWEST_FORMAT };
         world.trace(format_args!("{} starts", self.address));
-        let holder = LockHolder { pid: self.lives as u32, address: self.address.clone() };
+        let holder = LockHolder { pid: self.starts as u32, address: self.address.clone() };
         let seed = world.random.next_u64();
         // In some runs, the directories of the initial members have no keys, as after a restore.
-        let is_initial_member = self.index < world.settings.initial_members && self.lives == 1;
+        let is_initial_member = self.index < world.settings.initial_members && self.starts == 1;
         let is_keyless =
             is_initial_member && random_stream(world.plan.seed, "keys", 0).below(4) == 0;
         let incarnation = match is_keyless {
@@ -354,8 +354,8 @@ impl Host {
         self.handle_process_end(world);
     }
 
-    /// Checks if the server's process or its current life has ended, and schedules a restart or
-    /// begins the next life.
+    /// Checks if the server's process or its current start has ended, and schedules a restart or
+    /// begins the next start.
     pub fn handle_process_end(&mut self, world: &mut World) {
         record_misdirected_write(world, self.index, &self.sim_disk);
         if self.sim_disk.has_stopped() {
@@ -368,8 +368,8 @@ impl Host {
             return self.stop_server(world, false);
         }
         if let Some(end) = process.server.take_end() {
-            self.lives += 1;
-            if let Err(error) = process.begin_next_life(world, end, self.lives) {
+            self.starts += 1;
+            if let Err(error) = process.start_again(world, end, self.starts) {
                 return self.handle_failed_start(world, &error);
             }
             return self.handle_process_end(world);

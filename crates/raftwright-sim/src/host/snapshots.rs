@@ -46,7 +46,7 @@ impl Process {
 
     /// Schedules the end of the first snapshot job, after a random duration.
     fn schedule_snapshot_job(&self, world: &mut World) {
-        let (host, life) = (self.index, self.life);
+        let (host, start) = (self.index, self.start);
         let job = self.workers.as_ref().and_then(|workers| workers.snapshots.current_job());
         let restores = matches!(job, Some(SnapshotJob::Finish(_)));
         let limit = match (world.faults_ended, world.random.below(4)) {
@@ -61,7 +61,7 @@ impl Process {
         let delayed = delayed.filter(|(of, _)| *of == host && !world.faults_ended);
         let delay_min = delayed.map_or(0, |(_, until)| until.0.saturating_sub(world.time().0));
         let delay = self.sim_disk.operation_time(world.time(), usual).max(delay_min);
-        world.schedule_after(delay, ScheduledEvent::Snapshot { host, life });
+        world.schedule_after(delay, ScheduledEvent::Snapshot { host, start });
     }
 
     /// Completes the first snapshot job, and begins the next one.

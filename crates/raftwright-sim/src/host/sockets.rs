@@ -239,16 +239,16 @@ impl Process {
     }
 
     /// Passes the result of a dial to the simulated server. Closes a connection that an earlier
-    /// life of the server dialled.
+    /// start of the server dialled.
     pub(super) fn handle_dial_result(
         &mut self,
         world: &mut World,
         dial: u64,
         result: Result<WireId, bool>,
     ) {
-        let (life, dial) = (dial >> DIAL_BITS, DialId(dial & ((1 << DIAL_BITS) - 1)));
-        if life != self.life {
-            // The dial belongs to an earlier life.
+        let (start, dial) = (dial >> DIAL_BITS, DialId(dial & ((1 << DIAL_BITS) - 1)));
+        if start != self.start {
+            // The dial belongs to an earlier start.
             return result.map_or((), |wire| world.close(wire, WireEnd::Dialler));
         }
         let result = match result {
@@ -264,10 +264,10 @@ impl Process {
 
     /// Dials an address in the simulated network for this server.
     pub(super) fn start_dial(&self, world: &mut World, dial: DialId, address: String) {
-        world.start_dial(self.participant(), address, self.life << DIAL_BITS | dial.0);
+        world.start_dial(self.participant(), address, self.start << DIAL_BITS | dial.0);
     }
 }
 
 /// Number of low bits in a network dial number that hold the server's own dial id. The bits above
-/// hold the life.
+/// hold the start.
 const DIAL_BITS: u32 = 32;

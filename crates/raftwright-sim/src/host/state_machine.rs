@@ -10,10 +10,10 @@ use crate::world::World;
 use crate::world::clock::ScheduledEvent;
 
 impl Host {
-    /// Returns the index of this host and the life of its server, if that runs as a member. Each life has
+    /// Returns the index of this host and the start of its server, if that runs as a member. Each start has
     /// its own state machine.
-    pub(crate) fn member_life(&self) -> Option<(usize, u64)> {
-        self.member().and(self.process.as_ref()).map(|process| (self.index, process.life))
+    pub(crate) fn member_start(&self) -> Option<(usize, u64)> {
+        self.member().and(self.process.as_ref()).map(|process| (self.index, process.start))
     }
 
     /// Reads the store of the server, if it runs.
@@ -41,9 +41,9 @@ impl Process {
             return self.finish_machine_job(world, *job);
         }
         self.machine_job = Some(job);
-        let (host, life) = (self.index, self.life);
+        let (host, start) = (self.index, self.start);
         let delay = 1 + world.random.below(delay_max);
-        world.schedule_after(delay, ScheduledEvent::MachineWorked { host, life });
+        world.schedule_after(delay, ScheduledEvent::MachineWorked { host, start });
         world.checkers.probe("state machine busy");
     }
 

@@ -55,7 +55,7 @@ impl Process {
 
     /// Runs the simulated log thread until it has to wait for the disk or for work.
     pub fn run_log_thread(&mut self, world: &mut World) {
-        let (host, life) = (self.index, self.life);
+        let (host, start) = (self.index, self.start);
         while self.ends.is_none() {
             let Some(wal) = self.workers.as_mut().map(|workers| &mut workers.wal) else { return };
             if wal.is_writing {
@@ -67,7 +67,7 @@ impl Process {
                     wal.is_writing = true;
                     let usual = world.begin_sync(host);
                     let delay = self.sim_disk.operation_time(world.time(), usual);
-                    return world.schedule_after(delay, ScheduledEvent::Written { host, life });
+                    return world.schedule_after(delay, ScheduledEvent::Written { host, start });
                 }
                 Task::Attest => self.write_attestation(world),
                 Task::Wait(until) => {
@@ -75,7 +75,7 @@ impl Process {
                         wal.timer = Some(until);
                         world.schedule_after(
                             until - world.now(),
-                            ScheduledEvent::LogTimer { host, life },
+                            ScheduledEvent::LogTimer { host, start },
                         );
                     }
                     return;

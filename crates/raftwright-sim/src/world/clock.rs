@@ -112,22 +112,22 @@ pub enum ScheduledEvent {
     Written {
         /// Index of the host.
         host: usize,
-        /// Life of the server that started the write. The event is dropped if that life has ended.
-        life: u64,
+        /// Start of the server that started the write. The event is dropped if that start has ended.
+        start: u64,
     },
     /// The timer of a log thread expires.
     LogTimer {
         /// Index of the host.
         host: usize,
-        /// Life of the server that set the timer.
-        life: u64,
+        /// Start of the server that set the timer.
+        start: u64,
     },
     /// The helper thread reads old log entries.
     Read {
         /// Index of the host.
         host: usize,
-        /// Life of the server that asked for the entries.
-        life: u64,
+        /// Start of the server that asked for the entries.
+        start: u64,
         /// Request number of the replica.
         request: u64,
         /// Index of the first entry.
@@ -141,29 +141,29 @@ pub enum ScheduledEvent {
     Snapshot {
         /// Index of the host.
         host: usize,
-        /// Life of the server that started the job.
-        life: u64,
+        /// Start of the server that started the job.
+        start: u64,
     },
     /// The helper thread makes a spare segment, if one is needed.
     Spare {
         /// Index of the host.
         host: usize,
-        /// Life of the server that asked for it.
-        life: u64,
+        /// Start of the server that asked for it.
+        start: u64,
     },
     /// The helper thread checks the free space of the disk.
     Look {
         /// Index of the host.
         host: usize,
-        /// Life of the server that asked for it.
-        life: u64,
+        /// Start of the server that asked for it.
+        start: u64,
     },
     /// The state machine of a server has finished some work.
     MachineWorked {
         /// Index of the host.
         host: usize,
-        /// Life of the server that started the work.
-        life: u64,
+        /// Start of the server that started the work.
+        start: u64,
     },
     /// A host starts its server.
     Start {

@@ -1,4 +1,4 @@
-//! The sockets of one life: open connections, and dials under way.
+//! The sockets of one run: open connections, and dials under way.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! State of a node that outlasts a single life of its server: listening sockets, and the queue of
+//! State of a node that outlasts a single run of its server: listening sockets, and the queue of
 //! events.
 
 use std::net::TcpListener;
@@ -32,12 +32,12 @@ pub(crate) struct NodeContext {
     pub(crate) client: LocalClient,
     pub(crate) handshakes: HandshakeThreads,
     /// The leader that this node knows, and those who are told of its changes. `None` before the
-    /// first life of the server.
+    /// first run of the server.
     leadership: Option<Leadership>,
     leadership_watches: Vec<mpsc::UnboundedSender<Leadership>>,
     /// Events from outside: inbound connections, and requests of the program.
     doors: (mpsc::UnboundedSender<ReactorEvent>, mpsc::UnboundedReceiver<ReactorEvent>),
-    /// Events of the current life: from its connections, dials and threads. Events of earlier lives
+    /// Events of the current run: from its connections, dials and threads. Events of earlier runs
     /// are dropped.
     incoming: mpsc::UnboundedReceiver<ReactorEvent>,
     pub(crate) sender: mpsc::UnboundedSender<ReactorEvent>,
@@ -72,8 +72,8 @@ impl NodeContext {
         }
     }
 
-    /// Begins a new life of the server. Events that belong to an earlier life no longer arrive.
-    pub(crate) fn begin_life(&mut self) {
+    /// Begins a new run of the server. Events that belong to an earlier run no longer arrive.
+    pub(crate) fn begin_run(&mut self) {
         (self.sender, self.incoming) = mpsc::unbounded_channel();
         let now = self.now();
         self.client.handle_new_server(now);

@@ -1,4 +1,4 @@
-//! The lives of a node's server: outside of a cluster, as a member, and outside again after its
+//! The runs of a node's server: outside of a cluster, as a member, and outside again after its
 //! removal.
 
 use std::sync::Arc;
@@ -59,7 +59,7 @@ async fn run_node(mut context: NodeContext, resources: NodeResources) -> Result<
     let mut fresh = Some((machine, lines));
     let mut machine = None;
     loop {
-        context.begin_life();
+        context.begin_run();
         let seed = rand::rng().random();
         let wal_wake = Arc::new(Notify::new());
         let (server, workers) = match dir.identity().clone() {

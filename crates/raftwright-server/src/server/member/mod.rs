@@ -395,7 +395,7 @@ impl Member {
         self.stop_by.get_or_insert(now + self.settings.election_timeout);
     }
 
-    /// Returns `true` if the server is to end after this life.
+    /// Returns `true` if the server is to end after this run.
     pub(super) const fn is_stopping(&self) -> bool {
         self.stop_by.is_some()
     }
@@ -413,7 +413,7 @@ impl Member {
     }
 
     /// Sets the reason why this member ends. [`End::Halted`] is never replaced, because no other
-    /// life can follow it.
+    /// run can follow it.
     fn end_with(&mut self, end: End) {
         if !matches!(self.end, Some(End::Halted(_))) {
             self.end = Some(end);
