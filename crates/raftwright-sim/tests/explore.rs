@@ -1,5 +1,6 @@
 //! Exhaustive searches of small clusters: each test visits every reachable state (see
-//! `raftwright_sim::explore`). `RAFT_TEST_LONG=1` runs larger searches too. This command runs one search
+//! `raftwright_sim::explore`). Those named `large_` take up to minutes and gigabytes of memory, so only
+//! `.ci/run --long` runs them. This command runs one search
 //! and prints its number of states:
 //! `cargo test -p raftwright-sim --test explore crash -- --nocapture`.
 
@@ -127,53 +128,42 @@ fn removal() {
     close("removal", &Bounds { removals: 1, crashes: 1, campaigns: 1, ..ONE_TERM }, 650_000);
 }
 
-/// A search that takes minutes and gigabytes of memory. It runs only with `RAFT_TEST_LONG=1`.
-fn close_if_long(name: &str, bounds: &Bounds, at_least: u64) {
-    if long() {
-        close(name, bounds, at_least);
-    }
-}
-
 /// Four entries: one command of each leader, or two of the same one.
 #[test]
 fn large_two_commands() {
-    close_if_long("two commands", &Bounds { proposals: 2, ..TWO_TERMS }, 25_000_000);
+    close("two commands", &Bounds { proposals: 2, ..TWO_TERMS }, 25_000_000);
 }
 
 /// Like [`crash`], with as many campaigns as two terms allow.
 #[test]
 fn large_rivals_and_a_crash() {
     let bounds = Bounds { campaigns: ANY, proposals: 1, crashes: 1, ..TWO_TERMS };
-    close_if_long("rivals, a command and a crash", &bounds, 1);
+    close("rivals, a command and a crash", &bounds, 1);
 }
 
 /// One command and two crashes.
 #[test]
 fn large_two_crashes() {
-    close_if_long(
-        "two crashes and a command",
-        &Bounds { proposals: 1, crashes: 2, ..TWO_TERMS },
-        1,
-    );
+    close("two crashes and a command", &Bounds { proposals: 1, crashes: 2, ..TWO_TERMS }, 1);
 }
 
 /// Three terms, so that entries of two former leaders remain.
 #[test]
 fn large_three_terms() {
-    close_if_long("three terms", &Bounds { terms: 3, campaigns: 3, ..ONE_TERM }, 4_500_000);
+    close("three terms", &Bounds { terms: 3, campaigns: 3, ..ONE_TERM }, 4_500_000);
 }
 
 /// A member is removed, and the leader that began the removal may be replaced.
 #[test]
 fn large_removal() {
-    close_if_long("removal in two terms", &Bounds { removals: 1, ..TWO_TERMS }, 3_300_000);
+    close("removal in two terms", &Bounds { removals: 1, ..TWO_TERMS }, 3_300_000);
 }
 
 /// Pre-votes are messages. One command and one crash.
 #[test]
 fn large_pre_votes() {
     let bounds = Bounds { pre_votes: true, proposals: 1, crashes: 1, ..TWO_TERMS };
-    close_if_long("pre-votes, a command and a crash", &bounds, 12_000_000);
+    close("pre-votes, a command and a crash", &bounds, 12_000_000);
 }
 
 /// Heartbeats continue while the leader reads from its disk. Only this search finds two faults: a
@@ -182,21 +172,21 @@ fn large_pre_votes() {
 #[test]
 fn large_slow_reads() {
     let bounds = Bounds { slow_reads: true, heartbeats: true, reconnects: 1, ..TWO_TERMS };
-    close_if_long("slow reads and heartbeats", &Bounds { whole_messages: true, ..bounds }, 1);
+    close("slow reads and heartbeats", &Bounds { whole_messages: true, ..bounds }, 1);
 }
 
 /// Heartbeats as complete messages.
 #[test]
 fn large_whole_messages() {
     let bounds = Bounds { whole_messages: true, heartbeats: true, ..TWO_TERMS };
-    close_if_long("whole messages and heartbeats", &bounds, 1);
+    close("whole messages and heartbeats", &bounds, 1);
 }
 
 /// Each message carries at most one entry, so that a follower can be further behind.
 #[test]
 fn large_one_by_one() {
     let bounds = Bounds { one_entry_a_message: true, proposals: 1, ..TWO_TERMS };
-    close_if_long("one entry a message", &bounds, 1_000_000);
+    close("one entry a message", &bounds, 1_000_000);
 }
 
 /// Members that only differ in their ids are interchangeable. A search that uses this symmetry and

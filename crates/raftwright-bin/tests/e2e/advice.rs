@@ -4,7 +4,7 @@
 use std::fs;
 use std::time::Instant;
 
-use crate::support::{
+use raftwright_testkit::e2e::{
     Cluster, Ended, TIMEOUT, append, messages_at_the_end, raft, remove, run, shell,
 };
 

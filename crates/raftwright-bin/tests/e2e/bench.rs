@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::support::{Cluster, raft, run};
+use raftwright_testkit::e2e::{Cluster, raft, run};
 
 /// For each answer, the leader reads about two times from its sockets: the request and one
 /// acknowledgement. If the measurement included the wait for the silent member, there would be

@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::Value;
 
-use crate::support::{
+use raftwright_testkit::e2e::{
     Cluster, Ended, Server, address_list, append, free_ports, messages_at_the_end, raft, run, shell,
 };
 

@@ -3,7 +3,9 @@
 use jiff::Zoned;
 use jiff::tz::{TimeZone, offset};
 
-use crate::support::{Cluster, Server, add, append, appended_at, is_stamp, raft, remove, run};
+use raftwright_testkit::e2e::{
+    Cluster, Server, add, append, appended_at, is_stamp, raft, remove, run,
+};
 
 /// The lines that every server has shown after the first part.
 const SHOWN: [&str; 3] = ["Count 2", "Logs [I like beer. count print]", "Count 4"];
@@ -44,7 +46,7 @@ fn the_time_is_local() {
     // In POSIX, the sign is reversed: this means thirteen hours east of Greenwich.
     command.env("TZ", "EAST-13");
     let record = cluster.scene.record("server");
-    let process = crate::support::Process::spawn(command, "the server", &record);
+    let process = raftwright_testkit::e2e::Process::spawn(command, "the server", &record);
     let east = TimeZone::fixed(offset(13));
     let now =
         || Zoned::now().with_time_zone(east.clone()).strftime("%Y/%m/%d %H:%M:%S").to_string();
@@ -171,7 +173,7 @@ fn a_server_without_a_list_is_a_cluster_of_one() {
     let mut command = raft(["-p", &port.to_string(), "--data-dir"]);
     command.arg(&data);
     let record = cluster.scene.record("server");
-    let process = crate::support::Process::spawn(command, "the server", &record);
+    let process = raftwright_testkit::e2e::Process::spawn(command, "the server", &record);
     append(&cluster.scene, "count", port);
     process.wait("the line", |seen| seen.out.first()?.ends_with(b" Count 1").then_some(()));
     process.wait_err("a cluster of one");

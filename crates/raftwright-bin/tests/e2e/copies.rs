@@ -9,7 +9,7 @@ use raftwright_protocol::hello::{HelloReason, HelloRefused, PeerIdentity, Role};
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Index, NodeId};
 
-use crate::support::{
+use raftwright_testkit::e2e::{
     Cluster, Load, Process, Seen, Server, Signal, Wire, address_list, agree, append, free_ports,
     messages_at_the_end, raft, remove, run, shell,
 };

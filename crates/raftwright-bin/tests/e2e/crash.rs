@@ -4,7 +4,7 @@
 use std::env;
 use std::time::Instant;
 
-use crate::support::{Cluster, Dice, Load, Signal, agree, append};
+use raftwright_testkit::e2e::{Cluster, Dice, Load, Signal, agree, append};
 
 #[test]
 fn leaders_and_followers_are_killed_under_load() {

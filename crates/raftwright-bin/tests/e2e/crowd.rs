@@ -3,7 +3,7 @@
 use std::net::TcpStream;
 use std::process::Command;
 
-use crate::support::{Cluster, Load, Server, agree, append};
+use raftwright_testkit::e2e::{Cluster, Load, Server, agree, append};
 
 /// The command of the server with a limit on open files.
 fn with_descriptors(server: &Server, count: u32) -> Command {

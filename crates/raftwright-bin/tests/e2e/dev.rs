@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use crate::support::{Pidfd, Process, Scene, Signal, TIMEOUT, append, raft, run};
+use raftwright_testkit::e2e::{Pidfd, Process, Scene, Signal, TIMEOUT, append, raft, run};
 
 /// A row of the table.
 #[derive(Debug)]
@@ -145,7 +145,7 @@ fn a_server_may_be_killed_and_started_again() {
         seen.err.iter().find(again).cloned()
     });
     append(&scene, "the others go on", dev.rows[1].port);
-    let mut shell = crate::support::shell(&format!("exec {}", line.trim()));
+    let mut shell = raftwright_testkit::e2e::shell(&format!("exec {}", line.trim()));
     shell.env("HOME", scene.path());
     let again = Process::spawn(shell, "the server", &scene.record("again"));
     append(&scene, "back", first.port);

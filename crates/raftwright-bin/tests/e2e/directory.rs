@@ -4,20 +4,9 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use crate::support::{
-    Cluster, Ended, Image, Load, Process, Scene, Server, TIMEOUT, agree, append, free_ports, raft,
-    run,
+use raftwright_testkit::e2e::{
+    Cluster, Process, Scene, Server, append, free_ports, raft, refused, run,
 };
-
-/// Starts a server that must end with an error.
-fn refused(scene: &Scene, server: &mut Server) -> Ended {
-    let command = format!("{:?}", server.command());
-    let seen = server.start(scene).ends_within(TIMEOUT);
-    let seen = seen
-        .unwrap_or_else(|| panic!("the server still runs; {}", server.process().seen().story()));
-    server.ended(seen.clone());
-    Ended::new(command, &seen).shows_nothing()
-}
 
 /// All files below a folder, with their contents.
 fn contents(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
@@ -108,48 +97,6 @@ fn data_that_other_users_can_access_is_refused() {
     }
     cluster.start_all();
     append(&cluster.scene, "private", cluster.port(0));
-}
-
-#[test]
-fn the_error_names_a_read_only_disk() {
-    let scene = Scene::new();
-    if !Image::are_possible(&scene) {
-        return;
-    }
-    let mut cluster = Cluster::on_images(scene, 1);
-    cluster.start_all();
-    append(&cluster.scene, "precious", cluster.port(0));
-    cluster.servers[0].terminate();
-    cluster.images[0].set_read_only(true);
-    let dir = text(cluster.servers[0].dir());
-    refused(&cluster.scene, &mut cluster.servers[0]).exits(8).says([&*dir, "Read-only"]);
-    cluster.images[0].set_read_only(false);
-    cluster.start_all();
-    append(&cluster.scene, "count", cluster.port(0));
-    cluster.servers[0].wait_shown("Count 2");
-}
-
-#[test]
-fn a_server_whose_disk_becomes_read_only_ends() {
-    let scene = Scene::new();
-    if !Image::are_possible(&scene) {
-        return;
-    }
-    let mut cluster = Cluster::on_images(scene, 3);
-    cluster.start_all();
-    let leader = cluster.leader();
-    let load = Load::start(&cluster.running(), 4);
-    load.wait_for_more(20);
-    // ext4 does this when it finds an error in its own data.
-    cluster.images[leader].find_an_error();
-    let seen = cluster.servers[leader].process().wait_end();
-    assert_eq!(seen.code(), Some(8), "{}", seen.story());
-    cluster.servers[leader].ended(seen);
-    load.wait_for_more(20);
-    cluster.images[leader].mount_anew();
-    cluster.start_all();
-    load.wait_for_more(20);
-    agree(&cluster, &load.finish());
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Tests of commands during a start, an election or a crash: they wait, succeed, and are applied
 //! once.
 
-use crate::support::{
+use raftwright_testkit::e2e::{
     Cluster, Ended, Process, TIMEOUT, address_list, append, messages_at_the_end, raft, run,
 };
 

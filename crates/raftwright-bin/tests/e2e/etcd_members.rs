@@ -6,81 +6,8 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
-use crate::etcd::{ask, etcdctl, open, start_raft};
-use crate::support::{Cluster, TIMEOUT, are_installed, clean, raft, run};
-
-#[test]
-fn etcdctl_changes_members_and_the_leader() {
-    if !are_installed(&["etcdctl"]) {
-        return;
-    }
-    let mut cluster = Cluster::new(3);
-    let newcomer = cluster.newcomer();
-    let http = cluster.add_http_addresses();
-    for at in 0..3 {
-        cluster.servers[at].start(&cluster.scene);
-    }
-    cluster.leader();
-    let done =
-        |cluster: &Cluster, args: &str| run(&cluster.scene, etcdctl(&http[..3], args)).exits(0).out;
-    let fails = |cluster: &Cluster, args: &str, text: &str| {
-        let failed = run(&cluster.scene, etcdctl(&http[..3], args)).exits(1);
-        assert!(failed.err.contains(text), "{failed:?}");
-    };
-
-    // A server is added when it runs.
-    let url = format!("--peer-urls=http://127.0.0.1:{}", cluster.port(newcomer));
-    let add = format!("member add n4 {url}");
-    cluster.servers[newcomer].start(&cluster.scene).wait_err(" to be added");
-    assert!(done(&cluster, &add).contains("added to cluster"));
-    fails(&cluster, &add, "Peer URLs already exists");
-    let id = format!("{:x}", cluster.id_of(cluster.port(newcomer)).expect("a member"));
-    fails(&cluster, &format!("member promote {id}"), "can only promote a learner member");
-
-    // A learner gets its vote back. Other members may not know it yet.
-    let list = |cluster: &Cluster| {
-        let leader = cluster.leader();
-        run(&cluster.scene, etcdctl(&http[leader..=leader], "member list")).exits(0).out
-    };
-    let address = cluster.servers[newcomer].address();
-    let demote = ["member", "demote", &address, "--endpoints", &cluster.list];
-    run(&cluster.scene, raft(demote)).exits(0);
-    assert!(list(&cluster).contains(", true"));
-    assert!(done(&cluster, &format!("member promote {id}")).contains("promoted in cluster"));
-    assert!(!list(&cluster).contains(", true"));
-
-    // The address of a member changes, and then it is removed.
-    fails(&cluster, &format!("member update 99 {url}"), "member not found");
-    let taken = format!("member update {id} --peer-urls=http://localhost:{}", cluster.port(0));
-    fails(&cluster, &taken, "Peer URLs already exists");
-    cluster.servers[newcomer].kill();
-    let moved = "--peer-urls=http://localhost:9";
-    assert!(done(&cluster, &format!("member update {id} {moved}")).contains("updated in cluster"));
-    assert!(list(&cluster).contains("http://127.0.0.1:9,"));
-    assert!(done(&cluster, &format!("member remove {id}")).contains("removed from cluster"));
-    fails(&cluster, &format!("member remove {id}"), "member not found");
-    assert_eq!(list(&cluster).lines().count(), 3);
-
-    // The leader hands over.
-    let follower = cluster.follower();
-    let id = format!("{:x}", cluster.id_of(cluster.port(follower)).expect("a member"));
-    assert!(done(&cluster, &format!("move-leader {id}")).contains("Leadership transferred"));
-    assert_eq!(cluster.leader(), follower);
-    fails(&cluster, "move-leader 99", "bad leader transferee");
-
-    // All members have the same hash, and another one after a change.
-    let hash = |cluster: &Cluster| {
-        let hashes = done(cluster, "endpoint hashkv");
-        let mut hashes = hashes.lines().map(|line| line.split_once(", ").expect("a hash").1);
-        let first = hashes.next().expect("a line").to_owned();
-        assert!(hashes.all(|hash| hash == first), "the hashes differ");
-        first
-    };
-    done(&cluster, "put beer cold");
-    let before = hash(&cluster);
-    done(&cluster, "put beer warm");
-    assert_ne!(hash(&cluster), before);
-}
+use raftwright_testkit::e2e::etcd::{ask, open, start_raft};
+use raftwright_testkit::e2e::{Cluster, TIMEOUT, raft, run};
 
 #[test]
 fn a_server_that_was_added_before_its_start_joins_by_itself() {
@@ -157,7 +84,7 @@ fn next_json(response: &mut BufReader<TcpStream>) -> Value {
 
 #[test]
 fn a_lock_goes_to_the_next_client_that_still_waits() {
-    let scene = crate::support::Scene::new();
+    let scene = raftwright_testkit::e2e::Scene::new();
     let (_raft, port) = start_raft(&scene);
     for id in 1..=4 {
         ask(port, "lease/grant", &json!({ "ID": id, "TTL": 600 }).to_string());
@@ -181,7 +108,7 @@ fn a_lock_goes_to_the_next_client_that_still_waits() {
 
 #[test]
 fn an_election_has_one_leader_after_the_other() {
-    let scene = crate::support::Scene::new();
+    let scene = raftwright_testkit::e2e::Scene::new();
     let (_raft, port) = start_raft(&scene);
     let mut observer = open(port, "election/observe", r#"{"name":"e"}"#);
     let campaign = |value: &str| json!({ "name": "e", "value": value }).to_string();
@@ -203,56 +130,6 @@ fn an_election_has_one_leader_after_the_other() {
     assert!(next_json(&mut second)["leader"].is_object());
     assert_eq!(next_json(&mut observer)["result"]["kv"]["value"], "dHdv");
     assert_eq!(ask(port, "election/proclaim", &proclaim)["error"], "election: not leader");
-}
-
-#[test]
-fn a_call_can_require_a_leader_and_has_a_time_limit() {
-    if !are_installed(&["curl"]) {
-        return;
-    }
-    let mut cluster = Cluster::new(2);
-    let http = cluster.add_http_addresses();
-    cluster.start_all();
-    let leader = cluster.leader();
-    // An empty message. The response is in the headers and trailers.
-    std::fs::write(cluster.scene.join("empty"), [0; 5]).expect("written");
-    let call = |method: &str, header: &str| {
-        let mut command = clean("curl");
-        command.args(["-sS", "--http2-prior-knowledge", "-D", "headers", "-o", "body"]);
-        command.args(["-H", "content-type: application/grpc", "-H", header]);
-        command.args(["--data-binary", "@empty", "--max-time", "60"]);
-        command.arg(format!("http://localhost:{}/{method}", http[1 - leader]));
-        command.current_dir(cluster.scene.path());
-        run(&cluster.scene, command).exits(0);
-        let body = std::fs::read(cluster.scene.join("body")).unwrap_or_default();
-        (std::fs::read_to_string(cluster.scene.join("headers")).expect("headers"), body)
-    };
-    let health = "grpc.health.v1.Health/Check";
-    assert_eq!(call(health, "hasleader: true").1, [0, 0, 0, 0, 2, 8, 1]);
-    // Until it has had a leader, a server answers no such call.
-    let leases = "etcdserverpb.Lease/LeaseLeases";
-    assert!(call(leases, "x: y").0.contains("grpc-status: 0"));
-    // Kubernetes tries this call first, and uses `Range` after this status.
-    assert!(call("etcdserverpb.KV/RangeStream", "x: y").0.contains("grpc-status: 12"));
-    cluster.servers[leader].process().kill();
-    let until = Instant::now() + TIMEOUT;
-    while call(health, "x: y").1 != [0, 0, 0, 0, 2, 8, 2] {
-        assert!(Instant::now() < until, "the server still knows a leader");
-    }
-    let (headers, _) = call(leases, "hasleader: true");
-    assert!(headers.contains("grpc-message: etcdserver: no leader"), "{headers}");
-    let (headers, _) = call(leases, "grpc-timeout: 100m");
-    assert!(headers.contains("grpc-message: etcdserver: request timed out"), "{headers}");
-    let (headers, _) = call(leases, "x: y");
-    assert!(headers.contains("raft-reason: "), "{headers}");
-
-    // After a start, too, only such a call gets `no leader`: it ends a watch of the Go client for good.
-    cluster.servers[1 - leader].kill();
-    cluster.servers[1 - leader].start(&cluster.scene).wait_err("listening at");
-    let (headers, _) = call("etcdserverpb.Watch/Watch", "x: y");
-    assert!(headers.contains("grpc-message: etcdserver: request timed out"), "{headers}");
-    let (headers, _) = call("etcdserverpb.Watch/Watch", "hasleader: true");
-    assert!(headers.contains("grpc-message: etcdserver: no leader"), "{headers}");
 }
 
 #[test]

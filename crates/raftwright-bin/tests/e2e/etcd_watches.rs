@@ -5,8 +5,8 @@ use std::net::TcpStream;
 
 use serde_json::{Value, json};
 
-use crate::etcd::{ask, open, start_raft};
-use crate::support::Scene;
+use raftwright_testkit::e2e::Scene;
+use raftwright_testkit::e2e::etcd::{ask, open, start_raft};
 
 /// Opens a stream, and reads the head of the response.
 fn open_stream(port: u16, requests: &str) -> BufReader<TcpStream> {

@@ -5,7 +5,7 @@ use std::fs;
 use std::net::{TcpListener, UdpSocket};
 use std::os::unix::ffi::OsStrExt;
 
-use crate::support::{
+use raftwright_testkit::e2e::{
     Cluster, Ended, Process, Scene, Signal, TIMEOUT, append, free_ports, raft, readable, run,
 };
 
@@ -83,7 +83,7 @@ fn addresses_are_accepted_in_all_forms() {
     {
         let port = cluster.port(at);
         let dir = cluster.servers[at].dir().to_owned();
-        cluster.servers[at] = crate::support::Server::with_dir(list, port, &dir);
+        cluster.servers[at] = raftwright_testkit::e2e::Server::with_dir(list, port, &dir);
     }
     cluster.start_all();
     let all = [
@@ -238,7 +238,8 @@ fn the_size_of_a_message_has_limits() {
 #[test]
 fn a_message_can_be_read_from_a_pipe() {
     let cluster = Cluster::start(1);
-    let mut command = crate::support::shell("printf 'from a pipe' | \"$RAFT\" append --file -");
+    let mut command =
+        raftwright_testkit::e2e::shell("printf 'from a pipe' | \"$RAFT\" append --file -");
     command.env("RAFT_ENDPOINTS", cluster.servers[0].address());
     run(&cluster.scene, command).exits(0);
     append(&cluster.scene, "print", cluster.port(0));

@@ -1,14 +1,10 @@
 //! Tests of listening: `--bind`, `--listen`, host names, and the errors of each.
 
-use std::env;
-use std::fs::{self, File};
-use std::io::Write;
 use std::net::TcpListener;
-use std::path::Path;
 use std::process::Command;
 
-use crate::health::get;
-use crate::support::{Ended, Process, Scene, Signal, append, free_ports, raft, run, shell};
+use raftwright_testkit::e2e::health::get;
+use raftwright_testkit::e2e::{Ended, Process, Scene, append, free_ports, raft, run};
 
 /// An address that no machine has (RFC 5737).
 const NOBODYS: &str = "198.51.100.7";
@@ -38,67 +34,6 @@ fn a_server_can_listen_at_another_address_than_its_own() {
     assert_eq!(get(http, "/readyz").0, 200, "the server does not reach itself");
 }
 
-/// A server in a network of its own, in which the machine has the address [`NOBODYS`].
-struct Isolated(Process);
-
-impl Isolated {
-    /// Returns `None` if a test cannot make a network here, and fails then if `CI` is set.
-    fn start(scene: &Scene, command: &Command) -> Option<Self> {
-        let network = format!(
-            "ip link set lo up && ip address add {NOBODYS}/32 dev lo && exec \"$RAFT\" \"$@\""
-        );
-        let unshare = "exec unshare --map-root-user --net sh -c \"$0\" sh \"$@\"";
-        let mut tried = shell(unshare);
-        let tried = run(scene, {
-            tried.arg(&network).arg("--version");
-            tried
-        });
-        if tried.code != Some(0) {
-            assert!(env::var_os("CI").is_none(), "making a network must be possible: {tried:?}");
-            eprintln!("skipped: {tried:?}");
-            return None;
-        }
-        let mut started = shell(unshare);
-        started.arg(network).args(command.get_args());
-        Some(Self(Process::spawn(started, "the server", &scene.record("server"))))
-    }
-
-    /// The answer to an HTTP request to [`NOBODYS`], and its status code.
-    fn ask(&self, scene: &Scene, port: u16, request: &str) -> (u16, String) {
-        let talk = format!(
-            "exec 3<>/dev/tcp/{NOBODYS}/{port}; printf '{request} HTTP/1.1\\r\\nhost: a.invalid\\r\\n\
-             connection: close\\r\\n\\r\\n' >&3; cat <&3"
-        );
-        let pid = self.0.pid();
-        let mut command = shell("exec nsenter --target \"$0\" --user --net bash -c \"$1\"");
-        command.arg(pid.to_string()).arg(talk);
-        let answer = run(scene, command).exits(0).out;
-        let code = answer.split(' ').nth(1).and_then(|code| code.parse().ok());
-        (code.unwrap_or_else(|| panic!("no status code: {answer}")), answer)
-    }
-}
-
-#[test]
-fn other_machines_may_ask_for_health_and_nothing_else() {
-    let scene = Scene::new();
-    let [port, health] = free_ports();
-    let own = format!(":{port}");
-    let address = format!("0.0.0.0:{health}");
-    let command = server(&scene, &own, &own, &["--health", &address]);
-    let Some(server) = Isolated::start(&scene, &command) else { return };
-    server.0.wait_err(&format!("health checks and metrics are at http://{address}/"));
-    server.0.wait_err(" leads in term ");
-    for (path, text) in [("/livez", "live"), ("/readyz", "ready: "), ("/metrics", "raft_term ")] {
-        let (code, answer) = server.ask(&scene, health, &format!("GET {path}"));
-        assert!(code == 200 && answer.contains(text), "{path}: {answer}");
-    }
-    for request in ["GET /", "GET /v1/members", "GET /v1/status", "GET /v1/events", "POST /v1/log"]
-    {
-        let (code, answer) = server.ask(&scene, health, request);
-        assert_eq!(code, 404, "{request}: {answer}");
-    }
-}
-
 #[test]
 fn each_error_of_listening_has_its_own_hint() {
     let scene = Scene::new();
@@ -112,99 +47,4 @@ fn each_error_of_listening_has_its_own_hint() {
     let own = format!("0.0.0.0:{port}");
     let all = server(&scene, &format!("{NOBODYS}:{port}"), &own, &["--insecure"]);
     run(&scene, all).exits(2).says([format!("--bind {own}")]);
-}
-
-/// Host names that only some servers know.
-struct Names {
-    hosts: File,
-}
-
-impl Names {
-    /// Returns true if a test can replace the files `/etc/hosts` and `/etc/resolv.conf` for its own
-    /// processes. Otherwise it prints this, and fails if `CI` is set.
-    fn are_possible(scene: &Scene) -> bool {
-        let private = "unshare --map-root-user --mount mount --bind /etc/hosts /etc/hosts";
-        let tried = run(scene, shell(private));
-        if tried.code == Some(0) {
-            return true;
-        }
-        assert!(
-            env::var_os("CI").is_none(),
-            "replacing files in /etc must be possible here: {tried:?}"
-        );
-        eprintln!("skipped: {tried:?}");
-        false
-    }
-
-    /// Starts without host names and without a name server.
-    fn new(scene: &Scene) -> Self {
-        fs::write(scene.join("resolv.conf"), "").expect("written");
-        Self { hosts: File::create(scene.join("hosts")).expect("made") }
-    }
-
-    /// Adds a host name.
-    fn add(&mut self, name: &str, ip: &str) {
-        writeln!(self.hosts, "{ip} {name}").expect("written");
-    }
-}
-
-/// Starts a server that knows only these names.
-fn start(scene: &Scene, list: &str, own: &str) -> Process {
-    let inner = server(scene, list, own, &["--insecure"]);
-    let at = |name: &str| Path::display(&scene.join(name)).to_string();
-    let mount = format!(
-        "mount --bind '{}' /etc/hosts && mount --bind '{}' /etc/resolv.conf && exec \"$RAFT\" \"$@\"",
-        at("hosts"),
-        at("resolv.conf")
-    );
-    let mut command = shell("exec unshare --map-root-user --mount sh -c \"$0\" sh \"$@\"");
-    command.arg(mount);
-    command.args(inner.get_args());
-    Process::spawn(command, own, &scene.record("server"))
-}
-
-#[test]
-fn servers_wait_for_host_names_that_do_not_resolve_yet() {
-    let scene = Scene::new();
-    if !Names::are_possible(&scene) {
-        return;
-    }
-    let mut names = Names::new(&scene);
-    let [first_port, second_port] = free_ports();
-    let (first, second) = (format!("a.invalid:{first_port}"), format!("b.invalid:{second_port}"));
-    let list = format!("{first},{second}");
-    // The server can be stopped while it waits.
-    let stopped = start(&scene, &list, &second);
-    stopped.wait_err("waiting for the host name b.invalid to resolve");
-    stopped.signal(Signal::TERM);
-    assert_eq!(stopped.wait_end().code(), Some(0), "{}", stopped.seen().story());
-
-    let one = start(&scene, &list, &first);
-    one.wait_err("waiting for the host name a.invalid to resolve");
-    names.add("a.invalid", "127.0.0.1");
-    one.wait_err(&format!("listening at {first}"));
-    one.wait_err("waiting for the host name b.invalid to resolve");
-    names.add("b.invalid", "127.0.0.1");
-    let _other = start(&scene, &list, &second);
-    append(&scene, "beer", first_port);
-    for name in ["a.invalid", "b.invalid"] {
-        let said = format!("waiting for the host name {name} to resolve");
-        let count = one.seen().err.iter().filter(|line| line.contains(&said)).count();
-        assert_eq!(count, 1, "{}", one.seen().story());
-    }
-}
-
-#[test]
-fn a_warning_is_printed_if_the_own_name_means_loopback() {
-    let scene = Scene::new();
-    if !Names::are_possible(&scene) {
-        return;
-    }
-    let mut names = Names::new(&scene);
-    names.add("a.invalid", "127.0.0.1");
-    names.add("b.invalid", NOBODYS);
-    let [port] = free_ports();
-    let own = format!("a.invalid:{port}");
-    let process = start(&scene, &format!("{own},b.invalid:{port}"), &own);
-    process.wait_err(&format!("warning: b.invalid:{port} cannot reach this server"));
 }

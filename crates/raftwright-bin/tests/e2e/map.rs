@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::Value;
 
-use crate::support::{Cluster, Ended, Process, raft, run};
+use raftwright_testkit::e2e::{Cluster, Ended, Process, raft, run};
 
 /// Runs a command with one server as endpoint.
 fn asked(cluster: &Cluster, server: usize, words: &[&str]) -> Ended {

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use crate::support::{
+use raftwright_testkit::e2e::{
     Cluster, Server, TIMEOUT, address_list, append, free_ports, messages_at_the_end, raft, run,
     shell,
 };

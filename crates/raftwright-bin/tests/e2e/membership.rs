@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::support::{
+use raftwright_testkit::e2e::{
     Cluster, Load, Process, TIMEOUT, add, agree, append, messages_at_the_end, raft, remove, run,
 };
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use crate::support::{
+use raftwright_testkit::e2e::{
     Cluster, Ended, Scene, Server, add, address_list, append, free_ports, raft, run,
 };
 

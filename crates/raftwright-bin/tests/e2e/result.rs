@@ -8,7 +8,9 @@ use std::thread;
 
 use serde_json::Value;
 
-use crate::support::{Cluster, Ended, address_list, append, messages_at_the_end, raft, run};
+use raftwright_testkit::e2e::{
+    Cluster, Ended, address_list, append, messages_at_the_end, raft, run,
+};
 
 /// The length of a frame's header.
 const HEADER_BYTES: usize = 24;

@@ -14,7 +14,9 @@ use raftwright_protocol::{Answer, LogId, Outcome, Reason, Request};
 use raftwright_store::{Command, Txn};
 use serde_json::Value;
 
-use crate::support::{Cluster, Dice, Progress, Wire, address_list, messages_at_the_end, raft, run};
+use raftwright_testkit::e2e::{
+    Cluster, Dice, Progress, Wire, address_list, messages_at_the_end, raft, run,
+};
 
 const CLIENTS: usize = 6;
 

@@ -8,8 +8,8 @@ use raftwright_protocol::Consistency;
 use raftwright_store::{Command, Query, Txn};
 use serde_json::{Value, json};
 
-use crate::etcd::{ask, open};
-use crate::support::{Cluster, Ended, Process, TIMEOUT, address_list, raft, run};
+use raftwright_testkit::e2e::etcd::{ask, open};
+use raftwright_testkit::e2e::{Cluster, Ended, Process, TIMEOUT, address_list, raft, run};
 
 /// A cluster with a backup that lacks its last writes.
 struct Disaster {

@@ -1,6 +1,6 @@
 //! Tests with clusters of one to seven servers.
 
-use crate::support::{Cluster, append, messages_at_the_end, raft, run};
+use raftwright_testkit::e2e::{Cluster, append, messages_at_the_end, raft, run};
 
 /// Appends at every server: with all servers, without a minority, and after its return.
 fn serves(size: usize) {

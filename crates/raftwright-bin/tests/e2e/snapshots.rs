@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use crate::support::{Cluster, Load, agree, append, raft, run};
+use raftwright_testkit::e2e::{Cluster, Load, agree, append, raft, run};
 
 /// A cluster that compacts its log every few hundred messages.
 fn cluster(size: usize) -> Cluster {

@@ -12,7 +12,7 @@ use raftwright::{
 use raftwright_store::Store;
 use serde_json::Value;
 
-use crate::support::{Cluster, Ended, Scene, Server, TIMEOUT, add, free_ports, raft, run};
+use raftwright_testkit::e2e::{Cluster, Ended, Scene, Server, TIMEOUT, add, free_ports, raft, run};
 
 /// The command 1 of this state machine is also a command of the built-in store.
 #[derive(Default)]

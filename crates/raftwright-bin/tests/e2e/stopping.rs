@@ -1,17 +1,13 @@
 //! Tests of stopping: a server ends when it receives a signal, although its output or its disk
 //! hangs.
 
-use std::fs;
 use std::io::{self, PipeReader, PipeWriter, Write};
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use crate::support::{
-    Cluster, Pidfd, Process, Signal, TIMEOUT, Tracer, append, are_installed, raft,
-};
+use raftwright_testkit::e2e::{Cluster, Pidfd, Signal, TIMEOUT, append};
 
 /// A full pipe that no process reads.
 fn full_pipe() -> (PipeReader, PipeWriter) {
@@ -77,39 +73,4 @@ fn a_failed_server_ends_although_its_output_is_not_read() {
     let _taken = TcpListener::bind(("127.0.0.1", cluster.port(0))).expect("a free port");
     let (mut child, _reader) = unread(cluster.servers[0].command());
     assert_eq!(code(&mut child), Some(8));
-}
-
-/// Returns true if the main thread of a process has ended.
-fn has_exited(pid: u32) -> bool {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit(") ").next().is_none_or(|rest| rest.is_empty() || rest.starts_with('Z'))
-}
-
-#[test]
-fn a_second_signal_ends_a_server_whose_disk_hangs() {
-    if !are_installed(&["strace"]) {
-        return;
-    }
-    let cluster = Cluster::start(1);
-    let server = &cluster.servers[0];
-    let tracer = Tracer::attach(&cluster.scene, server, "fdatasync:delay_enter=600s");
-    let append = raft(["append", "beer", "--endpoints", &server.address()]);
-    let _client = Process::spawn(append, "append", &cluster.scene.record("append"));
-    let hangs = |problems: &str| problems.contains("disk hangs");
-    let status = || raft(["status", "--endpoints", &server.address()]);
-    while !hangs(&crate::support::run(&cluster.scene, status()).out) {}
-    server.process().signal(Signal::TERM);
-    server.process().wait_err("stopping; a second signal stops at once");
-    let deadline = Instant::now() + TIMEOUT;
-    while !has_exited(server.process().pid()) {
-        assert!(Instant::now() < deadline, "the process does not end");
-        server.process().signal(Signal::TERM);
-        // Two signals in quick succession count as one.
-        server.process().ends_within(Duration::from_millis(300));
-    }
-    // Until the disk works again, the process is kept because of the hanging thread, and has no
-    // exit code.
-    drop(tracer);
-    let seen = server.process().wait_end();
-    assert_eq!(seen.code(), Some(130), "{}", seen.story());
 }

@@ -4,7 +4,7 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::process;
 
-use crate::support::{Cluster, Server, TIMEOUT};
+use raftwright_testkit::e2e::{Cluster, Server, TIMEOUT};
 
 /// The service manager of one server.
 struct Manager(UnixDatagram);

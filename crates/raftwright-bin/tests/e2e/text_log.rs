@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::support::{Cluster, Ended, Report, address_list, agree, append, raft, run};
+use raftwright_testkit::e2e::{Cluster, Ended, Report, address_list, agree, append, raft, run};
 
 /// Appends a message that uses a tenth of the limit.
 fn appended(cluster: &Cluster, number: usize) -> (String, Ended) {

@@ -4,7 +4,9 @@ use std::time::Instant;
 
 use serde_json::Value;
 
-use crate::support::{Cluster, Ended, Signal, TIMEOUT, address_list, append, raft, remove, run};
+use raftwright_testkit::e2e::{
+    Cluster, Ended, Signal, TIMEOUT, address_list, append, raft, remove, run,
+};
 
 fn why(cluster: &Cluster) -> Ended {
     let list = cluster.list.clone();

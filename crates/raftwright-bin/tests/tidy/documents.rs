@@ -7,7 +7,6 @@ use crate::tree::{Finding, Tree, has_extension};
 
 const README: &str = "README.md";
 const EXAMPLE: &str = "crates/raftwright/examples/counter.rs";
-const ARCHITECTURE: &str = "ARCHITECTURE.md";
 const PAPER_TO_CODE: &str = "docs/paper-to-code.md";
 
 /// A link in a Markdown document.
@@ -159,65 +158,6 @@ pub(crate) fn the_readme_shows_the_example(tree: &Tree) -> Vec<Finding> {
     }
     let same = shown.iter().zip(&example).take_while(|(shown, is)| shown == is).count();
     vec![finding(fence + 2 + same, &format!("the block differs from {EXAMPLE}"))]
-}
-
-/// The code map in ARCHITECTURE.md contains all files under `src/`, and no others.
-///
-/// It has a list for each crate, under a heading such as ``### raftwright-core``. A line describes files
-/// or folders, such as ``- `input.rs`, `output.rs`: contents`` or ``- `wire/`: contents``.
-pub(crate) fn the_code_map_is_complete(tree: &Tree) -> Vec<Finding> {
-    let why = "readers use the map to find the file to change";
-    let Some(text) = tree.text(ARCHITECTURE) else {
-        return vec![Finding {
-            path: ARCHITECTURE.to_owned(),
-            line: 1,
-            what: "the document is missing".to_owned(),
-            why,
-            remedy: "write it".to_owned(),
-        }];
-    };
-    let mut findings = Vec::new();
-    let mut krate = "";
-    let mut mapped = BTreeSet::new();
-    for (number, line) in text.lines().enumerate() {
-        if let Some(heading) = line.strip_prefix('#') {
-            krate = heading.trim_start_matches('#').trim();
-        } else if krate.starts_with("raftwright")
-            && let Some(entry) = line.strip_prefix("- `")
-        {
-            let names = entry.split("`:").next().unwrap_or_default();
-            for name in names.split('`').step_by(2) {
-                let path = format!("crates/{krate}/src/{name}");
-                if !tree.exists(&path) {
-                    findings.push(Finding {
-                        path: ARCHITECTURE.to_owned(),
-                        line: number + 1,
-                        what: format!("{path} does not exist"),
-                        why,
-                        remedy: "correct the path".to_owned(),
-                    });
-                }
-                mapped.insert(path);
-            }
-        }
-    }
-    for file in tree.rust() {
-        let Some(in_src) = &file.in_src else { continue };
-        let folder = |path: &String| path.ends_with('/') && file.path.starts_with(path);
-        if !file.has_only_tests() && !mapped.contains(&file.path) && !mapped.iter().any(folder) {
-            findings.push(Finding {
-                path: file.path.clone(),
-                line: 1,
-                what: "the file is not in the code map".to_owned(),
-                why,
-                remedy: format!(
-                    "add a line \"- `{in_src}`: contents\" to {ARCHITECTURE} under `### {}`",
-                    file.krate
-                ),
-            });
-        }
-    }
-    findings
 }
 
 /// The environment variables, tests and paths of crates that documents name exist.

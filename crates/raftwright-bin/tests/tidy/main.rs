@@ -1,4 +1,4 @@
-//! Rules of the project that neither the compiler nor clippy can check.
+//! Rules of the project that neither the compiler, clippy nor cargo-deny can check.
 //!
 //! Each rule is a function that takes the files of the project and returns the violations. It has a
 //! test here. `samples` runs each rule on small projects that break it, and on similar ones that do
@@ -6,7 +6,6 @@
 
 mod documents;
 mod samples;
-mod shape;
 mod source;
 mod tree;
 mod words;
@@ -20,24 +19,17 @@ fn holds(rule: impl Fn(&Tree) -> Vec<Finding>) {
     assert!(findings.is_empty(), "violations: {}\n{}", findings.len(), text.join("\n"));
 }
 
+/// Without this line, a crate would be free of all lints, and could use `unsafe`.
 #[test]
-fn crates_depend_only_on_allowed_crates() {
-    holds(shape::crates_depend_only_on_allowed_crates);
-}
-
-#[test]
-fn manifests_follow_the_root() {
-    holds(shape::manifests_follow_the_root);
-}
-
-#[test]
-fn the_root_is_strict() {
-    holds(shape::the_root_is_strict);
-}
-
-#[test]
-fn code_uses_the_glossary() {
-    holds(words::code_uses_the_glossary);
+fn every_crate_has_the_lints_of_the_workspace() {
+    let tree = Tree::of_the_project();
+    let is_manifest = |path: &str| path.starts_with("crates/") && path.ends_with("/Cargo.toml");
+    for (path, text) in tree.files().filter(|(path, _)| is_manifest(path)) {
+        assert!(
+            text.contains("[lints]\nworkspace = true"),
+            "{path} lacks `[lints] workspace = true`"
+        );
+    }
 }
 
 #[test]
@@ -83,9 +75,4 @@ fn the_readme_shows_the_example() {
 #[test]
 fn documented_commands_exist() {
     holds(documents::documented_commands_exist);
-}
-
-#[test]
-fn the_code_map_is_complete() {
-    holds(documents::the_code_map_is_complete);
 }

@@ -2,7 +2,7 @@
 
 use crate::source;
 use crate::tree::{Finding, Tree};
-use crate::{documents, shape, words};
+use crate::{documents, words};
 
 type Rule = fn(&Tree) -> Vec<Finding>;
 
@@ -22,44 +22,6 @@ fn red(rule: Rule, files: &[(&str, &str)], place: &str) {
 fn green(rule: Rule, files: &[(&str, &str)]) {
     let findings = rule(&Tree::sample(files));
     assert!(findings.is_empty(), "of {files:?}: {}", findings[0]);
-}
-
-#[test]
-fn forbidden_dependencies() {
-    let rule = shape::crates_depend_only_on_allowed_crates;
-    let core = "crates/raftwright-core/Cargo.toml";
-    let server = "crates/raftwright-server/Cargo.toml";
-    let store = "crates/raftwright-store/Cargo.toml";
-    let cli = "crates/raftwright-cli/Cargo.toml";
-    let unknown = "crates/raft-new/Cargo.toml";
-    red(rule, &[(core, "[dependencies]\nbytes.workspace = true")], &format!("{core}:2"));
-    red(rule, &[(core, "[dependencies.bytes]\nworkspace = true")], &format!("{core}:1"));
-    for name in ["tokio", "rand", "socket2", "rustix"] {
-        let manifest = format!("[dependencies]\n{name} = {{ workspace = true }}");
-        red(rule, &[(server, &manifest)], &format!("{server}:2"));
-    }
-    red(rule, &[(server, "[build-dependencies]\nrand.workspace = true")], &format!("{server}:2"));
-    red(
-        rule,
-        &[(server, "[dev-dependencies]\nraft-node.workspace = true")],
-        &format!("{server}:2"),
-    );
-    red(rule, &[(store, "[dependencies]\nraft-core.workspace = true")], &format!("{store}:2"));
-    red(rule, &[(cli, "[dependencies]\nraft-core.workspace = true")], &format!("{cli}:2"));
-    red(rule, &[(unknown, "[dependencies]")], &format!("{unknown}:1"));
-    green(rule, &[(core, "[dependencies]\n\n[dev-dependencies]\ngoldenscript.workspace = true")]);
-    green(rule, &[(server, "[dependencies]\nraft-core.workspace = true\nbytes.workspace = true")]);
-    green(rule, &[(store, "[dev-dependencies]\nraft-core.workspace = true")]);
-    green(rule, &[(cli, "[dependencies]\ntokio.workspace = true")]);
-}
-
-#[test]
-fn foreign_words() {
-    let rule = words::code_uses_the_glossary;
-    red(rule, &[(CORE, "struct ConfState;")], &format!("{CORE}:1"));
-    red(rule, &[(CORE, "fn f(ballot_number: u64) {}")], &format!("{CORE}:1"));
-    red(rule, &[(CORE, "struct LeadTransferee;")], &format!("{CORE}:1"));
-    green(rule, &[(CORE, "// etcd calls it ConfState.\nstruct Masterful;")]);
 }
 
 #[test]
@@ -97,35 +59,6 @@ fn paths_of_one_machine() {
         let harmless = format!("~/.goraft, docs/{name}/x, https://example.org/{name}/x");
         green(rule, &[("README.md", &harmless)]);
     }
-}
-
-#[test]
-fn manifests_with_their_own_settings() {
-    let rule = shape::manifests_follow_the_root;
-    let path = "crates/raftwright-core/Cargo.toml";
-    let good = "[package]\nname = \"raftwright-core\"\nversion.workspace = true\n\
-                edition.workspace = true\nlicense.workspace = true\npublish.workspace = true\n\
-                [dependencies]\nbytes.workspace = true\n\
-                tokio = { workspace = true, features = [\"rt\"] }\n[lints]\nworkspace = true\n";
-    green(rule, &[(path, good)]);
-    let place = format!("{path}:1");
-    red(rule, &[(path, &good.replace("[lints]\nworkspace = true\n", ""))], &place);
-    red(rule, &[(path, &good.replace("publish.workspace = true\n", ""))], &place);
-    red(
-        rule,
-        &[(path, &good.replace("bytes.workspace = true", "bytes = \"1\""))],
-        &format!("{path}:8"),
-    );
-}
-
-#[test]
-fn a_root_without_a_lint() {
-    let rule = shape::the_root_is_strict;
-    let good = "[workspace.package]\npublish = false\n[workspace.lints.rust]\n\
-                unsafe_code = \"forbid\"\nmissing_docs = \"warn\"\n[workspace.lints.clippy]\n\
-                too_many_lines = \"warn\"\n";
-    green(rule, &[("Cargo.toml", good)]);
-    red(rule, &[("Cargo.toml", &good.replace("forbid", "warn"))], "Cargo.toml:1");
 }
 
 #[test]
@@ -201,23 +134,6 @@ fn commands_that_do_not_exist() {
     green(rule, &[("README.md", "A=1 cargo test -p raftwright-log --test fuzz -- x"), fuzz]);
     green(rule, &[("README.md", "`RAFT_E2E_SEED=1 cargo test -p raftwright-core`: RAFT_"), core]);
     green(rule, &[("docs/a.md", "`raftwright-log/tests/fuzz/`, `raft-x`, `raft -C a/b`"), fuzz]);
-}
-
-#[test]
-fn files_that_are_not_in_the_map() {
-    let rule = documents::the_code_map_is_complete;
-    let map = "# Map\n### raftwright-core\n- `lib.rs`: the crate\n";
-    let files = [(CORE, "fn f() {}"), (SERVER, "fn f() {}")];
-    let [core, server] = files;
-    red(rule, &[("ARCHITECTURE.md", map), core, server], &format!("{SERVER}:1"));
-    red(rule, &[("ARCHITECTURE.md", map)], "ARCHITECTURE.md:3");
-    red(rule, &[], "ARCHITECTURE.md:1");
-    let whole = format!("{map}### raftwright-server\n- `server/`: decisions\n## Else\n- `x.rs`\n");
-    let types = ("crates/raftwright-core/src/types.rs", "fn f() {}");
-    let both = whole.replace("`lib.rs`:", "`lib.rs`, `types.rs`:");
-    green(rule, &[("ARCHITECTURE.md", &both), core, types, server]);
-    red(rule, &[("ARCHITECTURE.md", &both), core, server], "ARCHITECTURE.md:3");
-    green(rule, &[("ARCHITECTURE.md", &whole), core, server]);
 }
 
 #[test]

@@ -85,27 +85,6 @@ pub(crate) fn tokens(code: &str) -> Vec<Token<'_>> {
     out
 }
 
-/// Returns the words in an identifier: `lead` and `transferee` for both `LeadTransferee` and
-/// `lead_transferee`.
-pub(crate) fn subwords(identifier: &str) -> Vec<String> {
-    let mut out: Vec<String> = Vec::new();
-    let mut fresh = true;
-    for c in identifier.chars() {
-        if c == '_' {
-            fresh = true;
-            continue;
-        }
-        if fresh || c.is_uppercase() {
-            out.push(String::new());
-            fresh = false;
-        }
-        if let Some(last) = out.last_mut() {
-            last.extend(c.to_lowercase());
-        }
-    }
-    out
-}
-
 /// Returns the end of the item that begins at `start`: its `;` or its last closing brace.
 fn item_end(code: &[u8], start: usize) -> usize {
     let mut braces = 0_usize;

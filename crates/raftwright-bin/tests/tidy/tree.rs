@@ -8,7 +8,7 @@ use std::path::Path;
 use crate::source;
 
 /// The folder of these rules. It contains the words that the rules forbid.
-const TIDY: &str = "crates/raftwright-cli/tests/tidy/";
+const TIDY: &str = "crates/raftwright-bin/tests/tidy/";
 
 /// All files of the project, by path from its root. The text of a binary file is empty.
 #[derive(Debug, Default)]
@@ -21,12 +21,6 @@ pub(crate) struct Tree {
 pub(crate) struct RustFile {
     /// Path from the root.
     pub(crate) path: String,
-    /// Name of its crate.
-    pub(crate) krate: String,
-    /// Path below `src/`, if the file is there.
-    pub(crate) in_src: Option<String>,
-    /// Code of the program, with spaces in place of the tests.
-    pub(crate) shipped: String,
     /// Code of the tests, with spaces in place of the program.
     pub(crate) tests: String,
 }
@@ -44,13 +38,6 @@ pub(crate) struct Finding {
     pub(crate) why: &'static str,
     /// Correction of the violation.
     pub(crate) remedy: String,
-}
-
-impl RustFile {
-    /// Returns `true` if the file contains only tests.
-    pub(crate) fn has_only_tests(&self) -> bool {
-        self.shipped.trim().is_empty() && !self.tests.trim().is_empty()
-    }
 }
 
 impl fmt::Display for Finding {
@@ -102,15 +89,6 @@ impl Tree {
             || self.files.keys().any(|file| file.starts_with(&folder))
     }
 
-    /// Returns the names of all crates.
-    pub(crate) fn crates(&self) -> BTreeSet<String> {
-        let name = |path: &String| {
-            let (name, rest) = path.strip_prefix("crates/")?.split_once('/')?;
-            (rest == "Cargo.toml").then(|| name.to_owned())
-        };
-        self.files.keys().filter_map(name).collect()
-    }
-
     /// Returns the Rust files of all crates.
     pub(crate) fn rust(&self) -> Vec<RustFile> {
         let test_homes = self.test_homes();
@@ -119,22 +97,15 @@ impl Tree {
             if !has_extension(path, "rs") {
                 return None;
             }
-            let in_src = rest.strip_prefix("src/").map(str::to_owned);
             let stem = path.trim_end_matches(".rs");
-            let only_tests = in_src.is_none()
+            let only_tests = !rest.starts_with("src/")
+                || krate == "raftwright-testkit"
                 || test_homes
                     .iter()
                     .any(|home| stem == home || path.starts_with(&format!("{home}/")));
             let code = source::code_of(text);
-            let (shipped, tests) =
-                if only_tests { (String::new(), code) } else { source::split_tests(&code) };
-            Some(RustFile {
-                path: path.to_owned(),
-                krate: krate.to_owned(),
-                in_src,
-                shipped,
-                tests,
-            })
+            let tests = if only_tests { code } else { source::split_tests(&code).1 };
+            Some(RustFile { path: path.to_owned(), tests })
         };
         self.files().filter_map(rust).collect()
     }
@@ -160,7 +131,8 @@ impl Tree {
             let entry = entry.expect("a folder entry");
             let name = entry.file_name().to_string_lossy().into_owned();
             let path = format!("{prefix}{name}");
-            let hidden = name.starts_with('.') && !matches!(&*name, ".ci" | ".gitignore");
+            let hidden =
+                name.starts_with('.') && !matches!(&*name, ".ci" | ".github" | ".gitignore");
             if hidden || ignored.contains(&path) || name == "target" {
                 continue;
             }

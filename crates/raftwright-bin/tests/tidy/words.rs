@@ -1,72 +1,16 @@
-//! Rules for words: names from the glossary, unfinished work, sleeps, and paths of one machine.
+//! Rules for words: unfinished work, sleeps, and paths of one machine.
 
 use std::path::Path;
 
 use crate::source;
 use crate::tree::{Finding, Tree, has_extension};
 
-/// Identifiers of other projects and papers, with the names that are used here.
-const FOREIGN_NAMES: &[(&str, &str)] = &[
-    ("RawNode", "Raft"),
-    ("MsgApp", "AppendEntries"),
-    ("MsgHup", "Timer"),
-    ("MsgBeat", "AppendEntries without entries"),
-    ("LogTerm", "LogId"),
-    ("ConfState", "Membership"),
-    ("ConfChange", "Change"),
-    ("VerifyLeader", "ReadIndex"),
-    ("ReadState", "ReadReady"),
-    ("base_index", "prev_log_id"),
-    ("searching_end", "next_index"),
-    ("read_seq", "ReadIndex"),
-    ("blank_log", "no-op entry"),
-];
-
-/// Words that must not be part of an identifier, with the words that are used here.
-const FOREIGN_WORDS: &[(&str, &str)] = &[
-    ("ballot", "term"),
-    ("zxid", "LogId"),
-    ("suffrage", "voter, learner"),
-    ("slave", "follower"),
-    ("master", "leader"),
-    ("transferee", "target of a leadership transfer"),
-];
-
 /// Files whose tests may sleep, with the reason.
 const SLEEPERS: &[(&str, &str)] = &[
-    (
-        "crates/raftwright-cli/tests/e2e/etcd_leases.rs",
-        "its clients renew their leases at intervals",
-    ),
+    ("crates/raftwright-testkit/src/e2e/leases.rs", "its clients renew their leases at intervals"),
     ("crates/raftwright-log/examples/floor.rs", "it measures for a given time"),
     ("crates/raftwright/src/connection.rs", "it tests the order of events after a deadline"),
 ];
-
-/// Code uses the words of the Raft paper and of the glossary.
-pub(crate) fn code_uses_the_glossary(tree: &Tree) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    for file in tree.rust() {
-        for code in [&file.shipped, &file.tests] {
-            for token in source::tokens(code) {
-                let whole = FOREIGN_NAMES.iter().find(|(name, _)| *name == token.text);
-                let part = || {
-                    let words = source::subwords(token.text);
-                    FOREIGN_WORDS.iter().find(|(word, _)| words.iter().any(|w| w == word))
-                };
-                if let Some((_, ours)) = whole.or_else(part) {
-                    findings.push(Finding {
-                        path: file.path.clone(),
-                        line: token.line,
-                        what: format!("`{}` is not a word of this project", token.text),
-                        why: "each thing has one name, that of the paper if it has one",
-                        remedy: format!("use `{ours}`"),
-                    });
-                }
-            }
-        }
-    }
-    findings
-}
 
 /// There are no marks of unfinished work, and no ignored tests and examples.
 pub(crate) fn nothing_is_left_for_later(tree: &Tree) -> Vec<Finding> {

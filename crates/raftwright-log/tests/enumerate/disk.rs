@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use raftwright_log::{Disk, DiskFile};
 
 use crate::contents::{Contents, PAGE, SECTOR};
-use crate::support::Random;
+use raftwright_testkit::log::Random;
 
 /// The inode number of all directories.
 const DIRECTORY: usize = usize::MAX;
@@ -224,7 +224,7 @@ impl Inode {
 
 fn garbage(seed: usize) -> [u8; SECTOR] {
     let mut random = Random(seed as u64 ^ 0x6761_7262);
-    std::array::from_fn(|_| random.next().to_le_bytes()[0])
+    std::array::from_fn(|_| random.next_u64().to_le_bytes()[0])
 }
 
 /// A disk after a power cut, without a cache: its files and empty directories.

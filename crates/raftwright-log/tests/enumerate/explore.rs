@@ -11,7 +11,7 @@ use crate::disk::{GARBAGE, Image, Kept, Moment, Recorder};
 use crate::life::{Part, Promise, Step, Story, Workload, live, live_on};
 use crate::picks::{Effort, picks};
 use crate::recover::{Outcome, compare, start};
-use crate::support::Random;
+use raftwright_testkit::log::Random;
 
 /// A disk, described by the events that lead to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -12,8 +12,8 @@ use raftwright_log::{
 
 use crate::disk::{Image, Kept, Moment, Recorder};
 use crate::recover::Outcome;
-use crate::support::model::Model;
-use crate::support::{Random, holder, identity, read_all};
+use raftwright_testkit::log::model::Model;
+use raftwright_testkit::log::{Random, holder, identity, read_all};
 
 /// One action of a member.
 #[derive(Clone, Debug)]
@@ -538,7 +538,7 @@ pub fn agrees(dir: &DataDir, recovered: &RecoveredLog, hashes: &[u64]) -> Result
 /// Appends an entry with unique contents.
 fn entry(model: &mut Model, size: usize) -> Bytes {
     let mut random = Random(model.last() << 32 | model.hard_state.term.0);
-    let payload: Vec<u8> = (0..size).map(|_| random.next().to_le_bytes()[0]).collect();
+    let payload: Vec<u8> = (0..size).map(|_| random.next_u64().to_le_bytes()[0]).collect();
     let kind = if size.is_multiple_of(5) { Kind::MEMBERSHIP } else { Kind::COMMAND };
     let (index, term) = (Index(model.last() + 1), model.hard_state.term);
     let bytes = encode_entry(index, term, kind, &[&payload]);

@@ -10,8 +10,6 @@ mod explore;
 mod life;
 mod picks;
 mod recover;
-#[path = "../support/mod.rs"]
-mod support;
 mod workloads;
 
 use std::sync::Mutex;

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use crate::disk::{Choice, GARBAGE};
-use crate::support::Random;
+use raftwright_testkit::log::Random;
 
 /// The number of states to try.
 #[derive(Clone, Copy, Debug)]

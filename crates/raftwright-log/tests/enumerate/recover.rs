@@ -7,8 +7,8 @@ use raftwright_log::{
 
 use crate::disk::Recorder;
 use crate::life::{Promise, Tip, agrees, entries_of, hashes_before, options, prefixes, tip};
-use crate::support::holder;
-use crate::support::model::Model;
+use raftwright_testkit::log::holder;
+use raftwright_testkit::log::model::Model;
 
 /// The state that a start found.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 //! segments.
 
 use crate::life::{Part, Step, Workload};
-use crate::support::Random;
+use raftwright_testkit::log::Random;
 
 /// The smallest segment. It has four pages for blocks.
 const SMALL: u64 = 32 << 10;

@@ -8,11 +8,11 @@ use raftwright_log::{
     DataDir, Disk, InspectError, Inspection, Log, OpenError, RecoveredLog, inspect,
 };
 
-use crate::support::model::{Model, entries, vote};
-use crate::support::{MemDisk, Random, format, open, open_with, read_all, small};
 use crate::{disk_of, files_of, named, small_log};
 use raftwright_testkit::fuzz::image::{Files, SEAL_ALL, pack, unpack};
 use raftwright_testkit::fuzz::{Cap, Named, Target, Verdict, fuzz, within};
+use raftwright_testkit::log::model::{Model, entries, vote};
+use raftwright_testkit::log::{MemDisk, Random, format, open, open_with, read_all, small};
 
 /// Reading ahead takes one megabyte at a time. The segments are small, but they are also in memory.
 const DIRECTORY: Cap = Cap { base: 6 << 20, each: 512 };

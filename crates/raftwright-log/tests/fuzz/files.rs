@@ -5,10 +5,10 @@ use std::sync::Arc;
 use raftwright_core::Index;
 use raftwright_log::{DataDir, Disk, NodeState, OpenError, Shown};
 
-use crate::support::{MemDisk, holder, identity};
 use crate::{disk_of, named};
 use raftwright_testkit::fuzz::image::{Files, SEAL_SMALL, reseal, seal_node};
 use raftwright_testkit::fuzz::{Cap, Named, Target, fuzz, within};
+use raftwright_testkit::log::{MemDisk, holder, identity};
 
 #[test]
 fn node_file() {

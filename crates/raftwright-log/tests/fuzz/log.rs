@@ -5,10 +5,10 @@ use raftwright_core::{Index, Term};
 use raftwright_log::{Kind, decode_entries, encode_entry};
 
 use crate::directory::directory;
-use crate::support::format;
 use crate::{files_of, named, small_log};
 use raftwright_testkit::fuzz::image::{SEAL_ALL, reseal, seal_entries};
 use raftwright_testkit::fuzz::{Cap, Target, fuzz, within};
+use raftwright_testkit::log::format;
 
 #[test]
 fn encoded_entries() {

@@ -6,13 +6,11 @@ mod directory;
 mod files;
 mod log;
 mod snapshot;
-#[path = "../support/mod.rs"]
-mod support;
 
 use raftwright_testkit::fuzz::Named;
 use raftwright_testkit::fuzz::image::Files;
-use support::model::{entries, vote};
-use support::{MemDisk, open_with, small};
+use raftwright_testkit::log::model::{entries, vote};
+use raftwright_testkit::log::{MemDisk, open_with, small};
 
 fn named(what: &str, bytes: Vec<u8>) -> Named {
     (what.into(), bytes)

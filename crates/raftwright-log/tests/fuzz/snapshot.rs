@@ -9,11 +9,11 @@ use raftwright_log::{
 };
 
 use crate::directory::directory;
-use crate::support::model::{entries, vote};
-use crate::support::{MemDisk, holder, identity, open_with, small};
 use crate::{files_of, named};
 use raftwright_testkit::fuzz::image::{Files, SEAL_ALL, pack, seal_sections, unpack};
 use raftwright_testkit::fuzz::{Cap, Target, Verdict, fuzz, within};
+use raftwright_testkit::log::model::{entries, vote};
+use raftwright_testkit::log::{MemDisk, holder, identity, open_with, small};
 
 const WORDS: &[&[u8]] = &[
     b"RAFTSNAP",

@@ -1,9 +1,9 @@
 //! Tests of the log buffer, with random operations compared with a vector.
 
-use crate::support::Random;
 use bytes::{Bytes, BytesMut};
 use raftwright_core::{Index, Term};
 use raftwright_log::{Entry, Kind, LogBuffer, decode_entries, encode_entry, encoded_len};
+use raftwright_testkit::log::Random;
 
 fn encoded(entries: &[Entry]) -> Vec<u8> {
     entries

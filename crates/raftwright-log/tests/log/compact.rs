@@ -1,12 +1,12 @@
 //! Tests of a log that begins after the first entry, because it was compacted or reset to a
 //! snapshot.
 
-use crate::support::model::{entries, vote};
-use crate::support::{Crash, MemDisk, Random, format, open, read_all};
 use raftwright_core::{Index, LogId};
 use raftwright_log::{
     DataDir, Log, OpenError, ReadError, RecoveredLog, SnapshotPart, Write, WriteError,
 };
+use raftwright_testkit::log::model::{entries, vote};
+use raftwright_testkit::log::{Crash, MemDisk, Random, format, open, read_all};
 
 fn snapshot(dir: &DataDir, index: u64, term: u64) -> LogId {
     let id = LogId::new(index, term);

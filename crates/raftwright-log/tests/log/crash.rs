@@ -4,10 +4,10 @@
 //!
 //! The tests in `enumerate/` build every single state that a crash can leave.
 
-use crate::support::model::Model;
-use crate::support::{self, Crash, MemDisk, Random, format, open, open_with, read_all, small};
 use raftwright_core::{Index, NodeId};
 use raftwright_log::{Log, OpenError, PeerBoot, Write};
+use raftwright_testkit::log::model::Model;
+use raftwright_testkit::log::{Crash, MemDisk, Random, format, open, open_with, read_all, small};
 
 const CRASHES: [Crash; 4] =
     [Crash::Process, Crash::PowerNothing, Crash::PowerTorn(512), Crash::PowerTorn(4096)];
@@ -94,7 +94,7 @@ fn a_long_life_of_crashes_and_failing_syncs() {
                 1 => disk.fail_sync_after(random.below(12)),
                 _ => {}
             }
-            match open(&disk, random.next()) {
+            match open(&disk, random.next_u64()) {
                 Ok((_dir, mut log)) => {
                     promise.check_and_renew(&log);
                     let calls = random.below(20);
@@ -120,9 +120,9 @@ fn a_restart_makes_data_of_the_page_cache_durable() {
     let mut random = Random(1);
     let disk = MemDisk::default();
     let (dir, mut log) = open(&disk, 1).unwrap();
-    log.writer.write(&[support::model::entries(1, 3, 1, 100)]).unwrap();
+    log.writer.write(&[raftwright_testkit::log::model::entries(1, 3, 1, 100)]).unwrap();
     disk.fail_sync_after(0);
-    assert!(log.writer.write(&[support::model::entries(4, 2, 1, 100)]).is_err());
+    assert!(log.writer.write(&[raftwright_testkit::log::model::entries(4, 2, 1, 100)]).is_err());
     drop((dir, log));
 
     let disk = disk.crash(Crash::Process, &mut random);
@@ -143,7 +143,7 @@ fn a_new_segment_frees_no_segments_before_it_is_durable() {
     for failing in 0..8 {
         let disk = MemDisk::default();
         let (dir, mut log) = open(&disk, 1).unwrap();
-        log.writer.write(&[support::model::entries(1, 3, 1, 100)]).unwrap();
+        log.writer.write(&[raftwright_testkit::log::model::entries(1, 3, 1, 100)]).unwrap();
         log.writer.attest().unwrap();
         drop((dir, log));
 
@@ -176,7 +176,9 @@ fn rewritten_blocks_do_not_prove_their_new_segment() {
         let large = raftwright_log::Options { segment_bytes_max: 256 << 10, ..large };
         let (dir, mut log) = open_with(&disk, large).unwrap();
         for index in 1..=9 {
-            log.writer.write(&[support::model::entries(index, 1, 1, 3000)]).unwrap();
+            log.writer
+                .write(&[raftwright_testkit::log::model::entries(index, 1, 1, 3000)])
+                .unwrap();
         }
         drop((dir, log));
         // A small part of a large segment fills a large part of the smaller one after it.
@@ -201,7 +203,7 @@ fn a_torn_copy_of_a_header_is_cleared_before_its_segment_is_used_again() {
     };
     let before = MemDisk::default();
     let (dir, mut log) = open(&before, 1).unwrap();
-    log.writer.write(&[peers(1), support::model::entries(1, 3, 1, 100)]).unwrap();
+    log.writer.write(&[peers(1), raftwright_testkit::log::model::entries(1, 3, 1, 100)]).unwrap();
     drop((dir, log));
     let node = before.read("NODE");
     drop(open(&before, 2).unwrap());
@@ -218,7 +220,11 @@ fn a_torn_copy_of_a_header_is_cleared_before_its_segment_is_used_again() {
         log.writer.write(&[peers(2)]).unwrap();
         disk.cut_after(cut);
         let mut last = 3;
-        while log.writer.write(&[support::model::entries(last + 1, 1, 1, 7000)]).is_ok() {
+        while log
+            .writer
+            .write(&[raftwright_testkit::log::model::entries(last + 1, 1, 1, 7000)])
+            .is_ok()
+        {
             last += 1;
         }
         drop((dir, log));

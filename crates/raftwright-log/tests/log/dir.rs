@@ -6,13 +6,13 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::support::model::entries;
-use crate::support::{self, MemDisk, holder, identity, open, open_with, small};
 use raftwright_core::Index;
 use raftwright_log::{
     DataDir, Disk, LockHolder, LogReader, NewIdentity, NodeState, OpenError, Options, RealDisk,
     Shown, SpareSegmentError,
 };
+use raftwright_testkit::log::model::entries;
+use raftwright_testkit::log::{MemDisk, holder, identity, open, open_with, small};
 
 fn real(path: &Path) -> Arc<dyn Disk> {
     Arc::new(RealDisk::open(path).unwrap())
@@ -20,7 +20,7 @@ fn real(path: &Path) -> Arc<dyn Disk> {
 
 struct Real<'a>(&'a Path);
 
-impl support::CloneDisk for Real<'_> {
+impl raftwright_testkit::log::CloneDisk for Real<'_> {
     fn shared(&self) -> Arc<dyn Disk> {
         real(self.0)
     }
@@ -81,7 +81,10 @@ fn a_log_on_a_real_disk_is_read_again() {
         for index in start * 8..start * 8 + 8 {
             log.writer.write(&[entries(index + 1, 1, 1, 7000)]).unwrap();
         }
-        assert_eq!(support::read_all(&log, Index(start * 8 + 8)).len() as u64, start * 8 + 8);
+        assert_eq!(
+            raftwright_testkit::log::read_all(&log, Index(start * 8 + 8)).len() as u64,
+            start * 8 + 8
+        );
         assert!(log.writer.counters().syncs >= 8);
     }
 }
@@ -360,8 +363,8 @@ fn a_damaged_block_is_never_returned() {
     for byte in [0, 40, 72, 128, 200] {
         let damaged = disk.fork();
         let (_dir, log) = open(&damaged, 2).unwrap();
-        let name = support::format::segments(&damaged).pop().unwrap();
-        let blocks = support::format::blocks(&damaged.read(&name));
+        let name = raftwright_testkit::log::format::segments(&damaged).pop().unwrap();
+        let blocks = raftwright_testkit::log::format::blocks(&damaged.read(&name));
         let at = blocks.iter().find(|block| block.flags == 1).unwrap().offset;
         damaged.damage(&name, |segment| segment[at + byte] ^= 4);
         assert!(log.reader.read(Index(1), Index(3), 1000).is_err(), "byte {byte}");

@@ -9,14 +9,14 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::support::format::{self, PAGE};
-use crate::support::model::{entries, vote};
-use crate::support::{self, MemDisk, holder, identity};
 use raftwright_core::{HardState, Index, LogId, NodeId, Term};
 use raftwright_log::{
     DataDir, Kind, Log, NodeState, OpenError, Options, PeerBoot, RealDisk, Shown, SnapshotPart,
     Write, encode_entry, inspect,
 };
+use raftwright_testkit::log::format::{self, PAGE};
+use raftwright_testkit::log::model::{entries, vote};
+use raftwright_testkit::log::{MemDisk, holder, identity};
 
 /// The function that creates a directory.
 type History = fn(&MemDisk);
@@ -189,7 +189,7 @@ fn opened(name: &str) -> (tempfile::TempDir, Result<DataDir, OpenError>) {
 }
 
 fn sizes(log: &Log) -> Vec<usize> {
-    let entries = support::read_all(log, log.recovered.last_index);
+    let entries = raftwright_testkit::log::read_all(log, log.recovered.last_index);
     entries.iter().map(|entry| entry.payload.len()).collect()
 }
 

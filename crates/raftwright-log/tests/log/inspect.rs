@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
 
-use crate::support::format::{self, flip};
-use crate::support::model::{Model, entries, vote};
-use crate::support::{CloneDisk, Crash, MemDisk, Random, holder, identity, open, small};
 use raftwright_core::{HardState, Index, LogId, NodeId, Term};
 use raftwright_log::{
     DataDir, Disk, InspectError, Inspection, NodeState, OpenError, Options, RealDisk, Shown,
     inspect,
 };
+use raftwright_testkit::log::format::{self, flip};
+use raftwright_testkit::log::model::{Model, entries, vote};
+use raftwright_testkit::log::{CloneDisk, Crash, MemDisk, Random, holder, identity, open, small};
 
 fn look(disk: Arc<dyn Disk>) -> Result<Inspection, InspectError> {
     inspect(&disk, &mut |_| {})

@@ -11,5 +11,3 @@ mod open;
 mod reference_model;
 mod snapshots;
 mod space;
-#[path = "../support/mod.rs"]
-mod support;

@@ -1,11 +1,13 @@
 //! Tests of opening a damaged log: an incomplete last write is cut off, other damage is refused,
 //! and no data is lost without an error.
 
-use crate::support::format::{self, BLOCK_FIELDS, BlockPlace, DATA, PAGE, SEGMENT_FIELDS, flip};
-use crate::support::model::{entries, vote};
-use crate::support::{self, MemDisk, Random, open, read_all};
 use raftwright_core::{HardState, Index, NodeId, Term};
 use raftwright_log::{LogWriter, OpenError, Write};
+use raftwright_testkit::log::format::{
+    self, BLOCK_FIELDS, BlockPlace, DATA, PAGE, SEGMENT_FIELDS, flip,
+};
+use raftwright_testkit::log::model::{entries, vote};
+use raftwright_testkit::log::{MemDisk, Random, open, read_all};
 
 const ENTRIES: u16 = 1;
 const HARD_STATE: u16 = 2;
@@ -48,7 +50,7 @@ impl Scene {
     }
 
     fn of(disk: MemDisk, last: u64) -> Self {
-        let disk = disk.crash(support::Crash::PowerNothing, &mut Random(1));
+        let disk = disk.crash(raftwright_testkit::log::Crash::PowerNothing, &mut Random(1));
         let segments = format::segments(&disk);
         let tail = format::blocks(&disk.read(segments.last().unwrap()));
         Self { disk, last, segments, tail }
@@ -383,13 +385,16 @@ fn a_copied_or_foreign_segment_is_refused() {
     let other = MemDisk::default();
     let mut dir = raftwright_log::DataDir::open_seeded(
         std::sync::Arc::new(other.clone()),
-        support::holder(),
+        raftwright_testkit::log::holder(),
         Some(6),
     )
     .unwrap();
     let incarnation = dir.identity().incarnation();
-    dir.set_identity(raftwright_log::NodeState::Member(support::identity(incarnation))).unwrap();
-    drop(dir.open_log(support::small(1)).unwrap());
+    dir.set_identity(raftwright_log::NodeState::Member(raftwright_testkit::log::identity(
+        incarnation,
+    )))
+    .unwrap();
+    drop(dir.open_log(raftwright_testkit::log::small(1)).unwrap());
     let disk = scene.disk.fork();
     disk.put("wal/00.seg", other.read("wal/00.seg"));
     assert!(matches!(open(&disk, 2), Err(OpenError::OtherIdentity { .. })));

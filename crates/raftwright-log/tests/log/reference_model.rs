@@ -1,9 +1,9 @@
 //! Random operations on the log and on a vector, which must always have the same contents.
 
-use crate::support::model::Model;
-use crate::support::{Crash, MemDisk, Random, open};
 use raftwright_core::{Index, LogId, Term};
 use raftwright_log::{DataDir, Log, SnapshotInfo, Write};
+use raftwright_testkit::log::model::Model;
+use raftwright_testkit::log::{Crash, MemDisk, Random, open};
 
 /// `RAFT_LOG_SEED` selects a single seed.
 fn seeds(count: u64) -> Vec<u64> {
@@ -59,7 +59,7 @@ fn the_log_agrees_with_a_vector() {
         let mut model = Model::default();
         let mut epoch = 0;
         for round in 0..6 {
-            let (dir, mut log) = open(&disk, random.next()).unwrap();
+            let (dir, mut log) = open(&disk, random.next_u64()).unwrap();
             epoch += 1;
             assert_eq!(log.recovered.boot.epoch, epoch, "round {round}");
             model.follow(&log.recovered);

@@ -2,12 +2,12 @@
 
 use std::io::Read;
 
-use crate::support::{self, Crash, MemDisk, Random, open};
 use raftwright_core::LogId;
 use raftwright_log::{
     DataDir, InspectedSnapshot, SnapshotError, SnapshotInfo, SnapshotPart, SnapshotReader,
     Snapshots,
 };
+use raftwright_testkit::log::{Crash, MemDisk, Random, open};
 
 const OWN: &[u8] = b"sessions and members";
 const MIB: usize = 1 << 20;
@@ -17,7 +17,7 @@ type State = Vec<(SnapshotPart, Vec<u8>)>;
 
 fn bytes(length: usize, seed: u64) -> Vec<u8> {
     let mut random = Random(seed);
-    (0..length).map(|_| random.next().to_le_bytes()[0]).collect()
+    (0..length).map(|_| random.next_u64().to_le_bytes()[0]).collect()
 }
 
 fn sealed(name: u64, length: usize) -> (SnapshotPart, Vec<u8>) {
@@ -37,7 +37,8 @@ fn new() -> (MemDisk, DataDir, Snapshots) {
 }
 
 fn again(disk: &MemDisk) -> (DataDir, Snapshots) {
-    let dir = DataDir::open(std::sync::Arc::new(disk.clone()), support::holder()).unwrap();
+    let dir = DataDir::open(std::sync::Arc::new(disk.clone()), raftwright_testkit::log::holder())
+        .unwrap();
     let snapshots = dir.snapshots().unwrap();
     (dir, snapshots)
 }
@@ -469,9 +470,12 @@ fn on_a_real_disk_files_are_private() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir().unwrap();
     let disk = std::sync::Arc::new(raftwright_log::RealDisk::open(dir.path()).unwrap());
-    let mut data = DataDir::open(disk, support::holder()).unwrap();
+    let mut data = DataDir::open(disk, raftwright_testkit::log::holder()).unwrap();
     let incarnation = data.identity().incarnation();
-    data.set_identity(raftwright_log::NodeState::Member(support::identity(incarnation))).unwrap();
+    data.set_identity(raftwright_log::NodeState::Member(raftwright_testkit::log::identity(
+        incarnation,
+    )))
+    .unwrap();
     let snapshots = data.snapshots().unwrap();
     let state = vec![changing(2 * MIB, 1), sealed(1, MIB)];
     write(&snapshots, LogId::new(5, 2), &state).unwrap();

@@ -1,9 +1,9 @@
 //! Tests of disk space: full disks, large entries, and spare segments.
 
-use crate::support::model::{Model, entries, vote};
-use crate::support::{self, Crash, MemDisk, Random, open, open_with, read_all, small};
 use raftwright_core::Index;
 use raftwright_log::{OpenError, Options, SpareSegmentError, Write, WriteError};
+use raftwright_testkit::log::model::{Model, entries, vote};
+use raftwright_testkit::log::{Crash, MemDisk, Random, open, open_with, read_all, small};
 
 #[test]
 fn a_full_disk_writes_nothing_and_the_same_call_works_later() {
@@ -114,8 +114,10 @@ fn segments_double_up_to_the_maximum_size() {
     for index in 1..=200 {
         log.writer.write(&[entries(index, 1, 1, 7000)]).unwrap();
     }
-    let sizes: Vec<usize> =
-        support::format::segments(&disk).iter().map(|name| disk.read(name).len() >> 10).collect();
+    let sizes: Vec<usize> = raftwright_testkit::log::format::segments(&disk)
+        .iter()
+        .map(|name| disk.read(name).len() >> 10)
+        .collect();
     assert!(sizes.starts_with(&[64, 128, 256, 256]), "{sizes:?}");
     assert_eq!(log.spares.needed_spare_bytes(), Some(256 << 10));
 }
@@ -146,7 +148,7 @@ fn a_large_commit_is_split_between_segments() {
     let writes: Vec<Write> = (0..60).map(|_| model.random_write(&mut random, 20_000)).collect();
     log.writer.write(&writes).unwrap();
     model.check_read(&log);
-    assert!(support::format::segments(&disk).len() > 3);
+    assert!(raftwright_testkit::log::format::segments(&disk).len() > 3);
     drop((dir, log));
     let (_dir, log) = open(&disk, 2).unwrap();
     model.check_recovered(&log.recovered);

@@ -56,7 +56,7 @@ pub(crate) fn mutate(text: &str, name: &str, edit: &Edit) -> Result<String, Stri
 }
 
 /// Copies the sources below `target`, plants all faults, and returns the path of the copy.
-pub(crate) fn plant_all(mutants: &[Mutant], target: &Path) -> PathBuf {
+pub(crate) fn mutate_all(mutants: &[Mutant], target: &Path) -> PathBuf {
     let copy = target.join("source");
     let mut files = BTreeSet::new();
     for name in ["Cargo.toml", "Cargo.lock", "rust-toolchain.toml"] {
@@ -64,12 +64,16 @@ pub(crate) fn plant_all(mutants: &[Mutant], target: &Path) -> PathBuf {
     }
     for krate in list(&root().join("crates")) {
         let krate = Path::new("crates").join(krate);
-        files.insert(krate.join("Cargo.toml"));
-        for part in ["src", "examples"] {
+        let single = ["Cargo.toml", "build.rs"].map(|name| krate.join(name));
+        files.extend(single.into_iter().filter(|file| root().join(file).exists()));
+        for part in ["src", "examples", "proto"] {
             collect(&krate.join(part), &mut files);
         }
     }
-    let mut wrong = Vec::new();
+    let edits = mutants.iter().flat_map(|mutant| mutant.edits);
+    let gone = edits.filter(|edit| !files.contains(&Path::new("crates").join(edit.file)));
+    let mut wrong: Vec<String> =
+        gone.map(|edit| format!("there is no crates/{}", edit.file)).collect();
     for file in &files {
         let bytes = fs::read(root().join(file)).expect("a readable source file");
         let edits = mutants.iter().flat_map(|p| p.edits.iter().map(move |edit| (p.name, edit)));
@@ -155,11 +159,6 @@ pub(crate) fn build(copy: &Path, target: &Path) -> PathBuf {
 /// The cargo that runs this test, or else the one in `PATH`.
 pub(crate) fn cargo() -> Command {
     Command::new(std::env::var_os("CARGO").unwrap_or_else(|| OsStr::new("cargo").to_owned()))
-}
-
-/// Returns true if cargo is available.
-pub(crate) fn has_cargo() -> bool {
-    cargo().arg("--version").output().is_ok_and(|output| output.status.success())
 }
 
 /// Writes a file only if its contents changed, so that cargo does not compile unchanged files

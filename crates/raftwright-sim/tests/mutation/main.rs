@@ -7,7 +7,8 @@
 //! $ UPDATE_GOLDENFILES=1 cargo test -p raftwright-sim --test mutation
 //! ```
 //!
-//! The second command searches for one fault only, and prints what other checkers report. The third
+//! The first command takes about ten minutes, so only `.ci/run --long` runs it; `.ci/run` skips the search, and
+//! checks that all mutants still apply. The second command searches for one fault only, and prints what other checkers report. The third
 //! writes the table of `docs/mutation-tests.md` again, with the times of this machine.
 
 #![allow(
@@ -46,15 +47,10 @@ fn is_set(variable: &str) -> bool {
 }
 
 #[test]
-fn every_planted_fault_is_caught_by_its_checker() {
-    if !copy::has_cargo() {
-        assert!(!is_set("CI"), "cargo is missing: the mutated copy cannot be built");
-        println!("skipped: cargo is missing, so the mutated copy cannot be built");
-        return;
-    }
+fn every_mutant_is_caught_by_its_checker() {
     let only = std::env::var(copy::VARIABLE).ok();
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).join("mutation");
-    let source = copy::plant_all(&all(), &target);
+    let source = copy::mutate_all(&all(), &target);
     let hunter = copy::build(&source, &target);
 
     let wanted = |mutant: &Mutant| only.as_ref().is_none_or(|name| name == mutant.name);
@@ -75,7 +71,9 @@ fn every_planted_fault_is_caught_by_its_checker() {
     if only.is_none() {
         let median = table::median_runs(&hunts);
         assert!(median <= MEDIAN_RUNS_MAX, "half of the faults need {median} runs or more");
-        table::compare_or_write(&chosen, &hunts);
+        if is_set(table::UPDATE) {
+            table::write(&chosen, &hunts);
+        }
     }
 }
 
@@ -117,6 +115,14 @@ fn missed_it(mutant: &Mutant, hunt: &Hunt) -> String {
         hunt.seconds,
         copy::VARIABLE
     )
+}
+
+#[test]
+fn every_mutant_still_applies() {
+    copy::mutate_all(&all(), &Path::new(env!("CARGO_TARGET_TMPDIR")).join("mutation-check"));
+    if !is_set(table::UPDATE) {
+        table::compare(&all());
+    }
 }
 
 #[test]

@@ -9,7 +9,7 @@ use crate::hunt::Hunt;
 use crate::mutants::Mutant;
 
 /// The environment variable that makes the test write the table.
-const UPDATE: &str = "UPDATE_GOLDENFILES";
+pub(crate) const UPDATE: &str = "UPDATE_GOLDENFILES";
 
 /// The lines before and after the table.
 const BEGIN: &str = "<!-- written by the test: UPDATE_GOLDENFILES=1 cargo test -p raftwright-sim --test mutation -->";
@@ -55,22 +55,30 @@ pub(crate) fn median_runs(hunts: &[Hunt]) -> u64 {
     runs.get(runs.len() / 2).copied().unwrap_or_default()
 }
 
-/// Checks that the document has exactly one row for each fault, with its checker. Writes the table
-/// if `UPDATE_GOLDENFILES` is set.
-pub(crate) fn compare_or_write(mutants: &[Mutant], hunts: &[Hunt]) {
+/// Returns the text before the table, the table, and the text after it.
+fn parts() -> [String; 3] {
     let text = fs::read_to_string(document()).expect("docs/mutation-tests.md");
     let (before, rest) = text.split_once(BEGIN).expect("the line where the table begins");
     let (table, after) = rest.split_once(END).expect("the line where the table ends");
-    if std::env::var_os(UPDATE).is_some() {
-        let most = hunts.iter().map(|hunt| hunt.runs).max().unwrap_or_default();
-        let (count, median) = (hunts.len(), median_runs(hunts));
-        let summary = format!(
-            "{count} mutants, {count} caught: half of them within {median} runs, all within {most}."
-        );
-        let table = rows(mutants, hunts);
-        let text = format!("{before}{BEGIN}\n\n{summary}\n\n{table}\n{END}{after}");
-        return fs::write(document(), text).expect("docs/mutation-tests.md can be written");
-    }
+    [before, table, after].map(str::to_owned)
+}
+
+/// Writes the table with the results of these searches.
+pub(crate) fn write(mutants: &[Mutant], hunts: &[Hunt]) {
+    let [before, _, after] = parts();
+    let most = hunts.iter().map(|hunt| hunt.runs).max().unwrap_or_default();
+    let (count, median) = (hunts.len(), median_runs(hunts));
+    let summary = format!(
+        "{count} mutants, {count} caught: half of them within {median} runs, all within {most}."
+    );
+    let table = rows(mutants, hunts);
+    let text = format!("{before}{BEGIN}\n\n{summary}\n\n{table}\n{END}{after}");
+    fs::write(document(), text).expect("docs/mutation-tests.md can be written");
+}
+
+/// Checks that the document has exactly one row for each fault, with its checker.
+pub(crate) fn compare(mutants: &[Mutant]) {
+    let [_, table, _] = parts();
     let written: Vec<&str> = table.lines().filter(|line| line.starts_with("| **")).collect();
     let same = written.len() == mutants.len()
         && written.iter().zip(mutants).all(|(row, mutant)| row.starts_with(&known(mutant)));

@@ -309,9 +309,8 @@ pub(super) const ALL: &[Mutant] = &[
             },
             Edit {
                 file: LEADING,
-                find: "self.pending_writes.oldest_write_time().filter(|&since| leader.slow_write != Some(since));",
-                replace: "self.pending_writes.oldest_write_time()
-                    .filter(|&since| leader.slow_write != Some(since) && !MUTATED);",
+                find: ".filter(|&since| leader.slow_write != Some(since));",
+                replace: ".filter(|&since| leader.slow_write != Some(since) && !MUTATED);",
             },
         ],
     },

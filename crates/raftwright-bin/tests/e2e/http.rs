@@ -1,0 +1,65 @@
+//! Tests of the HTTP interface: metrics, health, status, and requests of other sites.
+
+use raftwright_testkit::e2e::http;
+use raftwright_testkit::e2e::pages::Cluster;
+
+#[test]
+fn metrics_health_and_status_are_available() {
+    let mut cluster = Cluster::new();
+    cluster.start(0);
+    let first = cluster.page(0);
+    // The cluster needs all its initial members, so the server runs but is not ready.
+    assert_eq!(http::get(first, "/livez").status, 200);
+    let early = http::get(first, "/readyz");
+    assert_eq!(
+        (early.status, early.body.starts_with("not ready: ")),
+        (503, true),
+        "{}",
+        early.body
+    );
+    assert!(http::get(first, "/metrics").body.contains("\nraft_has_leader 0\n"));
+    assert_eq!(http::get(first, "/v1/status").json()["membership_state"], "new");
+
+    (1..3).for_each(|place| cluster.start(place));
+    (0..3).for_each(|place| cluster.wait_for_leader(place));
+    let answer = http::append(first, "I like beer.");
+    let answer = answer.json();
+    let (index, term) = (answer["index"].as_u64(), answer["term"].as_u64());
+    assert!(index > Some(0) && term > Some(0), "{answer}");
+    for place in 0..3 {
+        // A server is ready if it has applied all entries that are committed now, including the
+        // message.
+        let ready = http::get(cluster.page(place), "/readyz");
+        assert_eq!(ready.status, 200, "{}", ready.body);
+        let status = http::get(cluster.page(place), "/v1/status").json();
+        assert!(status["applied_index"].as_u64() >= index, "{status}");
+        assert_eq!(status["v"], 1, "{status}");
+        let figures = http::get(cluster.page(place), "/metrics").body;
+        let applied = figures.lines().find_map(|line| line.strip_prefix("raft_applied_index "));
+        assert!(applied.and_then(|value| value.parse().ok()) >= index, "{figures}");
+    }
+    let members = http::get(first, "/v1/members").json();
+    assert_eq!(members["members"].as_array().map(Vec::len), Some(3), "{members}");
+}
+
+#[test]
+fn requests_from_other_sites_cannot_write() {
+    let mut cluster = Cluster::new();
+    cluster.start(0);
+    let page = cluster.page(0);
+    let form = "POST /v1/log HTTP/1.1\r\nHost: localhost\r\nContent-Type: text/plain\r\n";
+    assert_eq!(http::send(page, form, "x").status, 415);
+    let ours =
+        "POST /v1/log HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/octet-stream\r\n";
+    let foreign = format!("{ours}Sec-Fetch-Site: cross-site\r\n");
+    assert_eq!(http::send(page, &foreign, "x").status, 403);
+    assert_eq!(http::send(page, ours, "").status, 400);
+    let renamed = "GET / HTTP/1.1\r\nHost: attacker.example\r\n";
+    assert_eq!(http::send(page, renamed, "").status, 403);
+    let head = http::get(page, "/").head;
+    assert!(head.contains("content-security-policy: default-src 'none'"), "{head}");
+    // There is no leader, so the error says that nothing was sent.
+    let refused = http::append(page, "x");
+    assert_eq!(refused.json()["error"]["outcome"], "nothing_sent", "{}", refused.body);
+    assert_eq!(refused.status, 503);
+}

@@ -1,0 +1,184 @@
+//! Tests of `--client-ca` at the HTTP address. They use loopback, where it must hold like anywhere else.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Command, Stdio};
+
+use crate::grpc_status::{FUTURE_READ, PUT, grpc};
+use raftwright_testkit::e2e::{
+    Company, Ended, Process, Scene, clean, free_ports, raft, require, run,
+};
+
+/// A server that requires certificates of the company.
+struct Server<'a> {
+    scene: &'a Scene,
+    process: Process,
+    own: u16,
+    http: u16,
+}
+
+/// Creates a company with certificates for the server, root and bob.
+fn company(scene: &Scene) -> Company<'_> {
+    let company = Company::create(scene);
+    for name in ["server", "root", "bob"] {
+        company.issue(name, "DNS:localhost", 9);
+    }
+    company
+}
+
+fn login(name: &str) -> String {
+    format!("--cacert ca.pem --cert {name}.pem --key {name}.key")
+}
+
+impl<'a> Server<'a> {
+    fn start(scene: &'a Scene, options: &str) -> Self {
+        let [own, http] = free_ports();
+        let files = "--data-dir data --cert server.pem --key server.key --client-ca ca.pem";
+        let args = format!("server --listen :{own} --http :{http} {files} {options}");
+        let mut server = raft(args.split_whitespace());
+        server.current_dir(scene.path());
+        let process = Process::spawn(server, "the server", &scene.record("server"));
+        process.wait_err("this server leads");
+        Self { scene, process, own, http }
+    }
+
+    fn raft(&self, args: &str) -> Ended {
+        let args = format!("{args} --endpoints :{}", self.own);
+        run(self.scene, raft(args.split(' '))).exits(0)
+    }
+
+    fn curl(&self, scheme: &str, options: &str, path: &str) -> Command {
+        let mut curl = clean("curl");
+        curl.arg("-sS").args(options.split_whitespace()).current_dir(self.scene.path());
+        curl.arg(format!("{scheme}://localhost:{}{path}", self.http));
+        curl
+    }
+
+    /// Makes a JSON call with the certificate that has this name.
+    fn call(&self, name: &str, path: &str, body: &str) -> String {
+        let options = format!("{} -d {body}", login(name));
+        run(self.scene, self.curl("https", &options, &format!("/v3/{path}"))).out
+    }
+
+    fn grpc(&self, name: &str, call: &str, request: &[u8]) -> (u8, String) {
+        let url = format!("https://localhost:{}/etcdserverpb.{call}", self.http);
+        grpc(self.scene, &login(name), &url, request)
+    }
+
+    /// Sends the headers of a request as bob, and its body only after `meanwhile`. Returns the answer.
+    fn hold_back(&self, path: &str, body: &str, meanwhile: impl FnOnce()) -> String {
+        let headers = "-H expect:100-continue -H content-type:application/octet-stream";
+        let options = format!("{} --http1.1 -v -X POST -T - {headers}", login("bob"));
+        let mut curl = self.curl("https", &options, path);
+        let curl = curl.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut curl = curl.arg("--expect100-timeout").arg("60").spawn().expect("curl starts");
+        let mut log = BufReader::new(curl.stderr.take().expect("a pipe")).lines();
+        assert!(log.any(|line| line.expect("a line").contains("100 Continue")), "not admitted");
+        meanwhile();
+        curl.stdin.take().expect("a pipe").write_all(body.as_bytes()).expect("written");
+        String::from_utf8(curl.wait_with_output().expect("curl ends").stdout).expect("text")
+    }
+}
+
+#[test]
+fn without_a_certificate_even_root_on_loopback_gets_nothing() {
+    require(&["openssl", "curl"]);
+    let scene = Scene::new();
+    company(&scene);
+    let [health] = free_ports();
+    let server = Server::start(&scene, &format!("--insecure --health :{health}"));
+    let why = "this address needs https and a client certificate (--client-ca)";
+    for path in ["/", "/metrics", "/readyz", "/health", "/version", "/v1/status", "/v3/kv/range"] {
+        assert!(run(&scene, server.curl("http", "", path)).out.contains(why), "{path}");
+    }
+    let url = format!("http://localhost:{}/etcdserverpb.KV/Put", server.http);
+    assert_eq!(grpc(&scene, "", &url, PUT), (16, why.into()));
+    run(&scene, server.curl("https", "--cacert ca.pem", "/metrics")).shows_nothing();
+    server.process.wait_err("the client needs a valid certificate from an issuer in --client-ca");
+    let mut probe = clean("curl");
+    probe.args(["-sS", "--fail", &format!("localhost:{health}/livez")]);
+    run(&scene, probe).exits(0);
+}
+
+#[test]
+fn a_refused_certificate_gets_the_remedy_and_then_the_errors_of_etcd() {
+    require(&["openssl", "curl"]);
+    let scene = Scene::new();
+    company(&scene).issue("apiserver", "email:nobody", 9);
+    let server = Server::start(&scene, "");
+    let is_refused = |server: &Server<'_>, remedy: &str| {
+        let (code, text) = server.grpc("apiserver", "KV/Put", PUT);
+        assert!(code == 7 && text.contains(remedy), "{code}: {text}");
+        server.process.wait_err(remedy);
+    };
+    is_refused(&server, "start the server with --common-name-users");
+    drop(server);
+    let server = Server::start(&scene, "--common-name-users --moved");
+    is_refused(&server, "raft user set 'apiserver' --role root");
+    server.raft("user set apiserver --role root");
+    assert_eq!(server.grpc("apiserver", "KV/Put", PUT).0, 0);
+    let future = "etcdserver: mvcc: required revision is a future revision";
+    assert_eq!(server.grpc("apiserver", "KV/Range", FUTURE_READ), (11, future.into()));
+}
+
+#[test]
+fn a_call_runs_as_its_user_until_it_is_applied() {
+    require(&["openssl", "curl"]);
+    let scene = Scene::new();
+    company(&scene);
+    let server = Server::start(&scene, "--common-name-users");
+    for (path, body) in [
+        ("/v3/auth/user/add", r#"{"name":"bob"}"#),
+        ("/v3/kv/put", r#"{"key":"YQ=="}"#),
+        ("/v3/kv/range", r#"{"key":"YQ=="}"#),
+        ("/v3/maintenance/hash", "{}"),
+        ("/v1/log", "I like beer."),
+    ] {
+        server.raft("user set bob --role root");
+        let answer = server.hold_back(path, body, || drop(server.raft("user remove bob")));
+        assert!(answer.contains("denied"), "{path}: {answer}");
+    }
+    server.raft("user set bob --role root");
+    server.call("bob", "auth/role/add", r#"{"name":"guest"}"#);
+    let audit = server.raft("audit").out;
+    let last = audit.lines().last().expect("a change");
+    assert!(last.contains(" bob ") && last.contains("set role guest"), "{audit}");
+}
+
+#[test]
+fn a_revoked_certificate_is_refused_wherever_the_newest_list_stands() {
+    require(&["openssl", "curl"]);
+    let scene = Scene::new();
+    let company = company(&scene);
+    let settings =
+        "[ca]\ndefault_ca=own\n[own]\ndatabase=index\ncrlnumber=number\ndefault_md=sha256\n";
+    for (file, text) in [("ca.conf", settings), ("index", ""), ("number", "7F\n")] {
+        fs::write(scene.join(file), text).expect("written");
+    }
+    let issuer = "ca -config ca.conf -cert ca.pem -keyfile ca.key";
+    company.openssl(&format!("{issuer} -gencrl -crldays 9 -out old.pem"));
+    company.openssl(&format!("{issuer} -revoke bob.pem"));
+    company.openssl(&format!("{issuer} -gencrl -crldays 9 -out new.pem"));
+    let lists =
+        ["old.pem", "new.pem", "old.pem"].map(|file| fs::read(scene.join(file)).expect("a list"));
+    fs::write(scene.join("revoked.pem"), lists.concat()).expect("written");
+    let server = Server::start(&scene, "--client-crl revoked.pem --common-name-users");
+    assert!(server.call("root", "maintenance/status", "{}").contains("version"));
+    assert_eq!(server.call("bob", "maintenance/status", "{}"), "");
+}
+
+#[test]
+fn a_common_name_is_a_user_only_if_that_is_asked_for() {
+    require(&["openssl", "curl"]);
+    let scene = Scene::new();
+    company(&scene);
+    let server = Server::start(&scene, "--common-name-users");
+    server.call("root", "auth/user/add", r#"{"name":"root"}"#);
+    server.call("root", "auth/user/grant", r#"{"user":"root","role":"root"}"#);
+    server.call("root", "auth/enable", "{}");
+    assert!(server.call("root", "auth/user/list", "{}").contains(r#""users":["root"]"#));
+    assert!(server.call("bob", "auth/user/list", "{}").contains("permission denied"));
+    drop(server);
+    let server = Server::start(&scene, "--moved");
+    assert!(server.call("root", "auth/user/list", "{}").contains("permission denied"));
+}

@@ -1,0 +1,50 @@
+//! Tests of data directories: their default location, permissions, and errors at the start.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use raftwright_testkit::e2e::{
+    Cluster, Ended, Image, Load, Process, Scene, Server, TIMEOUT, agree, append, free_ports, raft,
+    refused, run,
+};
+
+fn text(path: &Path) -> String {
+    path.display().to_string()
+}
+
+#[test]
+fn the_error_names_a_read_only_disk() {
+    let scene = Scene::new();
+    let mut cluster = Cluster::on_images(scene, 1);
+    cluster.start_all();
+    append(&cluster.scene, "precious", cluster.port(0));
+    cluster.servers[0].terminate();
+    cluster.images[0].set_read_only(true);
+    let dir = text(cluster.servers[0].dir());
+    refused(&cluster.scene, &mut cluster.servers[0]).exits(8).says([&*dir, "Read-only"]);
+    cluster.images[0].set_read_only(false);
+    cluster.start_all();
+    append(&cluster.scene, "count", cluster.port(0));
+    cluster.servers[0].wait_shown("Count 2");
+}
+
+#[test]
+fn a_server_whose_disk_becomes_read_only_ends() {
+    let scene = Scene::new();
+    let mut cluster = Cluster::on_images(scene, 3);
+    cluster.start_all();
+    let leader = cluster.leader();
+    let load = Load::start(&cluster.running(), 4);
+    load.wait_for_more(20);
+    // ext4 does this when it finds an error in its own data.
+    cluster.images[leader].find_an_error();
+    let seen = cluster.servers[leader].process().wait_end();
+    assert_eq!(seen.code(), Some(8), "{}", seen.story());
+    cluster.servers[leader].ended(seen);
+    load.wait_for_more(20);
+    cluster.images[leader].mount_anew();
+    cluster.start_all();
+    load.wait_for_more(20);
+    agree(&cluster, &load.finish());
+}

@@ -1,0 +1,94 @@
+//! Tests of etcd's API. `compat/cmd/matrix` compares its answers with those of a real etcd.
+
+use std::io::{BufReader, Read, Write};
+use std::net::TcpStream;
+use std::process::Command;
+use std::time::Instant;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use serde_json::Value;
+
+use raftwright_testkit::e2e::etcd::{
+    BYTES, ask, encode_bytes, etcdctl, normalize, open, start_raft,
+};
+use raftwright_testkit::e2e::{
+    Cluster, Process, Scene, Server, TIMEOUT, clean, free_ports, require, run,
+};
+
+/// Version 3.4 of `etcdctl`, in Debian 12.
+const OLD_ETCDCTL: &str = "/usr/bin/etcdctl";
+
+/// Folder of the Python library for etcd.
+const PYTHON_LIBRARY: &str = "/usr/lib/python3/dist-packages/etcd3";
+
+/// Python program that uses a watch, a lease, a lock and a transaction.
+const PYTHON_PROGRAM: &str = "
+import sys, etcd3
+client = etcd3.client(port=int(sys.argv[1]), timeout=60)
+events, cancel = client.watch('beer')
+lease = client.lease(60)
+client.put('beer', 'cold', lease)
+print(next(events).value.decode())
+cancel()
+with client.lock('work'):
+    is_cold = client.transactions.value('beer') == 'cold'
+    print(client.transaction([is_cold], [client.transactions.put('beer', 'warm', lease)], [])[0])
+print(client.get('beer')[0].decode())
+lease.revoke()
+print(client.get('beer')[0])
+";
+
+#[test]
+fn etcdctl_works_with_every_member() {
+    require(&["etcdctl"]);
+    let mut cluster = Cluster::new(3);
+    let ports = cluster.add_http_addresses();
+    cluster.start_all();
+    cluster.leader();
+    let scene = &cluster.scene;
+    let etcdctl = |member: usize, args: &str| etcdctl(&ports[member..=member], args);
+    let done = |member, args| run(scene, etcdctl(member, args)).exits(0).out;
+    assert_eq!(done(0, "put beer cold"), "OK\n");
+    assert_eq!(done(1, "get beer --print-value-only"), "cold\n");
+    // It is the same store that the other commands use.
+    let mut get = raftwright_testkit::e2e::raft(["get", "beer", "--endpoints"]);
+    get.arg(cluster.servers[2].address());
+    assert_eq!(run(scene, get).exits(0).out, "cold\n");
+    let watcher = Process::spawn(etcdctl(2, "watch beer"), "etcdctl", &scene.record("watch"));
+    let until = Instant::now() + TIMEOUT;
+    while watcher.seen().out.len() < 3 {
+        // The watch may begin after a change.
+        assert!(Instant::now() < until, "the watch shows no change");
+        done(1, "put beer warm");
+    }
+    watcher.kill();
+    assert_eq!(done(0, "member list").lines().count(), 3);
+    assert!(done(1, "endpoint health").contains("is healthy"));
+    assert!(done(0, "endpoint status").contains(", 3.6.0, "));
+    assert!(done(1, "defrag").starts_with("Finished"));
+    assert_eq!(done(2, "lock work echo done"), "done\n");
+}
+
+/// Version 3.4 names the server in a wrong way when it asks a single member.
+#[test]
+fn the_old_etcdctl_of_debian_works() {
+    require(&[OLD_ETCDCTL]);
+    let scene = Scene::new();
+    let (_raft, port) = start_raft(&scene);
+    for args in ["put beer cold", "endpoint status", "defrag"] {
+        let mut command = clean(OLD_ETCDCTL);
+        command.args(etcdctl(&[port], args).get_args());
+        run(&scene, command).exits(0);
+    }
+}
+
+#[test]
+fn a_python_program_works() {
+    require(&[PYTHON_LIBRARY]);
+    let scene = Scene::new();
+    let (_raft, port) = start_raft(&scene);
+    let mut python = clean("/usr/bin/python3");
+    python.args(["-c", PYTHON_PROGRAM, &port.to_string()]);
+    assert_eq!(run(&scene, python).exits(0).out, "cold\nTrue\nwarm\nNone\n");
+}

@@ -1,0 +1,182 @@
+//! Tests of full disks: refused writes are never applied, a minority with full disks does not stop
+//! the cluster, and the cluster continues by itself when there is space again.
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::time::Instant;
+
+use rustix::fs::{FallocateFlags, fallocate};
+use serde_json::Value;
+
+use raftwright_testkit::e2e::{
+    Cluster, Ended, Image, Load, Report, Scene, TIMEOUT, address_list, agree, append, raft, remove,
+    run,
+};
+
+/// Exit code of a command whose outcome is unknown.
+const UNKNOWN: i32 = 5;
+
+/// Three servers with separate disks.
+fn cluster() -> Cluster {
+    let mut cluster = Cluster::on_images(Scene::new(), 3);
+    cluster.start_all();
+    cluster.leader();
+    (0..3).for_each(|at| wait_for_spare(&cluster, at));
+    cluster
+}
+
+#[test]
+fn a_full_disk_of_the_leader_does_not_stop_the_cluster() {
+    let cluster = cluster();
+    stops_nobody(&cluster, cluster.leader());
+}
+
+#[test]
+fn a_full_disk_of_a_follower_does_not_stop_the_cluster() {
+    let cluster = cluster();
+    stops_nobody(&cluster, cluster.follower());
+}
+
+fn stops_nobody(cluster: &Cluster, full: usize) {
+    cluster.images[full].fill();
+    let large = |client: usize, count: u64| format!("m{client}-{count}-{}", "x".repeat(20_000));
+    let load = Load::of(&cluster.running(), 4, large);
+    wait_until_told(cluster, full);
+    load.wait_for_more(100);
+    assert_ne!(cluster.leader(), full, "the server with the full disk is still leader");
+    // Messages that were written before there is space increase the work of catching up.
+    let report = load.finish();
+    assert!(report.refused.is_empty() && report.unknown.is_empty(), "some messages were refused");
+    cluster.images[full].make_room();
+    wait_until_well(cluster);
+    agree(cluster, &report);
+}
+
+#[test]
+fn full_disks_of_a_majority_refuse_and_recover() {
+    let cluster = cluster();
+    let mut report = Report::default();
+    let full = [cluster.leader(), cluster.follower()];
+    full.iter().for_each(|&at| cluster.images[at].fill());
+    append_until_refused(&cluster, &mut report);
+    // Space on one disk is sufficient.
+    cluster.images[full[1]].make_room();
+    append_again(&cluster, &mut report);
+    cluster.images[full[0]].make_room();
+    wait_until_well(&cluster);
+    agree(&cluster, &report);
+}
+
+#[test]
+fn full_disks_everywhere_still_elect_and_change_members() {
+    let mut cluster = cluster();
+    let mut report = Report::default();
+    (0..3).for_each(|at| cluster.images[at].fill());
+    append_until_refused(&cluster, &mut report);
+    let old = cluster.leader();
+    cluster.servers[old].kill();
+    let new = cluster.leader();
+    assert_ne!(new, old);
+    append_until_refused(&cluster, &mut report);
+    remove(&cluster.scene, cluster.port(old), cluster.port(new)).exits(0);
+    // The removed server waits for space, and then learns about its removal.
+    cluster.start_all();
+    (0..3).for_each(|at| cluster.images[at].make_room());
+    append_again(&cluster, &mut report);
+    cluster.servers.remove(old);
+    agree(&cluster, &report);
+}
+
+/// Appends large messages until one is refused. It must be reported as not applied.
+fn append_until_refused(cluster: &Cluster, report: &mut Report) {
+    for _ in 0..400 {
+        let ended = append_large(cluster, report);
+        // A message that is under way while the disks run full, or while the leader changes for that reason,
+        // may have an unknown outcome.
+        if !matches!(ended.code, Some(0 | UNKNOWN)) {
+            ended.exits(1).shows_nothing().says(["disk"]);
+            return;
+        }
+        assert!(report.unknown.len() <= 2, "the messages are not refused: {ended:?}");
+    }
+    panic!("all messages were accepted, although the disks are full");
+}
+
+/// Appends until it succeeds again. This must happen soon and without help.
+fn append_again(cluster: &Cluster, report: &mut Report) {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let ended = append_large(cluster, report);
+        if ended.code == Some(0) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "there is space, but the message is refused: {ended:?}");
+    }
+}
+
+/// Appends a large message, and records its outcome.
+fn append_large(cluster: &Cluster, report: &mut Report) -> Ended {
+    let number = report.acknowledged.len() + report.refused.len() + report.unknown.len();
+    let message = format!("m{number}-{}", "x".repeat(100_000));
+    let list = address_list(&cluster.running());
+    let ended = run(&cluster.scene, raft(["-C", "clientcommand", "-m", &message, "-S", &list]));
+    match ended.code {
+        Some(0) => drop(report.acknowledged.insert(ended.index(), message)),
+        Some(UNKNOWN) => report.unknown.push(message),
+        _ => report.refused.push(message),
+    }
+    ended
+}
+
+fn status(cluster: &Cluster) -> Value {
+    let list = address_list(&cluster.running());
+    let status = run(&cluster.scene, raft(["status", "-o", "json", "--endpoints", &list]));
+    serde_json::from_str(&status.out).unwrap_or_else(|error| panic!("{error}: {status:?}"))
+}
+
+fn status_of(cluster: &Cluster, at: usize) -> Value {
+    let address = cluster.servers[at].address();
+    let status = status(cluster);
+    let rows = status["members"].as_array().expect("members");
+    rows.iter().find(|row| row["address"] == address).expect("a row").clone()
+}
+
+/// Waits until the log has its second segment, of 2 MiB. Otherwise a server whose disk is full
+/// earlier would have less space than the others.
+fn wait_for_spare(cluster: &Cluster, at: usize) {
+    let deadline = Instant::now() + TIMEOUT;
+    while status_of(cluster, at)["stats"]["free_log_bytes"].as_u64() < Some(2_000_000) {
+        assert!(Instant::now() < deadline, "no segment was prepared: {}", status_of(cluster, at));
+    }
+}
+
+/// Waits until the prepared segments are full and `raft status` reports the full disk.
+fn wait_until_told(cluster: &Cluster, at: usize) {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let row = status_of(cluster, at);
+        let problems = row["problems"].as_array().expect("a list").iter();
+        let is_told = problems.filter_map(Value::as_str).any(|text| text.contains("disk"));
+        // The next entries from a leader may need 256 KiB.
+        if is_told && row["stats"]["free_log_bytes"].as_u64() < Some(300_000) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "the full disk is not reported: {row}");
+    }
+}
+
+/// Waits until no server lacks space or entries. Slow disks are ignored, because they are
+/// normal on a busy machine.
+fn wait_until_well(cluster: &Cluster) {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let status = status(cluster);
+        let rows = status["members"].as_array().expect("members");
+        let is_full = |row: &Value| row["problems"].to_string().contains("full");
+        if rows.iter().all(|row| row["lag"] == 0 && !is_full(row)) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "a server still has a problem: {status}");
+        append(&cluster.scene, "so-far", cluster.running()[0]);
+    }
+}

@@ -1,0 +1,32 @@
+//! Tests of health reports: `raft status`, `raft why`, `/readyz` and `/metrics` report the same
+//! problems.
+
+use std::collections::BTreeSet;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::Instant;
+
+use serde_json::Value;
+
+use raftwright_testkit::e2e::health::{Watched, get, name, names};
+use raftwright_testkit::e2e::{Cluster, TIMEOUT, Tracer, append, free_ports, raft, require, run};
+
+/// Longer than any test.
+const FOR_EVER: &str = "fdatasync:delay_enter=600s";
+
+#[test]
+fn a_disk_that_hangs_is_a_problem_everywhere() {
+    require(&["strace"]);
+    let mut watched = Watched::start(3, &[]);
+    assert_eq!(watched.problems(), (names([]), 200));
+    let tracer = Tracer::attach(&watched.cluster.scene, &watched.cluster.servers[0], FOR_EVER);
+    append(&watched.cluster.scene, "beer", watched.cluster.port(1));
+    watched.wait_for("disk hangs");
+    assert_eq!(watched.problems(), (names(["disk hangs"]), 503));
+
+    watched.cluster.servers[1].kill();
+    watched.cluster.servers[2].kill();
+    watched.wait_for("no leader");
+    assert_eq!(watched.problems(), (names(["disk hangs", "no leader"]), 503));
+    tracer.detach();
+}

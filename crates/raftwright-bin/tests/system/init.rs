@@ -1,0 +1,226 @@
+//! Tests that one cluster stays one cluster, on machines with a network between them: `raft init`,
+//! a first server that loses its data, and two clusters with one address.
+
+use std::fs;
+use std::process::Command;
+use std::time::Instant;
+
+use serde_json::Value;
+
+use raftwright_testkit::e2e::{
+    ELECTION_TIMEOUT, Ended, Machines, Process, Scene, TIMEOUT, binary, require, require_root, run,
+};
+
+const FIRST: &str = "10.99.0.1:9990";
+
+/// Three machines, each with a home directory for its data and its secret.
+struct Site {
+    machines: Machines,
+    scene: Scene,
+}
+
+/// What a machine loses.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Loss {
+    Data,
+    DataAndSecret,
+}
+
+impl Site {
+    fn new() -> Self {
+        require(&["curl"]);
+        Self { scene: Scene::new(), machines: Machines::new(3) }
+    }
+
+    /// Returns a shell command on a machine, in which `raft` is the program.
+    fn command(&self, machine: usize, line: &str) -> Command {
+        let home = self.scene.join(format!("home-{machine}"));
+        fs::create_dir_all(&home).expect("a folder");
+        let mut command = self.machines.command(machine, "sh");
+        command.args(["-c", &format!("raft() {{ exec '{}' \"$@\"; }}; {line}", binary())]);
+        command.current_dir(&home).env("HOME", home).env("RAFT_TIMEOUT", "40s");
+        command.env("RAFT_ENDPOINTS", format!("{}:9990", Machines::address(machine)));
+        command
+    }
+
+    fn run(&self, machine: usize, line: &str) -> Ended {
+        run(&self.scene, self.command(machine, line))
+    }
+
+    /// Repeats a command until its standard output contains this text.
+    fn wait_for(&self, machine: usize, line: &str, wanted: &str) -> Ended {
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            let ended = self.run(machine, line);
+            if ended.out.contains(wanted) {
+                return ended;
+            }
+            assert!(Instant::now() < deadline, "`{wanted}` was never printed: {ended:?}");
+        }
+    }
+
+    /// Starts the server of a machine, with the settings that stay in a file.
+    fn serve(&self, machine: usize, join_token: Option<&str>) -> Process {
+        let own = format!("{}:9990", Machines::address(machine));
+        let line = format!("raft server --listen {own} --http :2379 --data-dir data");
+        let mut command = self.command(machine, &line);
+        command.env("RAFT_ELECTION_TIMEOUT", ELECTION_TIMEOUT);
+        command.envs(join_token.map(|join_token| ("RAFT_JOIN", join_token)));
+        let server = Process::spawn(command, &own, &self.scene.record("server"));
+        server.wait_err("listening at ");
+        server
+    }
+
+    /// Creates a cluster at the first machine, which the other two join. Returns the join token, too.
+    fn create_cluster(&self) -> ([Process; 3], String) {
+        let first = self.serve(1, None);
+        let created = self.run(1, "raft init -o json").exits(0);
+        let created: Value = serde_json::from_str(&created.out).expect("a document");
+        let join_token = created["join_token"].as_str().expect("a join token");
+        let servers = [first, self.serve(2, Some(join_token)), self.serve(3, Some(join_token))];
+        self.wait_for(1, "raft member list -o plain | grep -c 'leader\\|voter'", "3");
+        self.run(2, "raft put primary b").exits(0);
+        (servers, join_token.to_owned())
+    }
+
+    fn lose(&self, machine: usize, loss: Loss) {
+        let path = if loss == Loss::Data { "/data" } else { "" };
+        fs::remove_dir_all(self.scene.join(format!("home-{machine}{path}"))).expect("removed");
+    }
+
+    /// Checks that the server of a machine serves no client.
+    fn serves_nobody(&self, machine: usize) {
+        self.run(machine, "raft put primary a --timeout 3s").exits(4);
+        let curl = "curl -s -w %{http_code} localhost:2379";
+        assert!(self.run(machine, &format!("{curl}/readyz")).out.ends_with("503\n"));
+        let key = r#"-d '{"key":"YQ==","serializable":true}'"#;
+        for call in ["put", "range"] {
+            let answer = self.run(machine, &format!("{curl}/v3/kv/{call} {key}"));
+            assert!(answer.out.ends_with("503\n"), "{answer:?}");
+        }
+    }
+
+    /// Runs the command at the end of a server's message.
+    fn follow(&self, machine: usize, server: &Process, message: &str) {
+        let line = server.wait_err(message);
+        self.run(machine, &line[line.rfind("raft ").expect("a command")..]).exits(0);
+    }
+}
+
+#[test]
+fn a_new_server_waits_until_it_creates_or_joins_a_cluster() {
+    let site = Site::new();
+    let (first, second) = (site.serve(1, None), site.serve(2, None));
+    site.serves_nobody(1);
+    let hint = format!("raft init --endpoints '{FIRST}'");
+    site.run(1, "raft status").exits(3).says(["no cluster yet", "RAFT_JOIN", &hint]);
+    site.run(2, &hint).exits(6).says(["access denied"]);
+    site.run(1, "raft init --endpoints :9990,:9991").exits(2).says(["exactly one server"]);
+    site.follow(1, &first, "this server belongs to no cluster");
+    site.run(1, "raft put beer cold").exits(0);
+    site.run(1, "raft init").exits(1).says(["already belongs to a cluster"]);
+
+    // The second server has waited with a secret of its own.
+    second.wait_err("restart this one with RAFT_JOIN=TOKEN");
+    second.kill();
+    let join_token = site.run(1, "raft join-token").exits(0).out;
+    site.serve(2, Some(join_token.trim())).wait_err(" leads in term ");
+}
+
+#[test]
+fn a_server_that_lost_its_data_creates_no_second_cluster() {
+    let site = Site::new();
+    let ([first, second, _third], join_token) = site.create_cluster();
+    first.kill();
+    site.lose(1, Loss::Data);
+    let first = site.serve(1, None);
+    site.run(1, "raft init").exits(1).says(["a cluster exists already"]);
+    site.serves_nobody(1);
+    site.wait_for(1, "raft status", "raft member replace 'n1' ");
+    site.follow(1, &first, "waiting to be replaced");
+    assert_eq!(site.run(1, "raft get primary").exits(0).out, "b\n");
+
+    // The used join token is still in the settings.
+    second.kill();
+    site.lose(2, Loss::Data);
+    let second = site.serve(2, Some(&join_token));
+    site.run(2, "raft init").exits(1).says(["was started to join a cluster"]);
+    site.follow(2, &second, "waiting to be replaced");
+    assert_eq!(site.run(2, "raft get primary").exits(0).out, "b\n");
+}
+
+#[test]
+fn a_server_that_lost_its_secret_too_creates_no_second_cluster() {
+    let site = Site::new();
+    let ([first, _second, _third], _) = site.create_cluster();
+    first.kill();
+    site.lose(1, Loss::DataAndSecret);
+    let first = site.serve(1, None);
+    site.run(1, "raft init").exits(1).says(["a cluster exists already"]);
+    first.wait_err("nor the secret of the cluster: run raft join-token on one of its servers");
+    first.kill();
+    let join_token = site.run(2, "raft join-token").exits(0).out;
+    let first = site.serve(1, Some(join_token.trim()));
+    site.follow(1, &first, "waiting to be replaced");
+    assert_eq!(site.run(1, "raft get primary").exits(0).out, "b\n");
+}
+
+#[test]
+fn two_clusters_with_one_address_are_reported_on_both_sides() {
+    for loss in [Loss::Data, Loss::DataAndSecret] {
+        let site = Site::new();
+        let (servers, join_token) = site.create_cluster();
+        servers.iter().for_each(|server| drop(server.kill()));
+        site.lose(1, loss);
+        let first = site.serve(1, None);
+        site.run(1, "raft init").exits(0);
+        let _others = [2, 3].map(|machine| site.serve(machine, Some(&join_token)));
+        let metrics = "curl -s localhost:2379/metrics";
+        for machine in 1..=3 {
+            for command in ["raft status", "raft why"] {
+                let shown =
+                    site.wait_for(machine, command, &format!("both have a member at {FIRST}"));
+                shown.exits(3).says(["two clusters claim one address"]);
+            }
+            site.wait_for(machine, metrics, "raft_conflicting_clusters 1");
+        }
+        first.kill();
+        site.wait_for(2, metrics, "raft_conflicting_clusters 0");
+    }
+}
+
+#[test]
+fn commands_say_that_access_was_denied() {
+    let site = Site::new();
+    let _cluster = site.create_cluster();
+    let unknown_peer =
+        format!("RAFT_SECRET='not the secret of this cluster' RAFT_ENDPOINTS={FIRST}");
+    let verbs = [
+        "status",
+        "why",
+        "member list",
+        "member remove n1",
+        "transfer",
+        "get a",
+        "put a b",
+        "watch a",
+        "user list",
+        "audit",
+        "snapshot now",
+        "upgrade finish",
+        "join-token",
+        "init",
+        "bench",
+    ];
+    let mut lines: Vec<String> =
+        verbs.iter().map(|verb| format!("{unknown_peer} raft {verb}")).collect();
+    // Without a login, only the server of this machine answers.
+    lines.extend(["HOME=/nowhere raft status".into(), "HOME=/nowhere raft why".into()]);
+    for line in lines {
+        let ended = site.run(2, &line).exits(6).says(["access denied"]);
+        let shown = format!("{}{}", ended.out, ended.err);
+        for false_claim in ["no leader", "hint: start", "not answer", "no answer", "recover"] {
+            assert!(!shown.contains(false_claim), "{line}: {shown}");
+        }
+    }
+}

@@ -1,0 +1,32 @@
+//! System tests: end-to-end tests that need root, a browser, Debian packages or other people's programs.
+//!
+//! `cargo test --workspace --test system` runs them. A test fails if something is missing, and says what
+//! to install.
+
+#![allow(clippy::print_stderr, reason = "the output of a test is shown if it fails")]
+
+mod backup;
+mod calls;
+mod client_certificates;
+mod directory;
+mod disk;
+mod etcd;
+mod etcd_leases;
+mod etcd_logins;
+mod etcd_members;
+mod etcd_snapshot;
+mod full_disk;
+mod grpc_status;
+mod health;
+mod init;
+mod install;
+mod listening;
+mod package;
+mod page;
+mod patroni;
+mod power;
+mod readme;
+mod reads;
+mod security;
+mod stopping;
+mod users;

@@ -1,0 +1,183 @@
+//! Tests of the Debian package: it is built, installed into a new system, and used there.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+use std::time::Instant;
+
+use tempfile::TempDir;
+
+use crate::install::follow_the_guide;
+use raftwright_testkit::e2e::health::get;
+use raftwright_testkit::e2e::{
+    Process, Scene, Signal, TIMEOUT, append, binary, clean, free_ports, raft, require,
+    require_root, run,
+};
+
+const UNITS: [&str; 3] = ["raft.service", "raft-backup.service", "raft-backup.timer"];
+
+/// Runs a command that must succeed, and returns its standard output.
+pub(crate) fn done(command: &mut Command) -> String {
+    let Output { status, stdout, stderr } = command.output().expect("it starts");
+    let (out, err) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
+    assert!(status.success(), "{command:?}: {status}\n{out}\n{err}");
+    out.trim_end().to_owned()
+}
+
+pub(crate) fn in_project(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)
+}
+
+/// Builds the package of the tested program in this folder. Returns its path.
+fn build(folder: &Path, name: &str) -> PathBuf {
+    let folder = folder.join(name);
+    fs::create_dir(&folder).expect("a new folder");
+    done(Command::new(in_project("packaging/build-deb")).arg(binary()).arg(folder)).into()
+}
+
+/// A newly installed Debian system, with nothing but its essential packages.
+struct System(TempDir);
+
+impl System {
+    /// Installs the release of this machine from the mirror that its apt uses.
+    fn install() -> Self {
+        let release = fs::read_to_string("/etc/os-release").expect("a Debian system");
+        let name = release.lines().find_map(|line| line.strip_prefix("VERSION_CODENAME="));
+        let name = name.expect("the name of the release");
+        let format = ["indextargets", "--format", "$(REPO_URI)", "Created-By: Packages"];
+        let suite = format!("Codename: {name}");
+        let known = done(Command::new("apt-get").args(format).args(["Origin: Debian", &suite]));
+        let mirror = known.lines().next().expect("apt knows a mirror after `apt-get update`");
+        let root = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+        let mut install = Command::new("mmdebstrap");
+        install.args(["--quiet", "--variant=essential", "--dpkgopt=force-unsafe-io"]);
+        done(install.args(["--include=passwd", name]).arg(root.path()).arg(mirror));
+        Self(root)
+    }
+
+    fn join(&self, path: &str) -> PathBuf {
+        self.0.path().join(path)
+    }
+
+    /// A command that runs in this system as the user, with a clean environment.
+    fn command(&self, user: &str, line: &[&str]) -> Command {
+        let mut command = clean("chroot");
+        command.arg(format!("--userspec={user}:{user}")).arg(self.0.path()).args(line);
+        command
+    }
+}
+
+#[test]
+fn the_package_works_in_a_new_system() {
+    let programs = ["dpkg-shlibdeps", "mmdebstrap", "systemd-analyze", "openssl", "etcdctl"];
+    require_root();
+    require(&programs);
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let package = build(folder.path(), "first");
+    let again = build(folder.path(), "second");
+    let bytes = |path| fs::read(path).expect("a package");
+    assert!(bytes(&package) == bytes(&again), "two packages of one program differ");
+
+    let system = System::install();
+    // While it is still new.
+    follow_the_guide(system.0.path(), folder.path(), &package);
+    fs::copy(&package, system.join("raft.deb")).expect("copied");
+    done(&mut system.command("root", &["dpkg", "--install", "/raft.deb"]));
+    let version = done(&mut system.command("raft", &["raft", "--version"]));
+    assert_eq!(version, format!("raft {}", env!("CARGO_PKG_VERSION")));
+    for file in ["man/man1/raft-server.1.gz", "bash-completion/completions/raft"] {
+        assert!(system.join("usr/share").join(file).exists(), "{file}");
+    }
+    let mut verify = Command::new("systemd-analyze");
+    verify.args(["verify", "--man=no", "--recursive-errors=no", "--root"]).arg(system.0.path());
+    done(verify.args(UNITS.map(|unit| format!("/usr/lib/systemd/system/{unit}"))));
+    serve_and_back_up(&system);
+    done(&mut system.command("root", &["dpkg", "--purge", "raft"]));
+    assert!(!system.join("usr/bin/raft").exists() && system.join("var/lib/raft/data").exists());
+}
+
+/// Runs the commands of the units as their user, as systemd would.
+fn serve_and_back_up(system: &System) {
+    let scene = Scene::new();
+    let [port] = free_ports();
+    let unit = |name: &str| -> Command {
+        let text = fs::read_to_string(system.join("usr/lib/systemd/system").join(name));
+        let text = text.expect("a unit");
+        let values = |key: &'static str| text.lines().filter_map(move |l| l.strip_prefix(key));
+        for folders in values("StateDirectory=") {
+            for folder in folders.split(' ') {
+                let folder = format!("/var/lib/{folder}");
+                let make = ["install", "-d", "-m", "700", "-o", "raft", "-g", "raft", &folder];
+                done(&mut system.command("root", &make));
+            }
+        }
+        let line: Vec<_> = values("ExecStart=").flat_map(|line| line.split(' ')).collect();
+        let user = values("User=").next().expect("a user");
+        let mut command = system.command(user, &line);
+        command.env("RAFT_LISTEN", format!(":{port}"));
+        command.envs(values("Environment=").filter_map(|set| set.split_once('=')));
+        command
+    };
+    let server = Process::spawn(unit("raft.service"), "the server", &scene.record("server"));
+    server.wait_err("this server leads in term ");
+    run(&scene, unit("raft-backup.service")).exits(0);
+    let backups = fs::read_dir(system.join("var/lib/raft-backup")).expect("a folder").flatten();
+    assert_eq!(backups.count(), 1);
+    server.signal(Signal::TERM);
+    assert_eq!(server.wait_end().code(), Some(0), "{}", server.seen().story());
+}
+
+/// Runs the commands that collect the files of the container image, then the program with only these
+/// files.
+#[test]
+fn the_image_has_all_libraries() {
+    require_root();
+    require(&["dpkg-shlibdeps", "mmdebstrap", "systemd-analyze"]);
+    let text = fs::read_to_string(in_project("packaging/Containerfile")).expect("the file");
+    let collect = text.split("\nRUN ").find(|command| command.starts_with("mkdir "));
+    let collect = collect.and_then(|command| command.split("\n\n").next()).expect("the commands");
+    let image = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let folder = image.path().to_str().expect("text");
+    let collect = collect.replace("/image", folder).replace("target/release/raft", binary());
+    done(Command::new("sh").args(["-ec", &collect]));
+    let mut command = clean("chroot");
+    command.args(["--userspec=9990:9990", folder, "/usr/bin/raft"]);
+    done(command.args(["man", "/data/manual"]));
+    assert!(image.path().join("data/manual/raft.1").exists());
+}
+
+#[test]
+fn the_example_for_kubernetes_starts_a_cluster() {
+    let text = fs::read_to_string(in_project("packaging/kubernetes.yml")).expect("the example");
+    let arguments = text.lines().map(str::trim).skip_while(|line| *line != "args:").skip(1);
+    let arguments: Vec<&str> = arguments.map_while(|line| line.strip_prefix("- ")).collect();
+    let scene = Scene::new();
+    let ports: [u16; 3] = free_ports();
+    let health: [u16; 3] = free_ports();
+    let start = |pod: usize| {
+        // Everything is on one machine here, and each server has its own ports.
+        let mut command = raft(arguments.iter().map(|argument| {
+            let mut argument = argument.replace("$(POD_NAME)", &format!("raft-{pod}"));
+            for (pod, port) in ports.iter().enumerate() {
+                argument = argument.replace(&format!("raft-{pod}.raft:9990"), &format!(":{port}"));
+            }
+            let bind = argument.replace("0.0.0.0:9990", &format!("127.0.0.1:{}", ports[pod]));
+            bind.replace("0.0.0.0:9991", &format!("127.0.0.1:{}", health[pod]))
+        }));
+        command.env("RAFT_DATA_DIR", scene.join(format!("data-{pod}")));
+        Process::spawn(command, &format!("raft-{pod}"), &scene.record("server"))
+    };
+    let servers = [0, 1, 2].map(start);
+    for (server, port) in servers.iter().zip(health) {
+        server.wait_err(" in term ");
+        append(&scene, "I like beer.", ports[0]);
+        for line in text.lines().filter(|line| line.contains("httpGet")) {
+            let path = line.split(['{', ' ', ',']).find(|word| word.starts_with('/'));
+            let path = path.expect("a path");
+            let deadline = Instant::now() + TIMEOUT;
+            while get(port, path).0 != 200 {
+                assert!(Instant::now() < deadline, "{path} of {port} does not succeed");
+            }
+        }
+    }
+}

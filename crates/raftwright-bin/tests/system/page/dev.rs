@@ -1,0 +1,236 @@
+//! Tests of the live page of `raft dev`, which shows the whole cluster and continues to work when
+//! servers are killed.
+
+use std::fs::File;
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+
+use super::browser::Browser;
+use super::contrast::faint_texts;
+use super::{ANSWER, append, http, leader_on};
+
+struct Dev {
+    process: Child,
+    url: String,
+    endpoints: String,
+    dir: TempDir,
+    /// The lock for the ports from 9990 on.
+    _ports: File,
+}
+
+impl Dev {
+    /// Starts three servers, and waits until the table is printed.
+    fn start() -> Self {
+        let ports = Path::new(env!("CARGO_TARGET_TMPDIR")).join("dev-ports");
+        let ports = File::options().write(true).create(true).truncate(false).open(ports);
+        let ports = ports.expect("a file to lock");
+        ports.lock_shared().expect("the lock");
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut command = raft(&dir, &["dev"]);
+        let mut process = command.stdout(Stdio::piped()).spawn().expect("started");
+        let mut shown = BufReader::new(process.stdout.take().expect("a pipe")).lines();
+        let (mut url, mut addresses) = (None, Vec::new());
+        for line in shown.by_ref().map(|line| line.expect("text")) {
+            let first = line.split_whitespace().next().unwrap_or_default().to_owned();
+            if first.starts_with("http") {
+                url = Some(first);
+            } else if first.starts_with(':') {
+                addresses.push(first);
+            } else if first == "Ctrl-C" {
+                break;
+            }
+        }
+        // The thread reads the lines of the servers, because a full pipe would block them.
+        std::thread::spawn(move || shown.map_while(Result::ok).for_each(drop));
+        let (url, endpoints) = (url.expect("the page"), addresses.join(","));
+        Self { process, url, endpoints, dir, _ports: ports }
+    }
+
+    /// Runs a command, which must succeed. Returns its output.
+    fn raft(&self, args: &[&str]) -> String {
+        let mut command = raft(&self.dir, args);
+        let output =
+            command.env("RAFT_ENDPOINTS", &self.endpoints).output().expect("the program starts");
+        assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).expect("text")
+    }
+
+    fn port(&self) -> u16 {
+        let port = self.url.trim_end_matches('/').rsplit(':').next();
+        port.and_then(|port| port.parse().ok()).expect("a port")
+    }
+}
+
+impl Drop for Dev {
+    fn drop(&mut self) {
+        let pid = i32::try_from(self.process.id()).ok().and_then(Pid::from_raw);
+        // The process may have ended already.
+        let _ = kill_process(pid.expect("above zero"), Signal::TERM);
+        let _ = self.process.wait();
+    }
+}
+
+/// The program with a clean environment and a temporary directory.
+pub(crate) fn raft(dir: &TempDir, args: &[&str]) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_raft"));
+    for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("RAFT_")) {
+        command.env_remove(name);
+    }
+    command.args(args).stdin(Stdio::null()).stderr(Stdio::null());
+    command.envs(["HOME", "TMPDIR", "XDG_RUNTIME_DIR"].map(|name| (name, dir.path())));
+    command
+}
+
+#[test]
+fn the_live_page_works_while_servers_are_killed() {
+    let browser = Browser::open();
+    let dev = Dev::start();
+    // These messages are committed before the page is opened, so they do not affect the rate.
+    (0..20).for_each(|_| assert_eq!(http::append(dev.port(), "beer").status, 200));
+    dev.raft(&["put", "beer", "cold"]);
+    browser.go(&dev.url);
+    browser.mark("lost", "!document.querySelector('#banner').hidden");
+    browser.until("document.querySelector('#rate .plot-now b').textContent === '0'");
+    // The labels of the scale, from bottom to top. This is the smallest scale.
+    let scale = "return [...document.querySelectorAll('#rate svg text')][2].textContent";
+    assert_eq!(browser.run(scale), "5", "the scale of an idle cluster");
+    browser.until(&boxes("put beer", 3));
+    // The entries of sessions are not shown.
+    browser.until("!document.querySelector('#logs [data-kind=session]')");
+
+    let latency = "document.querySelector('#latency .plot-now b').textContent";
+    browser.mark("measured", &format!("{latency} !== '–'"));
+    append(&browser, "I like beer.");
+    browser.until(&format!("{ANSWER}?.dataset.outcome === 'applied'"));
+    browser.until("document.body.dataset.measured");
+    browser.until(&format!("{latency} === '–'"));
+    assert_eq!(faint_texts(&browser), "");
+    browser.prefer_dark();
+    assert_eq!(faint_texts(&browser), "", "the dark colour scheme");
+
+    let killed = an_election_is_seen(&browser, &dev);
+    dev.raft(&["dev", "restart", &killed]);
+    // Entries from before the restart are shown as `on disk`, not as lost.
+    let row = format!("#logs tr[data-address=\"{killed}\"] .entry[data-state=disk] b");
+    browser.until(&format!("document.querySelector('{row}')?.textContent === 'on disk'"));
+    dev.raft(&["dev", "add"]);
+    browser.until(
+        "/ is being added: n1, n2, n3 decide/.test(document.querySelector('#events').textContent)",
+    );
+    browser.until("document.querySelectorAll('#members tr[data-role=follower]').length === 3");
+    assert_eq!(browser.run("return document.body.dataset.lost ?? null"), serde_json::Value::Null);
+    assert_eq!(browser.complaints(), Vec::<String>::new());
+    browser.screenshot("raft-dev.png");
+}
+
+#[test]
+fn buttons_and_commands_disturb_the_servers() {
+    let browser = Browser::open();
+    let dev = Dev::start();
+    browser.go(&dev.url);
+    let wait_for_followers = || {
+        browser.until(
+            "document.querySelector('#members tr[data-role=leader]')
+             && document.querySelectorAll('#members tr[data-role=follower]').length === 2",
+        );
+    };
+    let press = |label: &str| {
+        let button = format!("#faults [aria-label=\"{label}\"]");
+        browser.until(&format!("document.querySelector('{button}')"));
+        browser.click(&button);
+    };
+    let wait_for_other_leader = |old: &str| {
+        browser.until(&format!(
+            "document.querySelector('#members tr[data-role=leader]:not([data-address=\"{old}\"])')"
+        ));
+    };
+    for (button, state) in [("Cut off", "cut off"), ("Pause", "paused")] {
+        wait_for_followers();
+        let old = leader_on(&browser);
+        press(&format!("{button} {old}"));
+        browser.until(&format!(
+            "document.querySelector('#faults [data-state=\"{state}\"] b')?.textContent === '{old}'"
+        ));
+        wait_for_other_leader(&old);
+        assert_eq!(faint_texts(&browser), "");
+        browser.click("#heal");
+        browser.until(&format!(
+            "document.querySelector('#members tr[data-address=\"{old}\"][data-role=follower]')"
+        ));
+    }
+
+    wait_for_followers();
+    let old = leader_on(&browser);
+    assert!(dev.raft(&["dev", "slow"]).starts_with("slow motion"));
+    press(&format!("Kill {old}"));
+    // Without slow motion, a candidate wins between two pictures.
+    browser.until("document.querySelector('#members tr[data-role$=candidate]')");
+    wait_for_other_leader(&old);
+    press(&format!("Pause {old}"));
+    browser.until(&format!(
+        "document.querySelector('#fault-problem').textContent === '{old} is not running'"
+    ));
+    dev.raft(&["dev", "slow", "--off"]);
+    press(&format!("Restart {old}"));
+    wait_for_followers();
+    dev.raft(&["put", "beer", "cold"]);
+    assert_eq!(browser.complaints(), Vec::<String>::new());
+    browser.screenshot("raft-dev-faults.png");
+}
+
+#[test]
+fn other_sites_cannot_disturb_the_servers() {
+    let dev = Dev::start();
+    let head =
+        "POST /v1/dev HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/octet-stream\r\n";
+    let foreign = format!("{head}Sec-Fetch-Site: cross-site\r\n");
+    assert_eq!(http::send(dev.port(), &foreign, r#"{"ask":"kill","server":"n1"}"#).status, 403);
+    let logs = http::send(dev.port(), head, r#"{"ask":"logs","server":"n1"}"#).json();
+    assert_eq!(logs["error"]["what"], "the live page cannot ask for this");
+}
+
+/// Kills the leader, and compares the votes in the drawing with the votes in the list of events.
+fn an_election_is_seen(browser: &Browser, dev: &Dev) -> String {
+    let leader = leader_on(browser);
+    let term =
+        browser.run("return Number(document.querySelector('#ring .term-number').textContent)");
+    browser.run(
+        "const drawn = new Set();
+         new MutationObserver(() => {
+             for (const title of document.querySelectorAll('#ring .pulse title')) drawn.add(title.textContent);
+             document.body.dataset.drawn = [...drawn].sort().join();
+         }).observe(document.querySelector('#ring'), { subtree: true, childList: true });",
+    );
+    let killed = dev.raft(&["dev", "kill", "leader"]);
+    assert_eq!(killed.trim(), format!("killed {leader}"));
+    browser.until(&format!(
+        "document.querySelector('#members tr[data-address=\"{leader}\"][data-role=silent]')"
+    ));
+    browser.until("document.querySelector('#members tr[data-role=leader]')");
+    assert_ne!(leader_on(browser), leader);
+    let told = format!(
+        "[...document.querySelectorAll('#events [data-kind=vote] p')]
+             .map((line) => line.textContent)
+             .filter((text) => / voted for /.test(text) && Number(text.split(' ').at(-1)) > {term})"
+    );
+    browser
+        .until(&format!("{told}.length && {told}.sort().join() === document.body.dataset.drawn"));
+    let dead = format!("#members tr[data-address=\"{leader}\"] small");
+    let dead = browser.run(&format!("return document.querySelector('{dead}').textContent"));
+    let drawn = browser.run("return document.body.dataset.drawn");
+    let (dead, drawn) = (dead.as_str().expect("an id"), drawn.as_str().expect("votes"));
+    assert!(!drawn.contains(&format!("{dead} voted")), "{dead} was killed: {drawn}");
+    leader
+}
+
+/// An expression that is true if this number of entries in the logs have this text.
+fn boxes(text: &str, many: usize) -> String {
+    format!(
+        "[...document.querySelectorAll('#logs .entry b')]
+             .filter((entry) => entry.textContent === '{text}').length === {many}"
+    )
+}

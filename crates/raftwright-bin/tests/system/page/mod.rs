@@ -1,0 +1,90 @@
+//! A real browser opens the live page and `raft learn`.
+
+mod browser;
+mod contrast;
+mod dev;
+mod learn;
+
+use raftwright_testkit::e2e::http;
+use raftwright_testkit::e2e::pages::Cluster;
+
+use browser::Browser;
+
+#[test]
+fn the_live_page_shows_an_election() {
+    let browser = Browser::open();
+    let mut cluster = Cluster::new();
+    (0..3).for_each(|place| cluster.start(place));
+    (0..3).for_each(|place| cluster.wait_for_leader(place));
+
+    browser.go(&cluster.url(0));
+    browser.until("document.querySelectorAll('#members tr[data-role=follower]').length === 2");
+    let leader = cluster.place_of(&leader_on(&browser));
+    // A server that will not be killed next.
+    let own = (0..3).find(|place| *place != leader).expect("a follower");
+    browser.go(&cluster.url(own));
+    browser.until("document.querySelector('#link').dataset.state === 'live'");
+    browser.until("document.querySelectorAll('#members tr[data-role=follower]').length === 2");
+    let leader = cluster.place_of(&leader_on(&browser));
+    assert_ne!(leader, own);
+
+    append(&browser, "I like beer.");
+    let forwarded = format!("forwarded to {}", cluster.address(leader));
+    browser.until(&format!("{ANSWER}?.dataset.outcome === 'applied'"));
+    browser.until(&format!("{ANSWER}.textContent.includes('{forwarded}')"));
+    browser.until(
+        "[...document.querySelectorAll('#logs .entry[data-state=applied] b')]
+             .filter((entry) => entry.textContent === 'I like beer.').length === 3",
+    );
+    let put = "POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\n";
+    assert_eq!(http::send(cluster.page(own), put, r#"{"key":"YQ=="}"#).status, 200);
+    let counts =
+        "[...document.querySelectorAll('.counts div')].map((count) => count.textContent).join()";
+    browser.until(&format!("{counts} === 'keys1,leases0,watchers0'"));
+    assert_eq!(browser.complaints(), Vec::<String>::new());
+
+    cluster.kill(leader);
+    let gone =
+        format!("#members tr[data-address=\"{}\"][data-role=silent]", cluster.address(leader));
+    browser.until(&format!("document.querySelector('{gone}')"));
+    browser.until("document.querySelector('#members tr[data-role=leader]')");
+    let next = cluster.place_of(&leader_on(&browser));
+    assert_ne!(next, leader);
+    let said = format!("({}) leads in term", cluster.address(next));
+    browser.until(&format!("document.querySelector('#events').textContent.includes('{said}')"));
+    browser.until("document.querySelector('#ring .node[data-role=silent]')");
+    append(&browser, "I like wine.");
+    browser.until(&format!("{ANSWER}.textContent.includes('term') && {ANSWERS} === 2"));
+    browser.screenshot("an-election.png");
+
+    // The server of the page is killed. The browser opens the page of the last running server.
+    let last = (0..3).find(|place| ![leader, own].contains(place)).expect("the third server");
+    cluster.kill(own);
+    browser.until(&format!("location.port === '{}'", cluster.page(last)));
+    browser.until("document.querySelector('#link').dataset.state === 'live'");
+    // The last server is killed too. The page shows a warning, which disappears when servers run
+    // again.
+    cluster.kill(last);
+    browser.until("!document.querySelector('#banner').hidden");
+    cluster.start(last);
+    cluster.start(own);
+    browser.until("document.querySelector('#banner').hidden");
+    browser.until("document.querySelector('#members tr[data-role=leader]')");
+}
+
+const ANSWER: &str = "document.querySelector('#answers li')";
+const ANSWERS: &str = "document.querySelectorAll('#answers li[data-outcome=applied]').length";
+
+fn leader_on(browser: &Browser) -> String {
+    let script = "return document.querySelector('#members tr[data-role=leader]').dataset.address";
+    browser.run(script).as_str().expect("an address").to_owned()
+}
+
+/// Appends a message with the keyboard.
+fn append(browser: &Browser, message: &str) {
+    browser.press("body", "/");
+    browser.until("document.activeElement.id === 'message'");
+    browser.run("document.activeElement.value = ''");
+    // The last character is the Enter key.
+    browser.press("#message", &format!("{message}\u{e007}"));
+}

@@ -1,0 +1,147 @@
+//! Tests of power cuts: each server has its own disk, and one, two or all disks lose their power at
+//! any moment. All acknowledged messages must be there afterwards, once, in the same place on every
+//! server.
+//!
+//! The disks are real file systems on devices that lose unflushed data. Other tests here check that
+//! they do.
+
+use std::env;
+use std::fs::{self, File};
+use std::io::Write;
+use std::time::Instant;
+
+use raftwright_log::{Disk, RealDisk};
+
+use raftwright_testkit::e2e::{
+    Cluster, Dice, Image, Load, Scene, Tracer, agree, append, messages_at_the_end, require,
+};
+
+#[test]
+fn a_power_cut_removes_only_unsynced_data() {
+    let scene = Scene::new();
+    let image = Image::new(&scene, "disk", 16);
+    let path = |name: &str| image.path().join(name);
+    let directory = File::open(image.path()).unwrap();
+    let mut synced = File::create(path("synced")).unwrap();
+    synced.write_all(b"on the disk").unwrap();
+    fs::write(path("old-name"), b"moved").unwrap();
+    File::open(path("old-name")).unwrap().sync_all().unwrap();
+    synced.sync_all().unwrap();
+    directory.sync_all().unwrap();
+    // Nothing is synced after this line.
+    synced.write_all(b", and in the cache").unwrap();
+    fs::write(path("new"), b"in the cache").unwrap();
+    fs::rename(path("old-name"), path("new-name")).unwrap();
+    Image::cut([&image], 0);
+    assert!(
+        synced.write_all(b"!").and_then(|()| synced.sync_all()).is_err(),
+        "the file system still works"
+    );
+    drop((synced, directory));
+    image.mount_anew();
+    assert_eq!(fs::read(path("synced")).unwrap(), b"on the disk");
+    assert_eq!(fs::read(path("old-name")).unwrap(), b"moved");
+    assert!(!path("new-name").exists() && !path("new").exists(), "unsynced names are lost");
+}
+
+/// The log is written past the page cache. Stopping only the file system would not lose such data.
+#[test]
+fn a_power_cut_removes_data_that_was_not_flushed() {
+    let scene = Scene::new();
+    let image = Image::new(&scene, "disk", 16);
+    let data = image.path().join("data");
+    let disk = RealDisk::open(&data).unwrap();
+    let [synced, written] = ["synced", "written"].map(|name| {
+        let file = disk.create(name).unwrap();
+        file.fill_with_zeros(16 * 1024).unwrap();
+        file.sync_all().unwrap();
+        file
+    });
+    disk.sync_dir(".").unwrap();
+    synced.write_pages(&[&[1; 4096]], 4096).unwrap();
+    synced.sync_data().unwrap();
+    written.write_pages(&[&[1; 4096]], 4096).unwrap();
+    Image::cut([&image], 0);
+    drop((synced, written, disk));
+    image.mount_anew();
+    let second_page = |name: &str| fs::read(data.join(name)).unwrap()[4096];
+    assert_eq!((second_page("synced"), second_page("written")), (1, 0));
+}
+
+/// If the syncs of a server do nothing, it loses acknowledged data on these disks.
+#[test]
+fn a_server_without_syncs_loses_acknowledged_data() {
+    let scene = Scene::new();
+    require(&["strace"]);
+    let mut cluster = Cluster::on_images(scene, 1);
+    cluster.start_all();
+    let port = cluster.port(0);
+    append(&cluster.scene, "synced", port);
+    cluster.servers[0].terminate();
+    let record = cluster.scene.record("strace");
+    let command = Tracer::command(&cluster.servers[0], "fdatasync,fsync:retval=0", &record);
+    cluster.servers[0].start_as(command, &cluster.scene);
+    append(&cluster.scene, "written", port);
+    Image::cut([&cluster.images[0]], 0);
+    cluster.servers[0].kill();
+    cluster.images[0].mount_anew();
+    cluster.start_all();
+    let messages = messages_at_the_end(&cluster);
+    assert!(messages.iter().any(|message| message == "synced"), "{messages:?}");
+    assert!(messages.iter().all(|message| message != "written"), "{messages:?}");
+}
+
+#[test]
+fn a_power_cut_of_all_servers_loses_no_data() {
+    lose_power(15, |_| vec![0, 1, 2]);
+}
+
+#[test]
+fn a_power_cut_of_one_or_two_servers_loses_no_data() {
+    lose_power(25, |dice| {
+        let first = dice.below(3) as usize;
+        let second = dice.below(3) as usize;
+        if first == second { vec![first] } else { vec![first, second] }
+    });
+}
+
+/// Cuts the power of the servers that `choose` selects, `rounds` times, under load and during
+/// starts.
+fn lose_power(rounds: u64, choose: fn(&mut Dice) -> Vec<usize>) {
+    // The disks are small and the log only grows, so more cuts need more clusters.
+    let clusters = if env::var_os("RAFT_TEST_LONG").is_some() { 25 } else { 1 };
+    let mut dice = Dice::new();
+    for _ in 0..clusters {
+        let scene = Scene::new();
+        lose_power_of(scene, rounds, choose, &mut dice);
+    }
+}
+
+fn lose_power_of(scene: Scene, rounds: u64, choose: fn(&mut Dice) -> Vec<usize>, dice: &mut Dice) {
+    let begun = Instant::now();
+    let mut cluster = Cluster::on_images(scene, 3);
+    cluster.start_all();
+    cluster.leader();
+    let load = Load::start(&cluster.running(), 4);
+    for _ in 0..rounds {
+        // One in four cuts happens while the servers start or recover from the last one.
+        if dice.below(4) > 0 {
+            load.wait_for_more(1 + dice.below(40));
+        }
+        let victims = choose(dice);
+        let images = victims.iter().map(|&at| &cluster.images[at]);
+        Image::cut(images, dice.below(20_000));
+        if victims.len() == 1 && dice.below(2) == 0 {
+            load.wait_for_more(1 + dice.below(20));
+        }
+        for at in victims {
+            cluster.servers[at].kill();
+            cluster.images[at].mount_anew();
+        }
+        cluster.start_all();
+    }
+    load.wait_for_more(30);
+    let report = load.finish();
+    eprintln!("{rounds} cuts in {:.1?}", begun.elapsed());
+    agree(&cluster, &report);
+}

@@ -1,0 +1,196 @@
+//! Tests of who may use a server: other machines, other users of this machine, and programs that
+//! pretend to be a member.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use raftwright_protocol::hello::{PeerIdentity, Role};
+use tempfile::TempDir;
+
+use raftwright_testkit::e2e::etcd::etcdctl;
+use raftwright_testkit::e2e::{
+    Cluster, Machines, Process, Scene, Server, TIMEOUT, Wire, append, binary, clean, etcd_folder,
+    free_ports, raft, require, require_root, run,
+};
+
+/// The secret of the cluster.
+const SECRET: &str = "the secret of this cluster";
+
+/// Returns the program on this machine, with a secret if there is one.
+fn raft_on(machines: &Machines, machine: usize, secret: Option<&str>, args: &[&str]) -> Command {
+    let mut command = machines.command(machine, binary());
+    command.args(args).env("RAFT_TIMEOUT", "40s");
+    command.envs(secret.map(|secret| ("RAFT_SECRET", secret)));
+    command
+}
+
+#[test]
+fn machines_with_the_secret_form_a_cluster_and_others_stay_out() {
+    require_root();
+    let scene = Scene::new();
+    let machines = Machines::new(4);
+    let address = |machine| format!("{}:9990", Machines::address(machine));
+    let list = [1, 2, 3].map(address).join(",");
+    let start = |machine: usize, secret| {
+        let dir = scene.join(format!("data-{machine}"));
+        let dir = dir.to_str().expect("text");
+        let own = address(machine);
+        let args = ["-c", &list, "-p", &own, "--data-dir", dir];
+        let command = raft_on(&machines, machine, Some(secret), &args);
+        Process::spawn(command, "the server", &scene.record("server"))
+    };
+    let mut servers = vec![start(1, SECRET), start(2, SECRET)];
+    let wrong = start(3, "another secret than theirs");
+    servers[0]
+        .wait_err("refused a connection from 10.99.0.3: it did not prove that it knows the secret");
+    wrong.kill();
+    servers.push(start(3, SECRET));
+
+    let put = |machine, secret, text: &str| {
+        run(&scene, raft_on(&machines, machine, secret, &["append", text, "--endpoints", &list]))
+    };
+    put(4, Some(SECRET), "from another machine").exits(0);
+    let own = ["append", "at home", "--endpoints", "10.99.0.1:9990"];
+    run(&scene, raft_on(&machines, 1, None, &own)).exits(0);
+    put(4, Some("another secret than theirs"), "x").exits(6).says(["did not accept the secret"]);
+    put(4, None, "x").exits(6).says(["no secret is set", "raft login"]);
+    let mut plain = raft_on(&machines, 4, None, &["append", "x", "--endpoints", &list]);
+    plain.env("RAFT_INSECURE", "true");
+    run(&scene, plain).exits(6).says(["must encrypt their connections"]);
+
+    // A new secret, without an interruption: first every server accepts both.
+    let both = format!("{SECRET}\nthe new secret of this cluster");
+    for machine in 1..=3 {
+        servers[machine - 1].kill();
+        servers[machine - 1] = start(machine, &both);
+        put(4, Some(SECRET), "during the change").exits(0);
+    }
+    put(4, Some("the new secret of this cluster"), "after the change").exits(0);
+}
+
+#[test]
+fn three_machines_need_one_command_each() {
+    require_root();
+    let scene = Scene::new();
+    let machines = Machines::new(4);
+    let on = |machine: usize, args: &[&str]| {
+        let mut command = raft_on(&machines, machine, None, args);
+        let home = scene.join(format!("home-{machine}"));
+        fs::create_dir_all(&home).expect("a folder");
+        command.env("HOME", home);
+        command
+    };
+    let address = |machine| format!("{}:9990", Machines::address(machine));
+    let serve = |machine: usize, more: &[&str]| {
+        let own = address(machine);
+        let args = [&["server", "--listen", &own], more].concat();
+        Process::spawn(on(machine, &args), &own, &scene.record("server"))
+    };
+    let first = serve(1, &[]);
+    let line = run(&scene, on(1, &["init", "--endpoints", &address(1)])).exits(0).out;
+    let join_token = line.split('\'').nth(1).expect("a join token in quotes");
+    let second = serve(2, &["--join", join_token]);
+    let third = serve(3, &["--join", join_token]);
+    for server in [&second, &third] {
+        server.wait_err(" leads in term ");
+    }
+    // The join token was for two. A restart with it does no harm.
+    run(&scene, on(4, &["login", join_token])).exits(6).says(["raft join-token"]);
+    second.kill();
+    let _second = serve(2, &["--join", join_token]);
+
+    let own = address(3);
+    let shown = run(&scene, on(3, &["join-token", "--endpoints", &own])).exits(0).out;
+    run(&scene, on(4, &["login", shown.trim()])).exits(0);
+    run(&scene, on(4, &["login", shown.trim()])).exits(10).says(["exists already"]);
+    // The login has stored the addresses of the members, too.
+    run(&scene, on(4, &["append", "I like beer."])).exits(0);
+    first.kill();
+    run(&scene, on(4, &["append", "Me too."])).exits(0);
+    let file = scene.join("another-secret");
+    let file = file.to_str().expect("text");
+    run(&scene, on(4, &["login", "nonsense", "--secret-file", file])).exits(2);
+}
+
+/// Copies a program to a folder that other users can reach.
+fn copy_for_all_users(program: &Path) -> (TempDir, PathBuf) {
+    let dir = tempfile::tempdir().expect("a folder");
+    let copy = dir.path().join(program.file_name().expect("a name"));
+    fs::copy(program, &copy).expect("copied");
+    for path in [dir.path(), &copy] {
+        fs::set_permissions(path, fs::Permissions::from_mode(0o755)).expect("allowed");
+    }
+    (dir, copy)
+}
+
+#[test]
+fn other_users_of_this_machine_need_permission() {
+    require_root();
+    let scene = Scene::new();
+    let [port] = free_ports();
+    let (_dir, program) = copy_for_all_users(Path::new(binary()));
+    let ask = |user: u32| {
+        let mut command = clean(&program);
+        command.args(["count", "--endpoints", &format!(":{port}")]).uid(user).gid(user);
+        command.current_dir("/");
+        run(&scene, command)
+    };
+    let start = |more: &[&str]| {
+        let (own, data) = (format!(":{port}"), scene.join("data"));
+        let data = data.to_str().expect("text");
+        let args = ["-c", &own, "-p", &own, "--data-dir", data];
+        let server = raft(args.iter().chain(more));
+        Process::spawn(server, "the server", &scene.record("server"))
+    };
+    const NOBODY: u32 = 65534;
+    let server = start(&[]);
+    append(&scene, "from root", port);
+    ask(NOBODY).exits(6).shows_nothing().says(["user nobody may not use this server"]);
+    server.wait_err("refused a connection from 127.0.0.1: user nobody may not use this server");
+    server.kill();
+    let _server = start(&["--local-users", "nobody"]);
+    ask(NOBODY).exits(0);
+    ask(1).exits(6).says(["user daemon may not use this server"]);
+}
+
+#[test]
+fn other_users_of_this_machine_need_permission_for_http() {
+    require_root();
+    require(&["curl", "etcdctl"]);
+    let scene = Scene::new();
+    let [port, http] = free_ports();
+    let mut server = Server::new(&scene, &format!(":{port}"), port);
+    server.add_arguments(&["--http", &format!(":{http}"), "--local-users", "nobody"]);
+    server.start(&scene).wait_err("this server leads");
+    let as_user = |user: u32, mut command: Command| {
+        command.uid(user).gid(user).current_dir("/");
+        run(&scene, command)
+    };
+    let get = |user, path: &str| {
+        let mut curl = clean("curl");
+        curl.args(["-s", "-w", "%{http_code}", &format!("http://127.0.0.1:{http}{path}")]);
+        as_user(user, curl).out.trim_end().to_owned()
+    };
+    let (_dir, program) = copy_for_all_users(&etcd_folder().join("etcdctl"));
+    let call = |user, args| {
+        let mut command = clean(&program);
+        command.args(etcdctl(&[http], args).get_args());
+        as_user(user, command)
+    };
+    let (allowed, other, why) = (65534, 1, "user daemon may not use this server");
+    call(allowed, "put beer cold").exits(0);
+    call(other, "get beer").exits(1).shows_nothing().says([why]);
+    assert!(get(allowed, "/v1/status").ends_with("200"));
+    assert!(get(other, "/v1/status").starts_with(why));
+    assert!(get(other, "/metrics").ends_with("200"));
+
+    for args in ["user add root:pw", "user grant-role root root", "auth enable"] {
+        call(0, args).exits(0);
+    }
+    call(other, "--user root:pw get beer").exits(0);
+}

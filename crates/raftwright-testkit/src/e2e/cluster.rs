@@ -1,0 +1,145 @@
+//! A cluster of real servers on this machine.
+
+use std::time::Instant;
+
+use serde_json::Value;
+
+use super::ports::free_port;
+use super::{Image, Scene, Server, TIMEOUT, raft, run};
+
+/// The servers of a test. Most of them are members of one cluster.
+pub struct Cluster {
+    pub servers: Vec<Server>,
+    pub list: String,
+    /// The disks of the servers, if each has its own.
+    pub images: Vec<Image>,
+    // This is the last field, so that the servers end before their folder is removed.
+    pub scene: Scene,
+}
+
+impl Cluster {
+    /// Creates servers without starting them.
+    pub fn new(size: usize) -> Self {
+        Self::in_scene(Scene::new(), size)
+    }
+
+    /// Creates servers in an existing scene.
+    pub fn in_scene(scene: Scene, size: usize) -> Self {
+        let ports: Vec<u16> = (0..size).map(|_| free_port()).collect();
+        let list = address_list(&ports);
+        let servers = ports.iter().map(|&port| Server::new(&scene, &list, port)).collect();
+        Self { servers, list, images: Vec::new(), scene }
+    }
+
+    /// Creates servers with separate disks whose power can be cut, without starting them.
+    pub fn on_images(scene: Scene, size: usize) -> Self {
+        let mut cluster = Self::in_scene(scene, size);
+        for at in 0..size {
+            let port = cluster.port(at);
+            let image = Image::new(&cluster.scene, &format!("disk-{port}"), 512);
+            let dir = image.path().join("data");
+            cluster.servers[at] = Server::with_dir(&cluster.list, port, &dir);
+            cluster.images.push(image);
+        }
+        cluster
+    }
+
+    /// Starts a cluster and waits until it has a leader.
+    pub fn start(size: usize) -> Self {
+        let mut cluster = Self::new(size);
+        cluster.start_all();
+        cluster.leader();
+        cluster
+    }
+
+    /// Gives each server an HTTP address on this machine, before it starts. Returns the ports.
+    pub fn add_http_addresses(&mut self) -> Vec<u16> {
+        let add = |server: &mut Server| {
+            let port = free_port();
+            server.add_arguments(&["--http", &format!(":{port}")]);
+            port
+        };
+        self.servers.iter_mut().map(add).collect()
+    }
+
+    /// Starts all stopped servers.
+    pub fn start_all(&mut self) {
+        for server in self.servers.iter_mut().filter(|server| !server.is_running()) {
+            server.start(&self.scene);
+        }
+    }
+
+    /// Kills all servers. They are paused first, so that none of them reacts to the end of another.
+    pub fn kill_all(&mut self) {
+        let running = || self.servers.iter().filter(|server| server.is_running());
+        running().for_each(|server| server.process().signal(super::Signal::STOP));
+        self.servers.iter_mut().filter(|server| server.is_running()).for_each(Server::kill);
+    }
+
+    pub fn port(&self, position: usize) -> u16 {
+        self.servers[position].port
+    }
+
+    /// The ports of the running servers.
+    pub fn running(&self) -> Vec<u16> {
+        self.servers.iter().filter(|server| server.is_running()).map(|server| server.port).collect()
+    }
+
+    /// The position of the leader. Waits until the running servers agree on one.
+    pub fn leader(&self) -> usize {
+        self.leader_among(&self.running())
+    }
+
+    /// The position of the leader, according to the servers at these ports.
+    pub fn leader_among(&self, ports: &[u16]) -> usize {
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            let members = self.members(ports);
+            let led = |row: &&Value| row["id"].is_u64() && row["id"] == members["leader"];
+            let rows = members["members"].as_array().expect("a list of members");
+            let address = rows.iter().find(led).and_then(|row| row["address"].as_str());
+            let leads = |server: &Server| Some(&*server.address()) == address;
+            let position = self.servers.iter().position(leads);
+            if let Some(position) = position.filter(|&at| ports.contains(&self.port(at))) {
+                return position;
+            }
+            assert!(Instant::now() < deadline, "there is no leader: {members}");
+        }
+    }
+
+    /// The position of a running server that is not the leader.
+    pub fn follower(&self) -> usize {
+        let leader = self.leader();
+        let follower = |&at: &usize| at != leader && self.servers[at].is_running();
+        (0..self.servers.len()).find(follower).expect("a running follower")
+    }
+
+    /// The output of `raft member list -o json`.
+    pub fn members(&self, ports: &[u16]) -> Value {
+        let list = address_list(ports);
+        let listed = run(&self.scene, raft(["member", "list", "-o", "json", "--endpoints", &list]));
+        let listed = listed.exits(0);
+        serde_json::from_str(&listed.out).unwrap_or_else(|error| panic!("{error}: {listed:?}"))
+    }
+
+    /// The id of the member with this address, if there is one. The leader is asked, because other
+    /// members may be behind.
+    pub fn id_of(&self, port: u16) -> Option<u64> {
+        let members = self.members(&[self.port(self.leader())]);
+        let rows = members["members"].as_array().expect("a list of members");
+        let row = rows.iter().find(|row| row["address"] == format!(":{port}"));
+        row.map(|row| row["id"].as_u64().expect("an id"))
+    }
+
+    /// Creates another server that is not in the list of initial members. Returns its position.
+    pub fn newcomer(&mut self) -> usize {
+        let port = free_port();
+        self.servers.push(Server::new(&self.scene, &self.list, port));
+        self.servers.len() - 1
+    }
+}
+
+/// A list of addresses, such as `:9990,:9991,:9992`.
+pub fn address_list(ports: &[u16]) -> String {
+    ports.iter().map(|port| format!(":{port}")).collect::<Vec<_>>().join(",")
+}

@@ -1,0 +1,48 @@
+//! Certificates for tests.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+use super::Scene;
+
+/// Certificates of a company, made with `openssl`.
+pub struct Company<'a> {
+    scene: &'a Scene,
+}
+
+impl<'a> Company<'a> {
+    pub fn create(scene: &'a Scene) -> Self {
+        super::require(&["openssl"]);
+        let company = Self { scene };
+        company.openssl("req -x509 -nodes -days 9 -subj /CN=Company -keyout ca.key -out ca.pem");
+        company
+    }
+
+    pub fn openssl(&self, args: &str) {
+        let new_key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256";
+        let args = if args.starts_with("req") { format!("{args} {new_key}") } else { args.into() };
+        let mut command = Command::new("openssl");
+        let made = command.args(args.split(' ')).current_dir(self.scene.path()).output();
+        let made = made.expect("openssl starts");
+        assert!(made.status.success(), "{args}: {}", String::from_utf8_lossy(&made.stderr));
+    }
+
+    /// Creates `NAME.pem` and `NAME.key`, and returns the path of a file with both and the issuer.
+    pub fn issue(&self, name: &str, alternative_name: &str, days: u32) -> PathBuf {
+        let extensions = format!("subjectAltName={alternative_name}\n");
+        fs::write(self.scene.join("extensions"), extensions).expect("written");
+        self.openssl(&format!("req -nodes -subj /CN={name} -keyout {name}.key -out {name}.csr"));
+        self.openssl(&format!(
+            "x509 -req -in {name}.csr -CA ca.pem -CAkey ca.key -days {days} -extfile extensions \
+             -out {name}.pem"
+        ));
+        let read = |file: String| fs::read(self.scene.join(file)).expect("it exists");
+        let all = [read(format!("{name}.pem")), read("ca.pem".into()), read(format!("{name}.key"))];
+        let login = self.scene.join(format!("{name}.login"));
+        // The key was created readable for its owner only; this file is made like it.
+        fs::copy(self.scene.join(format!("{name}.key")), &login).expect("copied");
+        fs::write(&login, all.concat()).expect("written");
+        login
+    }
+}

@@ -1,0 +1,281 @@
+//! Runs the commands of a document, and compares their output with what it shows.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use super::{Ended, Process, Scene, TIMEOUT, free_ports, run, search_path, shell, unstamped};
+
+/// A code block of a document.
+struct Block {
+    language: String,
+    line: usize,
+    text: String,
+}
+
+fn blocks(document: &str) -> Vec<Block> {
+    let mut blocks = Vec::new();
+    let mut open: Option<Block> = None;
+    for (number, line) in document.lines().enumerate() {
+        match (line.strip_prefix("```"), open.take()) {
+            (Some(language), None) => {
+                let (language, text) = (language.to_owned(), String::new());
+                open = Some(Block { language, line: number + 1, text });
+            }
+            (Some(_), Some(block)) => blocks.push(block),
+            (None, Some(mut block)) => {
+                block.text += line;
+                block.text.push('\n');
+                open = Some(block);
+            }
+            (None, None) => {}
+        }
+    }
+    blocks
+}
+
+/// The commands of a block with their expected output. They use the program that is already built.
+fn commands(block: &Block) -> Vec<(String, String)> {
+    let mut commands: Vec<(String, String)> = Vec::new();
+    for line in block.text.lines() {
+        match (line.strip_prefix("$ "), commands.last_mut()) {
+            (Some(command), _) => {
+                let command = command.replace("cargo run --release -- ", "raft ");
+                commands.push((command, String::new()));
+            }
+            (None, Some((_, shown))) => *shown += &format!("{line}\n"),
+            (None, None) => panic!("line {}: output without a command", block.line),
+        }
+    }
+    let done = ["cargo ", "export PATH="];
+    commands.retain(|(command, _)| !done.iter().any(|start| command.starts_with(start)));
+    commands
+}
+
+/// Replaces all indexes, terms and member ids with the same text, and with `any_port` also all
+/// ports.
+fn normalized(out: &str, any_port: bool) -> String {
+    let mut text = String::new();
+    let (mut in_number, mut is_kept) = (false, false);
+    for char in out.chars() {
+        let is_digit = char.is_ascii_digit();
+        if is_digit && !in_number {
+            is_kept = text.ends_with(':') && !any_port;
+            if !is_kept {
+                text.push('N');
+            }
+        }
+        if !is_digit || is_kept {
+            text.push(char);
+        }
+        in_number = is_digit;
+    }
+    text
+}
+
+/// The servers that the document has started, by port, and its exported variables.
+struct Terminals {
+    scene: Scene,
+    servers: BTreeMap<u16, Process>,
+    dev: Option<Process>,
+    /// Address of the server that `raft dev kill leader` has killed.
+    killed: String,
+    /// For each port in the document, the port that is used instead.
+    ports: BTreeMap<u16, u16>,
+    exported: Vec<(String, String)>,
+}
+
+impl Terminals {
+    fn new() -> Self {
+        let free: [u16; 4] = free_ports();
+        Self {
+            scene: Scene::new(),
+            servers: BTreeMap::new(),
+            dev: None,
+            killed: String::new(),
+            ports: (9990..).zip(free).collect(),
+            exported: Vec::new(),
+        }
+    }
+
+    /// Replaces the ports in a text.
+    fn here(&self, text: &str) -> String {
+        let mut text = text.to_owned();
+        // In descending order, because `raft dev` may use ports that are also in the document.
+        for (shown, used) in self.ports.iter().rev() {
+            for before in [":", "-p ", "_"] {
+                text = text.replace(&format!("{before}{shown}"), &format!("{before}{used}"));
+            }
+        }
+        text
+    }
+
+    fn command(&self, line: &str) -> std::process::Command {
+        let mut command = shell(&format!("exec {line}"));
+        let program = crate::profile_dir().display().to_string();
+        let path = search_path();
+        let here = self.scene.path();
+        command.env("PATH", format!("{program}:{path}")).env("HOME", here).current_dir(here);
+        command.env("TMPDIR", here).env("XDG_RUNTIME_DIR", here);
+        command.envs(self.exported.iter().map(|(name, value)| (name, self.here(value))));
+        command
+    }
+
+    /// Starts a server, or runs a command to its end.
+    fn enter(&mut self, place: &str, shown: &str, expected: &str) {
+        if shown.starts_with("raft -c ")
+            && let Some(dev) = self.dev.take()
+        {
+            // The text says to stop `raft dev` with Ctrl-C.
+            stopped("raft dev", &dev);
+            let free: [u16; 4] = free_ports();
+            self.ports = (9990..).zip(free).collect();
+        }
+        let line = match shown.starts_with("raft dev restart ") {
+            // The text says to restart the server that was the leader.
+            true => format!("raft dev restart {}", self.killed),
+            false => self.here(shown),
+        };
+        if let Some((name, value)) =
+            shown.strip_prefix("export ").and_then(|set| set.split_once('='))
+        {
+            self.exported.push((name.to_owned(), value.trim_matches('\'').to_owned()));
+        } else if shown == "raft dev" {
+            self.start_dev();
+        } else if shown == "raft learn" {
+            // The tests of the page open it. It ends when it is dropped.
+            let process = Process::spawn(self.command(&line), &line, &self.scene.record("learn"));
+            let first = process.wait("the address", |seen| seen.out.first().cloned());
+            let first = String::from_utf8_lossy(&first);
+            assert_eq!(
+                normalized(first.trim(), true),
+                normalized(expected.trim(), true),
+                "{place}"
+            );
+        } else if line.starts_with("raft -c ") {
+            self.start_server(place, &line);
+        } else {
+            self.run(place, shown, &line, expected);
+        }
+    }
+
+    fn run(&mut self, place: &str, shown: &str, line: &str, expected: &str) {
+        let ended: Ended = run(&self.scene, self.command(line));
+        let is_status = shown.starts_with("raft status");
+        // The ports, and with them the widths of the columns, are different.
+        if is_status || shown == "raft member list" || shown.ends_with(" --dry-run") {
+            // A slow disk is reported with its own exit code, and depends on the machine.
+            let well = ended.code == Some(0) || (is_status && ended.code == Some(3));
+            assert!(well, "{place}: {line}: {ended:?}");
+            let columns = |text: &str| -> Vec<String> {
+                text.lines().next().unwrap_or_default().split_whitespace().map(Into::into).collect()
+            };
+            assert_eq!(columns(&ended.out), columns(expected), "{place}: {line}: {ended:?}");
+            return;
+        }
+        let ended = ended.exits(0);
+        // The leader and the ports of `raft dev` may differ.
+        let any_port = shown.starts_with("raft dev ");
+        let expected = normalized(&self.here(expected), any_port);
+        assert_eq!(normalized(&ended.out, any_port), expected, "{place}: {line}: {ended:?}");
+        if let Some(address) = ended.out.trim_end().strip_prefix("killed ") {
+            self.killed = address.to_owned();
+        }
+        if shown == "raft dev add" {
+            let port = ended.out.trim_end().rsplit(':').next().and_then(|port| port.parse().ok());
+            self.ports.insert(9993, port.unwrap_or_else(|| panic!("{place}: {ended:?}")));
+        }
+    }
+
+    fn start_dev(&mut self) {
+        let record = self.scene.record("dev");
+        let process = Process::spawn(self.command("raft dev"), "raft dev", &record);
+        let rows = process.wait("the table of servers", |seen| {
+            let lines: Vec<String> =
+                seen.out.iter().map(|line| String::from_utf8_lossy(line).into_owned()).collect();
+            let is_all = lines.iter().any(|line| line.starts_with("Ctrl-C"));
+            is_all.then_some(lines)
+        });
+        let port = |row: &String| row.strip_prefix(':')?.split(' ').next()?.parse().ok();
+        self.ports = (9990..).zip(rows.iter().filter_map(port)).collect();
+        assert_eq!(self.ports.len(), 3, "{rows:?}");
+        self.dev = Some(process);
+    }
+
+    fn start_server(&mut self, place: &str, line: &str) {
+        let port = line.split(" -p ").nth(1).map(|rest| rest.trim_start_matches(['\'', ':']));
+        let port = port.and_then(|rest| rest.split(['\'', ' ']).next()?.parse().ok());
+        let port = port.unwrap_or_else(|| panic!("{place}: unknown server: {line}"));
+        let again = self.servers.remove(&port).inspect(|old| stopped(line, old)).is_some();
+        let record = self.scene.record(&format!("server-{port}"));
+        let process = Process::spawn(self.command(line), line, &record);
+        if again {
+            process.wait_err("listening at ");
+        } else if self.servers.len() == 3 {
+            process.wait_err(" to be added");
+        }
+        self.servers.insert(port, process);
+    }
+
+    /// Waits until every server has printed the line. A server that is being removed may not print
+    /// it.
+    fn wait_everywhere(&self, place: &str, text: &str) {
+        let is = |line: &Vec<u8>| {
+            let line = String::from_utf8_lossy(line);
+            unstamped(line.split_once("  ").map_or(&*line, |(_, line)| line))
+                .or_else(|| unstamped(&line))
+                .is_some_and(|line| line == text)
+        };
+        let what = format!("`{text}` ({place})");
+        if let Some(dev) = &self.dev {
+            dev.wait(&what, |seen| seen.out.iter().any(is).then_some(()));
+        }
+        for (port, server) in &self.servers {
+            if text != format!("Removed peer :{port}") {
+                let what = format!("{what} at :{port}");
+                server.wait(&what, |seen| seen.out.iter().any(is).then_some(()));
+            }
+        }
+    }
+}
+
+/// Sends the signal of Ctrl-C and waits for the end.
+fn stopped(what: &str, process: &Process) {
+    process.signal(super::Signal::INT);
+    let seen = process.ends_within(TIMEOUT).expect("the process ends after Ctrl-C");
+    assert_eq!(seen.code(), Some(0), "{what}: {}", seen.story());
+}
+
+/// Runs all commands of a document. Returns their number.
+pub fn follow(name: &str) -> usize {
+    let path = crate::in_project(name);
+    let document = fs::read_to_string(path).expect("the document");
+    let mut terminals = Terminals::new();
+    let mut entered = 0;
+    for block in blocks(&document) {
+        let place = format!("{name}:{}", block.line);
+        match &*block.language {
+            "console" => {
+                for (command, expected) in commands(&block) {
+                    terminals.enter(&place, &command, &expected);
+                    entered += 1;
+                }
+            }
+            "text" => {
+                for line in block.text.lines() {
+                    let line = terminals.here(line);
+                    let bare = line.split_once("  ").filter(|(who, _)| who.starts_with(':'));
+                    match unstamped(bare.map_or(&*line, |(_, line)| line)) {
+                        Some(text) => terminals.wait_everywhere(&place, text),
+                        None => assert_ne!(name, "README.md", "{place}: no line of a server"),
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+    for (port, server) in terminals.servers {
+        stopped(&format!(":{port}"), &server);
+    }
+    terminals.dev.iter().for_each(|dev| stopped("raft dev", dev));
+    entered
+}

@@ -1,0 +1,41 @@
+//! JSON requests to etcd's API with the token of a user.
+
+use std::io::{BufReader, Read, Write};
+use std::net::TcpStream;
+
+use serde_json::{Value, json};
+
+use super::TIMEOUT;
+use super::etcd::{BYTES, encode_bytes, normalize};
+
+pub fn post(port: u16, token: &str, path: &str, request: &str) -> BufReader<TcpStream> {
+    let mut request: Value = serde_json::from_str(request).expect("JSON");
+    encode_bytes(&mut request, &BYTES[1..]);
+    let body = request.to_string();
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("an open port");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a limit");
+    let mut head = format!("POST /v3/{path} HTTP/1.1\r\nhost: localhost:{port}\r\n");
+    if !token.is_empty() {
+        head += &format!("authorization: {token}\r\n");
+    }
+    head += &format!("connection: close\r\ncontent-length: {}", body.len());
+    stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).expect("sent");
+    BufReader::new(stream)
+}
+
+pub fn ask(port: u16, token: &str, path: &str, request: &str) -> Value {
+    let mut answer = String::new();
+    post(port, token, path, request).read_to_string(&mut answer).expect("an answer");
+    let json = answer.lines().find(|line| line.starts_with('{'));
+    let json = json.unwrap_or_else(|| panic!("no JSON to {path} {request}: {answer}"));
+    let mut value = serde_json::from_str(json).expect("JSON");
+    normalize(&mut value);
+    value
+}
+
+/// Returns a new token of a user with the password `pw`.
+pub fn log_in(port: u16, name: &str) -> String {
+    let request = json!({ "name": name, "password": "pw" }).to_string();
+    let answer = ask(port, "", "auth/authenticate", &request);
+    answer["token"].as_str().unwrap_or_else(|| panic!("no token: {answer}")).to_owned()
+}

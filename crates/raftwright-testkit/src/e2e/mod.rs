@@ -1,0 +1,59 @@
+//! Common code of the end-to-end tests: processes, ports, servers, clusters, load, and final
+//! checks.
+
+mod agreement;
+mod client;
+mod cluster;
+mod company;
+mod dice;
+pub mod documents;
+pub mod etcd;
+pub mod health;
+pub mod http;
+mod image;
+pub mod leases;
+mod load;
+pub mod logins;
+mod machines;
+pub mod pages;
+mod ports;
+mod process;
+mod scene;
+mod server;
+mod text;
+mod tracer;
+mod wire;
+
+use std::path::PathBuf;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+pub use crate::system::{etcd_folder, require, require_root, search_path};
+pub use agreement::{agree, messages_at_the_end};
+pub use client::{Ended, add, append, raft, remove, run, shell};
+pub use cluster::{Cluster, address_list};
+pub use company::Company;
+pub use dice::Dice;
+pub use image::Image;
+pub use load::{Load, Progress, Report};
+pub use machines::Machines;
+pub use ports::free_ports;
+pub use process::{Pidfd, Process, Seen, Signal, clean, readable};
+pub use scene::Scene;
+pub use server::{Server, refused};
+pub use text::{appended_at, is_stamp, unstamped};
+pub use tracer::Tracer;
+pub use wire::Wire;
+
+/// Returns the path of the binary under test.
+pub fn binary() -> &'static str {
+    static PATH: LazyLock<PathBuf> = LazyLock::new(|| crate::profile_dir().join("raft"));
+    PATH.to_str().expect("a path that is text")
+}
+
+/// Limit for every wait. It is much longer than necessary, even on a busy machine.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The default election timeout. It is short, so that tests need not wait for elections, but long
+/// enough for two busy cores.
+pub const ELECTION_TIMEOUT: &str = "400ms";

@@ -1,0 +1,61 @@
+//! The folder of a test.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Condvar, Mutex, PoisonError};
+use std::thread;
+
+use tempfile::TempDir;
+
+/// Maximum number of clusters at the same time. More would slow each other down.
+const CLUSTERS_MAX: u32 = 2;
+
+static CLUSTERS: Mutex<u32> = Mutex::new(0);
+static CLUSTER_ENDED: Condvar = Condvar::new();
+
+/// A folder on the same disk as the build, and a permit to run a cluster. The folder is removed at
+/// the end, unless the test failed.
+pub struct Scene {
+    dir: TempDir,
+    records: AtomicU64,
+}
+
+impl Scene {
+    /// Waits for a permit.
+    #[expect(clippy::new_without_default, reason = "it may wait for minutes")]
+    pub fn new() -> Self {
+        let running = CLUSTERS.lock().unwrap_or_else(PoisonError::into_inner);
+        let waited = CLUSTER_ENDED.wait_while(running, |running| *running >= CLUSTERS_MAX);
+        *waited.unwrap_or_else(PoisonError::into_inner) += 1;
+        let dir =
+            tempfile::Builder::new().prefix("e2e-").tempdir_in(crate::target_dir().join("tmp"));
+        Self { dir: dir.expect("a folder"), records: AtomicU64::new(0) }
+    }
+
+    pub fn path(&self) -> &Path {
+        self.dir.path()
+    }
+
+    /// A path in the folder.
+    pub fn join(&self, name: impl AsRef<Path>) -> PathBuf {
+        self.path().join(name)
+    }
+
+    /// The path for the output of the next process named `name`.
+    pub fn record(&self, name: &str) -> PathBuf {
+        let number = self.records.fetch_add(1, Ordering::Relaxed);
+        self.join(format!("{number:02}-{name}"))
+    }
+}
+
+impl Drop for Scene {
+    fn drop(&mut self) {
+        *CLUSTERS.lock().unwrap_or_else(PoisonError::into_inner) -= 1;
+        CLUSTER_ENDED.notify_all();
+        if thread::panicking() {
+            self.dir.disable_cleanup(true);
+            let name = thread::current().name().unwrap_or("a test").to_owned();
+            eprintln!("{name}: data and output are kept in {}", self.path().display());
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! A server that can be stopped and restarted, with its port, its directory, and the lines that it
+//! showed.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use super::process::{Process, Seen, Signal};
+use super::{ELECTION_TIMEOUT, Scene, raft, unstamped};
+
+/// A server. It is stopped when this value is dropped, and its directory remains.
+pub struct Server {
+    pub port: u16,
+    args: Vec<OsString>,
+    dir: PathBuf,
+    process: Option<Process>,
+    /// The lines from before the last restart.
+    shown_before: Vec<String>,
+}
+
+impl Server {
+    /// Creates a server for the cluster `list`, with its own directory in `scene`, without starting
+    /// it.
+    pub fn new(scene: &Scene, list: &str, port: u16) -> Self {
+        let dir = scene.join(format!("data-{port}"));
+        Self::with_dir(list, port, &dir)
+    }
+
+    pub fn with_dir(list: &str, port: u16, dir: &Path) -> Self {
+        let listen = format!(":{port}");
+        let mut args: Vec<OsString> = ["-c", list, "-p", &listen].map(Into::into).to_vec();
+        args.extend(["--election-timeout", ELECTION_TIMEOUT, "--data-dir"].map(Into::into));
+        args.push(dir.into());
+        Self { port, args, dir: dir.to_owned(), process: None, shown_before: Vec::new() }
+    }
+
+    /// Replaces the default, [`ELECTION_TIMEOUT`].
+    pub fn set_election_timeout(&mut self, timeout: &str) {
+        let place = self.args.iter().position(|arg| arg == "--election-timeout");
+        self.args[place.expect("the option is set") + 1] = timeout.into();
+    }
+
+    /// Adds arguments for all later starts.
+    pub fn add_arguments(&mut self, args: &[&str]) {
+        self.args.extend(args.iter().map(Into::into));
+    }
+
+    pub fn command(&self) -> Command {
+        raft(&self.args)
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// The address, such as `:9990`.
+    pub fn address(&self) -> String {
+        format!(":{}", self.port)
+    }
+
+    /// Starts the server. It may end with an error, or not be ready yet.
+    pub fn start(&mut self, scene: &Scene) -> &Process {
+        self.start_as(self.command(), scene)
+    }
+
+    /// Starts the server with a command that executes it.
+    pub fn start_as(&mut self, command: Command, scene: &Scene) -> &Process {
+        assert!(self.process.is_none(), "{} is already running", self.address());
+        let name = format!("server-{}", self.port);
+        self.process.insert(Process::spawn(command, &name, &scene.record(&name)))
+    }
+
+    pub const fn is_running(&self) -> bool {
+        self.process.is_some()
+    }
+
+    /// The running process.
+    pub fn process(&self) -> &Process {
+        self.process.as_ref().expect("a running server")
+    }
+
+    /// Kills the server and waits for its end.
+    pub fn kill(&mut self) {
+        let seen = self.process().kill();
+        self.ended(seen);
+    }
+
+    /// Sends SIGTERM, as a service manager does, and waits for the end.
+    pub fn terminate(&mut self) -> Seen {
+        self.process().signal(Signal::TERM);
+        let seen = self.process().wait_end();
+        self.ended(seen.clone());
+        seen
+    }
+
+    /// Records the end of the process.
+    pub fn ended(&mut self, seen: Seen) {
+        self.shown_before.extend(shown(&seen));
+        self.process = None;
+    }
+
+    /// All lines that the state machine has shown, without time stamps.
+    pub fn shown(&self) -> Vec<String> {
+        let mut lines = self.shown_before.clone();
+        if let Some(process) = &self.process {
+            lines.extend(shown(&process.seen()));
+        }
+        lines
+    }
+
+    /// Waits until the server has shown this line since its last start.
+    pub fn wait_shown(&self, text: &str) -> String {
+        self.wait_shown_where(&format!("`{text}` on standard output"), |line| line == text)
+    }
+
+    /// Waits for a line that fulfils a condition.
+    pub fn wait_shown_where(&self, what: &str, is: impl Fn(&str) -> bool) -> String {
+        self.process().wait(what, |seen| shown(seen).find(|line| is(line)))
+    }
+}
+
+/// The lines of the state machine. No other output is allowed on standard output.
+fn shown(seen: &Seen) -> impl Iterator<Item = String> {
+    seen.out.iter().map(|line| {
+        let line = String::from_utf8_lossy(line);
+        let unstamped = unstamped(&line);
+        unstamped
+            .unwrap_or_else(|| panic!("standard output has a line without a time stamp: {line}"))
+            .into()
+    })
+}
+
+/// Starts a server that must end with an error.
+pub fn refused(scene: &Scene, server: &mut Server) -> super::Ended {
+    let command = format!("{:?}", server.command());
+    let seen = server.start(scene).ends_within(super::TIMEOUT);
+    let seen = seen
+        .unwrap_or_else(|| panic!("the server still runs; {}", server.process().seen().story()));
+    server.ended(seen.clone());
+    super::Ended::new(command, &seen).shows_nothing()
+}

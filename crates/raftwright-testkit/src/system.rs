@@ -1,0 +1,71 @@
+//! What system tests need of their machine. A test fails if something is missing, and says what to install.
+
+use std::env;
+use std::path::{Path, PathBuf};
+
+use crate::target_dir;
+
+/// Programs and files, with their Debian packages. `.ci/run` installs the same packages.
+const PACKAGES: [(&str, &str); 19] = [
+    ("/usr/bin/etcdctl", "etcd-client"),
+    ("/usr/lib/python3/dist-packages/etcd3", "python3-etcd3"),
+    ("chromedriver", "chromium-driver"),
+    ("curl", "curl"),
+    ("dpkg-shlibdeps", "dpkg-dev"),
+    ("ip", "iproute2"),
+    ("mkfs.ext4", "e2fsprogs"),
+    ("mmdebstrap", "mmdebstrap"),
+    ("mount", "mount"),
+    ("nsenter", "util-linux"),
+    ("openssl", "openssl"),
+    ("patroni", "patroni"),
+    ("psql", "postgresql-15"),
+    ("python3", "python3"),
+    ("setpriv", "util-linux"),
+    ("strace", "strace"),
+    ("systemd-analyze", "systemd"),
+    ("umount", "mount"),
+    ("unshare", "util-linux"),
+];
+
+/// Programs of the etcd release that `compat/go.mod` pins. Another version on the machine does not count.
+const OF_ETCD: [&str; 3] = ["etcd", "etcdctl", "etcdutl"];
+
+/// Returns the folder into which `compat/build` puts the programs of etcd.
+pub fn etcd_folder() -> PathBuf {
+    target_dir().join("compat/bin")
+}
+
+/// Returns the `PATH` for the programs that a test starts.
+pub fn search_path() -> String {
+    format!("{}:{}", etcd_folder().display(), env::var("PATH").unwrap_or_default())
+}
+
+/// Fails unless these programs or files are installed.
+#[track_caller]
+pub fn require(programs: &[&str]) {
+    for program in programs {
+        if OF_ETCD.contains(program) {
+            let is_built = etcd_folder().join(program).exists();
+            assert!(is_built, "{program} is missing; build it with compat/build, which needs Go");
+            continue;
+        }
+        let package = PACKAGES.iter().find(|(name, _)| name == program);
+        let (_, package) = package.unwrap_or_else(|| panic!("{program} is not in PACKAGES"));
+        // An absolute path replaces the folder.
+        let is_in = |folder: &str| Path::new(folder).join(program).exists();
+        assert!(
+            search_path().split(':').any(is_in),
+            "{program} is missing; install it with: apt-get install {package}"
+        );
+    }
+}
+
+/// Fails unless the test can mount disks, create networks and become another user.
+#[track_caller]
+pub fn require_root() {
+    assert!(
+        rustix::process::geteuid().is_root(),
+        "this test needs root; run the system tests as root"
+    );
+}
