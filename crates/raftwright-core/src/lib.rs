@@ -38,8 +38,8 @@ pub use interface::message::{
 pub use interface::output::{Output, Persist, ProposeRefused, RoleKind, SnapshotRefused};
 pub use interface::status::{PeerStatus, Status};
 pub use interface::types::{
-    EntryKind, EntryMeta, HardState, Index, LogId, NoTerm, NodeId, RequestId, Snapshot, Term, Time,
-    WriteId,
+    EntryKind, EntryMeta, HardState, Index, LogId, NUMBER_MAX, NoTerm, NodeId, RequestId, Snapshot,
+    Term, Time, WriteId,
 };
 pub use raft::Raft;
 pub use random::Random;

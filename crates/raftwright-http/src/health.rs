@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftwright::Admin;
 use raftwright::client::{Client, ClientOptions};
-use raftwright_protocol::stats::DISK_HANGS;
-use raftwright_protocol::{Address, MembershipState, NodeStatus};
+use raftwright_protocol::{Address, MembershipState, NodeStatus, ProblemKind, ServerRole};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use crate::source::create_client;
+use crate::source::{answer_within, create_client};
 
 /// Maximum time for a health check. It is short, because health checks are repeated anyway.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(1);
@@ -32,7 +32,7 @@ impl Readiness {
     /// Checks that this server has applied everything which the current leader had committed at the
     /// time of the request. A server that was away is therefore not ready before it has caught up.
     /// Both results end with the problems of this server, one a line.
-    pub(crate) async fn check(&self, node: &Client) -> Result<String, String> {
+    pub(crate) async fn check(&self, node: &Admin) -> Result<String, String> {
         let status = own_status(node).await?;
         let problems: String =
             status.stats.problems.iter().map(|text| format!("\nproblem: {text}")).collect();
@@ -42,12 +42,12 @@ impl Readiness {
 
     async fn wait_until_caught_up(
         &self,
-        node: &Client,
+        node: &Admin,
         status: NodeStatus,
     ) -> Result<String, String> {
         let until = Instant::now() + TIMEOUT;
-        if let Some(problem) = status.stats.problem(DISK_HANGS) {
-            return Err(problem.to_owned());
+        if let Some(problem) = status.stats.problem(ProblemKind::DiskHangs) {
+            return Err(problem.to_string());
         }
         let leader = match (status.membership_state, &status.leader) {
             (MembershipState::New, _) => return Err("this server belongs to no cluster yet".into()),
@@ -79,7 +79,7 @@ impl Readiness {
         let client = self.client_for_leader(address).await?;
         let failed = |error| format!("the leader, {address}, does not answer: {error}");
         let status = client.status().await.map_err(failed)?;
-        if status.role == "leader" {
+        if status.role == ServerRole::Leader {
             return Ok(status);
         }
         Err(format!("{address}, which should lead, does not"))
@@ -103,6 +103,8 @@ impl Readiness {
 }
 
 /// Requests the status of the server that this process runs.
-pub(crate) async fn own_status(node: &Client) -> Result<NodeStatus, String> {
-    node.status().await.map_err(|error| format!("this server does not answer: {error}"))
+pub(crate) async fn own_status(node: &Admin) -> Result<NodeStatus, String> {
+    answer_within(TIMEOUT, node.status())
+        .await
+        .map_err(|error| format!("this server does not answer: {error}"))
 }

@@ -3,8 +3,8 @@
 //! address, and [`serve`] answers its requests.
 //!
 //! It has its own thread and runtime, so a slow reader or a flood of requests never delays consensus. It
-//! sends requests to the servers' own ports, like any client, only when it receives some, and for the
-//! live page only while a page is open. etcd's API reads the state of its own node.
+//! asks its own node directly, and other members like any client: only when it receives requests, and
+//! for the live page only while a page is open.
 
 mod access;
 mod backups;
@@ -37,7 +37,7 @@ pub use connection::Tls;
 pub use host_check::{check_host, cross_site_refusal};
 pub use listen::{BindError, HttpListeners, bind, bind_health};
 pub use page::page_file;
-pub use source::{HttpSource, OwnServer};
+pub use source::{HttpSource, OwnServer, answer_within};
 
 /// Serves HTTP on these listeners, in a new thread, until the process ends or `on_failure` is called.
 ///

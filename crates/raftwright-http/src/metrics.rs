@@ -21,8 +21,9 @@ pub(crate) fn render_metrics(status: &NodeStatus) -> String {
     add_consensus_metrics(status, &mut page);
     add_log_metrics(status, &mut page);
     add_state_machine_metrics(status, &mut page);
-    add_client_and_peer_metrics(status, &mut page);
+    add_load_metrics(status, &mut page);
     let stats = &status.stats;
+    stats.counters.iter().for_each(|(name, help, count)| page.counter(name, help, count));
     page.gauge(
         "uptime_seconds",
         "Time since the server started.",
@@ -107,11 +108,6 @@ fn add_consensus_metrics(status: &NodeStatus, page: &mut MetricsPage) {
         u8::from(status.leader.is_some()),
     );
     page.gauge("is_leader", "Whether this server leads: 1 or 0.", u8::from(own));
-    page.counter(
-        "leader_changes_seen_total",
-        "Times that another leader, or none, was seen.",
-        status.stats.leader_changes,
-    );
     page.gauge("term", "The current term.", status.term.0);
     page.gauge("last_index", "The last entry of the log.", last);
     page.gauge("durable_index", "The last entry that is on this disk.", status.durable_index.0);
@@ -136,11 +132,6 @@ fn add_consensus_metrics(status: &NodeStatus, page: &mut MetricsPage) {
         "Entries in the log that are not committed yet.",
         last.saturating_sub(status.commit_index.0),
     );
-    page.counter(
-        "proposals_failed_total",
-        "Requests of clients that were refused.",
-        status.stats.refused,
-    );
 }
 
 fn add_log_metrics(status: &NodeStatus, page: &mut MetricsPage) {
@@ -162,12 +153,6 @@ fn add_log_metrics(status: &NodeStatus, page: &mut MetricsPage) {
         "wal_write_pending_seconds",
         "How long the write to the log that is under way has taken so far; 0 if there is none.",
         micros_to_seconds(stats.log_write_ms * 1000),
-    );
-    page.counter("wal_writes_total", "Writes to the log.", stats.log_writes);
-    page.counter(
-        "wal_written_bytes_total",
-        "Bytes written to the log, padding included.",
-        stats.log_bytes,
     );
     page.gauge(
         "wal_free_bytes",
@@ -192,13 +177,8 @@ fn add_state_machine_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     each("state_max_bytes", "Bytes at which it takes no more.", |usage| usage.bytes_max);
 }
 
-fn add_client_and_peer_metrics(status: &NodeStatus, page: &mut MetricsPage) {
+fn add_load_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     let stats = &status.stats;
-    page.counter(
-        "client_requests_total",
-        "Requests of clients, forwarded ones included.",
-        stats.requests,
-    );
     page.write_header(
         "client_request_duration_seconds",
         "summary",
@@ -208,28 +188,6 @@ fn add_client_and_peer_metrics(status: &NodeStatus, page: &mut MetricsPage) {
         let name = format!("client_request_duration_seconds{{quantile=\"{quantile}\"}}");
         page.write_sample(&name, micros_to_seconds(micros));
     }
-    page.counter(
-        "peer_appends_sent_total",
-        "AppendEntries with entries that were sent.",
-        stats.appends_sent,
-    );
-    page.counter(
-        "peer_appends_received_total",
-        "AppendEntries with entries that were received.",
-        stats.appends_received,
-    );
-    page.counter("peer_entries_sent_total", "Entries in those that were sent.", stats.entries_sent);
-    page.counter(
-        "network_reads_total",
-        "Reads from sockets that brought something.",
-        stats.socket_reads,
-    );
-    page.counter(
-        "network_writes_total",
-        "Writes to sockets that took something.",
-        stats.socket_writes,
-    );
-    page.counter("wakeups_total", "Times that the server woke up.", stats.wakeups);
     page.counter(
         "processor_seconds_total",
         "What the server's process has worked, all its threads together.",
@@ -276,8 +234,8 @@ impl MetricsPage {
 mod tests {
     use std::collections::BTreeMap;
 
-    use raftwright_protocol::stats::Stats;
-    use raftwright_protocol::{Index, LogId, MembershipState, NodeId, Term};
+    use raftwright_protocol::stats::{Counters, Stats};
+    use raftwright_protocol::{Index, LogId, MembershipState, NodeId, ServerRole, Term};
 
     use super::*;
 
@@ -287,7 +245,7 @@ mod tests {
             address: "a\"b\\:9990".into(),
             cluster: Some(7),
             membership_state: MembershipState::Member,
-            role: "leader".into(),
+            role: ServerRole::Leader,
             term: Term(4),
             leader: Some((NodeId(2), ":9990".into())),
             last_log_id: LogId { term: Term(4), index: Index(12) },
@@ -296,7 +254,8 @@ mod tests {
             applied_index: Index(9),
             snapshots: Box::default(),
             version: "0.1.0".into(),
-            formats: (2, 2),
+            format: 2,
+            newest_format: 2,
             diverged_at: None,
             awaits_init: false,
             claims: Vec::new(),
@@ -304,7 +263,7 @@ mod tests {
                 uptime_ms: 1_500,
                 sync_buckets: [vec![0, 3, 4], vec![0; 13], vec![1]].concat(),
                 sync_total_us: 2_500_000,
-                refused: 5,
+                counters: Counters { refused: 5, ..Counters::default() },
                 usage: vec![Usage { what: "text log".into(), bytes: 7, bytes_max: 9 }],
                 certificate_seconds: Some(86_400),
                 ..Stats::default()

@@ -12,14 +12,14 @@ use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use futures_util::stream::{self, Stream};
-use raftwright::client::Client;
+use raftwright::Admin;
 use raftwright_etcd::Etcd;
 
 use crate::backups::BackupDir;
 use crate::health::{Readiness, TIMEOUT, own_status};
 use crate::listen::Content;
 use crate::page::ClusterMonitor;
-use crate::source::{HttpSource, create_client};
+use crate::source::HttpSource;
 use crate::{metrics, page};
 
 /// Delay before a page that lost its connection reconnects.
@@ -29,8 +29,8 @@ const RETRY: Duration = Duration::from_secs(1);
 pub(crate) struct App {
     /// `false` if a whole cluster is served.
     is_server: bool,
-    /// Client for reads, from that server or from any server of the cluster.
-    node: Client,
+    /// That server, or any server of the cluster.
+    node: Admin,
     readiness: Readiness,
     backups: Option<BackupDir>,
     watch: Arc<ClusterMonitor>,
@@ -41,12 +41,13 @@ pub(crate) struct App {
 
 impl App {
     pub(crate) fn new(source: &HttpSource<'_>) -> io::Result<Self> {
+        let node = source.admin(TIMEOUT)?;
         Ok(Self {
             is_server: source.own.is_some(),
-            node: create_client(source.client_options, source.endpoints(), TIMEOUT)?,
             readiness: Readiness::new(source.client_options),
             backups: source.backup_dir.clone().map(BackupDir::new),
-            watch: Arc::new(ClusterMonitor::new(source)),
+            watch: Arc::new(ClusterMonitor::new(source, node.clone())),
+            node,
             etcd: None,
             other_routes: source.routes.clone(),
         })

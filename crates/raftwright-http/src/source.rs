@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use axum::Router;
-use raftwright::Node;
 use raftwright::client::{Client, ClientOptions};
+use raftwright::{Admin, ClientError, Node, Outcome, Pending};
 use raftwright_protocol::Address;
 use raftwright_store::Store;
 
@@ -32,12 +32,10 @@ pub struct HttpSource<'a> {
 /// The server that this process runs.
 #[derive(Clone, Copy)]
 pub struct OwnServer<'a> {
-    /// Its node, for etcd's API.
+    /// Its node.
     pub node: &'a Node<Store>,
     /// Its address for other members.
     pub address: &'a Address,
-    /// The address at which this machine reaches it.
-    pub endpoint: &'a Address,
 }
 
 impl Default for HttpSource<'_> {
@@ -54,10 +52,32 @@ impl Default for HttpSource<'_> {
 }
 
 impl HttpSource<'_> {
-    /// Returns the addresses that get requests: the server of this process, or else any member.
-    pub fn endpoints(&self) -> Vec<Address> {
-        self.own.map_or_else(|| self.known.to_vec(), |own| vec![own.endpoint.clone()])
+    /// Returns the way to the server of this process, or else to any member.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the system has no thread left.
+    pub fn admin(&self, timeout: Duration) -> io::Result<Admin> {
+        Ok(match self.own {
+            Some(own) => Admin::clone(&own.node.with_timeout(timeout)),
+            None => {
+                Admin::clone(&*create_client(self.client_options, self.known.to_vec(), timeout)?)
+            }
+        })
     }
+}
+
+/// Waits for an answer, at most for this time. The timeouts of a node are kept by its event loop, so they
+/// do not help if that hangs.
+///
+/// # Errors
+///
+/// The request has failed, or the time is over.
+pub async fn answer_within<T>(limit: Duration, answer: Pending<T>) -> Result<T, ClientError> {
+    tokio::time::timeout(limit, answer).await.unwrap_or_else(|_| {
+        let what = format!("no answer within {} ms", limit.as_millis());
+        Err(ClientError { outcome: Outcome::NotApplied, reason: None, what, request: None })
+    })
 }
 
 /// Creates a client that sends its requests to these servers.

@@ -11,7 +11,7 @@ pub mod client_core;
 pub mod format;
 mod handshake;
 pub mod payload;
-mod report;
+pub mod report;
 pub mod request;
 pub mod session;
 pub mod users;
@@ -21,14 +21,15 @@ pub use raftwright_core::{Index, LogId, Membership, NodeId, Random, RequestId, T
 
 pub use address::{Address, AddressError, AddressList};
 pub use handshake::{bootstrap, credential, earlier_starts, hello, refused};
-pub use report::{diagnosis, stats, status};
+pub use report::problem::{MemberProblem, ProblemKind};
+pub use report::{Sections, ServerReport, diagnosis, stats, status};
 pub use request::{
-    Answer, Changed, Consistency, InitObstacle, MemberChange, MemberName, Outcome, ReadAnswer,
-    Reason, Refusal, Reply, Request, WaitCondition,
+    Allowed, Answer, Changed, Consistency, InitObstacle, MemberChange, MemberName, Outcome,
+    ReadAnswer, Reason, Refusal, Repeat, Reply, Request, Rules, WaitCondition,
 };
 pub use session::{ClientId, RequestName, RequestToken, WINDOW_MAX, WriteResult};
 pub use status::{
-    AddressClaim, KnownMember, MemberRow, MembersView, MembershipState, NodeStatus,
+    AddressClaim, KnownMember, MemberRow, MembersView, MembershipState, NodeStatus, ServerRole,
     SnapshotTransfer, SnapshotsView,
 };
 pub use users::UserId;

@@ -96,7 +96,7 @@ impl Builder {
     /// node waits to be added to a cluster. Ignored once the directory has state.
     ///
     /// If this node is the only initial member and other machines can reach it, it creates the
-    /// cluster only after [`Node::init`]. Otherwise it would create a second one after the loss of
+    /// cluster only after [`Admin::init`](crate::Admin::init). Otherwise it would create a second one after the loss of
     /// its directory.
     #[must_use]
     pub fn cluster(mut self, initial_members: impl IntoIterator<Item = Address>) -> Self {

@@ -1,20 +1,18 @@
 //! The handle of a running node.
 
 use std::fmt;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use raftwright_protocol::client_core::{ClientError, Op, Success};
+use raftwright_protocol::client_core::{ClientError, Op};
 use raftwright_protocol::format::commands_version;
-use raftwright_protocol::users::AdminCommand;
-use raftwright_protocol::{
-    Address, Answer, Changed, Consistency, MemberChange, MemberName, MembersView, NodeStatus,
-    Outcome, UserId, WaitCondition,
-};
+use raftwright_protocol::{Address, Answer, Consistency, Outcome, Request, UserId, WaitCondition};
 use raftwright_server::users::Users;
 use raftwright_server::{Codec, StateMachine, StateView};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 
+use crate::clients::admin::{Admin, take};
 use crate::clients::driver::Submission;
 use crate::clients::local_client::DEFAULT_TIMEOUT;
 use crate::clients::pending::Pending;
@@ -30,13 +28,13 @@ use crate::{Failure, Faults};
 /// All functions may be called in any thread, inside and outside of a runtime, and never block it.
 /// Outside, use [`Pending::wait`] and [`block_on`](crate::block_on).
 ///
+/// [`Admin`] has its requests about the cluster itself, such as the status and changes of members.
+///
 /// When the last clone is dropped, the node ends like after [`Node::stop`].
 pub struct Node<M> {
     shared: Arc<SharedHandle>,
     state: StateView<M>,
-    timeout: Option<Duration>,
-    user: UserId,
-    is_urgent: bool,
+    admin: Admin,
 }
 
 #[derive(Debug)]
@@ -87,14 +85,17 @@ impl<M: StateMachine> Node<M> {
         state: StateView<M>,
     ) -> Self {
         let shared = Arc::new(SharedHandle { events, end, security, address, observed });
-        Self { shared, state, timeout: None, user: UserId::ROOT, is_urgent: false }
+        let node = Arc::clone(&shared);
+        Self { shared, state, admin: Admin::new(move |submission| node.submit(submission)) }
     }
 
     /// Returns a handle whose operations have this time limit, with all their attempts. Without it, the
     /// limit is five seconds.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
-        Self { timeout: Some(timeout), ..self.clone() }
+        let mut node = self.clone();
+        node.admin.timeout = Some(timeout);
+        node
     }
 
     /// Returns a handle for small writes that must arrive before a cluster time, such as renewals of leases.
@@ -102,20 +103,24 @@ impl<M: StateMachine> Node<M> {
     /// also accepts them if [`StateMachine::admits`] is undecided.
     #[must_use]
     pub fn urgent(&self) -> Self {
-        Self { is_urgent: true, ..self.clone() }
+        let mut node = self.clone();
+        node.admin.is_urgent = true;
+        node
     }
 
     /// Returns a handle that acts for this user: what it sends needs the user's permissions. [`Node::read`] does
     /// not check them; see [`Node::users`].
     #[must_use]
     pub fn as_user(&self, user: UserId) -> Self {
-        Self { user, ..self.clone() }
+        let mut node = self.clone();
+        node.admin.user = user;
+        node
     }
 
     /// Returns the user for whom this handle acts.
     #[must_use]
     pub const fn user(&self) -> UserId {
-        self.user
+        self.admin.user
     }
 
     /// Returns the users and roles that this node knows. They are never older than data that was read before
@@ -123,20 +128,6 @@ impl<M: StateMachine> Node<M> {
     #[must_use]
     pub fn users(&self) -> Arc<Users> {
         self.state.users()
-    }
-
-    /// Changes the users and roles. Returns the reason if nothing was changed.
-    ///
-    /// # Errors
-    /// [`ClientError::outcome`] says if the command may have been carried out.
-    pub fn administer(&self, command: AdminCommand) -> Pending<Result<(), String>> {
-        self.submit(Op::Administer(command), |success| match success.answer {
-            Answer::Written { response, .. } => Some(match &*response {
-                [] => Ok(()),
-                why => Err(String::from_utf8_lossy(why).into_owned()),
-            }),
-            _ => None,
-        })
     }
 
     /// Sends a command to the leader, which may be this node. Completes with the response of the state
@@ -196,10 +187,8 @@ impl<M: StateMachine> Node<M> {
         let within = u32::try_from(timeout.as_millis() / 2).unwrap_or(u32::MAX);
         let wait = Some(WaitCondition { after: version, within });
         let (query, consistency) = (bytes::Bytes::new(), Consistency::Local);
-        self.submit(Op::Read { query, consistency, wait }, |success| match success.answer {
-            Answer::Read(answer) => Some(answer.version),
-            _ => None,
-        })
+        let request = Request::Read { query, consistency, wait };
+        self.send(request, take!(Answer::Read(answer), _ => answer.version))
     }
 
     /// Returns `true` if the node has ended.
@@ -208,30 +197,8 @@ impl<M: StateMachine> Node<M> {
         self.shared.end.borrow().is_some()
     }
 
-    /// Returns the status of this node.
-    ///
-    /// # Errors
-    /// The node has ended.
-    pub fn status(&self) -> Pending<NodeStatus> {
-        self.submit(Op::Status, |success| match success.answer {
-            Answer::Status(status) => Some(*status),
-            _ => None,
-        })
-    }
-
-    /// Returns the members of the cluster, as the leader sees them.
-    ///
-    /// # Errors
-    /// No leader has answered within the time limit, or the node has ended.
-    pub fn members(&self) -> Pending<MembersView> {
-        self.submit(Op::Members, |success| match success.answer {
-            Answer::Members(view) => Some(*view),
-            _ => None,
-        })
-    }
-
     /// Sets a number that the status of this node contains from now on, such as the length of a queue. It is not
-    /// replicated. Use a few short names, because the whole status has to fit into a message of 64 KiB.
+    /// replicated. Use a few short names, because the whole status has to fit into one report.
     pub fn set_gauge(&self, name: &'static str, value: u64) {
         self.shared.observed.set_gauge(name, value);
     }
@@ -251,91 +218,23 @@ impl<M: StateMachine> Node<M> {
     /// # Errors
     /// The node has ended.
     pub fn commands_version(&self) -> Pending<u32> {
-        self.submit(Op::Status, |success| match success.answer {
-            Answer::Status(status) => Some(commands_version(status.formats.0)),
-            _ => None,
-        })
-    }
-
-    /// Lets the cluster use the newest version of the commands, which every member must understand.
-    /// Afterwards, no member can go back to an older program. Returns the version of the commands.
-    ///
-    /// # Errors
-    /// A member is not connected, or runs an older program: the error names it.
-    pub fn finish_upgrade(&self) -> Pending<u32> {
-        self.submit(Op::FinishUpgrade, |success| match success.answer {
-            Answer::UpgradeFinished { format } => Some(commands_version(format)),
-            _ => None,
-        })
-    }
-
-    /// Creates a new cluster with this node as its only member, and returns the id of the cluster. A node
-    /// waits for this if [`Builder::cluster`](crate::Builder::cluster) names only itself, and other machines
-    /// can reach it.
-    ///
-    /// Call it when an operator asks for it, never at each start: a node that has lost its data would create a
-    /// second cluster. A node that has just started first listens for the members of an existing cluster, for
-    /// an election timeout and two seconds.
-    ///
-    /// # Errors
-    /// [`Reason::CannotInit`](raftwright_protocol::Reason::CannotInit): the node has a cluster, was started to join
-    /// one, or is dialled by the members of one.
-    pub fn init(&self) -> Pending<u128> {
-        self.submit(Op::Init, |success| match success.answer {
-            Answer::Initialized { cluster } => Some(cluster),
-            _ => None,
-        })
-    }
-
-    /// Adds the server at this address to the cluster. Completes when it has a vote. Start it before,
-    /// without [`Builder::cluster`](crate::Builder::cluster).
-    ///
-    /// # Errors
-    /// [`ClientError::outcome`] says if the server may have been added.
-    pub fn add_member(&self, address: &Address) -> Pending<()> {
-        self.submit(Op::Change(MemberChange::Add(address.to_string())), |_| Some(()))
-    }
-
-    /// Removes the member with this address from the cluster.
-    ///
-    /// # Errors
-    /// [`ClientError::outcome`] says if the member may have been removed.
-    pub fn remove_member(&self, address: &Address) -> Pending<()> {
-        let name = MemberName::Address(address.to_string());
-        self.submit(Op::Change(MemberChange::Remove(name)), |_| Some(()))
-    }
-
-    /// Changes the members of the cluster. Completes when the change is done. Dropping the result does not
-    /// cancel it.
-    ///
-    /// # Errors
-    /// [`ClientError::outcome`] says if the members may have been changed.
-    pub fn change_members(&self, change: MemberChange) -> Pending<Changed> {
-        self.submit(Op::Change(change), |success| match success.answer {
-            Answer::Changed(changed) => Some(changed),
-            _ => None,
-        })
-    }
-
-    /// Hands leadership over to the member with this address.
-    ///
-    /// # Errors
-    /// [`ClientError::outcome`] says if that member may lead now.
-    pub fn transfer(&self, to: &Address) -> Pending<()> {
-        self.submit(Op::Transfer(Some(to.to_string())), |_| Some(()))
+        self.send(
+            Request::STATUS,
+            take!(Answer::Report(report), _ => commands_version(report.status.format)),
+        )
     }
 
     /// Cuts this node off from the other members, or slows it down, until the next call. This is for experiments:
     /// it needs no root privileges. The faults are not stored.
     pub fn set_faults(&self, faults: Faults) {
-        self.send(NodeRequest::SetFaults(faults));
+        self.shared.send(NodeRequest::SetFaults(faults));
     }
 
     /// Returns the changes of this node's role, and of the leader that it knows.
     #[must_use]
     pub fn leadership(&self) -> LeadershipChanges {
         let (changes, receiver) = mpsc::unbounded_channel();
-        self.send(NodeRequest::WatchLeadership(changes));
+        self.shared.send(NodeRequest::WatchLeadership(changes));
         LeadershipChanges(receiver)
     }
 
@@ -376,29 +275,8 @@ impl<M: StateMachine> Node<M> {
 
     /// Waits until the state machine has reached the index of a read, without reading.
     async fn reach(&self, consistency: Consistency) -> Result<(), ClientError> {
-        let op = Op::Read { query: bytes::Bytes::new(), consistency, wait: None };
-        self.submit(op, |_| Some(())).await
-    }
-
-    fn submit<T>(&self, op: Op, take: fn(Success) -> Option<T>) -> Pending<T> {
-        let (done, result) = oneshot::channel();
-        let timeout = self.timeout.map(|timeout| {
-            u64::try_from(timeout.as_millis())
-                .unwrap_or(u64::MAX)
-                .min(crate::clients::remote_client::TIMEOUT_MAX)
-        });
-        self.shared.submit(Submission {
-            op,
-            user: self.user,
-            timeout,
-            is_urgent: self.is_urgent,
-            done,
-        });
-        Pending::new(result, take)
-    }
-
-    fn send(&self, request: NodeRequest) {
-        self.shared.send(request);
+        let request = Request::Read { query: bytes::Bytes::new(), consistency, wait: None };
+        self.send(request, |_| Some(())).await
     }
 }
 
@@ -432,10 +310,18 @@ impl Drop for SharedHandle {
     }
 }
 
+impl<M> Deref for Node<M> {
+    type Target = Admin;
+
+    fn deref(&self) -> &Admin {
+        &self.admin
+    }
+}
+
 impl<M> Clone for Node<M> {
     fn clone(&self) -> Self {
         let (shared, state) = (Arc::clone(&self.shared), self.state.clone());
-        Self { shared, state, timeout: self.timeout, user: self.user, is_urgent: self.is_urgent }
+        Self { shared, state, admin: self.admin.clone() }
     }
 }
 

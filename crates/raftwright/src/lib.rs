@@ -62,11 +62,12 @@ use std::{fmt, io};
 
 pub use builder::{Builder, node};
 pub use bytes::Bytes;
+pub use clients::admin::Admin;
 pub use clients::pending::{Pending, block_on};
 pub use handle::{Leadership, LeadershipChanges, Node};
 pub use raftwright_protocol::client_core::ClientError;
 pub use raftwright_protocol::{
-    Address, AddressList, Consistency, LogId, NodeStatus, Outcome, UserId,
+    Address, AddressList, Consistency, LogId, NodeStatus, Outcome, ServerRole, UserId,
 };
 #[cfg(feature = "serde")]
 pub use raftwright_server::json_codec;
@@ -82,16 +83,17 @@ pub use security::secret::{Secret, new_secret_advice};
 /// Clients in other processes, which connect to the members of a cluster.
 pub mod client {
     pub use raftwright_protocol::{
-        Changed, MemberChange, MemberName, MembersView, ReadAnswer, Reason, RequestName,
-        WaitCondition, WriteResult,
+        Changed, MemberChange, MemberName, MembersView, ReadAnswer, Reason, RequestName, Sections,
+        ServerReport, WaitCondition, WriteResult,
     };
 
-    pub use crate::clients::remote_client::{Client, ClientOptions, Served, Written};
+    pub use crate::clients::admin::Served;
+    pub use crate::clients::remote_client::{Client, ClientOptions, Written};
     pub use crate::security::certificates::ClientCertificate;
     pub use crate::security::join_tokens::{create_join_token, redeem_join_token};
 }
 
-/// Users and roles, for [`client::Client::administer`] and for the permissions of state machines.
+/// Users and roles, for [`Admin::administer`] and for the permissions of state machines.
 pub mod users {
     pub use raftwright_protocol::users::{
         Access, AdminCommand, AuditRecord, CERTIFICATE_PREFIX, Permission, Permissions, ROOT_ROLE,

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftwright::{
-    Address, Consistency, Entry, FailureClass, Leadership, Node, Outcome, Snapshot, StateMachine,
-    block_on, node,
+    Address, Consistency, Entry, FailureClass, Leadership, Node, Outcome, ServerRole, Snapshot,
+    StateMachine, block_on, node,
 };
 use support::{TIMEOUT, free_port};
 use tempfile::TempDir;
@@ -110,7 +110,7 @@ fn a_slow_command_costs_no_election() {
         block_on(node.ready()).expect("a leader");
     }
     let is_leader = |(node, _): &&(Node<Counter>, TempDir)| {
-        node.status().wait().expect("a running node").role == "leader"
+        node.status().wait().expect("a running node").role == ServerRole::Leader
     };
     let (leader, _) = nodes.iter().find(is_leader).expect("a leader");
     let mut changes = leader.leadership();
@@ -125,7 +125,7 @@ fn a_slow_command_costs_no_election() {
     let changed = runtime
         .block_on(async { tokio::time::timeout(5 * ELECTION_TIMEOUT, changes.next()).await });
     assert!(changed.is_err(), "the leader changed: {changed:?}");
-    assert_eq!(leader.status().wait().expect("an answer").role, "leader");
+    assert_eq!(leader.status().wait().expect("an answer").role, ServerRole::Leader);
 
     gate.open();
     assert_eq!((slow.wait().ok(), other.wait().ok()), (Some(1), Some(2)));

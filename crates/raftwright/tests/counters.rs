@@ -101,10 +101,10 @@ impl Cluster {
         };
         Costs {
             syncs: each(|stats| stats.syncs),
-            log_writes: each(|stats| stats.log_writes),
-            socket_reads: each(|stats| stats.socket_reads),
-            socket_writes: each(|stats| stats.socket_writes),
-            wakeups: each(|stats| stats.wakeups),
+            log_writes: each(|stats| stats.counters.log_writes),
+            socket_reads: each(|stats| stats.counters.socket_reads),
+            socket_writes: each(|stats| stats.counters.socket_writes),
+            wakeups: each(|stats| stats.counters.wakeups),
             allocations: (allocated.allocations + allocated.reallocations) as f64 / writes as f64,
         }
     }

@@ -29,7 +29,7 @@ fn ask_without_listening(place: &Place) {
     socket.connect(&SocketAddr::from(([127, 0, 0, 1], place.port)).into()).expect("a connection");
     let mut client = Wire::new(TcpStream::from(socket));
     client.say(&place.hello(Role::Client, PeerIdentity::default()));
-    let ask = Frame::Request { id: 1, request: Request::Status }.encode();
+    let ask = Frame::Request { id: 1, request: Request::STATUS }.encode();
     let asks = ask.slices().flat_map(|slice| slice.to_vec()).collect::<Vec<u8>>().repeat(64);
     client.stream.set_write_timeout(Some(Duration::from_millis(300))).expect("a timeout");
     let deaf = loop {

@@ -28,7 +28,7 @@ pub(crate) fn list_members(ask: &Ask, output: &Printer) -> Result<(), Problem> {
         output.write_note(&format!("a membership change is in progress: {job}"));
     }
     let objects = view.members.iter().map(member_object).collect();
-    output.write_table(&table, "members", objects, members_object_without_rows(&view))
+    output.write_table(&table, "members", objects, json!(view))
 }
 
 const fn member_role(row: &MemberRow) -> &'static str {
@@ -41,29 +41,14 @@ const fn member_role(row: &MemberRow) -> &'static str {
 }
 
 fn member_object(row: &MemberRow) -> Value {
-    json!({
-        "id": row.id.0,
-        "address": row.address,
-        "role": member_role(row),
-        "voter": row.voter,
-        "match_index": row.match_index.map(|index| index.0),
-        "connected": row.connected,
-    })
+    let mut object = json!(row);
+    object["role"] = member_role(row).into();
+    object
 }
 
 /// Returns the list of members as a JSON object, with everything that `member list` shows.
 pub(crate) fn members_object(view: &MembersView) -> Value {
-    let mut document = members_object_without_rows(view);
+    let mut document = json!(view);
     document["members"] = view.members.iter().map(member_object).collect();
     document
-}
-
-fn members_object_without_rows(view: &MembersView) -> Value {
-    json!({
-        "leader": view.leader.map(|id| id.0),
-        "joint": view.joint,
-        "job": view.job,
-        "index": view.index.0,
-        "answered_by": view.answered_by,
-    })
 }

@@ -27,7 +27,7 @@ use crate::args::Tuning;
 use crate::commands::JoinToken;
 use crate::errors::Problem;
 use crate::exit::Exit;
-use crate::machine::{self, is_wildcard};
+use crate::machine;
 use crate::output::Printer;
 use crate::select::{FlagNames, Selection, find_own_address};
 use crate::{datadir, secret, signals};
@@ -161,10 +161,9 @@ fn serve_http(
     output: &Printer,
 ) -> Result<(), Problem> {
     let tuning = &options.tuning;
-    let endpoint = tuning.bind.as_ref().map_or_else(|| own.clone(), local_address);
     let common_name_users = tuning.common_name_users;
     let source = http::HttpSource {
-        own: Some(http::OwnServer { node, address: own, endpoint: &endpoint }),
+        own: Some(http::OwnServer { node, address: own }),
         known: options.cluster.as_deref().unwrap_or_default(),
         backup_dir: tuning.backup_dir.clone(),
         tls: certificates.map(|certificates| http::Tls { certificates, common_name_users }),
@@ -281,14 +280,6 @@ fn node_builder(
     let mut snapshots = bytes.map_or_else(SnapshotLimits::default, SnapshotLimits::every);
     snapshots.entries = options.tuning.snapshot_entries.unwrap_or(snapshots.entries);
     builder.snapshots(snapshots)
-}
-
-/// Returns the address at which this machine reaches a server that listens at `bind`.
-fn local_address(bind: &Address) -> Address {
-    match is_wildcard(bind.host().unwrap_or_default()) {
-        true => Address::local(bind.port()),
-        false => bind.clone(),
-    }
 }
 
 /// Returns the limits of the state machine, which depend on this machine's memory.

@@ -16,7 +16,7 @@ mod watch;
 
 use std::time::Duration;
 
-use raftwright_protocol::{Address, NodeStatus};
+use raftwright_protocol::{Address, NodeStatus, Sections, ServerReport};
 use serde_json::Value;
 
 use super::ask::Ask;
@@ -42,15 +42,15 @@ pub(crate) fn run(options: &StatusOptions, output: &Printer) -> Result<(), Probl
 }
 
 fn show_status_once(ask: &Ask, output: &Printer) -> Result<StatusReport, Problem> {
-    let report = StatusReport::of(survey::survey_servers::<NodeStatus>(ask)?);
+    let report = StatusReport::of(survey::survey_servers(ask, Sections::STATUS)?);
     show_status_report(&report, output)?;
     Ok(report)
 }
 
 /// Returns the status of one server that answered, as a JSON object.
 pub(crate) fn member_object(address: &Address, status: NodeStatus) -> Value {
-    let report =
-        StatusReport::of(vec![SurveyedServer { address: address.clone(), answer: Ok(status) }]);
+    let answer = Ok(ServerReport::of(status, Sections::STATUS));
+    let report = StatusReport::of(vec![SurveyedServer { address: address.clone(), answer }]);
     // The other rows are members that were not asked.
     let own = report.rows.iter().find(|row| row.answer.is_ok());
     own.map(view::row_object).unwrap_or_default()

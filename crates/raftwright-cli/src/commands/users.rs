@@ -69,7 +69,7 @@ fn read_password() -> Result<String, Problem> {
 
 /// Returns the users and roles of the cluster, and some of the last audit records.
 pub(super) fn view(ask: &Ask, audit_records: u32, output: &Printer) -> Result<UsersView, Problem> {
-    ask.client(output)?.users(audit_records).wait().map_err(|error| ask.problem(&error, READ))
+    ask.client(output)?.list_users(audit_records).wait().map_err(|error| ask.problem(&error, READ))
 }
 
 fn change(ask: &Ask, command: AdminCommand, output: &Printer) -> Result<(), Problem> {

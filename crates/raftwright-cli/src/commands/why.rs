@@ -11,7 +11,7 @@ mod tests;
 mod view;
 mod wording;
 
-use raftwright_protocol::diagnosis::Diagnosis;
+use raftwright_protocol::Sections;
 use serde_json::json;
 
 use super::ask::Ask;
@@ -20,7 +20,7 @@ use crate::errors::Problem;
 use crate::output::{Format, Printer};
 
 pub(crate) fn run(ask: &Ask, output: &Printer) -> Result<(), Problem> {
-    let heard = survey::survey_servers::<Diagnosis>(ask)?;
+    let heard = survey::survey_servers(ask, Sections::DIAGNOSIS)?;
     let verdict = findings::find_problems(&heard);
     match output.format {
         Format::Table => output.write_text(&view::format_findings(&verdict))?,

@@ -35,6 +35,7 @@ pub enum Message {
 
 /// Request for a vote or a pre-vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct RequestVote {
     /// Term of the candidate; in a pre-vote, the term in which it would campaign.
     pub term: Term,
@@ -57,6 +58,8 @@ pub struct VoteResponse {
 
 /// Reason for refusing a vote or a pre-vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
 pub enum VoteRefusal {
     /// The voter's term is higher; the response contains it.
     StaleTerm,
@@ -111,6 +114,8 @@ pub struct AppendEntriesResponse {
 
 /// Result of an `AppendEntries` at the follower: the logs match, or the message is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
 pub enum AppendResult {
     /// The follower's log is durable and equal to the leader's up to this index.
     Match(Index),
@@ -150,6 +155,8 @@ pub struct ReadIndexResponse {
 
 /// Reason for refusing a linearizable read. A read changes nothing, so it may always be repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
 pub enum ReadRefused {
     /// The member does not lead, or no longer leads, or its connection to the leader is down.
     NotLeader {

@@ -6,22 +6,29 @@ use core::ops::{Add, Sub};
 
 use crate::interface::membership::Membership;
 
+/// Upper bound of received terms, indexes and ids, so that adding to them cannot overflow.
+pub const NUMBER_MAX: u64 = 1 << 62;
+
 /// Id of a member. Initial members have the ids 1 to n, later members higher ones. An id is never
 /// reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct NodeId(pub u64);
 
 /// A term (paper, section 5.1): Raft's logical time. Zero is before the first election.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct Term(pub u64);
 
 /// Position of an entry in the log. The first entry has index 1; zero is "before the log".
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct Index(pub u64);
 
 /// Identity of an entry: two entries with the same term and index are equal (Log Matching, paper,
 /// figure 3). Printed as `index@term`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct LogId {
     /// Term of the entry. It is the first field, so that ordering two log ids orders two logs by
     /// how up-to-date they are (paper, section 5.4.1).
@@ -183,6 +190,50 @@ impl fmt::Display for HardState {
         match self.voted_for {
             Some(id) => write!(f, "vote={id}@{}", self.term),
             None => write!(f, "vote=none@{}", self.term),
+        }
+    }
+}
+
+/// Deserialized values come from other processes, so their ranges are checked.
+#[cfg(feature = "serde")]
+mod checked {
+    use serde::de::{Deserialize, Deserializer, Error};
+
+    use super::{Index, LogId, NUMBER_MAX, NodeId, Term};
+
+    fn number<'de, D: Deserializer<'de>>(from: D, min: u64) -> Result<u64, D::Error> {
+        let number = Some(u64::deserialize(from)?).filter(|n| (min..NUMBER_MAX).contains(n));
+        number.ok_or_else(|| Error::custom("a number out of range"))
+    }
+
+    impl<'de> Deserialize<'de> for NodeId {
+        fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+            number(from, 1).map(Self)
+        }
+    }
+
+    impl<'de> Deserialize<'de> for Term {
+        fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+            number(from, 0).map(Self)
+        }
+    }
+
+    impl<'de> Deserialize<'de> for Index {
+        fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+            number(from, 0).map(Self)
+        }
+    }
+
+    impl<'de> Deserialize<'de> for LogId {
+        fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+            #[derive(serde::Deserialize)]
+            struct Parts {
+                term: Term,
+                index: Index,
+            }
+            let Parts { term, index } = Parts::deserialize(from)?;
+            let id = ((index.0 == 0) == (term.0 == 0)).then_some(Self { term, index });
+            id.ok_or_else(|| Error::custom("an index without a term, or a term without an index"))
         }
     }
 }

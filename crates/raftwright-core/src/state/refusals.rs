@@ -56,6 +56,8 @@ pub struct Refused {
 
 /// A peer's refused request, such as a request for a vote, with the reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
 pub enum RefusedRequest {
     /// A request for a vote or a pre-vote.
     Vote {

@@ -172,10 +172,8 @@ impl Etcd {
 
     /// Begins or ends an invitation.
     async fn change_invitations(&self, command: AdminCommand) -> Result<(), Status> {
-        self.node
-            .administer(command)
-            .await?
-            .map_err(|text| Status::refusal(Code::FailedPrecondition, text))
+        let (changed, _) = self.node.administer(command).await?;
+        changed.map_err(|text| Status::refusal(Code::FailedPrecondition, text))
     }
 
     /// Returns the address in a peer URL, written like the addresses of the members.
@@ -204,7 +202,7 @@ impl Etcd {
     async fn give_vote(&self, address: &str) -> Result<bool, Status> {
         let change = self.node.change_members(MemberChange::Add(address.to_owned()));
         match timeout(VOTE_TIMEOUT, change).await {
-            Ok(Ok(Changed::Undone { .. })) => Err(not_enough_started()),
+            Ok(Ok((Changed::Undone { .. }, _))) => Err(not_enough_started()),
             Ok(changed) => changed.map(|_| true).map_err(change_error),
             Err(_) => Ok(false),
         }

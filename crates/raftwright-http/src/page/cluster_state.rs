@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use raftwright_protocol::stats::{Recent, TailEntry};
-use raftwright_protocol::{MemberRow, MembersView, NodeStatus};
+use raftwright_protocol::report::{TailEntry, TailKind};
+use raftwright_protocol::{MemberRow, MembersView, NodeStatus, ServerReport};
 use serde_json::{Value, json};
 
 /// Maximum number of events that a new page receives.
@@ -18,7 +18,7 @@ pub(super) enum StateUpdate {
     /// List of the members, from the leader.
     Members(MembersView),
     /// Answer of a member, or the error instead of one.
-    Member { address: String, answer: Result<Box<Recent>, String> },
+    Member { address: String, answer: Result<Box<ServerReport>, String> },
 }
 
 /// State of the cluster that the live page shows, combined from the answers of all members.
@@ -106,7 +106,7 @@ impl ClusterState {
         self.view = Some(view);
     }
 
-    fn apply_answer(&mut self, address: &str, mut recent: Recent, now: i64) {
+    fn apply_answer(&mut self, address: &str, mut recent: ServerReport, now: i64) {
         let Some(member) = self.find_member(address) else { return };
         let known = std::mem::take(&mut recent.status.members);
         let again = member
@@ -220,10 +220,10 @@ impl ObservedMember {
             "error": self.error,
             "voter": row.is_none_or(|row| row.voter || row.outgoing),
             "leaving": row.is_some_and(|row| row.outgoing && !row.voter),
-            "id": row.map(|row| row.id.0),
+            "id": row.map(|row| row.id),
         });
         if let Some(status) = &self.status {
-            object["status"] = status_object(status);
+            object["status"] = json!(status);
         }
         if with_tail {
             object["tail"] = self.tail.iter().map(log_entry_object).collect();
@@ -232,48 +232,20 @@ impl ObservedMember {
     }
 }
 
-fn status_object(status: &NodeStatus) -> Value {
-    let stats = &status.stats;
-    json!({
-        "id": status.id.map(|id| id.0),
-        "cluster": status.cluster.map(|id| format!("{id:032x}")),
-        "role": status.state(),
-        "term": status.term.0,
-        "leader": status.leader.as_ref().map(|(_, address)| address),
-        "log_start": status.snapshots.log_start.index.0,
-        "last_index": status.last_log_id.index.0,
-        "durable_index": status.durable_index.0,
-        "commit_index": status.commit_index.0,
-        "applied_index": status.applied_index.0,
-        "version": status.version,
-        "uptime_ms": stats.uptime_ms,
-        "appends_sent": stats.appends_sent,
-        "appends_received": stats.appends_received,
-        "sync_p50_us": stats.sync_p50_us,
-        "sync_p99_us": stats.sync_p99_us,
-        "request_p50_us": stats.request_p50_us,
-        "request_p99_us": stats.request_p99_us,
-        "disk_used": stats.disk_used,
-        "disk_free": stats.disk_free,
-        "problems": stats.problems,
-        "http": stats.http,
-        "gauges": stats.gauges,
-    })
-}
-
 /// Returns the index, term, kind, text and size of a log entry as JSON.
 fn log_entry_object(entry: &TailEntry) -> Value {
-    let text = match &*entry.kind {
-        "command" => raftwright_store::outline(&entry.text),
+    let text = match entry.kind {
+        TailKind::Command => raftwright_store::outline(&entry.text.clone().into()),
         _ => String::from_utf8_lossy(&entry.text).into_owned(),
     };
-    json!([entry.index.0, entry.term.0, entry.kind, text, entry.size])
+    json!([entry.index, entry.term, entry.kind, text, entry.size])
 }
 
 #[cfg(test)]
 mod tests {
-    use raftwright_protocol::stats::{RecentEvent, Stats};
-    use raftwright_protocol::{Index, MembershipState, NodeId, Term};
+    use raftwright_protocol::report::RecentEvent;
+    use raftwright_protocol::stats::Stats;
+    use raftwright_protocol::{Index, MembershipState, NodeId, ServerRole, Term};
 
     use super::*;
 
@@ -289,9 +261,9 @@ mod tests {
         let entry = |index: &u64| TailEntry {
             index: Index(*index),
             term: Term(1),
-            kind: "command".into(),
+            kind: TailKind::Command,
             // The text ends in the middle of a letter.
-            text: raftwright_store::message(&"I like caf\u{e9}".as_bytes()[..11]),
+            text: raftwright_store::message(&"I like caf\u{e9}".as_bytes()[..11]).into(),
             size: 36,
         };
         let status = NodeStatus {
@@ -299,13 +271,13 @@ mod tests {
             address: ":9990".into(),
             cluster: Some(7),
             membership_state: MembershipState::Member,
-            role: "leader".into(),
+            role: ServerRole::Leader,
             stats: Box::new(Stats { uptime_ms, ..Stats::default() }),
             ..NodeStatus::default()
         };
         let events = events.iter().map(event).collect();
         let tail = tail.iter().map(entry).collect();
-        let answer = Ok(Box::new(Recent { status, after: 0, events, tail }));
+        let answer = Ok(Box::new(ServerReport { status, events, tail, ..ServerReport::default() }));
         StateUpdate::Member { address: ":9990".into(), answer }
     }
 

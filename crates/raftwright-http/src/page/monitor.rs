@@ -6,15 +6,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use jiff::Timestamp;
+use raftwright::Admin;
 use raftwright::client::{Client, ClientOptions};
-use raftwright_protocol::Address;
-use raftwright_protocol::client_core::ClientNotice;
+use raftwright_protocol::Sections;
 use tokio::sync::{broadcast, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::cluster_state::{ClusterState, StateUpdate, TAIL};
-use crate::source::HttpSource;
+use crate::source::{HttpSource, answer_within};
 
 /// Interval at which each member is asked, and at which pages receive updates.
 const PERIOD: Duration = Duration::from_millis(200);
@@ -44,9 +44,8 @@ type TimedUpdate = (i64, StateUpdate);
 pub(crate) struct ClusterMonitor {
     /// Address of the server that serves the page, unless the page shows a whole cluster.
     own: Option<String>,
-    /// Endpoints that are asked for the members: that server, where this machine reaches it, or
-    /// any.
-    asked: Vec<Address>,
+    /// That server, or else any member. It is asked for the members.
+    asked: Admin,
     known: Vec<String>,
     client_options: fn() -> ClientOptions,
     shared: Mutex<MonitorState>,
@@ -59,10 +58,10 @@ struct MonitorState {
 }
 
 impl ClusterMonitor {
-    pub(crate) fn new(source: &HttpSource<'_>) -> Self {
+    pub(crate) fn new(source: &HttpSource<'_>, asked: Admin) -> Self {
         let own = source.own.map(|own| own.address.to_string());
         let known: Vec<String> = source.known.iter().map(ToString::to_string).collect();
-        let (asked, client_options) = (source.endpoints(), source.client_options);
+        let client_options = source.client_options;
         let shared = MonitorState {
             cluster: ClusterState::new(own.clone(), &known),
             changes: broadcast::channel(CHANGES_MAX).0,
@@ -93,7 +92,7 @@ impl ClusterMonitor {
         // Dropping the set ends all tasks.
         let mut tasks = JoinSet::new();
         let mut looked_at = BTreeMap::<String, AbortHandle>::new();
-        tasks.spawn(poll_members(self.asked.clone(), (self.client_options)(), updates.clone()));
+        tasks.spawn(poll_members(self.asked.clone(), updates.clone()));
         let mut ticks = interval(PERIOD);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut idle = 0;
@@ -114,14 +113,7 @@ impl ClusterMonitor {
             });
             for address in addresses {
                 looked_at.entry(address).or_insert_with_key(|at| {
-                    let own = self.own.as_ref().filter(|own| *own == at).and(self.asked.first());
-                    let options = (self.client_options)();
-                    tasks.spawn(poll_member_status(
-                        at.clone(),
-                        own.cloned(),
-                        options,
-                        updates.clone(),
-                    ))
+                    tasks.spawn(Arc::clone(&self).poll_report(at.clone(), updates.clone()))
                 });
             }
             let text = shared.cluster.render_changes(milliseconds_since_1970());
@@ -133,77 +125,51 @@ impl ClusterMonitor {
             }
         }
     }
-}
 
-/// Requests a member's status repeatedly, one request at a time, at its address or at `endpoint`.
-async fn poll_member_status(
-    address: String,
-    endpoint: Option<Address>,
-    options: ClientOptions,
-    updates: mpsc::Sender<TimedUpdate>,
-) {
-    let Some(endpoint) = endpoint.or_else(|| address.parse().ok()) else { return };
-    let Some(client) = create_member_client(&address, endpoint, options, &updates) else { return };
-    let mut ticks = interval(PERIOD);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut after, mut uptime) = (0, 0);
-    loop {
-        ticks.tick().await;
-        let answer = client.recent(after, TAIL).await;
-        if let Ok(recent) = &answer {
-            let now = recent.status.stats.uptime_ms;
-            let last = recent.events.last().map_or(after, |event| event.number);
-            // After a restart its events are numbered from 1 again.
-            after = if now < uptime { 0 } else { last };
-            uptime = now;
+    /// Returns the way to the member at this address.
+    fn reach(&self, address: &str) -> Option<Admin> {
+        if self.own.as_deref() == Some(address) {
+            return Some(self.asked.clone());
         }
-        let answer = answer.map(Box::new).map_err(|error| last_part_of_error(&error.what));
-        let update = StateUpdate::Member { address: address.clone(), answer };
-        if updates.send((milliseconds_since_1970(), update)).await.is_err() {
-            return;
+        let options =
+            ClientOptions { timeout: TIMEOUT, fail_fast: true, ..(self.client_options)() };
+        Client::new([address.parse().ok()?], options).ok().as_deref().cloned()
+    }
+
+    /// Requests a member's report repeatedly, one request at a time.
+    async fn poll_report(self: Arc<Self>, address: String, updates: mpsc::Sender<TimedUpdate>) {
+        let Some(member) = self.reach(&address) else { return };
+        let mut ticks = interval(PERIOD);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut after, mut uptime) = (0, 0);
+        loop {
+            ticks.tick().await;
+            let sections = Sections { events_after: Some(after), tail: TAIL, diagnosis: false };
+            let answer = answer_within(TIMEOUT, member.report(sections)).await;
+            if let Ok(report) = &answer {
+                let now = report.status.stats.uptime_ms;
+                let last = report.events.last().map_or(after, |event| event.number);
+                // After a restart its events are numbered from 1 again.
+                after = if now < uptime { 0 } else { last };
+                uptime = now;
+            }
+            let answer = answer.map(Box::new).map_err(|error| error.what);
+            let update = StateUpdate::Member { address: address.clone(), answer };
+            if updates.send((milliseconds_since_1970(), update)).await.is_err() {
+                return;
+            }
         }
     }
 }
 
-/// Returns the last part of an error's text. The rest names the server, which is shown elsewhere.
-fn last_part_of_error(what: &str) -> String {
-    what.rsplit(": ").next().unwrap_or(what).to_owned()
-}
-
-/// Creates a client that reports an unreachable server at once, and keeps trying.
-fn create_member_client(
-    address: &str,
-    endpoint: Address,
-    options: ClientOptions,
-    updates: &mpsc::Sender<TimedUpdate>,
-) -> Option<Client> {
-    let (address, updates) = (address.to_owned(), updates.clone());
-    let notice = move |notice| {
-        if let ClientNotice::Unreachable { error, .. } = notice {
-            // If the channel is full, the failed request reports the error later.
-            let update = StateUpdate::Member { address: address.clone(), answer: Err(error) };
-            let _ = updates.try_send((milliseconds_since_1970(), update));
-        }
-    };
-    let notices: Option<Box<dyn FnMut(ClientNotice) + Send>> = Some(Box::new(notice));
-    let options = ClientOptions { timeout: TIMEOUT, notices, ..options };
-    Client::new([endpoint], options).ok()
-}
-
 /// Requests the list of members repeatedly. Without a leader the request fails, and the old list
 /// stays.
-async fn poll_members(
-    asked: Vec<Address>,
-    options: ClientOptions,
-    updates: mpsc::Sender<TimedUpdate>,
-) {
-    let options = ClientOptions { timeout: TIMEOUT, ..options };
-    let Ok(client) = Client::new(asked, options) else { return };
+async fn poll_members(asked: Admin, updates: mpsc::Sender<TimedUpdate>) {
     let mut ticks = interval(MEMBERS_PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        if let Ok(view) = client.members().await
+        if let Ok(view) = asked.members().await
             && updates.send((milliseconds_since_1970(), StateUpdate::Members(view))).await.is_err()
         {
             return;

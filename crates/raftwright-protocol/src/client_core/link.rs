@@ -135,6 +135,10 @@ impl ServerLink {
 
     pub(super) fn finish_leaving_server(&mut self) {
         self.at = (self.at + 1) % self.endpoints.max(1);
+        self.dial_at_once();
+    }
+
+    pub(super) const fn dial_at_once(&mut self) {
         self.state = State::Down { dial_from: Time(0) };
     }
 

@@ -125,6 +125,7 @@ pub struct ClientCore {
     slot_bytes: usize,
     next_request: u64,
     contacts: EndpointResults,
+    fails_fast: bool,
 }
 
 /// Session for new writes.
@@ -159,7 +160,13 @@ impl ClientCore {
             slots: BTreeMap::new(),
             slot_bytes: 0,
             next_request: 1,
+            fails_fast: false,
         }
+    }
+
+    /// Makes a failed attempt to connect end all operations, with its error as their text.
+    pub const fn fail_fast(&mut self) {
+        self.fails_fast = true;
     }
 
     /// Returns the number of the client's operations that are not done.
@@ -201,7 +208,7 @@ impl ClientCore {
         out: &mut Vec<Output>,
     ) {
         let (size, limit) = match &op {
-            Op::Write(bytes) | Op::Read { query: bytes, .. } => {
+            Op::Write(bytes) | Op::Send(Request::Read { query: bytes, .. }) => {
                 (bytes.len(), self.settings.command_bytes_max)
             }
             Op::Administer(command) => {
@@ -268,6 +275,15 @@ impl ClientCore {
     /// hello.
     pub fn refused(&mut self, now: Time, error: &str, out: &mut Vec<Output>) {
         self.contacts.record_unreachable_endpoint(self.link.endpoint(), error);
+        if self.fails_fast {
+            while let Some((&id, op)) = self.ops.first_key_value() {
+                let error = ClientError { what: error.into(), ..op.timeout_error(&self.contacts) };
+                self.finish_operation(id, Err(error), out);
+            }
+            // The next operation dials without a pause.
+            self.link.failed(now, &mut self.random);
+            return self.link.dial_at_once();
+        }
         let notice = ClientNotice::Unreachable { endpoint: self.endpoint(), error: error.into() };
         self.try_next_server(now, notice, out);
     }

@@ -5,55 +5,23 @@ use raftwright_core::{RequestId, Time};
 
 use super::contacts::EndpointResults;
 use super::{ClientError, Session};
-use crate::request::{Answer, Consistency, MemberChange, Outcome, Reason, Request, WaitCondition};
-use crate::session::RequestName;
+use crate::request::{Answer, MemberChange, Outcome, Reason, Repeat, Request};
 use crate::users::AdminCommand;
 
-/// Operation that an application requests from the Raft client, such as a write or a read.
+/// Operation that an application requests from the Raft client: a [`Request`], or one that the client
+/// completes with its session or a request id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
     /// Apply a command to the state machine.
     Write(Bytes),
-    /// Close the session. Submit this only when all writes are done.
-    EndSession,
-    /// Query the state machine.
-    Read {
-        /// Query, opaque to the client.
-        query: Bytes,
-        /// Required consistency of the answer.
-        consistency: Consistency,
-        /// Condition to wait for before the answer, if any. Its time limit is added to the timeout.
-        wait: Option<WaitCondition>,
-    },
-    /// List the members of the cluster.
-    Members,
-    /// Change the membership.
-    Change(MemberChange),
-    /// Transfer leadership, to the member at this address if one is given.
-    Transfer(Option<String>),
-    /// Take a snapshot.
-    Snapshot,
-    /// Get the contacted server's status.
-    Status,
-    /// Get the server's status, its recent events and its last log entries.
-    Recent {
-        /// Number of the last event already known; only later ones are returned.
-        after: u64,
-        /// Maximum number of log entries.
-        tail: u32,
-    },
-    /// Get the outcome of a write. If it is not applied yet, it is withdrawn and never will be.
-    Result(RequestName),
-    /// Get the server's diagnosis of why something makes no progress.
-    Why,
-    /// Switch the cluster to the newest format version.
-    FinishUpgrade,
     /// Change the users and roles.
     Administer(AdminCommand),
-    /// List the users and roles, and at most this many of the last audit records.
-    Users(u32),
-    /// Create a new cluster at the contacted server.
-    Init,
+    /// Close the session. Submit this only when all writes are done.
+    EndSession,
+    /// Change the membership.
+    Change(MemberChange),
+    /// Send a request that needs neither. The time for which a read waits is added to the timeout.
+    Send(Request),
 }
 
 impl Op {
@@ -65,7 +33,7 @@ impl Op {
     /// Returns the milliseconds for which a server may hold back the answer to this operation.
     pub(crate) const fn server_wait_ms(&self) -> u64 {
         match self {
-            Self::Read { wait: Some(wait), .. } => wait.within as u64,
+            Self::Send(Request::Read { wait: Some(wait), .. }) => wait.within as u64,
             _ => 0,
         }
     }
@@ -135,31 +103,21 @@ impl PendingOperation {
 
     /// Returns `true` if the client's operation can be repeated without harm, such as a read. Its
     /// outcome never counts as unknown.
-    pub(super) const fn is_read(&self) -> bool {
-        matches!(
-            self.op,
-            Op::Read { .. }
-                | Op::Members
-                | Op::Snapshot
-                | Op::Status
-                | Op::Recent { .. }
-                | Op::Why
-                | Op::Result(_)
-                | Op::FinishUpgrade
-                | Op::Users(_)
-        )
+    pub(super) fn is_read(&self) -> bool {
+        matches!(&self.op, Op::Send(request) if request.rules().repeat == Repeat::Freely)
     }
 
     /// Returns `true` if the timeout does not run while a server works on the operation.
-    pub(super) const fn is_patient(&self) -> bool {
-        matches!(self.op, Op::Change(_) | Op::Transfer(_) | Op::Snapshot | Op::Init)
+    pub(super) fn is_patient(&self) -> bool {
+        match &self.op {
+            Op::Send(request) => request.rules().is_slow,
+            other => matches!(other, Op::Change(_)),
+        }
     }
 
-    /// Returns `true` if the operation can be sent again after an unknown outcome. A transfer
-    /// without a named target cannot: it would transfer leadership twice. Neither can the
-    /// creation of a cluster: another server would create a second one.
-    pub(super) const fn may_repeat(&self) -> bool {
-        !matches!(self.op, Op::Transfer(None) | Op::Init)
+    /// Returns `true` if the operation can be sent again after an unknown outcome.
+    pub(super) fn may_repeat(&self) -> bool {
+        !matches!(&self.op, Op::Send(request) if request.rules().repeat == Repeat::Never)
     }
 
     /// Returns the request to send for this operation. Apart from `lowest_unacknowledged`, it is
@@ -180,24 +138,12 @@ impl PendingOperation {
                 let command = command.clone();
                 Request::Administer { session, sequence, lowest_unacknowledged, command }
             }
-            Op::Users(audit_records) => Request::Users { audit_records: *audit_records },
             Op::EndSession => match session {
                 Session::Open(session) => Request::EndSession { session },
                 _ => return None,
             },
-            Op::Read { query, consistency, wait } => {
-                Request::Read { query: query.clone(), consistency: *consistency, wait: *wait }
-            }
-            Op::Members => Request::Members,
             Op::Change(change) => Request::Change { request: self.change, change: change.clone() },
-            Op::Transfer(to) => Request::Transfer { to: to.clone() },
-            Op::Snapshot => Request::Snapshot,
-            Op::Status => Request::Status,
-            Op::Result(name) => Request::Result(*name),
-            Op::Why => Request::Why,
-            Op::Init => Request::Init,
-            Op::FinishUpgrade => Request::FinishUpgrade,
-            Op::Recent { after, tail } => Request::Recent { after: *after, tail: *tail },
+            Op::Send(request) => request.clone(),
         })
     }
 
@@ -275,22 +221,11 @@ impl PendingOperation {
     }
 
     fn is_answered_by(&self, answer: &Answer) -> bool {
-        matches!(
-            (&self.op, answer),
-            (Op::Write(_) | Op::Administer(_), Answer::Written { .. })
-                | (Op::Users(_), Answer::Users(_))
-                | (Op::EndSession, Answer::SessionEnded)
-                | (Op::Read { .. }, Answer::Read(_))
-                | (Op::Members, Answer::Members(_))
-                | (Op::Change(_), Answer::Changed(_))
-                | (Op::Transfer(_), Answer::Transferred { .. })
-                | (Op::Snapshot, Answer::Snapshot { .. })
-                | (Op::Status, Answer::Status(_))
-                | (Op::Recent { .. }, Answer::Recent(_))
-                | (Op::Result(_), Answer::WriteResult(_))
-                | (Op::Why, Answer::Why(_))
-                | (Op::Init, Answer::Initialized { .. })
-                | (Op::FinishUpgrade, Answer::UpgradeFinished { .. })
-        )
+        match &self.op {
+            Op::Write(_) | Op::Administer(_) => matches!(answer, Answer::Written { .. }),
+            Op::EndSession => matches!(answer, Answer::SessionEnded),
+            Op::Change(_) => matches!(answer, Answer::Changed(_)),
+            Op::Send(request) => request.is_answered_by(answer),
+        }
     }
 }

@@ -20,7 +20,7 @@ impl PendingOperation {
         (first << if rounds < 16 { rounds } else { 16 }) + self.op.server_wait_ms()
     }
 
-    const fn may_try_next_server(&self) -> bool {
+    fn may_try_next_server(&self) -> bool {
         self.is_read() && !self.is_patient()
     }
 }

@@ -1,35 +1,18 @@
-//! Diagnosis of a cluster that makes no progress, as one server sees it: its status, its
+//! Diagnosis of a cluster that makes no progress, as one server sees it: its
 //! connections, the work that it waits for, and its recent refusals. This is plain data. The client
 //! that asks several servers draws the conclusions.
 //!
 //! Times are ages in milliseconds, because the servers' clocks need not agree.
 
 use raftwright_core::{Index, LogId, NodeId, SameKind, Term};
+use serde::{Deserialize, Serialize};
 
 use crate::request::Refusal;
-use crate::status::NodeStatus;
 
 pub use raftwright_core::{AppendResult, ReadRefused, RefusedRequest, RequestVote, VoteRefusal};
 
-/// Report of one server from which `raft why` explains why the cluster makes no progress.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Diagnosis {
-    /// Status of the server.
-    pub status: NodeStatus,
-    /// Recent refusals, the latest last. Similar ones are counted, not repeated.
-    pub refused: Vec<PastRefusal>,
-    /// State of the other members at a leader; empty at other servers.
-    pub peers: Vec<PeerView>,
-    /// Members to which the server has an outbound connection.
-    pub reaches: Vec<NodeId>,
-    /// Membership change in progress.
-    pub change: Option<ChangeView>,
-    /// Milliseconds since the start of the oldest unfinished write to the server's own disk.
-    pub write_out_ms: Option<u64>,
-}
-
 /// A request that a server refused recently, with the number of similar ones.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PastRefusal {
     /// The latest of them.
     pub what: RefusedItem,
@@ -44,7 +27,7 @@ pub struct PastRefusal {
 }
 
 /// Term, log and known leader of a server at the time when it refused a request.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateAtRefusal {
     /// Term of the server.
     pub term: Term,
@@ -55,7 +38,8 @@ pub struct StateAtRefusal {
 }
 
 /// The request, connection or batch of entries that a server refused.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum RefusedItem {
     /// Request of a peer.
     Peer {
@@ -90,7 +74,8 @@ pub enum RefusedItem {
 }
 
 /// Kind of a client's refused request: write, read, membership change or other.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Asked {
     /// A write, its outcome, or the start or end of a session.
     Write,
@@ -103,7 +88,7 @@ pub enum Asked {
 }
 
 /// State of replication to a peer, in the leader's report for `raft why`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerView {
     /// Id of the peer.
     pub id: NodeId,
@@ -120,7 +105,7 @@ pub struct PeerView {
 }
 
 /// A membership change in progress.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeView {
     /// Description for people, such as `adding n4`.
     pub what: String,
@@ -132,21 +117,6 @@ pub struct ChangeView {
     pub joint: bool,
     /// At the leader, while that member catches up: milliseconds since its last progress.
     pub stuck_ms: Option<u64>,
-}
-
-impl Diagnosis {
-    /// Creates the diagnosis report of a server that has only its status.
-    #[must_use]
-    pub const fn of(status: NodeStatus) -> Self {
-        Self {
-            status,
-            refused: Vec::new(),
-            peers: Vec::new(),
-            reaches: Vec::new(),
-            change: None,
-            write_out_ms: None,
-        }
-    }
 }
 
 impl SameKind for RefusedItem {

@@ -3,14 +3,16 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use raftwright_core::{Index, LogId, NodeId, Term};
-use serde::Serialize;
+use raftwright_core::{Index, LogId, NodeId, RoleKind, Term};
+use serde::{Deserialize, Serialize};
 
+use super::json::{self, LastEntry, Leader, SnapshotEntry};
 use crate::stats::Stats;
 
 /// List of the cluster's members, as one of them sees it, with the leader and any membership
 /// change.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct MembersView {
     /// Leader that the answering member knows.
     pub leader: Option<NodeId>,
@@ -32,7 +34,7 @@ pub struct MembersView {
 }
 
 /// One member of a [`MembersView`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberRow {
     /// Its id.
     pub id: NodeId,
@@ -51,23 +53,31 @@ pub struct MemberRow {
 }
 
 /// Status of one server, as reported by itself. The default describes a server in no cluster.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct NodeStatus {
     /// Id of the server; `None` before it belongs to a cluster.
     pub id: Option<NodeId>,
     /// Address of the server.
     pub address: String,
     /// Id of the cluster; `None` before the server belongs to one.
+    #[serde(
+        serialize_with = "json::write_cluster",
+        deserialize_with = "json::read_optional_cluster"
+    )]
     pub cluster: Option<u128>,
     /// Membership state: new, member or removed.
+    #[serde(flatten)]
     pub membership_state: MembershipState,
-    /// Role: follower, pre-candidate, candidate or leader.
-    pub role: String,
+    /// Role of the server.
+    pub role: ServerRole,
     /// Current term.
     pub term: Term,
     /// Id and address of the leader, if known.
+    #[serde(flatten, serialize_with = "Leader::write", deserialize_with = "Leader::read")]
     pub leader: Option<(NodeId, String)>,
     /// Last entry of the log.
+    #[serde(flatten, with = "LastEntry")]
     pub last_log_id: LogId,
     /// Last index that is durable on the server's disk.
     pub durable_index: Index,
@@ -83,10 +93,12 @@ pub struct NodeStatus {
     /// that the server was started with.
     pub members: Vec<KnownMember>,
     /// Snapshots of the server.
+    #[serde(flatten)]
     pub snapshots: Box<SnapshotsView>,
-    /// Format version of the cluster, zero before the server belongs to one; and the newest version
-    /// that the server's program understands.
-    pub formats: (u32, u32),
+    /// Format version of the cluster; zero before the server belongs to one.
+    pub format: u32,
+    /// Newest format version that the server's program understands.
+    pub newest_format: u32,
     /// Committed index at which the log differs from the leader's; such a server does not serve.
     pub diverged_at: Option<Index>,
     /// `true` if the server has no cluster, and creates one only on [`Request::Init`](crate::Request::Init).
@@ -96,11 +108,12 @@ pub struct NodeStatus {
 }
 
 /// Evidence that another cluster has a member at the address of a server, or of one of its peers.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct AddressClaim {
     /// The address.
     pub address: String,
     /// Id of the other cluster.
+    #[serde(serialize_with = "json::write_cluster", deserialize_with = "json::read_cluster")]
     pub cluster: u128,
     /// The server of that cluster that dialled the address, or answers there. A server that
     /// dialled with another secret is known only by its IP address.
@@ -119,31 +132,70 @@ impl NodeStatus {
             self.claims.iter().filter(|_| self.membership_state == MembershipState::Member);
         claims.map(|claim| claim.cluster).collect::<BTreeSet<_>>().len()
     }
+}
 
-    /// Returns the role of a member; `waiting` or `removed` for a server that is none.
+/// Role of a server, as reports show it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ServerRole {
+    /// In no cluster yet.
+    #[default]
+    Waiting,
+    /// Removed from its cluster.
+    Removed,
+    /// A follower without a vote: see [`ServerRole::with_vote`].
+    Learner,
+    /// Follows a leader, or waits for one.
+    Follower,
+    /// Asks for pre-votes.
+    PreCandidate,
+    /// Asks for votes.
+    Candidate,
+    /// Leads the term.
+    Leader,
+}
+
+impl ServerRole {
+    /// Tells a learner from a follower. A server does not do this itself, because it may not know the
+    /// latest configuration.
     #[must_use]
-    pub fn state(&self) -> &str {
-        match self.membership_state {
-            MembershipState::New => "waiting",
-            MembershipState::Removed { .. } => "removed",
-            MembershipState::Member => &self.role,
+    pub const fn with_vote(self, has_vote: bool) -> Self {
+        if matches!(self, Self::Follower) && !has_vote { Self::Learner } else { self }
+    }
+}
+
+impl From<RoleKind> for ServerRole {
+    fn from(role: RoleKind) -> Self {
+        match role {
+            RoleKind::Follower => Self::Follower,
+            RoleKind::PreCandidate => Self::PreCandidate,
+            RoleKind::Candidate => Self::Candidate,
+            RoleKind::Leader => Self::Leader,
         }
     }
 }
 
+/// Writes the same word as in JSON.
+impl fmt::Display for ServerRole {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
 /// Newest snapshot of a server, the start of its log, and the snapshot transfers in progress.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotsView {
-    /// Last entry before the start of the log; `0@0` if nothing was compacted.
-    pub log_start: LogId,
+    /// Last entry before the start of the log; zero if nothing was compacted.
+    pub log_start: Index,
     /// Newest snapshot; `0@0` if there is none.
+    #[serde(flatten, with = "SnapshotEntry")]
     pub newest: LogId,
     /// Transfers in progress.
     pub transfers: Vec<SnapshotTransfer>,
 }
 
-/// Transfer of a snapshot to or from another member. The JSON of `raft status` has these fields.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+/// Transfer of a snapshot to or from another member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotTransfer {
     /// The other member, as text for people.
     pub peer: String,
@@ -157,7 +209,7 @@ pub struct SnapshotTransfer {
 
 /// A member of a cluster as another member knows it. A client finds the other members by this list,
 /// even if there is no leader.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownMember {
     /// Its id; `None` before the cluster is created.
     pub id: Option<NodeId>,
@@ -170,7 +222,8 @@ pub struct KnownMember {
 }
 
 /// Membership of a server, as stored in its data directory.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "membership_state", rename_all = "snake_case")]
 pub enum MembershipState {
     /// In no cluster yet: being created, or waiting to be added.
     #[default]
@@ -180,6 +233,7 @@ pub enum MembershipState {
     /// Removed from its cluster.
     Removed {
         /// Index of the configuration that removed it.
+        #[serde(rename = "removed_at")]
         at: Index,
     },
 }

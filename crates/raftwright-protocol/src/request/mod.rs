@@ -7,11 +7,12 @@ mod text;
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, RequestId, SameKind};
+use serde::{Deserialize, Serialize};
 
-use crate::diagnosis::Diagnosis;
+use crate::diagnosis::Asked;
+use crate::report::{Sections, ServerReport};
 use crate::session::{RequestName, WriteResult};
-use crate::stats::Recent;
-use crate::status::{MembersView, NodeStatus};
+use crate::status::MembersView;
 use crate::users::{AdminCommand, UsersView};
 
 pub use change::{Changed, MemberChange, MemberName};
@@ -65,19 +66,10 @@ pub enum Request {
     },
     /// Takes a snapshot at the contacted server.
     Snapshot,
-    /// Returns the status of the contacted server.
-    Status,
-    /// Returns the status of the contacted server, its recent events and the end of its log.
-    Recent {
-        /// Number of the last event that the client has; only later ones are returned.
-        after: u64,
-        /// Maximum number of log entries to return.
-        tail: u32,
-    },
+    /// Returns the status of the contacted server, and these other sections of its report.
+    Report(Sections),
     /// Returns the outcome of a write. If the write is not applied yet, it never will be.
     Result(RequestName),
-    /// Returns what the contacted server can contribute to a diagnosis of the cluster.
-    Why,
     /// Switches the cluster to the newest format version, which every member must understand.
     FinishUpgrade,
     /// Changes the users and roles. Numbered like a write, so it takes effect once.
@@ -98,6 +90,119 @@ pub enum Request {
     },
     /// Creates a new cluster, whose only member is the contacted server.
     Init,
+}
+
+/// Users who may make a request. Root may make all.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Allowed<'a> {
+    /// Only those with the role root.
+    Administrators,
+    /// All whom the cluster knows.
+    Users,
+    /// Those who may write anything.
+    Writers,
+    /// Those whom the state machine permits this command.
+    Command(&'a Bytes),
+    /// Those whom the state machine permits the query, in the state from which it is answered.
+    Query,
+}
+
+/// How servers and clients treat a kind of request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rules<'a> {
+    /// Users who may make it.
+    pub allowed: Allowed<'a>,
+    /// Its kind in the record of refusals.
+    pub asked: Asked,
+    /// The contacted server answers it, and does not forward it to the leader.
+    pub is_local: bool,
+    /// The leader decides it by the client sessions, so it waits while the state machine has them.
+    pub needs_sessions: bool,
+    /// Whether a client may send it again.
+    pub repeat: Repeat,
+    /// It may take any time: the client's timeout does not run while a server works on it.
+    pub is_slow: bool,
+}
+
+/// Whether a client may send a request again that may have been carried out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Repeat {
+    /// At any server and any time. Its outcome never counts as unknown.
+    Freely,
+    /// Yes, because it takes effect only once. Until it is answered, its outcome is unknown.
+    Safely,
+    /// No: it would take effect twice.
+    Never,
+}
+
+impl Request {
+    /// Asks only for the status of the contacted server.
+    pub const STATUS: Self = Self::Report(Sections::STATUS);
+
+    /// Returns the rules for this request. There is no default, so that a new request does not compile
+    /// before it is decided who may make it.
+    #[must_use]
+    pub fn rules(&self) -> Rules<'_> {
+        use Allowed::{Administrators, Command, Query, Users, Writers};
+        use Repeat::{Freely, Never, Safely};
+        let rules = |allowed, asked, repeat| Rules {
+            allowed,
+            asked,
+            repeat,
+            is_local: false,
+            needs_sessions: false,
+            is_slow: false,
+        };
+        let local = |rules| Rules { is_local: true, ..rules };
+        let in_session = |rules| Rules { needs_sessions: true, ..rules };
+        let slow = |rules| Rules { is_slow: true, ..rules };
+        match self {
+            // A session is of use only for writes.
+            Self::Register { .. } => rules(Writers, Asked::Write, Safely),
+            Self::Write { command, .. } => {
+                in_session(rules(Command(command), Asked::Write, Safely))
+            }
+            Self::EndSession { .. } => in_session(rules(Users, Asked::Write, Safely)),
+            Self::Result(_) => in_session(rules(Users, Asked::Write, Freely)),
+            Self::Read { .. } => local(rules(Query, Asked::Read, Freely)),
+            Self::Members => rules(Users, Asked::Request, Freely),
+            Self::Report(Sections::STATUS) => local(rules(Users, Asked::Request, Freely)),
+            Self::Report(_) => local(rules(Administrators, Asked::Request, Freely)),
+            Self::Snapshot => slow(local(rules(Administrators, Asked::Request, Freely))),
+            Self::Change { .. } | Self::Transfer { to: Some(_) } => {
+                slow(rules(Administrators, Asked::Change, Safely))
+            }
+            // The next leader would hand over again.
+            Self::Transfer { to: None } => slow(rules(Administrators, Asked::Change, Never)),
+            Self::FinishUpgrade => rules(Administrators, Asked::Change, Freely),
+            Self::Administer { .. } => in_session(rules(Administrators, Asked::Change, Safely)),
+            Self::Users { .. } => rules(Administrators, Asked::Request, Freely),
+            // Another server would create a second cluster.
+            Self::Init => slow(local(rules(Administrators, Asked::Request, Never))),
+        }
+    }
+
+    /// Returns `true` if this is the kind of answer that a success of the request has.
+    #[must_use]
+    pub const fn is_answered_by(&self, answer: &Answer) -> bool {
+        match self {
+            Self::Register { .. } => matches!(answer, Answer::Registered { .. }),
+            Self::Write { .. } | Self::Administer { .. } => {
+                matches!(answer, Answer::Written { .. })
+            }
+            Self::EndSession { .. } => matches!(answer, Answer::SessionEnded),
+            Self::Result(_) => matches!(answer, Answer::WriteResult(_)),
+            Self::Read { .. } => matches!(answer, Answer::Read(_)),
+            Self::Members => matches!(answer, Answer::Members(_)),
+            Self::Report(_) => matches!(answer, Answer::Report(_)),
+            Self::Snapshot => matches!(answer, Answer::Snapshot { .. }),
+            Self::Change { .. } => matches!(answer, Answer::Changed(_)),
+            Self::Transfer { .. } => matches!(answer, Answer::Transferred { .. }),
+            Self::FinishUpgrade => matches!(answer, Answer::UpgradeFinished { .. }),
+            Self::Users { .. } => matches!(answer, Answer::Users(_)),
+            Self::Init => matches!(answer, Answer::Initialized { .. }),
+        }
+    }
 }
 
 /// Required consistency of a read: linearizable, or local and possibly stale.
@@ -157,14 +262,10 @@ pub enum Answer {
         /// Size on disk in bytes; zero if there was nothing new to write.
         bytes: u64,
     },
-    /// Answer to `Status`.
-    Status(Box<NodeStatus>),
-    /// Answer to [`Request::Recent`].
-    Recent(Box<Recent>),
+    /// Answer to `Report`.
+    Report(Box<ServerReport>),
     /// Answer to [`Request::Result`].
     WriteResult(WriteResult),
-    /// Answer to [`Request::Why`].
-    Why(Box<Diagnosis>),
     /// Answer to [`Request::FinishUpgrade`].
     UpgradeFinished {
         /// New format version of the cluster.
@@ -206,7 +307,8 @@ pub struct Reply {
 /// Outcome of a request that was not answered with success. It covers all attempts of the request:
 /// after one attempt with an unknown outcome, the outcome of the request stays unknown, unless it
 /// turns out to be applied.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Outcome {
     /// The request is not applied, and never will be.
     NotApplied,
@@ -218,7 +320,7 @@ pub enum Outcome {
 
 /// A server's refusal of a client's request: the reason, and whether the request may have been
 /// applied.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusal {
     /// Outcome of the request.
     pub outcome: Outcome,
@@ -227,7 +329,8 @@ pub struct Refusal {
 }
 
 /// Reason why a server refused a client's request.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Reason {
     /// No leader is known at the moment.
     NoLeader,
@@ -360,7 +463,8 @@ pub enum Reason {
 }
 
 /// Reason why a server refuses [`Request::Init`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum InitObstacle {
     /// Its data directory belongs to a cluster already.
     HasCluster,

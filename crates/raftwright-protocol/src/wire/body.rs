@@ -1,9 +1,11 @@
-//! Prost structs that several kinds of frames share, and validation of their fields.
+//! Conversion between frames and their bodies, and validation of the fields that several kinds share.
 
 use bytes::Bytes;
-use raftwright_core::{Index, LogId, NodeId, Term};
+use raftwright_core::{Index, LogId, NUMBER_MAX, NodeId, Term};
+use serde::de::DeserializeOwned;
 
-use super::frame::{EncodedFrame, Kind, RawFrame};
+use super::frame::{EncodedFrame, Kind, REPORT_BYTES_MAX, RawFrame};
+use super::pb::{self};
 use super::{Frame, WireError, client, message, peer, refused, snapshot};
 use crate::address::Address;
 use crate::session::ClientId;
@@ -17,46 +19,14 @@ pub(super) struct Sender {
     pub(super) user: UserId,
 }
 
-/// Upper bound of received terms, indexes and ids, so that adding to them cannot overflow.
-const NUMBER_MAX: u64 = 1 << 62;
-
 /// Maximum length of an address in bytes.
 const ADDRESS_BYTES_MAX: usize = 1024;
-
-/// Encoding of [`LogId`].
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(super) struct LogIdBody {
-    #[prost(uint64, tag = "1")]
-    pub(super) index: u64,
-    #[prost(uint64, tag = "2")]
-    pub(super) term: u64,
-}
-
-/// Encoding of an initial member.
-#[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct InitialMemberBody {
-    #[prost(string, tag = "1")]
-    pub(super) address: String,
-    #[prost(bytes = "bytes", tag = "2")]
-    pub(super) incarnation: Bytes,
-}
-
-/// Body of `Ping` and `Pong`.
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(super) struct PingBody {
-    #[prost(fixed64, tag = "1")]
-    pub(super) nonce: u64,
-}
-
-/// Encoding of an enum variant without data.
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(super) struct Empty {}
 
 /// Decodes and validates the fields of a frame. The kind is named in errors.
 #[derive(Clone, Copy)]
 pub(super) struct Fields(pub(super) Kind);
 
-impl From<LogId> for LogIdBody {
+impl From<LogId> for pb::LogId {
     fn from(id: LogId) -> Self {
         Self { index: id.index.0, term: id.term.0 }
     }
@@ -133,7 +103,7 @@ impl Fields {
         Ok(text)
     }
 
-    pub(super) fn log_id(self, body: Option<LogIdBody>) -> Result<LogId, WireError> {
+    pub(super) fn log_id(self, body: Option<pb::LogId>) -> Result<LogId, WireError> {
         let body = body.unwrap_or_default();
         let id = LogId { index: self.index(body.index)?, term: self.term(body.term)? };
         // Only the position before the first entry has term 0.
@@ -141,6 +111,29 @@ impl Fields {
             return Err(self.invalid("an index without a term, or a term without an index"));
         }
         Ok(id)
+    }
+
+    /// Returns the trailer if it has this checksum.
+    pub(super) fn checked_trailer(
+        self,
+        trailer: Bytes,
+        crc: u32,
+        damaged: &'static str,
+    ) -> Result<Bytes, WireError> {
+        if crc == crc32c::crc32c(&trailer) { Ok(trailer) } else { Err(self.invalid(damaged)) }
+    }
+
+    /// Decodes a report from the trailer. Ids, terms and indexes check their own ranges.
+    pub(super) fn report<T: DeserializeOwned>(self, json: Bytes, crc: u32) -> Result<T, WireError> {
+        if json.len() > REPORT_BYTES_MAX {
+            return Err(self.invalid("a report that is too large"));
+        }
+        let json = self.checked_trailer(json, crc, "a report that was damaged on the way")?;
+        // The message of the error would repeat the sender's text, at any length.
+        serde_json::from_slice(&json).map_err(|error| WireError::Body {
+            kind: self.0,
+            why: format!("its report is not valid at byte {}", error.column()),
+        })
     }
 
     pub(super) fn no_trailer(self, trailer: &Bytes) -> Result<(), WireError> {
@@ -188,14 +181,14 @@ impl RawFrame {
             Kind::ForwardReply => client::decode_reply(fields, self.body, self.trailer)
                 .map(|(id, reply)| Frame::ForwardReply { id, reply }),
             Kind::Ping => {
-                fields.decode::<PingBody>(self.body).map(|body| Frame::Ping { nonce: body.nonce })
+                fields.decode::<pb::Ping>(self.body).map(|body| Frame::Ping { nonce: body.nonce })
             }
             Kind::Pong => {
-                fields.decode::<PingBody>(self.body).map(|body| Frame::Pong { nonce: body.nonce })
+                fields.decode::<pb::Ping>(self.body).map(|body| Frame::Pong { nonce: body.nonce })
             }
             Kind::SnapshotOffer => snapshot::decode_offer(fields, self.body),
             Kind::SnapshotWant => fields
-                .decode::<snapshot::SnapshotWantBody>(self.body)
+                .decode::<pb::SnapshotWant>(self.body)
                 .map(|body| Frame::SnapshotWant { offset: body.offset }),
             Kind::SnapshotChunk => snapshot::decode_chunk(fields, self.body, self.trailer),
             Kind::SnapshotAnswer => snapshot::decode_answer(fields, self.body),
@@ -232,13 +225,11 @@ impl Frame {
     #[must_use]
     pub fn encode(&self) -> EncodedFrame {
         match self {
-            Self::Hello(hello) => seal(Kind::Hello, &peer::HelloBody::from(hello)),
-            Self::Welcome(welcome) => seal(Kind::Welcome, &peer::WelcomeBody::from(welcome)),
-            Self::Refused(refused) => {
-                seal(Kind::Refused, &refused::RefusedBody::from(refused.as_ref()))
-            }
-            Self::Bootstrap(report) => seal(Kind::Bootstrap, &peer::ReportBody::from(report)),
-            Self::Admit(admit) => seal(Kind::Admit, &peer::AdmitBody::from(admit)),
+            Self::Hello(hello) => seal(Kind::Hello, &pb::Hello::from(hello)),
+            Self::Welcome(welcome) => seal(Kind::Welcome, &pb::Welcome::from(welcome)),
+            Self::Refused(refused) => seal(Kind::Refused, &pb::Refused::from(refused.as_ref())),
+            Self::Bootstrap(report) => seal(Kind::Bootstrap, &pb::Bootstrap::from(report)),
+            Self::Admit(admit) => seal(Kind::Admit, &pb::Admit::from(admit)),
             Self::Message(message) => message::reencode_message(message),
             Self::Request { id, request } => {
                 client::encode_request(Kind::Request, *id, Sender::default(), request)
@@ -251,17 +242,17 @@ impl Frame {
             Self::ForwardReply { id, reply } => {
                 client::encode_reply(Kind::ForwardReply, *id, reply)
             }
-            Self::Ping { nonce } => seal(Kind::Ping, &PingBody { nonce: *nonce }),
-            Self::Pong { nonce } => seal(Kind::Pong, &PingBody { nonce: *nonce }),
+            Self::Ping { nonce } => seal(Kind::Ping, &pb::Ping { nonce: *nonce }),
+            Self::Pong { nonce } => seal(Kind::Pong, &pb::Ping { nonce: *nonce }),
             Self::SnapshotOffer { term, info } => {
-                seal(Kind::SnapshotOffer, &snapshot::SnapshotOfferBody::of(*term, info))
+                seal(Kind::SnapshotOffer, &pb::SnapshotOffer::of(*term, info))
             }
             Self::SnapshotWant { offset } => {
-                seal(Kind::SnapshotWant, &snapshot::SnapshotWantBody { offset: *offset })
+                seal(Kind::SnapshotWant, &pb::SnapshotWant { offset: *offset })
             }
             Self::SnapshotChunk { offset, bytes } => snapshot::encode_chunk(*offset, bytes),
             Self::SnapshotAnswer(answer) => {
-                seal(Kind::SnapshotAnswer, &snapshot::SnapshotAnswerBody::from(answer))
+                seal(Kind::SnapshotAnswer, &pb::SnapshotAnswer::from(answer))
             }
         }
     }

@@ -1,47 +1,13 @@
 //! Membership changes in a `Request` and a `Reply`.
 
-use bytes::Bytes;
 use raftwright_core::RequestId;
 
 use super::WireError;
 use super::body::{Fields, encode_u128};
+use super::pb::{self};
 use crate::request::{Changed, MemberChange, MemberName, Request};
 
-/// Encoding of a client's request for a membership change. The kind of change follows from the
-/// field of the request that contains it.
-#[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct ChangeBody {
-    #[prost(bytes = "bytes", tag = "1")]
-    request: Bytes,
-    /// Address of the server to add, or of the member if it is not named by its id.
-    #[prost(string, tag = "2")]
-    address: String,
-    #[prost(uint64, optional, tag = "3")]
-    id: Option<u64>,
-    /// Address of the replacement, or new address of the member.
-    #[prost(string, tag = "4")]
-    to: String,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct ChangedBody {
-    /// 1 added, 2 already a member, 3 removed, 4 undone, 5 demoted, 6 already a learner,
-    /// 7 replaced, 8 updated.
-    #[prost(uint32, tag = "1")]
-    kind: u32,
-    #[prost(uint64, tag = "2")]
-    id: u64,
-    #[prost(string, tag = "3")]
-    address: String,
-    /// Id of the replaced member.
-    #[prost(uint64, tag = "4")]
-    old: u64,
-    /// Address of the replaced member.
-    #[prost(string, tag = "5")]
-    old_address: String,
-}
-
-impl ChangeBody {
+impl pb::Change {
     pub(super) fn of(request: RequestId, change: &MemberChange) -> Self {
         let (name, to) = match change {
             MemberChange::Add(address) => (MemberName::Address(address.clone()), ""),
@@ -78,7 +44,7 @@ impl ChangeBody {
     }
 }
 
-impl From<&Changed> for ChangedBody {
+impl From<&Changed> for pb::Changed {
     fn from(changed: &Changed) -> Self {
         let (kind, id, address) = match changed {
             Changed::Added { id, address } => (1, id, address),
@@ -98,7 +64,7 @@ impl From<&Changed> for ChangedBody {
     }
 }
 
-impl ChangedBody {
+impl pb::Changed {
     pub(super) fn validate(self, fields: Fields) -> Result<Changed, WireError> {
         let id = fields.node_id(self.id)?;
         let address = self.address;

@@ -5,217 +5,24 @@
 //! the body.
 
 use bytes::Bytes;
+use serde::Serialize;
 
 use super::WireError;
-use super::body::{Empty, Fields, LogIdBody, Sender, encode_u128};
-use super::change::{ChangeBody, ChangedBody};
-use super::diagnosis::DiagnosisBody;
+use super::body::{Fields, Sender, encode_u128};
 use super::frame::{EncodedFrame, Kind};
-use super::reason::RefusalBody;
-use super::stats::RecentBody;
+use super::pb::reply::Answer as AnswerVariant;
+use super::pb::request::Ask as RequestVariant;
+use super::pb::{self, Empty};
 use super::users::{decode_admin_command, decode_users, encode_admin_command, encode_users};
-use super::view::{MembersBody, StatusBody};
-use super::write_result::{RequestNameBody, WriteResultBody};
+use crate::report::Sections;
 use crate::request::{
     Answer, Consistency, MemberChange, ReadAnswer, Reply, Request, WaitCondition,
 };
 use crate::session::{ClientId, WriteResult};
 use crate::users::UserId;
 
-#[derive(Clone, PartialEq, prost::Message)]
-struct RequestBody {
-    #[prost(uint64, tag = "1")]
-    id: u64,
-    #[prost(
-        oneof = "RequestVariant",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 20, 21, 22, 23, 24, 25"
-    )]
-    ask: Option<RequestVariant>,
-    /// Only in a forward: the follower's number for its client.
-    #[prost(uint64, tag = "30")]
-    client: u64,
-    /// Only in a forward: id of the client, the hash of its secret.
-    #[prost(bytes = "bytes", optional, tag = "31")]
-    owner: Option<Bytes>,
-    /// Only in a forward: the user, unless it is root.
-    #[prost(bytes = "bytes", optional, tag = "32")]
-    user: Option<Bytes>,
-}
-
-#[derive(Clone, PartialEq, prost::Oneof)]
-enum RequestVariant {
-    #[prost(message, tag = "2")]
-    Register(RegisterBody),
-    #[prost(message, tag = "3")]
-    Write(WriteBody),
-    #[prost(uint64, tag = "4")]
-    EndSession(u64),
-    #[prost(message, tag = "5")]
-    Members(Empty),
-    #[prost(message, tag = "6")]
-    AddMember(ChangeBody),
-    #[prost(message, tag = "7")]
-    RemoveMember(ChangeBody),
-    #[prost(message, tag = "8")]
-    Transfer(TransferBody),
-    #[prost(message, tag = "9")]
-    Status(Empty),
-    #[prost(message, tag = "10")]
-    Recent(AskRecentBody),
-    #[prost(message, tag = "11")]
-    Read(ReadBody),
-    #[prost(message, tag = "12")]
-    Snapshot(Empty),
-    #[prost(message, tag = "13")]
-    DemoteMember(ChangeBody),
-    #[prost(message, tag = "14")]
-    ReplaceMember(ChangeBody),
-    #[prost(message, tag = "15")]
-    UpdateMember(ChangeBody),
-    #[prost(message, tag = "20")]
-    Why(Empty),
-    #[prost(message, tag = "21")]
-    Result(RequestNameBody),
-    #[prost(message, tag = "22")]
-    FinishUpgrade(Empty),
-    /// The trailer contains the command.
-    #[prost(message, tag = "23")]
-    Administer(WriteBody),
-    /// Maximum number of audit records to return.
-    #[prost(uint32, tag = "24")]
-    Users(u32),
-    #[prost(message, tag = "25")]
-    Init(Empty),
-}
-
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-struct ReadBody {
-    /// 1 linearizable, 2 local.
-    #[prost(uint32, tag = "1")]
-    consistency: u32,
-    #[prost(fixed32, tag = "2")]
-    query_crc: u32,
-    #[prost(message, optional, tag = "3")]
-    wait: Option<WaitBody>,
-}
-
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-struct WaitBody {
-    #[prost(uint64, tag = "1")]
-    after: u64,
-    #[prost(uint32, tag = "2")]
-    within: u32,
-}
-
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-struct AskRecentBody {
-    #[prost(uint64, tag = "1")]
-    after: u64,
-    #[prost(uint32, tag = "2")]
-    tail: u32,
-}
-
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-struct RegisterBody {
-    #[prost(bool, tag = "1")]
-    one_shot: bool,
-}
-
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-struct WriteBody {
-    #[prost(uint64, tag = "1")]
-    session: u64,
-    #[prost(uint64, tag = "2")]
-    sequence: u64,
-    #[prost(uint64, tag = "3")]
-    lowest_unacknowledged: u64,
-    #[prost(fixed32, tag = "4")]
-    command_crc: u32,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct TransferBody {
-    #[prost(string, optional, tag = "1")]
-    to: Option<String>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct ReplyBody {
-    #[prost(uint64, tag = "1")]
-    id: u64,
-    #[prost(string, optional, tag = "2")]
-    forwarded_to: Option<String>,
-    #[prost(
-        oneof = "AnswerVariant",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 20, 21, 22, 24, 25"
-    )]
-    answer: Option<AnswerVariant>,
-}
-
-#[derive(Clone, PartialEq, prost::Oneof)]
-enum AnswerVariant {
-    #[prost(uint64, tag = "3")]
-    Registered(u64),
-    #[prost(message, tag = "4")]
-    Written(WrittenBody),
-    #[prost(message, tag = "5")]
-    SessionEnded(Empty),
-    #[prost(message, tag = "6")]
-    Members(MembersBody),
-    #[prost(message, tag = "7")]
-    Changed(ChangedBody),
-    #[prost(string, tag = "8")]
-    Transferred(String),
-    #[prost(message, tag = "9")]
-    Status(StatusBody),
-    #[prost(message, tag = "10")]
-    Refused(RefusalBody),
-    #[prost(message, tag = "11")]
-    Recent(RecentBody),
-    #[prost(message, tag = "12")]
-    Read(ReadAnswerBody),
-    #[prost(message, tag = "13")]
-    Snapshot(SnapshotBody),
-    #[prost(message, tag = "20")]
-    Why(DiagnosisBody),
-    #[prost(message, tag = "21")]
-    WriteResult(WriteResultBody),
-    #[prost(uint32, tag = "22")]
-    UpgradeFinished(u32),
-    /// Checksum of the trailer, which contains the users.
-    #[prost(fixed32, tag = "24")]
-    Users(u32),
-    #[prost(bytes = "bytes", tag = "25")]
-    Initialized(Bytes),
-}
-
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-struct SnapshotBody {
-    #[prost(message, optional, tag = "1")]
-    at: Option<LogIdBody>,
-    #[prost(uint64, tag = "2")]
-    bytes: u64,
-}
-
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-struct ReadAnswerBody {
-    #[prost(uint64, tag = "1")]
-    applied: u64,
-    #[prost(uint64, tag = "2")]
-    version: u64,
-    #[prost(bool, tag = "3")]
-    stale: bool,
-    #[prost(fixed32, tag = "4")]
-    response_crc: u32,
-}
-
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-struct WrittenBody {
-    #[prost(message, optional, tag = "1")]
-    at: Option<LogIdBody>,
-    #[prost(fixed32, tag = "2")]
-    response_crc: u32,
-}
+const DAMAGED_COMMAND: &str = "a command that was damaged on the way";
+pub(super) const DAMAGED_RESPONSE: &str = "a response that was damaged on the way";
 
 /// Encodes a client's request as a frame of this kind. A follower that forwards the request adds its
 /// sender. A large command is not copied.
@@ -228,11 +35,11 @@ pub(super) fn encode_request(
     let mut trailer = Bytes::new();
     let ask = match request {
         Request::Register { one_shot } => {
-            RequestVariant::Register(RegisterBody { one_shot: *one_shot })
+            RequestVariant::Register(pb::Register { one_shot: *one_shot })
         }
         Request::Write { session, sequence, lowest_unacknowledged, command } => {
             trailer = command.clone();
-            RequestVariant::Write(WriteBody {
+            RequestVariant::Write(pb::Write {
                 session: *session,
                 sequence: *sequence,
                 lowest_unacknowledged: *lowest_unacknowledged,
@@ -242,11 +49,11 @@ pub(super) fn encode_request(
         Request::EndSession { session } => RequestVariant::EndSession(*session),
         Request::Read { query, consistency, wait } => {
             trailer = query.clone();
-            RequestVariant::Read(ReadBody::of(query, *consistency, *wait))
+            RequestVariant::Read(pb::Read::of(query, *consistency, *wait))
         }
         Request::Members => RequestVariant::Members(Empty {}),
         Request::Change { request, change } => {
-            let body = ChangeBody::of(*request, change);
+            let body = pb::Change::of(*request, change);
             match change {
                 MemberChange::Add(_) => RequestVariant::AddMember(body),
                 MemberChange::Remove(_) => RequestVariant::RemoveMember(body),
@@ -255,16 +62,17 @@ pub(super) fn encode_request(
                 MemberChange::Update { .. } => RequestVariant::UpdateMember(body),
             }
         }
-        Request::Transfer { to } => RequestVariant::Transfer(TransferBody { to: to.clone() }),
+        Request::Transfer { to } => RequestVariant::Transfer(pb::Transfer { to: to.clone() }),
         Request::Snapshot => RequestVariant::Snapshot(Empty {}),
-        Request::Status => RequestVariant::Status(Empty {}),
-        Request::Why => RequestVariant::Why(Empty {}),
+        &Request::Report(Sections { events_after, tail, diagnosis }) => {
+            RequestVariant::Report(pb::Sections { events_after, tail, diagnosis })
+        }
         Request::Init => RequestVariant::Init(Empty {}),
         Request::Result(request) => RequestVariant::Result((*request).into()),
         Request::FinishUpgrade => RequestVariant::FinishUpgrade(Empty {}),
         Request::Administer { session, sequence, lowest_unacknowledged, command } => {
             trailer = encode_admin_command(command);
-            RequestVariant::Administer(WriteBody {
+            RequestVariant::Administer(pb::Write {
                 session: *session,
                 sequence: *sequence,
                 lowest_unacknowledged: *lowest_unacknowledged,
@@ -272,13 +80,10 @@ pub(super) fn encode_request(
             })
         }
         Request::Users { audit_records } => RequestVariant::Users(*audit_records),
-        Request::Recent { after, tail } => {
-            RequestVariant::Recent(AskRecentBody { after: *after, tail: *tail })
-        }
     };
     let owner = owner.is_known().then(|| encode_u128(owner.0));
     let user = (!user.is_root()).then(|| encode_u128(user.0));
-    let body = RequestBody { id, ask: Some(ask), client, owner, user };
+    let body = pb::Request { id, ask: Some(ask), client, owner, user };
     EncodedFrame::seal_small(kind, &body, trailer)
 }
 
@@ -287,7 +92,7 @@ pub(super) fn decode_request(
     body: Bytes,
     trailer: Bytes,
 ) -> Result<(u64, Sender, Request), WireError> {
-    let body: RequestBody = fields.decode(body)?;
+    let body: pb::Request = fields.decode(body)?;
     let owner = body.owner.map(|owner| fields.decode_u128(&owner)).transpose()?;
     let user = body.user.map(|user| fields.decode_u128(&user)).transpose()?;
     let ask = fields.require_known(body.ask, "a request")?;
@@ -299,18 +104,13 @@ pub(super) fn decode_request(
         fields.no_trailer(&trailer)?;
     }
     let request = match ask {
-        RequestVariant::Register(RegisterBody { one_shot }) => Request::Register { one_shot },
-        RequestVariant::Write(write) => {
-            if write.command_crc != crc32c::crc32c(&trailer) {
-                return Err(fields.invalid("a command that was damaged on the way"));
-            }
-            Request::Write {
-                session: write.session,
-                sequence: write.sequence,
-                lowest_unacknowledged: write.lowest_unacknowledged,
-                command: trailer,
-            }
-        }
+        RequestVariant::Register(pb::Register { one_shot }) => Request::Register { one_shot },
+        RequestVariant::Write(write) => Request::Write {
+            session: write.session,
+            sequence: write.sequence,
+            lowest_unacknowledged: write.lowest_unacknowledged,
+            command: fields.checked_trailer(trailer, write.command_crc, DAMAGED_COMMAND)?,
+        },
         RequestVariant::EndSession(session) => Request::EndSession { session },
         RequestVariant::Read(read) => read.validate(fields, trailer)?,
         RequestVariant::Members(Empty {}) => Request::Members,
@@ -330,19 +130,18 @@ pub(super) fn decode_request(
                 address,
             })?
         }
-        RequestVariant::Transfer(TransferBody { to }) => {
+        RequestVariant::Transfer(pb::Transfer { to }) => {
             Request::Transfer { to: to.map(|to| fields.client_given_address(to)).transpose()? }
         }
         RequestVariant::Snapshot(Empty {}) => Request::Snapshot,
-        RequestVariant::Status(Empty {}) => Request::Status,
-        RequestVariant::Why(Empty {}) => Request::Why,
+        RequestVariant::Report(pb::Sections { events_after, tail, diagnosis }) => {
+            Request::Report(Sections { events_after, tail, diagnosis })
+        }
         RequestVariant::Init(Empty {}) => Request::Init,
         RequestVariant::Result(name) => Request::Result(name.into()),
         RequestVariant::FinishUpgrade(Empty {}) => Request::FinishUpgrade,
         RequestVariant::Administer(write) => {
-            if write.command_crc != crc32c::crc32c(&trailer) {
-                return Err(fields.invalid("a command that was damaged on the way"));
-            }
+            let trailer = fields.checked_trailer(trailer, write.command_crc, DAMAGED_COMMAND)?;
             let command = decode_admin_command(&trailer);
             Request::Administer {
                 session: write.session,
@@ -352,7 +151,6 @@ pub(super) fn decode_request(
             }
         }
         RequestVariant::Users(audit_records) => Request::Users { audit_records },
-        RequestVariant::Recent(AskRecentBody { after, tail }) => Request::Recent { after, tail },
     };
     let owner = owner.map_or_else(ClientId::default, ClientId);
     let user = user.map_or(UserId::ROOT, UserId);
@@ -367,29 +165,27 @@ pub(super) fn encode_reply(kind: Kind, id: u64, reply: &Reply) -> EncodedFrame {
         Answer::Written { at, response } => {
             trailer = response.clone();
             let response_crc = crc32c::crc32c(response);
-            AnswerVariant::Written(WrittenBody { at: Some((*at).into()), response_crc })
+            AnswerVariant::Written(pb::Written { at: Some((*at).into()), response_crc })
         }
         Answer::SessionEnded => AnswerVariant::SessionEnded(Empty {}),
         Answer::Read(answer) => {
             trailer = answer.response.clone();
             AnswerVariant::Read(answer.into())
         }
-        Answer::Members(view) => AnswerVariant::Members((&**view).into()),
+        Answer::Members(view) => AnswerVariant::Members(encode_report(view, &mut trailer)),
         Answer::Changed(changed) => AnswerVariant::Changed(changed.into()),
         Answer::Transferred { to } => AnswerVariant::Transferred(to.clone()),
         Answer::Snapshot { at, bytes } => {
-            AnswerVariant::Snapshot(SnapshotBody { at: Some((*at).into()), bytes: *bytes })
+            AnswerVariant::Snapshot(pb::SnapshotTaken { at: Some((*at).into()), bytes: *bytes })
         }
-        Answer::Status(status) => AnswerVariant::Status(status.as_ref().into()),
+        Answer::Report(report) => AnswerVariant::Report(encode_report(report, &mut trailer)),
         Answer::WriteResult(write_result) => {
             if let WriteResult::Applied { response, .. } = write_result {
                 trailer = response.clone();
             }
             AnswerVariant::WriteResult(write_result.into())
         }
-        Answer::Why(diagnosis) => AnswerVariant::Why(diagnosis.as_ref().into()),
         Answer::UpgradeFinished { format } => AnswerVariant::UpgradeFinished(*format),
-        Answer::Recent(recent) => AnswerVariant::Recent(recent.as_ref().into()),
         Answer::Users(view) => {
             trailer = encode_users(view);
             AnswerVariant::Users(crc32c::crc32c(&trailer))
@@ -398,7 +194,13 @@ pub(super) fn encode_reply(kind: Kind, id: u64, reply: &Reply) -> EncodedFrame {
         Answer::Refused(refusal) => AnswerVariant::Refused(refusal.into()),
     };
     let forwarded_to = reply.forwarded_to.clone();
-    EncodedFrame::seal_small(kind, &ReplyBody { id, forwarded_to, answer: Some(answer) }, trailer)
+    EncodedFrame::seal_small(kind, &pb::Reply { id, forwarded_to, answer: Some(answer) }, trailer)
+}
+
+/// Writes a report into the trailer, and returns its checksum.
+fn encode_report(report: &impl Serialize, trailer: &mut Bytes) -> u32 {
+    *trailer = serde_json::to_vec(report).expect("all keys of a report are strings").into();
+    crc32c::crc32c(trailer)
 }
 
 pub(super) fn decode_reply(
@@ -406,7 +208,7 @@ pub(super) fn decode_reply(
     body: Bytes,
     trailer: Bytes,
 ) -> Result<(u64, Reply), WireError> {
-    let body: ReplyBody = fields.decode(body)?;
+    let body: pb::Reply = fields.decode(body)?;
     let answer = fields.require_known(body.answer, "an answer")?;
     if !matches!(
         answer,
@@ -414,36 +216,33 @@ pub(super) fn decode_reply(
             | AnswerVariant::Read(_)
             | AnswerVariant::WriteResult(_)
             | AnswerVariant::Users(_)
+            | AnswerVariant::Members(_)
+            | AnswerVariant::Report(_)
     ) {
         fields.no_trailer(&trailer)?;
     }
     let answer = match answer {
         AnswerVariant::Registered(session) => Answer::Registered { session },
-        AnswerVariant::Written(written) => {
-            if written.response_crc != crc32c::crc32c(&trailer) {
-                return Err(fields.invalid("a response that was damaged on the way"));
-            }
-            Answer::Written { at: fields.log_id(written.at)?, response: trailer }
-        }
+        AnswerVariant::Written(pb::Written { at, response_crc }) => Answer::Written {
+            at: fields.log_id(at)?,
+            response: fields.checked_trailer(trailer, response_crc, DAMAGED_RESPONSE)?,
+        },
         AnswerVariant::SessionEnded(Empty {}) => Answer::SessionEnded,
         AnswerVariant::Read(answer) => Answer::Read(answer.validate(fields, trailer)?),
-        AnswerVariant::Members(view) => Answer::Members(Box::new(view.validate(fields)?)),
+        AnswerVariant::Members(crc) => Answer::Members(fields.report(trailer, crc)?),
         AnswerVariant::Changed(changed) => Answer::Changed(changed.validate(fields)?),
         AnswerVariant::Transferred(to) => Answer::Transferred { to },
-        AnswerVariant::Snapshot(SnapshotBody { at, bytes }) => {
+        AnswerVariant::Snapshot(pb::SnapshotTaken { at, bytes }) => {
             Answer::Snapshot { at: fields.log_id(at)?, bytes }
         }
-        AnswerVariant::Status(status) => Answer::Status(Box::new(status.validate(fields)?)),
+        AnswerVariant::Report(crc) => Answer::Report(fields.report(trailer, crc)?),
         AnswerVariant::WriteResult(write_result) => {
             Answer::WriteResult(write_result.validate(fields, trailer)?)
         }
-        AnswerVariant::Why(body) => Answer::Why(Box::new(body.validate(fields)?)),
         AnswerVariant::UpgradeFinished(format) => Answer::UpgradeFinished { format },
-        AnswerVariant::Recent(recent) => Answer::Recent(Box::new(recent.validate(fields)?)),
         AnswerVariant::Users(crc) => {
-            if crc != crc32c::crc32c(&trailer) {
-                return Err(fields.invalid("a list of users that was damaged on the way"));
-            }
+            let damaged = "a list of users that was damaged on the way";
+            let trailer = fields.checked_trailer(trailer, crc, damaged)?;
             let view = fields.require_known(decode_users(&trailer), "a list of users")?;
             Answer::Users(Box::new(view))
         }
@@ -455,7 +254,7 @@ pub(super) fn decode_reply(
     Ok((body.id, Reply { answer, forwarded_to: body.forwarded_to }))
 }
 
-impl ReadBody {
+impl pb::Read {
     fn of(query: &Bytes, consistency: Consistency, wait: Option<WaitCondition>) -> Self {
         Self {
             consistency: match consistency {
@@ -463,14 +262,13 @@ impl ReadBody {
                 Consistency::Local => 2,
             },
             query_crc: crc32c::crc32c(query),
-            wait: wait.map(|WaitCondition { after, within }| WaitBody { after, within }),
+            wait: wait.map(|WaitCondition { after, within }| pb::WaitCondition { after, within }),
         }
     }
 
     fn validate(self, fields: Fields, query: Bytes) -> Result<Request, WireError> {
-        if self.query_crc != crc32c::crc32c(&query) {
-            return Err(fields.invalid("a question that was damaged on the way"));
-        }
+        let damaged = "a question that was damaged on the way";
+        let query = fields.checked_trailer(query, self.query_crc, damaged)?;
         let consistency = match self.consistency {
             1 => Consistency::Linearizable,
             2 => Consistency::Local,
@@ -479,12 +277,13 @@ impl ReadBody {
                 return Err(WireError::Unsupported { what: "a read of consistency", value });
             }
         };
-        let wait = self.wait.map(|WaitBody { after, within }| WaitCondition { after, within });
+        let wait =
+            self.wait.map(|pb::WaitCondition { after, within }| WaitCondition { after, within });
         Ok(Request::Read { query, consistency, wait })
     }
 }
 
-impl From<&ReadAnswer> for ReadAnswerBody {
+impl From<&ReadAnswer> for pb::ReadAnswer {
     fn from(answer: &ReadAnswer) -> Self {
         Self {
             applied: answer.applied.0,
@@ -495,11 +294,9 @@ impl From<&ReadAnswer> for ReadAnswerBody {
     }
 }
 
-impl ReadAnswerBody {
+impl pb::ReadAnswer {
     fn validate(self, fields: Fields, response: Bytes) -> Result<ReadAnswer, WireError> {
-        if self.response_crc != crc32c::crc32c(&response) {
-            return Err(fields.invalid("a response that was damaged on the way"));
-        }
+        let response = fields.checked_trailer(response, self.response_crc, DAMAGED_RESPONSE)?;
         let Self { version, stale, .. } = self;
         Ok(ReadAnswer { response, applied: fields.index(self.applied)?, version, stale })
     }

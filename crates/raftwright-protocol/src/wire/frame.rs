@@ -21,6 +21,8 @@ pub const FRAME_BYTES_MAX: usize = MESSAGE_BYTES_MAX + BODY_BYTES_MAX;
 /// Maximum size in bytes of a state machine's response. It leaves room for the other fields of its
 /// frame.
 pub const RESPONSE_BYTES_MAX: usize = FRAME_BYTES_MAX - 4 * 1024;
+/// Maximum size in bytes of a report as JSON. Decoded, it may take a hundred times as many.
+pub const REPORT_BYTES_MAX: usize = 512 * 1024;
 /// Maximum number of bytes after a header until the handshake is complete. An unknown peer cannot
 /// make us allocate more.
 pub const HELLO_BYTES_MAX: usize = 64 * 1024;

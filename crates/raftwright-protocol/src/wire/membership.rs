@@ -13,6 +13,8 @@ use raftwright_core::{
 use super::WireError;
 use super::body::{Fields, encode_u128};
 use super::frame::Kind;
+use super::pb::pending_change::Kind as ChangeKindBody;
+use super::pb::{self};
 
 /// Version of the encoding, in the first byte of the payload.
 const MEMBERSHIP_VERSION: u8 = 1;
@@ -20,95 +22,15 @@ const MEMBERSHIP_VERSION: u8 = 1;
 /// Maximum size of the payload in bytes. A larger one is refused without decoding.
 pub const MEMBERSHIP_BYTES_MAX: usize = 1024 * 1024;
 
-#[derive(Clone, PartialEq, prost::Message)]
-struct MembershipBody {
-    #[prost(uint64, tag = "1")]
-    initial_members: u64,
-    #[prost(message, repeated, tag = "2")]
-    members: Vec<MemberBody>,
-    #[prost(uint64, repeated, tag = "3")]
-    voters: Vec<u64>,
-    #[prost(message, optional, tag = "4")]
-    old_voters: Option<OldVotersBody>,
-    #[prost(message, optional, tag = "5")]
-    pending_change: Option<PendingChangeBody>,
-    #[prost(message, repeated, tag = "6")]
-    outcomes: Vec<OutcomeBody>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct MemberBody {
-    #[prost(uint64, tag = "1")]
-    id: u64,
-    #[prost(string, tag = "2")]
-    address: String,
-    #[prost(bytes = "bytes", tag = "3")]
-    incarnation: Bytes,
-}
-
-/// Voters of the old configuration, present only in a joint configuration.
-#[derive(Clone, PartialEq, prost::Message)]
-struct OldVotersBody {
-    #[prost(uint64, repeated, tag = "1")]
-    ids: Vec<u64>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct PendingChangeBody {
-    #[prost(bytes = "bytes", tag = "1")]
-    request: Bytes,
-    #[prost(oneof = "ChangeKindBody", tags = "2, 3, 4, 5")]
-    kind: Option<ChangeKindBody>,
-}
-
-#[derive(Clone, Copy, PartialEq, prost::Oneof)]
-enum ChangeKindBody {
-    #[prost(uint64, tag = "2")]
-    Promote(u64),
-    #[prost(uint64, tag = "3")]
-    Remove(u64),
-    #[prost(uint64, tag = "4")]
-    Demote(u64),
-    #[prost(message, tag = "5")]
-    Replace(ReplaceBody),
-}
-
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-struct ReplaceBody {
-    #[prost(uint64, tag = "1")]
-    old: u64,
-    #[prost(uint64, tag = "2")]
-    new: u64,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct OutcomeBody {
-    #[prost(bytes = "bytes", tag = "1")]
-    request: Bytes,
-    /// 1 added, 2 removed, 3 undone, 4 demoted, 5 updated, 6 replaced.
-    #[prost(uint32, tag = "2")]
-    kind: u32,
-    #[prost(uint64, tag = "3")]
-    id: u64,
-    #[prost(string, tag = "4")]
-    address: String,
-    /// Id of the replaced member.
-    #[prost(uint64, tag = "5")]
-    old: u64,
-    /// Address of the replaced member.
-    #[prost(string, tag = "6")]
-    old_address: String,
-}
-
 /// Encodes a cluster configuration as the payload of its log entry.
 #[must_use]
 pub fn encode_membership(membership: &Membership) -> Bytes {
-    let body = MembershipBody {
+    let body = pb::Membership {
         initial_members: membership.initial_members,
         members: membership
             .members
             .iter()
-            .map(|(id, member)| MemberBody {
+            .map(|(id, member)| pb::Member {
                 id: id.0,
                 address: member.address.clone(),
                 incarnation: encode_u128(member.incarnation),
@@ -118,15 +40,15 @@ pub fn encode_membership(membership: &Membership) -> Bytes {
         old_voters: membership
             .old_voters
             .as_ref()
-            .map(|old| OldVotersBody { ids: id_numbers(old) }),
-        pending_change: membership.pending_change.as_ref().map(|pending| PendingChangeBody {
+            .map(|old| pb::OldVoters { ids: id_numbers(old) }),
+        pending_change: membership.pending_change.as_ref().map(|pending| pb::PendingChange {
             request: encode_u128(pending.request.0),
             kind: Some(match pending.kind {
                 ChangeKind::Promote(id) => ChangeKindBody::Promote(id.0),
                 ChangeKind::Remove(id) => ChangeKindBody::Remove(id.0),
                 ChangeKind::Demote(id) => ChangeKindBody::Demote(id.0),
                 ChangeKind::Replace { old, new } => {
-                    ChangeKindBody::Replace(ReplaceBody { old: old.0, new: new.0 })
+                    ChangeKindBody::Replace(pb::Replace { old: old.0, new: new.0 })
                 }
             }),
         }),
@@ -150,14 +72,14 @@ pub fn decode_membership(payload: &Bytes) -> Result<Membership, WireError> {
     if payload.len() > MEMBERSHIP_BYTES_MAX {
         return Err(fields.invalid("a configuration entry that is too large"));
     }
-    fields.decode::<MembershipBody>(payload.slice(1..))?.validate(fields)
+    fields.decode::<pb::Membership>(payload.slice(1..))?.validate(fields)
 }
 
 fn id_numbers(set: &BTreeSet<NodeId>) -> Vec<u64> {
     set.iter().map(|id| id.0).collect()
 }
 
-fn outcome_body((request, outcome): &(RequestId, ChangeOutcome)) -> OutcomeBody {
+fn outcome_body((request, outcome): &(RequestId, ChangeOutcome)) -> pb::ChangeOutcome {
     let (kind, id, address) = match outcome {
         ChangeOutcome::Added { id, address } => (1, id, address),
         ChangeOutcome::Removed { id, address } => (2, id, address),
@@ -171,10 +93,10 @@ fn outcome_body((request, outcome): &(RequestId, ChangeOutcome)) -> OutcomeBody 
         _ => (0, String::new()),
     };
     let (request, address) = (encode_u128(request.0), address.clone());
-    OutcomeBody { request, kind, id: id.0, address, old, old_address }
+    pb::ChangeOutcome { request, kind, id: id.0, address, old, old_address }
 }
 
-impl MembershipBody {
+impl pb::Membership {
     fn validate(self, fields: Fields) -> Result<Membership, WireError> {
         let mut members = BTreeMap::new();
         for body in self.members {
@@ -223,13 +145,13 @@ fn voters_of(
     Ok(voters)
 }
 
-impl PendingChangeBody {
+impl pb::PendingChange {
     fn validate(self, fields: Fields) -> Result<PendingChange, WireError> {
         let kind = match fields.require_known(self.kind, "a kind of membership change")? {
             ChangeKindBody::Promote(id) => ChangeKind::Promote(fields.node_id(id)?),
             ChangeKindBody::Remove(id) => ChangeKind::Remove(fields.node_id(id)?),
             ChangeKindBody::Demote(id) => ChangeKind::Demote(fields.node_id(id)?),
-            ChangeKindBody::Replace(ReplaceBody { old, new }) => {
+            ChangeKindBody::Replace(pb::Replace { old, new }) => {
                 ChangeKind::Replace { old: fields.node_id(old)?, new: fields.node_id(new)? }
             }
         };
@@ -237,7 +159,7 @@ impl PendingChangeBody {
     }
 }
 
-impl OutcomeBody {
+impl pb::ChangeOutcome {
     fn validate(self, fields: Fields) -> Result<(RequestId, ChangeOutcome), WireError> {
         let id = fields.node_id(self.id)?;
         let address = self.address;

@@ -6,171 +6,17 @@ use raftwright_core::{
     ReadRefused, RequestVote, VoteRefusal, VoteResponse,
 };
 
-use super::body::{Empty, Fields, LogIdBody};
+use super::body::Fields;
 use super::frame::{EncodedFrame, Kind};
+use super::pb::append_entries_response::Result as ResultBody;
+use super::pb::peer_message::Content;
+use super::pb::read_index_response::Result as ReadResultBody;
+use super::pb::vote_response::Refusal as VoteRefusalBody;
+use super::pb::{self, Empty};
 use super::{AppendHead, LogDigest, PeerContent, PeerMessage, WireError};
 
 /// Minimum size of an encoded entry in bytes: its header in the log's format.
 const ENTRY_BYTES_MIN: u64 = 32;
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct MessageBody {
-    #[prost(uint64, tag = "1")]
-    free_log_bytes: u64,
-    #[prost(oneof = "Content", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10")]
-    content: Option<Content>,
-    #[prost(message, optional, tag = "11")]
-    digest: Option<DigestBody>,
-}
-
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-struct DigestBody {
-    #[prost(uint64, tag = "1")]
-    through: u64,
-    #[prost(fixed64, tag = "2")]
-    value: u64,
-    #[prost(uint64, tag = "3")]
-    time: u64,
-}
-
-#[derive(Clone, PartialEq, prost::Oneof)]
-enum Content {
-    #[prost(message, tag = "2")]
-    PreVote(VoteBody),
-    #[prost(message, tag = "3")]
-    PreVoteResponse(VoteResponseBody),
-    #[prost(message, tag = "4")]
-    RequestVote(VoteBody),
-    #[prost(message, tag = "5")]
-    RequestVoteResponse(VoteResponseBody),
-    #[prost(message, tag = "6")]
-    AppendEntries(AppendBody),
-    #[prost(message, tag = "7")]
-    AppendEntriesResponse(AppendResponseBody),
-    #[prost(message, tag = "8")]
-    TimeoutNow(TimeoutNowBody),
-    #[prost(message, tag = "9")]
-    ReadIndex(ReadIndexBody),
-    #[prost(message, tag = "10")]
-    ReadIndexResponse(ReadIndexResponseBody),
-}
-
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(super) struct VoteBody {
-    #[prost(uint64, tag = "1")]
-    term: u64,
-    #[prost(message, optional, tag = "2")]
-    last_log_id: Option<LogIdBody>,
-    #[prost(bool, tag = "3")]
-    transfer: bool,
-}
-
-/// Response to a vote request. `granted` is a field of its own, because a refusal with a reason
-/// that the receiver does not know must not look like a vote.
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(super) struct VoteResponseBody {
-    #[prost(uint64, tag = "1")]
-    term: u64,
-    #[prost(bool, tag = "2")]
-    granted: bool,
-    #[prost(oneof = "VoteRefusalBody", tags = "3, 4, 5, 6")]
-    refusal: Option<VoteRefusalBody>,
-}
-
-#[derive(Clone, Copy, PartialEq, prost::Oneof)]
-enum VoteRefusalBody {
-    #[prost(message, tag = "3")]
-    StaleTerm(Empty),
-    #[prost(uint64, tag = "4")]
-    AlreadyVoted(u64),
-    #[prost(message, tag = "5")]
-    LogBehind(LogIdBody),
-    #[prost(uint64, tag = "6")]
-    LeaderAlive(u64),
-}
-
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-struct AppendBody {
-    #[prost(uint64, tag = "1")]
-    term: u64,
-    #[prost(message, optional, tag = "2")]
-    prev_log_id: Option<LogIdBody>,
-    #[prost(uint64, tag = "3")]
-    commit_index: u64,
-    #[prost(uint32, tag = "4")]
-    count: u32,
-    #[prost(uint64, tag = "5")]
-    bytes: u64,
-    #[prost(uint64, tag = "6")]
-    round: u64,
-}
-
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(super) struct AppendResponseBody {
-    #[prost(uint64, tag = "1")]
-    term: u64,
-    #[prost(uint64, tag = "2")]
-    last_index: u64,
-    #[prost(uint64, tag = "3")]
-    commit_index: u64,
-    #[prost(oneof = "ResultBody", tags = "4, 5, 6")]
-    result: Option<ResultBody>,
-    #[prost(uint64, tag = "7")]
-    round: u64,
-}
-
-#[derive(Clone, Copy, PartialEq, prost::Oneof)]
-enum ResultBody {
-    #[prost(uint64, tag = "4")]
-    Match(u64),
-    #[prost(message, tag = "5")]
-    Conflict(ConflictBody),
-    #[prost(message, tag = "6")]
-    StaleTerm(Empty),
-}
-
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-struct ConflictBody {
-    #[prost(uint64, tag = "1")]
-    prev_index: u64,
-    #[prost(message, optional, tag = "2")]
-    hint: Option<LogIdBody>,
-}
-
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-struct TimeoutNowBody {
-    #[prost(uint64, tag = "1")]
-    term: u64,
-}
-
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-struct ReadIndexBody {
-    #[prost(uint64, tag = "1")]
-    term: u64,
-    #[prost(uint64, tag = "2")]
-    request: u64,
-}
-
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(super) struct ReadIndexResponseBody {
-    #[prost(uint64, tag = "1")]
-    term: u64,
-    #[prost(uint64, tag = "2")]
-    request: u64,
-    #[prost(oneof = "ReadResultBody", tags = "3, 4, 5")]
-    result: Option<ReadResultBody>,
-}
-
-#[derive(Clone, Copy, PartialEq, prost::Oneof)]
-enum ReadResultBody {
-    #[prost(uint64, tag = "3")]
-    Index(u64),
-    /// Id of the leader, or zero if it is not known.
-    #[prost(uint64, tag = "4")]
-    NotLeader(u64),
-    #[prost(uint64, tag = "5")]
-    HandingOver(u64),
-}
 
 /// Encodes a Raft message as a frame. `entries` contains exactly the encoded entries of an
 /// `AppendEntries`, in any number of slices. They are not copied.
@@ -187,7 +33,7 @@ pub fn encode_message(
         }
         whole => encode_content(whole),
     };
-    let body = MessageBody { free_log_bytes, content, digest: None };
+    let body = pb::PeerMessage { free_log_bytes, content, digest: None };
     EncodedFrame::seal(Kind::Message, &body, Vec::new())
 }
 
@@ -224,7 +70,7 @@ fn seal_append(
     free_log_bytes: u64,
     digest: Option<LogDigest>,
 ) -> EncodedFrame {
-    let append = AppendBody {
+    let append = pb::AppendEntries {
         term: head.term.0,
         prev_log_id: Some(head.prev_log_id.into()),
         commit_index: head.commit_index.0,
@@ -232,13 +78,13 @@ fn seal_append(
         bytes: entries.iter().map(|slice| slice.len() as u64).sum(),
         round: head.round,
     };
-    let digest = digest.map(|LogDigest { through, value, time }| DigestBody {
+    let digest = digest.map(|LogDigest { through, value, time }| pb::LogDigest {
         through: through.0,
         value,
         time,
     });
     let body =
-        MessageBody { free_log_bytes, content: Some(Content::AppendEntries(append)), digest };
+        pb::PeerMessage { free_log_bytes, content: Some(Content::AppendEntries(append)), digest };
     EncodedFrame::seal(Kind::Message, &body, entries.to_vec())
 }
 
@@ -250,10 +96,10 @@ fn encode_content(message: &Message) -> Option<Content> {
         Message::RequestVote(vote) => Content::RequestVote(vote.into()),
         Message::RequestVoteResponse(response) => Content::RequestVoteResponse(response.into()),
         Message::AppendEntriesResponse(response) => Content::AppendEntriesResponse(response.into()),
-        Message::TimeoutNow { term } => Content::TimeoutNow(TimeoutNowBody { term: term.0 }),
+        Message::TimeoutNow { term } => Content::TimeoutNow(pb::TimeoutNow { term: term.0 }),
         Message::ReadIndex(asked) => {
             let (term, request) = (asked.term.0, asked.request);
-            Content::ReadIndex(ReadIndexBody { term, request })
+            Content::ReadIndex(pb::ReadIndex { term, request })
         }
         Message::ReadIndexResponse(response) => Content::ReadIndexResponse(response.into()),
         Message::AppendEntries(_) => return None,
@@ -265,7 +111,7 @@ pub(super) fn decode(
     body: Bytes,
     trailer: Bytes,
 ) -> Result<PeerMessage, WireError> {
-    let body: MessageBody = fields.decode(body)?;
+    let body: pb::PeerMessage = fields.decode(body)?;
     let free_log_bytes = body.free_log_bytes;
     let content = fields.require_known(body.content, "a message")?;
     if !matches!(content, Content::AppendEntries(_)) {
@@ -297,14 +143,14 @@ pub(super) fn decode(
     Ok(PeerMessage { free_log_bytes, content: PeerContent::Whole(message), digest: None })
 }
 
-impl DigestBody {
+impl pb::LogDigest {
     fn validate(self, fields: Fields) -> Result<LogDigest, WireError> {
         let Self { through, value, time } = self;
         Ok(LogDigest { through: fields.index(through)?, value, time: fields.checked_number(time)? })
     }
 }
 
-impl AppendBody {
+impl pb::AppendEntries {
     fn validate(self, fields: Fields, trailer: &Bytes) -> Result<AppendHead, WireError> {
         let head = AppendHead {
             term: fields.term(self.term)?,
@@ -329,7 +175,7 @@ impl AppendBody {
     }
 }
 
-impl From<&RequestVote> for VoteBody {
+impl From<&RequestVote> for pb::RequestVote {
     fn from(vote: &RequestVote) -> Self {
         Self {
             term: vote.term.0,
@@ -339,8 +185,8 @@ impl From<&RequestVote> for VoteBody {
     }
 }
 
-impl VoteBody {
-    pub(super) fn validate(self, fields: Fields) -> Result<RequestVote, WireError> {
+impl pb::RequestVote {
+    fn validate(self, fields: Fields) -> Result<RequestVote, WireError> {
         Ok(RequestVote {
             term: fields.term(self.term)?,
             last_log_id: fields.log_id(self.last_log_id)?,
@@ -349,7 +195,7 @@ impl VoteBody {
     }
 }
 
-impl From<&VoteResponse> for VoteResponseBody {
+impl From<&VoteResponse> for pb::VoteResponse {
     fn from(response: &VoteResponse) -> Self {
         let refusal = response.refusal.map(|refusal| match refusal {
             VoteRefusal::StaleTerm => VoteRefusalBody::StaleTerm(Empty {}),
@@ -363,13 +209,8 @@ impl From<&VoteResponse> for VoteResponseBody {
     }
 }
 
-impl VoteResponseBody {
-    /// Returns `true` if this version knows the reason of the refusal, if any.
-    pub(super) const fn is_known(&self) -> bool {
-        self.granted || self.refusal.is_some()
-    }
-
-    pub(super) fn validate(self, fields: Fields) -> Result<VoteResponse, WireError> {
+impl pb::VoteResponse {
+    fn validate(self, fields: Fields) -> Result<VoteResponse, WireError> {
         let refusal = match (self.granted, self.refusal) {
             (true, None) => None,
             (true, Some(_)) => return Err(fields.invalid("a vote granted and refused at once")),
@@ -392,11 +233,11 @@ impl VoteResponseBody {
     }
 }
 
-impl From<&AppendEntriesResponse> for AppendResponseBody {
+impl From<&AppendEntriesResponse> for pb::AppendEntriesResponse {
     fn from(response: &AppendEntriesResponse) -> Self {
         let result = match response.result {
             AppendResult::Match(index) => ResultBody::Match(index.0),
-            AppendResult::Conflict { prev_index, hint } => ResultBody::Conflict(ConflictBody {
+            AppendResult::Conflict { prev_index, hint } => ResultBody::Conflict(pb::Conflict {
                 prev_index: prev_index.0,
                 hint: Some(hint.into()),
             }),
@@ -412,13 +253,8 @@ impl From<&AppendEntriesResponse> for AppendResponseBody {
     }
 }
 
-impl AppendResponseBody {
-    /// Returns `true` if this version knows the kind of result.
-    pub(super) const fn is_known(&self) -> bool {
-        self.result.is_some()
-    }
-
-    pub(super) fn validate(self, fields: Fields) -> Result<AppendEntriesResponse, WireError> {
+impl pb::AppendEntriesResponse {
+    fn validate(self, fields: Fields) -> Result<AppendEntriesResponse, WireError> {
         let result = match fields.require_known(self.result, "a result of an append")? {
             ResultBody::Match(index) => AppendResult::Match(fields.index(index)?),
             ResultBody::Conflict(conflict) => AppendResult::Conflict {
@@ -437,7 +273,7 @@ impl AppendResponseBody {
     }
 }
 
-impl From<&ReadIndexResponse> for ReadIndexResponseBody {
+impl From<&ReadIndexResponse> for pb::ReadIndexResponse {
     fn from(response: &ReadIndexResponse) -> Self {
         let result = match response.result {
             Ok(index) => ReadResultBody::Index(index.0),
@@ -450,13 +286,8 @@ impl From<&ReadIndexResponse> for ReadIndexResponseBody {
     }
 }
 
-impl ReadIndexResponseBody {
-    /// Returns `true` if this version knows the kind of result.
-    pub(super) const fn is_known(&self) -> bool {
-        self.result.is_some()
-    }
-
-    pub(super) fn validate(self, fields: Fields) -> Result<ReadIndexResponse, WireError> {
+impl pb::ReadIndexResponse {
+    fn validate(self, fields: Fields) -> Result<ReadIndexResponse, WireError> {
         let result = match fields.require_known(self.result, "an answer to a read")? {
             ReadResultBody::Index(index) => Ok(fields.index(index)?),
             ReadResultBody::NotLeader(0) => Err(ReadRefused::NotLeader { leader: None }),

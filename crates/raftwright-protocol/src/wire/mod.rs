@@ -7,16 +7,15 @@
 //!
 //! Little-endian. `length` counts the bytes after the header: body and trailer. The body is encoded
 //! with prost. The trailer contains raw bytes with checksums of their own: log entries exactly as
-//! on disk, or a client's command. The header's checksum covers the header and the body.
+//! on disk, a client's command, or a report as JSON. The header's checksum covers header and body.
 //!
 //! Received bytes are validated and never cause a panic: lengths before memory is allocated,
 //! checksums before anything is decoded, and every field before it is converted to one of our
-//! types. The prost structs are private; `docs/wire-format.md` lists the field numbers.
+//! types. `proto/raft.proto` defines the bodies; the structs that are generated from it are private.
 
 mod body;
 mod change;
 mod client;
-mod diagnosis;
 mod frame;
 mod membership;
 mod message;
@@ -24,10 +23,14 @@ mod peer;
 mod reason;
 mod refused;
 mod snapshot;
-mod stats;
 mod users;
-mod view;
 mod write_result;
+
+/// The code that is generated from `proto/raft.proto`.
+#[allow(unreachable_pub, unused_qualifications, clippy::all, clippy::use_self)]
+mod pb {
+    include!(concat!(env!("OUT_DIR"), "/raft.rs"));
+}
 
 use bytes::Bytes;
 use raftwright_core::{AppendEntries, EntryMeta, Index, LogId, Message, NodeId, Term};
@@ -41,7 +44,8 @@ use crate::users::UserId;
 
 pub use self::frame::{
     BODY_BYTES_MAX, COMMAND_BYTES_MAX, EncodedFrame, FRAME_BYTES_MAX, FrameDecoder, FrameError,
-    HEADER_BYTES, HELLO_BYTES_MAX, Kind, MESSAGE_BYTES_MAX, RESPONSE_BYTES_MAX, RawFrame,
+    HEADER_BYTES, HELLO_BYTES_MAX, Kind, MESSAGE_BYTES_MAX, REPORT_BYTES_MAX, RESPONSE_BYTES_MAX,
+    RawFrame,
 };
 pub use self::membership::{MEMBERSHIP_BYTES_MAX, decode_membership, encode_membership};
 pub use self::message::encode_message;
@@ -232,7 +236,7 @@ pub enum WireError {
     Body {
         /// Kind of the frame.
         kind: Kind,
-        /// Error message of prost.
+        /// Error message of the decoder.
         why: String,
     },
     /// The body lacks a required field, or has a value that no correct peer sends.

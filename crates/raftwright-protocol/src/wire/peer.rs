@@ -6,161 +6,15 @@ use bytes::Bytes;
 use raftwright_core::Index;
 use raftwright_log::is_state_machine_name;
 
-use super::body::{Empty, Fields, InitialMemberBody, encode_u128};
+use super::body::{Fields, encode_u128};
+use super::pb::bootstrap::View as ViewBody;
+use super::pb::{self, Empty};
 use super::{Admit, WireError};
 use crate::bootstrap::{AddressUse, Formed, InitialMember, Report, View};
 use crate::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role, Welcome};
 use crate::status::MembershipState;
 
-#[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct HelloBody {
-    /// Development versions had field 1 for this, with other numbers. So they and this one refuse each other.
-    #[prost(message, optional, tag = "6")]
-    protocol: Option<ProtocolsBody>,
-    /// 1 peer, 2 client, 3 initial member, 4 admission, 5 snapshot.
-    #[prost(uint32, tag = "2")]
-    role: u32,
-    #[prost(message, optional, tag = "3")]
-    from: Option<PeerIdentityBody>,
-    #[prost(message, optional, tag = "4")]
-    to: Option<ExpectedIdentityBody>,
-    #[prost(message, repeated, tag = "5")]
-    starts: Vec<StartBody>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct WelcomeBody {
-    #[prost(uint32, tag = "1")]
-    protocol: u32,
-    #[prost(message, optional, tag = "2")]
-    from: Option<PeerIdentityBody>,
-    #[prost(message, optional, tag = "3")]
-    membership_state: Option<MembershipStateBody>,
-    #[prost(uint32, tag = "4")]
-    frame_bytes_max: u32,
-    #[prost(bool, optional, tag = "5")]
-    has_start: Option<bool>,
-}
-
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(super) struct ProtocolsBody {
-    #[prost(uint32, tag = "1")]
-    min: u32,
-    #[prost(uint32, tag = "2")]
-    max: u32,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct PeerIdentityBody {
-    #[prost(bytes = "bytes", optional, tag = "1")]
-    cluster: Option<Bytes>,
-    #[prost(uint64, optional, tag = "2")]
-    id: Option<u64>,
-    #[prost(bytes = "bytes", tag = "3")]
-    incarnation: Bytes,
-    #[prost(uint64, tag = "4")]
-    epoch: u64,
-    #[prost(fixed64, tag = "5")]
-    nonce: u64,
-    #[prost(string, tag = "6")]
-    address: String,
-    #[prost(bool, tag = "7")]
-    moved: bool,
-    #[prost(string, tag = "8")]
-    state_machine: String,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct ExpectedIdentityBody {
-    #[prost(uint64, optional, tag = "1")]
-    id: Option<u64>,
-    #[prost(bytes = "bytes", optional, tag = "2")]
-    incarnation: Option<Bytes>,
-    #[prost(string, tag = "3")]
-    address: String,
-    #[prost(message, optional, tag = "4")]
-    start: Option<StartBody>,
-}
-
-/// Encoding of a start of a member's process: its number and a random value.
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-struct StartBody {
-    #[prost(uint64, tag = "1")]
-    epoch: u64,
-    #[prost(fixed64, tag = "2")]
-    nonce: u64,
-}
-
-/// Encoding of a server's membership state: new, member or removed.
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(super) struct MembershipStateBody {
-    /// 1 new, 2 member, 3 removed.
-    #[prost(uint32, tag = "1")]
-    kind: u32,
-    #[prost(uint64, tag = "2")]
-    removed_at: u64,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct ReportBody {
-    #[prost(string, tag = "1")]
-    address: String,
-    #[prost(bytes = "bytes", tag = "2")]
-    incarnation: Bytes,
-    #[prost(oneof = "ViewBody", tags = "3, 4, 5")]
-    view: Option<ViewBody>,
-}
-
-#[derive(Clone, PartialEq, prost::Oneof)]
-enum ViewBody {
-    #[prost(message, tag = "3")]
-    Gathering(GatheringBody),
-    #[prost(message, tag = "4")]
-    Formed(FormedBody),
-    #[prost(message, tag = "5")]
-    Joining(Empty),
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct GatheringBody {
-    #[prost(uint64, tag = "1")]
-    revision: u64,
-    #[prost(uint64, tag = "2")]
-    seen: u64,
-    /// Initial members; the incarnation is empty until the initial member has been contacted.
-    #[prost(message, repeated, tag = "3")]
-    initial_members: Vec<InitialMemberBody>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct FormedBody {
-    #[prost(bytes = "bytes", tag = "1")]
-    cluster: Bytes,
-    #[prost(message, repeated, tag = "2")]
-    initial_members: Vec<InitialMemberBody>,
-    #[prost(bool, tag = "3")]
-    is_taken: bool,
-    #[prost(uint64, tag = "4")]
-    at: u64,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct AdmitBody {
-    #[prost(bytes = "bytes", tag = "1")]
-    cluster: Bytes,
-    #[prost(uint64, tag = "2")]
-    id: u64,
-    #[prost(bytes = "bytes", tag = "3")]
-    incarnation: Bytes,
-    #[prost(string, tag = "4")]
-    address: String,
-    #[prost(message, repeated, tag = "5")]
-    initial_members: Vec<InitialMemberBody>,
-    #[prost(uint64, tag = "6")]
-    at: u64,
-}
-
-impl From<&Hello> for HelloBody {
+impl From<&Hello> for pb::Hello {
     fn from(hello: &Hello) -> Self {
         Self {
             protocol: Some(hello.protocol.into()),
@@ -179,7 +33,7 @@ impl From<&Hello> for HelloBody {
 }
 
 pub(super) fn decode_hello(fields: Fields, body: Bytes) -> Result<Hello, WireError> {
-    let body: HelloBody = fields.decode(body)?;
+    let body: pb::Hello = fields.decode(body)?;
     let role = match body.role {
         1 => Role::Peer,
         2 => Role::Client,
@@ -197,7 +51,7 @@ pub(super) fn decode_hello(fields: Fields, body: Bytes) -> Result<Hello, WireErr
     })
 }
 
-impl From<&Welcome> for WelcomeBody {
+impl From<&Welcome> for pb::Welcome {
     fn from(welcome: &Welcome) -> Self {
         Self {
             protocol: welcome.protocol,
@@ -210,7 +64,7 @@ impl From<&Welcome> for WelcomeBody {
 }
 
 pub(super) fn decode_welcome(fields: Fields, body: Bytes) -> Result<Welcome, WireError> {
-    let body: WelcomeBody = fields.decode(body)?;
+    let body: pb::Welcome = fields.decode(body)?;
     Ok(Welcome {
         protocol: body.protocol,
         from: decode_peer_identity(fields, body.from)?,
@@ -220,7 +74,7 @@ pub(super) fn decode_welcome(fields: Fields, body: Bytes) -> Result<Welcome, Wir
     })
 }
 
-impl From<Protocols> for ProtocolsBody {
+impl From<Protocols> for pb::Protocols {
     fn from(protocols: Protocols) -> Self {
         Self { min: protocols.min, max: protocols.max }
     }
@@ -228,7 +82,7 @@ impl From<Protocols> for ProtocolsBody {
 
 pub(super) fn decode_protocols(
     fields: Fields,
-    body: Option<ProtocolsBody>,
+    body: Option<pb::Protocols>,
 ) -> Result<Protocols, WireError> {
     let body = body.unwrap_or_default();
     if body.min > body.max {
@@ -237,7 +91,7 @@ pub(super) fn decode_protocols(
     Ok(Protocols { min: body.min, max: body.max })
 }
 
-impl From<&PeerIdentity> for PeerIdentityBody {
+impl From<&PeerIdentity> for pb::PeerIdentity {
     fn from(party: &PeerIdentity) -> Self {
         Self {
             cluster: party.cluster.map(encode_u128),
@@ -254,7 +108,7 @@ impl From<&PeerIdentity> for PeerIdentityBody {
 
 pub(super) fn decode_peer_identity(
     fields: Fields,
-    body: Option<PeerIdentityBody>,
+    body: Option<pb::PeerIdentity>,
 ) -> Result<PeerIdentity, WireError> {
     let body = body.ok_or(fields.invalid("the identity of a server or client is missing"))?;
     if !body.state_machine.is_empty() && !is_state_machine_name(&body.state_machine) {
@@ -272,7 +126,7 @@ pub(super) fn decode_peer_identity(
     })
 }
 
-impl From<&ExpectedIdentity> for ExpectedIdentityBody {
+impl From<&ExpectedIdentity> for pb::ExpectedIdentity {
     fn from(believed: &ExpectedIdentity) -> Self {
         Self {
             id: believed.id.map(|id| id.0),
@@ -283,21 +137,21 @@ impl From<&ExpectedIdentity> for ExpectedIdentityBody {
     }
 }
 
-impl From<raftwright_log::Boot> for StartBody {
+impl From<raftwright_log::Boot> for pb::Start {
     fn from(start: raftwright_log::Boot) -> Self {
         Self { epoch: start.epoch, nonce: start.nonce }
     }
 }
 
-impl From<StartBody> for raftwright_log::Boot {
-    fn from(body: StartBody) -> Self {
+impl From<pb::Start> for raftwright_log::Boot {
+    fn from(body: pb::Start) -> Self {
         Self { epoch: body.epoch, nonce: body.nonce }
     }
 }
 
 pub(super) fn decode_expected_identity(
     fields: Fields,
-    body: ExpectedIdentityBody,
+    body: pb::ExpectedIdentity,
 ) -> Result<ExpectedIdentity, WireError> {
     Ok(ExpectedIdentity {
         id: body.id.map(|id| fields.node_id(id)).transpose()?,
@@ -307,7 +161,7 @@ pub(super) fn decode_expected_identity(
     })
 }
 
-impl From<MembershipState> for MembershipStateBody {
+impl From<MembershipState> for pb::MembershipState {
     fn from(membership_state: MembershipState) -> Self {
         match membership_state {
             MembershipState::New => Self { kind: 1, removed_at: 0 },
@@ -317,9 +171,9 @@ impl From<MembershipState> for MembershipStateBody {
     }
 }
 
-pub(super) fn decode_membership_state(
+fn decode_membership_state(
     fields: Fields,
-    body: Option<MembershipStateBody>,
+    body: Option<pb::MembershipState>,
 ) -> Result<MembershipState, WireError> {
     let body = body.unwrap_or_default();
     match body.kind {
@@ -330,23 +184,23 @@ pub(super) fn decode_membership_state(
     }
 }
 
-impl From<&Report> for ReportBody {
+impl From<&Report> for pb::Bootstrap {
     fn from(report: &Report) -> Self {
         let view = match &report.view {
             View::Gathering { revision, seen, initial_members } => {
-                ViewBody::Gathering(GatheringBody {
+                ViewBody::Gathering(pb::Gathering {
                     revision: *revision,
                     seen: *seen,
                     initial_members: initial_members
                         .iter()
-                        .map(|(address, incarnation)| InitialMemberBody {
+                        .map(|(address, incarnation)| pb::InitialMember {
                             address: address.clone(),
                             incarnation: incarnation.map(encode_u128).unwrap_or_default(),
                         })
                         .collect(),
                 })
             }
-            View::Formed(formed, address_use) => ViewBody::Formed(FormedBody {
+            View::Formed(formed, address_use) => ViewBody::Formed(pb::Formed {
                 cluster: encode_u128(formed.cluster),
                 initial_members: initial_member_bodies(&formed.initial_members),
                 is_taken: address_use.is_taken,
@@ -363,7 +217,7 @@ impl From<&Report> for ReportBody {
 }
 
 pub(super) fn decode_report(fields: Fields, body: Bytes) -> Result<Report, WireError> {
-    let body: ReportBody = fields.decode(body)?;
+    let body: pb::Bootstrap = fields.decode(body)?;
     let view = match fields.require_known(body.view, "an initial member's view")? {
         ViewBody::Gathering(view) => {
             let mut initial_members = BTreeMap::new();
@@ -389,7 +243,7 @@ pub(super) fn decode_report(fields: Fields, body: Bytes) -> Result<Report, WireE
     Ok(Report { address: body.address, incarnation: fields.decode_u128(&body.incarnation)?, view })
 }
 
-impl From<&Admit> for AdmitBody {
+impl From<&Admit> for pb::Admit {
     fn from(admit: &Admit) -> Self {
         Self {
             cluster: encode_u128(admit.cluster),
@@ -403,7 +257,7 @@ impl From<&Admit> for AdmitBody {
 }
 
 pub(super) fn decode_admit(fields: Fields, body: Bytes) -> Result<Admit, WireError> {
-    let body: AdmitBody = fields.decode(body)?;
+    let body: pb::Admit = fields.decode(body)?;
     let at = fields.index(body.at)?;
     if at == Index(0) {
         return Err(fields.invalid("a member added by no entry"));
@@ -418,8 +272,8 @@ pub(super) fn decode_admit(fields: Fields, body: Bytes) -> Result<Admit, WireErr
     })
 }
 
-fn initial_member_bodies(initial_members: &[InitialMember]) -> Vec<InitialMemberBody> {
-    let body = |initial_member: &InitialMember| InitialMemberBody {
+fn initial_member_bodies(initial_members: &[InitialMember]) -> Vec<pb::InitialMember> {
+    let body = |initial_member: &InitialMember| pb::InitialMember {
         address: initial_member.address.clone(),
         incarnation: encode_u128(initial_member.incarnation),
     };
@@ -431,7 +285,7 @@ fn initial_member_bodies(initial_members: &[InitialMember]) -> Vec<InitialMember
 /// valid addresses.
 fn decode_initial_members(
     fields: Fields,
-    bodies: Vec<InitialMemberBody>,
+    bodies: Vec<pb::InitialMember>,
 ) -> Result<Vec<InitialMember>, WireError> {
     let initial_members = bodies
         .into_iter()

@@ -4,52 +4,12 @@ use bytes::Bytes;
 use raftwright_core::Term;
 use raftwright_log::SnapshotInfo;
 
-use super::body::{Fields, LogIdBody};
+use super::body::Fields;
 use super::frame::{EncodedFrame, Kind};
+use super::pb::{self};
 use super::{Frame, SnapshotAnswer, WireError};
 
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(super) struct SnapshotOfferBody {
-    #[prost(uint64, tag = "1")]
-    term: u64,
-    #[prost(message, optional, tag = "2")]
-    id: Option<LogIdBody>,
-    #[prost(uint64, tag = "3")]
-    file_bytes: u64,
-    #[prost(uint64, tag = "4")]
-    bytes: u64,
-    #[prost(fixed32, tag = "5")]
-    checksum: u32,
-}
-
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(super) struct SnapshotWantBody {
-    #[prost(uint64, tag = "1")]
-    pub(super) offset: u64,
-}
-
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-struct SnapshotChunkBody {
-    #[prost(uint64, tag = "1")]
-    offset: u64,
-    #[prost(fixed32, tag = "2")]
-    crc: u32,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct SnapshotAnswerBody {
-    /// 1 installed, 2 not newer, 3 stale term, 4 useless, 5 no room.
-    #[prost(uint32, tag = "1")]
-    kind: u32,
-    #[prost(uint64, tag = "2")]
-    commit_index: u64,
-    #[prost(uint64, tag = "3")]
-    term: u64,
-    #[prost(string, tag = "4")]
-    why: String,
-}
-
-impl SnapshotOfferBody {
+impl pb::SnapshotOffer {
     pub(super) fn of(term: Term, info: &SnapshotInfo) -> Self {
         let SnapshotInfo { id, file_bytes, bytes, checksum } = *info;
         Self { term: term.0, id: Some(id.into()), file_bytes, bytes, checksum }
@@ -57,7 +17,7 @@ impl SnapshotOfferBody {
 }
 
 pub(super) fn decode_offer(fields: Fields, body: Bytes) -> Result<Frame, WireError> {
-    let SnapshotOfferBody { term, id, file_bytes, bytes, checksum } = fields.decode(body)?;
+    let pb::SnapshotOffer { term, id, file_bytes, bytes, checksum } = fields.decode(body)?;
     let (term, id) = (fields.term(term)?, fields.log_id(id)?);
     if id.index.0 == 0 || id.term > term || file_bytes > bytes {
         return Err(fields.invalid("a snapshot that cannot be"));
@@ -68,19 +28,19 @@ pub(super) fn decode_offer(fields: Fields, body: Bytes) -> Result<Frame, WireErr
 
 /// Encodes a part of a snapshot as a frame. The bytes are not copied.
 pub(super) fn encode_chunk(offset: u64, bytes: &Bytes) -> EncodedFrame {
-    let body = SnapshotChunkBody { offset, crc: crc32c::crc32c(bytes) };
+    let body = pb::SnapshotChunk { offset, crc: crc32c::crc32c(bytes) };
     EncodedFrame::seal(Kind::SnapshotChunk, &body, vec![bytes.clone()])
 }
 
 pub(super) fn decode_chunk(fields: Fields, body: Bytes, bytes: Bytes) -> Result<Frame, WireError> {
-    let SnapshotChunkBody { offset, crc } = fields.decode(body)?;
+    let pb::SnapshotChunk { offset, crc } = fields.decode(body)?;
     if bytes.is_empty() || crc != crc32c::crc32c(&bytes) {
         return Err(fields.invalid("a piece that was damaged on the way"));
     }
     Ok(Frame::SnapshotChunk { offset, bytes })
 }
 
-impl From<&SnapshotAnswer> for SnapshotAnswerBody {
+impl From<&SnapshotAnswer> for pb::SnapshotAnswer {
     fn from(answer: &SnapshotAnswer) -> Self {
         let empty = Self::default();
         match answer {
@@ -96,7 +56,7 @@ impl From<&SnapshotAnswer> for SnapshotAnswerBody {
 }
 
 pub(super) fn decode_answer(fields: Fields, body: Bytes) -> Result<Frame, WireError> {
-    let SnapshotAnswerBody { kind, commit_index, term, why } = fields.decode(body)?;
+    let pb::SnapshotAnswer { kind, commit_index, term, why } = fields.decode(body)?;
     Ok(Frame::SnapshotAnswer(match kind {
         1 => SnapshotAnswer::Installed,
         2 => SnapshotAnswer::NotNewer { commit_index: fields.index(commit_index)? },

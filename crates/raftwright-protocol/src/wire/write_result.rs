@@ -3,44 +3,24 @@
 use bytes::Bytes;
 
 use super::WireError;
-use super::body::{Fields, LogIdBody};
+use super::body::Fields;
+use super::client::DAMAGED_RESPONSE;
+use super::pb::{self};
 use crate::session::{RequestName, WriteResult};
 
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(super) struct RequestNameBody {
-    #[prost(uint64, tag = "1")]
-    session: u64,
-    #[prost(uint64, tag = "2")]
-    sequence: u64,
-}
-
-/// Encoding of the outcome of a client's write. The state machine's response is the frame's
-/// trailer.
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(super) struct WriteResultBody {
-    /// 1 applied, 2 withdrawn, 3 forgotten, 4 expired.
-    #[prost(uint32, tag = "1")]
-    kind: u32,
-    /// Log position at which the request was applied, or withdrawn.
-    #[prost(message, optional, tag = "2")]
-    at: Option<LogIdBody>,
-    #[prost(fixed32, tag = "3")]
-    response_crc: u32,
-}
-
-impl From<RequestName> for RequestNameBody {
+impl From<RequestName> for pb::RequestName {
     fn from(RequestName { session, sequence }: RequestName) -> Self {
         Self { session, sequence }
     }
 }
 
-impl From<RequestNameBody> for RequestName {
-    fn from(RequestNameBody { session, sequence }: RequestNameBody) -> Self {
+impl From<pb::RequestName> for RequestName {
+    fn from(pb::RequestName { session, sequence }: pb::RequestName) -> Self {
         Self { session, sequence }
     }
 }
 
-impl From<&WriteResult> for WriteResultBody {
+impl From<&WriteResult> for pb::WriteResult {
     fn from(write_result: &WriteResult) -> Self {
         let (kind, at, response_crc) = match write_result {
             WriteResult::Applied { at, response } => (1, Some(*at), crc32c::crc32c(response)),
@@ -48,20 +28,18 @@ impl From<&WriteResult> for WriteResultBody {
             WriteResult::Forgotten => (3, None, 0),
             WriteResult::Expired => (4, None, 0),
         };
-        Self { kind, at: at.map(LogIdBody::from), response_crc }
+        Self { kind, at: at.map(pb::LogId::from), response_crc }
     }
 }
 
-impl WriteResultBody {
+impl pb::WriteResult {
     pub(super) fn validate(
         self,
         fields: Fields,
         response: Bytes,
     ) -> Result<WriteResult, WireError> {
         if self.kind == 1 {
-            if self.response_crc != crc32c::crc32c(&response) {
-                return Err(fields.invalid("a response that was damaged on the way"));
-            }
+            let response = fields.checked_trailer(response, self.response_crc, DAMAGED_RESPONSE)?;
             return Ok(WriteResult::Applied { at: fields.log_id(self.at)?, response });
         }
         fields.no_trailer(&response)?;

@@ -7,7 +7,8 @@ use raftwright_core::{EntryKind, EntryMeta, Index, Message, Term};
 use raftwright_log::{Kind as LogKind, decode_entries, encode_entry};
 use raftwright_protocol::Answer;
 use raftwright_protocol::wire::{
-    BODY_BYTES_MAX, FRAME_BYTES_MAX, Frame, FrameDecoder, HEADER_BYTES, Kind, PeerContent, RawFrame,
+    BODY_BYTES_MAX, FRAME_BYTES_MAX, Frame, FrameDecoder, HEADER_BYTES, Kind, PeerContent,
+    REPORT_BYTES_MAX, RawFrame,
 };
 
 use crate::named;
@@ -201,10 +202,6 @@ targets! {
     reply, Reply, |frame| !answers(frame, |answer| matches!(answer, Answer::Refused(_)));
     forward_reply, ForwardReply, |_| true;
     refusal, Reply, |frame| answers(frame, |answer| matches!(answer, Answer::Refused(_)));
-    members_view, Reply, |frame| answers(frame, |answer| matches!(answer, Answer::Members(_)));
-    status_view, Reply, |frame| answers(frame, |answer| matches!(answer, Answer::Status(_)));
-    recent_view, Reply, |frame| answers(frame, |answer| matches!(answer, Answer::Recent(_)));
-    diagnosis, Reply, |frame| answers(frame, |answer| matches!(answer, Answer::Why(_)));
     ping, Ping, |_| true;
 }
 
@@ -215,6 +212,69 @@ fn is(frame: &Frame, wanted: impl Fn(&Message) -> bool) -> bool {
 
 fn answers(frame: &Frame, wanted: impl Fn(&Answer) -> bool) -> bool {
     matches!(frame, Frame::Reply { reply, .. } if wanted(&reply.answer))
+}
+
+/// Tags of the fields of a reply that have the checksum of the members, and of a server's report.
+const MEMBERS: u8 = 0xd5;
+const REPORT: u8 = 0xdd;
+
+/// The input for a reply with this JSON and a correct checksum.
+fn json_reply(tag: u8, json: &[u8]) -> Vec<u8> {
+    [&body(&[&[tag, 1][..], &crc32c::crc32c(json).to_le_bytes()].concat()), json].concat()
+}
+
+/// Fuzzes the JSON of one kind of report.
+fn fuzz_json(name: &'static str, tag: u8, check: fn(&[u8]) -> Verdict) {
+    let words: &[&[u8]] = &[
+        b"null",
+        b"[]",
+        b"{}",
+        b"0,",
+        b"-1",
+        b"1e999",
+        b"4611686018427387904",
+        b"\\ud800",
+        b"[[[[",
+    ];
+    fuzz(&Target { name, words, bytes_max: BODY_BYTES_MAX, runs: 4_000, check }, || {
+        let replies = golden().into_iter().filter(|(_, bytes)| bytes[4] == Kind::Reply as u8);
+        // The body has the id of the request in two bytes, then the checksum in six.
+        let ours = replies.filter(|(_, bytes)| bytes[HEADER_BYTES + 2] == tag);
+        let json = ours.map(|(what, bytes)| named(&what, &bytes[HEADER_BYTES + 8..]));
+        json.chain([named("lists in lists", [b'['; 500]), named("no fields", "{}")]).collect()
+    });
+}
+
+#[test]
+fn members_view() {
+    fuzz_json("members_view", MEMBERS, |json| frame(Kind::Reply, &json_reply(MEMBERS, json)));
+}
+
+#[test]
+fn server_report() {
+    fuzz_json("server_report", REPORT, |json| frame(Kind::Reply, &json_reply(REPORT, json)));
+}
+
+/// Reports of the maximum size that consist of the smallest possible list elements.
+#[test]
+fn reports_of_the_smallest_elements_use_little_memory() {
+    for (tag, before, element, after) in [
+        (MEMBERS, r#"{"members":"#, r#"[1,"",true,true,true,0,true]"#, "}"),
+        (REPORT, r#"{"events":"#, r#"[0,0,"","",0,0]"#, "}"),
+        (REPORT, r#"{"tail":"#, r#"[0,0,"",[],0]"#, "}"),
+        (REPORT, r#"{"refused":"#, "0", "}"),
+        (REPORT, r#"{"refused":["#, "[0]", "]}"),
+        (REPORT, r#"{"status":{"unknown":"#, "[0]", "}}"),
+        (REPORT, r#"{"status":{"members":"#, r#"[1,"",true,true]"#, "}}"),
+        (REPORT, r#"{"status":{"stats":{"problems":"#, r#"["","",""]"#, "}}}"),
+        (REPORT, r#"{"status":{"stats":{"sync_buckets":"#, "0", "}}}"),
+    ] {
+        let list = vec![element; (REPORT_BYTES_MAX - 50) / (element.len() + 1)].join(",");
+        let input = Bytes::from(json_reply(tag, format!("{before}[{list}]{after}").as_bytes()));
+        let (body, trailer) = (input.slice(2..8), input.slice(8..));
+        let raw = RawFrame { kind: Kind::Reply, group: 0, body, trailer };
+        drop(within(Cap { base: 4096, each: 100 }, input.len(), || raw.decode()));
+    }
 }
 
 #[test]
@@ -269,13 +329,7 @@ fn put_varint(bytes: &mut Vec<u8>, mut value: u64) {
 #[test]
 fn lists_of_the_smallest_elements_use_little_memory() {
     // The kind, the tags of the fields that contain the list, and one element.
-    let lists: [(Kind, &[u8], &[u8]); 9] = [
-        (Kind::Reply, &[0x5a], b"\x1a\0"),
-        (Kind::Reply, &[0x5a], b"\x12\0"),
-        (Kind::Reply, &[0x4a], b"\x72\0"),
-        (Kind::Reply, &[0x32], b"\x22\0"),
-        (Kind::Reply, &[0x4a, 0x6a], b"\xc2\x01\0"),
-        (Kind::Reply, &[0x4a, 0x6a], b"\x98\x01\0"),
+    let lists: [(Kind, &[u8], &[u8]); 3] = [
         (Kind::Bootstrap, &[0x1a], b"\x1a\0"),
         (Kind::Bootstrap, &[0x22], b"\x12\0"),
         (Kind::Admit, &[], b"\x2a\0"),

@@ -11,12 +11,12 @@ use raftwright_core::{
 use raftwright_log::SnapshotInfo;
 use raftwright_protocol::bootstrap::{AddressUse, Formed, InitialMember, Report, View};
 use raftwright_protocol::diagnosis::{
-    Asked, ChangeView, Diagnosis, PastRefusal, PeerView, RefusedItem, RefusedRequest,
-    StateAtRefusal,
+    Asked, ChangeView, PastRefusal, PeerView, RefusedItem, RefusedRequest, StateAtRefusal,
 };
 use raftwright_protocol::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role, Welcome};
 use raftwright_protocol::refused::{HelloReason, HelloRefused};
-use raftwright_protocol::stats::{Recent, RecentEvent, Stats, TailEntry, Usage};
+use raftwright_protocol::report::{RecentEvent, TailEntry, TailKind};
+use raftwright_protocol::stats::{Stats, Usage};
 use raftwright_protocol::users::{
     AdminCommand, AuditRecord, Permission, Permissions, Scope, User, UserId, UsersView,
 };
@@ -26,8 +26,9 @@ use raftwright_protocol::wire::{
 };
 use raftwright_protocol::{
     AddressClaim, Answer, Changed, ClientId, Consistency, InitObstacle, KnownMember, MemberChange,
-    MemberName, MemberRow, MembersView, MembershipState, NodeStatus, ReadAnswer, Reason, Refusal,
-    Reply, Request, RequestName, WaitCondition, WriteResult,
+    MemberName, MemberProblem, MemberRow, MembersView, MembershipState, NodeStatus, ProblemKind,
+    ReadAnswer, Reason, Refusal, Reply, Request, RequestName, Sections, ServerReport, ServerRole,
+    WaitCondition, WriteResult,
 };
 
 /// The size of the smallest entry.
@@ -316,8 +317,8 @@ fn requests() -> Vec<(&'static str, Frame)> {
         Request::Members,
         Request::Transfer { to: None },
         Request::Transfer { to: Some(address.clone()) },
-        Request::Status,
-        Request::Recent { after: 3, tail: 20 },
+        Request::STATUS,
+        Request::Report(Sections { events_after: Some(3), tail: 20, diagnosis: false }),
         Request::Users { audit_records: 5 },
         Request::Administer {
             session: 7,
@@ -387,7 +388,7 @@ fn status() -> NodeStatus {
         address: ":9991".into(),
         cluster: Some(0xc1),
         membership_state: MembershipState::Removed { at: Index(3) },
-        role: "leader".into(),
+        role: ServerRole::Leader,
         term: Term(2),
         leader: Some((NodeId(1), ":9991".into())),
         last_log_id: LogId::new(9, 2),
@@ -396,7 +397,8 @@ fn status() -> NodeStatus {
         applied_index: Index(6),
         snapshots: Box::default(),
         version: "0.1.0".into(),
-        formats: (2, 2),
+        format: 2,
+        newest_format: 2,
         diverged_at: None,
         awaits_init: false,
         claims: vec![AddressClaim {
@@ -416,7 +418,7 @@ fn status() -> NodeStatus {
 }
 
 /// Recent events of a server.
-fn recent() -> Recent {
+fn recent() -> ServerReport {
     let event = RecentEvent {
         number: 5,
         at_ms: 6,
@@ -428,15 +430,22 @@ fn recent() -> Recent {
     let entry = TailEntry {
         index: Index(9),
         term: Term(2),
-        kind: "command".into(),
-        text: Bytes::from_static(b"beer"),
+        kind: TailKind::Command,
+        text: b"beer".into(),
         size: 28,
     };
-    Recent { status: status(), after: 4, events: vec![event], tail: vec![entry] }
+    let (events, tail) = (vec![event], vec![entry]);
+    ServerReport {
+        status: status(),
+        events_after: Some(4),
+        events,
+        tail,
+        ..ServerReport::default()
+    }
 }
 
 /// The same for a server that voted and that serves HTTP.
-fn voted() -> Recent {
+fn voted() -> ServerReport {
     let mut recent = recent();
     recent.status.stats.http = ":19991".into();
     for event in &mut recent.events {
@@ -468,6 +477,7 @@ fn replies() -> Vec<(&'static str, Frame)> {
     let status = status();
     let mut filled = status.clone();
     filled.stats.usage = vec![Usage { what: "text log".into(), bytes: 7, bytes_max: 9 }];
+    filled.stats.problems = vec![MemberProblem::new(ProblemKind::NoLeader, "no leader", "")];
     let (id, address) = (NodeId(9), String::from(":9993"));
     let response = Bytes::from_static(b"three");
     let mut answers = vec![
@@ -489,14 +499,14 @@ fn replies() -> Vec<(&'static str, Frame)> {
         }),
         Answer::Changed(Changed::Updated { id, address: address.clone() }),
         Answer::Transferred { to: address.clone() },
-        Answer::Status(Box::new(status)),
-        Answer::Recent(Box::new(recent())),
+        Answer::Report(Box::new(ServerReport::of(status, Sections::STATUS))),
+        Answer::Report(Box::new(recent())),
         Answer::Read(ReadAnswer { response, applied: Index(9), version: 42, stale: true }),
         Answer::Refused(Refusal::unknown(Reason::LeaderLost)),
     ];
     answers.extend(reasons().into_iter().map(|reason| Refusal::not_applied(reason).into()));
-    answers.push(Answer::Status(Box::new(filled)));
-    answers.push(Answer::Recent(Box::new(voted())));
+    answers.push(Answer::Report(Box::new(ServerReport::of(filled, Sections::STATUS))));
+    answers.push(Answer::Report(Box::new(voted())));
     let mut frames = vec![];
     for answer in answers {
         frames.push(("reply", Frame::Reply { id: 1, reply: Reply { answer, forwarded_to: None } }));
@@ -526,7 +536,7 @@ fn reasons_asked_for() -> Vec<(&'static str, Frame)> {
     let knew = StateAtRefusal { term: Term(7), last_log_id: LogId::new(12, 6), leader: Some(from) };
     let past = |what| PastRefusal { what, count: 3, first_ms: 60_000, last_ms: 1_000, knew };
     let what = "adding n9".to_owned();
-    let diagnosis = Diagnosis {
+    let diagnosis = ServerReport {
         status: status(),
         refused: things.map(past).into(),
         peers: vec![PeerView {
@@ -546,10 +556,11 @@ fn reasons_asked_for() -> Vec<(&'static str, Frame)> {
             stuck_ms: Some(40),
         }),
         write_out_ms: Some(5),
+        ..ServerReport::default()
     };
-    let answer = Answer::Why(Box::new(diagnosis));
+    let answer = Answer::Report(Box::new(diagnosis));
     vec![
-        ("request", Frame::Request { id: 1, request: Request::Why }),
+        ("request", Frame::Request { id: 1, request: Request::Report(Sections::DIAGNOSIS) }),
         ("reply", Frame::Reply { id: 1, reply: Reply { answer, forwarded_to: None } }),
     ]
 }

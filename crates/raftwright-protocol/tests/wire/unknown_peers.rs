@@ -10,9 +10,11 @@ use raftwright_protocol::hello::PeerIdentity;
 use raftwright_protocol::refused::{HelloReason, HelloRefused};
 use raftwright_protocol::wire::{
     BODY_BYTES_MAX, Frame, FrameDecoder, FrameError, HEADER_BYTES, HELLO_BYTES_MAX, Kind,
-    MEMBERSHIP_BYTES_MAX, WireError, decode_membership, encode_membership,
+    MEMBERSHIP_BYTES_MAX, REPORT_BYTES_MAX, WireError, decode_membership, encode_membership,
 };
-use raftwright_protocol::{MemberChange, MemberName, Reason, Refusal, Reply, Request};
+use raftwright_protocol::{
+    Answer, MemberChange, MemberName, ProblemKind, Reason, Refusal, Reply, Request, ServerReport,
+};
 
 use crate::samples::{
     all_frames, append_response, bytes_of, decode, membership, vote_refused, whole,
@@ -173,6 +175,41 @@ fn invalid_terms_indexes_and_ids_are_refused() {
     ] {
         assert!(matches!(decode(&bytes_of(&frame)), Err(WireError::Invalid { .. })), "{frame:?}");
     }
+}
+
+/// Decodes a reply with this report.
+fn report(json: &str) -> Result<ServerReport, WireError> {
+    let body = [&b"\xdd\x01"[..], &crc32c::crc32c(json.as_bytes()).to_le_bytes()].concat();
+    match decode(&forged(8, 0, 0, &body, json.as_bytes()))? {
+        Some(Frame::Reply { reply: Reply { answer: Answer::Report(report), .. }, .. }) => {
+            Ok(*report)
+        }
+        other => panic!("no report: {other:?}"),
+    }
+}
+
+#[test]
+fn reports_with_invalid_numbers_or_sizes_are_refused() {
+    let whole = serde_json::to_string(&ServerReport::default()).expect("JSON");
+    assert_eq!(report(&whole), Ok(ServerReport::default()));
+    for key in ["term", "last_index", "last_term", "commit_index", "log_start", "snapshot_index"] {
+        let with = |n: u64| whole.replace(&format!("\"{key}\":0"), &format!("\"{key}\":{n}"));
+        assert!(report(&with((1 << 62) - 1)).is_ok() && report(&with(1 << 62)).is_err(), "{key}");
+    }
+    assert!(report(r#"{"reaches":[1]}"#).is_ok() && report(r#"{"reaches":[0]}"#).is_err());
+    let padded = |bytes: usize| report(&format!("{}{{}}", " ".repeat(bytes - 2)));
+    assert!(padded(REPORT_BYTES_MAX).is_ok() && padded(REPORT_BYTES_MAX + 1).is_err());
+}
+
+#[test]
+fn a_report_of_a_newer_version_keeps_its_problems() {
+    let problems = r#""problems":[{"kind":"fire","summary":"on fire","details":"since noon"}]"#;
+    let json = serde_json::to_string(&ServerReport::default()).expect("JSON");
+    let json = json.replace(r#""problems":[]"#, problems);
+    let json = json.replace(r#""refused":[]"#, r#""refused":[{"what":"newer"}],"newer":1"#);
+    let report = report(&json).expect("a report");
+    let problem = report.status.stats.problem(ProblemKind::Other).expect("a problem");
+    assert_eq!((problem.to_string(), report.refused), ("on fire: since noon".into(), Vec::new()));
 }
 
 #[test]

@@ -6,9 +6,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use raftwright_core::{Index, Input, LogId, NodeId, RequestId, Term, Time};
 use raftwright_log::{Kind, LogBuffer, encoded_len};
-use raftwright_protocol::{Answer, MemberChange, Outcome, Reason, Reply, Request};
+use raftwright_protocol::{
+    Answer, InitObstacle, MemberChange, Outcome, Reason, Reply, Request, Rules,
+};
 
-use super::diagnosis::requested_operation;
 use super::entry_header::EntryHeader;
 use super::permissions::is_command;
 use super::postponed::PostponedRequests;
@@ -101,7 +102,7 @@ impl Replica {
         self.begin_call(now);
         // Requests keep the order of their arrival.
         self.continue_postponed_requests(now);
-        let asked = requested_operation(&request);
+        let asked = request.rules().asked;
         self.dispatch_request(now, origin, request);
         self.note_refusals(now, asked);
     }
@@ -127,8 +128,14 @@ impl Replica {
         if let Err(reason) = self.check_user(&origin, &request) {
             return self.ready.refuse(origin, Outcome::NotApplied, reason);
         }
-        if let Some(answer) = self.answer_about_this_server(now, &request) {
-            return self.ready.reply(origin, answer);
+        // A server that serves nothing else still reports why.
+        if let Request::Report(sections) = request {
+            let report = Box::new(self.report(now, sections));
+            return self.ready.reply(origin, Answer::Report(report));
+        }
+        if request == Request::Init {
+            let reason = Reason::CannotInit(InitObstacle::HasCluster);
+            return self.ready.refuse(origin, Outcome::NotApplied, reason);
         }
         if let Some(at) = self.diverged_at {
             return self.ready.refuse(origin, Outcome::NotApplied, Reason::Diverged { at });
@@ -139,29 +146,19 @@ impl Replica {
         if self.clients.stopping {
             return self.ready.refuse(origin, Outcome::NotApplied, Reason::ShuttingDown);
         }
-        if let Request::Read { query, consistency, wait } = request {
-            return self.read(now, origin, QueryRequest { query, consistency, wait });
-        }
-        if !self.raft.is_leader() {
+        let Rules { is_local, needs_sessions, .. } = request.rules();
+        if !is_local && !self.raft.is_leader() {
             return self.forward_request(origin, request);
         }
-        let needs_sessions = matches!(
-            request,
-            Request::EndSession { .. }
-                | Request::Write { .. }
-                | Request::Administer { .. }
-                | Request::Result(_)
-        );
         if needs_sessions && self.is_machine_busy() {
             return self.postpone_request(origin, request);
         }
         match request {
-            Request::Status
-            | Request::Recent { .. }
-            | Request::Why
-            | Request::Init
-            | Request::Read { .. }
-            | Request::Snapshot => {}
+            // Handled above.
+            Request::Report(_) | Request::Init | Request::Snapshot => {}
+            Request::Read { query, consistency, wait } => {
+                self.read(now, origin, QueryRequest { query, consistency, wait });
+            }
             Request::Members => {
                 let view = Box::new(self.members_view());
                 self.ready.reply(origin, Answer::Members(view));

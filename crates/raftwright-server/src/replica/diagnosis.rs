@@ -5,9 +5,9 @@
 
 use raftwright_core::{ChangeKind, NodeId, PeerStatus, RepeatedRefusal, SameKind, Time};
 use raftwright_protocol::diagnosis::{
-    Asked, ChangeView, Diagnosis, PastRefusal, PeerView, RefusedItem, StateAtRefusal,
+    Asked, ChangeView, PastRefusal, PeerView, RefusedItem, StateAtRefusal,
 };
-use raftwright_protocol::{Answer, InitObstacle, Reason, Refusal, Request};
+use raftwright_protocol::{Answer, Sections, ServerReport};
 
 use super::{Chunk, Replica};
 
@@ -22,28 +22,6 @@ impl SameKind for ReplicaRefusal {
     /// Returns `true` if both refusals have the same cause, so that they are counted as one.
     fn is_same_kind(&self, other: &Self) -> bool {
         self.thing.is_same_kind(&other.thing)
-    }
-}
-
-/// Returns the kind of a client's request, for the record of refusals.
-pub(super) const fn requested_operation(request: &Request) -> Asked {
-    match request {
-        Request::Register { .. }
-        | Request::Write { .. }
-        | Request::Result(_)
-        | Request::EndSession { .. } => Asked::Write,
-        Request::Read { .. } => Asked::Read,
-        Request::Change { .. }
-        | Request::Transfer { .. }
-        | Request::FinishUpgrade
-        | Request::Administer { .. } => Asked::Change,
-        Request::Members
-        | Request::Init
-        | Request::Users { .. }
-        | Request::Snapshot
-        | Request::Status
-        | Request::Recent { .. }
-        | Request::Why => Asked::Request,
     }
 }
 
@@ -96,23 +74,13 @@ impl Replica {
         self.refusals.note(now, ReplicaRefusal { thing, knew });
     }
 
-    /// Answers a request for information about this server. Returns `None` for other requests.
-    pub(super) fn answer_about_this_server(&self, now: Time, request: &Request) -> Option<Answer> {
-        Some(match request {
-            Request::Recent { after, tail } => {
-                Answer::Recent(Box::new(self.recent_entries(*after, *tail)))
-            }
-            Request::Why => Answer::Why(Box::new(self.diagnosis(now))),
-            Request::Status => Answer::Status(Box::new(self.status())),
-            Request::Init => {
-                Refusal::not_applied(Reason::CannotInit(InitObstacle::HasCluster)).into()
-            }
-            _ => return None,
-        })
-    }
-
-    /// Returns the full diagnosis of this member.
-    pub(super) fn diagnosis(&self, now: Time) -> Diagnosis {
+    /// Returns the report of this member. The server and the runtime add what only they know.
+    pub(super) fn report(&self, now: Time, sections: Sections) -> ServerReport {
+        let tail = self.last_entries(sections.tail);
+        let report = ServerReport { tail, ..ServerReport::of(self.status(), sections) };
+        if !sections.diagnosis {
+            return report;
+        }
         let core = self.raft.status();
         let ago = |then: Time| now - then;
         let peer = |peer: &PeerStatus| PeerView {
@@ -123,13 +91,13 @@ impl Replica {
             connected: peer.connected,
             answered_ms: peer.answered.map(ago),
         };
-        Diagnosis {
-            status: self.status(),
+        ServerReport {
             refused: self.past_refusals(now),
             peers: core.peers.iter().map(peer).collect(),
             reaches: self.clients.linked.iter().copied().collect(),
             change: self.change_view(core.catching_up.map(|(_, since)| ago(since))),
             write_out_ms: core.write_out_since.map(ago),
+            ..report
         }
     }
 

@@ -7,7 +7,7 @@ use raftwright_core::LogId;
 use raftwright_log::Kind;
 use raftwright_protocol::payload::EntryTime;
 use raftwright_protocol::users::{AdminCommand, Permissions};
-use raftwright_protocol::{Answer, Reason, Request, RequestName, UserId};
+use raftwright_protocol::{Allowed, Answer, Reason, Request, RequestName, UserId};
 
 use super::{Halt, Machine, Origin, Replica};
 use crate::users::Users;
@@ -16,35 +16,20 @@ impl Replica {
     /// Checks that the user may make this request, unless the leader is going to check it. Reads are
     /// checked with the state from which they are answered, and writes again when they are applied.
     pub(super) fn check_user(&self, origin: &Origin, request: &Request) -> Result<(), Reason> {
-        let is_for_this_server = matches!(
-            request,
-            Request::Status | Request::Recent { .. } | Request::Why | Request::Snapshot
-        );
-        if origin.user.is_root() || !(is_for_this_server || self.raft.is_leader()) {
+        let rules = request.rules();
+        if origin.user.is_root() || !(rules.is_local || self.raft.is_leader()) {
             return Ok(());
         }
         // A new leader may not know the latest users yet.
         let is_current = self.machine.applied() >= self.clients.leads_from;
-        let checked = match request {
-            Request::Write { command, .. } => self.machine.permits(origin.user, command),
-            Request::Status
-            | Request::Members
-            | Request::EndSession { .. }
-            | Request::Result(_) => self.machine.check_permission(origin.user, |_| true),
-            // A session is of use only for writes.
-            Request::Register { .. } => self.machine.check_permission(origin.user, |permissions| {
+        let checked = match rules.allowed {
+            Allowed::Administrators => self.machine.check_administrator(origin.user),
+            Allowed::Users => self.machine.check_permission(origin.user, |_| true),
+            Allowed::Writers => self.machine.check_permission(origin.user, |permissions| {
                 permissions.0.iter().any(|permission| permission.write)
             }),
-            Request::Read { .. } => Ok(()),
-            Request::Recent { .. }
-            | Request::Why
-            | Request::Snapshot
-            | Request::Change { .. }
-            | Request::Transfer { .. }
-            | Request::FinishUpgrade
-            | Request::Init
-            | Request::Administer { .. }
-            | Request::Users { .. } => self.machine.check_administrator(origin.user),
+            Allowed::Command(command) => self.machine.permits(origin.user, command),
+            Allowed::Query => Ok(()),
         };
         match checked {
             _ if self.raft.is_leader() && !is_current => Err(Reason::LeaderNotReady),

@@ -1,10 +1,11 @@
 //! Status and recent log entries of a replica, for display.
 
 use bytes::Bytes;
-use raftwright_core::{Index, Member, Membership, NodeId, RoleKind};
+use raftwright_core::{Index, Member, Membership, NodeId};
 use raftwright_log::{Entry, Kind};
 use raftwright_protocol::payload::{COMMAND_HEADER_BYTES, Payload, USER_COMMAND_HEADER_BYTES};
-use raftwright_protocol::stats::{Recent, Stats, TAIL_TEXT_BYTES, TailEntry};
+use raftwright_protocol::report::{TAIL_TEXT_BYTES, TailEntry, TailKind};
+use raftwright_protocol::stats::Stats;
 use raftwright_protocol::{KnownMember, MembershipState, NodeStatus, SnapshotsView};
 
 use super::Replica;
@@ -22,13 +23,7 @@ pub(super) fn status(replica: &Replica) -> NodeStatus {
         id: Some(status.id),
         address: named(status.id).1,
         membership_state: MembershipState::Member,
-        role: match status.role {
-            RoleKind::Follower => "follower",
-            RoleKind::PreCandidate => "pre-candidate",
-            RoleKind::Candidate => "candidate",
-            RoleKind::Leader => "leader",
-        }
-        .into(),
+        role: status.role.into(),
         term: status.term,
         leader: status.leader.map(named),
         last_log_id: status.last_log_id,
@@ -40,11 +35,12 @@ pub(super) fn status(replica: &Replica) -> NodeStatus {
         stats: Box::new(Stats { usage, ..Stats::default() }),
         members: known_members(replica.membership()),
         snapshots: Box::new(SnapshotsView {
-            log_start: status.log_start,
+            log_start: status.log_start.index,
             newest: replica.snapshots.newest(),
             transfers: Vec::new(),
         }),
-        formats: (replica.machine.format(), replica.machine.newest_format()),
+        format: replica.machine.format(),
+        newest_format: replica.machine.newest_format(),
         diverged_at: replica.diverged_at,
         awaits_init: false,
         claims: Vec::new(),
@@ -64,39 +60,41 @@ fn known_members(membership: &Membership) -> Vec<KnownMember> {
 
 impl Replica {
     /// Returns the last entries of the log that are still in memory, for display.
-    pub(super) fn recent_entries(&self, after: u64, tail: u32) -> Recent {
+    pub(super) fn last_entries(&self, tail: u32) -> Vec<TailEntry> {
         let last = self.raft.last_log_id().index.0;
         let first = (last + 1).saturating_sub(u64::from(tail.min(TAIL_MAX)));
         let entries = (first..=last).filter_map(|index| self.buffer.get(Index(index)));
         let tail = entries.map(|entry| {
             let (kind, text) = match entry.kind {
-                Kind::NOOP => ("noop", Bytes::new()),
-                Kind::MEMBERSHIP => ("membership", Bytes::new()),
-                Kind::COMMAND => ("command", command_text(&entry, COMMAND_HEADER_BYTES)),
-                Kind::USER_COMMAND => ("command", command_text(&entry, USER_COMMAND_HEADER_BYTES)),
-                Kind::ADMIN => ("admin", admin_text(&entry).into()),
-                Kind::TIME => ("time", Bytes::new()),
-                Kind::FORMAT => ("format", Bytes::new()),
-                _ => ("session", session_text(&entry).into()),
+                Kind::NOOP => (TailKind::Noop, Bytes::new()),
+                Kind::MEMBERSHIP => (TailKind::Membership, Bytes::new()),
+                Kind::COMMAND => (TailKind::Command, command_text(&entry, COMMAND_HEADER_BYTES)),
+                Kind::USER_COMMAND => {
+                    (TailKind::Command, command_text(&entry, USER_COMMAND_HEADER_BYTES))
+                }
+                Kind::ADMIN => (TailKind::Admin, admin_text(&entry).into()),
+                Kind::TIME => (TailKind::Time, Bytes::new()),
+                Kind::FORMAT => (TailKind::Format, Bytes::new()),
+                _ => (TailKind::Session, session_text(&entry).into()),
             };
             TailEntry {
                 index: entry.index,
                 term: entry.term,
-                kind: kind.into(),
-                text: text.slice(..text.len().min(TAIL_TEXT_BYTES)),
+                kind,
+                text: text[..text.len().min(TAIL_TEXT_BYTES)].to_vec(),
                 size: entry.payload.len() as u64,
             }
         });
-        Recent { status: self.status(), after, events: Vec::new(), tail: tail.collect() }
+        tail.collect()
     }
 }
 
-/// Describes a session entry.
+/// Describes a session entry, after the word "session".
 fn session_text(entry: &Entry) -> String {
     match Payload::decode(entry.kind, &entry.payload) {
-        Ok(Payload::Register { .. }) => format!("session {} begins", entry.index),
-        Ok(Payload::EndSession { session }) => format!("session {session} ends"),
-        Ok(Payload::Withdraw(name)) => format!("request {name} is withdrawn"),
+        Ok(Payload::Register { .. }) => format!("{} begins", entry.index),
+        Ok(Payload::EndSession { session }) => format!("{session} ends"),
+        Ok(Payload::Withdraw(name)) => format!("{name} is withdrawn"),
         _ => String::new(),
     }
 }

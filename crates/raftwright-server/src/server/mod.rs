@@ -26,7 +26,7 @@ use crate::server::binding::ConnectionId;
 
 pub use action::{Action, DialId, LOCAL, NoConnection, WriteStatus};
 pub use joining::Joining;
-pub use member::{EventCounts, LogSpace, Member, ReplicaHooks, Start};
+pub use member::{LogSpace, Member, ReplicaHooks, Start};
 
 /// Bytes of unread replies at which nothing more is read from a connection.
 const REPLY_BYTES_MAX: usize = 256 * 1024;

@@ -142,7 +142,7 @@ impl VirtualClient {
             _ => None,
         };
         let read = match &op {
-            Op::Read { query, consistency, .. } => {
+            Op::Send(Request::Read { query, consistency, .. }) => {
                 world.checkers.read_started(self.index, world.now(), (query, *consistency))
             }
             _ => None,
@@ -167,7 +167,10 @@ impl VirtualClient {
         watching.asked = Some(OpId(self.last_op + 1));
         let wait = Some(WaitCondition { after: watching.watch.version(), within });
         let query = watching.watch.query();
-        self.submit(world, Op::Read { query, consistency: Consistency::Local, wait });
+        self.submit(
+            world,
+            Op::Send(Request::Read { query, consistency: Consistency::Local, wait }),
+        );
     }
 
     /// Handles the answer to a request for changes of the watched keys.
@@ -192,7 +195,7 @@ impl VirtualClient {
     /// Asks the servers for the outcome of a write whose answer was lost.
     fn look_up_outcome(&mut self, world: &mut World, request: RequestName, doubt: UncertainWrite) {
         self.doubts.insert(OpId(self.last_op + 1), doubt);
-        self.submit(world, Op::Result(request));
+        self.submit(world, Op::Send(Request::Result(request)));
     }
 
     /// Handles a timer.

@@ -8,7 +8,7 @@ use raftwright_protocol::Consistency::{Linearizable, Local};
 use raftwright_protocol::client_core::Op;
 use raftwright_protocol::credential::Credential;
 use raftwright_protocol::users::{AdminCommand, CERTIFICATE_PREFIX, Permission, Scope, UserId};
-use raftwright_protocol::{MemberChange, MemberName, WaitCondition};
+use raftwright_protocol::{MemberChange, MemberName, Request, WaitCondition};
 use raftwright_server::replica::ClientLimits;
 use raftwright_store::{
     self as store, COUNT, Command, Compare, Is, Keys, Only, PRINT, Query, Range, Test, Txn, message,
@@ -98,7 +98,11 @@ impl Cluster {
             let consistency = pick(random, [Linearizable, Linearizable, Linearizable, Local]);
             let wait =
                 Some(WaitCondition { after: random.below(9), within: random.below(2 * t) as u32 });
-            return Op::Read { query, consistency, wait: wait.filter(|_| what == 0) };
+            return Op::Send(Request::Read {
+                query,
+                consistency,
+                wait: wait.filter(|_| what == 0),
+            });
         }
         self.messages += 1;
         let (old, new) = (self.values[place], self.messages);
@@ -137,7 +141,7 @@ impl Cluster {
             only: pick(random, [Only::All, Only::All, Only::Keys, Only::Count]),
         };
         let consistency = pick(random, [Linearizable, Linearizable, Local]);
-        Op::Read { query: Query::Range(range).encode(), consistency, wait: None }
+        Op::Send(Request::Read { query: Query::Range(range).encode(), consistency, wait: None })
     }
 
     fn watch_keys(&mut self, index: usize) {
@@ -161,7 +165,10 @@ impl Cluster {
             let query = Query::Count.encode();
             for _ in 0..GREEDY_READS {
                 let query = query.clone();
-                self.submit(index, Op::Read { query, consistency: Linearizable, wait: None });
+                self.submit(
+                    index,
+                    Op::Send(Request::Read { query, consistency: Linearizable, wait: None }),
+                );
             }
         }
     }
@@ -206,10 +213,10 @@ impl Cluster {
                 _ if pending > 4 => return,
                 0 => Op::Write(message(COUNT)),
                 1 => Op::Write(message(PRINT)),
-                2 => Op::Members,
-                3 => Op::Status,
+                2 => Op::Send(Request::Members),
+                3 => Op::Send(Request::STATUS),
                 4 if pending == 0 => Op::EndSession,
-                5 if self.world.settings.snapshots.is_some() => Op::Snapshot,
+                5 if self.world.settings.snapshots.is_some() => Op::Send(Request::Snapshot),
                 6..15 => self.key_operation(),
                 15..21 => self.random_transaction(),
                 21..24 => self.random_range_read(),
@@ -320,7 +327,7 @@ impl Cluster {
     /// of the clients only transfers leadership.
     fn random_change(&mut self, index: usize) -> Op {
         if self.world.settings.mixed_versions && self.world.random.below(4) == 0 {
-            return Op::FinishUpgrade;
+            return Op::Send(Request::FinishUpgrade);
         }
         let initial_members = self.world.settings.initial_members as u64;
         let hosts = initial_members + self.world.settings.joiners as u64;
@@ -353,8 +360,8 @@ impl Cluster {
                 let member = MemberName::Address(from.clone());
                 MemberChange::Update { member, address: to.clone() }
             }
-            10 => return Op::Transfer(None),
-            11 => return Op::Transfer(Some(address(at as usize))),
+            10 => return Op::Send(Request::Transfer { to: None }),
+            11 => return Op::Send(Request::Transfer { to: Some(address(at as usize)) }),
             _ => add(at),
         })
     }

@@ -76,6 +76,7 @@ impl Observer {
         self.record_event(|| {
             let wanted = match op {
                 Op::Write(command) => format!("for {}", start_of_command(command)),
+                Op::Send(request) => format!("for {}", describe_request(request)),
                 other => format!("for {other:?}"),
             };
             let text = match result {
@@ -129,24 +130,20 @@ impl Observer {
             Answer::Written { .. } => self.count_probe(Probe::Written),
             Answer::SessionEnded => self.count_probe(Probe::SessionEnded),
             Answer::Members(_) => self.count_probe(Probe::MembersAsked),
-            Answer::Users(_) | Answer::Initialized { .. } => {}
             Answer::Read(ReadAnswer { stale: false, .. }) => self.count_probe(Probe::ReadConfirmed),
             Answer::Read(ReadAnswer { stale: true, .. }) => self.count_probe(Probe::ReadLocally),
             Answer::Snapshot { .. } => self.count_probe(Probe::SnapshotAsked),
-            Answer::Status(_) | Answer::Recent(_) | Answer::Why(_) => {
-                self.count_probe(Probe::StatusAsked)
-            }
+            Answer::Report(_) => self.count_probe(Probe::StatusAsked),
             Answer::WriteResult(WriteResult::Applied { .. }) => {
                 self.count_probe(Probe::ResultApplied)
             }
             Answer::WriteResult(WriteResult::Withdrawn { .. }) => {
                 self.count_probe(Probe::ResultWithdrawn)
             }
-            Answer::WriteResult(WriteResult::Forgotten | WriteResult::Expired) => {}
-            // Counted when the client gets the answer.
-            Answer::Changed(_) | Answer::Transferred { .. } => {}
             Answer::UpgradeFinished { .. } => self.count_probe(Probe::UpgradeFinished),
             Answer::Refused(refusal) => self.count_refused_request(&refusal.reason),
+            // Changes and transfers are counted when the client gets the answer.
+            _ => {}
         }
     }
 
@@ -183,17 +180,7 @@ impl Observer {
             Reason::ShuttingDown => Probe::RefusedStopping,
             Reason::Full { .. } => Probe::RefusedFull,
             // `DiskFull` is counted when the client gets the answer. The others have no probe.
-            Reason::DiskFull
-            | Reason::OtherClient { .. }
-            | Reason::Diverged { .. }
-            | Reason::OtherStateMachine { .. }
-            | Reason::Withdrawn { .. }
-            | Reason::TooLarge { .. }
-            | Reason::HostlessCluster { .. }
-            | Reason::HasData { .. }
-            | Reason::CannotInit(_)
-            | Reason::Denied { .. }
-            | Reason::Invalid(_) => return,
+            _ => return,
         });
     }
 }
@@ -305,6 +292,7 @@ fn describe_request(request: &Request) -> String {
             format!("Write {session}/{sequence} {}", start_of_command(command))
         }
         Request::Register { .. } => "Register".into(),
+        Request::Report(_) => "Status".into(),
         other => format!("{other:?}"),
     }
 }
@@ -322,9 +310,7 @@ fn describe_answer(answer: &Answer) -> String {
         Answer::Registered { session } => format!("Registered {session}"),
         Answer::Refused(refusal) => format!("Refused {:?}, {:?}", refusal.reason, refusal.outcome),
         Answer::Members(_) => "Members".into(),
-        Answer::Status(_) => "Status".into(),
-        Answer::Recent(_) => "Recent".into(),
-        Answer::Why(_) => "Why".into(),
+        Answer::Report(_) => "Status".into(),
         other => format!("{other:?}"),
     }
 }

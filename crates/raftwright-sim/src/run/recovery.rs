@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use raftwright_core::{Index, NodeId, Term, Time};
 use raftwright_protocol::client_core::{ClientError, Op};
-use raftwright_protocol::{Address, Answer, Consistency, Reason};
+use raftwright_protocol::{Address, Answer, Consistency, Reason, Request};
 use raftwright_server::server::Member;
 use raftwright_store::{Keys, Query, Range, message};
 
@@ -233,7 +233,7 @@ impl Cluster {
         self.submit(client, Op::Write(message(text.as_bytes())));
         let query = Query::Range(Range::of(Keys::One(KEYS[host % KEYS.len()].into()))).encode();
         let consistency = Consistency::Linearizable;
-        self.submit(client, Op::Read { query, consistency, wait: None });
+        self.submit(client, Op::Send(Request::Read { query, consistency, wait: None }));
     }
 
     /// Waits until all operations of a client have succeeded. Before `grace`, every failed one is

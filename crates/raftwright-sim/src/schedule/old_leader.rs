@@ -5,8 +5,8 @@
 //! and has contact with all members. So recent contact does not allow a leader to answer reads.
 
 use raftwright_core::Random;
-use raftwright_protocol::Consistency;
 use raftwright_protocol::client_core::Op;
+use raftwright_protocol::{Consistency, Request};
 use raftwright_store::{Command, Keys, Query, Range, Txn};
 
 use super::injected_faults::{FaultTrigger, LeadershipTransfer};
@@ -29,7 +29,7 @@ impl Cluster {
             return None;
         }
         let client = self.add_client_of_host(old);
-        self.submit(client, Op::Transfer(None));
+        self.submit(client, Op::Send(Request::Transfer { to: None }));
         let text = format!("{} is asked to hand over", address(old));
         Some((text, Some(FaultTrigger::HandsOver(old, client))))
     }
@@ -124,7 +124,7 @@ impl Cluster {
         for key in KEYS {
             let query = Query::Range(Range::of(Keys::One(key.into()))).encode();
             let consistency = Consistency::Linearizable;
-            self.submit(client, Op::Read { query, consistency, wait: None });
+            self.submit(client, Op::Send(Request::Read { query, consistency, wait: None }));
         }
         Some(format!("{} is read", address(old)))
     }

@@ -1,5 +1,7 @@
 //! The recording of a lesson: everything that a page needs to replay it.
 
+use raftwright_protocol::ServerRole;
+
 use raftwright_core::Term;
 use raftwright_protocol::payload::Payload;
 
@@ -30,8 +32,8 @@ pub struct Recording {
 /// State of a server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServerState {
-    /// Role in Raft, or `learner`, `waiting`, `removed` or `down`.
-    pub role: String,
+    /// Its role; `None` while it is down.
+    pub role: Option<ServerRole>,
     /// Current term.
     pub term: u64,
     /// Commit index.

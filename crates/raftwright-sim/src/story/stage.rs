@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-use raftwright_core::{Index, Raft, RequestId, RoleKind, Time};
-use raftwright_protocol::{MemberChange, MemberName, Request};
+use raftwright_core::{Index, Raft, RequestId, Time};
+use raftwright_protocol::{MemberChange, MemberName, Request, ServerRole};
 use raftwright_server::replica::Origin;
 use raftwright_server::server::LOCAL;
 
@@ -313,22 +313,17 @@ impl Stage {
         let (old, Cluster { hosts, world, .. }) = (&self.states[host], &mut self.cluster);
         let Some(raft) = hosts[host].member().map(|member| member.replica().raft()) else {
             let role = match (hosts[host].process.is_some(), old.log.is_empty()) {
-                (false, _) => "down",
-                (true, true) => "waiting",
-                (true, false) => "removed",
+                (false, _) => None,
+                (true, true) => Some(ServerRole::Waiting),
+                (true, false) => Some(ServerRole::Removed),
             };
-            return (old.role != role).then(|| ServerState {
-                role: role.into(),
-                timeout: 0,
-                ..old.clone()
-            });
+            return (old.role != role).then(|| ServerState { role, timeout: 0, ..old.clone() });
         };
         let (status, is_voter) = (raft.status(), raft.membership().is_voter(raft.id()));
-        let is_learner = status.role == RoleKind::Follower && !is_voter;
         let deadline = raft.next_deadline().filter(|_| is_voter && !raft.is_leader());
         let timeout =
             deadline.map_or(0, |deadline| world.clock_of(host).true_time_when(deadline).0);
-        let role = if is_learner { "learner".into() } else { status.role.to_string() };
+        let role = Some(ServerRole::from(status.role).with_vote(is_voter));
         let (term, commit, last) = (status.term.0, status.commit_index.0, status.last_log_id);
         let old_last = (old.log.len() as u64, old.log.last().map_or(0, |entry| entry.term));
         if (&role, term, commit, timeout, (last.index.0, last.term.0))

@@ -43,7 +43,7 @@ type DialResult = (u64, Result<(HandshakeSocket, Welcome), DialError>);
 /// Runs the operations of a [`Client`](crate::client::Client): provides the connection and the clock for
 /// the client logic.
 pub(crate) struct Driver {
-    core: ClientCore,
+    pub(crate) core: ClientCore,
     endpoints: Vec<String>,
     /// Identity that the client sends in each hello.
     identity: PeerIdentity,

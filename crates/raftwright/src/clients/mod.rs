@@ -1,5 +1,6 @@
 //! The two clients: the one inside a node, and the one for other processes.
 
+pub(crate) mod admin;
 pub(crate) mod driver;
 pub(crate) mod local_client;
 pub(crate) mod pending;

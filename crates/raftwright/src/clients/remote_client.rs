@@ -1,34 +1,27 @@
 //! The client: passes each operation to its driver, and returns the result.
 
 use std::future::Future;
+use std::ops::Deref;
 use std::thread::JoinHandle;
 use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::Bytes;
 use raftwright_core::LogId;
-use raftwright_protocol::UserId;
 use raftwright_protocol::client_core::{ClientNotice, Op, Settings, Success};
-use raftwright_protocol::diagnosis::Diagnosis;
-use raftwright_protocol::stats::Recent;
-use raftwright_protocol::users::{AdminCommand, UsersView};
 use raftwright_protocol::wire::COMMAND_BYTES_MAX;
 use raftwright_protocol::{
-    Address, Answer, Changed, Consistency, MemberChange, MemberName, MembersView, NodeStatus,
-    ReadAnswer, RequestName, WaitCondition, WriteResult,
+    Address, Answer, Consistency, ReadAnswer, Request, RequestName, WaitCondition, WriteResult,
 };
 use rand::RngExt;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
+use crate::clients::admin::{Admin, Served, take, timeout_ms};
 use crate::clients::driver::{Driver, Submission};
 use crate::clients::pending::Pending;
 use crate::security::certificates::ClientCertificate;
 use crate::security::policy::Security;
 use crate::security::secret::Secret;
-
-/// Longest timeout in milliseconds. It is practically unlimited, but can be added to a clock
-/// without overflow.
-pub(crate) const TIMEOUT_MAX: u64 = 1 << 50;
 
 /// Settings of a [`Client`].
 pub struct ClientOptions {
@@ -37,6 +30,9 @@ pub struct ClientOptions {
     /// Uses a one-shot session, for a client that sends a single write. Such a session competes
     /// only with others of its kind.
     pub one_shot: bool,
+    /// Ends the operations as soon as an attempt to connect fails, with its error as their text. For
+    /// a client that watches one server.
+    pub fail_fast: bool,
     /// Function that receives notices for the user while operations run.
     pub notices: Option<Box<dyn FnMut(ClientNotice) + Send>>,
     /// Secret of an earlier client, to ask for the results of its requests: see
@@ -59,6 +55,7 @@ impl Default for ClientOptions {
         Self {
             timeout: Duration::from_secs(5),
             one_shot: false,
+            fail_fast: false,
             notices: None,
             session_secret: None,
             cluster_secret: Secret::default(),
@@ -78,9 +75,12 @@ impl fmt::Debug for ClientOptions {
 /// A client of a cluster. Any number of operations may run at the same time. Each write takes
 /// effect once, however often it had to be sent.
 ///
-/// Dropping the client does not wait for operations that are under way.
+/// [`Admin`] has its requests about the cluster itself. Dropping the client does not wait for operations that are under way.
 #[derive(Debug)]
-pub struct Client {
+pub struct Client(Admin);
+
+/// The way to a client's driver, which ends with it.
+struct DriverHandle {
     submit: mpsc::UnboundedSender<Submission>,
     thread: Option<JoinHandle<()>>,
 }
@@ -96,21 +96,9 @@ pub struct Written {
     pub served: Served,
 }
 
-/// Servers that handled a client's request.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Served {
-    /// Endpoint that received the request.
-    pub contacted: String,
-    /// Leader, if the endpoint forwarded the request to it.
-    pub forwarded_to: Option<String>,
-}
-
 /// Returns the result of a write.
 pub(crate) fn written_from(success: Success) -> Option<Written> {
-    match split_success(success) {
-        (Answer::Written { at, response }, served) => Some(Written { at, response, served }),
-        _ => None,
-    }
+    (take!(Answer::Written { at, response }, served => Written { at, response, served }))(success)
 }
 
 impl Client {
@@ -123,7 +111,7 @@ impl Client {
         endpoints: impl IntoIterator<Item = Address>,
         options: ClientOptions,
     ) -> io::Result<Self> {
-        let (mut client, driver) = Self::create_with_driver(endpoints, options);
+        let (submit, driver) = Self::create_driver(endpoints, options);
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
         let thread = std::thread::Builder::new().name("raft-client".into()).spawn(move || {
@@ -131,8 +119,7 @@ impl Client {
             // A host name lookup that is under way must not keep the client from ending.
             runtime.shutdown_background();
         })?;
-        client.thread = Some(thread);
-        Ok(client)
+        Ok(DriverHandle { submit, thread: Some(thread) }.into_client())
     }
 
     /// Creates a client without a thread of its own. It works while the returned future runs, which
@@ -142,15 +129,15 @@ impl Client {
         endpoints: impl IntoIterator<Item = Address>,
         options: ClientOptions,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
-        let (client, driver) = Self::create_with_driver(endpoints, options);
-        (client, driver.run())
+        let (submit, driver) = Self::create_driver(endpoints, options);
+        (DriverHandle { submit, thread: None }.into_client(), driver.run())
     }
 
-    /// Creates a client, and the driver that runs its operations.
-    fn create_with_driver(
+    /// Creates the driver that runs the operations of a client, and the channel for them.
+    fn create_driver(
         endpoints: impl IntoIterator<Item = Address>,
         options: ClientOptions,
-    ) -> (Self, Driver) {
+    ) -> (mpsc::UnboundedSender<Submission>, Driver) {
         let ClientOptions { timeout, one_shot, notices, session_secret, .. } = options;
         let security = Security {
             secret: options.cluster_secret,
@@ -160,25 +147,19 @@ impl Client {
         };
         let settings = Settings {
             endpoints: endpoints.into_iter().map(|address| address.to_string()).collect(),
-            timeout: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).min(TIMEOUT_MAX),
+            timeout: timeout_ms(timeout),
             one_shot,
             command_bytes_max: COMMAND_BYTES_MAX,
             seed: rand::rng().random(),
             secret: session_secret.unwrap_or_else(|| rand::rng().random()),
         };
         let (submit, submissions) = mpsc::unbounded_channel();
-        let driver = Driver::new(settings, security, options.state_machine, notices, submissions);
-        (Self { submit, thread: None }, driver)
-    }
-
-    /// Passes an operation of the client to its driver. `take` extracts the result from the answer.
-    fn submit<T>(&self, op: Op, take: fn(Success) -> Option<T>) -> Pending<T> {
-        let (done, result) = oneshot::channel();
-        // If the driver has ended, the sender is dropped, and the waiting end receives an error.
-        let user = UserId::ROOT;
-        let _sent =
-            self.submit.send(Submission { op, user, timeout: None, is_urgent: false, done });
-        Pending::new(result, take)
+        let mut driver =
+            Driver::new(settings, security, options.state_machine, notices, submissions);
+        if options.fail_fast {
+            driver.core.fail_fast();
+        }
+        (submit, driver)
     }
 
     /// Appends a command to the log. Completes when the command is committed and applied.
@@ -193,8 +174,8 @@ impl Client {
         query: impl Into<Bytes>,
         consistency: Consistency,
     ) -> Pending<(ReadAnswer, Served)> {
-        let query = query.into();
-        self.submit(Op::Read { query, consistency, wait: None }, read_answer_from)
+        let request = Request::Read { query: query.into(), consistency, wait: None };
+        self.send(request, take!(Answer::Read(answer), served => (answer, served)))
     }
 
     /// Sends a query that is answered once the state machine has changes, or once the time for that is
@@ -206,132 +187,15 @@ impl Client {
         wait: WaitCondition,
     ) -> Pending<(ReadAnswer, Served)> {
         let (query, consistency) = (query.into(), Consistency::Linearizable);
-        self.submit(Op::Read { query, consistency, wait: Some(wait) }, read_answer_from)
-    }
-
-    /// Returns the members of the cluster according to the leader, or, without one, to the
-    /// contacted member.
-    pub fn members(&self) -> Pending<MembersView> {
-        self.submit(Op::Members, |success| match success.answer {
-            Answer::Members(view) => Some(*view),
-            _ => None,
-        })
-    }
-
-    /// Creates a new cluster at the contacted server, like [`Node::init`](crate::Node::init), and
-    /// returns its id. The client should have this one endpoint only.
-    pub fn init(&self) -> Pending<u128> {
-        self.submit(Op::Init, |success| match success.answer {
-            Answer::Initialized { cluster } => Some(cluster),
-            _ => None,
-        })
-    }
-
-    /// Adds the server at this address. Completes when the server has a vote.
-    pub fn add_member(&self, address: &Address) -> Pending<(Changed, Served)> {
-        self.change_members(MemberChange::Add(address.to_string()))
-    }
-
-    /// Removes the member with this address. Completes when the member is removed.
-    pub fn remove_member(&self, address: &Address) -> Pending<(Changed, Served)> {
-        let name = MemberName::Address(address.to_string());
-        self.change_members(MemberChange::Remove(name))
-    }
-
-    /// Changes the members of the cluster. Completes when the change is done.
-    pub fn change_members(&self, change: MemberChange) -> Pending<(Changed, Served)> {
-        self.submit(Op::Change(change), member_change_from)
-    }
-
-    /// Hands leadership over to this member, or to the most suitable one. Returns the new leader's
-    /// address.
-    pub fn transfer(&self, to: Option<&Address>) -> Pending<(String, Served)> {
-        self.submit(Op::Transfer(to.map(ToString::to_string)), |success| {
-            let (answer, served) = split_success(success);
-            match answer {
-                Answer::Transferred { to } => Some((to, served)),
-                _ => None,
-            }
-        })
-    }
-
-    /// Takes a snapshot at the contacted server. Returns its last entry, and its size on the disk
-    /// in bytes, which is zero if nothing had to be written.
-    pub fn snapshot(&self) -> Pending<(LogId, u64, Served)> {
-        self.submit(Op::Snapshot, |success| {
-            let (answer, served) = split_success(success);
-            match answer {
-                Answer::Snapshot { at, bytes } => Some((at, bytes, served)),
-                _ => None,
-            }
-        })
-    }
-
-    /// Returns the status of the contacted server.
-    pub fn status(&self) -> Pending<NodeStatus> {
-        self.submit(Op::Status, |success| match success.answer {
-            Answer::Status(status) => Some(*status),
-            _ => None,
-        })
+        let request = Request::Read { query, consistency, wait: Some(wait) };
+        self.send(request, take!(Answer::Read(answer), served => (answer, served)))
     }
 
     /// Returns the result of an earlier write whose outcome is unknown. If the write is not applied
     /// yet, it never will be: copies of it that arrive later are refused.
     pub fn result(&self, request: RequestName) -> Pending<(WriteResult, Served)> {
-        self.submit(Op::Result(request), |success| {
-            let (answer, served) = split_success(success);
-            match answer {
-                Answer::WriteResult(write_result) => Some((write_result, served)),
-                _ => None,
-            }
-        })
-    }
-
-    /// Switches the cluster to the newest format version, which every member must support. Returns
-    /// the version in use.
-    pub fn finish_upgrade(&self) -> Pending<(u32, Served)> {
-        self.submit(Op::FinishUpgrade, |success| {
-            let (answer, served) = split_success(success);
-            match answer {
-                Answer::UpgradeFinished { format } => Some((format, served)),
-                _ => None,
-            }
-        })
-    }
-
-    /// Changes the users and roles. Returns the reason if nothing was changed.
-    pub fn administer(&self, command: AdminCommand) -> Pending<(Result<(), String>, Served)> {
-        self.submit(Op::Administer(command), |success| {
-            let (answer, served) = split_success(success);
-            let Answer::Written { response, .. } = answer else { return None };
-            let why = String::from_utf8_lossy(&response).into_owned();
-            Some((if why.is_empty() { Ok(()) } else { Err(why) }, served))
-        })
-    }
-
-    /// Returns the users and roles, and at most `audit_records` of the last audit records.
-    pub fn users(&self, audit_records: u32) -> Pending<UsersView> {
-        self.submit(Op::Users(audit_records), |success| match success.answer {
-            Answer::Users(view) => Some(*view),
-            _ => None,
-        })
-    }
-
-    /// Returns the contacted server's diagnosis of why something makes no progress.
-    pub fn why(&self) -> Pending<Diagnosis> {
-        self.submit(Op::Why, |success| match success.answer {
-            Answer::Why(diagnosis) => Some(*diagnosis),
-            _ => None,
-        })
-    }
-
-    /// Returns the status of the contacted server, its events after the one with number `after`,
-    /// and the last `tail` entries of its log.
-    pub fn recent(&self, after: u64, tail: u32) -> Pending<Recent> {
-        self.submit(Op::Recent { after, tail }, |success| match success.answer {
-            Answer::Recent(recent) => Some(*recent),
-            _ => None,
-        })
+        let take = take!(Answer::WriteResult(result), served => (result, served));
+        self.send(Request::Result(request), take)
     }
 
     /// Ends the client's session, so that the cluster no longer keeps answers for it. To be called
@@ -341,31 +205,26 @@ impl Client {
     }
 }
 
-/// Extracts the result of a read from a server's answer.
-fn read_answer_from(success: Success) -> Option<(ReadAnswer, Served)> {
-    let (answer, served) = split_success(success);
-    match answer {
-        Answer::Read(answer) => Some((answer, served)),
-        _ => None,
+impl Deref for Client {
+    type Target = Admin;
+
+    fn deref(&self) -> &Admin {
+        &self.0
     }
 }
 
-/// Extracts the result of a membership change from a server's answer.
-fn member_change_from(success: Success) -> Option<(Changed, Served)> {
-    let (answer, served) = split_success(success);
-    match answer {
-        Answer::Changed(changed) => Some((changed, served)),
-        _ => None,
+impl DriverHandle {
+    fn into_client(self) -> Client {
+        Client(Admin::new(move |submission| self.send(submission)))
+    }
+
+    fn send(&self, submission: Submission) {
+        // If the driver has ended, the submission is dropped, and the waiting end receives an error.
+        let _sent = self.submit.send(submission);
     }
 }
 
-/// Splits a successful result into the answer and the servers that handled the request.
-fn split_success(success: Success) -> (Answer, Served) {
-    let Success { answer, contacted, forwarded_to } = success;
-    (answer, Served { contacted, forwarded_to })
-}
-
-impl Drop for Client {
+impl Drop for DriverHandle {
     fn drop(&mut self) {
         // The driver ends when the last sender is dropped.
         let (nobody, _) = mpsc::unbounded_channel();

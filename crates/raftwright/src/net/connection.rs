@@ -5,7 +5,7 @@
 //! writes, once per cycle; a flusher task writes what a full socket leaves.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{io, mem};
@@ -21,7 +21,7 @@ use crate::net::handshake_socket::HandshakeSocket;
 use crate::net::reader::{FREE_BYTES, TransferSpeed, read};
 use crate::net::transport::Transport;
 use crate::runtime::incoming::ReactorEvent;
-use crate::runtime::observe::count;
+use crate::runtime::observe::{AtomicCounters, count};
 
 /// Size in bytes below which slices are copied into one buffer, so that the system gets few large
 /// pieces.
@@ -29,13 +29,6 @@ const SMALL_SLICE_BYTES: usize = 2048;
 
 /// Capacity in bytes above which a buffer is not kept for the next cycle.
 const SMALL_BUFFER_BYTES_MAX: usize = 64 * 1024;
-
-/// Numbers of reads and writes on a node's sockets that moved bytes.
-#[derive(Debug, Default)]
-pub(crate) struct SocketCounters {
-    pub(crate) reads: AtomicU64,
-    pub(crate) writes: AtomicU64,
-}
 
 /// An open connection of a node or a client: a socket, with the bytes that wait to be written to
 /// it.
@@ -55,7 +48,7 @@ pub(crate) struct Connection {
     pub(crate) members_only: Option<u64>,
     /// Budget, shared by all clients, for large frames that have arrived only in part.
     pub(crate) half_frames: Option<Arc<Semaphore>>,
-    pub(crate) meter: Arc<SocketCounters>,
+    pub(crate) counters: Arc<AtomicCounters>,
     tasks: Mutex<Vec<AbortHandle>>,
 }
 
@@ -156,7 +149,7 @@ impl Connection {
         id: ConnectionId,
         talk: HandshakeSocket,
         incoming: mpsc::UnboundedSender<ReactorEvent>,
-        meter: Arc<SocketCounters>,
+        counters: Arc<AtomicCounters>,
     ) -> Arc<Self> {
         let HandshakeSocket { transport, decoder, members_only, half_frames } = talk;
         let connection = Arc::new(Self {
@@ -171,7 +164,7 @@ impl Connection {
             is_client: Flag::default(),
             members_only,
             half_frames,
-            meter,
+            counters,
             tasks: Mutex::default(),
         });
         let reader = tokio::spawn(read(Arc::clone(&connection), decoder, incoming.clone()));
@@ -219,7 +212,7 @@ impl Connection {
         while out.waiting > 0 {
             match self.transport.write_some(&mut out.slices) {
                 Ok(written) => {
-                    count(&self.meter.writes);
+                    count(&self.counters.socket_writes);
                     out.waiting -= written;
                     out.written += written as u64;
                 }
@@ -301,9 +294,10 @@ async fn flush(connection: Arc<Connection>, incoming: mpsc::UnboundedSender<Reac
             };
             if let Err(error) = writable {
                 // The reader task reports a socket that is broken.
-                let _sent = is_bounded.then(|| {
-                    incoming.send(ReactorEvent::Closed { connection: connection.id, error })
-                });
+                if is_bounded {
+                    let _sent =
+                        incoming.send(ReactorEvent::Closed { connection: connection.id, error });
+                }
                 return;
             }
             let before = connection.waiting();

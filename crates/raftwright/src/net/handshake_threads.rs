@@ -143,10 +143,10 @@ impl HandshakeThreads {
                     let (security, address) = (Arc::clone(&security), Arc::clone(&address));
                     let (events, limits) = (events.clone(), Arc::clone(&limits));
                     tokio::spawn(async move {
-                        // The node may have ended.
-                        let _sent = accept(stream, &security, &address, &limits)
-                            .await
-                            .map(|event| events.send(event));
+                        if let Some(event) = accept(stream, &security, &address, &limits).await {
+                            // The node may have ended.
+                            let _sent = events.send(event);
+                        }
                     });
                 }
             });

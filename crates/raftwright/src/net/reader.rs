@@ -195,7 +195,7 @@ pub(crate) async fn read(
         match connection.transport.read_some(&mut decoder, room) {
             Ok(0) => {}
             Ok(taken) => {
-                count(&connection.meter.reads);
+                count(&connection.counters.socket_reads);
                 room = next_buffer_size(room, taken);
                 grew = true;
                 bounds.iter_mut().for_each(|bounds| bounds.pace.count_moved_bytes(taken));

@@ -54,8 +54,8 @@ impl Sockets {
         let talk = HandshakeSocket::new(Transport::new(connection)?)?;
         let talk = HandshakeSocket { members_only, half_frames, ..talk };
         let id = context.number_connection();
-        let meter = Arc::clone(&context.observed.meter);
-        let connection = Connection::start(id, talk, context.sender.clone(), meter);
+        let counters = Arc::clone(&context.observed.counters);
+        let connection = Connection::start(id, talk, context.sender.clone(), counters);
         self.connections.insert(id, connection);
         Ok((id, credential))
     }

@@ -7,15 +7,14 @@ use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 use raftwright_core::{NodeId, Term};
-use raftwright_protocol::stats::{RecentEvent, SYNC_BUCKETS_US, Stats};
-
-use crate::net::connection::SocketCounters;
+use raftwright_protocol::report::RecentEvent;
+use raftwright_protocol::stats::{Counters, SYNC_BUCKETS_US, Stats};
 
 /// Events that are kept, and bytes that are kept of the text of each.
 const EVENTS_MAX: usize = 512;
 const EVENT_BYTES_MAX: usize = 1024;
 
-/// Bytes of event text in one answer, which has to fit into a frame's body.
+/// Bytes of event text in one answer, which has to fit into a report.
 const TOLD_BYTES_MAX: usize = 24 * 1024;
 
 /// Length of a window. Latencies are reported for the current and the previous one.
@@ -31,8 +30,11 @@ const LATENCY_MAX_US: u64 = 3_600_000_000;
 #[derive(Debug)]
 pub(crate) struct Observed {
     born: Instant,
-    pub(crate) counters: AtomicCounters,
-    pub(crate) meter: Arc<SocketCounters>,
+    pub(crate) counters: Arc<AtomicCounters>,
+    /// Size of the data directory, and free space of its file system, in bytes at the last check.
+    pub(crate) disk_used: AtomicU64,
+    pub(crate) disk_free: AtomicU64,
+    sync_total_us: AtomicU64,
     pub(crate) syncs: Latencies,
     pub(crate) requests: Latencies,
     sync_buckets: [AtomicU64; SYNC_BUCKETS_US.len() + 1],
@@ -55,23 +57,8 @@ pub(crate) struct Labels {
     pub(crate) client_url: String,
 }
 
-/// Counters since the start of the node, and the disk space in bytes at the last check.
-#[derive(Debug, Default)]
-pub(crate) struct AtomicCounters {
-    pub(crate) syncs: AtomicU64,
-    pub(crate) sync_total_us: AtomicU64,
-    pub(crate) log_writes: AtomicU64,
-    pub(crate) log_bytes: AtomicU64,
-    pub(crate) appends_sent: AtomicU64,
-    pub(crate) appends_received: AtomicU64,
-    pub(crate) entries_sent: AtomicU64,
-    pub(crate) requests: AtomicU64,
-    pub(crate) refused: AtomicU64,
-    pub(crate) wakeups: AtomicU64,
-    pub(crate) leader_changes: AtomicU64,
-    pub(crate) disk_used: AtomicU64,
-    pub(crate) disk_free: AtomicU64,
-}
+/// Counters since the start of the node.
+pub(crate) type AtomicCounters = Counters<AtomicU64>;
 
 /// Adds one to a counter of the node.
 pub(crate) fn count(counter: &AtomicU64) {
@@ -158,13 +145,13 @@ fn histogram() -> Histogram<u64> {
 
 impl Observed {
     pub(crate) fn new(labels: Labels) -> Arc<Self> {
-        // Until the first check of the disk, no shortage is assumed.
-        let counters =
-            AtomicCounters { disk_free: AtomicU64::new(u64::MAX), ..AtomicCounters::default() };
         Arc::new(Self {
             born: Instant::now(),
-            counters,
-            meter: Arc::default(),
+            counters: Arc::default(),
+            disk_used: AtomicU64::new(0),
+            // Until the first check of the disk, no shortage is assumed.
+            disk_free: AtomicU64::new(u64::MAX),
+            sync_total_us: AtomicU64::new(0),
             syncs: Latencies::new(),
             requests: Latencies::new(),
             sync_buckets: Default::default(),
@@ -190,11 +177,19 @@ impl Observed {
         self.log_write_since_us.store(0, Ordering::Relaxed);
     }
 
+    /// Adds what the server has counted since the last call.
+    pub(crate) fn add_counts(&self, counts: &Counters) {
+        for ((.., counter), (.., many)) in self.counters.iter().zip(counts.iter()) {
+            if *many > 0 {
+                add(counter, *many);
+            }
+        }
+    }
+
     /// Records the duration of a sync of the log.
     pub(crate) fn synced(&self, took: Duration) {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        count(&self.counters.syncs);
-        add(&self.counters.sync_total_us, micros);
+        add(&self.sync_total_us, micros);
         let bucket = SYNC_BUCKETS_US.iter().position(|bound| micros <= *bound);
         count(&self.sync_buckets[bucket.unwrap_or(SYNC_BUCKETS_US.len())]);
         self.syncs.record([micros]);
@@ -248,7 +243,7 @@ impl Observed {
     /// Returns the node's counters and durations, for its status.
     pub(crate) fn stats(&self) -> Stats {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let counters = &self.counters;
+        let sync_buckets: Vec<u64> = self.sync_buckets.iter().map(read).collect();
         let (sync_p50_us, sync_p99_us, sync_max_us, syncs) = self.syncs.summary();
         let (request_p50_us, request_p99_us, ..) = self.requests.summary();
         let log_write_ms = match read(&self.log_write_since_us) {
@@ -257,39 +252,24 @@ impl Observed {
         };
         Stats {
             uptime_ms: self.now_us() / 1000,
-            syncs: read(&counters.syncs),
-            sync_total_us: read(&counters.sync_total_us),
-            log_writes: read(&counters.log_writes),
-            log_bytes: read(&counters.log_bytes),
-            appends_sent: read(&counters.appends_sent),
-            appends_received: read(&counters.appends_received),
-            entries_sent: read(&counters.entries_sent),
-            socket_reads: read(&self.meter.reads),
-            socket_writes: read(&self.meter.writes),
-            requests: read(&counters.requests),
-            refused: read(&counters.refused),
-            wakeups: read(&counters.wakeups),
+            counters: self.counters.map(read),
+            syncs: sync_buckets.iter().sum(),
+            sync_total_us: read(&self.sync_total_us),
             processor_us: processor_us(),
-            leader_changes: read(&counters.leader_changes),
             sync_p50_us,
             sync_p99_us: if syncs < PERCENTILE_MIN { 0 } else { sync_p99_us },
             sync_max_us,
             request_p50_us,
             request_p99_us,
-            sync_buckets: self.sync_buckets.iter().map(read).collect(),
-            disk_used: read(&counters.disk_used),
-            disk_free: Some(read(&counters.disk_free)).filter(|free| *free < u64::MAX).unwrap_or(0),
+            sync_buckets,
+            disk_used: read(&self.disk_used),
+            disk_free: Some(read(&self.disk_free)).filter(|free| *free < u64::MAX).unwrap_or(0),
             log_write_ms,
-            data_dir: String::new(),
-            free_log_bytes: 0,
-            usage: Vec::new(),
-            problems: Vec::new(),
             http: self.labels.http.clone(),
             name: self.labels.name.clone(),
             client_url: self.labels.client_url.clone(),
-            insecure: false,
-            certificate_seconds: None,
             gauges: self.gauges.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            ..Stats::default()
         }
     }
 }

@@ -19,7 +19,7 @@ use raftwright_protocol::stats::complete_status;
 use raftwright_protocol::{Answer, Reply};
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::MachineResult;
-use raftwright_server::server::{Action, EventCounts, LogSpace, Member, Next, Server};
+use raftwright_server::server::{Action, LogSpace, Member, Next, Server};
 use raftwright_server::storage::snapshots::SnapshotJob;
 use tokio::sync::Notify;
 use tokio::time::sleep_until;
@@ -31,7 +31,7 @@ use crate::net::transport::NewConnection;
 use crate::runtime::context::NodeContext;
 use crate::runtime::incoming::{NodeRequest, ReactorEvent};
 use crate::runtime::notice;
-use crate::runtime::observe::{add, count};
+use crate::runtime::observe::count;
 use crate::security::policy::DeniedMember;
 use crate::workers::helper::{HelperJob, Read};
 use crate::workers::output::OutputThread;
@@ -258,27 +258,7 @@ impl<'a> Reactor<'a> {
     fn record_measurements(&mut self) {
         let Some(member) = self.server.member_mut() else { return };
         let observed = &self.context.observed;
-        let EventCounts {
-            appends_sent,
-            appends_received,
-            entries_sent,
-            requests,
-            refused,
-            leader_changes,
-        } = member.take_counts();
-        let counters = &observed.counters;
-        for (counter, many) in [
-            (&counters.appends_sent, appends_sent),
-            (&counters.appends_received, appends_received),
-            (&counters.entries_sent, entries_sent),
-            (&counters.requests, requests),
-            (&counters.refused, refused),
-            (&counters.leader_changes, leader_changes),
-        ] {
-            if many > 0 {
-                add(counter, many);
-            }
-        }
+        observed.add_counts(&member.take_counts());
         let mut answered = member.take_answered().peekable();
         if answered.peek().is_some() {
             let now = observed.now_us();
@@ -368,9 +348,9 @@ impl<'a> Reactor<'a> {
     }
 
     fn handle_disk_space(&mut self, used: u64, free: u64) {
-        let counters = &self.context.observed.counters;
-        counters.disk_used.store(used, Ordering::Relaxed);
-        counters.disk_free.store(free, Ordering::Relaxed);
+        let observed = &self.context.observed;
+        observed.disk_used.store(used, Ordering::Relaxed);
+        observed.disk_free.store(free, Ordering::Relaxed);
         if let Some(member) = self.server.member_mut() {
             member.disk_seen(self.context.now(), free);
         }
@@ -490,15 +470,10 @@ impl<'a> Reactor<'a> {
     /// Adds the values that only the runtime knows to the server's status.
     fn add_runtime_status(&self, mut reply: Reply) -> Reply {
         let observed = &self.context.observed;
-        let status = match &mut reply.answer {
-            Answer::Status(status) => &mut **status,
-            Answer::Recent(recent) => {
-                recent.events = observed.events_after(recent.after);
-                &mut recent.status
-            }
-            Answer::Why(diagnosis) => &mut diagnosis.status,
-            _ => return reply,
-        };
+        let Answer::Report(report) = &mut reply.answer else { return reply };
+        if let Some(after) = report.events_after {
+            report.events = observed.events_after(after);
+        }
         let mut stats = observed.stats();
         stats.insecure = self.context.handshakes.is_insecure();
         stats.certificate_seconds = self.context.handshakes.certificate_seconds_left();
@@ -507,7 +482,7 @@ impl<'a> Reactor<'a> {
         if let Some(workers) = &self.workers {
             stats.free_log_bytes = workers.spares.free_bytes();
         }
-        complete_status(status, stats, self.context.settings.election_timeout);
+        complete_status(&mut report.status, stats, self.context.settings.election_timeout);
         reply
     }
 }

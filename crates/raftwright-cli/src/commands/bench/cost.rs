@@ -41,12 +41,12 @@ const PROCESSOR: &str = "processor_us";
 
 const COUNTERS: [CostCounter; 8] = [
     ("syncs", "syncs", |stats| stats.syncs),
-    ("writes", "log_writes", |stats| stats.log_writes),
-    ("log bytes", "log_bytes", |stats| stats.log_bytes),
-    ("appends", "appends", |stats| stats.appends_sent + stats.appends_received),
-    ("reads", "socket_reads", |stats| stats.socket_reads),
-    ("sends", "socket_writes", |stats| stats.socket_writes),
-    ("wake-ups", "wakeups", |stats| stats.wakeups),
+    ("writes", "log_writes", |stats| stats.counters.log_writes),
+    ("log bytes", "log_bytes", |stats| stats.counters.log_bytes),
+    ("appends", "appends", |stats| stats.counters.appends_sent + stats.counters.appends_received),
+    ("reads", "socket_reads", |stats| stats.counters.socket_reads),
+    ("sends", "socket_writes", |stats| stats.counters.socket_writes),
+    ("wake-ups", "wakeups", |stats| stats.counters.wakeups),
     ("CPU us", PROCESSOR, |stats| stats.processor_us),
 ];
 

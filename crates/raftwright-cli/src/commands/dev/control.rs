@@ -282,13 +282,13 @@ fn add_statuses(mut servers: Value) -> Value {
         let Ok(endpoint) = address(&name) else { continue };
         let ask = Ask { endpoints: vec![endpoint], timeout: Some(STATUS_MAX) };
         let client = ask.client_without_notices().ok();
-        let pending = client.as_ref().map(raftwright::client::Client::status);
+        let pending = client.as_ref().map(|client| client.status());
         asked.push((client, pending));
     }
     let rows = servers.get_mut("servers").and_then(Value::as_array_mut);
     for (row, (_client, pending)) in rows.into_iter().flatten().zip(asked) {
         let Some(status) = pending.and_then(|pending| pending.wait().ok()) else { continue };
-        row["role"] = status.state().into();
+        row["role"] = json!(status.role);
         row["term"] = status.term.0.into();
         row["last_index"] = status.last_log_id.index.0.into();
         row["commit_index"] = status.commit_index.0.into();

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::{env, iter};
 
-use raftwright_protocol::{Address, MembersView};
+use raftwright_protocol::{Address, MembersView, ServerRole};
 use serde_json::Value;
 
 use super::ManagedServer;
@@ -28,14 +28,15 @@ pub(super) fn show_started_cluster(
         table.add_row(vec![
             server.address.to_string(),
             server.child.as_ref().map_or_else(|| "-".into(), |child| child.pid.to_string()),
-            server_role(view, &server.address).into(),
+            server_role(view, &server.address)
+                .map_or_else(|| "no member".into(), |role| role.to_string()),
             cluster_dir.server_data_dir(&server.address).display().to_string(),
         ]);
     }
     output.write_table(&table, "members", Vec::new(), Value::Null)?;
-    let leads = |address: &&Address| server_role(view, address) == "leader";
+    let leads = |address: &&Address| server_role(view, address) == Some(ServerRole::Leader);
     let members =
-        cluster_dir.addresses.iter().filter(|address| server_role(view, address) != "no member");
+        cluster_dir.addresses.iter().filter(|address| server_role(view, address).is_some());
     let (leader, followers): (Vec<_>, Vec<_>) = members.partition(leads);
     let (raft, all) = (program_name(), join_addresses(&cluster_dir.addresses));
     // Prefers a follower: it forwards requests, and still runs after the leader was killed.
@@ -64,14 +65,10 @@ pub(super) fn show_started_cluster(
     output.write_line(&text, Value::Null)
 }
 
-fn server_role(view: &MembersView, address: &Address) -> &'static str {
-    let row = view.members.iter().find(|row| row.address == address.to_string());
-    match row {
-        None => "no member",
-        Some(row) if row.leader => "leader",
-        Some(row) if row.voter => "follower",
-        Some(_) => "learner",
-    }
+/// Returns the role of a server; `None` if it is no member.
+fn server_role(view: &MembersView, address: &Address) -> Option<ServerRole> {
+    let row = view.members.iter().find(|row| row.address == address.to_string())?;
+    Some(if row.leader { ServerRole::Leader } else { ServerRole::Follower.with_vote(row.voter) })
 }
 
 /// Returns this program's name as it was typed, so that the suggested commands work in the same

@@ -76,7 +76,7 @@ fn run_object(run: &Recording) -> Value {
         json!([
             at,
             host,
-            state.role,
+            state.role.map_or_else(|| "down".into(), |role| role.to_string()),
             state.term,
             state.commit,
             state.timeout,

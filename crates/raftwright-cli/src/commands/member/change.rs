@@ -4,7 +4,7 @@ use raftwright::client::Served;
 use raftwright::new_secret_advice;
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{
-    Address, Changed, MemberChange, MemberName, MembersView, NodeId, NodeStatus, Outcome, Reason,
+    Address, Changed, MemberChange, MemberName, MembersView, NodeId, Outcome, Reason, Sections,
 };
 use serde_json::json;
 
@@ -57,7 +57,7 @@ fn add_leader_hint(ask: &Ask, problem: Problem) -> Problem {
     if problem.exit != Exit::NotSent {
         return problem;
     }
-    let report = survey::survey_servers::<NodeStatus>(ask).ok().map(StatusReport::of);
+    let report = survey::survey_servers(ask, Sections::STATUS).ok().map(StatusReport::of);
     match report.and_then(|report| report.problem()?.hint) {
         Some(hint) => problem.hint(hint),
         None => problem,

@@ -11,8 +11,8 @@ use axum::response::Response;
 use axum::routing::{get, post};
 use axum::{Extension, Router};
 use raftwright::client::{Client, ClientOptions};
-use raftwright::{Node, UserId};
-use raftwright_http::{HttpListeners, HttpSource, cross_site_refusal};
+use raftwright::{Admin, Node, UserId};
+use raftwright_http::{HttpListeners, HttpSource, answer_within, cross_site_refusal};
 use raftwright_protocol::Address;
 use raftwright_store::Store;
 use tokio::sync::Semaphore;
@@ -43,8 +43,8 @@ const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 struct Api {
     /// Addresses that requests are sent to, for error messages.
     asked: String,
-    /// Client for reads, from the server of this process or from any server of the cluster.
-    node: Client,
+    /// The server of this process, or any server of the cluster.
+    node: Admin,
     writer: Writer,
     room: Semaphore,
 }
@@ -71,16 +71,18 @@ pub(crate) fn serve_with_api(
 }
 
 fn routes(source: &HttpSource<'_>) -> io::Result<Router> {
-    let asked = source.endpoints();
-    let client = |timeout| {
-        Client::new(asked.clone(), ClientOptions { timeout, ..(source.client_options)() })
-    };
     let api = Api {
-        asked: join_addresses(&asked),
-        node: client(READ_TIMEOUT)?,
+        asked: source
+            .own
+            .map_or_else(|| join_addresses(source.known), |own| own.address.to_string()),
+        node: source.admin(READ_TIMEOUT)?,
         writer: match source.own {
             Some(own) => Writer::Node(own.node.with_timeout(MESSAGE_TIMEOUT)),
-            None => Writer::Client(client(MESSAGE_TIMEOUT)?),
+            None => {
+                let options =
+                    ClientOptions { timeout: MESSAGE_TIMEOUT, ..(source.client_options)() };
+                Writer::Client(Client::new(source.known.to_vec(), options)?)
+            }
         },
         room: Semaphore::new(MESSAGES_MAX),
     };
@@ -93,14 +95,15 @@ fn routes(source: &HttpSource<'_>) -> io::Result<Router> {
 }
 
 async fn get_status(own: &Address, State(api): State<Arc<Api>>) -> Response {
-    match api.node.status().await {
+    match answer_within(READ_TIMEOUT, api.node.status()).await {
         Ok(status) => answers::json_response(StatusCode::OK, member_object(own, status)),
         Err(error) => answers::failed_request_response(&error, READ, &api.asked),
     }
 }
 
 async fn get_members(State(api): State<Arc<Api>>) -> Response {
-    match api.node.members().await {
+    // The error after the first timeout says why there is no leader.
+    match answer_within(2 * READ_TIMEOUT, api.node.members()).await {
         Ok(view) => answers::json_response(StatusCode::OK, members_object(&view)),
         Err(error) => answers::failed_request_response(&error, READ, &api.asked),
     }

@@ -72,7 +72,7 @@ enum Step {
 fn find_step(node: &Node<Store>, members: &Client, own: &str) -> Option<Step> {
     match node.status().wait().ok()?.membership_state {
         MembershipState::New => {
-            let is_learner = *members.users(0).wait().ok()?.invitations.get(own)?;
+            let is_learner = *members.list_users(0).wait().ok()?.invitations.get(own)?;
             Some(Step::Accept { is_member: false, is_learner })
         }
         MembershipState::Member => {

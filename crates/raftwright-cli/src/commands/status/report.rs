@@ -1,7 +1,8 @@
 //! Status report of a cluster, derived from its members' answers. Sends no requests.
 
-use raftwright_protocol::stats::{NO_LEADER, TWO_CLUSTERS};
-use raftwright_protocol::{KnownMember, MembershipState, NodeId, NodeStatus};
+use raftwright_protocol::{
+    KnownMember, MembershipState, NodeId, NodeStatus, ProblemKind, ServerRole,
+};
 
 use super::advice;
 use super::missing_leader::{explain_missing_leader, join_names};
@@ -68,6 +69,7 @@ pub(in crate::commands) enum IssueKind {
     Removed,
     Foreign,
     NoLeader,
+    Behind,
     Other,
 }
 
@@ -86,7 +88,7 @@ impl StatusReport {
             let place =
                 place.or_else(|| seen.iter().position(|seen| is_same_address(seen, &member)));
             let answer = match place {
-                Some(place) => seen.remove(place).answer,
+                Some(place) => seen.remove(place).answer.map(|report| report.status),
                 None => Err(NoAnswer::silence("not asked")),
             };
             let mut row = ServerRow::new(member.address.clone(), answer);
@@ -95,9 +97,9 @@ impl StatusReport {
         }
         // A server that answered under a second address is listed once.
         seen.retain(|seen| !rows.iter().any(|row| row.is_answer(seen)));
-        rows.extend(
-            seen.into_iter().map(|seen| ServerRow::new(seen.address.to_string(), seen.answer)),
-        );
+        rows.extend(seen.into_iter().map(|seen| {
+            ServerRow::new(seen.address.to_string(), seen.answer.map(|report| report.status))
+        }));
         let contact =
             advice::member_for_changes(&rows, cluster, leader.as_ref().map(|(id, _)| *id));
         let contact = contact.map(str::to_owned);
@@ -117,7 +119,7 @@ impl StatusReport {
     pub(super) fn format(&self) -> Option<u32> {
         let statuses = self.rows.iter().filter_map(|row| row.answer.as_ref().ok());
         let members = statuses.filter(|status| is_member_of_cluster(status, self.cluster));
-        members.max_by_key(|status| status.applied_index).map(|status| status.formats.0)
+        members.max_by_key(|status| status.applied_index).map(|status| status.format)
     }
 
     /// Returns the overall problem of the cluster in one line, with the first step to fix it;
@@ -174,8 +176,8 @@ impl ServerRow {
 
     /// Returns `true` if `seen` is an answer of the server in this row.
     fn is_answer(&self, seen: &SurveyedServer) -> bool {
-        match (&self.answer, &seen.answer) {
-            (Ok(ours), Ok(other)) => {
+        match (&self.answer, seen.status()) {
+            (Ok(ours), Some(other)) => {
                 (ours.id, ours.cluster, &ours.address) == (other.id, other.cluster, &other.address)
             }
             _ => false,
@@ -206,14 +208,13 @@ impl ServerRow {
             }
         };
         self.issues.extend(self.find_membership_issue(status, cluster, contact));
-        for text in &status.stats.problems {
-            let short = text.split(": ").next().unwrap_or_default();
-            let kind = match short {
-                NO_LEADER => IssueKind::NoLeader,
-                TWO_CLUSTERS => IssueKind::TwoClusters,
+        for problem in &status.stats.problems {
+            let kind = match problem.kind {
+                ProblemKind::NoLeader => IssueKind::NoLeader,
+                ProblemKind::TwoClusters => IssueKind::TwoClusters,
                 _ => IssueKind::Other,
             };
-            self.issues.push(ServerIssue::new(kind, short, text));
+            self.issues.push(ServerIssue::new(kind, &problem.summary, problem.to_string()));
         }
         if self.voter.is_some() && is_member_of_cluster(status, cluster) {
             let durable = status.durable_index.0;
@@ -223,7 +224,7 @@ impl ServerRow {
             let more = describe_incoming_snapshot(&status.snapshots)
                 .map_or_else(String::new, |text| format!("; {text}"));
             let text = format!("behind the leader by {lag} entries{more}");
-            self.issues.push(ServerIssue::new(IssueKind::Other, "behind", text));
+            self.issues.push(ServerIssue::new(IssueKind::Behind, "behind", text));
         }
     }
 
@@ -311,7 +312,7 @@ fn member_answers(
     seen: &[SurveyedServer],
     cluster: Option<u128>,
 ) -> impl Iterator<Item = &NodeStatus> {
-    let answers = seen.iter().filter_map(|seen| seen.answer.as_ref().ok());
+    let answers = seen.iter().filter_map(SurveyedServer::status);
     answers.filter(move |status| is_member_of_cluster(status, cluster))
 }
 
@@ -319,7 +320,7 @@ fn is_answer_of(seen: &SurveyedServer, member: &KnownMember, cluster: Option<u12
     let own = |status: &NodeStatus| {
         member.id.is_some() && status.id == member.id && status.cluster == cluster
     };
-    seen.answer.as_ref().is_ok_and(own)
+    seen.status().is_some_and(own)
 }
 
 fn is_same_address(seen: &SurveyedServer, member: &KnownMember) -> bool {
@@ -331,10 +332,10 @@ fn is_same_address(seen: &SurveyedServer, member: &KnownMember) -> bool {
 fn latest_members(seen: &[SurveyedServer], cluster: Option<u128>) -> Vec<KnownMember> {
     let latest = member_answers(seen, cluster).max_by_key(|status| {
         let log = status.last_log_id;
-        (status.role == "leader", status.term, log.term, log.index)
+        (status.role == ServerRole::Leader, status.term, log.term, log.index)
     });
     let initial_member = || {
-        let all = seen.iter().filter_map(|seen| seen.answer.as_ref().ok());
+        let all = seen.iter().filter_map(SurveyedServer::status);
         all.into_iter().find(|status| cluster.is_none() && !status.members.is_empty())
     };
     latest.or_else(initial_member).map(|status| status.members.clone()).unwrap_or_default()

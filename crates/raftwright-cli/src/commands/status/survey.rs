@@ -3,13 +3,9 @@
 use std::time::Duration;
 use std::{fmt, io};
 
-use raftwright::Pending;
 use raftwright::client::{Client, ClientOptions};
-use raftwright_protocol::client_core::{ClientError, ClientNotice};
-use raftwright_protocol::diagnosis::Diagnosis;
-use raftwright_protocol::{Address, NodeStatus, Reason};
-use tokio::sync::oneshot;
-use tokio::task::JoinSet;
+use raftwright_protocol::client_core::ClientError;
+use raftwright_protocol::{Address, NodeStatus, Reason, Sections, ServerReport};
 
 use crate::args::address;
 use crate::commands::ask::Ask;
@@ -25,9 +21,9 @@ const ROUNDS_MAX: usize = 4;
 
 /// A server whose status was requested, with its answer or the error instead of one.
 #[derive(Clone, Debug)]
-pub(in crate::commands) struct SurveyedServer<T = NodeStatus> {
+pub(in crate::commands) struct SurveyedServer {
     pub(in crate::commands) address: Address,
-    pub(in crate::commands) answer: Result<T, NoAnswer>,
+    pub(in crate::commands) answer: Result<ServerReport, NoAnswer>,
 }
 
 /// Reason why a server did not give its status.
@@ -57,43 +53,24 @@ impl fmt::Display for NoAnswer {
     }
 }
 
-/// Answer to a status request, which every server can give: its status, or its status with more
-/// details.
-pub(in crate::commands) trait StatusAnswer: Sized + Send + 'static {
-    fn ask(client: &Client) -> Pending<Self>;
-    fn status(&self) -> &NodeStatus;
-}
-
-impl StatusAnswer for NodeStatus {
-    fn ask(client: &Client) -> Pending<Self> {
-        client.status()
-    }
-
-    fn status(&self) -> &NodeStatus {
-        self
-    }
-}
-
-impl StatusAnswer for Diagnosis {
-    fn ask(client: &Client) -> Pending<Self> {
-        client.why()
-    }
-
-    fn status(&self) -> &NodeStatus {
-        &self.status
+impl SurveyedServer {
+    /// Returns the status of the server, if it answered.
+    pub(in crate::commands) fn status(&self) -> Option<&NodeStatus> {
+        self.answer.as_ref().ok().map(|report| &report.status)
     }
 }
 
 /// Requests the status of the named servers, then of the members that they report, until all have
 /// been asked.
-pub(in crate::commands) fn survey_servers<T: StatusAnswer>(
+pub(in crate::commands) fn survey_servers(
     ask: &Ask,
-) -> Result<Vec<SurveyedServer<T>>, Problem> {
+    sections: Sections,
+) -> Result<Vec<SurveyedServer>, Problem> {
     let timeout = ask.timeout.unwrap_or(TIMEOUT);
     let mut seen = Vec::new();
     let mut wanted = ask.endpoints.clone();
     for _ in 0..ROUNDS_MAX {
-        let answers = ask_all_servers(&wanted, timeout).map_err(|error| {
+        let answers = ask_all_servers(&wanted, sections, timeout).map_err(|error| {
             Problem::new(Exit::NotSent, format!("cannot start a client: {error}"))
                 .hint("check the limits on processes and open files of this user")
         })?;
@@ -108,8 +85,8 @@ pub(in crate::commands) fn survey_servers<T: StatusAnswer>(
 
 /// Returns the id of the cluster that `raft status` reports on: the one in most answers, and among
 /// equals the one that was named first.
-pub(super) fn choose_cluster<T: StatusAnswer>(seen: &[SurveyedServer<T>]) -> Option<u128> {
-    let clusters = || seen.iter().filter_map(|seen| seen.answer.as_ref().ok()?.status().cluster);
+pub(super) fn choose_cluster(seen: &[SurveyedServer]) -> Option<u128> {
+    let clusters = || seen.iter().filter_map(|seen| seen.status()?.cluster);
     let count = |cluster| clusters().filter(|other| *other == cluster).count();
     // `max_by_key` returns the last maximum, which is the first one in reversed order.
     clusters().collect::<Vec<_>>().into_iter().rev().max_by_key(|cluster| count(*cluster))
@@ -117,9 +94,9 @@ pub(super) fn choose_cluster<T: StatusAnswer>(seen: &[SurveyedServer<T>]) -> Opt
 
 /// Returns the addresses of members or initial members of this cluster that have not been asked. A
 /// server that has lost its data knows only the members that dial it.
-pub(super) fn members_not_asked<T: StatusAnswer>(seen: &[SurveyedServer<T>]) -> Vec<Address> {
+pub(super) fn members_not_asked(seen: &[SurveyedServer]) -> Vec<Address> {
     let cluster = choose_cluster(seen);
-    let answers = || seen.iter().filter_map(|seen| seen.answer.as_ref().ok()).map(T::status);
+    let answers = || seen.iter().filter_map(SurveyedServer::status);
     let ours = answers().filter(|status| status.cluster.is_none() || status.cluster == cluster);
     let mut wanted: Vec<Address> = Vec::new();
     for member in ours.flat_map(known_addresses) {
@@ -142,49 +119,20 @@ fn known_addresses(status: &NodeStatus) -> impl Iterator<Item = &String> {
 }
 
 /// Requests the status of all servers at once. The answers are in the order of `targets`.
-fn ask_all_servers<T: StatusAnswer>(
+fn ask_all_servers(
     targets: &[Address],
+    sections: Sections,
     timeout: Duration,
-) -> io::Result<Vec<SurveyedServer<T>>> {
-    let runtime = tokio::runtime::Builder::new_current_thread().build()?;
-    runtime.block_on(async {
-        let mut asked = JoinSet::new();
-        for (place, target) in targets.iter().cloned().enumerate() {
-            asked.spawn(async move { (place, ask_server(target, timeout).await) });
-        }
-        let mut answers = asked.join_all().await;
-        answers.sort_by_key(|(place, _)| *place);
-        answers.into_iter().map(|(_, seen)| seen).collect()
-    })
-}
-
-/// Requests the status of one server. The client would retry a failed connection, but here the
-/// first failure is the answer.
-async fn ask_server<T: StatusAnswer>(
-    address: Address,
-    timeout: Duration,
-) -> io::Result<SurveyedServer<T>> {
-    let (sender, failed) = oneshot::channel();
-    let mut sender = Some(sender);
-    let notices = Box::new(move |notice| {
-        if let ClientNotice::Unreachable { error, .. } = notice
-            && let Some(sender) = sender.take()
-        {
-            // The answer may have arrived in the meantime.
-            let _told = sender.send(error);
-        }
+) -> io::Result<Vec<SurveyedServer>> {
+    let mut asked = Vec::new();
+    for address in targets {
+        let options = ClientOptions { timeout, fail_fast: true, ..secret::client_options() };
+        let client = Client::new([address.clone()], options)?;
+        asked.push((address.clone(), client.report(sections), client));
+    }
+    let seen = asked.into_iter().map(|(address, answer, _client)| SurveyedServer {
+        address,
+        answer: answer.wait().map_err(NoAnswer::from),
     });
-    let options = ClientOptions {
-        timeout,
-        one_shot: true,
-        notices: Some(notices),
-        ..secret::client_options()
-    };
-    let client = Client::new([address.clone()], options)?;
-    let answer = tokio::select! {
-        biased;
-        answer = T::ask(&client) => answer.map_err(NoAnswer::from),
-        Ok(error) = failed => Err(NoAnswer::silence(error)),
-    };
-    Ok(SurveyedServer { address, answer })
+    Ok(seen.collect())
 }

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use raftwright_protocol::stats::Stats;
 use raftwright_protocol::{
-    Address, Index, KnownMember, LogId, MembershipState, NodeId, NodeStatus, SnapshotTransfer, Term,
+    Address, Index, KnownMember, LogId, MemberProblem, MembershipState, NodeId, NodeStatus,
+    ProblemKind, Sections, ServerReport, ServerRole, SnapshotTransfer, Term,
 };
 use serde_json::Value;
 
@@ -32,7 +33,7 @@ fn example_status(id: u64) -> NodeStatus {
         address: example_member(id).address,
         cluster: Some(OURS),
         membership_state: MembershipState::Member,
-        role: if id == 1 { "leader" } else { "follower" }.into(),
+        role: if id == 1 { ServerRole::Leader } else { ServerRole::Follower },
         term: Term(2),
         leader: Some((NodeId(1), ":9990".into())),
         last_log_id: LogId::new(17, 2),
@@ -41,7 +42,8 @@ fn example_status(id: u64) -> NodeStatus {
         applied_index: Index(17),
         snapshots: Box::default(),
         version: "0.1.0".into(),
-        formats: (2, 2),
+        format: 2,
+        newest_format: 2,
         diverged_at: None,
         awaits_init: false,
         claims: Vec::new(),
@@ -56,24 +58,26 @@ fn example_status(id: u64) -> NodeStatus {
 }
 
 fn status_without_leader(id: u64) -> NodeStatus {
-    let mut status = NodeStatus { leader: None, role: "candidate".into(), ..example_status(id) };
-    status.stats.problems = vec!["no leader".into()];
+    let mut status = NodeStatus { leader: None, role: ServerRole::Candidate, ..example_status(id) };
+    status.stats.problems = vec![MemberProblem::new(ProblemKind::NoLeader, "no leader", "")];
     status
 }
 
 fn status_of_new_server(port: u16, initial_members: &[KnownMember]) -> NodeStatus {
     NodeStatus {
         address: format!(":{port}"),
-        role: "none".into(),
+        role: ServerRole::Waiting,
         members: initial_members.to_vec(),
         version: "0.1.0".into(),
-        formats: (2, 2),
+        format: 2,
+        newest_format: 2,
         ..NodeStatus::default()
     }
 }
 
 fn answered_server(status: NodeStatus) -> SurveyedServer {
-    SurveyedServer { address: address(&status.address), answer: Ok(status) }
+    let address = address(&status.address);
+    SurveyedServer { address, answer: Ok(ServerReport::of(status, Sections::STATUS)) }
 }
 
 fn silent_server(port: u16) -> SurveyedServer {
@@ -127,8 +131,8 @@ n3  :9992    follower     2    17      17       17    3         -     64 MiB  12
 fn whatever_is_not_well_stands_below_the_table() {
     let mut slow = example_status(1);
     slow.stats.problems = vec![
-        "slow disk: 1 of 100 syncs takes 120 ms".into(),
-        "disk nearly full: 12 MiB left".into(),
+        MemberProblem::new(ProblemKind::SlowDisk, "slow disk", "1 of 100 syncs takes 120 ms"),
+        MemberProblem::new(ProblemKind::DiskNearlyFull, "disk nearly full", "12 MiB left"),
     ];
     let mut far = example_status(2);
     far.stats.sync_p99_us = 85;
@@ -143,6 +147,7 @@ fn whatever_is_not_well_stands_below_the_table() {
     let unknown_peer = NodeStatus { cluster: Some(0xbeef << 64), ..example_status(4) };
     let removed = NodeStatus {
         membership_state: MembershipState::Removed { at: Index(9) },
+        role: ServerRole::Removed,
         ..example_status(5)
     };
     let report = StatusReport::of(vec![
@@ -304,6 +309,7 @@ fn why_nobody_leads() {
     // A removed member reports no other members.
     let removed = NodeStatus {
         membership_state: MembershipState::Removed { at: Index(9) },
+        role: ServerRole::Removed,
         ..status_without_leader(1)
     };
     let removed = NodeStatus { members: vec![], ..removed };
@@ -394,7 +400,8 @@ fn members_that_nobody_named_are_asked() {
 fn one_document_with_all_of_it() {
     let mut leader = example_status(1);
     leader.stats.sync_buckets = vec![1, 2, 3];
-    leader.stats.problems = vec!["slow disk: 1 of 100 syncs takes 120 ms".into()];
+    leader.stats.problems =
+        vec![MemberProblem::new(ProblemKind::SlowDisk, "slow disk", "1 of 100 syncs takes 120 ms")];
     let report = StatusReport::of(vec![
         answered_server(leader),
         silent_server(9991),
@@ -415,18 +422,17 @@ fn one_document_with_all_of_it() {
     assert!(members.iter().all(|member| keys(member) == keys(&members[0])));
     assert_eq!(
         keys(&members[0]).join(" "),
-        "address applied_index cluster commit_index denied durable_index error healthy id lag last_index \
-         last_term leader log_start newest_format problems removed_at role snapshot_index \
-         membership state term transfers \
-         version stats voter"
+        "address applied_index awaits_init claims cluster commit_index denied diverged_at durable_index error \
+         format healthy id lag last_index last_term leader leader_address log_start membership_state \
+         newest_format problems removed_at role snapshot_index snapshot_term stats term transfers version voter"
     );
     assert_eq!(
         keys(&members[0]["stats"]).join(" "),
         "appends_received appends_sent certificate_seconds client_url data_dir disk_free disk_used entries_sent \
-         usage free_log_bytes gauges http insecure leader_changes log_bytes log_write_ms log_writes name problems \
+         free_log_bytes gauges http insecure leader_changes log_bytes log_write_ms log_writes name problems \
          processor_us refused request_p50_us \
          request_p99_us requests socket_reads socket_writes sync_buckets sync_max_us sync_p50_us \
-         sync_p99_us sync_total_us syncs uptime_ms wakeups"
+         sync_p99_us sync_total_us syncs uptime_ms usage wakeups"
     );
     assert_eq!(members[0]["stats"]["sync_buckets"], serde_json::json!([1, 2, 3]));
     assert_eq!(members[0]["problems"][0], "slow disk: 1 of 100 syncs takes 120 ms");

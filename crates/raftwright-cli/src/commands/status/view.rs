@@ -1,8 +1,8 @@
 //! Output of the status report: a table and lines for people, one document for programs.
 
 use anstyle::{AnsiColor, Style};
-use raftwright_protocol::{MembershipState, NodeStatus, SnapshotsView};
-use serde_json::{Value, json};
+use raftwright_protocol::{Index, MembershipState, NodeStatus, ServerRole, SnapshotsView};
+use serde_json::{Map, Value, json};
 
 use super::report::{IssueKind, ServerRow, StatusReport};
 use crate::output::{Table, with_format_version};
@@ -42,7 +42,7 @@ pub(super) fn format_report(report: &StatusReport) -> String {
 /// Returns a notice if a server supports a newer format version than the cluster uses.
 fn unfinished_upgrade(report: &StatusReport) -> Option<String> {
     let statuses = || report.rows.iter().filter_map(|row| row.answer.as_ref().ok());
-    let (format, newest) = (report.format()?, statuses().map(|status| status.formats.1).max()?);
+    let (format, newest) = (report.format()?, statuses().map(|status| status.newest_format).max()?);
     (format < newest).then(|| {
         format!(
             "An upgrade is not finished: the cluster uses format version {format} of {newest}. When \
@@ -53,11 +53,7 @@ fn unfinished_upgrade(report: &StatusReport) -> Option<String> {
 
 pub(super) fn member_table(report: &StatusReport) -> Table {
     let mut table = Table::new(&HEADINGS);
-    table.set_column_colour("role", |role| match role {
-        "leader" => AnsiColor::Cyan.on_default().bold(),
-        "candidate" | "pre-candidate" => AnsiColor::Yellow.on_default(),
-        _ => Style::new(),
-    });
+    table.set_column_colour("role", role_colour);
     table.set_column_colour("health", |health| match health {
         WELL => AnsiColor::Green.on_default(),
         _ => AnsiColor::Red.on_default().bold(),
@@ -90,7 +86,7 @@ fn member_cells(row: &ServerRow) -> Vec<String> {
     vec![
         id,
         row.address.clone(),
-        describe_role(row, status).into(),
+        role_of(row, status).to_string(),
         status.term.to_string(),
         status.last_log_id.index.to_string(),
         status.commit_index.to_string(),
@@ -104,11 +100,16 @@ fn member_cells(row: &ServerRow) -> Vec<String> {
     ]
 }
 
-fn describe_role<'a>(row: &ServerRow, status: &'a NodeStatus) -> &'a str {
-    let votes = row.voter.is_none_or(|vote| vote.new || vote.old);
-    match status.state() {
-        "follower" if !votes => "learner",
-        state => state,
+fn role_of(row: &ServerRow, status: &NodeStatus) -> ServerRole {
+    status.role.with_vote(row.voter.is_none_or(|vote| vote.new || vote.old))
+}
+
+/// Returns the colour of the cell that shows a role.
+fn role_colour(cell: &str) -> Style {
+    match serde_json::from_value(cell.into()) {
+        Ok(ServerRole::Leader) => AnsiColor::Cyan.on_default().bold(),
+        Ok(ServerRole::Candidate | ServerRole::PreCandidate) => AnsiColor::Yellow.on_default(),
+        _ => Style::new(),
     }
 }
 
@@ -146,7 +147,7 @@ fn report_object(report: &StatusReport) -> Value {
     let leader = report.leader.as_ref();
     json!({
         "healthy": report.has_no_problem(),
-        "cluster": report.cluster.map(format_cluster_id),
+        "cluster": report.cluster.map(|id| format!("{id:032x}")),
         "leader": leader.map(|(id, _)| id.0),
         "leader_address": leader.map(|(_, address)| address),
         "no_leader": report.why,
@@ -159,42 +160,33 @@ fn report_object(report: &StatusReport) -> Value {
 /// unknown values are null.
 pub(super) fn row_object(row: &ServerRow) -> Value {
     let status = row.answer.as_ref().ok();
-    let index = |of: fn(&NodeStatus) -> u64| status.map(of);
     let problems: Vec<&str> = row.issues.iter().map(|issue| issue.text.as_str()).collect();
-    json!({
-        "id": row.id.map(|id| id.0),
+    let findings = json!({
+        "id": row.id,
         "address": row.address,
         "healthy": row.issues.is_empty(),
         "problems": problems,
         "error": row.answer.as_ref().err().map(|error| &error.what),
-    "denied": row.is_denied(),
+        "denied": row.is_denied(),
         "voter": row.voter.map(|vote| vote.new || vote.old),
-        "membership_state": status.map(|status| match status.membership_state {
-            MembershipState::New => "new",
-            MembershipState::Member => "member",
-            MembershipState::Removed { .. } => "removed",
-        }),
-        "removed_at": status.and_then(|status| match status.membership_state {
-            MembershipState::Removed { at } => Some(at.0),
-            MembershipState::New | MembershipState::Member => None,
-        }),
-        "cluster": status.and_then(|status| status.cluster).map(format_cluster_id),
-        "role": status.map(|status| describe_role(row, status)),
-        "term": index(|status| status.term.0),
-        "leader": status.and_then(|status| status.leader.as_ref()).map(|(id, _)| id.0),
-        "last_index": index(|status| status.last_log_id.index.0),
-        "last_term": index(|status| status.last_log_id.term.0),
-        "durable_index": index(|status| status.durable_index.0),
-        "commit_index": index(|status| status.commit_index.0),
-        "applied_index": index(|status| status.applied_index.0),
-        "log_start": index(|status| status.snapshots.log_start.index.0),
-        "snapshot_index": index(|status| status.snapshots.newest.index.0),
-        "transfers": status.map(|status| &status.snapshots.transfers),
+        "role": status.map(|status| role_of(row, status)),
         "lag": row.lag,
-        "version": status.map(|status| &status.version),
-        "newest_format": status.map(|status| status.formats.1),
-        "stats": status.map(|status| &status.stats),
-    })
+    });
+    status_object(status, findings)
+}
+
+/// Returns a server's status as a JSON object, with the keys of `more` added. Without a status, its
+/// keys are null.
+pub(in crate::commands) fn status_object(status: Option<&NodeStatus>, more: Value) -> Value {
+    let fields = |object| if let Value::Object(fields) = object { fields } else { Map::new() };
+    // The status of a removed server has all keys.
+    let membership_state = MembershipState::Removed { at: Index(0) };
+    let mut object = fields(json!(NodeStatus { membership_state, ..NodeStatus::default() }));
+    object.values_mut().for_each(|value| *value = Value::Null);
+    object.extend(fields(json!(status)).into_iter().chain(fields(more)));
+    // The document that contains this object lists the members.
+    object.remove("members");
+    object.into()
 }
 
 /// Describes how much of a snapshot this server has received, if it is receiving one.
@@ -205,8 +197,4 @@ pub(in crate::commands) fn describe_incoming_snapshot(view: &SnapshotsView) -> O
         "it has received {percent}% of a snapshot of {}",
         format_size_or_dash(transfer.bytes)
     ))
-}
-
-fn format_cluster_id(cluster: u128) -> String {
-    format!("{cluster:032x}")
 }

@@ -1,5 +1,6 @@
 //! Repeated status reports: in place on a terminal, otherwise one document after the other.
 
+use raftwright_protocol::Sections;
 use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::Duration;
@@ -27,7 +28,7 @@ pub(super) fn run(
     let in_place = output.format == Format::Table && is_interactive_terminal();
     let screen = in_place.then(|| Interactive::full_screen(stop_on_key(stop.clone())));
     stop_on_signal(stop)?;
-    let look = || survey::survey_servers(ask).map(StatusReport::of);
+    let look = || survey::survey_servers(ask, Sections::STATUS).map(StatusReport::of);
     let footer = format!("refreshed every {}; q or Ctrl-C to quit", format_interval(interval));
     let draw = |report: &StatusReport| match (in_place, output.format) {
         (true, _) => {

@@ -9,10 +9,11 @@
 use std::fmt;
 
 use raftwright_protocol::diagnosis::{
-    Asked, Diagnosis, PastRefusal, RefusedItem, RefusedRequest, VoteRefusal,
+    Asked, PastRefusal, RefusedItem, RefusedRequest, VoteRefusal,
 };
-use raftwright_protocol::stats::DISK_HANGS;
-use raftwright_protocol::{MembershipState, NodeId, NodeStatus, Reason};
+use raftwright_protocol::{
+    MembershipState, NodeId, NodeStatus, ProblemKind, Reason, ServerReport, ServerRole,
+};
 use serde::Serialize;
 
 use super::wording;
@@ -73,23 +74,19 @@ pub(super) struct Evidence {
 /// asked.
 pub(super) struct ClusterAnswers<'a> {
     /// Answers of this cluster's members, in the order of their ids.
-    said: Vec<&'a Diagnosis>,
+    said: Vec<&'a ServerReport>,
     pub(super) report: StatusReport,
 }
 
 /// Returns all problems of the cluster that the servers' answers show.
-pub(super) fn find_problems(heard: &[SurveyedServer<Diagnosis>]) -> ClusterFindings {
-    let seen = |seen: &SurveyedServer<Diagnosis>| SurveyedServer {
-        address: seen.address.clone(),
-        answer: seen.answer.as_ref().map(|said| said.status.clone()).map_err(Clone::clone),
-    };
-    let report = StatusReport::of(heard.iter().map(seen).collect());
+pub(super) fn find_problems(heard: &[SurveyedServer]) -> ClusterFindings {
+    let report = StatusReport::of(heard.to_vec());
     let all = heard.iter().filter_map(|seen| seen.answer.as_ref().ok());
-    let is_member = |said: &&Diagnosis| {
+    let is_member = |said: &&ServerReport| {
         said.status.membership_state == MembershipState::Member
             && said.status.cluster == report.cluster
     };
-    let mut said: Vec<&Diagnosis> = all.filter(is_member).collect();
+    let mut said: Vec<&ServerReport> = all.filter(is_member).collect();
     said.sort_by_key(|said| (said.status.id, &said.status.address));
     // One server may have answered under two addresses.
     said.dedup_by_key(|said| (said.status.id, &said.status.address));
@@ -130,18 +127,18 @@ impl Evidence {
 impl<'a> ClusterAnswers<'a> {
     // ---- answers ----
 
-    pub(super) fn answers(&self) -> impl Iterator<Item = &'a Diagnosis> {
+    pub(super) fn answers(&self) -> impl Iterator<Item = &'a ServerReport> {
         self.said.iter().copied()
     }
 
-    pub(super) fn answer_of(&self, id: NodeId) -> Option<&'a Diagnosis> {
+    pub(super) fn answer_of(&self, id: NodeId) -> Option<&'a ServerReport> {
         self.answers().find(|said| said.status.id == Some(id))
     }
 
     /// Returns the leader's answer, if it answered and reports itself as the leader.
-    pub(super) fn leader_answer(&self) -> Option<&'a Diagnosis> {
+    pub(super) fn leader_answer(&self) -> Option<&'a ServerReport> {
         let (id, _) = self.report.leader.as_ref()?;
-        self.answer_of(*id).filter(|said| said.status.role == "leader")
+        self.answer_of(*id).filter(|said| said.status.role == ServerRole::Leader)
     }
 
     /// Returns the address of a member, or its id if the address is unknown.
@@ -162,9 +159,9 @@ impl<'a> ClusterAnswers<'a> {
     /// Returns the matching refusals that the members report, the latest first.
     pub(super) fn matching_refusals(
         &self,
-        wanted: impl Fn(&Diagnosis, &PastRefusal) -> bool,
-    ) -> Vec<(&'a Diagnosis, &'a PastRefusal)> {
-        let of = |said: &'a Diagnosis| said.refused.iter().map(move |past| (said, past));
+        wanted: impl Fn(&ServerReport, &PastRefusal) -> bool,
+    ) -> Vec<(&'a ServerReport, &'a PastRefusal)> {
+        let of = |said: &'a ServerReport| said.refused.iter().map(move |past| (said, past));
         let mut found: Vec<_> =
             self.answers().flat_map(of).filter(|(said, past)| wanted(said, past)).collect();
         found.sort_by_key(|(_, past)| past.last_ms);
@@ -208,7 +205,7 @@ impl<'a> ClusterAnswers<'a> {
         let (id, address) = self.report.leader.as_ref()?;
         let row = self.report.rows.iter().find(|row| row.id == Some(*id))?;
         let error = row.answer.as_ref().err().filter(|error| !error.is_denied)?;
-        let follows = |said: &&Diagnosis| said.status.leader == self.report.leader;
+        let follows = |said: &&ServerReport| said.status.leader == self.report.leader;
         let by: Vec<&str> =
             self.answers().filter(follows).map(|said| said.status.address.as_str()).collect();
         let says = format!(
@@ -229,13 +226,16 @@ impl<'a> ClusterAnswers<'a> {
         if let Some(says) = self.find_partition() {
             return finding(says);
         }
-        let hanging = |said: &'a Diagnosis| Some((said, said.status.stats.problem(DISK_HANGS)?));
+        let hanging = |said: &'a ServerReport| {
+            Some((said, said.status.stats.problem(ProblemKind::DiskHangs)?))
+        };
         if let Some((said, problem)) = self.answers().find_map(hanging) {
             let who = &said.status.address;
             return finding(format!("no leader: {who} starts no election while its {problem}"));
         }
         // Waiting does not help a log that is behind, so this refusal comes first.
-        let telling = |(_, past): &&(&Diagnosis, &PastRefusal)| is_vote_refused_for_old_log(past);
+        let telling =
+            |(_, past): &&(&ServerReport, &PastRefusal)| is_vote_refused_for_old_log(past);
         match votes.iter().find(telling).or(votes.first()) {
             Some((who, past)) => {
                 let says = wording::describe_refusal(past, &|id| self.address_or_id(id));
@@ -257,18 +257,18 @@ impl<'a> ClusterAnswers<'a> {
     fn find_partition(&self) -> Option<String> {
         let voters: Vec<NodeId> = self.voters().filter_map(|row| row.id).collect();
         let needed = voters.len() / 2 + 1;
-        let reach = |said: &Diagnosis| {
+        let reach = |said: &ServerReport| {
             let others = voters.iter().filter(|id| Some(**id) != said.status.id);
             others.filter(|id| said.reaches.contains(id)).count() + 1
         };
-        let of_voters: Vec<&Diagnosis> = self
+        let of_voters: Vec<&ServerReport> = self
             .answers()
             .filter(|said| said.status.id.is_some_and(|id| voters.contains(&id)))
             .collect();
         if of_voters.is_empty() || of_voters.iter().any(|said| reach(said) >= needed) {
             return None;
         }
-        let reaches = |said: &&Diagnosis| {
+        let reaches = |said: &&ServerReport| {
             let names: Vec<String> = voters
                 .iter()
                 .filter(|id| said.reaches.contains(id) && Some(**id) != said.status.id)
@@ -293,7 +293,7 @@ impl<'a> ClusterAnswers<'a> {
         let says = format!(
             "no leader: term {latest} has no leader yet; {leader} was the leader of term {led}"
         );
-        let own = |said: &Diagnosis| {
+        let own = |said: &ServerReport| {
             let status = &said.status;
             let leader = status.leader.as_ref().map_or("unknown", |(_, address)| address);
             Evidence::current_statement(
@@ -306,10 +306,10 @@ impl<'a> ClusterAnswers<'a> {
 
     /// Reports members that claim to lead while another member does, too.
     fn find_rival_leaders(&self) -> Vec<Finding> {
-        let leaders = || self.answers().filter(|said| said.status.role == "leader");
+        let leaders = || self.answers().filter(|said| said.status.role == ServerRole::Leader);
         let Some(latest) = leaders().map(|said| said.status.term).max() else { return Vec::new() };
         let evidence = || {
-            let leads = |said: &Diagnosis| {
+            let leads = |said: &ServerReport| {
                 let says = format!("is the leader of term {}", said.status.term);
                 Evidence::current_statement(&said.status.address, says)
             };

@@ -1,10 +1,7 @@
 //! Findings about single members and the pending membership change.
 
-use raftwright_protocol::diagnosis::{
-    Asked, ChangeView, Diagnosis, PastRefusal, PeerView, RefusedItem,
-};
-use raftwright_protocol::stats::DISK_HANGS;
-use raftwright_protocol::{NodeStatus, Reason};
+use raftwright_protocol::diagnosis::{Asked, ChangeView, PastRefusal, PeerView, RefusedItem};
+use raftwright_protocol::{NodeStatus, ProblemKind, Reason, ServerReport};
 
 use super::findings::{ClusterAnswers, Evidence, Finding, FindingSubject};
 use super::wording;
@@ -56,8 +53,9 @@ impl ClusterAnswers<'_> {
         let told = |kind| kind == IssueKind::NoLeader || (no_leader && is_no_answer(kind));
         let issues = row.issues.iter().filter(|issue| !told(issue.kind));
         let leads = row.id.is_some() && row.id == self.report.leader.as_ref().map(|(id, _)| *id);
-        let issues = issues
-            .filter(|issue| issue.short != "behind" && !(leads && issue.kind == IssueKind::Silent));
+        let issues = issues.filter(|issue| {
+            issue.kind != IssueKind::Behind && !(leads && issue.kind == IssueKind::Silent)
+        });
         let finding = |text: String, evidence| {
             Finding::new(FindingSubject::Member, format!("{}: {text}", row.address), evidence)
         };
@@ -72,7 +70,7 @@ impl ClusterAnswers<'_> {
     }
 
     /// Returns the leader's answer and its view of another member.
-    fn leader_view_of(&self, row: &ServerRow) -> Option<(&Diagnosis, &PeerView)> {
+    fn leader_view_of(&self, row: &ServerRow) -> Option<(&ServerReport, &PeerView)> {
         let leader = self.leader_answer()?;
         let peer = leader.peers.iter().find(|peer| Some(peer.id) == row.id)?;
         Some((leader, peer))
@@ -95,7 +93,7 @@ impl ClusterAnswers<'_> {
         let (leader, peer) = self.leader_view_of(row)?;
         let own = row.id.and_then(|id| self.answer_of(id))?;
         // A hanging disk explains the lag, and is reported as its own problem.
-        if own.status.stats.problem(DISK_HANGS).is_some() {
+        if own.status.stats.problem(ProblemKind::DiskHangs).is_some() {
             return None;
         }
         let lag = row.lag.filter(|lag| *lag > 0)?;
@@ -136,7 +134,7 @@ impl ClusterAnswers<'_> {
                 Finding::new(FindingSubject::Change, says, vec![evidence])
             })
             .collect();
-        let latest = |said: &&Diagnosis| said.change.as_ref().map(|change| change.index);
+        let latest = |said: &&ServerReport| said.change.as_ref().map(|change| change.index);
         let by = self.leader_answer().or_else(|| self.answers().max_by_key(latest));
         if let Some((by, change)) = by.and_then(|by| Some((by, by.change.as_ref()?))) {
             findings.push(self.explain_waiting_change(by, change));
@@ -144,7 +142,7 @@ impl ClusterAnswers<'_> {
         findings
     }
 
-    fn explain_waiting_change(&self, by: &Diagnosis, change: &ChangeView) -> Finding {
+    fn explain_waiting_change(&self, by: &ServerReport, change: &ChangeView) -> Finding {
         let ChangeView { what, about, .. } = change;
         let name = self.address_or_id(*about);
         let peer = by.peers.iter().find(|peer| peer.id == *about);

@@ -7,13 +7,13 @@ use std::fmt::Write as _;
 use std::{env, fs};
 
 use raftwright_protocol::diagnosis::{
-    AppendResult, Asked, ChangeView, Diagnosis, PastRefusal, PeerView, RefusedItem, RefusedRequest,
+    AppendResult, Asked, ChangeView, PastRefusal, PeerView, RefusedItem, RefusedRequest,
     RequestVote, StateAtRefusal, VoteRefusal,
 };
 use raftwright_protocol::stats::Stats;
 use raftwright_protocol::{
-    Address, Index, KnownMember, LogId, MembershipState, NodeId, NodeStatus, Reason, Refusal,
-    SnapshotTransfer, Term,
+    Address, Index, KnownMember, LogId, MemberProblem, MembershipState, NodeId, NodeStatus,
+    ProblemKind, Reason, Refusal, Sections, ServerReport, ServerRole, SnapshotTransfer, Term,
 };
 use serde_json::Value;
 
@@ -24,11 +24,11 @@ use crate::exit::Exit;
 
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/commands/why/tests.txt");
 
-const HANGS: &str = "disk hangs: a write to the log has been under way for 4.2 s";
+const HANGS: &str = "a write to the log has been under way for 4.2 s";
 
 const OURS: u128 = 0xc1 << 64;
 
-type Heard = Vec<SurveyedServer<Diagnosis>>;
+type Heard = Vec<SurveyedServer>;
 
 fn example_member(id: u64) -> KnownMember {
     let address = format!(":{}", 9989 + id);
@@ -42,7 +42,7 @@ fn example_status(id: u64) -> NodeStatus {
         address: example_member(id).address,
         cluster: Some(OURS),
         membership_state: MembershipState::Member,
-        role: if id == 1 { "leader" } else { "follower" }.into(),
+        role: if id == 1 { ServerRole::Leader } else { ServerRole::Follower },
         term: Term(7),
         leader: Some((NodeId(1), ":9990".into())),
         last_log_id: LogId::new(12, 7),
@@ -51,7 +51,8 @@ fn example_status(id: u64) -> NodeStatus {
         applied_index: Index(12),
         snapshots: Box::default(),
         version: "0.1.0".into(),
-        formats: (2, 2),
+        format: 2,
+        newest_format: 2,
         diverged_at: None,
         awaits_init: false,
         claims: Vec::new(),
@@ -71,30 +72,30 @@ fn example_peer_view(id: u64) -> PeerView {
     }
 }
 
-fn diagnosis(id: u64) -> Diagnosis {
+fn diagnosis(id: u64) -> ServerReport {
     let others = || (1..=3).filter(move |other| *other != id);
-    Diagnosis {
+    ServerReport {
         peers: if id == 1 { others().map(example_peer_view).collect() } else { Vec::new() },
         reaches: others().map(NodeId).collect(),
-        ..Diagnosis::of(example_status(id))
+        ..ServerReport::of(example_status(id), Sections::DIAGNOSIS)
     }
 }
 
 /// Returns the test answer of a member that knows no leader.
-fn leaderless(id: u64) -> Diagnosis {
+fn leaderless(id: u64) -> ServerReport {
     let mut said = diagnosis(id);
     said.peers.clear();
-    (said.status.role, said.status.leader) = ("pre-candidate".into(), None);
-    said.status.stats.problems = vec!["no leader".into()];
+    (said.status.role, said.status.leader) = (ServerRole::PreCandidate, None);
+    said.status.stats.problems = vec![MemberProblem::new(ProblemKind::NoLeader, "no leader", "")];
     said
 }
 
-fn answer(said: Diagnosis) -> SurveyedServer<Diagnosis> {
+fn answer(said: ServerReport) -> SurveyedServer {
     let address = said.status.address.parse().expect("an address");
     SurveyedServer { address, answer: Ok(said) }
 }
 
-fn silent(id: u64) -> SurveyedServer<Diagnosis> {
+fn silent(id: u64) -> SurveyedServer {
     let port = u16::try_from(9989 + id).expect("a port");
     SurveyedServer {
         address: Address::local(port),
@@ -119,7 +120,7 @@ fn refused_client_request(asked: Asked, reason: Reason, last_ms: u64) -> PastRef
 }
 
 /// Returns the test answers of the leader and of n3, which lacks entries 4 to 12.
-fn leader_and_lagging_member() -> (Diagnosis, Diagnosis) {
+fn leader_and_lagging_member() -> (ServerReport, ServerReport) {
     let (mut leader, mut follower) = (diagnosis(1), diagnosis(3));
     follower.status.last_log_id = LogId::new(3, 7);
     (follower.status.durable_index, leader.peers[1].match_index) = (Index(3), Index(3));
@@ -137,7 +138,7 @@ fn change_that_adds_member(joint: bool) -> ChangeView {
 }
 
 /// Adds n16 at :10005 to a test answer, as a member that is being added.
-fn with_joining_member(mut said: Diagnosis, joint: bool) -> Diagnosis {
+fn with_joining_member(mut said: ServerReport, joint: bool) -> ServerReport {
     said.status.members.push(KnownMember { voter: joint, ..example_member(16) });
     said.change = Some(change_that_adds_member(joint));
     said
@@ -181,12 +182,16 @@ fn clusters_without_leader() -> Vec<(&'static str, Heard)> {
         vec![refused_vote(1, VoteRefusal::AlreadyVoted { candidate: NodeId(2) }, 1_200)];
     let mut old = leaderless(2);
     old.refused = vec![refused_vote(1, VoteRefusal::StaleTerm, 3_600_000)];
-    let apart = |id| Diagnosis { reaches: Vec::new(), ..leaderless(id) };
+    let apart = |id| ServerReport { reaches: Vec::new(), ..leaderless(id) };
     let mut hangs = leaderless(2);
-    hangs.status.stats.problems.push(HANGS.into());
+    hangs.status.stats.problems.push(MemberProblem::new(
+        ProblemKind::DiskHangs,
+        "disk hangs",
+        HANGS,
+    ));
     let mut half = leaderless(1);
     half.reaches = vec![NodeId(2)];
-    let deaf = Diagnosis { reaches: vec![NodeId(1)], ..leaderless(2) };
+    let deaf = ServerReport { reaches: vec![NodeId(1)], ..leaderless(2) };
     let mut joint = leaderless(1);
     for known in &mut joint.status.members {
         known.old_voter = known.id != Some(NodeId(3));
@@ -217,7 +222,8 @@ fn clusters_with_contradictions() -> Vec<(&'static str, Heard)> {
     let mut later = leaderless(2);
     later.status.term = Term(9);
     let mut rival = diagnosis(2);
-    (rival.status.role, rival.status.leader) = ("leader".into(), Some((NodeId(2), ":9991".into())));
+    (rival.status.role, rival.status.leader) =
+        (ServerRole::Leader, Some((NodeId(2), ":9991".into())));
     let mut stale = rival.clone();
     stale.status.term = Term(6);
     let unknown_peer = {
@@ -226,7 +232,7 @@ fn clusters_with_contradictions() -> Vec<(&'static str, Heard)> {
         said
     };
     let new = {
-        let mut said = Diagnosis::of(example_status(3));
+        let mut said = ServerReport::of(example_status(3), Sections::DIAGNOSIS);
         (said.status.id, said.status.cluster) = (None, None);
         (said.status.membership_state, said.status.leader) = (MembershipState::New, None);
         said
@@ -251,7 +257,7 @@ fn clusters_with_contradictions() -> Vec<(&'static str, Heard)> {
 }
 
 fn clusters_with_member_problems() -> Vec<(&'static str, Heard)> {
-    let with = |leader: Diagnosis, third: Diagnosis| {
+    let with = |leader: ServerReport, third: ServerReport| {
         vec![answer(leader), answer(diagnosis(2)), answer(third)]
     };
     let (mut cut, follower) = leader_and_lagging_member();
@@ -262,7 +268,8 @@ fn clusters_with_member_problems() -> Vec<(&'static str, Heard)> {
     follower.refused = vec![past_refusal(thing, 31, 150)];
     let full = with(leader, follower);
     let (leader, mut follower) = leader_and_lagging_member();
-    follower.status.stats.problems = vec![HANGS.into()];
+    follower.status.stats.problems =
+        vec![MemberProblem::new(ProblemKind::DiskHangs, "disk hangs", HANGS)];
     let hanging = with(leader, follower);
     let (mut leader, mut follower) = leader_and_lagging_member();
     leader.peers[1].installing = true;
@@ -307,14 +314,14 @@ fn clusters_with_member_problems() -> Vec<(&'static str, Heard)> {
 }
 
 fn clusters_with_membership_changes() -> Vec<(&'static str, Heard)> {
-    let all = |leader: Diagnosis, new| {
+    let all = |leader: ServerReport, new| {
         vec![answer(leader), answer(diagnosis(2)), answer(diagnosis(3)), new]
     };
     let newcomer = PeerView { match_index: Index(3), ..example_peer_view(16) };
     let gone = PeerView { connected: false, ..newcomer };
     let mut slow = with_joining_member(diagnosis(1), false);
     slow.peers.push(newcomer);
-    let mut learner = Diagnosis { reaches: Vec::new(), ..diagnosis(3) };
+    let mut learner = ServerReport { reaches: Vec::new(), ..diagnosis(3) };
     (learner.status.id, learner.status.address) = (Some(NodeId(16)), example_member(16).address);
     let mut stopped = with_joining_member(diagnosis(1), false);
     stopped.peers.push(gone);
@@ -328,7 +335,7 @@ fn clusters_with_membership_changes() -> Vec<(&'static str, Heard)> {
         refused_client_request(Asked::Change, Reason::ChangeInProgress, 4_000),
     ];
     let three =
-        |leader: Diagnosis| vec![answer(leader), answer(diagnosis(2)), answer(diagnosis(3))];
+        |leader: ServerReport| vec![answer(leader), answer(diagnosis(2)), answer(diagnosis(3))];
     vec![
         ("a newcomer is slow", all(slow, answer(learner))),
         ("a newcomer is stopped", all(stopped, silent(16))),
@@ -340,7 +347,8 @@ fn clusters_with_membership_changes() -> Vec<(&'static str, Heard)> {
 
 fn clusters_with_refused_requests() -> Vec<(&'static str, Heard)> {
     let mut full = diagnosis(1);
-    full.status.stats.problems = vec!["disk nearly full: 12 MiB left".into()];
+    full.status.stats.problems =
+        vec![MemberProblem::new(ProblemKind::DiskNearlyFull, "disk nearly full", "12 MiB left")];
     full.refused = vec![refused_client_request(Asked::Write, Reason::DiskFull, 400)];
     let mut busy = diagnosis(1);
     let what = "the log has too much that is not committed".to_owned();

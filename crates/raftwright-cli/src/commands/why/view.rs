@@ -2,14 +2,13 @@
 //! document.
 
 use raftwright_protocol::NodeId;
-use raftwright_protocol::diagnosis::{
-    Asked, Diagnosis, PastRefusal, PeerView, RefusedItem, RefusedRequest,
-};
+use raftwright_protocol::diagnosis::{Asked, PastRefusal, RefusedItem, RefusedRequest};
 use serde_json::{Value, json};
 
 use super::findings::{ClusterFindings, Evidence, Finding};
 use super::wording;
 use crate::commands::status::survey::SurveyedServer;
+use crate::commands::status::view::status_object;
 use crate::output::with_format_version;
 
 /// Formats the findings of `raft why` for people. The evidence has aligned columns: server, age,
@@ -57,10 +56,7 @@ pub(super) fn format_findings_plain(verdict: &ClusterFindings) -> String {
 }
 
 /// Returns the findings of `raft why` and the servers' answers as one line of JSON.
-pub(super) fn findings_json_line(
-    verdict: &ClusterFindings,
-    heard: &[SurveyedServer<Diagnosis>],
-) -> String {
+pub(super) fn findings_json_line(verdict: &ClusterFindings, heard: &[SurveyedServer]) -> String {
     let document = json!({
         "healthy": verdict.problem.is_none(),
         "findings": verdict.findings,
@@ -70,34 +66,18 @@ pub(super) fn findings_json_line(
 }
 
 /// Returns a server's answer as a JSON object.
-fn server_answer_object(seen: &SurveyedServer<Diagnosis>) -> Value {
+fn server_answer_object(seen: &SurveyedServer) -> Value {
     let said = seen.answer.as_ref().ok();
-    json!({
+    let more = json!({
         "address": seen.address.to_string(),
         "error": seen.answer.as_ref().err().map(|error| &error.what),
-        "id": said.and_then(|said| said.status.id).map(|id| id.0),
-        "role": said.map(|said| &said.status.role),
-        "term": said.map(|said| said.status.term.0),
-        "last_index": said.map(|said| said.status.last_log_id.index.0),
-        "last_term": said.map(|said| said.status.last_log_id.term.0),
-        "leader": said.and_then(|said| said.status.leader.as_ref()).map(|(id, _)| id.0),
-        "peers": said.map(|said| said.peers.iter().map(peer_view_object).collect::<Vec<_>>()),
-        "reaches": said.map(|said| said.reaches.iter().map(|id| id.0).collect::<Vec<_>>()),
+        "peers": said.map(|said| &said.peers),
+        "reaches": said.map(|said| &said.reaches),
         "change": said.and_then(|said| said.change.as_ref()).map(|change| &change.what),
         "write_out_ms": said.and_then(|said| said.write_out_ms),
         "refused": said.map(|said| said.refused.iter().map(refusal_object).collect::<Vec<_>>()),
-    })
-}
-
-/// Returns the leader's view of another member as a JSON object.
-fn peer_view_object(peer: &PeerView) -> Value {
-    json!({
-        "id": peer.id.0,
-        "match_index": peer.match_index.0,
-        "connected": peer.connected,
-        "installing": peer.installing,
-        "answered_ms": peer.answered_ms,
-    })
+    });
+    status_object(seen.status(), more)
 }
 
 /// Returns a recent refusal as a JSON object, with the details of its latest occurrence.

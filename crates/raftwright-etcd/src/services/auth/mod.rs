@@ -301,7 +301,7 @@ impl Etcd {
             if !commands.is_empty() {
                 let since = users.last_change();
                 let command = AdminCommand::IfUnchanged { since, commands };
-                if let Err(text) = self.node.administer(command).await? {
+                if let (Err(text), _) = self.node.administer(command).await? {
                     if self.newest_users().await?.0.last_change() == since {
                         return Err(Status::refusal(Code::InvalidArgument, text));
                     }

@@ -133,7 +133,7 @@ impl Etcd {
         let target = voters.find(|member| member.id.is_some_and(|id| id.0 == request.target_id));
         let address = target.and_then(|member| member.address.parse().ok());
         let address = address.ok_or_else(|| precondition("bad leader transferee"))?;
-        let moved = timeout(REQUEST_TIMEOUT, self.node.transfer(&address)).await;
+        let moved = timeout(REQUEST_TIMEOUT, self.node.transfer(Some(&address))).await;
         moved.map_err(|_| Status::timed_out())??;
         Ok(MoveLeaderResponse { header: None })
     }

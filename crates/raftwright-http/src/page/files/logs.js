@@ -160,8 +160,7 @@ function fill(cell, index, entry, member) {
 
 /** The two lines of a box. */
 function labels(term, kind, text) {
-  const session = kind === "session" && text.match(/^session (.*)/);
-  return session ? ["session", session[1]] : [`term ${term}`, WORDS[kind] ?? text];
+  return kind === "session" ? ["session", text] : [`term ${term}`, WORDS[kind] ?? text];
 }
 
 function stateOf(index, entry, status) {

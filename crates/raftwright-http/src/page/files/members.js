@@ -61,10 +61,10 @@ function fill({ line, cells, problem }, member, state) {
   // A heartbeat's worth of delay is no lag.
   const isBehind = isThere && member.before && member.before.commit_index < state.commit - 100;
   cells.commit.classList.toggle("behind", Boolean(isBehind));
-  setText(cells.sync, isThere ? micros(status.sync_p99_us) : "–");
-  setText(cells.disk, isThere ? bytes(status.disk_used) : "–");
-  setText(cells.up, isThere ? age(status.uptime_ms) : "–");
-  const problems = isThere ? status.problems.join("; ") : member.error ?? "";
+  setText(cells.sync, isThere ? micros(status.stats.sync_p99_us) : "–");
+  setText(cells.disk, isThere ? bytes(status.stats.disk_used) : "–");
+  setText(cells.up, isThere ? age(status.stats.uptime_ms) : "–");
+  const problems = isThere ? status.stats.problems.map(describe).join("; ") : member.error ?? "";
   problem.hidden = !problems;
   setText(cells.problem, problems);
 }
@@ -76,11 +76,11 @@ export function wordOf(role) {
 
 /** Keys and leases are replicated, so they come from the newest state. Each member has its own watchers. */
 export function showStore(state) {
-  const statuses = state.answering.map((member) => member.status).filter((status) => "keys" in status.gauges);
+  const statuses = state.answering.map((member) => member.status).filter((status) => "keys" in status.stats.gauges);
   byId("store").hidden = !statuses.length;
   if (!statuses.length) return;
-  const { keys, leases } = statuses.sort((a, b) => b.applied_index - a.applied_index)[0].gauges;
-  const watchers = statuses.reduce((sum, status) => sum + (status.gauges.watchers ?? 0), 0);
+  const { keys, leases } = statuses.sort((a, b) => b.applied_index - a.applied_index)[0].stats.gauges;
+  const watchers = statuses.reduce((sum, status) => sum + (status.stats.gauges.watchers ?? 0), 0);
   for (const [name, count] of Object.entries({ keys, leases, watchers })) {
     setText(byId(name), (count ?? 0).toLocaleString("en"));
   }
@@ -107,4 +107,8 @@ export function showSummary(state) {
   byId("server-links").hidden = !state.own;
   setText(byId("foot"),
     `served by ${state.own ?? "raft dev"}${cluster ? ` · cluster ${cluster.cluster.slice(0, 8)} · raft ${cluster.version}` : ""}`);
+}
+
+function describe({ summary, details }) {
+  return details ? `${summary}: ${details}` : summary;
 }

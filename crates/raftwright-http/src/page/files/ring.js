@@ -188,7 +188,7 @@ export class Ring {
 /** By how much a counter grew since the last picture; a new start counts from zero. */
 function grew(member, counter) {
   const { status, before } = member;
-  return before && status ? Math.max(0, status[counter] - before[counter]) : 0;
+  return before && status ? Math.max(0, status.stats[counter] - before.stats[counter]) : 0;
 }
 
 function newNode(address, x, y) {

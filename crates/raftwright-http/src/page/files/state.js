@@ -105,7 +105,7 @@ export class State {
     // After a gap the rate of the whole gap would be no answer for any of its seconds.
     const rate = seconds > 5 ? null : (commit - last.commit) / seconds;
     // The server tells latencies of the last minute: they count while entries are committed.
-    const { request_p50_us, request_p99_us } = rate ? leader.status : {};
+    const { request_p50_us, request_p99_us } = rate ? leader.status.stats : {};
     const [half, most] = [request_p50_us || null, request_p99_us || null];
     this.samples.push({ time: this.time, commit, rate, half, most });
     const oldest = this.time - HISTORY_S * 1000;

@@ -1,9 +1,8 @@
 //! Status of a server that is no member of a cluster, and its replies to clients.
 
-use raftwright_protocol::diagnosis::Diagnosis;
-use raftwright_protocol::stats::Recent;
 use raftwright_protocol::{
     Address, Answer, KnownMember, MembershipState, NodeStatus, Reason, Refusal, Reply, Request,
+    ServerReport, ServerRole,
 };
 
 use super::super::Settings;
@@ -17,14 +16,9 @@ impl Joining {
     pub fn handle_request(&mut self, origin: Origin, request: &Request) {
         let answer = match (request, self.membership_state) {
             (Request::Init, _) => return self.handle_init(origin),
-            (Request::Status, _) => Answer::Status(Box::new(self.status())),
-            (Request::Recent { after, .. }, _) => Answer::Recent(Box::new(Recent {
-                status: self.status(),
-                after: *after,
-                events: Vec::new(),
-                tail: Vec::new(),
-            })),
-            (Request::Why, _) => Answer::Why(Box::new(Diagnosis::of(self.status()))),
+            (Request::Report(sections), _) => {
+                Answer::Report(Box::new(ServerReport::of(self.status(), *sections)))
+            }
             (_, MembershipState::Removed { at }) => {
                 Refusal::not_applied(Reason::Removed { at }).into()
             }
@@ -35,7 +29,7 @@ impl Joining {
 
     /// Sends the answer to a request.
     pub(super) fn answer(&mut self, origin: Origin, answer: Answer) {
-        let is_report = matches!(answer, Answer::Status(_) | Answer::Recent(_) | Answer::Why(_));
+        let is_report = matches!(answer, Answer::Report(_));
         let reply = Reply { answer, forwarded_to: None };
         if is_report {
             self.actions.push(Action::Report { origin, reply: Box::new(reply) });
@@ -56,10 +50,13 @@ impl Joining {
             address: self.own.address.clone(),
             cluster: self.own.cluster,
             membership_state: self.membership_state,
-            role: "none".into(),
+            role: match self.membership_state {
+                MembershipState::Removed { .. } => ServerRole::Removed,
+                _ => ServerRole::Waiting,
+            },
             version: env!("CARGO_PKG_VERSION").into(),
             members: self.initial_members(),
-            formats: (0, self.settings.newest_format),
+            newest_format: self.settings.newest_format,
             awaits_init: self.awaits_init(),
             claims: self.claims.iter().cloned().collect(),
             ..NodeStatus::default()

@@ -22,6 +22,7 @@ use raftwright_log::{MemberIdentity, RecoveredLog};
 use raftwright_protocol::credential::Credential;
 use raftwright_protocol::earlier_starts::NAMED_MAX;
 use raftwright_protocol::hello::{Boot, Protocols, Welcome};
+use raftwright_protocol::stats::Counters;
 use raftwright_protocol::{ClientId, Request, UserId, hello};
 
 use super::action::Action;
@@ -74,7 +75,7 @@ pub struct Member {
     /// Empty results, kept for their buffers.
     ready: Ready,
     pub(super) actions: Vec<Action>,
-    counts: EventCounts,
+    counts: Counters,
     /// Arrival times of the answered writes, in microseconds.
     answered: Vec<u64>,
     /// Current leader and its term.
@@ -108,23 +109,6 @@ pub struct Start<'a> {
     pub seed: u64,
     /// Current time.
     pub now: Time,
-}
-
-/// Numbers of events at a member since the last call of [`Member::take_counts`], for monitoring.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct EventCounts {
-    /// `AppendEntries` messages with entries that were sent.
-    pub appends_sent: u64,
-    /// `AppendEntries` messages with entries that were received.
-    pub appends_received: u64,
-    /// Entries that were sent.
-    pub entries_sent: u64,
-    /// Client requests, including forwarded ones.
-    pub requests: u64,
-    /// Refused requests.
-    pub refused: u64,
-    /// Changes of the known leader, including its loss.
-    pub leader_changes: u64,
 }
 
 /// Functions that are called for a replica's client requests and steps, so that the simulator can
@@ -242,7 +226,7 @@ impl Member {
             requests: Vec::new(),
             ready: Ready::default(),
             actions: Vec::new(),
-            counts: EventCounts::default(),
+            counts: Counters::default(),
             answered: Vec::new(),
             leader: None,
             votes: BTreeMap::new(),
@@ -276,7 +260,7 @@ impl Member {
     }
 
     /// Returns the numbers of events at this member since the last call, for monitoring.
-    pub fn take_counts(&mut self) -> EventCounts {
+    pub fn take_counts(&mut self) -> Counters {
         std::mem::take(&mut self.counts)
     }
 

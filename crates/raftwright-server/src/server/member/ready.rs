@@ -134,21 +134,13 @@ impl Member {
             let what = "clients do not read the large answers that they asked for".into();
             reply.answer = Refusal::not_applied(Reason::Busy { what }).into();
         }
-        let status = match &mut reply.answer {
-            Answer::Written { .. } => {
-                self.answered.push(origin.since_us);
-                None
-            }
-            Answer::Refused(_) => {
-                self.counts.refused += 1;
-                None
-            }
-            Answer::Status(status) => Some(&mut **status),
-            Answer::Recent(recent) => Some(&mut recent.status),
-            Answer::Why(diagnosis) => Some(&mut diagnosis.status),
-            _ => None,
-        };
-        let action = if let Some(status) = status {
+        match &reply.answer {
+            Answer::Written { .. } => self.answered.push(origin.since_us),
+            Answer::Refused(_) => self.counts.refused += 1,
+            _ => {}
+        }
+        let action = if let Answer::Report(report) = &mut reply.answer {
+            let status = &mut report.status;
             status.cluster = Some(self.me.cluster);
             status.claims = self.claims.iter().cloned().collect();
             status.snapshots.transfers = self.transfers();

@@ -103,7 +103,7 @@ pub(super) fn request_cost(request: &Request) -> u32 {
         Request::Write { command: bytes, .. } | Request::Read { query: bytes, .. } => {
             u32::try_from(1 + bytes.len() / UNIT_BYTES).unwrap_or(u32::MAX)
         }
-        _ if is_report(request) => REPORT_UNITS,
+        Request::Report(_) => REPORT_UNITS,
         _ => 1,
     }
 }
@@ -155,7 +155,7 @@ impl ClientScheduler {
         begun: &mut Vec<(Origin, Request)>,
     ) {
         self.update_busy(now, account, origin.units);
-        if !account.is_busy && !is_report(&request) {
+        if !account.is_busy && !matches!(request, Request::Report(_)) {
             if self.is_busy_alone(now) {
                 // All work that is under way becomes the first round.
                 let (taken, older) = (self.busy, 0);
@@ -318,9 +318,4 @@ impl ClientScheduler {
         let is_below = account.under_way < self.limits.client_max;
         is_below && (!account.is_busy || self.busy_may_begin(now))
     }
-}
-
-/// Returns `true` if the request only asks for a report, such as the status.
-fn is_report(request: &Request) -> bool {
-    matches!(request, Request::Status | Request::Recent { .. } | Request::Why)
 }

@@ -77,8 +77,8 @@ fn a_second_membership_change_waits_for_the_first() {
 #[test]
 fn a_leadership_transfer_is_not_repeated() {
     let mut bench = Bench::new(2);
-    bench.submit(1, Op::Transfer(None));
-    bench.submit(2, Op::Transfer(Some(":9991".into())));
+    bench.submit(1, Op::Send(Request::Transfer { to: None }));
+    bench.submit(2, Op::Send(Request::Transfer { to: Some(":9991".into()) }));
     bench.connect();
     bench.disconnect();
     assert_eq!(bench.outcome(1), Some(Outcome::Unknown));

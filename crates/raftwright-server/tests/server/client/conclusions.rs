@@ -213,13 +213,13 @@ fn the_most_helpful_error_is_reported() {
 #[test]
 fn reads_are_never_unknown() {
     let mut bench = Bench::new(2);
-    bench.submit(1, Op::Members);
+    bench.submit(1, Op::Send(Request::Members));
     bench.connect();
     assert_eq!(bench.sent[0].1, Request::Members, "reads need no session");
     bench.disconnect();
     bench.connect();
     assert_eq!(bench.sent[0].1, Request::Members);
-    bench.submit(2, Op::Status);
+    bench.submit(2, Op::Send(Request::STATUS));
     bench.answer(Answer::Members(Box::default()));
     assert!(bench.done[&1].is_ok());
     bench.wait_heard(TIMEOUT);
@@ -230,7 +230,7 @@ fn reads_are_never_unknown() {
 fn a_query_is_repeated_elsewhere_and_may_wait_for_changes() {
     let mut bench = Bench::new(2);
     let (query, consistency) = (Bytes::from_static(b"?"), Consistency::Linearizable);
-    bench.submit(1, Op::Read { query: query.clone(), consistency, wait: None });
+    bench.submit(1, Op::Send(Request::Read { query: query.clone(), consistency, wait: None }));
     bench.connect();
     let asked = Request::Read { query: query.clone(), consistency, wait: None };
     assert_eq!(bench.sent[0].1, asked, "reads need no session");
@@ -242,7 +242,7 @@ fn a_query_is_repeated_elsewhere_and_may_wait_for_changes() {
     bench.answer(Answer::Read(answer.clone()));
     assert_eq!(bench.done[&1].as_ref().map(|done| &done.answer), Ok(&Answer::Read(answer)));
     let wait = Some(WaitCondition { after: 1, within: 30_000 });
-    bench.submit(2, Op::Read { query, consistency, wait });
+    bench.submit(2, Op::Send(Request::Read { query, consistency, wait }));
     bench.wait_heard(TIMEOUT + 29_900);
     assert!(!bench.done.contains_key(&2));
     bench.wait_heard(100);

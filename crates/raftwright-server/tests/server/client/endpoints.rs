@@ -42,7 +42,7 @@ fn a_silent_server_is_disconnected() {
 #[test]
 fn all_endpoints_are_dialled_in_turn_with_growing_pauses() {
     let mut bench = Bench::new(2);
-    bench.submit(1, Op::Members);
+    bench.submit(1, Op::Send(Request::Members));
     for _ in 0..200 {
         if bench.done.is_empty() && bench.dials.len() < 100 {
             let dialled = bench.dials.len();
@@ -59,7 +59,11 @@ fn all_endpoints_are_dialled_in_turn_with_growing_pauses() {
 
 fn read(within: Option<u32>) -> Op {
     let wait = within.map(|within| WaitCondition { after: 1, within });
-    Op::Read { query: Bytes::from_static(b"?"), consistency: Consistency::Linearizable, wait }
+    Op::Send(Request::Read {
+        query: Bytes::from_static(b"?"),
+        consistency: Consistency::Linearizable,
+        wait,
+    })
 }
 
 fn answer() -> Answer {

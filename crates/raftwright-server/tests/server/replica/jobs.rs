@@ -25,8 +25,8 @@ fn a_busy_state_machine_delays_clients_and_not_the_leader() {
     let (mut bench, session) = busy();
     let other = bench.ask(write(session, 2, b"b"));
     let local = bench.ask(read(Consistency::Local));
-    let status = bench.ask(Request::Status);
-    assert!(matches!(bench.answer(status), Some(Answer::Status(_))), "the status needs no state");
+    let status = bench.ask(Request::STATUS);
+    assert!(matches!(bench.answer(status), Some(Answer::Report(_))), "the status needs no state");
     assert_eq!(bench.answer(local), None);
     // Heartbeats go on.
     bench.now = bench.replica.next_deadline().expect("a heartbeat").0;

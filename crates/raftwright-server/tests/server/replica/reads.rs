@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use raftwright_core::{Direction, Index, LogId, Message, ReadIndexResponse, Term, Time};
 use raftwright_log::Kind;
-use raftwright_protocol::{Consistency, Reason, Refusal, Request, WaitCondition};
+use raftwright_protocol::{Consistency, Reason, Refusal, Request, ServerRole, WaitCondition};
 use raftwright_server::replica::{Chunk, Limits, Origin, Replica};
 
 use super::bench::{Bench, N2, N3, asked_by, call, read, timer, told, wait, write};
@@ -119,7 +119,7 @@ fn a_waiting_read_that_ends_causes_no_election() {
     bench.now += 100;
     bench.step(vec![timer()]);
     assert_eq!(bench.answer(origin), told(0, 0, true));
-    assert_eq!(bench.replica.status().role, "follower", "no early election");
+    assert_eq!(bench.replica.status().role, ServerRole::Follower, "no early election");
 }
 
 #[test]

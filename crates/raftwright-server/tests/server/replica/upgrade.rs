@@ -41,7 +41,7 @@ impl Bench {
     }
 
     fn ask_as(&mut self, client: ClientId, request: Request) -> Origin {
-        let (_, origin) = self.asked(Request::Status);
+        let (_, origin) = self.asked(Request::STATUS);
         let origin = Origin { owner: client, ..origin };
         self.step(vec![asked_by(origin, request)]);
         origin

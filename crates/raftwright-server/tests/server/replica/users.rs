@@ -4,7 +4,7 @@ use bytes::Bytes;
 use raftwright_core::{Index, LogId};
 use raftwright_log::Kind;
 use raftwright_protocol::users::{AdminCommand, Permission, Scope};
-use raftwright_protocol::{Answer, Consistency, Outcome, Reason, Request, UserId};
+use raftwright_protocol::{Answer, Consistency, Outcome, Reason, Request, Sections, UserId};
 use raftwright_server::replica::Origin;
 
 use super::bench::{Bench, asked_by, read, write};
@@ -130,7 +130,7 @@ fn only_administrators_administer() {
         Request::Snapshot,
         Request::Transfer { to: None },
         Request::FinishUpgrade,
-        Request::Recent { after: 0, tail: 9 },
+        Request::Report(Sections { tail: 9, ..Sections::STATUS }),
         users.clone(),
     ];
     for request in others.into_iter().chain([administer.clone()]) {
@@ -138,7 +138,7 @@ fn only_administrators_administer() {
         assert!(cluster.is_denied(origin), "{request:?}");
     }
     assert!(!cluster.bench.replica.machine().users().view(9).audit_records.is_empty());
-    let origin = cluster.ask(alice, Request::Status);
+    let origin = cluster.ask(alice, Request::STATUS);
     assert!(!cluster.is_denied(origin));
     cluster.administer(set_user(&["root"]));
     let origin = cluster.ask(alice, administer);

@@ -3,16 +3,18 @@
 use bytes::Bytes;
 use raftwright_core::{Index, LogId};
 use raftwright_log::Kind;
-use raftwright_protocol::diagnosis::{Asked, Diagnosis, RefusedItem};
-use raftwright_protocol::{Answer, Reason, Refusal, Request, RequestName, WriteResult};
+use raftwright_protocol::diagnosis::{Asked, RefusedItem};
+use raftwright_protocol::{
+    Answer, Reason, Refusal, Request, RequestName, Sections, ServerReport, WriteResult,
+};
 use raftwright_server::replica::Origin;
 
 use super::bench::{Bench, N2, N3, read, space, write};
 
-fn diagnosis(bench: &mut Bench) -> Diagnosis {
-    let origin = bench.ask(Request::Why);
+fn diagnosis(bench: &mut Bench) -> ServerReport {
+    let origin = bench.ask(Request::Report(Sections::DIAGNOSIS));
     match bench.answer(origin) {
-        Some(Answer::Why(diagnosis)) => *diagnosis,
+        Some(Answer::Report(diagnosis)) => *diagnosis,
         other => panic!("no diagnosis: {other:?}"),
     }
 }

@@ -127,11 +127,12 @@ fn the_status_says_how_full_the_state_machine_is() {
     assert_eq!(status.stats.usage, fill(1));
     complete_status(&mut status, Stats { syncs: 7, ..Stats::default() }, 1000);
     assert_eq!((status.stats.syncs, &status.stats.usage), (7, &fill(1)));
-    assert_eq!(status.stats.problems, [""; 0]);
+    assert_eq!(status.stats.problems, []);
     status.stats.usage[0].bytes_max = 1;
     complete_status(&mut status, Stats::default(), 1000);
     let problem = "counter nearly full: it has 1 bytes of at most 1";
-    assert_eq!(status.stats.problems, [problem]);
+    let found: Vec<_> = status.stats.problems.iter().map(ToString::to_string).collect();
+    assert_eq!(found, [problem]);
 }
 
 #[test]

@@ -40,8 +40,8 @@ fn ask(net: &mut Net, address: &str, request: Request) -> Answer {
 }
 
 fn status(net: &mut Net, address: &str) -> NodeStatus {
-    match ask(net, address, Request::Status) {
-        Answer::Status(status) => *status,
+    match ask(net, address, Request::STATUS) {
+        Answer::Report(report) => report.status,
         other => panic!("{other:?}"),
     }
 }

@@ -402,7 +402,7 @@ fn requests_of_the_own_process_are_answered() {
     take(&mut server);
     let origin = Origin { connection: LOCAL, request: 5, ..Origin::default() };
     server.handle_request(origin, Request::Members);
-    server.handle_request(Origin { request: 6, ..origin }, Request::Status);
+    server.handle_request(Origin { request: 6, ..origin }, Request::STATUS);
     assert!(server.has_work());
     server.step(Time(0), &mut ());
     let actions = take(&mut server);

@@ -3,6 +3,7 @@
 use super::{Lesson, Script};
 use crate::faults::T;
 use crate::story::{Action, Rule};
+use raftwright_protocol::ServerRole;
 
 pub(super) const ELECTION: Lesson = Lesson {
     name: "election",
@@ -95,7 +96,7 @@ fn split_vote(script: &mut Script) -> Option<()> {
     script.act(Action::Timeout(5));
     script.wait(500);
     let is_split = script.leader().is_none()
-        && [2, 5].iter().all(|server| script.server(*server).role == "candidate");
+        && [2, 5].iter().all(|server| script.server(*server).role == Some(ServerRole::Candidate));
     (is_split && script.has_seen(Rule::OneVote)).then_some(())?;
     script.say(
         "n2 and n5 have two votes each, and nobody may vote twice. Term 2 has no leader. That does no harm: all wait \

@@ -7,6 +7,7 @@ mod elections;
 mod figures;
 mod members;
 
+use raftwright_protocol::ServerRole;
 use std::ops::{Deref, DerefMut};
 
 use super::stage::{ACTIONS_MAX, Stage, TIME_MAX};
@@ -207,9 +208,9 @@ impl Script {
             self.act(Action::Timeout(server));
             self.wait(1);
             self.until(T / 2, |stage| {
-                ["leader", "follower"].contains(&&*stage.server(server).role)
+                matches!(stage.server(server).role, Some(ServerRole::Leader | ServerRole::Follower))
             })?;
-            if self.server(server).role == "leader" {
+            if self.server(server).role == Some(ServerRole::Leader) {
                 return (self.server(server).term == term).then_some(());
             }
             // The other refusals arrive.
@@ -247,7 +248,7 @@ impl Script {
 }
 
 fn leader(stage: &Stage) -> Option<usize> {
-    let leaders =
-        (1..=stage.server_count()).filter(|server| stage.server(*server).role == "leader");
+    let leaders = (1..=stage.server_count())
+        .filter(|server| stage.server(*server).role == Some(ServerRole::Leader));
     leaders.max_by_key(|server| stage.server(*server).term)
 }

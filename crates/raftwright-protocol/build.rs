@@ -1,0 +1,10 @@
+//! Generates the bodies of frames from `proto/raft.proto`.
+
+use std::error::Error;
+
+fn main() -> Result<(), Box<dyn Error>> {
+    println!("cargo::rerun-if-changed=proto");
+    let descriptors = protox::compile(["raft.proto"], ["proto"])?;
+    prost_build::Config::new().bytes(["."]).disable_comments(["."]).compile_fds(descriptors)?;
+    Ok(())
+}

@@ -1,0 +1,128 @@
+//! Problems of a member. `raft status`, `raft why`, `/readyz` and `/metrics` show these, and do not
+//! look for others.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::stats::{DISK_FREE_LOW, Usage};
+use crate::status::{AddressClaim, NodeStatus};
+
+/// Number of committed but unapplied entries above which a problem is reported.
+const LAG_HIGH: u64 = 10_000;
+
+/// Seconds before the end of a certificate from which on a problem is reported: 30 days.
+const CERTIFICATE_SECONDS_LOW: i64 = 30 * 86_400;
+
+/// A problem of a member. Programs decide by its kind. The server writes the texts, so that a client
+/// also shows problems that it does not know.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberProblem {
+    /// Kind of the problem.
+    pub kind: ProblemKind,
+    /// A few words for people, such as `slow disk`.
+    pub summary: String,
+    /// The numbers behind it, for people; may be empty.
+    pub details: String,
+}
+
+/// Kind of a [`MemberProblem`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ProblemKind {
+    /// Another cluster has a member at the address of a member of this one.
+    TwoClusters,
+    /// The member knows no leader.
+    NoLeader,
+    /// Its log differs from the leader's at a committed index.
+    Diverged,
+    /// The disk does not finish a write to the log.
+    DiskHangs,
+    /// Syncs take a tenth of the election timeout.
+    SlowDisk,
+    /// The disk is nearly full.
+    DiskNearlyFull,
+    /// A part of the state machine is near its limit.
+    StateNearlyFull,
+    /// The certificate for clients has expired, or will soon.
+    Certificate,
+    /// Many committed entries are not applied.
+    NotApplied,
+    /// A kind that only a newer version knows.
+    #[serde(other)]
+    Other,
+}
+
+impl MemberProblem {
+    /// Creates a problem.
+    #[must_use]
+    pub fn new(kind: ProblemKind, summary: &str, details: &str) -> Self {
+        Self { kind, summary: summary.into(), details: details.into() }
+    }
+}
+
+impl fmt::Display for MemberProblem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let colon = if self.details.is_empty() { "" } else { ": " };
+        write!(f, "{}{colon}{}", self.summary, self.details)
+    }
+}
+
+/// Finds the problems of a member from its status. The election timeout is in milliseconds.
+pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<MemberProblem> {
+    let mut problems = Vec::new();
+    let mut add = |kind, summary: &str, details: &str| {
+        problems.push(MemberProblem::new(kind, summary, details));
+    };
+    if let Some(AddressClaim { address, cluster, by, .. }) = status.claims.first() {
+        let [own, other] = [status.cluster.unwrap_or_default(), *cluster].map(|id| id >> 64);
+        let details = format!(
+            "its cluster ({own:016x}) and the cluster of {by} ({other:016x}) both have a member at \
+             {address}"
+        );
+        add(ProblemKind::TwoClusters, "two clusters", &details);
+    }
+    if status.leader.is_none() {
+        add(ProblemKind::NoLeader, "no leader", "");
+    }
+    if let Some(at) = status.diverged_at {
+        let details = format!("its log differs from the leader's at index {at}");
+        add(ProblemKind::Diverged, "another history", &details);
+    }
+    let stats = &status.stats;
+    if stats.log_write_ms > election_timeout {
+        let (seconds, tenths) = (stats.log_write_ms / 1000, stats.log_write_ms % 1000 / 100);
+        let details = format!("a write to the log has been under way for {seconds}.{tenths} s");
+        add(ProblemKind::DiskHangs, "disk hangs", &details);
+    }
+    // A tenth of the election timeout, in microseconds.
+    if stats.sync_p99_us > election_timeout * 100 {
+        let details = format!("1 of 100 syncs takes {} ms", stats.sync_p99_us / 1000);
+        add(ProblemKind::SlowDisk, "slow disk", &details);
+    }
+    // Both are zero before the disk was examined; after that, `disk_used` of a member never is.
+    if stats.disk_used > 0 && stats.disk_free < DISK_FREE_LOW {
+        let details = format!("{} MiB left", stats.disk_free >> 20);
+        add(ProblemKind::DiskNearlyFull, "disk nearly full", &details);
+    }
+    for Usage { what, bytes, bytes_max } in stats.usage.iter().filter(|usage| usage.is_high()) {
+        let details = format!("it has {bytes} bytes of at most {bytes_max}");
+        add(ProblemKind::StateNearlyFull, &format!("{what} nearly full"), &details);
+    }
+    match stats.certificate_seconds {
+        Some(left) if left < 0 => {
+            let details = "clients with certificates cannot connect";
+            add(ProblemKind::Certificate, "certificate expired", details);
+        }
+        Some(left) if left < CERTIFICATE_SECONDS_LOW => {
+            let details = format!("in {} days", left / 86_400);
+            add(ProblemKind::Certificate, "certificate expires soon", &details);
+        }
+        _ => {}
+    }
+    let lag = status.commit_index.0.saturating_sub(status.applied_index.0);
+    if lag > LAG_HIGH {
+        add(ProblemKind::NotApplied, &format!("{lag} committed entries are not applied"), "");
+    }
+    problems
+}

@@ -1,0 +1,172 @@
+//! The requests that a [`Node`](crate::Node) and a [`Client`](crate::client::Client) have in common.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftwright_core::LogId;
+use raftwright_protocol::client_core::{Op, Success};
+use raftwright_protocol::users::{AdminCommand, UsersView};
+use raftwright_protocol::{
+    Address, Answer, Changed, MemberChange, MemberName, MembersView, NodeStatus, Request, Sections,
+    ServerReport, UserId,
+};
+use tokio::sync::oneshot;
+
+use crate::clients::driver::Submission;
+use crate::clients::pending::Pending;
+
+/// Longest timeout in milliseconds. It is practically unlimited, but can be added to a clock
+/// without overflow.
+const TIMEOUT_MAX: u64 = 1 << 50;
+
+/// Inspects and administers a cluster. [`Node`](crate::Node) and [`Client`](crate::client::Client)
+/// dereference to it. The contacted server of a node is the node itself. A clone keeps the node or
+/// the client running.
+///
+/// If an operation fails, [`ClientError::outcome`](crate::ClientError::outcome) says if it may have been
+/// carried out. Dropping a result does not cancel the operation.
+#[derive(Clone)]
+pub struct Admin {
+    submit: Arc<dyn Fn(Submission) + Send + Sync>,
+    pub(crate) timeout: Option<Duration>,
+    pub(crate) user: UserId,
+    pub(crate) is_urgent: bool,
+}
+
+/// Servers that handled a client's request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Served {
+    /// Endpoint that received the request.
+    pub contacted: String,
+    /// Leader, if the endpoint forwarded the request to it.
+    pub forwarded_to: Option<String>,
+}
+
+/// Returns a function that takes the result of an operation from an answer of the expected kind.
+macro_rules! take {
+    ($answer:pat, $served:pat => $result:expr) => {
+        |success: raftwright_protocol::client_core::Success| {
+            let (contacted, forwarded_to) = (success.contacted, success.forwarded_to);
+            match (success.answer, $crate::client::Served { contacted, forwarded_to }) {
+                ($answer, $served) => Some($result),
+                _ => None,
+            }
+        }
+    };
+}
+pub(crate) use take;
+
+impl Admin {
+    /// Returns the status of the contacted server.
+    pub fn status(&self) -> Pending<NodeStatus> {
+        self.send(Request::STATUS, take!(Answer::Report(report), _ => report.status))
+    }
+
+    /// Returns the status of the contacted server, and these other sections of its report.
+    pub fn report(&self, sections: Sections) -> Pending<ServerReport> {
+        self.send(Request::Report(sections), take!(Answer::Report(report), _ => *report))
+    }
+
+    /// Returns the members of the cluster, as the leader sees them.
+    pub fn members(&self) -> Pending<MembersView> {
+        self.send(Request::Members, take!(Answer::Members(view), _ => *view))
+    }
+
+    /// Creates a new cluster with the contacted server as its only member, and returns the id of the
+    /// cluster. A node waits for this if [`Builder::cluster`](crate::Builder::cluster) names only itself,
+    /// and other machines can reach it. A client should have this one endpoint only.
+    ///
+    /// Call it when an operator asks for it, never at each start: a node that has lost its data would create a
+    /// second cluster. A node that has just started first listens for the members of an existing cluster, for
+    /// an election timeout and two seconds.
+    ///
+    /// # Errors
+    /// [`Reason::CannotInit`](raftwright_protocol::Reason::CannotInit): the node has a cluster, was started to join
+    /// one, or is dialled by the members of one.
+    pub fn init(&self) -> Pending<u128> {
+        self.send(Request::Init, take!(Answer::Initialized { cluster }, _ => cluster))
+    }
+
+    /// Adds the server at this address to the cluster. Completes when it has a vote. Start it before,
+    /// without [`Builder::cluster`](crate::Builder::cluster).
+    pub fn add_member(&self, address: &Address) -> Pending<(Changed, Served)> {
+        self.change_members(MemberChange::Add(address.to_string()))
+    }
+
+    /// Removes the member with this address. Completes when the member is removed.
+    pub fn remove_member(&self, address: &Address) -> Pending<(Changed, Served)> {
+        self.change_members(MemberChange::Remove(MemberName::Address(address.to_string())))
+    }
+
+    /// Changes the members of the cluster. Completes when the change is done.
+    pub fn change_members(&self, change: MemberChange) -> Pending<(Changed, Served)> {
+        self.submit(Op::Change(change), take!(Answer::Changed(end), served => (end, served)))
+    }
+
+    /// Hands leadership over to this member, or to the most suitable one. Returns the new leader's
+    /// address.
+    pub fn transfer(&self, to: Option<&Address>) -> Pending<(String, Served)> {
+        let request = Request::Transfer { to: to.map(ToString::to_string) };
+        self.send(request, take!(Answer::Transferred { to }, served => (to, served)))
+    }
+
+    /// Takes a snapshot at the contacted server. Returns its last entry, and its size on the disk
+    /// in bytes, which is zero if nothing had to be written.
+    pub fn snapshot(&self) -> Pending<(LogId, u64, Served)> {
+        let take = take!(Answer::Snapshot { at, bytes }, served => (at, bytes, served));
+        self.send(Request::Snapshot, take)
+    }
+
+    /// Lets the cluster use the newest format version, and with it the newest version of the commands.
+    /// Afterwards, no member can go back to an older program. Returns the format version.
+    ///
+    /// # Errors
+    /// A member is not connected, or runs an older program: the error names it.
+    pub fn finish_upgrade(&self) -> Pending<(u32, Served)> {
+        let take = take!(Answer::UpgradeFinished { format }, served => (format, served));
+        self.send(Request::FinishUpgrade, take)
+    }
+
+    /// Changes the users and roles. Returns the reason if nothing was changed.
+    pub fn administer(&self, command: AdminCommand) -> Pending<(Result<(), String>, Served)> {
+        let take = take!(Answer::Written { response, .. }, served => match &*response {
+            [] => (Ok(()), served),
+            why => (Err(String::from_utf8_lossy(why).into_owned()), served),
+        });
+        self.submit(Op::Administer(command), take)
+    }
+
+    /// Returns the leader's users and roles, and at most `audit_records` of the last audit records.
+    pub fn list_users(&self, audit_records: u32) -> Pending<UsersView> {
+        self.send(Request::Users { audit_records }, take!(Answer::Users(view), _ => *view))
+    }
+
+    /// Creates a handle that passes its operations to `submit`.
+    pub(crate) fn new(submit: impl Fn(Submission) + Send + Sync + 'static) -> Self {
+        Self { submit: Arc::new(submit), timeout: None, user: UserId::ROOT, is_urgent: false }
+    }
+
+    pub(crate) fn send<T>(&self, request: Request, take: fn(Success) -> Option<T>) -> Pending<T> {
+        self.submit(Op::Send(request), take)
+    }
+
+    /// Begins an operation. `take` extracts the result from the answer.
+    pub(crate) fn submit<T>(&self, op: Op, take: fn(Success) -> Option<T>) -> Pending<T> {
+        let (done, result) = oneshot::channel();
+        let timeout = self.timeout.map(timeout_ms);
+        (self.submit)(Submission { op, user: self.user, timeout, is_urgent: self.is_urgent, done });
+        Pending::new(result, take)
+    }
+}
+
+impl fmt::Debug for Admin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Admin")
+    }
+}
+
+/// Converts a timeout to milliseconds.
+pub(crate) fn timeout_ms(timeout: Duration) -> u64 {
+    u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).min(TIMEOUT_MAX)
+}
