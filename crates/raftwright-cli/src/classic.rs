@@ -1,44 +1,78 @@
-//! Flags of the original program, without a verb. They are a permanent interface, and run the same
-//! commands as the verbs.
+//! Flags of the original program, without a subcommand. They are a permanent interface, and build
+//! the same arguments as the subcommands.
 
 use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt;
+use std::time::Duration;
 
-use raftwright_protocol::Address;
+use clap::Args;
+use raftwright_protocol::MemberName;
 
-use crate::args::{Classic, address, addresses};
-use crate::commands::{Ask, InputSource, MemberJob, ParsedCommand, ServerOptions, Target};
-use crate::environment;
+use crate::client::ClientArgs;
+use crate::commands::append::AppendArgs;
+use crate::commands::member::{ChangeArgs, MemberCommand};
+use crate::commands::server::args::{ServerArgs, Tuning};
+use crate::commands::{Command, MoreCommands};
 use crate::errors::Problem;
-use crate::select::{CLASSIC, join_addresses};
+use crate::host::environment::or_variable;
+use crate::host::select::CLASSIC;
 use crate::usage::{CLASSIC_COMMANDS, closest_classic_command};
+use crate::values::{address, addresses, duration, named};
 
-/// Returns the command that the classic flags (`-c`, `-C` and so on) ask for, or `None` if none of
-/// them are given.
-pub(crate) fn parse_classic_flags(classic: Classic) -> Result<Option<ParsedCommand>, Problem> {
-    if classic == Classic::default() {
-        return Ok(None);
-    }
-    let command = match (&classic.command, &classic.listen, &classic.cluster) {
-        (Some(_), None, None) => client_command(classic)?,
-        (Some(_), _, _) => {
-            return Err(Problem::usage("-C cannot be used with -c or -p")
-                .hint("-c and -p run a server; -S is the server that receives the request"));
-        }
-        (None, Some(_), _) => server_command(classic)?,
-        (None, None, Some(cluster)) => {
-            return Err(Problem::usage("-p is missing: it is the address of this server")
-                .hint(format!("raft -c '{cluster}' -p {}", example_port(cluster))));
-        }
-        (None, None, None) => {
-            return Err(Problem::usage("neither -p (run a server) nor -C (send a request) given")
-                .hint("for the usage: raft -h"));
-        }
-    };
-    Ok(Some(command))
+/// The flags of the original program, and the options that go with them. Environment variables
+/// are looked up later: a variable must not count as a classic flag.
+#[derive(Debug, Default, PartialEq, Args)]
+#[command(next_help_heading = "Classic flags")]
+pub(crate) struct Classic {
+    /// Server: addresses of all members, including this server
+    #[arg(short = 'c', alias = "c", value_name = "ADDRESSES")]
+    cluster: Option<String>,
+    /// Server: address of this server; if it is not in -c, the server waits until it is added
+    #[arg(short = 'p', alias = "p", value_name = "ADDRESS")]
+    listen: Option<String>,
+    /// Client: request to send: clientcommand, addserver or removeserver
+    #[arg(short = 'C', alias = "C", value_name = "COMMAND")]
+    command: Option<String>,
+    /// Client: message to append (`count` and `print` are commands), or address of the server to
+    /// add or remove
+    #[arg(short = 'm', alias = "m", value_name = "TEXT", allow_hyphen_values = true)]
+    message: Option<OsString>,
+    /// Client: addresses of one or more members to contact [default: as for --endpoints of the
+    /// commands]
+    #[arg(short = 'S', alias = "S", value_name = "ADDRESSES")]
+    endpoints: Option<String>,
+    #[command(flatten)]
+    tuning: Tuning,
+    /// Client: timeout of the request [default: 5s] [env: RAFT_TIMEOUT=]
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    timeout: Option<Duration>,
+    /// Print help. The original program also accepts this spelling
+    #[arg(long = "h", hide = true, action = clap::ArgAction::Help)]
+    spelled_h: Option<bool>,
 }
 
-fn server_command(classic: Classic) -> Result<ParsedCommand, Problem> {
+impl Classic {
+    /// Returns the command that these flags ask for.
+    pub(crate) fn into_command<More: MoreCommands>(self) -> Result<Command<More>, Problem> {
+        match (&self.command, &self.listen, &self.cluster) {
+            (Some(_), None, None) => client_command(self),
+            (Some(_), _, _) => Err(Problem::usage("-C cannot be used with -c or -p")
+                .hint("-c and -p run a server; -S is the server that receives the request")),
+            (None, Some(_), _) => server_args(self).map(Box::new).map(Command::Server),
+            (None, None, Some(cluster)) => {
+                let first = addresses(cluster).ok().and_then(|list| list.into_iter().next());
+                let example = first.map_or("9990".into(), |first| first.to_string());
+                Err(Problem::usage("-p is missing: it is the address of this server")
+                    .hint(format!("raft -c '{cluster}' -p {example}")))
+            }
+            (None, None, None) => {
+                Err(Problem::usage("neither -p (run a server) nor -C (send a request) given")
+                    .hint("for the usage: raft -h"))
+            }
+        }
+    }
+}
+
+fn server_args(classic: Classic) -> Result<ServerArgs, Problem> {
     let client_flags = [
         ("-m", classic.message.is_some()),
         ("-S", classic.endpoints.is_some()),
@@ -47,20 +81,17 @@ fn server_command(classic: Classic) -> Result<ParsedCommand, Problem> {
     if let Some((flag, _)) = client_flags.iter().find(|(_, given)| *given) {
         return Err(Problem::usage(format!("{flag} cannot be used with -p, only with -C")));
     }
-    let listen = parse_address("-p", &classic.listen.unwrap_or_default())?;
-    let cluster = classic.cluster.map(|text| parse_addresses("-c", &text)).transpose()?;
-    Ok(ParsedCommand::Server(Box::new(ServerOptions {
-        flags: CLASSIC,
-        listen,
-        cluster,
-        tuning: environment::options_from_environment(classic.tuning)?,
+    Ok(ServerArgs {
+        listen: named("-p", address)(&classic.listen.unwrap_or_default())?,
+        cluster: classic.cluster.as_deref().map(named("-c", addresses)).transpose()?,
         join: None,
-        secret_file: None,
+        tuning: classic.tuning,
         until_stdin_closes: false,
-    })))
+        flags: CLASSIC,
+    })
 }
 
-fn client_command(classic: Classic) -> Result<ParsedCommand, Problem> {
+fn client_command<More: MoreCommands>(classic: Classic) -> Result<Command<More>, Problem> {
     let command = classic.command.unwrap_or_default();
     if !CLASSIC_COMMANDS.contains(&command.as_str()) {
         let meant = closest_classic_command(&command).map(|name| format!("did you mean {name}? "));
@@ -77,32 +108,20 @@ fn client_command(classic: Classic) -> Result<ParsedCommand, Problem> {
         let what = "options of a server, such as --data-dir and --insecure, cannot be used with -C";
         return Err(Problem::usage(what));
     }
-    let ask = Ask {
-        endpoints: match classic.endpoints {
-            Some(endpoints) => parse_addresses("-S", &endpoints)?,
-            None => environment::endpoints_from_environment()?,
-        },
-        timeout: classic
-            .timeout
-            .map_or_else(environment::timeout_from_environment, |timeout| Ok(Some(timeout)))?,
+    let endpoints = classic.endpoints.as_deref().map(named("-S", addresses)).transpose()?;
+    let client = ClientArgs {
+        endpoints: or_variable(endpoints, "RAFT_ENDPOINTS", addresses)?,
+        timeout: or_variable(classic.timeout, "RAFT_TIMEOUT", duration)?,
     };
-    Ok(match command.as_str() {
-        "addserver" => {
-            membership_change_command(ask, MemberJob::Add(parse_server_in_message(&message)?))
-        }
-        "removeserver" => membership_change_command(
-            ask,
-            MemberJob::Remove(Target::Address(parse_server_in_message(&message)?)),
-        ),
-        _ => ParsedCommand::Append {
-            ask,
-            message: InputSource::Given { by: "-m", bytes: message.into_vec() },
-        },
-    })
-}
-
-const fn membership_change_command(ask: Ask, job: MemberJob) -> ParsedCommand {
-    ParsedCommand::ChangeMembers { ask, job, dry_run: false }
+    if command == "clientcommand" {
+        return Ok(Command::Append(AppendArgs::literal(message, client)));
+    }
+    let address = named("-m", address)(&message.to_string_lossy())?;
+    let how = ChangeArgs { dry_run: false, client };
+    Ok(Command::Member(match command.as_str() {
+        "addserver" => MemberCommand::Add { address, how },
+        _ => MemberCommand::Remove { member: MemberName::Address(address.to_string()), how },
+    }))
 }
 
 /// Describes the value that `-m` must have for a classic command.
@@ -112,23 +131,4 @@ fn describe_message_flag(command: &str) -> &'static str {
         "removeserver" => "the address of the server to remove",
         _ => "the message to append",
     }
-}
-
-/// Returns the server's address from `-m`, for the classic commands `addserver` and `removeserver`.
-fn parse_server_in_message(message: &OsString) -> Result<Address, Problem> {
-    parse_address("-m", &message.to_string_lossy())
-}
-
-fn parse_address(flag: &str, text: &str) -> Result<Address, Problem> {
-    address(text).map_err(|why| Problem::usage(format!("{flag}: {why}")))
-}
-
-fn parse_addresses(flag: &str, text: &str) -> Result<Vec<Address>, Problem> {
-    addresses(text).map_err(|why| Problem::usage(format!("{flag}: {why}")))
-}
-
-/// Returns a port for the example in an error message: the first one in the list of servers.
-fn example_port(cluster: &str) -> String {
-    let list = addresses(cluster).unwrap_or_default();
-    list.first().map_or("9990".into(), |first| join_addresses(std::slice::from_ref(first)))
 }

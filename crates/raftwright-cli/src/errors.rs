@@ -2,6 +2,8 @@
 
 mod hints;
 
+use std::io;
+
 use raftwright::Failure;
 use raftwright_log::OpenError;
 use raftwright_protocol::client_core::ClientError;
@@ -15,13 +17,15 @@ pub(crate) use hints::{
 };
 
 /// An error message of the program: the failure, a hint for the user, and the exit code.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Problem {
-    pub(crate) exit: Exit,
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{what}")]
+pub struct Problem {
+    /// Exit code of the program.
+    pub exit: Exit,
     /// Failure and its cause, in one line.
-    pub(crate) what: String,
+    pub what: String,
     /// Next step for the user, as a command where there is one.
-    pub(crate) hint: Option<String>,
+    pub hint: Option<String>,
     /// Outcome of the request for scripts, if there was a request.
     outcome: Option<&'static str>,
     /// Identifier of the request for `raft result`, if its outcome is unknown.
@@ -29,22 +33,25 @@ pub(crate) struct Problem {
 }
 
 impl Problem {
-    pub(crate) fn new(exit: Exit, what: impl Into<String>) -> Self {
+    /// Creates an error without a hint.
+    pub fn new(exit: Exit, what: impl Into<String>) -> Self {
         Self { exit, what: what.into(), hint: None, outcome: Some(exit.outcome()), request: None }
     }
 
     /// Creates the error for a check that found a problem, such as `raft status`. It has no request
     /// outcome, because nothing was changed.
-    pub(crate) fn failed_check(exit: Exit, what: impl Into<String>) -> Self {
+    pub fn failed_check(exit: Exit, what: impl Into<String>) -> Self {
         Self { outcome: None, ..Self::new(exit, what) }
     }
 
-    pub(crate) fn usage(what: impl Into<String>) -> Self {
+    /// Creates the error for a wrong command line.
+    pub fn usage(what: impl Into<String>) -> Self {
         Self::new(Exit::Usage, what)
     }
 
+    /// Adds the next step for the user.
     #[must_use]
-    pub(crate) fn hint(mut self, hint: impl Into<String>) -> Self {
+    pub fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
     }
@@ -70,7 +77,7 @@ impl Problem {
 
     /// Describes a failed client request. `action` is its effect, as in "it may have been
     /// `appended`", or [`READ`]; `endpoints` are the servers that were asked.
-    pub(crate) fn of_request(error: &ClientError, action: &str, endpoints: &str) -> Self {
+    pub fn of_request(error: &ClientError, action: &str, endpoints: &str) -> Self {
         let is_read = action == READ;
         // A read changes nothing, so its outcome does not matter.
         let is_denied = matches!(error.reason, Some(Reason::Denied { .. }));
@@ -96,10 +103,15 @@ impl Problem {
 
     /// Describes why the server at `address` could not start or had to stop. `others` are the
     /// cluster's other servers by its command line.
-    pub(crate) fn of_server(failure: &Failure, address: &Address, others: &[Address]) -> Self {
+    pub fn of_server(failure: &Failure, address: &Address, others: &[Address]) -> Self {
         let Failure { class, what } = failure;
         let hint = hints::hint_after_server_failure(*class, address, others);
         Self::new(Exit::of_server(*class), what).hint(hint)
+    }
+
+    /// Describes why a thread could not be started.
+    pub fn of_thread(error: &io::Error) -> Self {
+        Self::new(Exit::Io, format!("cannot start a thread: {error}"))
     }
 
     /// Describes a data directory or a log that cannot be read.
@@ -108,7 +120,7 @@ impl Problem {
     }
 
     /// Returns the error message as a JSON object.
-    pub(crate) fn object(&self) -> Value {
+    pub fn object(&self) -> Value {
         json!({
             "error": {
                 "what": self.what,
@@ -122,7 +134,4 @@ impl Problem {
 }
 
 /// Action of a read, which changes nothing.
-pub(crate) const READ: &str = "read";
-
-#[cfg(test)]
-mod tests;
+pub const READ: &str = "read";

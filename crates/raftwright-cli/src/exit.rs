@@ -7,39 +7,33 @@ use raftwright_log::OpenError;
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Outcome, Reason};
 
-/// Exit codes, the side that returns them, and their meaning: the table of `docs/cli.md`.
-#[cfg(test)]
-pub(crate) const TABLE: &[(u8, &str, &str)] = &[
-    (0, "both", "done"),
-    (1, "client", "refused, certainly not applied; `raft sim`: a run failed"),
-    (2, "both", "the command line is wrong; nothing was tried"),
-    (3, "client", "not found, or unhealthy"),
-    (4, "client", "no leader was reached in time; nothing was sent"),
-    (5, "client", "the outcome is unknown: it may have been applied, or still be"),
-    (6, "client", "access denied: another user or machine, or another secret"),
-    (7, "both", "damaged data, or a failed state machine: do not restart, look first"),
-    (8, "both", "a write or a sync failed, or the server cannot listen: restart once"),
-    (9, "server", "the data directory is held by another process"),
-    (10, "server", "the data directory belongs to another cluster, identity or program"),
-    (11, "server", "the data has a format that this version does not know"),
-    (130, "both", "interrupted"),
-];
-
 /// Exit codes of `raft` for failures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Exit {
+pub enum Exit {
+    /// Refused, and certainly not applied.
     Refused = 1,
+    /// The command line is wrong.
     Usage = 2,
+    /// Not found, or unhealthy.
     NotFound = 3,
+    /// No leader was reached in time.
     NotSent = 4,
+    /// The outcome is unknown.
     Unknown = 5,
+    /// Access was denied.
     Denied = 6,
+    /// Damaged data, or a failed state machine.
     Damaged = 7,
+    /// A write or a sync failed, or the server cannot listen.
     Io = 8,
+    /// Another process holds the data directory.
     Locked = 9,
+    /// The data belongs to another cluster, identity or program.
     Identity = 10,
+    /// The data has an unknown format.
     TooNew = 11,
+    /// Ended by a signal.
     Interrupted = 130,
 }
 
@@ -61,7 +55,7 @@ impl Exit {
     ];
 
     /// Returns the exit code with this number, if the program uses it.
-    pub(crate) fn of_code(code: u64) -> Option<Self> {
+    pub fn of_code(code: u64) -> Option<Self> {
         Self::ALL.into_iter().find(|exit| u64::from(exit.code()) == code)
     }
 
@@ -111,7 +105,7 @@ impl Exit {
     }
 
     /// Returns the number of the exit code, which the shell receives.
-    pub(crate) const fn code(self) -> u8 {
+    pub const fn code(self) -> u8 {
         self as u8
     }
 

@@ -4,6 +4,12 @@
 //! Each result exists in two forms: a line or an aligned table for people, and an object for
 //! programs (`"v": 1`, snake_case keys). In the JSON formats standard error is JSON as well.
 
+pub(crate) mod escaping;
+pub(crate) mod progress_line;
+pub mod terminal;
+pub(crate) mod text;
+pub mod time_format;
+
 use std::ffi::OsString;
 use std::io::{self, ErrorKind, Write};
 
@@ -17,12 +23,12 @@ use raftwright_server::notice::escaped;
 use serde_json::{Map, Value, json};
 
 use crate::errors::Problem;
-use crate::escaping::EscapingWriter;
 use crate::exit::Exit;
+use crate::output::escaping::EscapingWriter;
 
 /// Output format of results.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Format {
+pub enum Format {
     /// Aligned columns
     #[default]
     Table,
@@ -36,13 +42,13 @@ pub(crate) enum Format {
 
 impl Format {
     /// Returns `true` for the JSON formats.
-    pub(crate) const fn is_json(self) -> bool {
+    pub const fn is_json(self) -> bool {
         matches!(self, Self::Json | Self::Jsonl)
     }
 
     /// Returns the output format in a command line that could not be parsed, if it names one, so
     /// that the error is written in that format.
-    pub(crate) fn of_unparsed(args: impl Iterator<Item = OsString>) -> Option<Self> {
+    pub fn of_unparsed(args: impl Iterator<Item = OsString>) -> Option<Self> {
         let mut previous = String::new();
         let mut found = None;
         for arg in args {
@@ -62,13 +68,14 @@ impl Format {
 /// Writer of a command's results to standard output, and of its messages and errors to standard
 /// error.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Printer {
-    pub(crate) format: Format,
+pub struct Printer {
+    /// Format of the results.
+    pub format: Format,
 }
 
 /// Table of text cells, which a command shows as its result.
 #[derive(Clone, Debug)]
-pub(crate) struct Table {
+pub struct Table {
     headings: Vec<&'static str>,
     rows: Vec<Vec<String>>,
     /// Colours of cells on a terminal, by column heading.
@@ -83,7 +90,7 @@ const HINT: Style = AnsiColor::Cyan.on_default().bold();
 
 impl Printer {
     /// Writes one result in one line.
-    pub(crate) fn write_line(&self, text: &str, object: Value) -> Result<(), Problem> {
+    pub fn write_line(&self, text: &str, object: Value) -> Result<(), Problem> {
         let text = if self.format.is_json() {
             with_format_version(object).to_string()
         } else {
@@ -94,7 +101,7 @@ impl Printer {
 
     /// Writes a list of results. `objects` are the rows for the JSON formats; in a single document
     /// they are in the field `name`, next to the fields of `document`.
-    pub(crate) fn write_table(
+    pub fn write_table(
         &self,
         table: &Table,
         name: &str,
@@ -120,13 +127,13 @@ impl Printer {
     }
 
     /// Writes text that is already formatted, line feeds included.
-    pub(crate) fn write_text(&self, text: &str) -> Result<(), Problem> {
+    pub fn write_text(&self, text: &str) -> Result<(), Problem> {
         let mut stdout = self.with_colours(io::stdout());
         ignore_closed_pipe(stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()))
     }
 
     /// Writes a long result piece by piece.
-    pub(crate) fn write_stream(
+    pub fn write_stream(
         &self,
         write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> Result<(), Problem> {
@@ -149,12 +156,12 @@ impl Printer {
     }
 
     /// Writes a fact to standard error. Write errors are ignored.
-    pub(crate) fn write_note(&self, fact: &str) {
+    pub fn write_note(&self, fact: &str) {
         self.write_styled_note(&[(Style::new(), fact)]);
     }
 
     /// Writes a fact to standard error, whose parts have these styles on a terminal.
-    pub(crate) fn write_styled_note(&self, parts: &[(Style, &str)]) {
+    pub fn write_styled_note(&self, parts: &[(Style, &str)]) {
         // The fact may contain names from outside, with control characters.
         let parts = parts.iter().map(|(style, text)| (style, escaped(text)));
         let line: String = if self.format.is_json() {
@@ -167,7 +174,7 @@ impl Printer {
     }
 
     /// Writes an error message with its hint to standard error, as text or JSON.
-    pub(crate) fn write_problem(&self, problem: &Problem) {
+    pub fn write_problem(&self, problem: &Problem) {
         let mut stderr = self.with_colours(io::stderr());
         if self.format.is_json() {
             let _ = writeln!(stderr, "{}", with_format_version(problem.object()));
@@ -189,11 +196,13 @@ impl Printer {
 }
 
 impl Table {
-    pub(crate) fn new(headings: &[&'static str]) -> Self {
+    /// Creates a table without rows.
+    pub fn new(headings: &[&'static str]) -> Self {
         Self { headings: headings.to_vec(), rows: Vec::new(), painters: Vec::new() }
     }
 
-    pub(crate) fn add_row(&mut self, cells: Vec<String>) {
+    /// Adds a row at the end.
+    pub fn add_row(&mut self, cells: Vec<String>) {
         self.rows.push(cells);
     }
 
@@ -203,13 +212,13 @@ impl Table {
     }
 
     /// Returns the table's rows with cells separated by tabs, without a heading.
-    pub(crate) fn format_plain(&self) -> String {
+    pub fn format_plain(&self) -> String {
         self.rows.iter().map(|row| row.join("\t") + "\n").collect()
     }
 
     /// Returns the table as text, with two spaces between columns and none at the end of a line.
     /// Columns of numbers are aligned to the right.
-    pub(crate) fn format_aligned(&self) -> String {
+    pub fn format_aligned(&self) -> String {
         let columns: Vec<Column> = (self.headings.iter().enumerate())
             .map(|(place, heading)| {
                 let cells = || self.rows.iter().filter_map(|row| row.get(place));
@@ -260,7 +269,7 @@ fn is_quantity(cell: &str) -> bool {
 }
 
 /// Adds bytes to a JSON object twice: as text, with invalid UTF-8 replaced, and exactly, in base64.
-pub(crate) fn insert_text_and_base64(name: &str, bytes: &[u8], object: &mut Map<String, Value>) {
+pub fn insert_text_and_base64(name: &str, bytes: &[u8], object: &mut Map<String, Value>) {
     object.insert(name.into(), String::from_utf8_lossy(bytes).into());
     insert_base64(name, bytes, object);
 }
@@ -271,7 +280,7 @@ pub(crate) fn insert_base64(name: &str, bytes: &[u8], object: &mut Map<String, V
 }
 
 /// Adds the version of the output format (`"v": 1`) to a JSON object.
-pub(crate) fn with_format_version(mut object: Value) -> Value {
+pub fn with_format_version(mut object: Value) -> Value {
     if let Value::Object(fields) = &mut object {
         fields.insert("v".into(), 1.into());
     }

@@ -14,10 +14,10 @@ use raftwright::client::{ClientCertificate, ClientOptions};
 use raftwright_protocol::Address;
 use raftwright_store::Store;
 
-use crate::args::addresses;
-use crate::environment::is_insecure_from_environment;
 use crate::errors::Problem;
 use crate::exit::Exit;
+use crate::host::environment;
+use crate::values::addresses;
 
 /// Name of the file in the home directory that contains the secret.
 const DEFAULT_FILE: &str = ".goraft/secret";
@@ -37,7 +37,7 @@ struct ClientLogin {
 /// given on the command line, from the environment, or from the home directory. Without any of them there is
 /// no secret.
 pub(crate) fn load(file: Option<&Path>) -> Result<(), Problem> {
-    let (certificate, insecure) = (find_certificate(file)?, is_insecure_from_environment()?);
+    let (certificate, insecure) = (find_certificate(file)?, environment::is_on("RAFT_INSECURE")?);
     let secret = if certificate.is_some() { Secret::default() } else { find(file)? };
     // Nobody else sets it.
     let _set = LOGIN.set(ClientLogin { secret, certificate, insecure });
@@ -190,6 +190,6 @@ pub(crate) fn client_options() -> ClientOptions {
 }
 
 /// Returns the options of a client that sends commands or queries of the built-in store.
-pub(crate) fn store_client_options() -> ClientOptions {
+pub fn store_client_options() -> ClientOptions {
     ClientOptions { state_machine: Some(Store::NAME), ..client_options() }
 }

@@ -4,13 +4,13 @@
 //! The parser reports the error. The hint is often the name of the same option in the program's
 //! other syntax (with or without a verb), which the parser does not know.
 
+use std::error::Error as _;
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{Command, CommandFactory, Error};
+use clap::{Command, Error};
 use strsim::levenshtein;
 
-use crate::args::Cli;
 use crate::errors::Problem;
 
 /// Flags that differ between the two syntaxes: the classic name, and the name with a subcommand.
@@ -32,20 +32,24 @@ const SYNONYMS: &[(&str, &str)] = &[
 ];
 
 /// Describes an error of the command line parser. `args` are the words after the program's name.
-pub(crate) fn describe_parse_error(error: &Error, args: &[OsString]) -> Problem {
+pub fn describe_parse_error(error: &Error, args: &[OsString], root: &Command) -> Problem {
+    // Some parsers of values describe their errors completely.
+    if let Some(problem) = error.source().and_then(|source| source.downcast_ref::<Problem>()) {
+        return problem.clone();
+    }
     let args: Vec<String> = args.iter().map(|arg| arg.to_string_lossy().into_owned()).collect();
-    let (command, path) = find_verb(&args);
+    let (command, path) = find_verb(root, &args);
     let hint = hint_quotes(error, &args)
         .or_else(|| hint_other_syntax(error, &path, &args))
-        .or_else(|| hint_two_dashes(error, &command, &args))
-        .or_else(|| hint_verb_of_option(error, &path))
+        .or_else(|| hint_two_dashes(error, command, &args))
+        .or_else(|| hint_verb_of_option(error, root, &path))
         .or_else(|| hint_similar_name(error))
         .unwrap_or_else(|| format!("for the usage: {path} -h"));
     Problem::usage(parser_message(error)).hint(hint)
 }
 
 /// Returns the valid value of the classic flag `-C` that is closest to `text`.
-pub(crate) fn closest_classic_command(text: &str) -> Option<&'static str> {
+pub fn closest_classic_command(text: &str) -> Option<&'static str> {
     let text = text.to_lowercase().replace(['-', '_', ' '], "");
     let near = CLASSIC_COMMANDS.iter().min_by_key(|name| levenshtein(name, &text));
     let near = near.filter(|name| levenshtein(name, &text) <= 2).copied();
@@ -67,12 +71,12 @@ fn parser_message(error: &Error) -> String {
 
 /// Returns the verb at the beginning of the command line's arguments, if there is one, and its full
 /// name.
-fn find_verb(args: &[String]) -> (Command, String) {
-    let (mut command, mut path) = (Cli::command(), "raft".to_owned());
+fn find_verb<'a>(root: &'a Command, args: &[String]) -> (&'a Command, String) {
+    let (mut command, mut path) = (root, "raft".to_owned());
     for word in args.iter().take_while(|word| !word.starts_with('-')) {
         let Some(found) = command.find_subcommand(word) else { break };
         path = format!("{path} {word}");
-        command = found.clone();
+        command = found;
     }
     (command, path)
 }
@@ -150,148 +154,14 @@ fn hint_similar_name(error: &Error) -> Option<String> {
 }
 
 /// Returns a hint for a verb's option that was given without the verb.
-fn hint_verb_of_option(error: &Error, path: &str) -> Option<String> {
+fn hint_verb_of_option(error: &Error, root: &Command, path: &str) -> Option<String> {
     let flag = invalid_argument(error).filter(|_| path == "raft")?;
     let name = flag.strip_prefix("--")?;
-    let command = Cli::command();
     let has = |verb: &&Command| verb.get_arguments().any(|arg| arg.get_long() == Some(name));
-    let verbs: Vec<&str> = command.get_subcommands().filter(has).map(Command::get_name).collect();
+    let verbs: Vec<&str> = root.get_subcommands().filter(has).map(Command::get_name).collect();
     match verbs.as_slice() {
         [] => None,
         [verb] => Some(format!("this is an option of raft {verb}")),
         _ => Some(format!("this is an option of the subcommands {}", verbs.join(", "))),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use clap::Parser;
-
-    use super::*;
-    use crate::classic;
-    use crate::exit::Exit;
-
-    /// Arguments, and the resulting error and hint.
-    const MISTAKES: &[(&[&str], &str)] = &[
-        (&["statsu"], "unrecognized subcommand 'statsu' -> did you mean status?"),
-        (&["member", "ad", ":1"], "unrecognized subcommand 'ad' -> did you mean add?"),
-        (
-            &["append", "x", "--endponts", ":1"],
-            "unexpected argument '--endponts' found -> did you mean --endpoints?",
-        ),
-        (&["--timeuot", "5s"], "unexpected argument '--timeuot' found -> did you mean --timeout?"),
-        (
-            &["append", "x", "-S", ":1"],
-            "unexpected argument '-S' found -> with raft append, use --endpoints",
-        ),
-        (
-            &["append", "-m", "x"],
-            "unexpected argument '-m' found -> give the message without a flag: raft append \
-                 'I like beer.'",
-        ),
-        (
-            &["server", "-c", ":1"],
-            "unexpected argument '-c' found -> with raft server, use --cluster",
-        ),
-        (
-            &["-C", "clientcommand", "-m", "x", "--endpoints", ":1"],
-            "unexpected argument '--endpoints' found -> the classic flag is -S",
-        ),
-        (
-            &["append", "x", "-endpoints", ":1"],
-            "unexpected argument '-e' found -> a long option has two dashes: --endpoints",
-        ),
-        (&["--watch"], "unexpected argument '--watch' found -> this is an option of raft status"),
-        (
-            &["append", "two", "words"],
-            "unexpected argument 'words' found -> quote values that contain spaces: -m 'I like \
-                 beer.', -c ':9990, :9991'",
-        ),
-        (&["append"], "missing: <TEXT> -> for the usage: raft append -h"),
-        (
-            &["append", "x", "--file", "y"],
-            "the argument '[TEXT]' cannot be used with '--file <FILE>' -> for the usage: \
-                 raft append -h",
-        ),
-        (&["-x"], "unexpected argument '-x' found -> for the usage: raft -h"),
-        (
-            &["-o", "jsn", "status"],
-            "invalid value 'jsn' for '--output <FORMAT>' -> did you mean json? possible values: \
-                 table, json, jsonl, plain",
-        ),
-        (
-            &["completions", "tcsh"],
-            "invalid value 'tcsh' for '<SHELL>' -> did you mean zsh? possible values: bash, zsh, \
-                 fish",
-        ),
-        (
-            &["append", "x", "--timeout", "5"],
-            "invalid value '5' for '--timeout <TIME>': must be a duration above zero, such as 5s, \
-                 300ms or 1m30s -> for the usage: raft append -h",
-        ),
-        (
-            &["sim", "--schedule", "randon"],
-            "invalid value 'randon' for '--schedule <NAME>' -> did you mean random? possible \
-                 values: random, isolate-one, bridge, ring, flap, chase-the-leader, crash-all, \
-                 churn-while-transferring, pause-the-leader, slow-leader-disk, full-window",
-        ),
-        (
-            &["sim", "--seeds", "7"],
-            "invalid value '7' for '--seeds <A..B>': must be a range such as 0..100, or 1000.. \
-                 with --minutes -> for the usage: raft sim -h",
-        ),
-        (
-            &["-c"],
-            "a value is required for '-c <ADDRESSES>' but none was supplied -> for the usage: \
-                 raft -h",
-        ),
-        (
-            &["-C", "addsever", "-m", ":1", "-S", ":2"],
-            "-C 'addsever' is not known -> did you mean addserver? -C takes clientcommand, \
-                 addserver or removeserver",
-        ),
-        (
-            &["-C", "beer", "-m", ":1", "-S", ":2"],
-            "-C 'beer' is not known -> -C takes clientcommand, addserver or removeserver",
-        ),
-    ];
-
-    fn hint_for_command_line(line: &[&str]) -> String {
-        let words = std::iter::once("raft").chain(line.iter().copied());
-        let problem = match Cli::try_parse_from(words) {
-            Err(error) => {
-                let args: Vec<OsString> = line.iter().map(OsString::from).collect();
-                describe_parse_error(&error, &args)
-            }
-            Ok(cli) => classic::parse_classic_flags(cli.classic).expect_err("refused"),
-        };
-        assert_eq!(problem.exit, Exit::Usage, "{line:?}");
-        assert!(!problem.what.contains('\n'), "{line:?}: {}", problem.what);
-        format!("{} -> {}", problem.what, problem.hint.unwrap_or_default())
-    }
-
-    #[test]
-    fn what_is_mistyped_is_recognised() {
-        for (line, expected) in MISTAKES {
-            assert_eq!(hint_for_command_line(line), *expected, "{line:?}");
-        }
-    }
-
-    #[test]
-    fn near_values_of_the_classic_flag() {
-        let near = [
-            ("addsever", Some("addserver")),
-            ("AddServer", Some("addserver")),
-            ("add-server", Some("addserver")),
-            ("remove", Some("removeserver")),
-            ("removserver", Some("removeserver")),
-            ("clientcomand", Some("clientcommand")),
-            ("append", Some("clientcommand")),
-            ("server", None),
-            ("", None),
-        ];
-        for (text, name) in near {
-            assert_eq!(closest_classic_command(text), name, "{text}");
-        }
     }
 }

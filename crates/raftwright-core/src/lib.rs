@@ -21,6 +21,7 @@ mod interface;
 mod raft;
 mod random;
 mod rules;
+mod sources;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -43,6 +44,7 @@ pub use interface::types::{
 };
 pub use raft::Raft;
 pub use random::Random;
+pub use sources::SOURCES;
 pub use state::refusals::{
     REFUSALS_MAX, Refusals, Refused, RefusedRequest, RepeatedRefusal, SameKind,
 };

@@ -1,24 +1,68 @@
 //! `raft append`, `count`, `print`, and `-C clientcommand`.
 
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+use std::path::PathBuf;
+
+use clap::Args;
 use raftwright::client::Written;
 use serde_json::{Map, Value};
 
-use super::ask::{self, Ask};
-use super::input::InputSource;
+use crate::client::{self, ClientArgs};
+use crate::context::Context;
 use crate::errors::Problem;
-use crate::output::{self, Printer};
+use crate::input::InputSource;
+use crate::output;
 
-pub(crate) fn run(ask: &Ask, message: InputSource, output: &Printer) -> Result<(), Problem> {
+#[derive(Debug, PartialEq, Args)]
+pub(crate) struct AppendArgs {
+    /// Message to append (- reads standard input)
+    #[arg(required_unless_present = "file", conflicts_with = "file")]
+    text: Option<OsString>,
+    /// Read the message from a file, unchanged (- is standard input)
+    #[arg(long, value_name = "FILE")]
+    file: Option<PathBuf>,
+    #[command(flatten)]
+    client: ClientArgs,
+    /// The text is from the classic `-m`, where `-` is a message like any other.
+    #[arg(skip)]
+    is_literal: bool,
+}
+
+impl AppendArgs {
+    pub(crate) const fn literal(text: OsString, client: ClientArgs) -> Self {
+        Self { text: Some(text), file: None, client, is_literal: true }
+    }
+
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let message = match self.text {
+            Some(text) if self.is_literal => {
+                InputSource::Given { by: "-m", bytes: text.into_vec() }
+            }
+            text => InputSource::of("TEXT", text, self.file),
+        };
+        append(message, self.client, context)
+    }
+}
+
+/// Appends a word that is a command of the text log.
+pub(crate) fn run_word(word: &[u8], client: ClientArgs, context: &Context) -> Result<(), Problem> {
+    append(InputSource::Given { by: "", bytes: word.to_vec() }, client, context)
+}
+
+fn append(message: InputSource, client: ClientArgs, context: &Context) -> Result<(), Problem> {
+    let (config, output) = (&client.load(context)?, &context.output);
     let name = message.name();
     let message = message.load("message")?;
     if message.is_empty() {
         return Err(Problem::usage(format!("{name} is empty: a message needs at least one byte")));
     }
-    let client = ask.store_client(output)?;
-    ask::exit_on_interrupt("interrupted: the message may have been appended", output)?;
+    let client = config.store_client(output)?;
+    client::exit_on_interrupt("interrupted: the message may have been appended", output)?;
     let command = raftwright_store::message(&message);
-    let written = client.write(command).wait().map_err(|error| ask.problem(&error, "appended"))?;
-    ask::note_forwarded(&written.served, output);
+    let written =
+        client.write(command).wait().map_err(|error| config.problem(&error, "appended"))?;
+    client::note_forwarded(&written.served, output);
     let at = written.at;
     output.write_line(
         &format!("appended at index {}, term {}", at.index, at.term),

@@ -5,23 +5,24 @@ use raftwright::client::create_join_token;
 use raftwright_protocol::Address;
 use serde_json::json;
 
-use super::ask::Ask;
 use super::join_token::{JOIN_TOKEN_VALID, wait_for};
+use crate::client::ClientArgs;
+use crate::context::Context;
 use crate::errors::Problem;
-use crate::output::Printer;
 use crate::secret;
 
 /// Number of servers that can join with the printed join token: with the first one they are three.
 const JOINERS: u16 = 2;
 
-pub(super) fn run(ask: &Ask, output: &Printer) -> Result<(), Problem> {
+pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> {
+    let (config, output) = (&client.load(context)?, &context.output);
     // With several, a second run could reach another server, and create a second cluster.
-    let [server] = &ask.endpoints[..] else {
+    let [server] = &config.endpoints[..] else {
         return Err(Problem::usage("raft init needs the address of exactly one server")
             .hint("start the first server, and name it: raft init --endpoints HOST:PORT"));
     };
-    let created = ask.client(output)?.init().wait();
-    let cluster = created.map_err(|error| ask.problem(&error, "created"))?;
+    let created = config.client(output)?.init().wait();
+    let cluster = created.map_err(|error| config.problem(&error, "created"))?;
     let options = secret::client_options();
     let join_token =
         wait_for(create_join_token(server, &options, UserId::ROOT, JOINERS, JOIN_TOKEN_VALID));

@@ -2,34 +2,26 @@
 
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::path::Path;
 use std::time::Duration;
 
+use clap::Args;
 use raftwright::client::{ClientOptions, create_join_token, redeem_join_token};
 use raftwright::users::CERTIFICATE_PREFIX;
 use raftwright::{Secret, UserId};
 use raftwright_protocol::Address;
 use serde_json::json;
 
-use super::ask::{Ask, addresses_of};
 use super::users;
-use crate::args::address;
+use crate::client::{ClientArgs, ClientConfig, addresses_of};
+use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::output::Printer;
 use crate::secret;
+use crate::values::{address, duration};
 
 /// Default time for which a join token is valid.
 pub(crate) const JOIN_TOKEN_VALID: Duration = Duration::from_secs(3600);
-
-/// Options of `raft join-token`.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct JoinTokenOptions {
-    pub(crate) ask: Ask,
-    pub(crate) user: Option<String>,
-    pub(crate) uses: u16,
-    pub(crate) valid: Duration,
-}
 
 /// A join token from the command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,8 +64,8 @@ pub(super) fn join_token_problem(error: &io::Error) -> Problem {
 }
 
 /// Returns the id of a user of the cluster.
-fn user_id(ask: &Ask, name: &str, output: &Printer) -> Result<UserId, Problem> {
-    let view = users::view(ask, 0, output)?;
+fn user_id(config: &ClientConfig, name: &str, output: &Printer) -> Result<UserId, Problem> {
+    let view = users::view(config, 0, output)?;
     let user = view.users.get(name).ok_or_else(|| {
         Problem::new(Exit::NotFound, format!("the cluster has no user {name}"))
             .hint(format!("create the user first: raft user set '{name}' --role ROLE"))
@@ -87,70 +79,99 @@ fn user_id(ask: &Ask, name: &str, output: &Printer) -> Result<UserId, Problem> {
     Ok(UserId::of_number(user.number))
 }
 
-/// Creates a join token at the first server that answers.
-pub(super) fn create(options: &JoinTokenOptions, output: &Printer) -> Result<(), Problem> {
-    let JoinTokenOptions { ask, user, uses, valid } = options;
-    let client = secret::client_options();
-    let id = match user {
-        Some(name) => user_id(ask, name, output)?,
-        None => UserId::ROOT,
-    };
-    let mut failures = Vec::new();
-    for server in &ask.endpoints {
-        match wait_for(create_join_token(server, &client, id, *uses, *valid)) {
-            Ok(join_token) => {
-                output
-                    .write_line(&join_token, json!({ "join_token": join_token, "uses": uses }))?;
-                output.write_note(&match user {
+#[derive(Debug, PartialEq, Args)]
+pub(crate) struct JoinTokenArgs {
+    /// Number of machines or people that can use the join token
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
+    uses: u16,
+    /// User who logs in with the join token [default: root, who may do everything]
+    #[arg(long, value_name = "NAME")]
+    user: Option<String>,
+    /// Time for which the join token is valid, for example 10m [default: 1h]
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    valid: Option<Duration>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+impl JoinTokenArgs {
+    /// Creates a join token at the first server that answers.
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let (config, output) = (&self.client.load(context)?, &context.output);
+        let (user, uses, valid) = (&self.user, self.uses, self.valid.unwrap_or(JOIN_TOKEN_VALID));
+        let client = secret::client_options();
+        let id = match user {
+            Some(name) => user_id(config, name, output)?,
+            None => UserId::ROOT,
+        };
+        let mut failures = Vec::new();
+        for server in &config.endpoints {
+            match wait_for(create_join_token(server, &client, id, uses, valid)) {
+                Ok(join_token) => {
+                    output.write_line(
+                        &join_token,
+                        json!({ "join_token": join_token, "uses": uses }),
+                    )?;
+                    output.write_note(&match user {
                     Some(user) => format!("for {user}: raft login '{join_token}'"),
                     None => format!(
                         "for a server: RAFT_JOIN='{join_token}' raft server --listen HOST:PORT; for a \
                          person: raft login '{join_token}'"
                     ),
                 });
-                return Ok(());
+                    return Ok(());
+                }
+                Err(error) => failures.push((server, error)),
             }
-            Err(error) => failures.push((server, error)),
         }
-    }
-    let is_denied = failures.iter().any(|(_, error)| error.kind() == ErrorKind::PermissionDenied);
-    let (exit, cause) =
-        if is_denied { (Exit::Denied, "access denied: ") } else { (Exit::NotSent, "") };
-    let text = failures.iter().map(|(server, error)| format!("{server}: {error}"));
-    let what = format!("no join token was created: {cause}{}", text.collect::<Vec<_>>().join(", "));
-    Err(Problem::new(exit, what).hint(
+        let is_denied =
+            failures.iter().any(|(_, error)| error.kind() == ErrorKind::PermissionDenied);
+        let (exit, cause) =
+            if is_denied { (Exit::Denied, "access denied: ") } else { (Exit::NotSent, "") };
+        let text = failures.iter().map(|(server, error)| format!("{server}: {error}"));
+        let what =
+            format!("no join token was created: {cause}{}", text.collect::<Vec<_>>().join(", "));
+        Err(Problem::new(exit, what).hint(
         "run this on the machine of a server that has a secret (raft secret), as root or its user",
     ))
+    }
 }
 
-/// Gets the secret of a cluster and the addresses of its members, for all further commands.
-pub(super) fn log_in(
-    join_token: &str,
-    secret_file: Option<&Path>,
-    output: &Printer,
-) -> Result<(), Problem> {
-    let file = secret::file_to_create(secret_file)?;
-    if file.exists() {
-        return Err(Problem::new(Exit::Identity, format!("{} exists already", file.display()))
+#[derive(Debug, PartialEq, Args)]
+pub(crate) struct LoginArgs {
+    /// Join token from `raft join-token`
+    join_token: String,
+}
+
+impl LoginArgs {
+    /// Gets the secret of a cluster and the addresses of its members, for all further commands.
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let (join_token, output) = (&self.join_token, &context.output);
+        let file = secret::file_to_create(context.secret_file.as_deref())?;
+        if file.exists() {
+            return Err(Problem::new(Exit::Identity, format!("{} exists already", file.display()))
             .hint(
                 "to replace this login, delete the file first; to use several clusters, name the \
                    file of each: --secret-file FILE",
             ));
+        }
+        let (text, server) =
+            wait_for(redeem_join_token(join_token)).map_err(|error| join_token_problem(&error))?;
+        secret::create_file(&file, &text)
+            .map_err(|error| secret::creation_problem(&file, &error))?;
+        let cluster_secret = Secret::parse(&text).map_err(|why| {
+            Problem::new(Exit::NotSent, format!("{server} sent no secret: {why}"))
+        })?;
+        let options = ClientOptions { cluster_secret, one_shot: true, ..ClientOptions::default() };
+        // Without a leader, the server of the join token is the only one that is known.
+        let members = raftwright::client::Client::new([server.clone()], options)
+            .ok()
+            .and_then(|client| client.members().wait().ok())
+            .map_or_else(|| server.to_string(), |view| addresses_of(&view));
+        let endpoints = secret::endpoints_file(&file);
+        fs::write(&endpoints, format!("{members}\n"))
+            .map_err(|error| secret::creation_problem(&endpoints, &error))?;
+        let object = json!({ "members": members, "file": file.display().to_string() });
+        output.write_line(&format!("this user can use the cluster {members} now"), object)
     }
-    let (text, server) =
-        wait_for(redeem_join_token(join_token)).map_err(|error| join_token_problem(&error))?;
-    secret::create_file(&file, &text).map_err(|error| secret::creation_problem(&file, &error))?;
-    let cluster_secret = Secret::parse(&text)
-        .map_err(|why| Problem::new(Exit::NotSent, format!("{server} sent no secret: {why}")))?;
-    let options = ClientOptions { cluster_secret, one_shot: true, ..ClientOptions::default() };
-    // Without a leader, the server of the join token is the only one that is known.
-    let members = raftwright::client::Client::new([server.clone()], options)
-        .ok()
-        .and_then(|client| client.members().wait().ok())
-        .map_or_else(|| server.to_string(), |view| addresses_of(&view));
-    let endpoints = secret::endpoints_file(&file);
-    fs::write(&endpoints, format!("{members}\n"))
-        .map_err(|error| secret::creation_problem(&endpoints, &error))?;
-    let object = json!({ "members": members, "file": file.display().to_string() });
-    output.write_line(&format!("this user can use the cluster {members} now"), object)
 }

@@ -1,32 +1,44 @@
 //! Shell completions and manual pages, for packagers. Both are generated from the definition that
 //! parses the command line.
 
-#[cfg(test)]
-mod reference;
-
 use std::fs;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use clap::{Command, CommandFactory};
+use clap::{Args, Command, ValueEnum};
 use clap_complete::aot;
 use clap_mangen::Man;
 use serde_json::json;
 
-use crate::args::{Cli, Shell};
+use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
-use crate::output::Printer;
 
 const NAME: &str = "raft";
 
-/// Writes the completion script for this shell to standard output.
-pub(crate) fn write_completions(shell: Shell, output: &Printer) -> Result<(), Problem> {
-    output.write_text(&String::from_utf8_lossy(&completion_script(shell)))
+/// A shell that can complete command lines.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Shell {
+    Bash,
+    Zsh,
+    Fish,
 }
 
-fn completion_script(shell: Shell) -> Vec<u8> {
-    let (mut script, mut command) = (Vec::new(), Cli::command());
+#[derive(Debug, PartialEq, Args)]
+pub(crate) struct CompletionsArgs {
+    /// Shell that runs the script
+    shell: Shell,
+}
+
+impl CompletionsArgs {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let script = completion_script(self.shell, (context.definition)());
+        context.output.write_text(&String::from_utf8_lossy(&script))
+    }
+}
+
+fn completion_script(shell: Shell, mut command: Command) -> Vec<u8> {
+    let mut script = Vec::new();
     match shell {
         Shell::Bash => aot::generate(aot::Bash, &mut command, NAME, &mut script),
         Shell::Zsh => aot::generate(aot::Zsh, &mut command, NAME, &mut script),
@@ -35,16 +47,25 @@ fn completion_script(shell: Shell) -> Vec<u8> {
     script
 }
 
-/// Writes the main manual page to standard output, or all manual pages into a directory.
-pub(crate) fn write_man_pages(dir: Option<&Path>, output: &Printer) -> Result<(), Problem> {
-    let pages = render_man_pages().map_err(|error| Problem::new(Exit::Io, format!("{error}")))?;
-    let Some(dir) = dir else {
-        let main = pages.first().map(|(_, page)| page.as_slice()).unwrap_or_default();
-        return output.write_text(&String::from_utf8_lossy(main));
-    };
-    let count = write_pages_to_dir(&pages, dir)?;
-    let text = format!("{count} pages in {}", dir.display());
-    output.write_line(&text, json!({ "pages": count, "dir": dir.display().to_string() }))
+#[derive(Debug, PartialEq, Args)]
+pub(crate) struct ManArgs {
+    /// Directory for `raft.1`, `raft-append.1` and so on; created if it does not exist
+    dir: Option<PathBuf>,
+}
+
+impl ManArgs {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let output = &context.output;
+        let pages = render_man_pages((context.definition)())
+            .map_err(|error| Problem::new(Exit::Io, format!("{error}")))?;
+        let Some(dir) = &self.dir else {
+            let main = pages.first().map(|(_, page)| page.as_slice()).unwrap_or_default();
+            return output.write_text(&String::from_utf8_lossy(main));
+        };
+        let count = write_pages_to_dir(&pages, dir)?;
+        let text = format!("{count} pages in {}", dir.display());
+        output.write_line(&text, json!({ "pages": count, "dir": dir.display().to_string() }))
+    }
 }
 
 fn write_pages_to_dir(pages: &[(String, Vec<u8>)], dir: &Path) -> Result<usize, Problem> {
@@ -60,8 +81,7 @@ fn write_pages_to_dir(pages: &[(String, Vec<u8>)], dir: &Path) -> Result<usize, 
 }
 
 /// Returns the file names and contents of all manual pages, the main one first.
-fn render_man_pages() -> io::Result<Vec<(String, Vec<u8>)>> {
-    let mut command = Cli::command();
+fn render_man_pages(mut command: Command) -> io::Result<Vec<(String, Vec<u8>)>> {
     command.build();
     let mut pages = Vec::new();
     render_command_pages(&command, &mut pages)?;
@@ -105,43 +125,18 @@ fn escape_roff(line: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use clap::ValueEnum;
-
     use super::*;
 
-    fn man_pages_as_text() -> Vec<(String, String)> {
-        let text = |page| String::from_utf8(page).expect("text");
-        render_man_pages()
-            .expect("written")
-            .into_iter()
-            .map(|(name, page)| (name, text(page)))
-            .collect()
+    fn definition() -> Command {
+        Command::new("raft").subcommand(Command::new("status"))
     }
 
     #[test]
-    fn every_verb_has_a_page_and_is_completed() {
-        let pages = man_pages_as_text();
-        assert_eq!(pages.first().map(|(name, _)| name.as_str()), Some("raft.1"));
-        let scripts: Vec<String> = (Shell::value_variants().iter())
-            .map(|shell| String::from_utf8(completion_script(*shell)).expect("text"))
-            .collect();
-        for verb in Cli::command().get_subcommands() {
-            let name = verb.get_name();
-            let page = pages.iter().find(|(file, _)| *file == format!("raft-{name}.1"));
-            let (_, page) = page.unwrap_or_else(|| panic!("{name} has no page"));
-            assert!(page.contains(".SH SYNOPSIS"), "{page}");
-            assert!(scripts.iter().all(|script| script.contains(name)), "{name}");
+    fn every_shell_completes_the_subcommands() {
+        for shell in Shell::value_variants() {
+            let script = completion_script(*shell, definition());
+            assert!(String::from_utf8_lossy(&script).contains("status"), "{shell:?}");
         }
-        assert!(pages.iter().any(|(name, _)| name == "raft-member-add.1"));
-    }
-
-    #[test]
-    fn the_main_page_has_examples_and_exit_codes_line_for_line() {
-        let (_, page) = man_pages_as_text().swap_remove(0);
-        assert!(page.contains(".SH EXAMPLES\n.nf\nraft dev "), "{page}");
-        assert!(page.contains("\nraft append \\(aqI like beer.\\(aq  "), "{page}");
-        assert!(page.contains(".SH EXIT CODES\n.nf\n0 done"), "{page}");
-        assert!(page.contains("CLASSIC FLAGS"), "{page}");
     }
 
     #[test]
@@ -153,7 +148,8 @@ mod tests {
     fn pages_go_into_a_directory_that_is_made() {
         let dir = tempfile::tempdir().expect("a directory");
         let place = dir.path().join("share/man1");
-        let pages = render_man_pages().expect("made");
+        let pages = render_man_pages(definition()).expect("made");
+        assert_eq!(pages.first().map(|(name, _)| name.as_str()), Some("raft.1"));
         assert_eq!(write_pages_to_dir(&pages, &place), Ok(pages.len()));
         assert!(place.join("raft-status.1").exists());
         let file = dir.path().join("file");

@@ -10,8 +10,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, process};
 
+use clap::Args;
 use raftwright_log::{
-    DataDir, Disk, Inspection, LockHolder, NewIdentity, OpenError, RealDisk, inspect, snapshots_of,
+    DataDir, Disk, Inspection, LockHolder, NewIdentity, OpenError, RealDisk, snapshots_of,
 };
 use raftwright_protocol::Index;
 use raftwright_protocol::format::newest_format;
@@ -21,79 +22,89 @@ use raftwright_server::{Hosted, StateMachine};
 use raftwright_store::{COMMANDS_VERSION, Store};
 use serde_json::json;
 
-use super::log;
-use super::new_data_dir::{
-    NewDataDir, creation_failed_problem, describe_revisions, new_unique_token, path_beside,
-    sync_parent,
-};
-use super::progress_line::ProgressLine;
-use super::snapshot::ItemCounts;
+use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
+use crate::offline::new_data_dir::{
+    NewDataDir, RevisionArgs, creation_failed_problem, describe_revisions, new_unique_token,
+    path_beside, sync_parent,
+};
+use crate::offline::open::{ItemCounts, inspect_log, missing_log_problem, open_dir_read_only};
 use crate::output::Printer;
-
-/// Options of `raft recover`.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct RecoverOptions {
-    pub(crate) dir: PathBuf,
-    pub(crate) yes: bool,
-    pub(crate) revisions: Revisions,
-}
+use crate::output::text::format_members;
 
 /// Returns the command line of `raft recover` for this data directory.
 pub(super) fn recover_command_line(dir: &str) -> String {
     format!("raft recover '{}' --force-new-cluster", dir.replace('\'', r"'\''"))
 }
 
-pub(crate) fn run(options: &RecoverOptions, output: &Printer) -> Result<(), Problem> {
-    // The path may be `.`: the directory's own name and its parent are needed.
-    let dir = &options.dir.canonicalize().unwrap_or_else(|_| options.dir.clone());
-    let absent = || {
-        Problem::new(
-            Exit::NotFound,
-            format!("{}: not the data directory of a member", dir.display()),
-        )
-    };
-    let locked = lock_data_dir(dir)?;
-    let snapshots = locked.snapshots().ok_or_else(absent)?;
-    let inspection = inspect_member_log(dir, locked.disk())?;
-    let old = &inspection.identity;
-    let machine = Machine::new(
-        Box::new(Hosted::new(Store::default)),
-        Index(u64::MAX),
-        initial_membership(old),
-    )
-    .with_newest_format(newest_format(COMMANDS_VERSION));
-    let applied = apply_whole_log(&inspection, &snapshots, machine);
-    let (machine, notices) = applied.map_err(|error| creation_failed_problem(&error))?;
-    notices.iter().for_each(|notice| output.write_note(&notice.to_string()));
-    recovery_warnings(&inspection, &machine, options.revisions)
-        .iter()
-        .for_each(|fact| output.write_note(fact));
-    confirm_recovery(options, output)?;
-    let others = other_voters(&inspection, &machine);
+#[derive(Debug, PartialEq, Args)]
+pub(crate) struct RecoverArgs {
+    /// Data directory of the surviving member; its server must be stopped
+    #[arg(value_name = "DIR")]
+    dir: PathBuf,
+    /// Confirm that this member becomes the only voter of a new cluster
+    #[arg(long, required = true)]
+    force_new_cluster: bool,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    revisions: RevisionArgs,
+}
 
-    let (last, term) = (inspection.last(), inspection.log.hard_state.term);
-    let revisions = machine.revisions_of_new_cluster(options.revisions);
-    let origin = Origin { cluster: old.cluster, at: last, mark: old.incarnation, revisions };
-    let addresses = [old.address.clone()];
-    let initial_members =
-        InitialMembers::of(&old.address, &addresses, &new_unique_token(), &origin);
-    let initial_members = initial_members.ok_or_else(absent)?;
-    let making = NewDataDir::make(dir, &initial_members, &machine, (last, term))?;
-    let kept = replace_dir(making, dir).map_err(|error| {
-        let what = format!("cannot replace {}: {error}", dir.display());
-        Problem::new(Exit::Io, what).hint("check the permissions of the parent directory")
-    })?;
-    report_recovery((dir, &kept), &initial_members, (&inspection, &others), output)
+impl RecoverArgs {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let (revisions, output) = (self.revisions.into(), &context.output);
+        // The path may be `.`: the directory's own name and its parent are needed.
+        let dir = &self.dir.canonicalize().unwrap_or_else(|_| self.dir.clone());
+        let absent = || {
+            Problem::new(
+                Exit::NotFound,
+                format!("{}: not the data directory of a member", dir.display()),
+            )
+        };
+        let locked = lock_data_dir(dir)?;
+        let snapshots = locked.snapshots().ok_or_else(absent)?;
+        let inspection = inspect_member_log(dir, locked.disk())?;
+        let old = &inspection.identity;
+        let machine = Machine::new(
+            Box::new(Hosted::new(Store::default)),
+            Index(u64::MAX),
+            initial_membership(old),
+        )
+        .with_newest_format(newest_format(COMMANDS_VERSION));
+        let applied = apply_whole_log(&inspection, &snapshots, machine);
+        let (machine, notices) = applied.map_err(|error| creation_failed_problem(&error))?;
+        notices.iter().for_each(|notice| output.write_note(&notice.to_string()));
+        recovery_warnings(&inspection, &machine, revisions)
+            .iter()
+            .for_each(|fact| output.write_note(fact));
+        confirm_recovery(&self, output)?;
+        let others = other_voters(&inspection, &machine);
+
+        let (last, term) = (inspection.last(), inspection.log.hard_state.term);
+        let revisions = machine.revisions_of_new_cluster(revisions);
+        let origin = Origin { cluster: old.cluster, at: last, mark: old.incarnation, revisions };
+        let addresses = [old.address.clone()];
+        let initial_members =
+            InitialMembers::of(&old.address, &addresses, &new_unique_token(), &origin);
+        let initial_members = initial_members.ok_or_else(absent)?;
+        let making = NewDataDir::make(dir, &initial_members, &machine, last, term)?;
+        let kept = replace_dir(making, dir).map_err(|error| {
+            let what = format!("cannot replace {}: {error}", dir.display());
+            Problem::new(Exit::Io, what).hint("check the permissions of the parent directory")
+        })?;
+        report_recovery(dir, &kept, &initial_members, &inspection, &others, output)
+    }
 }
 
 /// Locks the data directory that `raft recover` replaces. Fails if a server uses it, or if it belongs
 /// to another state machine.
 fn lock_data_dir(dir: &Path) -> Result<DataDir, Problem> {
     // Opening for writing changes the directory: first make sure that it is a member's.
-    let found = snapshots_of(&log::open_dir_read_only(dir)?);
-    let (identity, _) = found.map_err(|error| log::missing_log_problem(dir, &error))?;
+    let found = snapshots_of(&open_dir_read_only(dir)?);
+    let (identity, _) = found.map_err(|error| missing_log_problem(dir, &error))?;
     let disk = RealDisk::open(dir).map_err(|error| {
         let what = format!("cannot open {}: {error}", dir.display());
         Problem::new(Exit::Io, what).hint("check its owner and permissions")
@@ -113,10 +124,7 @@ fn lock_data_dir(dir: &Path) -> Result<DataDir, Problem> {
 }
 
 fn inspect_member_log(dir: &Path, disk: &Arc<dyn Disk>) -> Result<Inspection, Problem> {
-    let mut meter = ProgressLine::new("reading");
-    let inspected = inspect(disk, &mut |progress| meter.show(progress));
-    meter.clear();
-    let inspection = inspected.map_err(|error| log::missing_log_problem(dir, &error))?;
+    let inspection = inspect_log(dir, disk)?;
     if let Some(at) = inspection.removed_at {
         let what = format!("{}: was removed from its cluster at index {at}", dir.display());
         return Err(Problem::new(Exit::Identity, what)
@@ -141,7 +149,7 @@ fn recovery_warnings(
 ) -> Vec<String> {
     let (me, (_, membership)) = (&inspection.identity, machine.final_membership());
     let (last, committed) = (inspection.last(), inspection.log.commit_hint);
-    let members = log::text::format_members(membership).join(", ");
+    let members = format_members(membership).join(", ");
     let mut facts = vec![
         format!("{} {} of cluster {:032x}, members: {members}", me.id, me.address, me.cluster),
         format!("it holds {}; its last entry is {last}", ItemCounts::of(machine)),
@@ -174,16 +182,20 @@ fn describe_uncertain_entries(committed: Index, last: Index) -> String {
     }
 }
 
-fn confirm_recovery(options: &RecoverOptions, output: &Printer) -> Result<(), Problem> {
-    if options.yes {
+fn confirm_recovery(args: &RecoverArgs, output: &Printer) -> Result<(), Problem> {
+    if args.yes {
         return Ok(());
     }
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() || output.format.is_json() {
-        let keep = if options.revisions == Revisions::Keep { " --keep-revisions" } else { "" };
+        let keep = if Revisions::from(args.revisions) == Revisions::Keep {
+            " --keep-revisions"
+        } else {
+            ""
+        };
         return Err(Problem::usage("only a terminal can confirm this; nothing was changed").hint(
             format!(
                 "to confirm it on the command line: {}{keep} --yes",
-                recover_command_line(&options.dir.display().to_string())
+                recover_command_line(&args.dir.display().to_string())
             ),
         ));
     }
@@ -246,9 +258,11 @@ fn exchange_dirs(one: &Path, other: &Path) -> io::Result<()> {
 }
 
 fn report_recovery(
-    (dir, kept): (&Path, &Path),
+    dir: &Path,
+    kept: &Path,
     initial_members: &InitialMembers,
-    (inspection, others): (&Inspection, &[String]),
+    inspection: &Inspection,
+    others: &[String],
     output: &Printer,
 ) -> Result<(), Problem> {
     let (me, last) = (initial_members.me(), inspection.last());

@@ -4,36 +4,57 @@
 //! code is that of the write, as if its answer had arrived: 0 applied, 1 not applied, 5 still
 //! unknown. If the query itself is refused, the outcome stays unknown.
 
+use clap::Args;
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{RequestName, RequestToken, WriteResult};
 use serde_json::{Map, Value};
 
-use super::ask::{self, Ask};
+use crate::client::{self, ClientArgs, ClientConfig};
+use crate::context::Context;
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
-use crate::output::{self, Printer};
+use crate::output;
+use crate::values::named;
 
-pub(crate) fn run(ask: &Ask, token: RequestToken, output: &Printer) -> Result<(), Problem> {
-    let request = token.name;
-    let client =
-        ask.client_of_request(&token).map_err(|problem| problem.with_unknown_outcome(token))?;
-    let answer = client
-        .result(request)
-        .wait()
-        .map_err(|error| outcome_unknown_problem(ask, token, &error))?;
-    let (write_result, served) = answer;
-    ask::note_forwarded(&served, output);
-    output.write_line(
-        &describe_write_result(request, &write_result),
-        write_result_object(request, &write_result),
-    )?;
-    write_result_problem(&write_result).map_or(Ok(()), Err)
+#[derive(Debug, PartialEq, Args)]
+pub(crate) struct ResultArgs {
+    /// Request id from the "outcome unknown" error, with its secret: SESSION/REQUEST/SECRET
+    #[arg(value_parser = named("REQUEST", |text| text.parse::<RequestToken>().map_err(|why| why.to_string())))]
+    request: RequestToken,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+impl ResultArgs {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let (config, output) = (&self.client.load(context)?, &context.output);
+        let token = self.request;
+        let request = token.name;
+        let client = config
+            .client_of_request(&token)
+            .map_err(|problem| problem.with_unknown_outcome(token))?;
+        let answer = client
+            .result(request)
+            .wait()
+            .map_err(|error| outcome_unknown_problem(config, token, &error))?;
+        let (write_result, served) = answer;
+        client::note_forwarded(&served, output);
+        output.write_line(
+            &describe_write_result(request, &write_result),
+            write_result_object(request, &write_result),
+        )?;
+        write_result_problem(&write_result).map_or(Ok(()), Err)
+    }
 }
 
 /// Describes a failed query for the outcome of a write. That outcome stays unknown, for whatever
 /// reason the query failed.
-fn outcome_unknown_problem(ask: &Ask, request: RequestToken, error: &ClientError) -> Problem {
-    ask.problem(error, READ).with_unknown_outcome(request)
+fn outcome_unknown_problem(
+    config: &ClientConfig,
+    request: RequestToken,
+    error: &ClientError,
+) -> Problem {
+    config.problem(error, READ).with_unknown_outcome(request)
 }
 
 fn describe_write_result(request: RequestName, write_result: &WriteResult) -> String {
@@ -148,7 +169,8 @@ mod tests {
 
     #[test]
     fn a_refused_question_says_nothing_of_the_write() {
-        let ask = Ask { endpoints: vec![":9990".parse().expect("an address")], timeout: None };
+        let config =
+            ClientConfig { endpoints: vec![":9990".parse().expect("an address")], timeout: None };
         let reasons = [
             None,
             Some(Reason::NoLeader),
@@ -161,8 +183,11 @@ mod tests {
             for outcome in [Outcome::NotApplied, Outcome::NotSent, Outcome::Unknown] {
                 let (reason, what) = (reason.clone(), "it failed".into());
                 let error = ClientError { outcome, reason, what, request: None };
-                let problem =
-                    outcome_unknown_problem(&ask, RequestToken { name: NAME, secret: 0 }, &error);
+                let problem = outcome_unknown_problem(
+                    &config,
+                    RequestToken { name: NAME, secret: 0 },
+                    &error,
+                );
                 assert_eq!(problem.exit, Exit::Unknown, "{error:?}");
                 let told = &problem.object()["error"];
                 assert_eq!(

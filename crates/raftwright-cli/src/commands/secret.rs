@@ -1,18 +1,17 @@
 //! `raft secret`: creates the secret that the servers and clients of a cluster share.
 
 use std::io::ErrorKind;
-use std::path::Path;
 
 use raftwright::Secret;
 use serde_json::json;
 
+use crate::context::Context;
 use crate::errors::Problem;
-use crate::output::Printer;
 use crate::secret;
 
 /// Creates the file, unless it exists. It is never overwritten: the cluster may use the secret.
-pub(super) fn run(file: Option<&Path>, output: &Printer) -> Result<(), Problem> {
-    let file = secret::file_to_create(file)?;
+pub(crate) fn run(context: &Context) -> Result<(), Problem> {
+    let (file, output) = (secret::file_to_create(context.secret_file.as_deref())?, &context.output);
     let created = match secret::create_file(&file, &Secret::create()) {
         Ok(()) => true,
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {

@@ -1,7 +1,8 @@
 //! `raft server`, and `-c ... -p ...`.
 
-pub(crate) mod answers;
+pub mod answers;
 pub(crate) mod api;
+pub(crate) mod args;
 mod invitation;
 mod joining;
 mod notices;
@@ -23,19 +24,21 @@ use raftwright_server::replica::SnapshotLimits;
 use raftwright_store::{COMMANDS_VERSION, HistoryLimits, Limits, Store};
 use tracing::subscriber::with_default;
 
-use crate::args::Tuning;
-use crate::commands::JoinToken;
+use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
-use crate::machine;
+use crate::host::datadir;
+use crate::host::machine;
+use crate::host::select::{Selection, find_own_address};
+use crate::host::signals;
 use crate::output::Printer;
-use crate::select::{FlagNames, Selection, find_own_address};
-use crate::{datadir, secret, signals};
+use crate::secret;
+use args::{ServerArgs, Tuning};
 use notices::Notices;
 use systemd::Systemd;
 
 /// Default number of bytes that `print` shows on a terminal.
-pub(super) const PRINT_BYTES_ON_TERMINAL: u64 = 4096;
+pub const PRINT_BYTES_ON_TERMINAL: u64 = 4096;
 
 /// Divisor of the memory that messages and keys may use. It is a third, because small ones take
 /// twice their size, and a member that receives a snapshot holds its state twice for a while.
@@ -44,27 +47,16 @@ const STATE_SHARE: u64 = 3;
 /// Maximum time to write the last error, in case standard error is blocked.
 const LAST_ERROR_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Options of `raft server`.
-#[derive(Debug, PartialEq)]
-pub(crate) struct ServerOptions {
-    /// Names of the flags, for messages.
-    pub(crate) flags: FlagNames,
-    pub(crate) listen: Address,
-    pub(crate) cluster: Option<Vec<Address>>,
-    pub(crate) tuning: Tuning,
-    /// Join token with which the server joins a cluster.
-    pub(crate) join: Option<JoinToken>,
-    /// File with the secret of the cluster, if it is given.
-    pub(crate) secret_file: Option<PathBuf>,
-    pub(crate) until_stdin_closes: bool,
-}
-
-/// Runs a server until it is stopped, or must stop.
-pub(crate) fn run(options: ServerOptions, output: &Printer) -> Result<(), Problem> {
-    let notices = Notices::start(*output)?;
-    let served = run_node(options, output, &notices);
-    notices.flush();
-    served.or_else(|problem| exit_with_problem(problem, output))
+impl ServerArgs {
+    /// Runs a server until it is stopped, or must stop.
+    pub(crate) fn run(mut self, context: &Context) -> Result<(), Problem> {
+        self.tuning = self.tuning.or_variables()?;
+        self.cluster = self.cluster.filter(|cluster| !cluster.is_empty());
+        let notices = Notices::start(context.output, self.until_stdin_closes)?;
+        let served = run_node(&self, context, &notices);
+        notices.flush();
+        served.or_else(|problem| exit_with_problem(problem, &context.output))
+    }
 }
 
 /// Reports the server's error and ends the process, even if standard error is blocked.
@@ -82,47 +74,49 @@ fn exit_with_problem(problem: Problem, output: &Printer) -> Result<(), Problem> 
     process::exit(problem.exit.code().into())
 }
 
-fn run_node(options: ServerOptions, output: &Printer, notices: &Notices) -> Result<(), Problem> {
-    let selection = match (&options.join, &options.cluster) {
-        (Some(join_token), _) => joining::select_address(join_token, &options.listen)?,
-        (None, None) => Selection::InitialMember(options.listen.clone()),
+fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(), Problem> {
+    let output = &context.output;
+    let selection = match (&args.join, &args.cluster) {
+        (Some(join_token), _) => joining::select_address(join_token, &args.listen)?,
+        (None, None) => Selection::InitialMember(args.listen.clone()),
         (None, Some(cluster)) => {
-            find_own_address(cluster, &options.listen, options.flags, machine::locate_host)?
+            find_own_address(cluster, &args.listen, args.flags, machine::locate_host)?
         }
     };
-    let dir = server_data_dir(&options)?;
-    let faults = options.until_stdin_closes.then(stdin::follow_parent).transpose()?;
-    if !options.until_stdin_closes && datadir::is_in_memory(&dir) {
+    let dir = server_data_dir(args)?;
+    let faults = args.until_stdin_closes.then(stdin::follow_parent).transpose()?;
+    if !args.until_stdin_closes && datadir::is_in_memory(&dir) {
         notices.note(format!(
             "warning: {} is in memory (tmpfs): a power cut loses what it holds",
             dir.display()
         ));
     }
     let is_new = !dir.join("NODE").exists();
-    let unused_secret = joining::prepare_secret(&options, is_new, notices)?;
-    if is_new && joining::is_alone(&options) && !joining::is_reachable(&options) {
-        notices.note(format!("a cluster of one, because {} is not given", options.flags.cluster));
+    let unused_secret =
+        joining::prepare_secret(args, context.secret_file.as_deref(), is_new, notices)?;
+    if is_new && joining::is_alone(args) && !joining::is_reachable(args) {
+        notices.note(format!("a cluster of one, because {} is not given", args.flags.cluster));
     }
     machine::raise_open_files_limit();
     // From here on no signal is lost: before the server has started, a signal ends the program.
     let stop = Arc::new(Mutex::new(None));
     let systemd = Systemd::connect(notices);
     stop_on_signal(Arc::clone(&stop), notices.clone(), systemd.clone())?;
-    let certificates = load_certificates(&options.tuning)?;
-    let listeners = listen_for_http(&options.tuning, notices)?;
-    let known = options.cluster.as_deref().unwrap_or_default();
+    let certificates = load_certificates(&args.tuning)?;
+    let listeners = listen_for_http(&args.tuning, notices)?;
+    let known = args.cluster.as_deref().unwrap_or_default();
     let others: Vec<Address> =
         known.iter().filter(|address| *address != selection.address()).cloned().collect();
     let problem = |failure| Problem::of_server(&failure, selection.address(), &others);
-    let limits = store_limits(&options.tuning, notices, output);
+    let limits = store_limits(&args.tuning, notices, output);
     let store = move || Store::new(limits, HistoryLimits::DEFAULT);
-    let mut builder = node_builder(&options, &selection, &dir, output);
+    let mut builder = node_builder(args, &selection, &dir, context);
     if let Some(certificates) = &certificates {
         builder = builder.certificates(Arc::clone(certificates));
     }
-    if let Some(http) = listeners.first().filter(|_| options.tuning.http.is_some()) {
+    if let Some(http) = listeners.first().filter(|_| args.tuning.http.is_some()) {
         let own = || http.client_url(selection.address());
-        builder = builder.client_url(options.tuning.client_url.clone().unwrap_or_else(own));
+        builder = builder.client_url(args.tuning.client_url.clone().unwrap_or_else(own));
     }
     let node = with_default(notices.clone(), || builder.start(store)).map_err(problem)?;
     faults.inspect(|faults| stdin::give_faults_to(faults, &node));
@@ -130,7 +124,7 @@ fn run_node(options: ServerOptions, output: &Printer, notices: &Notices) -> Resu
     if let Some(secret) = unused_secret {
         joining::keep_secret_once_member(&node, secret, notices.clone())?;
     }
-    if let Some(join_token) = options.join.clone() {
+    if let Some(join_token) = args.join.clone() {
         let own = selection.address().clone();
         joining::ask_to_be_added(node.clone(), join_token.server, own, notices.clone())?;
     } else if let Selection::Joiner(own) = &selection {
@@ -142,11 +136,11 @@ fn run_node(options: ServerOptions, output: &Printer, notices: &Notices) -> Resu
         )?;
     }
     if let Some(systemd) = systemd {
-        systemd.report_role(node.clone()).map_err(|error| thread_problem(&error))?;
+        systemd.report_role(node.clone()).map_err(|error| Problem::of_thread(&error))?;
     }
     if !listeners.is_empty() {
         let serve =
-            || serve_http(listeners, &options, selection.address(), &node, certificates, output);
+            || serve_http(listeners, args, selection.address(), &node, certificates, output);
         with_default(notices.clone(), serve)?;
     }
     block_on(node.ended()).map_err(problem)
@@ -154,17 +148,17 @@ fn run_node(options: ServerOptions, output: &Printer, notices: &Notices) -> Resu
 
 fn serve_http(
     listeners: Vec<HttpListeners>,
-    options: &ServerOptions,
+    args: &ServerArgs,
     own: &Address,
     node: &Node<Store>,
     certificates: Option<Arc<ServerCertificates>>,
     output: &Printer,
 ) -> Result<(), Problem> {
-    let tuning = &options.tuning;
+    let tuning = &args.tuning;
     let common_name_users = tuning.common_name_users;
     let source = http::HttpSource {
         own: Some(http::OwnServer { node, address: own }),
-        known: options.cluster.as_deref().unwrap_or_default(),
+        known: args.cluster.as_deref().unwrap_or_default(),
         backup_dir: tuning.backup_dir.clone(),
         tls: certificates.map(|certificates| http::Tls { certificates, common_name_users }),
         client_options: secret::client_options,
@@ -238,47 +232,43 @@ fn bind_problem(error: &BindError, flag: &str) -> Problem {
     Problem::new(exit, error.to_string()).hint(hint)
 }
 
-fn thread_problem(error: &io::Error) -> Problem {
-    Problem::new(Exit::Io, format!("cannot start a thread: {error}"))
-}
-
 fn node_builder(
-    options: &ServerOptions,
+    args: &ServerArgs,
     selection: &Selection,
     dir: &Path,
-    output: &Printer,
+    context: &Context,
 ) -> Builder {
-    let (address, initial_members) = match (selection, &options.cluster) {
+    let (address, initial_members) = match (selection, &args.cluster) {
         (Selection::InitialMember(address), Some(cluster)) => (address, cluster.clone()),
         (Selection::InitialMember(address), None) => (address, vec![address.clone()]),
         (Selection::Joiner(address), list) => (address, list.clone().unwrap_or_default()),
     };
-    let output = *output;
+    let output = context.output;
     let mut builder = raftwright::node(dir)
         .listen(address.clone())
         .cluster(initial_members)
         .secret(secret::cluster_secret())
-        .local_users(options.tuning.local_users.clone().unwrap_or_default())
-        .insecure(options.tuning.insecure)
-        .name(options.tuning.name.clone().unwrap_or_default())
-        .moved(options.tuning.moved)
+        .local_users(args.tuning.local_users.clone().unwrap_or_default())
+        .insecure(args.tuning.insecure)
+        .name(args.tuning.name.clone().unwrap_or_default())
+        .moved(args.tuning.moved)
         .commands_version(COMMANDS_VERSION)
         .lines(Box::new(move |line| show::show_line(&line, &output)));
-    if let Some(file) = secret::file_in_use(options.secret_file.as_deref()) {
+    if let Some(file) = secret::file_in_use(context.secret_file.as_deref()) {
         builder = builder.secret_file(file);
     }
-    if let Some(address) = &options.tuning.bind {
+    if let Some(address) = &args.tuning.bind {
         builder = builder.bind(address.clone());
     }
-    if let Some(timeout) = options.tuning.election_timeout {
+    if let Some(timeout) = args.tuning.election_timeout {
         builder = builder.election_timeout(timeout);
     }
-    if let Some(http) = &options.tuning.http {
+    if let Some(http) = &args.tuning.http {
         builder = builder.http(http);
     }
-    let bytes = options.tuning.snapshot_bytes;
+    let bytes = args.tuning.snapshot_bytes;
     let mut snapshots = bytes.map_or_else(SnapshotLimits::default, SnapshotLimits::every);
-    snapshots.entries = options.tuning.snapshot_entries.unwrap_or(snapshots.entries);
+    snapshots.entries = args.tuning.snapshot_entries.unwrap_or(snapshots.entries);
     builder.snapshots(snapshots)
 }
 
@@ -303,13 +293,13 @@ fn store_limits(tuning: &Tuning, notices: &Notices, output: &Printer) -> Limits 
     limits
 }
 
-fn server_data_dir(options: &ServerOptions) -> Result<PathBuf, Problem> {
+fn server_data_dir(args: &ServerArgs) -> Result<PathBuf, Problem> {
     let home = env::var_os("HOME").map(PathBuf::from);
     datadir::choose_data_dir(
-        options.tuning.data_dir.as_deref(),
+        args.tuning.data_dir.as_deref(),
         home.as_deref(),
         &machine::hostname(),
-        options.listen.port(),
+        args.listen.port(),
     )
 }
 
@@ -333,7 +323,6 @@ fn stop_on_signal(
         }
     };
     signals::watch_signals(on_signal)
-        .map_err(|error| Problem::new(Exit::Io, format!("cannot watch signals: {error}")))
 }
 
 #[cfg(test)]

@@ -4,43 +4,73 @@ mod inspect;
 mod restore;
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
-use raftwright_log::{Disk, RealDisk, SnapshotError, SnapshotReader, Snapshots, snapshots_of};
+use clap::Subcommand;
+use raftwright_log::RealDisk;
 use serde_json::{Value, json};
 
-use super::ask::Ask;
-use super::log;
-use super::progress_line::ProgressLine;
-use crate::errors::{OTHER_STATE_MACHINE_HINT, Problem, READ, TOO_OLD_HINT};
+use crate::client::{ClientArgs, ClientConfig};
+use crate::context::Context;
+use crate::errors::{Problem, READ};
 use crate::exit::Exit;
+use crate::offline::open::{
+    no_snapshot_problem, open_snapshots, snapshot_problem, split_file_path,
+};
+use crate::offline::snapshots::{snapshot_object, snapshot_table};
 use crate::output::Printer;
+use crate::output::progress_line::ProgressLine;
+use crate::output::text::format_size;
 
-pub(super) use inspect::ItemCounts;
-pub(crate) use restore::RestoreOptions;
-
-/// Subcommand of `raft snapshot` that works on snapshot files.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum SnapshotFileJob {
-    Ls { dir: PathBuf },
-    Save { dir: PathBuf, file: PathBuf, force: bool },
-    Inspect { path: PathBuf },
-    Restore(RestoreOptions),
+/// Commands for snapshots.
+#[derive(Debug, PartialEq, Subcommand)]
+pub(crate) enum SnapshotCommand {
+    /// Take a snapshot on the contacted server, and wait until it is on disk
+    Now(ClientArgs),
+    /// List the snapshots in a data directory, also while its server runs
+    Ls {
+        /// Data directory; it is not changed
+        #[arg(value_name = "DIR")]
+        dir: PathBuf,
+    },
+    /// Save the newest intact snapshot of a data directory to a file, also while its server runs
+    Save {
+        /// Data directory; it is not changed
+        #[arg(value_name = "DIR")]
+        dir: PathBuf,
+        /// File to create; it gets this name when it is complete
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+        /// Overwrite an existing file
+        #[arg(long)]
+        force: bool,
+    },
+    /// Check a saved snapshot, or the newest one of a data directory, and show its content
+    Inspect {
+        /// Saved snapshot or data directory; it is not changed
+        #[arg(value_name = "PATH")]
+        path: PathBuf,
+    },
+    /// Create the data directory of a new cluster from a saved snapshot
+    Restore(restore::RestoreArgs),
 }
 
-pub(crate) fn run(job: &SnapshotFileJob, output: &Printer) -> Result<(), Problem> {
-    match job {
-        SnapshotFileJob::Ls { dir } => list_snapshots(dir, output),
-        SnapshotFileJob::Save { dir, file, force } => save_snapshot(dir, file, *force, output),
-        SnapshotFileJob::Inspect { path } => inspect::run(path, output),
-        SnapshotFileJob::Restore(options) => restore::run(options, output),
+impl SnapshotCommand {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let output = &context.output;
+        match self {
+            Self::Now(client) => take_snapshot(&client.load(context)?, output),
+            Self::Ls { dir } => list_snapshots(&dir, output),
+            Self::Save { dir, file, force } => save_snapshot(&dir, &file, force, output),
+            Self::Inspect { path } => inspect::run(&path, output),
+            Self::Restore(args) => restore::run(&args, output),
+        }
     }
 }
 
 /// Asks a server to take a snapshot now.
-pub(crate) fn take_snapshot(ask: &Ask, output: &Printer) -> Result<(), Problem> {
-    let asked = ask.client(output)?.snapshot().wait();
-    let (at, bytes, served) = asked.map_err(|error| ask.problem(&error, READ))?;
+fn take_snapshot(config: &ClientConfig, output: &Printer) -> Result<(), Problem> {
+    let asked = config.client(output)?.snapshot().wait();
+    let (at, bytes, served) = asked.map_err(|error| config.problem(&error, READ))?;
     let object = json!({
         "index": at.index.0,
         "term": at.term.0,
@@ -62,8 +92,8 @@ fn list_snapshots(dir: &Path, output: &Printer) -> Result<(), Problem> {
     if found.is_empty() {
         return Err(no_snapshot_problem(dir));
     }
-    let objects = found.iter().map(log::snapshots::snapshot_object).collect();
-    output.write_table(&log::snapshots::snapshot_table(&found), "snapshots", objects, Value::Null)
+    let objects = found.iter().map(snapshot_object).collect();
+    output.write_table(&snapshot_table(&found), "snapshots", objects, Value::Null)
 }
 
 fn save_snapshot(dir: &Path, file: &Path, force: bool, output: &Printer) -> Result<(), Problem> {
@@ -89,26 +119,13 @@ fn save_snapshot(dir: &Path, file: &Path, force: bool, output: &Printer) -> Resu
         "term": id.term.0,
         "bytes": bytes,
     });
-    let size = log::text::format_size(bytes);
+    let size = format_size(bytes);
     output.write_line(&format!("saved {id} as {}, {size}", file.display()), object)?;
     output.write_note(&format!(
         "it does not include writes after index {}; to take a newer one: raft snapshot now",
         id.index
     ));
     Ok(())
-}
-
-/// Opens the snapshots of a data directory read-only.
-fn open_snapshots(dir: &Path) -> Result<Snapshots, Problem> {
-    let disk = log::open_dir_read_only(dir)?;
-    let (_, snapshots) =
-        snapshots_of(&disk).map_err(|error| log::missing_log_problem(dir, &error))?;
-    Ok(snapshots)
-}
-
-fn no_snapshot_problem(dir: &Path) -> Problem {
-    Problem::new(Exit::NotFound, format!("{}: there is no snapshot yet", dir.display()))
-        .hint("to take one: raft snapshot now --endpoints 'ITS ADDRESS'")
 }
 
 /// Opens the directory in which a snapshot is to be saved. Also returns the file's name in it.
@@ -124,47 +141,4 @@ fn open_parent(file: &Path) -> Result<(RealDisk, String), Problem> {
         Problem::new(Exit::Io, format!("{}: cannot open: {error}", parent.display()))
     })?;
     Ok((disk, name))
-}
-
-fn split_file_path(file: &Path) -> Result<(&Path, String), Problem> {
-    let name = file.file_name().and_then(|name| name.to_str());
-    let Some(name) = name.filter(|_| !file.is_dir()) else {
-        return Err(Problem::usage(format!("'{}' is not a file name", file.display())));
-    };
-    let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty());
-    Ok((parent.unwrap_or(Path::new(".")), name.to_owned()))
-}
-
-/// Opens a saved snapshot.
-fn open_saved(file: &Path) -> Result<SnapshotReader, Problem> {
-    let (parent, name) = split_file_path(file)?;
-    let absent = |error| {
-        let what = format!("{}: no snapshot there: {error}", file.display());
-        Problem::new(Exit::NotFound, what)
-    };
-    file.metadata().map_err(absent)?;
-    let disk: Arc<dyn Disk> = Arc::new(RealDisk::open_read_only(parent).map_err(absent)?);
-    Snapshots::open_saved(disk, &name).map_err(|error| snapshot_problem(&error))
-}
-
-/// Describes an error of a snapshot file, with the next step.
-pub(super) fn snapshot_problem(error: &SnapshotError) -> Problem {
-    let (exit, hint) = match error {
-        SnapshotError::Damaged { .. } => (
-            Exit::Damaged,
-            "use another copy of the snapshot; to list those in a data directory: raft snapshot ls \
-             DIR",
-        ),
-        SnapshotError::TooOld { .. } => (Exit::TooNew, TOO_OLD_HINT),
-        SnapshotError::TooNew { .. } | SnapshotError::Unusable { .. } => {
-            (Exit::TooNew, "use the program version that wrote it, or a newer one")
-        }
-        SnapshotError::OtherCluster { .. } => {
-            (Exit::Identity, "remove this file: it belongs to another data directory")
-        }
-        SnapshotError::OtherStateMachine(_) => (Exit::Identity, OTHER_STATE_MACHINE_HINT),
-        SnapshotError::NoSpace { .. } => (Exit::Io, "free some disk space, or use another disk"),
-        SnapshotError::Io { .. } => (Exit::Io, "check that it exists, and its permissions"),
-    };
-    Problem::new(exit, error.to_string()).hint(hint)
 }

@@ -16,33 +16,41 @@ mod watch;
 
 use std::time::Duration;
 
+use clap::Args;
 use raftwright_protocol::{Address, NodeStatus, Sections, ServerReport};
 use serde_json::Value;
 
-use super::ask::Ask;
+use crate::client::{ClientArgs, ClientConfig};
+use crate::context::Context;
 use crate::errors::Problem;
 use crate::output::{Format, Printer};
+use crate::values::parse_interval;
 use report::StatusReport;
 use survey::SurveyedServer;
 
-/// Options of `raft status`.
-#[derive(Debug, PartialEq)]
-pub(crate) struct StatusOptions {
-    pub(crate) ask: Ask,
-    /// Interval between repeated reports; `None` for a single one.
-    pub(crate) watch: Option<Duration>,
+#[derive(Debug, PartialEq, Args)]
+pub(crate) struct StatusArgs {
+    /// Repeat at this interval until q or Ctrl-C [default: 2]
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2",
+          value_parser = parse_interval)]
+    watch: Option<Duration>,
+    #[command(flatten)]
+    client: ClientArgs,
 }
 
-pub(crate) fn run(options: &StatusOptions, output: &Printer) -> Result<(), Problem> {
-    let report = match options.watch {
-        None => show_status_once(&options.ask, output)?,
-        Some(interval) => watch::run(&options.ask, interval, output)?,
-    };
-    report.problem().map_or(Ok(()), Err)
+impl StatusArgs {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let (config, output) = (&self.client.load(context)?, &context.output);
+        let report = match self.watch {
+            None => show_status_once(config, output)?,
+            Some(interval) => watch::run(config, interval, output)?,
+        };
+        report.problem().map_or(Ok(()), Err)
+    }
 }
 
-fn show_status_once(ask: &Ask, output: &Printer) -> Result<StatusReport, Problem> {
-    let report = StatusReport::of(survey::survey_servers(ask, Sections::STATUS)?);
+fn show_status_once(config: &ClientConfig, output: &Printer) -> Result<StatusReport, Problem> {
+    let report = StatusReport::of(survey::survey_servers(config, Sections::STATUS)?);
     show_status_report(&report, output)?;
     Ok(report)
 }

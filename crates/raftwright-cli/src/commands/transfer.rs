@@ -1,26 +1,54 @@
 //! `raft transfer`: hands leadership over.
 
+use clap::Args;
+use raftwright_protocol::MemberName;
 use serde_json::json;
 
-use super::ask::{self, Ask, Target};
+use crate::client::{self, ClientArgs, find_member};
+use crate::context::Context;
 use crate::errors::Problem;
-use crate::output::Printer;
+use crate::exit::Exit;
+use crate::values::{address, parse_member};
 
-pub(crate) fn run(ask: &Ask, to: Option<&Target>, output: &Printer) -> Result<(), Problem> {
-    let to = match to {
-        Some(target @ Target::Id(_)) => Some(target.resolve(&ask.members_before_change(output)?)?),
-        Some(Target::Address(address)) => Some(address.clone()),
-        None => None,
-    };
-    let client = ask.client(output)?;
-    ask::exit_on_interrupt("interrupted: the leadership transfer may still complete", output)?;
-    let (leader, served) =
-        client.transfer(to.as_ref()).wait().map_err(|error| ask.problem(&error, "handed over"))?;
-    ask::note_forwarded(&served, output);
-    let object = json!({
-        "leader": leader,
-        "contacted": served.contacted,
-        "forwarded_to": served.forwarded_to,
-    });
-    output.write_line(&format!("{leader} is the leader now"), object)
+#[derive(Debug, PartialEq, Args)]
+pub(crate) struct TransferArgs {
+    /// Address or id (n3) of the new leader [default: the most up-to-date member]
+    #[arg(value_parser = parse_member)]
+    to: Option<MemberName>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+impl TransferArgs {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let (config, output) = (&self.client.load(context)?, &context.output);
+        let to = match self.to {
+            Some(id @ MemberName::Id(_)) => {
+                Some(find_member(&config.members_before_change(output)?, &id)?.address.clone())
+            }
+            Some(MemberName::Address(address)) => Some(address),
+            None => None,
+        };
+        let to = to
+            .as_deref()
+            .map(address)
+            .transpose()
+            .map_err(|why| Problem::new(Exit::Refused, why))?;
+        let client = config.client(output)?;
+        client::exit_on_interrupt(
+            "interrupted: the leadership transfer may still complete",
+            output,
+        )?;
+        let (leader, served) = client
+            .transfer(to.as_ref())
+            .wait()
+            .map_err(|error| config.problem(&error, "handed over"))?;
+        client::note_forwarded(&served, output);
+        let object = json!({
+            "leader": leader,
+            "contacted": served.contacted,
+            "forwarded_to": served.forwarded_to,
+        });
+        output.write_line(&format!("{leader} is the leader now"), object)
+    }
 }

@@ -1,21 +1,34 @@
 //! `raft upgrade finish`: the cluster starts to use the newest format version.
 
+use clap::Subcommand;
 use serde_json::json;
 
-use super::ask::{self, Ask};
+use crate::client::{self, ClientArgs};
+use crate::context::Context;
 use crate::errors::Problem;
-use crate::output::Printer;
 
-pub(crate) fn finish_upgrade(ask: &Ask, output: &Printer) -> Result<(), Problem> {
-    let client = ask.client(output)?;
-    let (format, served) =
-        client.finish_upgrade().wait().map_err(|error| ask.problem(&error, "upgraded"))?;
-    ask::note_forwarded(&served, output);
-    let object = json!({
-        "format": format,
-        "contacted": served.contacted,
-        "forwarded_to": served.forwarded_to,
-    });
-    let text = format!("the cluster uses format version {format}; older programs are refused");
-    output.write_line(&text, object)
+/// Steps of a rolling upgrade.
+#[derive(Debug, PartialEq, Subcommand)]
+pub(crate) enum UpgradeCommand {
+    /// Switch the cluster to the newest format version. All members must run the new program.
+    /// Afterwards, no server can go back to the previous program
+    Finish(ClientArgs),
+}
+
+impl UpgradeCommand {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let Self::Finish(client) = self;
+        let (config, output) = (&client.load(context)?, &context.output);
+        let client = config.client(output)?;
+        let (format, served) =
+            client.finish_upgrade().wait().map_err(|error| config.problem(&error, "upgraded"))?;
+        client::note_forwarded(&served, output);
+        let object = json!({
+            "format": format,
+            "contacted": served.contacted,
+            "forwarded_to": served.forwarded_to,
+        });
+        let text = format!("the cluster uses format version {format}; older programs are refused");
+        output.write_line(&text, object)
+    }
 }

@@ -2,6 +2,7 @@
 
 use std::io::{self, BufRead as _};
 
+use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use raftwright::users::{
@@ -10,26 +11,126 @@ use raftwright::users::{
 use raftwright_etcd::hash_password;
 use serde_json::json;
 
-use super::ask::{self, Ask};
+use crate::client::{self, ClientArgs, ClientConfig};
+use crate::context::Context;
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
+use crate::output::time_format::format_timestamp;
 use crate::output::{Printer, Table};
-use crate::time_format::format_timestamp;
 
-/// Work of the commands for users and roles.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum UserJob {
-    ListUsers,
-    ListRoles,
-    Change(AdminCommand),
-    /// Set the password of this user to the one in standard input.
-    SetPassword(String),
-    /// Show this many of the last audit records.
-    Audit(u32),
+#[derive(Debug, PartialEq, Subcommand)]
+pub(crate) enum UserCommand {
+    /// List the users and their roles
+    List(ClientArgs),
+    /// Create a user, or replace the roles of an existing one
+    Set {
+        /// Name of the user; `cert:` and the name in a certificate for programs that log in with it
+        name: String,
+        /// Role of the user; may be given several times. The role `root` allows everything
+        #[arg(long = "role", value_name = "ROLE")]
+        roles: Vec<String>,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Set the password of a user, for etcd clients; it is read from standard input
+    Password {
+        /// Name of the user
+        name: String,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Remove a user; logins of the user become invalid
+    Remove {
+        /// Name of the user
+        name: String,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+}
+
+#[derive(Debug, PartialEq, Subcommand)]
+pub(crate) enum RoleCommand {
+    /// List the roles and their permissions
+    List(ClientArgs),
+    /// Create a role, or replace the permissions of an existing one
+    Set {
+        /// Name of the role
+        name: String,
+        /// Allow to read a key, all keys with a prefix (PREFIX*), or the messages (log); may be given
+        /// several times
+        #[arg(long = "read", value_name = "KEYS")]
+        reads: Vec<Scope>,
+        /// Allow to write, in the same form as --read
+        #[arg(long = "write", value_name = "KEYS")]
+        writes: Vec<Scope>,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Remove a role, also from all users who have it
+    Remove {
+        /// Name of the role
+        name: String,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+}
+
+#[derive(Debug, PartialEq, Args)]
+pub(crate) struct AuditArgs {
+    /// Number of changes to show; the last 10000 are kept
+    #[arg(long, value_name = "N", default_value_t = 20)]
+    last: u32,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+impl UserCommand {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let output = &context.output;
+        let (command, client) = match self {
+            Self::List(client) => {
+                return list_users(&view(&client.load(context)?, 0, output)?, output);
+            }
+            Self::Set { name, roles, client } => {
+                (AdminCommand::SetUser { name, roles: roles.into_iter().collect() }, client)
+            }
+            Self::Password { name, client } => {
+                let hash = hash_password(&read_password()?).map_err(|why| {
+                    Problem::new(Exit::Io, format!("cannot hash the password: {why}"))
+                })?;
+                (AdminCommand::SetPassword { name, hash }, client)
+            }
+            Self::Remove { name, client } => (AdminCommand::RemoveUser { name }, client),
+        };
+        change(&client.load(context)?, command, output)
+    }
+}
+
+impl RoleCommand {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let output = &context.output;
+        let (command, client) = match self {
+            Self::List(client) => {
+                return list_roles(&view(&client.load(context)?, 0, output)?, output);
+            }
+            Self::Set { name, reads, writes, client } => {
+                (AdminCommand::SetRole { name, permissions: permissions(&reads, writes) }, client)
+            }
+            Self::Remove { name, client } => (AdminCommand::RemoveRole { name }, client),
+        };
+        change(&client.load(context)?, command, output)
+    }
+}
+
+impl AuditArgs {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let (config, output) = (&self.client.load(context)?, &context.output);
+        list_audit_records(&view(config, self.last, output)?.audit_records, output)
+    }
 }
 
 /// Returns the permissions of a role that may read and write this data.
-pub(crate) fn permissions(reads: &[Scope], writes: Vec<Scope>) -> Vec<Permission> {
+fn permissions(reads: &[Scope], writes: Vec<Scope>) -> Vec<Permission> {
     let mut scopes: Vec<Scope> = reads.iter().cloned().chain(writes.iter().cloned()).collect();
     scopes.sort();
     scopes.dedup();
@@ -38,21 +139,6 @@ pub(crate) fn permissions(reads: &[Scope], writes: Vec<Scope>) -> Vec<Permission
         Permission { scope, read, write }
     };
     scopes.into_iter().map(permission).collect()
-}
-
-pub(super) fn run(ask: &Ask, job: UserJob, output: &Printer) -> Result<(), Problem> {
-    match job {
-        UserJob::ListUsers => list_users(&view(ask, 0, output)?, output),
-        UserJob::ListRoles => list_roles(&view(ask, 0, output)?, output),
-        UserJob::Audit(last) => list_audit_records(&view(ask, last, output)?.audit_records, output),
-        UserJob::Change(command) => change(ask, command, output),
-        UserJob::SetPassword(name) => {
-            let hash = hash_password(&read_password()?).map_err(|why| {
-                Problem::new(Exit::Io, format!("cannot hash the password: {why}"))
-            })?;
-            change(ask, AdminCommand::SetPassword { name, hash }, output)
-        }
-    }
 }
 
 /// Reads a password from the first line of standard input.
@@ -68,16 +154,24 @@ fn read_password() -> Result<String, Problem> {
 }
 
 /// Returns the users and roles of the cluster, and some of the last audit records.
-pub(super) fn view(ask: &Ask, audit_records: u32, output: &Printer) -> Result<UsersView, Problem> {
-    ask.client(output)?.list_users(audit_records).wait().map_err(|error| ask.problem(&error, READ))
+pub(super) fn view(
+    config: &ClientConfig,
+    audit_records: u32,
+    output: &Printer,
+) -> Result<UsersView, Problem> {
+    config
+        .client(output)?
+        .list_users(audit_records)
+        .wait()
+        .map_err(|error| config.problem(&error, READ))
 }
 
-fn change(ask: &Ask, command: AdminCommand, output: &Printer) -> Result<(), Problem> {
+fn change(config: &ClientConfig, command: AdminCommand, output: &Printer) -> Result<(), Problem> {
     let (text, next) = (command.to_string(), next_step(&command));
-    let client = ask.client(output)?;
+    let client = config.client(output)?;
     let (result, served) =
-        client.administer(command).wait().map_err(|error| ask.problem(&error, "changed"))?;
-    ask::note_forwarded(&served, output);
+        client.administer(command).wait().map_err(|error| config.problem(&error, "changed"))?;
+    client::note_forwarded(&served, output);
     result.map_err(|why| {
         Problem::new(Exit::Refused, format!("nothing was changed: {why}"))
             .hint("see the users and roles: raft user list, raft role list")

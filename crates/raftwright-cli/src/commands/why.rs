@@ -14,13 +14,15 @@ mod wording;
 use raftwright_protocol::Sections;
 use serde_json::json;
 
-use super::ask::Ask;
 use super::status::survey;
+use crate::client::ClientArgs;
+use crate::context::Context;
 use crate::errors::Problem;
-use crate::output::{Format, Printer};
+use crate::output::Format;
 
-pub(crate) fn run(ask: &Ask, output: &Printer) -> Result<(), Problem> {
-    let heard = survey::survey_servers(ask, Sections::DIAGNOSIS)?;
+pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> {
+    let (config, output) = (&client.load(context)?, &context.output);
+    let heard = survey::survey_servers(config, Sections::DIAGNOSIS)?;
     let verdict = findings::find_problems(&heard);
     match output.format {
         Format::Table => output.write_text(&view::format_findings(&verdict))?,

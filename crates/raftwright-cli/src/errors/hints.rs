@@ -7,8 +7,6 @@ use raftwright::FailureClass;
 use raftwright_log::OpenError;
 use raftwright_protocol::{Address, InitObstacle, Reason};
 
-use crate::select::join_addresses;
-
 /// How a server that waits gets the secret of an existing cluster, and asks to be added.
 pub(crate) const HOW_TO_JOIN: &str =
     "run raft join-token on one of its servers, and restart this one with RAFT_JOIN=TOKEN";
@@ -213,10 +211,11 @@ fn hint_after_damage(address: &Address, others: &[Address]) -> String {
             .into();
     }
     let own = address.to_string();
+    let others: Vec<String> = others.iter().map(ToString::to_string).collect();
     format!(
         "keep the directory, and do not start it again. While a majority of the members is up \
          without this one: start this server with an empty directory (--data-dir), then {}",
-        replace_command(&own, &own, &join_addresses(others))
+        replace_command(&own, &own, &others.join(","))
     )
 }
 

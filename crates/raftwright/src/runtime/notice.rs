@@ -17,15 +17,16 @@ const MESSAGES_MAX: usize = 64;
 
 /// Emits a notice for the operator as a `tracing` event. Data that a program needs to add a command
 /// or a flag is in the fields `replaces`, `address` and `member`, in `bind`, in `init`, or in
-/// `needs_secret`.
+/// `needs_secret`. Changes of the leader have the fields `leader` and `term`.
 pub(crate) fn emit(notice: &Notice) {
     let text = notice.to_string();
     let text = escaped(&text);
     match notice {
-        Notice::Fact(_)
-        | Notice::Listening { .. }
-        | Notice::Leads { .. }
-        | Notice::NoLeader { .. } => info!(target: "raft", "{text}"),
+        Notice::Fact(_) | Notice::Listening { .. } => info!(target: "raft", "{text}"),
+        Notice::Leads { address, term, .. } => {
+            info!(target: "raft", leader = address, term, "{text}")
+        }
+        Notice::NoLeader { term } => info!(target: "raft", term, "{text}"),
         Notice::Warning(_)
         | Notice::LinesSkipped { .. }
         | Notice::OutputClosed { .. }

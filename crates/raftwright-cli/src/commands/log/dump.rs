@@ -3,6 +3,7 @@
 use std::io::{self, Write};
 
 use bytes::Bytes;
+use clap::Args;
 use raftwright_log::{
     InspectedBlock, InspectedEntry, InspectedSegment, Inspection, Kind, OpenError,
 };
@@ -13,20 +14,26 @@ use raftwright_server::StateMachine;
 use raftwright_store::{Command, Store};
 use serde_json::{Map, Value, json};
 
-use super::{stat, text};
+use super::stat;
 use crate::errors::Problem;
+use crate::output::text;
 use crate::output::{self, Format, Printer, with_format_version};
 
 /// Maximum number of characters of a text. The JSON formats contain all of it.
 const TEXT_CHARACTERS_MAX: usize = 200;
 
 /// Selection of the log entries that `raft log dump` shows.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct EntrySelection {
+#[derive(Clone, Copy, Debug, PartialEq, Args)]
+pub(crate) struct EntrySelection {
+    /// Index of the first entry to show
+    #[arg(long, value_name = "INDEX", default_value_t = 1)]
     pub(super) from: u64,
+    /// Index of the last entry to show
+    #[arg(long, value_name = "INDEX", default_value_t = u64::MAX, hide_default_value = true)]
     pub(super) to: u64,
-    /// Leaves out the entries of each block.
-    pub(super) blocks: bool,
+    /// Show only segments and blocks, no entries
+    #[arg(long)]
+    blocks: bool,
 }
 
 pub(super) fn dump_log(

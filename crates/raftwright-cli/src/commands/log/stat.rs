@@ -9,8 +9,10 @@ use raftwright_protocol::{Index, LogId, Membership};
 use raftwright_server::replica::decode_configuration;
 use serde_json::{Value, json};
 
-use super::{damage_objects, incomplete_write_object, shown_index, snapshots, text};
+use super::verify::{damage_objects, incomplete_write_object, shown_index};
 use crate::errors::Problem;
+use crate::offline::snapshots;
+use crate::output::text;
 use crate::output::{Format, Printer, Table};
 
 pub(super) fn show_log_stat(

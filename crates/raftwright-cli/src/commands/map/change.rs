@@ -1,21 +1,39 @@
 //! `raft put`, `del`, `cas` and `txn`, which all send transactions.
 
-use std::path::Path;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+use std::path::PathBuf;
 
-use bytes::Bytes;
+use clap::Args;
 use raftwright::client::Written;
 use raftwright_store::{Answer, Command, Done, Found, Keys, Op, Range, Txn};
 use serde_json::{Value, json};
 
-use super::get::no_such_key_problem;
-use super::records::{format_bytes, record_object};
+use super::answer::{no_such_key_problem, refusal_problem, unexpected_answer_problem};
+use super::records::{format_bytes, key_or_prefix, nonempty_key, record_object};
 use super::script::parse_transaction;
-use super::{refusal_problem, unexpected_answer_problem};
-use crate::commands::ask::{self, Ask};
-use crate::commands::input;
+use crate::client::{self, ClientArgs, ClientConfig};
+use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
+use crate::input::{self, InputSource};
 use crate::output::{Format, Printer, Table};
+
+/// Help text on the syntax of transactions.
+const SCRIPT_HELP: &str = "\
+A transaction has one condition or operation per line; # begins a comment. If all conditions are
+true, the `then` operations run, otherwise the `else` operations. All changes get one revision:
+
+  if beer = cold                compares the value, byte by byte (=, !=, <, >)
+  if wine absent                or exists
+  if version beer > 2           or create_revision, mod_revision
+  then put beer 'not so cold'
+  then del wine/ --prefix
+  then get beer
+  else get beer
+
+Spaces separate words. Text in '...' is literal. Text in \"...\" can have the escapes \\n, \\r,
+\\t, \\\\, \\\" and \\xNN.";
 
 /// Maximum size of a transaction's text in bytes. The largest values fit in, even as escapes.
 const SCRIPT_BYTES_MAX: u64 = 64 << 20;
@@ -39,84 +57,143 @@ impl TxnOutcome {
     }
 }
 
-pub(super) fn put_key(
-    ask: &Ask,
-    key: Bytes,
-    value: Bytes,
-    output: &Printer,
-) -> Result<(), Problem> {
-    let outcome = submit_transaction(ask, Txn::put(key, value), "put", output)?;
-    output.write_line(&format!("put at revision {}", outcome.revision), outcome.object(json!({})))
+#[derive(Debug, PartialEq, Args)]
+pub(crate) struct PutArgs {
+    /// Key to set
+    key: OsString,
+    /// New value (- reads standard input)
+    #[arg(allow_hyphen_values = true, required_unless_present = "file", conflicts_with = "file")]
+    value: Option<OsString>,
+    /// Read the value from a file, unchanged (- is standard input)
+    #[arg(long, value_name = "FILE")]
+    file: Option<PathBuf>,
+    #[command(flatten)]
+    client: ClientArgs,
 }
 
-pub(super) fn delete_keys(ask: &Ask, keys: Keys, output: &Printer) -> Result<(), Problem> {
-    let outcome = submit_transaction(ask, Txn::delete(keys.clone()), "deleted", output)?;
-    let Some(Done::Deleted(count)) = outcome.done.first().cloned() else {
-        return Err(undecodable_answer_problem("no number of deleted keys"));
-    };
-    if count == 0 {
-        return Err(no_such_key_problem(&Range::of(keys)));
-    }
-    let text = format!("deleted {} at revision {}", describe_key_count(count), outcome.revision);
-    output.write_line(&text, outcome.object(json!({ "deleted": count })))
-}
-
-pub(super) fn compare_and_swap(
-    ask: &Ask,
-    key: Bytes,
-    old: Bytes,
-    new: Bytes,
-    output: &Printer,
-) -> Result<(), Problem> {
-    let outcome =
-        submit_transaction(ask, Txn::cas(key.clone(), Some(old), new), "changed", output)?;
-    if outcome.succeeded {
-        let text = format!("changed at revision {}", outcome.revision);
-        return output.write_line(&text, outcome.object(json!({})));
-    }
-    match outcome.done.first() {
-        Some(Done::Got(Found { records, .. })) => Err(match records.first() {
-            None => no_such_key_problem(&Range::of(Keys::One(key))),
-            Some(record) => {
-                let what = format!("{} has a different value", format_bytes(&key));
-                let now = format!("the value is {} since revision", format_bytes(record.value()));
-                let hint = format!("nothing was changed; {now} {}", record.mod_revision());
-                Problem::new(Exit::Refused, what).hint(hint)
-            }
-        }),
-        _ => Err(undecodable_answer_problem("no current value")),
+impl PutArgs {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let key = nonempty_key(self.key)?;
+        let (config, output) = (&self.client.load(context)?, &context.output);
+        let value = InputSource::of("VALUE", self.value, self.file).load("value")?;
+        let outcome = submit_transaction(config, Txn::put(key, value), "put", output)?;
+        output
+            .write_line(&format!("put at revision {}", outcome.revision), outcome.object(json!({})))
     }
 }
 
-pub(super) fn run_transaction(ask: &Ask, path: &Path, output: &Printer) -> Result<(), Problem> {
-    let txn = parse_transaction(&input::read_file_or_stdin(path, "transaction", SCRIPT_BYTES_MAX)?)
-        .map_err(|error| {
-            let what = format!("{}: {error}", path.display());
-            Problem::usage(what).hint("for the syntax: raft txn -h")
-        })?;
-    txn.check().map_err(refusal_problem)?;
-    let (success, failure) = (txn.success.clone(), txn.failure.clone());
-    let outcome = submit_transaction(ask, txn, "done", output)?;
-    let steps = if outcome.succeeded { success } else { failure };
-    if !outcome.succeeded && steps.is_empty() {
-        let what = "a condition is false: nothing was changed";
-        return Err(Problem::new(Exit::Refused, what)
-            .hint("to see the current value, add a line: else get KEY"));
+#[derive(Debug, PartialEq, Args)]
+pub(crate) struct DelArgs {
+    /// Key to delete
+    key: OsString,
+    /// Delete all keys that begin with KEY
+    #[arg(long)]
+    prefix: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+impl DelArgs {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let keys = key_or_prefix(self.key, self.prefix)?;
+        let (config, output) = (&self.client.load(context)?, &context.output);
+        let outcome = submit_transaction(config, Txn::delete(keys.clone()), "deleted", output)?;
+        let Some(Done::Deleted(count)) = outcome.done.first().cloned() else {
+            return Err(undecodable_answer_problem("no number of deleted keys"));
+        };
+        if count == 0 {
+            return Err(no_such_key_problem(&Range::of(keys)));
+        }
+        let text =
+            format!("deleted {} at revision {}", describe_key_count(count), outcome.revision);
+        output.write_line(&text, outcome.object(json!({ "deleted": count })))
     }
-    // The JSON document contains this fact, the other formats do not.
-    if output.format != Format::Json {
-        let held =
-            if outcome.succeeded { "all conditions are true" } else { "a condition is false" };
-        output.write_note(&format!("{held}, revision {}", outcome.revision));
+}
+
+#[derive(Debug, PartialEq, Args)]
+pub(crate) struct CasArgs {
+    /// Key to change
+    key: OsString,
+    /// Expected current value
+    #[arg(allow_hyphen_values = true)]
+    old: OsString,
+    /// New value (- reads standard input)
+    #[arg(allow_hyphen_values = true)]
+    new: OsString,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+impl CasArgs {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let (key, old) = (nonempty_key(self.key)?, self.old.into_vec().into());
+        let (config, output) = (&self.client.load(context)?, &context.output);
+        let new = InputSource::of("NEW", Some(self.new), None).load("value")?;
+        let outcome =
+            submit_transaction(config, Txn::cas(key.clone(), Some(old), new), "changed", output)?;
+        if outcome.succeeded {
+            let text = format!("changed at revision {}", outcome.revision);
+            return output.write_line(&text, outcome.object(json!({})));
+        }
+        match outcome.done.first() {
+            Some(Done::Got(Found { records, .. })) => Err(match records.first() {
+                None => no_such_key_problem(&Range::of(Keys::One(key))),
+                Some(record) => {
+                    let what = format!("{} has a different value", format_bytes(&key));
+                    let now =
+                        format!("the value is {} since revision", format_bytes(record.value()));
+                    let hint = format!("nothing was changed; {now} {}", record.mod_revision());
+                    Problem::new(Exit::Refused, what).hint(hint)
+                }
+            }),
+            _ => Err(undecodable_answer_problem("no current value")),
+        }
     }
-    let mut table = Table::new(&["step", "key", "result"]);
-    for (step, done) in steps.iter().zip(&outcome.done) {
-        add_operation_rows(step, done, &mut table);
+}
+
+#[derive(Debug, PartialEq, Args)]
+#[command(after_help = SCRIPT_HELP)]
+pub(crate) struct TxnArgs {
+    /// File with the transaction (- is standard input)
+    file: PathBuf,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+impl TxnArgs {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let (config, output) = (&self.client.load(context)?, &context.output);
+        let path = &self.file;
+        let txn =
+            parse_transaction(&input::read_file_or_stdin(path, "transaction", SCRIPT_BYTES_MAX)?)
+                .map_err(|error| {
+                let what = format!("{}: {error}", path.display());
+                Problem::usage(what).hint("for the syntax: raft txn -h")
+            })?;
+        txn.check().map_err(refusal_problem)?;
+        let (success, failure) = (txn.success.clone(), txn.failure.clone());
+        let outcome = submit_transaction(config, txn, "done", output)?;
+        let steps = if outcome.succeeded { success } else { failure };
+        if !outcome.succeeded && steps.is_empty() {
+            let what = "a condition is false: nothing was changed";
+            return Err(Problem::new(Exit::Refused, what)
+                .hint("to see the current value, add a line: else get KEY"));
+        }
+        // The JSON document contains this fact, the other formats do not.
+        if output.format != Format::Json {
+            let held =
+                if outcome.succeeded { "all conditions are true" } else { "a condition is false" };
+            output.write_note(&format!("{held}, revision {}", outcome.revision));
+        }
+        let mut table = Table::new(&["step", "key", "result"]);
+        for (step, done) in steps.iter().zip(&outcome.done) {
+            add_operation_rows(step, done, &mut table);
+        }
+        let objects = outcome.done.iter().map(operation_result_object).collect();
+        let document = outcome.object(json!({ "succeeded": outcome.succeeded }));
+        output.write_table(&table, "steps", objects, document)?;
+        incomplete_answer_problem(&outcome).map_or(Ok(()), Err)
     }
-    let objects = outcome.done.iter().map(operation_result_object).collect();
-    let document = outcome.object(json!({ "succeeded": outcome.succeeded }));
-    output.write_table(&table, "steps", objects, document)?;
-    incomplete_answer_problem(&outcome).map_or(Ok(()), Err)
 }
 
 /// Returns an error if the answer to a transaction contains only some of the requested records,
@@ -134,16 +211,16 @@ fn incomplete_answer_problem(outcome: &TxnOutcome) -> Option<Problem> {
 }
 
 fn submit_transaction(
-    ask: &Ask,
+    config: &ClientConfig,
     txn: Txn,
     action: &str,
     output: &Printer,
 ) -> Result<TxnOutcome, Problem> {
-    let client = ask.store_client(output)?;
-    ask::exit_on_interrupt("interrupted: the change may have been applied", output)?;
+    let client = config.store_client(output)?;
+    client::exit_on_interrupt("interrupted: the change may have been applied", output)?;
     let written = client.write(Command::Txn(txn).encode()).wait();
-    let written = written.map_err(|error| ask.problem(&error, action))?;
-    ask::note_forwarded(&written.served, output);
+    let written = written.map_err(|error| config.problem(&error, action))?;
+    client::note_forwarded(&written.served, output);
     decode_transaction_outcome(written)
 }
 

@@ -1,35 +1,72 @@
 //! `raft get`. If the result does not fit into one answer, the rest is requested at the same
 //! revision. With exit code 0 the result is complete.
 
+use std::ffi::OsString;
 use std::fs;
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 
+use clap::{Args, value_parser};
 use raftwright::client::{Client, Served};
 use raftwright_protocol::{Consistency, ReadAnswer};
 use raftwright_store::{Answer, Found, Keys, Only, Query, Range, Record};
 use serde_json::{Value, json};
 
-use super::records::{format_bytes, record_cells, record_headings, record_object};
-use super::{decode_answer, unexpected_answer_problem};
-use crate::commands::ask::Ask;
-use crate::commands::progress_line::ProgressLine;
+use super::answer::{decode_answer, no_such_key_problem, unexpected_answer_problem};
+use super::records::{key_or_prefix, record_cells, record_headings, record_object};
+use crate::client::{ClientArgs, ClientConfig};
+use crate::context::Context;
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
+use crate::output::progress_line::ProgressLine;
 use crate::output::{Format, Printer, Table, with_format_version};
+use crate::values::consistency_parser;
 
-/// Options of `raft get`.
-#[derive(Debug, PartialEq)]
-pub(crate) struct Get {
-    pub(crate) range: Range,
-    pub(crate) consistency: Consistency,
-    /// File for the unchanged value; `-` is standard output.
-    pub(crate) file: Option<PathBuf>,
+#[derive(Debug, PartialEq, Args)]
+pub(crate) struct GetArgs {
+    /// Key to read
+    key: OsString,
+    /// Read all keys that begin with KEY; an empty KEY selects all keys
+    #[arg(long)]
+    prefix: bool,
+    /// Read at this revision instead of the newest one
+    #[arg(long, value_name = "REVISION", value_parser = value_parser!(u64).range(1..))]
+    rev: Option<u64>,
+    /// Maximum number of keys
+    #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(1..))]
+    limit: Option<u64>,
+    /// linearizable: the result includes all completed writes. local: the state of the contacted
+    /// server, which may be older; needs no leader
+    #[arg(long, value_name = "WHICH", default_value = "linearizable",
+          hide_possible_values = true,
+          value_parser = consistency_parser())]
+    consistency: Consistency,
+    /// Return only the keys, not the values
+    #[arg(long)]
+    keys_only: bool,
+    /// Write the value to a file, unchanged and without a line feed at the end (- is standard
+    /// output)
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["prefix", "keys_only", "limit"])]
+    file: Option<PathBuf>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+impl GetArgs {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let range = Range {
+            keys: key_or_prefix(self.key, self.prefix)?,
+            revision: self.rev.unwrap_or(0),
+            limit: self.limit.unwrap_or(0),
+            only: if self.keys_only { Only::Keys } else { Only::All },
+        };
+        get(&self.client.load(context)?, range, self.consistency, self.file, &context.output)
+    }
 }
 
 /// Reader that requests the records of a key range in as many parts as necessary.
 struct RangeReader<'a> {
-    ask: &'a Ask,
+    config: &'a ClientConfig,
     client: Client,
     consistency: Consistency,
     /// Part of the range that was not requested yet.
@@ -40,14 +77,20 @@ struct RangeReader<'a> {
     wanted: u64,
 }
 
-pub(super) fn run(ask: &Ask, get: Get, output: &Printer) -> Result<(), Problem> {
-    let Get { range, consistency, file } = get;
+fn get(
+    config: &ClientConfig,
+    range: Range,
+    consistency: Consistency,
+    file: Option<PathBuf>,
+    output: &Printer,
+) -> Result<(), Problem> {
     let streams = !matches!(range.keys, Keys::One(_))
         && matches!(output.format, Format::Plain | Format::Jsonl);
     // Rows that appear on the same terminal show the progress themselves.
     let meter = ProgressLine::new("reading").show_only_if(!streams || !io::stdout().is_terminal());
-    let client = ask.store_client(output)?;
-    let mut pages = RangeReader { ask, client, consistency, rest: None, meter, got: 0, wanted: 0 };
+    let client = config.store_client(output)?;
+    let mut pages =
+        RangeReader { config, client, consistency, rest: None, meter, got: 0, wanted: 0 };
     let (answer, served) = pages.request_range(&range)?;
     let (revision, first) = decode_range_answer(&answer)?;
     pages.record_answer(&range, revision, &first);
@@ -90,7 +133,7 @@ impl RangeReader<'_> {
     fn request_range(&self, range: &Range) -> Result<(ReadAnswer, Served), Problem> {
         let query = Query::Range(range.clone()).encode();
         let asked = self.client.read(query, self.consistency).wait();
-        asked.map_err(|error| self.ask.problem(&error, READ))
+        asked.map_err(|error| self.config.problem(&error, READ))
     }
 
     /// Updates the remaining key range and the progress line after an answer.
@@ -222,18 +265,6 @@ fn write_all_at_once(
     output.write_table(&table, "records", objects, document)
 }
 
-pub(super) fn no_such_key_problem(range: &Range) -> Problem {
-    let what = match &range.keys {
-        Keys::One(key) => format!("there is no key {}", format_bytes(key)),
-        Keys::From(first) if first.is_empty() => "there are no keys".into(),
-        Keys::Between(first, _) | Keys::From(first) => {
-            format!("there is no key that begins with {}", format_bytes(first))
-        }
-    };
-    let then = if range.revision == 0 { String::new() } else { format!(" at {}", range.revision) };
-    Problem::new(Exit::NotFound, what + &then).hint("raft get '' --prefix shows all keys")
-}
-
 #[cfg(test)]
 mod tests {
     use raftwright_store::Refusal;
@@ -242,7 +273,7 @@ mod tests {
 
     #[test]
     fn a_part_is_neither_a_success_nor_an_absence() {
-        let gone = super::super::refusal_problem(Refusal::Compacted { oldest: 9 });
+        let gone = super::super::answer::refusal_problem(Refusal::Compacted { oldest: 9 });
         assert_eq!(gone.exit, Exit::NotFound);
         let problem = incomplete_range_problem(gone, 7, 255, 388);
         assert_eq!(problem.exit, Exit::Refused);

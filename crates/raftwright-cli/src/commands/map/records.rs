@@ -1,10 +1,23 @@
-//! Formatting of the map's records, for people and for programs.
+//! Keys from the command line, and the map's records for people and for programs.
 
-use raftwright_store::Record;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+
+use bytes::Bytes;
+use raftwright_store::{Keys, Record};
 use serde_json::{Map, Value};
 
-use crate::commands::log::text::escape_for_terminal;
+use crate::errors::Problem;
 use crate::output;
+use crate::output::text::escape_for_terminal;
+
+pub(super) fn nonempty_key(key: OsString) -> Result<Bytes, Problem> {
+    if key.is_empty() { Err(Problem::usage("KEY is empty")) } else { Ok(key.into_vec().into()) }
+}
+
+pub(super) fn key_or_prefix(key: OsString, prefix: bool) -> Result<Keys, Problem> {
+    if prefix { Ok(Keys::prefix(key.into_vec())) } else { nonempty_key(key).map(Keys::One) }
+}
 
 /// Formats a key or a value on one line, with escapes, so that it is unambiguous.
 pub(super) fn format_bytes(bytes: &[u8]) -> String {

@@ -2,15 +2,18 @@
 //! a change. After a failure, another server is asked for the changes after the last revision
 //! shown, so that none is missing or shown twice.
 
+use std::ffi::OsString;
 use std::io::{self, ErrorKind, Write};
 use std::time::Duration;
 
+use clap::{Args, value_parser};
 use raftwright_protocol::{Consistency, WaitCondition};
-use raftwright_store::{Answer, Keys, Only, Query, Range, Record, Watch};
+use raftwright_store::{Answer, Only, Query, Range, Record, Watch};
 
-use super::records::{format_bytes, record_object};
-use super::{decode_answer, unexpected_answer_problem};
-use crate::commands::ask::Ask;
+use super::answer::{decode_answer, unexpected_answer_problem};
+use super::records::{format_bytes, key_or_prefix, record_object};
+use crate::client::{ClientArgs, ClientConfig};
+use crate::context::Context;
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
 use crate::output::{self, Printer};
@@ -26,34 +29,51 @@ const WITHIN: u32 = 2_000;
 /// Minimum time for which a watch continues without any answer.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(super) fn run(
-    ask: &Ask,
-    keys: &Keys,
+#[derive(Debug, PartialEq, Args)]
+pub(crate) struct WatchArgs {
+    /// Key to watch
+    key: OsString,
+    /// Watch all keys that begin with KEY; an empty KEY selects all keys
+    #[arg(long)]
+    prefix: bool,
+    /// First revision to show, for past changes [default: only new changes]
+    #[arg(long, value_name = "REVISION", value_parser = value_parser!(u64).range(1..))]
     from: Option<u64>,
-    output: &Printer,
-) -> Result<(), Problem> {
-    let failed = |error| ask.problem(&error, READ);
-    // A linearizable read returns a revision that includes all earlier writes.
-    let now = Query::Range(Range { only: Only::Count, ..Range::of(keys.clone()) }).encode();
-    let (answer, _) =
-        ask.store_client(output)?.read(now, Consistency::Linearizable).wait().map_err(failed)?;
-    let Answer::Range { revision, .. } = decode_answer(&answer.response)? else {
-        return Err(unexpected_answer_problem("no revision"));
-    };
-    let patient = ask.timeout.unwrap_or_default().max(TIMEOUT);
-    let client = Ask { timeout: Some(patient), ..ask.clone() }.store_client(output)?;
-    let after = from.map_or(revision, |from| (from - 1).max(EMPTY));
-    // With `--from`, the first request returns past changes at once.
-    let mut watch = Watch::new(keys.clone(), after, from.map_or(answer.version, |_| 0));
-    loop {
-        let wait = WaitCondition { after: watch.version(), within: WITHIN };
-        let asked = client.read_changes(watch.query(), wait).wait();
-        let go_on = |problem| hint_to_continue(problem, watch.after());
-        let (answer, _) = asked.map_err(failed).map_err(go_on)?;
-        let events = watch.take(decode_answer(&answer.response)?, answer.version);
-        let events = events.map_err(|_| unexpected_answer_problem("no events"))?;
-        if !write_events(&events, output)? {
-            return Ok(());
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+impl WatchArgs {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let (keys, from) = (key_or_prefix(self.key, self.prefix)?, self.from);
+        let (config, output) = (&self.client.load(context)?, &context.output);
+        let failed = |error| config.problem(&error, READ);
+        // A linearizable read returns a revision that includes all earlier writes.
+        let now = Query::Range(Range { only: Only::Count, ..Range::of(keys.clone()) }).encode();
+        let (answer, _) = config
+            .store_client(output)?
+            .read(now, Consistency::Linearizable)
+            .wait()
+            .map_err(failed)?;
+        let Answer::Range { revision, .. } = decode_answer(&answer.response)? else {
+            return Err(unexpected_answer_problem("no revision"));
+        };
+        let patient = config.timeout.unwrap_or_default().max(TIMEOUT);
+        let client =
+            ClientConfig { timeout: Some(patient), ..config.clone() }.store_client(output)?;
+        let after = from.map_or(revision, |from| (from - 1).max(EMPTY));
+        // With `--from`, the first request returns past changes at once.
+        let mut watch = Watch::new(keys.clone(), after, from.map_or(answer.version, |_| 0));
+        loop {
+            let wait = WaitCondition { after: watch.version(), within: WITHIN };
+            let asked = client.read_changes(watch.query(), wait).wait();
+            let go_on = |problem| hint_to_continue(problem, watch.after());
+            let (answer, _) = asked.map_err(failed).map_err(go_on)?;
+            let events = watch.take(decode_answer(&answer.response)?, answer.version);
+            let events = events.map_err(|_| unexpected_answer_problem("no events"))?;
+            if !write_events(&events, output)? {
+                return Ok(());
+            }
         }
     }
 }

@@ -4,60 +4,50 @@ use raftwright::client::Served;
 use raftwright::new_secret_advice;
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{
-    Address, Changed, MemberChange, MemberName, MembersView, NodeId, Outcome, Reason, Sections,
+    Changed, MemberChange, MemberName, MembersView, Outcome, Reason, Sections,
 };
 use serde_json::json;
 
-use super::dry_run;
-use crate::commands::ask::{self, Ask, Target, addresses_of};
+use super::dry_run::{existing_member, show_dry_run, unreachable_server_problem};
+use crate::client::{self, ClientConfig, find_member};
 use crate::commands::status::report::StatusReport;
 use crate::commands::status::survey;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::output::Printer;
-use crate::select::join_addresses;
+use crate::values::join_addresses;
 
 const GOES_ON: &str =
     "interrupted: the cluster continues the change; for its state: raft member list";
 
-/// Membership change, as given on the command line.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum MemberJob {
-    Add(Address),
-    Remove(Target),
-    Demote(Target),
-    Replace { old: Target, new: Address },
-    Update { member: Target, address: Address },
-}
-
-pub(crate) fn run(
-    ask: &Ask,
-    job: &MemberJob,
+pub(super) fn run(
+    config: &ClientConfig,
+    change: &MemberChange,
     dry_run: bool,
     output: &Printer,
 ) -> Result<(), Problem> {
     let members =
-        ask.members_before_change(output).map_err(|problem| add_leader_hint(ask, problem))?;
-    if let Some(id @ Target::Id(_)) = job.existing_member() {
-        id.find(&members)?;
+        config.members_before_change(output).map_err(|problem| add_leader_hint(config, problem))?;
+    if let Some(id @ MemberName::Id(_)) = existing_member(change) {
+        find_member(&members, id)?;
     }
     if dry_run {
-        return dry_run::show_dry_run(ask, job, &members, output);
+        return show_dry_run(config, change, &members, output);
     }
-    let client = ask.client(output)?;
-    ask::exit_on_interrupt(GOES_ON, output)?;
-    let reply = client.change_members(job.to_request()).wait();
-    let reply = reply.map_err(|error| change_failed_problem(ask, job, &error, &members))?;
+    let client = config.client(output)?;
+    client::exit_on_interrupt(GOES_ON, output)?;
+    let reply = client.change_members(change.clone()).wait();
+    let reply = reply.map_err(|error| change_failed_problem(config, change, &error, &members))?;
     show_changed_members(&reply, output)
 }
 
 /// Adds a hint to the error of a membership change. Without a leader no change is possible, so the
 /// hint is how to get one.
-fn add_leader_hint(ask: &Ask, problem: Problem) -> Problem {
+fn add_leader_hint(config: &ClientConfig, problem: Problem) -> Problem {
     if problem.exit != Exit::NotSent {
         return problem;
     }
-    let report = survey::survey_servers(ask, Sections::STATUS).ok().map(StatusReport::of);
+    let report = survey::survey_servers(config, Sections::STATUS).ok().map(StatusReport::of);
     match report.and_then(|report| report.problem()?.hint) {
         Some(hint) => problem.hint(hint),
         None => problem,
@@ -67,8 +57,8 @@ fn add_leader_hint(ask: &Ask, problem: Problem) -> Problem {
 /// Describes a failed membership change. An earlier attempt may have succeeded before the new
 /// server stopped answering: only the outcome proves that the cluster is unchanged.
 fn change_failed_problem(
-    ask: &Ask,
-    job: &MemberJob,
+    config: &ClientConfig,
+    change: &MemberChange,
     error: &ClientError,
     members: &MembersView,
 ) -> Problem {
@@ -77,86 +67,37 @@ fn change_failed_problem(
             unreachable_server_problem(address, error, members)
         }
         (Outcome::NotApplied, Some(Reason::AddressTaken { address }))
-            if let MemberJob::Replace { old, .. } = job
-                && let Ok(old) = old.find(members) =>
+            if let MemberChange::Replace { old, .. } = change
+                && let Ok(old) = find_member(members, old) =>
         {
             // A server that was started with a join token has joined by itself.
-            ask.problem(error, job.effect_participle()).hint(format!(
+            config.problem(error, effect_participle(change)).hint(format!(
                 "{address} is a member already; remove the old one: raft member remove '{}' \
                  --endpoints '{}'",
                 old.address,
-                join_addresses(&ask.endpoints)
+                join_addresses(&config.endpoints)
             ))
         }
-        _ => ask.problem(error, job.effect_participle()),
+        _ => config.problem(error, effect_participle(change)),
     }
 }
 
-impl MemberJob {
-    /// Returns the existing member that a membership change is about; `None` if a new one is added.
-    pub(super) const fn existing_member(&self) -> Option<&Target> {
-        match self {
-            Self::Add(_) => None,
-            Self::Remove(member)
-            | Self::Demote(member)
-            | Self::Replace { old: member, .. }
-            | Self::Update { member, .. } => Some(member),
-        }
+/// Returns the effect of a membership change, as the word that completes "it may have been ...".
+const fn effect_participle(change: &MemberChange) -> &'static str {
+    match change {
+        MemberChange::Add(_) => "added",
+        MemberChange::Remove(_) => "removed",
+        MemberChange::Demote(_) => "demoted",
+        MemberChange::Replace { .. } => "replaced",
+        MemberChange::Update { .. } => "updated",
     }
-
-    fn to_request(&self) -> MemberChange {
-        match self {
-            Self::Add(address) => MemberChange::Add(address.to_string()),
-            Self::Remove(member) => MemberChange::Remove(member_name(member)),
-            Self::Demote(member) => MemberChange::Demote(member_name(member)),
-            Self::Replace { old, new } => {
-                MemberChange::Replace { old: member_name(old), new: new.to_string() }
-            }
-            Self::Update { member, address } => {
-                MemberChange::Update { member: member_name(member), address: address.to_string() }
-            }
-        }
-    }
-
-    /// Returns the effect of a membership change, as the word that completes "it may have been
-    /// ...".
-    const fn effect_participle(&self) -> &'static str {
-        match self {
-            Self::Add(_) => "added",
-            Self::Remove(_) => "removed",
-            Self::Demote(_) => "demoted",
-            Self::Replace { .. } => "replaced",
-            Self::Update { .. } => "updated",
-        }
-    }
-}
-
-/// Returns the member's name in the request for a membership change. An id always means the same
-/// member, but an address may belong to another one when the request is handled.
-fn member_name(target: &Target) -> MemberName {
-    match target {
-        Target::Id(id) => MemberName::Id(NodeId(*id)),
-        Target::Address(address) => MemberName::Address(address.to_string()),
-    }
-}
-
-/// Describes a server that cannot be added because it does not answer. This is the most common
-/// mistake, so the hint is the complete command.
-pub(super) fn unreachable_server_problem(
-    address: &str,
-    error: &str,
-    members: &MembersView,
-) -> Problem {
-    let what = format!("{address} does not answer ({error}); the cluster is unchanged");
-    Problem::new(Exit::Refused, what)
-        .hint(format!("start it first: raft -c '{}' -p '{address}'", addresses_of(members)))
 }
 
 fn show_changed_members(
     (changed, served): &(Changed, Served),
     output: &Printer,
 ) -> Result<(), Problem> {
-    ask::note_forwarded(served, output);
+    client::note_forwarded(served, output);
     let (word, text) = describe_outcome(changed)?;
     let (Changed::Added { id, address }
     | Changed::AlreadyMember { id, address }
@@ -232,16 +173,15 @@ mod tests {
 
     #[test]
     fn the_cluster_is_called_unchanged_only_if_that_is_certain() {
-        let [own, new]: [Address; 2] =
-            [":9990", ":9993"].map(|text| text.parse().expect("an address"));
-        let ask = Ask { endpoints: vec![own], timeout: None };
-        let job = MemberJob::Add(new);
+        let config =
+            ClientConfig { endpoints: vec![":9990".parse().expect("an address")], timeout: None };
+        let change = MemberChange::Add(":9993".into());
         let members = MembersView::default();
         let told = |outcome| {
             let (address, error) = (":9993".into(), "connection refused".into());
             let reason = Some(Reason::Unreachable { address, error });
             let error = ClientError { outcome, reason, what: "it failed".into(), request: None };
-            change_failed_problem(&ask, &job, &error, &members)
+            change_failed_problem(&config, &change, &error, &members)
         };
         let certain = told(Outcome::NotApplied);
         assert_eq!(certain.exit, Exit::Refused);

@@ -4,14 +4,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raftwright_protocol::{Address, MemberRow, MembersView, MembershipState, NodeStatus, Reason};
+use raftwright_protocol::{
+    MemberChange, MemberName, MemberRow, MembersView, MembershipState, NodeStatus, Reason,
+};
 use serde_json::{Value, json};
 
-use super::change::{MemberJob, unreachable_server_problem};
-use crate::commands::ask::Ask;
+use crate::client::{ClientConfig, addresses_of, find_member};
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
 use crate::output::{Printer, Table};
+use crate::values::{self, named};
 
 /// Maximum time to wait for the new server. If it runs, it answers at once.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,8 +34,8 @@ struct Phase {
 }
 
 pub(super) fn show_dry_run(
-    ask: &Ask,
-    job: &MemberJob,
+    config: &ClientConfig,
+    change: &MemberChange,
     members: &MembersView,
     output: &Printer,
 ) -> Result<(), Problem> {
@@ -41,15 +43,15 @@ pub(super) fn show_dry_run(
         let what = format!("another membership change is in progress: {running}");
         return Err(Problem::new(Exit::Refused, what).hint("wait until it is finished"));
     }
-    let comes = match job {
-        MemberJob::Add(address) if find_member_at(members, address).is_none() => Some(address),
-        MemberJob::Replace { new, .. } => Some(new),
+    let comes = match change {
+        MemberChange::Add(address) if find_member_at(members, address).is_none() => Some(address),
+        MemberChange::Replace { new, .. } => Some(new),
         _ => None,
     };
     if let Some(address) = comes {
-        check_new_server(ask, address, members)?;
+        check_new_server(config, address, members)?;
     }
-    let phases = change_phases(job, members)?;
+    let phases = change_phases(change, members)?;
     let mut table = Table::new(&["phase", "voters", "majority", "answer", "stopped by a crash of"]);
     phases.iter().for_each(|phase| table.add_row(phase.phase_cells()));
     let objects = phases.iter().map(Phase::object).collect();
@@ -66,14 +68,42 @@ pub(super) fn show_dry_run(
     }
 }
 
+/// Returns the existing member that a membership change is about; `None` if a new one is added.
+pub(super) const fn existing_member(change: &MemberChange) -> Option<&MemberName> {
+    match change {
+        MemberChange::Add(_) => None,
+        MemberChange::Remove(member)
+        | MemberChange::Demote(member)
+        | MemberChange::Replace { old: member, .. }
+        | MemberChange::Update { member, .. } => Some(member),
+    }
+}
+
+/// Describes a server that cannot be added because it does not answer. This is the most common
+/// mistake, so the hint is the complete command.
+pub(super) fn unreachable_server_problem(
+    address: &str,
+    error: &str,
+    members: &MembersView,
+) -> Problem {
+    let what = format!("{address} does not answer ({error}); the cluster is unchanged");
+    Problem::new(Exit::Refused, what)
+        .hint(format!("start it first: raft -c '{}' -p '{address}'", addresses_of(members)))
+}
+
 /// Checks that the server to be added runs, and that it can become a member.
-fn check_new_server(ask: &Ask, address: &Address, members: &MembersView) -> Result<(), Problem> {
-    let timeout = Some(ask.timeout.map_or(TIMEOUT, |timeout| timeout.min(TIMEOUT)));
-    let itself = Ask { endpoints: vec![address.clone()], timeout };
+fn check_new_server(
+    config: &ClientConfig,
+    address: &str,
+    members: &MembersView,
+) -> Result<(), Problem> {
+    let timeout = Some(config.timeout.map_or(TIMEOUT, |timeout| timeout.min(TIMEOUT)));
+    let itself =
+        ClientConfig { endpoints: vec![named("ADDRESS", values::address)(address)?], timeout };
     let status = itself.client_without_notices()?.status().wait();
     let status = status.map_err(|error| match error.reason {
         Some(Reason::Denied { .. }) => itself.problem(&error, READ),
-        _ => unreachable_server_problem(&address.to_string(), "no answer", members),
+        _ => unreachable_server_problem(address, "no answer", members),
     })?;
     check_can_be_added(&status, members).map_err(|what| {
         Problem::new(Exit::Refused, format!("{address} {what}"))
@@ -92,33 +122,33 @@ fn check_can_be_added(status: &NodeStatus, members: &MembersView) -> Result<(), 
     }
 }
 
-fn find_member_at<'a>(members: &'a MembersView, address: &Address) -> Option<&'a MemberRow> {
-    let at = address.to_string();
-    members.members.iter().find(|row| row.address == at)
+fn find_member_at<'a>(members: &'a MembersView, address: &str) -> Option<&'a MemberRow> {
+    members.members.iter().find(|row| row.address == address)
 }
 
 /// Returns the configurations before, during and after a membership change.
-fn change_phases(job: &MemberJob, members: &MembersView) -> Result<Vec<Phase>, Problem> {
+fn change_phases(change: &MemberChange, members: &MembersView) -> Result<Vec<Phase>, Problem> {
     let voter = |row: &MemberRow| Voter { name: row.address.clone(), answers: row.connected };
     let rows = || members.members.iter().filter(|row| row.voter);
     let before: BTreeSet<Voter> = rows().map(voter).collect();
     let mut after = before.clone();
-    if let Some(target) = job.existing_member().filter(|_| !matches!(job, MemberJob::Update { .. }))
+    if let Some(target) =
+        existing_member(change).filter(|_| !matches!(change, MemberChange::Update { .. }))
     {
-        let gone = target.find(members)?;
-        if let (MemberJob::Replace { .. }, false) = (job, gone.voter) {
+        let gone = find_member(members, target)?;
+        if let (MemberChange::Replace { .. }, false) = (change, gone.voter) {
             let what = format!("{} is a learner, and only a voter can be replaced", gone.address);
             return Err(Problem::new(Exit::Refused, what).hint("remove it, then add the new one"));
         }
         after.remove(&voter(gone));
     }
-    if let MemberJob::Add(address) | MemberJob::Replace { new: address, .. } = job {
+    if let MemberChange::Add(address) | MemberChange::Replace { new: address, .. } = change {
         let known = find_member_at(members, address);
-        let in_place = known.is_some() && matches!(job, MemberJob::Replace { .. });
+        let in_place = known.is_some() && matches!(change, MemberChange::Replace { .. });
         let is_voter = known.is_some_and(|row| row.voter);
         let name = match in_place && is_voter {
             true => format!("{address} (new)"),
-            false => address.to_string(),
+            false => address.clone(),
         };
         if in_place || !is_voter {
             after.insert(Voter { name, answers: true });
@@ -211,8 +241,6 @@ mod tests {
     use raftwright_protocol::NodeId;
 
     use super::*;
-    use crate::args::address;
-    use crate::commands::ask::Target;
 
     /// Returns a cluster with the voters `:1 :2 :3` and a learner at `:4`. Those in `silent` do not
     /// answer.
@@ -229,21 +257,17 @@ mod tests {
         MembersView { members: (1..=4).map(row).collect(), ..MembersView::default() }
     }
 
-    fn parse_test_address(text: &str) -> Address {
-        address(text).expect("an address")
-    }
-
     /// Returns the table that a dry run of a membership change shows, one line for each phase. The
     /// members in `silent` do not answer.
-    fn dry_run_table(job: &MemberJob, silent: &[u64]) -> Vec<String> {
-        let phases = change_phases(job, &members(silent)).expect("phases");
+    fn dry_run_table(change: &MemberChange, silent: &[u64]) -> Vec<String> {
+        let phases = change_phases(change, &members(silent)).expect("phases");
         phases.iter().map(|phase| phase.phase_cells().join(" | ")).collect()
     }
 
     #[test]
     fn one_more_and_one_less() {
         assert_eq!(
-            dry_run_table(&MemberJob::Add(parse_test_address(":5")), &[]),
+            dry_run_table(&MemberChange::Add(":5".into()), &[]),
             [
                 "before | :1 :2 :3 | 2 of 3 | 3 | none",
                 "during | both | 2 of 3 and 3 of 4 | 3 and 4 | none",
@@ -251,21 +275,22 @@ mod tests {
             ]
         );
         assert_eq!(
-            dry_run_table(&MemberJob::Remove(Target::Id(3)), &[]),
+            dry_run_table(&MemberChange::Remove(MemberName::Id(NodeId(3))), &[]),
             [
                 "before | :1 :2 :3 | 2 of 3 | 3 | none",
                 "during | both | 2 of 3 and 2 of 2 | 3 and 2 | :1 or :2",
                 "after | :1 :2 | 2 of 2 | 2 | :1 or :2",
             ]
         );
-        let demoted = dry_run_table(&MemberJob::Demote(Target::Id(3)), &[2]);
+        let demoted = dry_run_table(&MemberChange::Demote(MemberName::Id(NodeId(3))), &[2]);
         assert_eq!(demoted[0], "before | :1 :2 :3 | 2 of 3 | 2 | :1 or :3");
         assert_eq!(demoted[2], "after | :1 :2 | 2 of 2 | 1 | no majority answers");
     }
 
     #[test]
     fn a_lost_disk_is_refilled_at_its_address_and_elsewhere() {
-        let replace = |new| MemberJob::Replace { old: Target::Id(3), new: parse_test_address(new) };
+        let replace =
+            |new| MemberChange::Replace { old: MemberName::Id(NodeId(3)), new: String::from(new) };
         assert_eq!(
             dry_run_table(&replace(":3"), &[3]),
             [
@@ -280,21 +305,23 @@ mod tests {
 
     #[test]
     fn what_changes_no_vote_has_nothing_in_between() {
-        for job in [MemberJob::Remove(Target::Id(4)), MemberJob::Add(parse_test_address(":2"))] {
-            assert_eq!(dry_run_table(&job, &[]).len(), 2, "{job:?}");
+        for change in
+            [MemberChange::Remove(MemberName::Id(NodeId(4))), MemberChange::Add(":2".into())]
+        {
+            assert_eq!(dry_run_table(&change, &[]).len(), 2, "{change:?}");
         }
-        let promoted = dry_run_table(&MemberJob::Add(parse_test_address(":4")), &[]);
+        let promoted = dry_run_table(&MemberChange::Add(":4".into()), &[]);
         assert_eq!(promoted[2], "after | :1 :2 :3 :4 | 3 of 4 | 4 | none");
     }
 
     #[test]
     fn what_would_be_refused_is_refused() {
-        let jobs = [
-            MemberJob::Replace { old: Target::Id(4), new: parse_test_address(":5") },
-            MemberJob::Demote(Target::Id(9)),
+        let changes = [
+            MemberChange::Replace { old: MemberName::Id(NodeId(4)), new: ":5".into() },
+            MemberChange::Demote(MemberName::Id(NodeId(9))),
         ];
-        for job in jobs {
-            assert!(change_phases(&job, &members(&[])).is_err(), "{job:?}");
+        for change in changes {
+            assert!(change_phases(&change, &members(&[])).is_err(), "{change:?}");
         }
     }
 }

@@ -11,13 +11,13 @@ use crate::exit::Exit;
 use crate::output::with_format_version;
 
 /// Returns an HTTP response with a JSON object and the version of its format.
-pub(crate) fn json_response(status: StatusCode, object: Value) -> Response {
+pub fn json_response(status: StatusCode, object: Value) -> Response {
     let text = with_format_version(object).to_string() + "\n";
     (status, [(header::CONTENT_TYPE, "application/json")], text).into_response()
 }
 
 /// Returns the HTTP response to a request that the server did not attempt.
-pub(crate) fn not_attempted_response(status: StatusCode, what: &str) -> Response {
+pub fn not_attempted_response(status: StatusCode, what: &str) -> Response {
     error_response(status, &Problem::usage(what), None)
 }
 

@@ -25,7 +25,7 @@ use crate::commands::status::member_object;
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
 use crate::output::Printer;
-use crate::select::join_addresses;
+use crate::values::join_addresses;
 
 /// Maximum time for a read.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -58,7 +58,7 @@ enum Writer {
 }
 
 /// Serves HTTP on these listeners, with this API, until the process ends.
-pub(crate) fn serve_with_api(
+pub fn serve_with_api(
     listeners: Vec<HttpListeners>,
     mut source: HttpSource<'_>,
     output: &Printer,

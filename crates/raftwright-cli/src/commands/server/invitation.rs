@@ -14,7 +14,6 @@ use raftwright_store::Store;
 
 use super::joining::{ADD_MAX, RETRY};
 use super::notices::Notices;
-use super::thread_problem;
 use crate::errors::Problem;
 use crate::secret;
 
@@ -31,7 +30,7 @@ pub(super) fn accept_when_invited(
 ) -> Result<(), Problem> {
     let client = |timeout| {
         let options = ClientOptions { timeout, ..secret::client_options() };
-        Client::new(members.clone(), options).map_err(|error| thread_problem(&error))
+        Client::new(members.clone(), options).map_err(|error| Problem::of_thread(&error))
     };
     let (asker, changer) = (client(QUESTION_MAX)?, client(ADD_MAX)?);
     let own = own.to_string();
@@ -56,7 +55,7 @@ pub(super) fn accept_when_invited(
         }
     };
     let spawned = thread::Builder::new().name("invitation".into()).spawn(wait);
-    spawned.map(drop).map_err(|error| thread_problem(&error))
+    spawned.map(drop).map_err(|error| Problem::of_thread(&error))
 }
 
 enum Step {

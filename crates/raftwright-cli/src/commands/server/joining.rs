@@ -10,14 +10,14 @@ use raftwright::{Leadership, Node, Secret, block_on};
 use raftwright_protocol::{Address, MembershipState};
 use raftwright_store::Store;
 
+use super::args::ServerArgs;
 use super::notices::Notices;
 use super::unused_secret::UnusedSecret;
-use super::{ServerOptions, thread_problem};
 use crate::commands::join_token::{JoinToken, join_token_problem, wait_for};
 use crate::errors::Problem;
 use crate::exit::Exit;
+use crate::host::select::Selection;
 use crate::secret;
-use crate::select::Selection;
 
 /// Pause between two attempts to use a join token, or to be added.
 pub(super) const RETRY: Duration = Duration::from_secs(1);
@@ -41,27 +41,27 @@ pub(super) fn select_address(
 }
 
 /// Returns `true` if these options name no other server.
-pub(super) const fn is_alone(options: &ServerOptions) -> bool {
-    options.cluster.is_none() && options.join.is_none()
+pub(super) const fn is_alone(args: &ServerArgs) -> bool {
+    args.cluster.is_none() && args.join.is_none()
 }
 
 /// Returns `true` if other machines may reach a server with these options.
-pub(super) fn is_reachable(options: &ServerOptions) -> bool {
-    !options.tuning.bind.iter().chain([&options.listen]).all(Address::is_loopback)
+pub(super) fn is_reachable(args: &ServerArgs) -> bool {
+    !args.tuning.bind.iter().chain([&args.listen]).all(Address::is_loopback)
 }
 
 /// Loads the secret of the cluster. A server without one first gets it with its join token, or creates it if it
 /// may become the first server of a cluster. Returns the secret if no cluster uses it yet.
 pub(super) fn prepare_secret(
-    options: &ServerOptions,
+    args: &ServerArgs,
+    named: Option<&Path>,
     is_new: bool,
     notices: &Notices,
 ) -> Result<Option<UnusedSecret>, Problem> {
-    let named = options.secret_file.as_deref();
     let mut unused = UnusedSecret::find(named);
     let is_set = secret::is_set(named) && unused.is_none();
-    let may_be_first = is_alone(options) && is_reachable(options) && !options.tuning.insecure;
-    if let Some(join_token) = options.join.as_ref().filter(|_| is_new || !is_set) {
+    let may_be_first = is_alone(args) && is_reachable(args) && !args.tuning.insecure;
+    if let Some(join_token) = args.join.as_ref().filter(|_| is_new || !is_set) {
         if let Some(text) = use_join_token(join_token, is_set, notices)? {
             unused.take().map(UnusedSecret::discard).transpose()?;
             store_secret(&text, named, notices)?;
@@ -106,7 +106,7 @@ pub(super) fn keep_secret_once_member(
         }
     };
     let spawned = thread::Builder::new().name("secret".into()).spawn(wait);
-    spawned.map(drop).map_err(|error| thread_problem(&error))
+    spawned.map(drop).map_err(|error| Problem::of_thread(&error))
 }
 
 /// Uses a join token, as soon as its server can be reached. Returns the secret of the cluster; `None` if the
@@ -167,7 +167,7 @@ pub(super) fn ask_to_be_added(
         }
     };
     let spawned = thread::Builder::new().name("join".into()).spawn(ask);
-    spawned.map(drop).map_err(|error: io::Error| thread_problem(&error))
+    spawned.map(drop).map_err(|error: io::Error| Problem::of_thread(&error))
 }
 
 fn ask_once(member: &Address, own: &Address) -> Result<(), String> {

@@ -14,7 +14,7 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Metadata, Subscriber};
 
 use crate::errors::{HOW_TO_JOIN, Problem, add_command, init_or_join, replace_command};
-use crate::exit::Exit;
+use crate::local_cluster::LeaderNotice;
 use crate::output::Printer;
 
 /// Notices that may wait to be written. Further ones are counted, but not kept.
@@ -29,6 +29,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct Notices {
     queue: SyncSender<QueuedNotice>,
     dropped: Arc<AtomicU64>,
+    /// A program reads the notices, and gets those about the leader as data.
+    has_parent: bool,
 }
 
 /// Notice to write, or a request to report that all earlier ones are written.
@@ -41,14 +43,13 @@ enum QueuedNotice {
 
 impl Notices {
     /// Starts the thread that writes the server's notices to standard error.
-    pub(super) fn start(output: Printer) -> Result<Self, Problem> {
+    pub(super) fn start(output: Printer, has_parent: bool) -> Result<Self, Problem> {
         let (queue, items) = mpsc::sync_channel(WAITING_MAX);
         let dropped = Arc::<AtomicU64>::default();
-        let notices = Self { queue, dropped: Arc::clone(&dropped) };
+        let notices = Self { queue, dropped: Arc::clone(&dropped), has_parent };
         let write = move || write_notices(&items, &dropped, |text| output.write_note(text));
         let spawned = thread::Builder::new().name("notices".into()).spawn(write);
-        spawned
-            .map_err(|error| Problem::new(Exit::Io, format!("cannot start a thread: {error}")))?;
+        spawned.map_err(|error| Problem::of_thread(&error))?;
         Ok(notices)
     }
 
@@ -103,7 +104,8 @@ impl Subscriber for Notices {
     fn event(&self, event: &Event<'_>) {
         let mut fields = EventFields::default();
         event.record(&mut fields);
-        self.note(fields.text());
+        let data = self.has_parent.then(|| serde_json::to_string(&fields.leader_notice()?).ok());
+        self.note(data.flatten().unwrap_or_else(|| fields.text()));
     }
 
     // No span is enabled.
@@ -131,6 +133,11 @@ impl Visit for EventFields {
 }
 
 impl EventFields {
+    fn leader_notice(&self) -> Option<LeaderNotice> {
+        let term = self.0.get("term")?.parse().ok()?;
+        Some(LeaderNotice { leader: self.0.get("leader").cloned(), term, text: self.text() })
+    }
+
     /// Returns the text of an event: its message, followed by the command or the flag that solves
     /// the problem.
     fn text(&self) -> String {
@@ -166,7 +173,7 @@ mod tests {
 
     fn queue_without_writer(length: usize) -> (Notices, Receiver<QueuedNotice>) {
         let (queue, items) = mpsc::sync_channel(length);
-        (Notices { queue, dropped: Arc::default() }, items)
+        (Notices { queue, dropped: Arc::default(), has_parent: false }, items)
     }
 
     #[test]

@@ -8,9 +8,8 @@ use std::{process, thread};
 use raftwright::{Faults, Node};
 use raftwright_store::Store;
 
-use super::thread_problem;
-use crate::commands::dev::decode_faults;
 use crate::errors::Problem;
+use crate::local_cluster::decode_faults;
 
 /// The faults that the parent wants, and the node once it has started.
 pub(super) type WantedFaults = Arc<Mutex<(Faults, Option<Node<Store>>)>>;
@@ -28,7 +27,7 @@ pub(super) fn follow_parent() -> Result<WantedFaults, Problem> {
         process::exit(0)
     };
     let spawned = thread::Builder::new().name("parent".into()).spawn(read);
-    spawned.map(|_| wanted).map_err(|error| thread_problem(&error))
+    spawned.map(|_| wanted).map_err(|error| Problem::of_thread(&error))
 }
 
 /// Gives a node the faults that are wanted now, and all later ones.

@@ -3,44 +3,55 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use clap::Args;
 use jiff::Timestamp;
 use raftwright_protocol::Address;
 use raftwright_server::storage::recovery::{InitialMembers, Origin, Revisions};
 use serde_json::json;
 
-use super::super::new_data_dir::{NewDataDir, describe_revisions, new_unique_token, sync_parent};
-use super::inspect::{ItemCounts, load_state_machine};
-use super::open_saved;
 use crate::errors::Problem;
 use crate::exit::Exit;
-use crate::machine;
+use crate::host::machine;
+use crate::host::select::{MODERN, Selection, find_own_address};
+use crate::offline::new_data_dir::{
+    NewDataDir, RevisionArgs, describe_revisions, new_unique_token, sync_parent,
+};
+use crate::offline::open::{ItemCounts, load_state_machine, open_saved};
 use crate::output::Printer;
-use crate::select::{MODERN, Selection, find_own_address};
+use crate::values::{Addresses, address, addresses, named};
 
-/// Options of `raft snapshot restore`.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct RestoreOptions {
-    pub(crate) file: PathBuf,
-    pub(crate) dir: PathBuf,
-    pub(crate) listen: Address,
-    /// All members of the new cluster; `None` if this is the only one.
-    pub(crate) cluster: Option<Vec<Address>>,
-    /// Text that is the same for all members of the new cluster, and was never used for another.
-    pub(crate) token: Option<String>,
-    pub(crate) revisions: Revisions,
+#[derive(Debug, PartialEq, Args)]
+pub(crate) struct RestoreArgs {
+    /// Saved snapshot
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    /// Data directory to create; it must not exist, or be empty
+    #[arg(long, value_name = "DIR")]
+    data_dir: PathBuf,
+    /// Address of the server that will use the directory
+    #[arg(long, value_name = "ADDRESS", value_parser = address)]
+    listen: Address,
+    /// Addresses of all members of the new cluster, including this one [default: this one alone]
+    #[arg(long, value_name = "ADDRESSES", value_parser = named("--cluster", addresses))]
+    cluster: Option<Addresses>,
+    /// With --cluster: a new, unique word, the same for all members of the new cluster
+    #[arg(long, value_name = "WORD", requires = "cluster")]
+    token: Option<String>,
+    #[command(flatten)]
+    revisions: RevisionArgs,
 }
 
-pub(super) fn run(options: &RestoreOptions, output: &Printer) -> Result<(), Problem> {
-    let RestoreOptions { file, dir, .. } = options;
+pub(super) fn run(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
+    let (file, dir, revisions) = (&args.file, &args.data_dir, args.revisions.into());
     // The path may be `.`: the directory's own name and its parent are needed.
     let dir = &dir.canonicalize().unwrap_or_else(|_| dir.clone());
-    let own = own_address(options)?;
+    let own = own_address(args)?;
     check_unused(dir)?;
     let reader = open_saved(file)?;
-    let initial_members = initial_members(options, &own, &Origin::of(&reader, options.revisions))?;
+    let initial_members = initial_members(args, &own, &Origin::of(&reader, revisions))?;
     let machine = load_state_machine(&reader)?;
     let id = reader.info().id;
-    let making = NewDataDir::make(dir, &initial_members, &machine, (id, id.term))?;
+    let making = NewDataDir::make(dir, &initial_members, &machine, id, id.term)?;
     put_in_place(making, dir)?;
 
     let me = initial_members.me();
@@ -54,7 +65,7 @@ pub(super) fn run(options: &RestoreOptions, output: &Printer) -> Result<(), Prob
         "members": members,
         "index": id.index.0,
         "term": id.term.0,
-        "keeps_revisions": machine.revisions_of_new_cluster(options.revisions) == Revisions::Keep,
+        "keeps_revisions": machine.revisions_of_new_cluster(revisions) == Revisions::Keep,
     });
     let text = format!(
         "restored {id} into {}: {}, member {} {own} of the new cluster {:032x}",
@@ -64,7 +75,7 @@ pub(super) fn run(options: &RestoreOptions, output: &Printer) -> Result<(), Prob
         me.cluster
     );
     output.write_line(&text, object)?;
-    output.write_note(&describe_revisions(&machine, options.revisions));
+    output.write_note(&describe_revisions(&machine, revisions));
     write_next_steps(dir, &own, &members, output);
     Ok(())
 }
@@ -86,9 +97,9 @@ fn write_next_steps(dir: &Path, own: &str, members: &[&str], output: &Printer) {
 }
 
 /// Returns the address by which the other members reach the server that is restored.
-fn own_address(options: &RestoreOptions) -> Result<String, Problem> {
-    let Some(cluster) = &options.cluster else { return Ok(options.listen.to_string()) };
-    match find_own_address(cluster, &options.listen, MODERN, machine::locate_host)? {
+fn own_address(args: &RestoreArgs) -> Result<String, Problem> {
+    let Some(cluster) = &args.cluster else { return Ok(args.listen.to_string()) };
+    match find_own_address(cluster, &args.listen, MODERN, machine::locate_host)? {
         Selection::InitialMember(address) => Ok(address.to_string()),
         Selection::Joiner(address) => Err(not_an_initial_member_problem(&address.to_string())),
     }
@@ -100,15 +111,15 @@ fn not_an_initial_member_problem(address: &str) -> Problem {
 }
 
 fn initial_members(
-    options: &RestoreOptions,
+    args: &RestoreArgs,
     own: &str,
     origin: &Origin,
 ) -> Result<InitialMembers, Problem> {
-    let (addresses, word) = match &options.cluster {
+    let (addresses, word) = match &args.cluster {
         // No other member has to derive the same cluster id.
         None => (vec![own.to_owned()], new_unique_token()),
         Some(cluster) => {
-            let token = options.token.clone().filter(|token| !token.is_empty());
+            let token = args.token.clone().filter(|token| !token.is_empty());
             let token = token.ok_or_else(|| {
                 let new = Timestamp::now().as_second();
                 let what = "--cluster needs --token, which distinguishes this cluster from others \

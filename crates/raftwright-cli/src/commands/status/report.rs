@@ -8,9 +8,9 @@ use super::advice;
 use super::missing_leader::{explain_missing_leader, join_names};
 use super::survey::{self, NoAnswer, SurveyedServer};
 use super::view::describe_incoming_snapshot;
-use crate::args::address;
 use crate::errors::{HOW_TO_JOIN, Problem, replace_command};
 use crate::exit::Exit;
+use crate::values::address;
 
 /// Number of missing entries above which a member is reported as behind.
 const LAG_HIGH: u64 = 10_000;

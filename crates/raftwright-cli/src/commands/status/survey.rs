@@ -7,11 +7,11 @@ use raftwright::client::{Client, ClientOptions};
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Address, NodeStatus, Reason, Sections, ServerReport};
 
-use crate::args::address;
-use crate::commands::ask::Ask;
+use crate::client::ClientConfig;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::secret;
+use crate::values::address;
 
 /// Timeout for each member, so that one that is down does not delay the result for long.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -63,12 +63,12 @@ impl SurveyedServer {
 /// Requests the status of the named servers, then of the members that they report, until all have
 /// been asked.
 pub(in crate::commands) fn survey_servers(
-    ask: &Ask,
+    config: &ClientConfig,
     sections: Sections,
 ) -> Result<Vec<SurveyedServer>, Problem> {
-    let timeout = ask.timeout.unwrap_or(TIMEOUT);
+    let timeout = config.timeout.unwrap_or(TIMEOUT);
     let mut seen = Vec::new();
-    let mut wanted = ask.endpoints.clone();
+    let mut wanted = config.endpoints.clone();
     for _ in 0..ROUNDS_MAX {
         let answers = ask_all_servers(&wanted, sections, timeout).map_err(|error| {
             Problem::new(Exit::NotSent, format!("cannot start a client: {error}"))

@@ -11,16 +11,16 @@ use anstream::{AutoStream, ColorChoice};
 
 use super::report::StatusReport;
 use super::{survey, view};
-use crate::commands::ask::Ask;
+use crate::client::ClientConfig;
 use crate::errors::Problem;
 use crate::exit::Exit;
+use crate::host::signals;
+use crate::output::terminal::{self, Interactive};
 use crate::output::{Format, Printer};
-use crate::signals;
-use crate::terminal::{self, Interactive};
 
 /// Repeats the report of `raft status` until the user stops it. Returns the last one.
 pub(super) fn run(
-    ask: &Ask,
+    config: &ClientConfig,
     interval: Duration,
     output: &Printer,
 ) -> Result<StatusReport, Problem> {
@@ -28,7 +28,7 @@ pub(super) fn run(
     let in_place = output.format == Format::Table && is_interactive_terminal();
     let screen = in_place.then(|| Interactive::full_screen(stop_on_key(stop.clone())));
     stop_on_signal(stop)?;
-    let look = || survey::survey_servers(ask, Sections::STATUS).map(StatusReport::of);
+    let look = || survey::survey_servers(config, Sections::STATUS).map(StatusReport::of);
     let footer = format!("refreshed every {}; q or Ctrl-C to quit", format_interval(interval));
     let draw = |report: &StatusReport| match (in_place, output.format) {
         (true, _) => {
@@ -112,7 +112,6 @@ fn stop_on_signal(stop: Sender<()>) -> Result<(), Problem> {
         }
     };
     signals::watch_signals(on_signal)
-        .map_err(|error| Problem::new(Exit::NotSent, format!("cannot handle signals: {error}")))
 }
 
 /// Ends the repeated status report on q, on Ctrl-D and at the end of the input.

@@ -1,5 +1,5 @@
 //! Tests of the texts that follow from the servers' answers. All situations and their texts are in
-//! one table, `tests.txt`, so that a changed text can be compared with the others.
+//! one table, `tests/why.txt`, so that a changed text can be compared with the others.
 //!
 //! `UPDATE_GOLDENFILES=1 cargo test -p raftwright-cli why` writes the table again.
 
@@ -22,7 +22,7 @@ use super::view;
 use crate::commands::status::survey::{NoAnswer, SurveyedServer};
 use crate::exit::Exit;
 
-const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/commands/why/tests.txt");
+const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/why.txt");
 
 const HANGS: &str = "a write to the log has been under way for 4.2 s";
 

@@ -1,0 +1,163 @@
+//! Requests to a cluster: code shared by all client commands.
+
+use std::collections::BTreeSet;
+use std::process;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use raftwright::client::{Client, ClientOptions, Served};
+use raftwright_protocol::client_core::{ClientError, ClientNotice};
+use raftwright_protocol::{Address, MemberName, MemberRow, MembersView, RequestToken};
+
+use crate::context::Context;
+use crate::errors::{Problem, READ};
+use crate::exit::Exit;
+use crate::host::signals;
+use crate::local_cluster::default_endpoints;
+use crate::output::Printer;
+use crate::secret;
+use crate::values::{Addresses, addresses, duration, join_addresses, named};
+
+/// Default timeout of a request.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time before notices are shown. Most delays, such as an election, are shorter.
+const NOTICE_DELAY: Duration = Duration::from_secs(1);
+
+/// Servers that a client asks, and its timeout.
+#[derive(Clone, Debug, PartialEq, Args)]
+pub struct ClientArgs {
+    /// Addresses of one or more members to contact [default: those of `raft dev` or `raft login`, else
+    /// :9990, :9991 and :9992, or port 9990 at the name of this machine]
+    #[arg(long, value_name = "ADDRESSES", env = "RAFT_ENDPOINTS",
+          value_parser = named("--endpoints", addresses))]
+    pub(crate) endpoints: Option<Addresses>,
+    /// Timeout of the request [default: 5s]
+    #[arg(long, value_name = "TIME", env = "RAFT_TIMEOUT", value_parser = duration)]
+    pub(crate) timeout: Option<Duration>,
+}
+
+/// Servers that a command contacts, and its timeout.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClientConfig {
+    /// Addresses of the servers; at least one.
+    pub endpoints: Vec<Address>,
+    /// Timeout of a request, if it is not the default one.
+    pub timeout: Option<Duration>,
+}
+
+impl ClientArgs {
+    /// Loads the secret of this user, and finds the servers if none are named.
+    pub fn load(self, context: &Context) -> Result<ClientConfig, Problem> {
+        let secret_file = context.secret_file.as_deref();
+        secret::load(secret_file)?;
+        let endpoints = self.endpoints.unwrap_or_else(|| default_endpoints(secret_file));
+        Ok(ClientConfig { endpoints, timeout: self.timeout })
+    }
+}
+
+impl ClientConfig {
+    /// Creates a client for one request of a command. A membership change may take longer than the
+    /// timeout: the client waits as long as the server that handles it responds.
+    pub(crate) fn client(&self, output: &Printer) -> Result<Client, Problem> {
+        self.client_with_notices(output, secret::client_options())
+    }
+
+    /// Creates a client for the commands and queries of the built-in store. Servers of another state
+    /// machine refuse it.
+    pub(crate) fn store_client(&self, output: &Printer) -> Result<Client, Problem> {
+        self.client_with_notices(output, secret::store_client_options())
+    }
+
+    fn client_with_notices(
+        &self,
+        output: &Printer,
+        options: ClientOptions,
+    ) -> Result<Client, Problem> {
+        let (notes, begun, mut told) = (*output, Instant::now(), BTreeSet::new());
+        // Short problems are not worth a notice, and no notice is shown twice.
+        let notice = move |notice: ClientNotice| {
+            let text = notice.to_string();
+            if begun.elapsed() > NOTICE_DELAY && told.insert(text.clone()) {
+                notes.write_note(&text);
+            }
+        };
+        self.client_from(ClientOptions { notices: Some(Box::new(notice)), ..options })
+    }
+
+    /// Creates a client with the identity of the one that made an earlier request, to ask for its
+    /// outcome.
+    pub(crate) fn client_of_request(&self, request: &RequestToken) -> Result<Client, Problem> {
+        self.client_from(ClientOptions {
+            session_secret: Some(request.secret),
+            ..secret::client_options()
+        })
+    }
+
+    /// Returns the cluster's members, before a membership change. If there is no leader, this fails
+    /// after the short timeout, and the change is not sent.
+    pub(crate) fn members_before_change(&self, output: &Printer) -> Result<MembersView, Problem> {
+        self.client(output)?.members().wait().map_err(|error| self.problem(&error, READ))
+    }
+
+    /// Describes a failed client request. `action` is the effect that it may have had.
+    pub fn problem(&self, error: &ClientError, action: &str) -> Problem {
+        Problem::of_request(error, action, &join_addresses(&self.endpoints))
+    }
+
+    /// Creates a client that shows no notices about unreachable, slow or busy servers.
+    pub fn client_without_notices(&self) -> Result<Client, Problem> {
+        self.client_from(secret::client_options())
+    }
+
+    fn client_from(&self, options: ClientOptions) -> Result<Client, Problem> {
+        let timeout = self.timeout.unwrap_or(TIMEOUT);
+        let options = ClientOptions { timeout, one_shot: true, ..options };
+        Client::new(self.endpoints.clone(), options)
+            .map_err(|error| Problem::new(Exit::NotSent, format!("cannot start a client: {error}")))
+    }
+}
+
+/// Returns the named member's row in the list of members, or an error if there is no such member.
+pub(crate) fn find_member<'a>(
+    members: &'a MembersView,
+    name: &MemberName,
+) -> Result<&'a MemberRow, Problem> {
+    let is = |row: &&MemberRow| match name {
+        MemberName::Address(address) => row.address == *address,
+        MemberName::Id(id) => row.id == *id,
+    };
+    members.members.iter().find(is).ok_or_else(|| {
+        let name = match name {
+            MemberName::Address(address) => address.clone(),
+            MemberName::Id(id) => id.to_string(),
+        };
+        let problem = Problem::new(Exit::NotFound, format!("no member {name} exists"));
+        problem.hint(format!("the members are {}", addresses_of(members)))
+    })
+}
+
+/// Returns the members' addresses, as in `:9990,:9991,:9992`.
+pub(crate) fn addresses_of(members: &MembersView) -> String {
+    let rows = members.members.iter().filter(|row| !row.outgoing);
+    rows.map(|row| row.address.as_str()).collect::<Vec<_>>().join(",")
+}
+
+/// Notes on standard error that the request was forwarded to another server. In the JSON formats
+/// the result contains this.
+pub(crate) fn note_forwarded(served: &Served, output: &Printer) {
+    let Served { contacted, forwarded_to } = served;
+    if let Some(to) = forwarded_to.as_ref().filter(|_| !output.format.is_json()) {
+        output.write_note(&format!("{contacted} is not the leader, forwarded to {to}"));
+    }
+}
+
+/// Ends the program on an interrupt, after a note about the work that continues without it.
+pub(crate) fn exit_on_interrupt(goes_on: &'static str, output: &Printer) -> Result<(), Problem> {
+    let output = *output;
+    let leave = move |_| {
+        output.write_note(goes_on);
+        process::exit(Exit::Interrupted.code().into());
+    };
+    signals::watch_signals(leave).map_err(|problem| Problem::new(Exit::NotSent, problem.what))
+}

@@ -1,0 +1,152 @@
+//! The subcommands, in the order of the help. Each has a module with its arguments and its `run`.
+
+pub(crate) mod append;
+mod init;
+mod join_token;
+mod log;
+mod manual;
+mod map;
+pub(crate) mod member;
+mod recover;
+mod result;
+mod secret;
+pub(crate) mod server;
+mod snapshot;
+mod status;
+mod transfer;
+mod upgrade;
+mod users;
+mod why;
+
+use clap::Subcommand;
+
+use crate::client::ClientArgs;
+use crate::context::Context;
+use crate::errors::Problem;
+
+#[derive(Debug, PartialEq, Subcommand)]
+pub(crate) enum Command<More: MoreCommands> {
+    /// Run a server
+    Server(Box<server::args::ServerArgs>),
+    /// Create a new cluster at a server that waits for one, and print the line with which others join it
+    ///
+    /// Run it once, on the machine of the first server, as root or as the user of the server. A server on
+    /// loopback, and servers with two or more addresses in --cluster, do not need it.
+    Init(ClientArgs),
+    /// Append a message to the log
+    Append(append::AppendArgs),
+    /// Append `count`: every server prints the number of messages
+    Count(ClientArgs),
+    /// Append `print`: every server prints all messages
+    Print(ClientArgs),
+    /// Set the value of a key
+    Put(map::PutArgs),
+    /// Get the value of a key, or all keys with a prefix; exit code 3 if there is none
+    Get(map::GetArgs),
+    /// Delete a key, or all keys with a prefix; exit code 3 if there is none
+    Del(map::DelArgs),
+    /// Compare and swap: set the value of a key if its current value is OLD; exit code 1 if it is
+    /// not
+    Cas(map::CasArgs),
+    /// Run a transaction: several changes and reads in one step, depending on conditions
+    Txn(map::TxnArgs),
+    /// Watch a key, or all keys with a prefix: print each change until Ctrl-C
+    Watch(map::WatchArgs),
+    /// Manage the members of the cluster
+    #[command(subcommand)]
+    Member(member::MemberCommand),
+    /// Transfer leadership to another member
+    Transfer(transfer::TransferArgs),
+    /// Take, list, save, inspect and restore snapshots
+    #[command(subcommand)]
+    Snapshot(snapshot::SnapshotCommand),
+    /// Start a new single-member cluster from a surviving member after the majority is permanently
+    /// lost
+    Recover(recover::RecoverArgs),
+    /// Show the state and health of each member; exit code 3 if there is a problem
+    Status(status::StatusArgs),
+    /// Explain why there is no leader, a member lags, a membership change waits or requests are
+    /// refused; exit code 3 if there is a problem
+    Why(ClientArgs),
+    /// Get the outcome of a write that ended with "outcome unknown"; if it is not applied yet, it
+    /// never will be
+    Result(result::ResultArgs),
+    /// Finish a rolling upgrade, after all servers run the new program
+    #[command(subcommand)]
+    Upgrade(upgrade::UpgradeCommand),
+    /// Inspect the log in a data directory, also while its server runs
+    #[command(subcommand)]
+    Log(log::LogCommand),
+    /// Manage the users of the cluster
+    #[command(subcommand)]
+    User(users::UserCommand),
+    /// Manage the roles of users: who may read and write which keys
+    #[command(subcommand)]
+    Role(users::RoleCommand),
+    /// Show changes of members, users and roles, with their dates and users
+    Audit(users::AuditArgs),
+    /// Create a join token, with which another machine or person can use the cluster
+    JoinToken(join_token::JoinTokenArgs),
+    /// Use a join token: get the secret of a cluster for the commands of this user
+    Login(join_token::LoginArgs),
+    /// Create the secret that a cluster on several machines needs
+    Secret,
+    #[command(flatten)]
+    More(More),
+    /// Generate a shell completion script
+    Completions(manual::CompletionsArgs),
+    /// Generate manual pages: the main one to standard output, or all of them into a directory
+    Man(manual::ManArgs),
+}
+
+impl<More: MoreCommands> Command<More> {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        match self {
+            Self::Server(args) => args.run(context),
+            Self::Init(client) => init::run(client, context),
+            Self::Append(args) => args.run(context),
+            Self::Count(client) => append::run_word(raftwright_store::COUNT, client, context),
+            Self::Print(client) => append::run_word(raftwright_store::PRINT, client, context),
+            Self::Put(args) => args.run(context),
+            Self::Get(args) => args.run(context),
+            Self::Del(args) => args.run(context),
+            Self::Cas(args) => args.run(context),
+            Self::Txn(args) => args.run(context),
+            Self::Watch(args) => args.run(context),
+            Self::Member(args) => args.run(context),
+            Self::Transfer(args) => args.run(context),
+            Self::Snapshot(args) => args.run(context),
+            Self::Recover(args) => args.run(context),
+            Self::Status(args) => args.run(context),
+            Self::Why(client) => why::run(client, context),
+            Self::Result(args) => args.run(context),
+            Self::Upgrade(args) => args.run(context),
+            Self::Log(args) => args.run(context),
+            Self::User(args) => args.run(context),
+            Self::Role(args) => args.run(context),
+            Self::Audit(args) => args.run(context),
+            Self::JoinToken(args) => args.run(context),
+            Self::Login(args) => args.run(context),
+            Self::Secret => secret::run(context),
+            Self::More(args) => args.run(context),
+            Self::Completions(args) => args.run(context),
+            Self::Man(args) => args.run(context),
+        }
+    }
+}
+
+/// Subcommands that another crate adds.
+pub trait MoreCommands: Subcommand {
+    /// Runs the subcommand.
+    fn run(self, context: &Context) -> Result<(), Problem>;
+}
+
+/// No additional subcommands.
+#[derive(Debug, PartialEq, Subcommand)]
+pub enum NoMoreCommands {}
+
+impl MoreCommands for NoMoreCommands {
+    fn run(self, _: &Context) -> Result<(), Problem> {
+        match self {}
+    }
+}

@@ -1,0 +1,178 @@
+//! Arguments of `raft server`, and the environment variables that stand for them.
+
+use std::env;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use raftwright::LocalUsers;
+use raftwright_protocol::Address;
+
+use crate::commands::join_token::JoinToken;
+use crate::errors::Problem;
+use crate::host::environment::{is_on, or_variable};
+use crate::host::select::{FlagNames, MODERN};
+use crate::values::{
+    Addresses, address, addresses, election_timeout, named, parse_byte_size, parse_client_url,
+    parse_member_name,
+};
+
+#[derive(Debug, PartialEq, Args)]
+pub(crate) struct ServerArgs {
+    /// Addresses of all initial members, including this server. Without others, a new server that other
+    /// machines can reach waits for `raft init`
+    #[arg(long, value_name = "ADDRESSES", env = "RAFT_CLUSTER",
+          value_parser = named("--cluster", addresses_or_none))]
+    pub(crate) cluster: Option<Addresses>,
+    /// Address of this server; if it is not in --cluster, the server waits until it is added
+    #[arg(long, value_name = "ADDRESS", env = "RAFT_LISTEN", default_value = ":9990",
+          value_parser = named("--listen", address))]
+    pub(crate) listen: Address,
+    /// Join the cluster of the server that created this join token; ignored once this server has joined
+    #[arg(
+        long,
+        value_name = "TOKEN",
+        env = "RAFT_JOIN",
+        conflicts_with = "cluster",
+        hide_env_values = true,
+        value_parser = JoinToken::parse
+    )]
+    pub(crate) join: Option<JoinToken>,
+    #[command(flatten)]
+    pub(crate) tuning: Tuning,
+    /// End when standard input ends, so that the servers of `raft dev` end with it
+    #[arg(long, hide = true)]
+    pub(crate) until_stdin_closes: bool,
+    /// Names of the flags, for messages.
+    #[arg(skip = MODERN)]
+    pub(crate) flags: FlagNames,
+}
+
+/// Parses a list of addresses that may be empty, as the variable in a file of settings often is.
+fn addresses_or_none(text: &str) -> Result<Addresses, String> {
+    if text.is_empty() { Ok(Vec::new()) } else { addresses(text) }
+}
+
+/// Server options that both syntaxes have.
+#[derive(Clone, Debug, Default, PartialEq, Args)]
+pub(crate) struct Tuning {
+    /// Data directory of the server [default: ~/.goraft/HOSTNAME_PORT] [env: RAFT_DATA_DIR=]
+    #[arg(long, value_name = "DIR")]
+    pub(crate) data_dir: Option<PathBuf>,
+    /// Local address to listen on, if others connect to a different one (NAT, containers)
+    /// [env: RAFT_BIND=]
+    #[arg(long, value_name = "ADDRESS", value_parser = address)]
+    pub(crate) bind: Option<Address>,
+    /// Time without contact to a leader after which a server starts an election [default: 1s]
+    /// [env: RAFT_ELECTION_TIMEOUT=]
+    #[arg(long, value_name = "TIME", value_parser = election_timeout)]
+    pub(crate) election_timeout: Option<Duration>,
+    /// Serve etcd's API, the live page, metrics and health checks on this address [env: RAFT_HTTP=]
+    #[arg(long, value_name = "ADDRESS", value_parser = address)]
+    pub(crate) http: Option<Address>,
+    /// Let etcd clients on other machines log in with passwords over plain HTTP; whoever can read the
+    /// network can read the passwords [env: RAFT_HTTP_ALLOW_PLAINTEXT=]
+    #[arg(long)]
+    pub(crate) http_allow_plaintext: bool,
+    /// URL of --http in etcd's list of members, if clients connect to a different one (NAT,
+    /// containers) [env: RAFT_CLIENT_URL=]
+    #[arg(long, value_name = "URL", value_parser = parse_client_url)]
+    pub(crate) client_url: Option<String>,
+    /// Name of this server in etcd's list of members [default: its address] [env: RAFT_NAME=]
+    #[arg(long, value_name = "NAME", value_parser = parse_member_name)]
+    pub(crate) name: Option<String>,
+    /// Serve only /livez, /readyz and /metrics over HTTP on this address; other machines may use it
+    /// without --insecure [env: RAFT_HEALTH=]
+    #[arg(long, value_name = "ADDRESS", value_parser = address)]
+    pub(crate) health: Option<Address>,
+    /// Directory of the backups (*.snap); the metrics contain the age of the newest one
+    /// [env: RAFT_BACKUP_DIR=]
+    #[arg(long, value_name = "DIR")]
+    pub(crate) backup_dir: Option<PathBuf>,
+    /// Take a snapshot after this much log, for example 64MiB [default: 256MiB]
+    /// [env: RAFT_SNAPSHOT_BYTES=]
+    #[arg(long, value_name = "BYTES", value_parser = parse_byte_size)]
+    pub(crate) snapshot_bytes: Option<u64>,
+    /// Take a snapshot after this many log entries [default: 4000000]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) snapshot_entries: Option<u64>,
+    /// Maximum size of the text log; the server refuses messages beyond it [default: 4GiB]
+    /// [env: RAFT_TEXT_LOG_MAX=]
+    #[arg(long, value_name = "BYTES", value_parser = parse_byte_size)]
+    pub(crate) text_log_max: Option<u64>,
+    /// Maximum size of keys and values with their history; the server refuses puts beyond it
+    /// [default: 4GiB] [env: RAFT_QUOTA=]
+    #[arg(long, value_name = "BYTES", value_parser = parse_byte_size)]
+    pub(crate) quota: Option<u64>,
+    /// Maximum size of the output of `print`; a longer one has only the first and last messages
+    /// [default: 4KiB on a terminal, otherwise unlimited]
+    #[arg(long, value_name = "BYTES", value_parser = parse_byte_size)]
+    pub(crate) print_max: Option<u64>,
+    /// Other users of this machine that may use the server, for example alice,@developers; all for
+    /// everybody; none if even root needs the secret [default: only root and the user of the server]
+    /// [env: RAFT_LOCAL_USERS=]
+    #[arg(long, value_name = "USERS", value_parser = LocalUsers::parse)]
+    pub(crate) local_users: Option<LocalUsers>,
+    /// Certificate of this server for https, and for clients that have one, too (PEM) [env: RAFT_CERT=]
+    #[arg(long, value_name = "FILE")]
+    pub(crate) cert: Option<PathBuf>,
+    /// Private key of --cert [env: RAFT_KEY=]
+    #[arg(long, value_name = "FILE")]
+    pub(crate) key: Option<PathBuf>,
+    /// Certificates of the issuers whose clients may log in; --http then needs such a certificate from every
+    /// client. A client is the user with the first URI or DNS name in it [env: RAFT_CLIENT_CA=]
+    #[arg(long, value_name = "FILE")]
+    pub(crate) client_ca: Option<PathBuf>,
+    /// List of the client certificates that are revoked (CRL, as PEM or DER) [env: RAFT_CLIENT_CRL=]
+    #[arg(long, value_name = "FILE")]
+    pub(crate) client_crl: Option<PathBuf>,
+    /// Over HTTP, a client is the user with the common name (CN) in its certificate, as in etcd
+    /// [env: RAFT_COMMON_NAME_USERS=]
+    #[arg(long)]
+    pub(crate) common_name_users: bool,
+    /// Let everybody who reaches the server use it, without encryption and without a secret
+    /// [env: RAFT_INSECURE=]
+    #[arg(long)]
+    pub(crate) insecure: bool,
+    /// Confirm that the member of this data directory moved to a new address, without
+    /// `raft member update`
+    #[arg(long)]
+    pub(crate) moved: bool,
+}
+
+impl Tuning {
+    /// Sets the options that are missing on the command line from environment variables.
+    pub(super) fn or_variables(self) -> Result<Self, Problem> {
+        let path = |name| env::var_os(name).filter(|dir| !dir.is_empty()).map(PathBuf::from);
+        Ok(Self {
+            data_dir: self.data_dir.or_else(|| path("RAFT_DATA_DIR")),
+            backup_dir: self.backup_dir.or_else(|| path("RAFT_BACKUP_DIR")),
+            cert: self.cert.or_else(|| path("RAFT_CERT")),
+            key: self.key.or_else(|| path("RAFT_KEY")),
+            client_ca: self.client_ca.or_else(|| path("RAFT_CLIENT_CA")),
+            client_crl: self.client_crl.or_else(|| path("RAFT_CLIENT_CRL")),
+            election_timeout: or_variable(
+                self.election_timeout,
+                "RAFT_ELECTION_TIMEOUT",
+                election_timeout,
+            )?,
+            snapshot_bytes: or_variable(
+                self.snapshot_bytes,
+                "RAFT_SNAPSHOT_BYTES",
+                parse_byte_size,
+            )?,
+            text_log_max: or_variable(self.text_log_max, "RAFT_TEXT_LOG_MAX", parse_byte_size)?,
+            quota: or_variable(self.quota, "RAFT_QUOTA", parse_byte_size)?,
+            bind: or_variable(self.bind, "RAFT_BIND", address)?,
+            http: or_variable(self.http, "RAFT_HTTP", address)?,
+            client_url: or_variable(self.client_url, "RAFT_CLIENT_URL", parse_client_url)?,
+            name: or_variable(self.name, "RAFT_NAME", parse_member_name)?,
+            health: or_variable(self.health, "RAFT_HEALTH", address)?,
+            local_users: or_variable(self.local_users, "RAFT_LOCAL_USERS", LocalUsers::parse)?,
+            common_name_users: self.common_name_users || is_on("RAFT_COMMON_NAME_USERS")?,
+            http_allow_plaintext: self.http_allow_plaintext || is_on("RAFT_HTTP_ALLOW_PLAINTEXT")?,
+            insecure: self.insecure || is_on("RAFT_INSECURE")?,
+            ..self
+        })
+    }
+}

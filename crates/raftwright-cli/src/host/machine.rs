@@ -1,0 +1,154 @@
+//! Properties of this machine: its name, its resources, and the hosts that refer to it.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// Location of a host: this machine, another one, or unknown.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum HostLocation {
+    Here,
+    Elsewhere,
+    /// Not known, with the reason.
+    Unknown(String),
+}
+
+/// Returns the name of this machine, as in the agent id `<hostname>_<port>`.
+pub(crate) fn hostname() -> String {
+    let name = rustix::system::uname().nodename().to_string_lossy().replace('/', "_");
+    if name.is_empty() { "localhost".into() } else { name }
+}
+
+/// Returns the processor time that this process has used, all threads together.
+pub fn processor_time() -> Duration {
+    let spent = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
+    spent.try_into().unwrap_or_default()
+}
+
+/// Returns the memory that this process may use, in bytes: the limit of its control groups, or the
+/// machine's memory.
+pub(crate) fn available_memory() -> u64 {
+    let machine = rustix::system::sysinfo();
+    let all = machine.totalram.saturating_mul(u64::from(machine.mem_unit));
+    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    cgroup_memory_limit(&groups, Path::new("/sys/fs/cgroup")).map_or(all, |limit| limit.min(all))
+}
+
+/// Returns the lowest memory limit of the control groups in `/proc/self/cgroup` and their parents.
+/// In a container, the path may be the one outside of it, while the container's own group is at the
+/// root.
+fn cgroup_memory_limit(groups: &str, root: &Path) -> Option<u64> {
+    let limits = groups.lines().filter_map(|line| {
+        let (kinds, path) = line.split_once(':')?.1.split_once(':')?;
+        let (root, file) = match kinds {
+            "" => (root.to_owned(), "memory.max"),
+            _ if kinds.split(',').any(|kind| kind == "memory") => {
+                (root.join("memory"), "memory.limit_in_bytes")
+            }
+            _ => return None,
+        };
+        let limit = |group: &Path| {
+            let group = group.strip_prefix("/").unwrap_or(group);
+            let text = fs::read_to_string(root.join(group).join(file)).ok()?;
+            text.trim().parse::<u64>().ok()
+        };
+        Path::new(path).ancestors().filter_map(limit).min()
+    });
+    limits.min()
+}
+
+/// Raises the limit on open files to the maximum that is allowed, because each client connection
+/// needs one.
+pub(crate) fn raise_open_files_limit() {
+    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
+    // If this fails, the old limit stays, and the server reports when it is reached.
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+}
+
+/// Finds out whether a host name means this machine or another one. Checks its form and name first,
+/// then asks the resolver.
+pub(crate) fn locate_host(host: &str) -> HostLocation {
+    if is_loopback(host) || host.eq_ignore_ascii_case(&hostname()) {
+        return HostLocation::Here;
+    }
+    if let Ok(address) = host.parse::<IpAddr>() {
+        return locate_ip_address(address);
+    }
+    let resolved = match (host, 0).to_socket_addrs() {
+        Ok(resolved) => resolved,
+        Err(error) => return HostLocation::Unknown(error.to_string()),
+    };
+    let mut place = HostLocation::Unknown("the host name has no address".into());
+    for address in resolved {
+        match locate_ip_address(address.ip()) {
+            HostLocation::Here => return HostLocation::Here,
+            other => place = other,
+        }
+    }
+    place
+}
+
+/// Returns `true` for an empty host, `localhost` and loopback addresses, which mean this machine
+/// only.
+pub(crate) fn is_loopback(host: &str) -> bool {
+    host.is_empty()
+        || host.eq_ignore_ascii_case("localhost")
+        || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+}
+
+/// Returns `true` for addresses such as `0.0.0.0`, which are valid for listening, but not for
+/// dialling.
+pub(crate) fn is_wildcard(host: &str) -> bool {
+    host.parse::<IpAddr>().is_ok_and(|address| address.is_unspecified())
+}
+
+/// Finds out whether an IP address belongs to this machine. Sends nothing: a socket can only be
+/// bound to an address of this machine.
+fn locate_ip_address(address: IpAddr) -> HostLocation {
+    match UdpSocket::bind((address, 0)) {
+        Ok(_) => HostLocation::Here,
+        Err(error) if error.kind() == ErrorKind::AddrNotAvailable => HostLocation::Elsewhere,
+        Err(error) => HostLocation::Unknown(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lowest_limit_of_memory_counts() {
+        let root = tempfile::tempdir().expect("a directory");
+        let write = |path: &str, text: &str| {
+            let path = root.path().join(path);
+            fs::create_dir_all(path.parent().expect("a group")).expect("made");
+            fs::write(path, text).expect("written");
+        };
+        let limit = |groups| cgroup_memory_limit(groups, root.path());
+        assert_eq!(limit("0::/a/b\n"), None);
+        write("a/b/memory.max", "max\n");
+        assert_eq!(limit("0::/a/b\n"), None);
+        write("a/memory.max", "1000\n");
+        assert_eq!(limit("0::/a/b\n"), Some(1000));
+        write("memory/c/memory.limit_in_bytes", "900\n");
+        write("memory/memory.limit_in_bytes", "9223372036854771712\n");
+        assert_eq!(limit("5:cpu:/\n4:hugetlb,memory:/c\n0::/a\n"), Some(900));
+        assert_eq!(limit("4:memory:/elsewhere\n"), Some(9_223_372_036_854_771_712));
+        assert!(available_memory() > 1 << 20);
+    }
+
+    #[test]
+    fn what_needs_no_resolver() {
+        for host in ["", "localhost", "LocalHost", "127.0.0.1", "127.8.9.1", "::1"] {
+            assert_eq!(locate_host(host), HostLocation::Here, "{host:?}");
+        }
+        assert_eq!(locate_host(&hostname()), HostLocation::Here);
+        // No machine has an address in TEST-NET-1 (RFC 5737).
+        assert_eq!(locate_host("192.0.2.1"), HostLocation::Elsewhere);
+        assert!(is_wildcard("0.0.0.0") && is_wildcard("::") && !is_wildcard("10.0.0.1"));
+    }
+}

@@ -1,0 +1,243 @@
+//! Selection of this server's own entry in the list of members.
+//!
+//! Every member is started with the same list. The entry is the one with this server's port whose
+//! host is this machine. Exactly one has to match: it is better not to start than to take the wrong
+//! identity, or to wait to be added although the server is an initial member.
+
+use raftwright_protocol::Address;
+
+use crate::errors::Problem;
+use crate::host::machine::{HostLocation, is_loopback, is_wildcard};
+use crate::values::join_addresses;
+
+/// Names of the flags for the cluster and for the server's own address, which depend on the syntax
+/// of the command line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct FlagNames {
+    pub(crate) cluster: &'static str,
+    pub(crate) listen: &'static str,
+}
+
+pub(crate) const CLASSIC: FlagNames = FlagNames { cluster: "-c", listen: "-p" };
+pub(crate) const MODERN: FlagNames = FlagNames { cluster: "--cluster", listen: "--listen" };
+
+/// Role of this server when it starts for the first time: an initial member, or one that joins
+/// later.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Selection {
+    /// Initial member, with its entry in the list.
+    InitialMember(Address),
+    /// Not in the list: waits to be added under this address.
+    Joiner(Address),
+}
+
+impl Selection {
+    /// Returns the address by which the other members reach this server.
+    pub(crate) const fn address(&self) -> &Address {
+        let (Self::InitialMember(address) | Self::Joiner(address)) = self;
+        address
+    }
+}
+
+/// Returns the role of this server, with its address in `cluster` if it is an initial member.
+/// `place` returns the location of a host.
+pub(crate) fn find_own_address(
+    cluster: &[Address],
+    listen: &Address,
+    flags: FlagNames,
+    place: impl Fn(&str) -> HostLocation,
+) -> Result<Selection, Problem> {
+    check_initial_members(cluster, flags)?;
+    if !listen.is_hostless() && cluster.contains(listen) {
+        return Ok(Selection::InitialMember(listen.clone()));
+    }
+    let (mut here, mut doubtful) = (Vec::new(), Vec::new());
+    for entry in cluster.iter().filter(|entry| entry.port() == listen.port()) {
+        match place(entry.host().unwrap_or_default()) {
+            HostLocation::Here => here.push(entry),
+            HostLocation::Unknown(why) => doubtful.push(format!("{entry} ({why})")),
+            HostLocation::Elsewhere => {}
+        }
+    }
+    match here.as_slice() {
+        [entry] => Ok(Selection::InitialMember((*entry).clone())),
+        [] if doubtful.is_empty() => select_joining_server(cluster, listen, flags),
+        [] => Err(Problem::usage(format!(
+            "cannot tell whether {} '{listen}' is one of {}: {}",
+            flags.listen,
+            flags.cluster,
+            doubtful.join(", ")
+        ))
+        .hint(format!(
+            "use the exact address from {}: {} HOST:{}",
+            flags.cluster,
+            flags.listen,
+            listen.port()
+        ))),
+        several => {
+            let names: Vec<String> = several.iter().map(ToString::to_string).collect();
+            Err(Problem::usage(format!(
+                "{} '{listen}' selects {} entries of {}: {}",
+                flags.listen,
+                names.len(),
+                flags.cluster,
+                names.join(", ")
+            ))
+            .hint(format!("name one of them with its host: {} {}", flags.listen, names[0])))
+        }
+    }
+}
+
+/// Returns the role of a server that is not in the list of initial members and is added to the
+/// cluster later.
+fn select_joining_server(
+    cluster: &[Address],
+    listen: &Address,
+    flags: FlagNames,
+) -> Result<Selection, Problem> {
+    if is_wildcard(listen.host().unwrap_or_default()) {
+        return Err(Problem::usage(format!(
+            "{} '{listen}' is not an address that other members can connect to",
+            flags.listen
+        ))
+        .hint(format!(
+            "use the address that they connect to, and --bind for the local one: {} HOST:{} --bind \
+             {listen}",
+            flags.listen,
+            listen.port()
+        )));
+    }
+    let local_cluster = cluster.iter().all(|entry| is_loopback(entry.host().unwrap_or_default()));
+    if local_cluster == is_loopback(listen.host().unwrap_or_default()) {
+        return Ok(Selection::Joiner(listen.clone()));
+    }
+    let list = join_addresses(cluster);
+    if local_cluster {
+        return Err(Problem::usage(format!(
+            "{} '{listen}' cannot join: the members in {} ({list}) are reachable only on their own \
+             machine",
+            flags.listen, flags.cluster
+        ))
+        .hint("in a cluster on several machines, every address needs a host"));
+    }
+    Err(Problem::usage(format!(
+        "{} '{listen}' is not one of {list}; to join them, it needs a host that they can connect \
+         to",
+        flags.listen
+    ))
+    .hint(format!("{} HOST:{}", flags.listen, listen.port())))
+}
+
+/// Checks the list of initial members for errors that do not depend on this server.
+fn check_initial_members(cluster: &[Address], flags: FlagNames) -> Result<(), Problem> {
+    if let Some(entry) = cluster.iter().find(|entry| is_wildcard(entry.host().unwrap_or_default()))
+    {
+        return Err(Problem::usage(format!(
+            "{} has {entry}, which other members cannot connect to",
+            flags.cluster
+        ))
+        .hint(format!("use the host that the other members connect to: HOST:{}", entry.port())));
+    }
+    let hostless = cluster.iter().find(|entry| entry.is_hostless());
+    let remote = cluster.iter().find(|entry| !is_loopback(entry.host().unwrap_or_default()));
+    if let (Some(hostless), Some(remote)) = (hostless, remote) {
+        return Err(Problem::usage(format!(
+            "{} mixes {hostless}, which is reachable only on its own machine, with {remote}",
+            flags.cluster
+        ))
+        .hint(format!("add its host: HOST{hostless}")));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::values::{address, addresses};
+
+    /// Host `a` is this machine, also known as 10.0.0.1; `b` and `c` are others; `x` is unknown.
+    fn fake_host_location(host: &str) -> HostLocation {
+        match host {
+            "a" | "10.0.0.1" => HostLocation::Here,
+            "x" => HostLocation::Unknown("no such name".into()),
+            host if is_loopback(host) => HostLocation::Here,
+            _ => HostLocation::Elsewhere,
+        }
+    }
+
+    fn select_from_text(cluster: &str, listen: &str) -> Result<Selection, Problem> {
+        let cluster = addresses(cluster).expect("a list");
+        find_own_address(
+            &cluster,
+            &address(listen).expect("an address"),
+            CLASSIC,
+            fake_host_location,
+        )
+    }
+
+    #[test]
+    fn one_match_is_an_initial_member() {
+        let cases = [
+            (":9990,:9991,:9992", "9990", ":9990"),
+            (":9990, :9991 , 9992", ":9992", ":9992"),
+            (":9990,:9991", "localhost:9991", ":9991"),
+            ("localhost:9990,127.0.0.1:9991", "9991", "127.0.0.1:9991"),
+            ("a:9990,b:9990,c:9990", "9990", "a:9990"),
+            ("10.0.0.1:9990,10.0.0.2:9990", "9990", "10.0.0.1:9990"),
+            ("b:9990,c:9990", "b:9990", "b:9990"),
+            ("a:9990,x:9990", "9990", "a:9990"),
+            ("127.0.0.1:9990,127.0.0.2:9990", "127.0.0.2:9990", "127.0.0.2:9990"),
+            (":9990", "9990", ":9990"),
+        ];
+        for (cluster, listen, expected) in cases {
+            let expected = address(expected).expect("an address");
+            assert_eq!(
+                select_from_text(cluster, listen),
+                Ok(Selection::InitialMember(expected)),
+                "{cluster} {listen}"
+            );
+        }
+    }
+
+    #[test]
+    fn what_is_clearly_absent_joins() {
+        let cases = [
+            (":9990,:9991,:9992", "9993"),
+            (":9990,:9991", "127.0.0.1:9993"),
+            ("b:9990,c:9990", "a:9990"),
+            ("a:9990,b:9990", "a:9991"),
+        ];
+        for (cluster, listen) in cases {
+            let expected = address(listen).expect("an address");
+            assert_eq!(
+                select_from_text(cluster, listen),
+                Ok(Selection::Joiner(expected)),
+                "{cluster} {listen}"
+            );
+        }
+    }
+
+    #[test]
+    fn anything_else_is_refused_with_names() {
+        let cases = [
+            ("127.0.0.1:9990,127.0.0.2:9990", "9990", "2 entries of -c: 127.0.0.1:9990, 127.0.0.2"),
+            ("a:9990,10.0.0.1:9990,b:9990", "9990", "2 entries of -c: a:9990, 10.0.0.1:9990"),
+            ("x:9990,b:9990", "9990", "x:9990 (no such name)"),
+            ("b:9990,c:9990", "9990", "needs a host that they can connect to"),
+            (":9990,:9991", "a:9993", "reachable only on their own machine"),
+            (
+                ":9990,b:9990",
+                "9990",
+                "-c mixes :9990, which is reachable only on its own machine, with b",
+            ),
+            ("b:9990,c:9990", "0.0.0.0:9990", "is not an address that other members"),
+            ("0.0.0.0:9990,b:9990", "9990", "0.0.0.0:9990, which other members cannot"),
+        ];
+        for (cluster, listen, expected) in cases {
+            let problem = select_from_text(cluster, listen).expect_err(cluster);
+            assert_eq!(problem.exit.code(), 2, "{cluster} {listen}");
+            assert!(problem.what.contains(expected), "{}", problem.what);
+            assert!(problem.hint.is_some(), "{cluster} {listen}");
+        }
+    }
+}

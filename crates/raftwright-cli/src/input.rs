@@ -1,0 +1,149 @@
+//! Input of a command: from the command line, a file, or standard input.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+
+use crate::errors::Problem;
+use crate::exit::Exit;
+
+/// Maximum size of a message or value in bytes, as in the cluster.
+const BYTES_MAX: u64 = 16 << 20;
+
+/// Source of a message or value: the command line, a file or standard input.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum InputSource {
+    /// Bytes on the command line, unchanged. `by` is the name of the argument.
+    Given { by: &'static str, bytes: Vec<u8> },
+    /// Path of a file, read unchanged; `-` is standard input.
+    File(PathBuf),
+}
+
+impl InputSource {
+    /// Returns the word on the command line, or else the file. `-` is standard input in both cases.
+    pub(crate) fn of(by: &'static str, word: Option<OsString>, file: Option<PathBuf>) -> Self {
+        match word {
+            Some(word) if word != "-" => Self::Given { by, bytes: word.into_vec() },
+            Some(word) => Self::File(word.into()),
+            None => Self::File(file.unwrap_or_default()),
+        }
+    }
+
+    /// Returns the name of the source for error messages.
+    pub(crate) fn name(&self) -> String {
+        match self {
+            Self::Given { by, .. } => (*by).to_owned(),
+            Self::File(path) => path.display().to_string(),
+        }
+    }
+
+    /// Reads the bytes of a message or value from its source. `what` names them in errors, as in
+    /// "message" or "value".
+    pub(crate) fn load(self, what: &str) -> Result<Bytes, Problem> {
+        let bytes = match self {
+            Self::Given { bytes, .. } => bytes,
+            Self::File(path) => read_file_or_stdin(&path, what, BYTES_MAX)?,
+        };
+        if bytes.len() as u64 > BYTES_MAX {
+            return Err(too_large_problem(what, &format!("{} bytes", bytes.len()), BYTES_MAX));
+        }
+        Ok(bytes.into())
+    }
+}
+
+fn too_large_problem(what: &str, size: &str, limit: u64) -> Problem {
+    let limit = format!("{limit} bytes ({} MiB)", limit >> 20);
+    Problem::new(Exit::Refused, format!("the {what} has {size}, and the limit is {limit}"))
+        .hint(format!("nothing was sent; split the {what}"))
+}
+
+/// Reads a file, or standard input for `-`. Reads at most one byte more than `limit`, so that a
+/// wrong file name cannot fill the memory.
+pub(crate) fn read_file_or_stdin(path: &Path, what: &str, limit: u64) -> Result<Vec<u8>, Problem> {
+    let cannot = |error: io::Error| {
+        Problem::usage(format!("cannot read the {what} from {}: {error}", path.display()))
+    };
+    let source: Box<dyn Read> = if path == Path::new("-") {
+        Box::new(io::stdin().lock())
+    } else {
+        let file = File::open(path).map_err(cannot)?;
+        let metadata = file.metadata().map_err(cannot)?;
+        if metadata.is_file() && metadata.len() > limit {
+            return Err(too_large_problem(what, &format!("{} bytes", metadata.len()), limit));
+        }
+        Box::new(file)
+    };
+    let mut bytes = Vec::new();
+    source.take(limit + 1).read_to_end(&mut bytes).map_err(cannot)?;
+    if bytes.len() as u64 > limit {
+        return Err(too_large_problem(what, &format!("more than {limit} bytes"), limit));
+    }
+    Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    fn load_file_of_size(size: u64) -> Result<usize, Problem> {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("message");
+        let file = File::create(&path).expect("made");
+        file.set_len(size).expect("sized");
+        InputSource::File(path).load("message").map(|bytes| bytes.len())
+    }
+
+    #[test]
+    fn sizes() {
+        for size in [0, 1, 1 << 20, BYTES_MAX] {
+            assert_eq!(load_file_of_size(size), Ok(size as usize));
+        }
+        for size in [BYTES_MAX + 1, 17 << 20] {
+            let problem = load_file_of_size(size).expect_err("too large");
+            assert_eq!(problem.exit, Exit::Refused);
+            assert!(problem.what.contains(&size.to_string()), "{}", problem.what);
+        }
+    }
+
+    #[test]
+    fn bytes_stay_as_they_are() {
+        let raw = b"a\n'\"\\\xff\x00\r\n".to_vec();
+        let given = InputSource::Given { by: "-m", bytes: raw.clone() }.load("message");
+        assert_eq!(given, Ok(raw.clone().into()));
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("message");
+        fs::write(&path, &raw).expect("written");
+        assert_eq!(InputSource::File(path).load("message"), Ok(raw.into()));
+    }
+
+    #[test]
+    fn a_dash_is_standard_input() {
+        let of = |word: Option<&str>, file: Option<&str>| {
+            InputSource::of("VALUE", word.map(Into::into), file.map(Into::into))
+        };
+        for word in ["v", "-1", ""] {
+            assert_eq!(
+                of(Some(word), None),
+                InputSource::Given { by: "VALUE", bytes: word.into() }
+            );
+        }
+        assert_eq!(of(Some("-"), None), InputSource::File("-".into()));
+        assert_eq!(of(None, Some("f")), InputSource::File("f".into()));
+    }
+
+    #[test]
+    fn a_file_that_cannot_be_read_is_named() {
+        let dir = tempfile::tempdir().expect("a directory");
+        for path in [dir.path().join("absent"), dir.path().to_owned()] {
+            let problem = InputSource::File(path.clone()).load("message").expect_err("unreadable");
+            assert_eq!(problem.exit, Exit::Usage);
+            assert!(problem.what.contains(&path.display().to_string()), "{}", problem.what);
+        }
+    }
+}

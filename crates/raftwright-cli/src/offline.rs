@@ -1,0 +1,6 @@
+//! Work with data directories and snapshot files, without a server: code that `raft log`, `raft snapshot`
+//! and `raft recover` share.
+
+pub(crate) mod new_data_dir;
+pub(crate) mod open;
+pub(crate) mod snapshots;

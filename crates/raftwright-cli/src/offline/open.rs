@@ -1,0 +1,166 @@
+//! Opens logs and snapshots read-only, and describes why that fails.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::{fmt, fs, io};
+
+use raftwright_log::{
+    Disk, InspectError, Inspection, RealDisk, SnapshotError, SnapshotReader, Snapshots, inspect,
+    snapshots_of,
+};
+use raftwright_protocol::format::newest_format;
+use raftwright_protocol::{Index, Membership};
+use raftwright_server::Hosted;
+use raftwright_server::replica::Machine;
+use raftwright_server::storage::snapshots::restore_from_reader;
+use raftwright_store::{Answer, COMMANDS_VERSION, Keys, Only, Query, Range, Store};
+
+use crate::errors::{OTHER_STATE_MACHINE_HINT, Problem, TOO_OLD_HINT};
+use crate::exit::Exit;
+use crate::output::progress_line::ProgressLine;
+use crate::output::text;
+
+/// Opens a data directory read-only.
+pub(crate) fn open_dir_read_only(dir: &Path) -> Result<Arc<dyn Disk>, Problem> {
+    let disk = RealDisk::open_read_only(dir).map_err(|error| {
+        let absent = [io::ErrorKind::NotFound, io::ErrorKind::NotADirectory];
+        let exit = if absent.contains(&error.kind()) { Exit::NotFound } else { Exit::Io };
+        Problem::new(exit, format!("{}: no log there: {error}", dir.display()))
+    })?;
+    Ok(Arc::new(disk))
+}
+
+/// Reads the whole log in a data directory.
+pub(crate) fn inspect_log(dir: &Path, disk: &Arc<dyn Disk>) -> Result<Inspection, Problem> {
+    let mut meter = ProgressLine::new("reading");
+    let inspected = inspect(disk, &mut |progress| meter.show(progress));
+    meter.clear();
+    inspected.map_err(|error| missing_log_problem(dir, &error))
+}
+
+/// Describes why a directory has no log to read, with a hint where one may be.
+pub(crate) fn missing_log_problem(dir: &Path, error: &InspectError) -> Problem {
+    match error {
+        InspectError::Refused(refusal) => Problem::of_log(refusal),
+        InspectError::New { .. } => Problem::new(Exit::NotFound, error.to_string()),
+        InspectError::Absent { .. } => {
+            let problem = Problem::new(Exit::NotFound, error.to_string());
+            match data_dirs_in(dir) {
+                None => problem.hint("the default data directory is ~/.goraft/HOSTNAME_PORT"),
+                Some(dirs) => problem.hint(format!("data directories in it: {dirs}")),
+            }
+        }
+    }
+}
+
+/// Returns the data directories in `dir`, because a user may name `~/.goraft` instead of one of
+/// them.
+fn data_dirs_in(dir: &Path) -> Option<String> {
+    let mut found: Vec<String> = fs::read_dir(dir)
+        .ok()?
+        .flatten()
+        .filter(|entry| entry.path().join("NODE").exists())
+        .map(|entry| entry.path().display().to_string())
+        .collect();
+    found.sort();
+    (!found.is_empty()).then(|| found.join(", "))
+}
+
+/// Opens the snapshots of a data directory read-only.
+pub(crate) fn open_snapshots(dir: &Path) -> Result<Snapshots, Problem> {
+    let disk = open_dir_read_only(dir)?;
+    let (_, snapshots) = snapshots_of(&disk).map_err(|error| missing_log_problem(dir, &error))?;
+    Ok(snapshots)
+}
+
+pub(crate) fn no_snapshot_problem(dir: &Path) -> Problem {
+    Problem::new(Exit::NotFound, format!("{}: there is no snapshot yet", dir.display()))
+        .hint("to take one: raft snapshot now --endpoints 'ITS ADDRESS'")
+}
+
+pub(crate) fn split_file_path(file: &Path) -> Result<(&Path, String), Problem> {
+    let name = file.file_name().and_then(|name| name.to_str());
+    let Some(name) = name.filter(|_| !file.is_dir()) else {
+        return Err(Problem::usage(format!("'{}' is not a file name", file.display())));
+    };
+    let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty());
+    Ok((parent.unwrap_or(Path::new(".")), name.to_owned()))
+}
+
+/// Opens a saved snapshot.
+pub(crate) fn open_saved(file: &Path) -> Result<SnapshotReader, Problem> {
+    let (parent, name) = split_file_path(file)?;
+    let absent = |error| {
+        let what = format!("{}: no snapshot there: {error}", file.display());
+        Problem::new(Exit::NotFound, what)
+    };
+    file.metadata().map_err(absent)?;
+    let disk: Arc<dyn Disk> = Arc::new(RealDisk::open_read_only(parent).map_err(absent)?);
+    Snapshots::open_saved(disk, &name).map_err(|error| snapshot_problem(&error))
+}
+
+/// Describes an error of a snapshot file, with the next step.
+pub(crate) fn snapshot_problem(error: &SnapshotError) -> Problem {
+    let (exit, hint) = match error {
+        SnapshotError::Damaged { .. } => (
+            Exit::Damaged,
+            "use another copy of the snapshot; to list those in a data directory: raft snapshot ls \
+             DIR",
+        ),
+        SnapshotError::TooOld { .. } => (Exit::TooNew, TOO_OLD_HINT),
+        SnapshotError::TooNew { .. } | SnapshotError::Unusable { .. } => {
+            (Exit::TooNew, "use the program version that wrote it, or a newer one")
+        }
+        SnapshotError::OtherCluster { .. } => {
+            (Exit::Identity, "remove this file: it belongs to another data directory")
+        }
+        SnapshotError::OtherStateMachine(_) => (Exit::Identity, OTHER_STATE_MACHINE_HINT),
+        SnapshotError::NoSpace { .. } => (Exit::Io, "free some disk space, or use another disk"),
+        SnapshotError::Io { .. } => (Exit::Io, "check that it exists, and its permissions"),
+    };
+    Problem::new(exit, error.to_string()).hint(hint)
+}
+
+/// Reads a whole snapshot into a new state machine.
+pub(crate) fn load_state_machine(reader: &SnapshotReader) -> Result<Machine, Problem> {
+    let mut machine =
+        Machine::new(Box::new(Hosted::new(Store::default)), Index(u64::MAX), Membership::default())
+            .with_newest_format(newest_format(COMMANDS_VERSION));
+    restore_from_reader(reader, &mut machine).map_err(|error| snapshot_problem(&error))?;
+    Ok(machine)
+}
+
+/// Numbers of items that the state machine in a snapshot contains.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ItemCounts {
+    pub(crate) messages: u64,
+    pub(crate) keys: u64,
+    pub(crate) revision: u64,
+    pub(crate) sessions: usize,
+}
+
+impl ItemCounts {
+    pub(crate) fn of(machine: &Machine) -> Self {
+        let ask = |query: Query| Answer::decode(&machine.query(&query.encode()));
+        let messages = match ask(Query::Count) {
+            Ok(Answer::Count(count)) => count,
+            _ => 0,
+        };
+        let keys = Keys::prefix(Vec::new());
+        let range = Range { keys, revision: 0, limit: 0, only: Only::Count };
+        let (keys, revision) = match ask(Query::Range(range)) {
+            Ok(Answer::Range { revision, found }) => (found.count, revision),
+            _ => (0, 0),
+        };
+        Self { messages, keys, revision, sessions: machine.sessions().count() }
+    }
+}
+
+impl fmt::Display for ItemCounts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let count = |number: u64, what| {
+            text::format_count(usize::try_from(number).unwrap_or(usize::MAX), what)
+        };
+        write!(f, "{} and {}", count(self.messages, "message"), count(self.keys, "key"))
+    }
+}

@@ -1,0 +1,110 @@
+//! Snapshots of a log, and the consequences of damaged ones.
+
+use std::path::Path;
+
+use raftwright_log::{InspectedSnapshot, Inspection};
+use serde_json::{Value, json};
+
+use super::open::missing_log_problem;
+use crate::errors::Problem;
+use crate::exit::Exit;
+use crate::output::Table;
+use crate::output::progress_line::ProgressLine;
+use crate::output::text;
+
+/// Reads all snapshots of the log completely, to find damage.
+pub(crate) fn check_snapshots(inspection: &mut Inspection, dir: &Path) -> Result<(), Problem> {
+    let mut meter = ProgressLine::new("reading");
+    let read = inspection.read_snapshots(&mut |progress| meter.show(progress));
+    meter.clear();
+    read.map_err(|error| missing_log_problem(dir, &error))
+}
+
+/// Returns a table with a row for each snapshot in a data directory, in the given order.
+pub(crate) fn snapshot_table(snapshots: &[InspectedSnapshot]) -> Table {
+    let mut table = Table::new(&["snapshot", "size", "parts", "state"]);
+    for row in snapshots {
+        let (size, parts) = match &row.fault {
+            Some(_) if row.bytes == 0 => ("-".into(), "-".into()),
+            _ => (text::format_size(row.bytes), row.parts.to_string()),
+        };
+        table.add_row(vec![row.id.to_string(), size, parts, snapshot_state(row)]);
+    }
+    table
+}
+
+fn snapshot_state(row: &InspectedSnapshot) -> String {
+    match &row.fault {
+        Some(fault) => fault.to_string(),
+        // Only the beginning and the end of the file were checked for this table.
+        None if row.held => "header and end are intact".into(),
+        None => "not installed".into(),
+    }
+}
+
+pub(crate) fn snapshot_objects(inspection: &Inspection) -> Vec<Value> {
+    inspection.snapshots.iter().map(snapshot_object).collect()
+}
+
+/// Returns a snapshot as a JSON object.
+pub(crate) fn snapshot_object(row: &InspectedSnapshot) -> Value {
+    json!({
+        "file": row.file.display().to_string(),
+        "index": row.id.index.0,
+        "term": row.id.term.0,
+        "bytes": row.bytes,
+        "parts": row.parts,
+        "serves": row.is_usable(),
+        "fault": row.fault.as_ref().map(ToString::to_string),
+    })
+}
+
+/// Returns the number of intact snapshots, as in `; 2 intact snapshots`, or an empty string.
+pub(crate) fn describe_intact_snapshots(inspection: &Inspection) -> String {
+    match inspection.snapshots.iter().filter(|row| row.is_usable()).count() {
+        0 => String::new(),
+        count => format!("; {}", text::format_count(count, "intact snapshot")),
+    }
+}
+
+/// Describes each damaged snapshot and its consequences.
+pub(crate) fn describe_damaged_snapshots(inspection: &Inspection) -> Vec<String> {
+    let damaged = inspection.snapshots.iter().filter_map(|row| Some((row, row.fault.as_ref()?)));
+    let fact = |(row, fault): (&InspectedSnapshot, _)| {
+        format!(
+            "snapshot {} is unusable: {fault}. {}",
+            row.id,
+            describe_consequence(inspection, row)
+        )
+    };
+    damaged.map(fact).collect()
+}
+
+fn describe_consequence(inspection: &Inspection, damaged: &InspectedSnapshot) -> String {
+    let serving = inspection.snapshots.iter().find(|row| row.is_usable());
+    match serving {
+        _ if !damaged.held => "It was never installed, and nothing depends on it".into(),
+        Some(other) => format!(
+            "No data is lost: the snapshot at {} and the log after it contain the same data",
+            other.id
+        ),
+        None if inspection.log.start.index.0 == 0 => {
+            "No data is lost: the log still has all entries".into()
+        }
+        None => {
+            "No other snapshot can replace it: a server does not start with this directory".into()
+        }
+    }
+}
+
+/// Returns an error if a snapshot is damaged. The log is intact, but the disk may be faulty.
+pub(crate) fn check_snapshots_intact(inspection: &Inspection) -> Result<(), Problem> {
+    let damaged = inspection.snapshots.iter().filter(|row| row.fault.is_some()).count();
+    if damaged == 0 {
+        return Ok(());
+    }
+    let of = text::format_count(inspection.snapshots.len(), "snapshot");
+    let what = format!("damaged: {damaged} of {of}; the log is intact, and a server can start");
+    Err(Problem::failed_check(Exit::NotFound, what)
+        .hint("check the disk, then take a new snapshot: raft snapshot now"))
+}

@@ -1,0 +1,123 @@
+//! Formatting of bytes, sizes and members for people.
+
+use raftwright_protocol::{Membership, NodeId};
+
+/// Maximum number of characters of a host name with a port.
+const ADDRESS_CHARACTERS_MAX: usize = 262;
+
+/// Formats a size, as in `512 B`, `64 KiB` or `1.5 MiB`.
+pub(crate) fn format_size(bytes: u64) -> String {
+    let units = ["KiB", "MiB", "GiB", "TiB"];
+    if bytes < 1024 {
+        return format!("{bytes} B");
+    }
+    // In tenths, rounded down, so that the result is never `1024.0 KiB`.
+    let mut tenths = bytes.saturating_mul(10) / 1024;
+    let mut unit = 0;
+    while tenths >= 10_240 && unit + 1 < units.len() {
+        tenths /= 1024;
+        unit += 1;
+    }
+    let unit = units[unit];
+    match tenths % 10 {
+        0 => format!("{} {unit}", tenths / 10),
+        tenth => format!("{}.{tenth} {unit}", tenths / 10),
+    }
+}
+
+/// Returns each member's id and address, as in `n1 :9990`.
+pub(crate) fn format_members(membership: &Membership) -> Vec<String> {
+    let name = |id: &NodeId, address: &str| {
+        let role = if membership.voters.contains(id) { "" } else { " (no vote)" };
+        format!("{id} {}{role}", escape_for_terminal(address.as_bytes(), ADDRESS_CHARACTERS_MAX))
+    };
+    membership.members.iter().map(|(id, member)| name(id, &member.address)).collect()
+}
+
+/// Returns text that has no effect on a terminal: control characters, invisible characters and
+/// invalid UTF-8 are written as escapes, a backslash as two. The result has at most `max`
+/// characters, followed by an ellipsis if the text is longer.
+pub(crate) fn escape_for_terminal(bytes: &[u8], max: usize) -> String {
+    let (mut text, mut left) = (String::new(), max);
+    for chunk in bytes.utf8_chunks() {
+        let mut valid = chunk.valid();
+        while let Some(first) = valid.chars().next() {
+            // Most text is plain and may be long, so it is copied in one piece.
+            let plain = valid.bytes().position(|byte| !is_plain(byte)).unwrap_or(valid.len());
+            let (taken, piece) = match (plain, first) {
+                (0, '\'' | '"') => (1, first.to_string()),
+                (0, _) => (first.len_utf8(), first.escape_debug().collect()),
+                (plain, _) if plain > left => return text + &valid[..left] + "…",
+                (plain, _) => (plain, valid[..plain].to_owned()),
+            };
+            let Some(rest) = left.checked_sub(piece.chars().count()) else { return text + "…" };
+            (left, valid) = (rest, &valid[taken..]);
+            text.push_str(&piece);
+        }
+        for byte in chunk.invalid() {
+            let Some(rest) = left.checked_sub(4) else { return text + "…" };
+            left = rest;
+            text.push_str(&format!("\\x{byte:02x}"));
+        }
+    }
+    text
+}
+
+/// Returns `true` for a printable ASCII character, except quotes and backslashes.
+const fn is_plain(byte: u8) -> bool {
+    matches!(byte, b' '..=b'~') && !matches!(byte, b'\'' | b'"' | b'\\')
+}
+
+/// Formats a number of things, as in `1 segment` or `2 segments`.
+pub(crate) fn format_count(number: usize, what: &str) -> String {
+    if number == 1 { format!("1 {what}") } else { format!("{number} {what}s") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nothing_reaches_the_terminal_but_text() {
+        let cases: [(&[u8], &str); 8] = [
+            (b"I like beer.", "I like beer."),
+            ("Prost, Größe 🍺".as_bytes(), "Prost, Größe 🍺"),
+            (b"it's \"quoted\"", "it's \"quoted\""),
+            (b"a\nb\r\tc\0", "a\\nb\\r\\tc\\0"),
+            (b"\x1b[31mred\x1b[0m\x07", "\\u{1b}[31mred\\u{1b}[0m\\u{7}"),
+            ("\u{202e}gnihton\u{200b}\u{9b}".as_bytes(), "\\u{202e}gnihton\\u{200b}\\u{9b}"),
+            (b"\xff\xfea\xe2\x82", "\\xff\\xfea\\xe2\\x82"),
+            (b"C:\\n", "C:\\\\n"),
+        ];
+        for (bytes, text) in cases {
+            assert_eq!(escape_for_terminal(bytes, 100), text);
+        }
+        assert_eq!(escape_for_terminal(b"beer", 4), "beer");
+        assert_eq!(escape_for_terminal(b"beers", 4), "beer…");
+        assert_eq!(escape_for_terminal(b"\xff\xff", 7), "\\xff…");
+        assert_eq!(escape_for_terminal(b"\xff\xff", 8), "\\xff\\xff");
+        assert_eq!(
+            (format_count(0, "segment"), format_count(1, "segment")),
+            ("0 segments".into(), "1 segment".into())
+        );
+    }
+
+    #[test]
+    fn sizes() {
+        let cases = [
+            (0, "0 B"),
+            (1023, "1023 B"),
+            (1024, "1 KiB"),
+            (1536, "1.5 KiB"),
+            (65536, "64 KiB"),
+            ((1 << 20) - 1, "1023.9 KiB"),
+            (1 << 20, "1 MiB"),
+            (64 << 20, "64 MiB"),
+            (5 << 40, "5 TiB"),
+            (5 << 50, "5120 TiB"),
+        ];
+        for (bytes, text) in cases {
+            assert_eq!(format_size(bytes), text);
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! Parsers for the values of options.
+
+use std::time::Duration;
+
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use raftwright_protocol::{Address, Consistency, MemberName, NodeId};
+
+use crate::errors::Problem;
+
+/// List of addresses in one argument. With `Vec` in its place, the parser would expect several.
+pub type Addresses = Vec<Address>;
+
+/// Maximum duration. It is longer than any useful timeout, and can safely be added to a point in
+/// time.
+const DURATION_MAX: Duration = Duration::from_secs(366 * 86_400);
+
+/// Parses a duration above zero, as in `5s`, `300ms` or `1m30s`.
+pub fn duration(text: &str) -> Result<Duration, String> {
+    let parsed = text.parse::<jiff::SignedDuration>().ok();
+    match parsed.and_then(|signed| Duration::try_from(signed).ok()) {
+        Some(duration) if duration > DURATION_MAX => Err("must be at most a year".into()),
+        Some(duration) if !duration.is_zero() => Ok(duration),
+        _ => Err("must be a duration above zero, such as 5s, 300ms or 1m30s".into()),
+    }
+}
+
+/// Parses an interval: seconds, as in `2` or `0.5`, or a duration with a unit.
+pub fn parse_interval(text: &str) -> Result<Duration, String> {
+    let seconds = text.parse().ok().map(Duration::try_from_secs_f64);
+    let interval = match seconds {
+        Some(seconds) => seconds.map_err(|error| error.to_string())?,
+        None => duration(text)?,
+    };
+    if (Duration::from_millis(100)..=Duration::from_secs(86_400)).contains(&interval) {
+        Ok(interval)
+    } else {
+        Err("must be between 0.1 seconds and a day".into())
+    }
+}
+
+/// Parses an election timeout. Below 50 ms, ordinary delays of a machine would look like a failed
+/// leader.
+pub fn election_timeout(text: &str) -> Result<Duration, String> {
+    let timeout = duration(text)?;
+    if (Duration::from_millis(50)..=Duration::from_secs(60)).contains(&timeout) {
+        Ok(timeout)
+    } else {
+        Err("must be between 50ms and 60s, and the same on all members".into())
+    }
+}
+
+/// Parses a number of bytes above zero, as in `4096`, `64KiB`, `256MiB`, `1GiB` or `1TiB`.
+pub fn parse_byte_size(text: &str) -> Result<u64, String> {
+    let at = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    let (number, unit) = text.split_at(at);
+    let factor = match unit.trim() {
+        "" | "B" => Some(1),
+        "KiB" => Some(1 << 10),
+        "MiB" => Some(1 << 20),
+        "GiB" => Some(1 << 30),
+        "TiB" => Some(1 << 40),
+        _ => None,
+    };
+    let number = number.parse::<u64>().ok().filter(|number| *number > 0);
+    number
+        .zip(factor)
+        .and_then(|(number, factor)| number.checked_mul(factor))
+        .ok_or_else(|| "must be a size such as 4096, 64KiB, 256MiB, 1GiB or 1TiB".into())
+}
+
+/// Parses one address.
+pub fn address(text: &str) -> Result<Address, String> {
+    text.trim().parse::<Address>().map_err(|error| error.to_string())
+}
+
+/// Parses a list of addresses, as in `a, b,c`. It must not be empty, or contain an address twice.
+pub fn addresses(text: &str) -> Result<Vec<Address>, String> {
+    let mut list = Vec::new();
+    for part in text.split(',') {
+        let parsed = address(part)?;
+        if list.contains(&parsed) {
+            return Err(format!("{parsed} is listed twice"));
+        }
+        list.push(parsed);
+    }
+    Ok(list)
+}
+
+/// Parses a URL that has a scheme, a host and a port, and nothing else.
+pub(crate) fn parse_client_url(text: &str) -> Result<String, String> {
+    let rest = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));
+    match rest.map(str::parse::<Address>) {
+        Some(Ok(address)) if !address.is_hostless() => Ok(text.to_owned()),
+        _ => Err("write it as http://HOST:PORT or https://HOST:PORT".into()),
+    }
+}
+
+/// Parses the name of a member. etcd clients write lists such as `a=URL,b=URL`.
+pub(crate) fn parse_member_name(text: &str) -> Result<String, String> {
+    let is_allowed = |c: char| c.is_ascii_graphic() && c != ',' && c != '=';
+    match (1..=255).contains(&text.len()) && text.chars().all(is_allowed) {
+        true => Ok(text.to_owned()),
+        false => Err("a name has 1 to 255 ASCII characters, and no space, comma or =".into()),
+    }
+}
+
+/// Joins addresses for a flag, as in `:9990,:9991`.
+pub fn join_addresses(addresses: &[Address]) -> String {
+    addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+}
+
+/// Parses the value of an environment variable that replaces a flag without a value.
+pub fn parse_boolean_variable(text: &str) -> Result<bool, String> {
+    match text {
+        "1" | "true" | "yes" => Ok(true),
+        "0" | "false" | "no" => Ok(false),
+        _ => Err("must be true or false".to_owned()),
+    }
+}
+
+/// Parses a member's address or id, as in `:9993` or `n3`.
+pub fn parse_member(text: &str) -> Result<MemberName, Problem> {
+    if let Some(id) = text.strip_prefix('n').and_then(|digits| digits.parse().ok()) {
+        return Ok(MemberName::Id(NodeId(id)));
+    }
+    let parsed = address(text).map(|address| MemberName::Address(address.to_string()));
+    parsed.map_err(|why| Problem::usage(format!("{why}; a member id looks like n3")))
+}
+
+/// Returns a parser whose errors begin with the name of the argument.
+pub(crate) fn named<T>(
+    name: &'static str,
+    parse: fn(&str) -> Result<T, String>,
+) -> impl Fn(&str) -> Result<T, Problem> + Clone {
+    move |text| parse(text).map_err(|why| Problem::usage(format!("{name}: {why}")))
+}
+
+/// Returns the parser for the consistency of reads.
+pub fn consistency_parser() -> impl TypedValueParser<Value = Consistency> {
+    PossibleValuesParser::new(["linearizable", "local"]).map(|name| match name.as_str() {
+        "local" => Consistency::Local,
+        _ => Consistency::Linearizable,
+    })
+}

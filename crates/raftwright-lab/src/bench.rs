@@ -1,0 +1,213 @@
+//! `raft bench`: measures how fast a cluster appends, puts and gets, and the work of the servers
+//! for it.
+//!
+//! The requests are ordinary ones: a write is synced on a majority before it is answered. The
+//! servers' counters come from their status, as the difference between two status requests. They
+//! are divided by the entries committed between these requests, so that the servers need not be
+//! asked at the same instant; or by the answers, if there are gets.
+
+mod cost;
+mod load;
+mod load_args;
+mod plot;
+mod report;
+mod requests;
+mod tally;
+
+use std::io::{IsTerminal, Write};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::time::{Duration, Instant};
+use std::{io, process};
+
+use clap::Args;
+use raftwright_cli::Context;
+use raftwright_cli::client::{ClientArgs, ClientConfig};
+use raftwright_cli::errors::{Problem, READ};
+use raftwright_cli::exit::Exit;
+use raftwright_cli::host::datadir;
+use raftwright_cli::host::machine;
+use raftwright_cli::host::signals;
+use raftwright_cli::output::Printer;
+use raftwright_cli::values::address;
+use raftwright_protocol::{Address, MembersView};
+
+use crate::dev::BackgroundCluster;
+use cost::{ServerStatus, server_costs};
+use load::Generator;
+use load_args::Load;
+use report::BenchReport;
+use requests::Requests;
+use tally::{Summary, Tally};
+
+const LOCAL_SERVERS: usize = 3;
+
+/// Maximum time until a new cluster has its first leader.
+const READY_MAX: Duration = Duration::from_secs(20);
+
+/// Interval between updates of the progress line.
+const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+
+#[derive(Debug, PartialEq, Args)]
+pub(crate) struct BenchArgs {
+    /// Start three servers for the measurement, instead of using --endpoints
+    #[arg(long)]
+    local: bool,
+    /// With --local: data directory of these servers [default: a fresh temporary directory]
+    #[arg(long, value_name = "DIR", requires = "local")]
+    dir: Option<PathBuf>,
+    #[command(flatten)]
+    load: Load,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+impl BenchArgs {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let (mut config, output) = (self.client.load(context)?, &context.output);
+        let cluster = match self.local {
+            true => Some(BackgroundCluster::start(self.dir.as_deref(), LOCAL_SERVERS, output)?),
+            false => None,
+        };
+        if let Some(cluster) = &cluster {
+            config.endpoints = cluster.addresses();
+            if datadir::is_in_memory(cluster.dir()) {
+                output.write_note(&format!(
+                "warning: {} is in memory (tmpfs), where syncs are free; for realistic results, \
+                 use a directory on a disk: --dir DIR",
+                cluster.dir().display()
+            ));
+            }
+        }
+        let stop = stop_on_signal()?;
+        let view = ask_members_when_ready(&config, self.local)?;
+        let report = run_load_and_measure(&self.load, &config, &view, &stop, output)?;
+        drop(cluster);
+        report.write(output)
+    }
+}
+
+/// Returns the members of the cluster to be measured. A new local cluster first needs time to elect
+/// a leader.
+fn ask_members_when_ready(config: &ClientConfig, local: bool) -> Result<MembersView, Problem> {
+    let timeout = if local { config.timeout.or(Some(READY_MAX)) } else { config.timeout };
+    let client = ClientConfig { timeout, ..config.clone() }.client_without_notices()?;
+    let view = client.members().wait();
+    view.map_err(|error| config.problem(&error, READ))
+}
+
+fn addresses_leader_first(view: &MembersView) -> Vec<Address> {
+    let (leader, others): (Vec<_>, Vec<_>) = view.members.iter().partition(|row| row.leader);
+    leader.iter().chain(&others).filter_map(|row| address(&row.address).ok()).collect()
+}
+
+/// Runs the benchmark's load, and reads the servers' status at the beginning and the end of the
+/// measurement.
+fn run_load_and_measure(
+    load: &Load,
+    config: &ClientConfig,
+    view: &MembersView,
+    stop: &Receiver<()>,
+    output: &Printer,
+) -> Result<BenchReport, Problem> {
+    let (members, requests) = (addresses_leader_first(view), Requests::new(load));
+    if load.work.gets() {
+        load::write_all_keys(load, &requests, config.timeout.unwrap_or(load::TIMEOUT), &members)
+            .map_err(|error| config.problem(&error, "prepared"))?;
+    }
+    let looked_at = cost::members_that_answer(&members)?;
+    let tally = Arc::new(Tally::new());
+    let generator = Generator::start(load, requests, config, members.clone(), Arc::clone(&tally))
+        .map_err(|error| Problem::of_thread(&error))?;
+    let mut progress = BenchProgress::new(&tally);
+    let begin = Instant::now();
+    let mut interrupted = progress.wait_until(begin + load.warm_up, stop, "warm-up");
+    let before = ServerStatus::request_all(&looked_at)?;
+    let worked = machine::processor_time();
+    tally.measure_from_now();
+    let until = Instant::now() + load.duration;
+    interrupted = interrupted || progress.wait_until(until, stop, "measuring");
+    tally.end_now();
+    let worked = machine::processor_time() - worked;
+    let after = ServerStatus::request_all(&looked_at)?;
+    progress.clear();
+    generator.wait_for_last_answers();
+    let summary = tally.summary();
+    if summary.done == 0 {
+        let what = summary.first_failure.unwrap_or_else(|| "no request was answered".into());
+        return Err(Problem::new(Exit::NotSent, format!("nothing was measured: {what}")));
+    }
+    if interrupted {
+        output.write_note("interrupted: these are the results until then");
+    }
+    let answers = load.work.gets().then_some(summary.done);
+    Ok(BenchReport {
+        load: load.clone(),
+        asked: members.first().map(ToString::to_string).unwrap_or_default(),
+        costs: server_costs(view, &before, &after, answers),
+        worked,
+        summary,
+    })
+}
+
+/// Ends the benchmark's measurement on the first signal, and the program on the second.
+fn stop_on_signal() -> Result<Receiver<()>, Problem> {
+    let (sender, stop) = mpsc::channel();
+    let on_signal = move |number| {
+        if number > 1 || sender.send(()).is_err() {
+            process::exit(Exit::Interrupted.code().into());
+        }
+    };
+    signals::watch_signals(on_signal)?;
+    Ok(stop)
+}
+
+/// Progress line of the benchmark on a terminal, which is overwritten each time.
+struct BenchProgress<'a> {
+    tally: &'a Tally,
+    wanted: bool,
+}
+
+impl<'a> BenchProgress<'a> {
+    fn new(tally: &'a Tally) -> Self {
+        Self { tally, wanted: io::stderr().is_terminal() }
+    }
+
+    /// Shows the benchmark's progress until `until`. Returns `true` if it was interrupted.
+    fn wait_until(&mut self, until: Instant, stop: &Receiver<()>, what: &str) -> bool {
+        loop {
+            let now = Instant::now();
+            let left = until.saturating_duration_since(now);
+            if left.is_zero() {
+                return false;
+            }
+            match stop.recv_timeout(left.min(PROGRESS_EVERY)) {
+                Err(RecvTimeoutError::Timeout) => {}
+                Ok(()) | Err(RecvTimeoutError::Disconnected) => return true,
+            }
+            self.show(what, &self.tally.take_interval_summary(), now.elapsed(), until);
+        }
+    }
+
+    fn show(&self, what: &str, interval: &Summary, over: Duration, until: Instant) {
+        if self.wanted {
+            let left = until.saturating_duration_since(Instant::now()).as_secs_f64().ceil();
+            let rate = interval.done as f64 / over.as_secs_f64();
+            let latency = &interval.latency;
+            // Standard error may be closed.
+            let _ = write!(
+                io::stderr(),
+                "\r\x1b[K{what}, {left:.0} s left: {rate:.0} ops/s, p50 {}, p99 {}",
+                plot::format_micros(latency.value_at_quantile(0.5)),
+                plot::format_micros(latency.value_at_quantile(0.99)),
+            );
+        }
+    }
+
+    fn clear(&self) {
+        if self.wanted {
+            let _ = write!(io::stderr(), "\r\x1b[K");
+        }
+    }
+}

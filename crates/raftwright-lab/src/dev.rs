@@ -1,0 +1,172 @@
+//! `raft dev`: runs a test cluster of real servers on this machine.
+//!
+//! Each server is a child process of this program's own executable, with a real data directory, in
+//! a process group of its own so that Ctrl-C reaches only this process. All servers end with this
+//! process, however it ends: their standard input is a pipe that it holds, and the system closes
+//! that.
+//!
+//! One thread manages the cluster and handles events one by one: output and end of the servers,
+//! keys, signals, and requests from other terminals.
+
+mod background;
+mod children;
+mod cluster;
+mod cluster_dir;
+pub(crate) mod control;
+mod event;
+mod faults;
+mod leader_tracker;
+mod remote;
+mod shell;
+mod show;
+
+use std::path::PathBuf;
+use std::process;
+use std::sync::mpsc::{self, Sender};
+use std::time::Duration;
+
+use axum::Router;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
+use axum::routing::post;
+use clap::Args;
+use raftwright_cli::Context;
+use raftwright_cli::errors::Problem;
+use raftwright_cli::exit::Exit;
+use raftwright_cli::host::datadir;
+use raftwright_cli::host::signals;
+use raftwright_cli::output::Printer;
+use raftwright_cli::output::terminal::{self, Interactive};
+use raftwright_cli::values::election_timeout;
+use raftwright_cli::{answers, serve_with_api};
+use raftwright_http as http;
+use raftwright_protocol::Address;
+
+use cluster::DevCluster;
+use cluster_dir::ClusterDir;
+use control::ControlSocket;
+use event::DevEvent;
+
+pub(crate) use background::BackgroundCluster;
+
+/// Difference between the first server's port and the first port that is tried for the live page.
+const PAGE_ABOVE: u16 = 10_000;
+const PAGE_PORTS: usize = 100;
+
+#[derive(Debug, PartialEq, Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub(crate) struct DevArgs {
+    #[command(subcommand)]
+    command: Option<remote::DevCommand>,
+    /// Number of servers, 1 to 7
+    #[arg(short, long, value_name = "N", default_value_t = 3,
+          value_parser = clap::value_parser!(u8).range(1..=7))]
+    nodes: u8,
+    /// Keep the data in this directory, and continue with existing data [default: a fresh temporary
+    /// directory]
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Election timeout of the servers
+    #[arg(long, value_name = "TIME", default_value = "500ms", value_parser = election_timeout)]
+    election_timeout: Duration,
+}
+
+impl DevArgs {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        match &self.command {
+            Some(command) => command.run(&context.output),
+            None => run_cluster(&self, &context.output),
+        }
+    }
+}
+
+/// Runs a local cluster until the user stops it or no server is left.
+fn run_cluster(args: &DevArgs, output: &Printer) -> Result<(), Problem> {
+    if output.format.is_json() {
+        return Err(Problem::usage("raft dev has no JSON output")
+            .hint("to list its servers: raft dev ls -o json; to start a single one: raft server"));
+    }
+    let mut cluster_dir =
+        ClusterDir::open_or_create(args.dir.as_deref(), args.nodes.into(), output)?;
+    let (sender, events) = mpsc::channel();
+    cluster_dir.page = serve_live_page(&cluster_dir.addresses, sender.clone(), output);
+    cluster_dir.reserve_etcd_port();
+    if datadir::is_in_memory(&cluster_dir.dir) {
+        output.write_note(&format!(
+            "warning: {} is in memory (tmpfs): a power cut deletes the data; to use a disk: --dir \
+             DIR",
+            cluster_dir.dir.display()
+        ));
+    }
+    stop_on_signal(sender.clone())?;
+    let control = ControlSocket::listen(sender.clone())
+        .inspect_err(|error| {
+            output.write_note(&format!("other terminals cannot control this cluster: {error}"));
+        })
+        .ok();
+    let remembered = cluster_dir.save_state(control.as_ref().map(|control| &*control.socket));
+    let socket = control.as_ref().map(|control| control.socket.clone());
+    let (on_key, timeout) = (sender.clone(), args.election_timeout);
+    let mut cluster = DevCluster::new(cluster_dir, socket, timeout, *output, sender);
+    let keys = Interactive::keys(move |key| {
+        if let Some(key) = key {
+            drop(on_key.send(DevEvent::Key(key)));
+        }
+    });
+    let done = remembered
+        .and_then(|()| cluster.start_all_servers())
+        .and_then(|()| cluster.handle_events(&events, keys.is_some()));
+    drop((keys, control));
+    cluster.stop_all_servers();
+    done
+}
+
+/// Serves the live page of the local cluster from this process, which outlives every server.
+fn serve_live_page(
+    servers: &[Address],
+    events: Sender<DevEvent>,
+    output: &Printer,
+) -> Option<String> {
+    let first = servers.first()?.port().checked_add(PAGE_ABOVE)?;
+    let ports = (first..=u16::MAX).take(PAGE_PORTS);
+    let listeners = ports
+        .filter_map(|port| http::bind(&Address::local(port), http::AccessOptions::default()).ok())
+        .next();
+    let opened = match listeners {
+        Some(listeners) => {
+            let url = listeners.url();
+            let button = post(async |headers, line| press_button(events, headers, line).await);
+            let routes = Router::new().route("/v1/dev", button);
+            let source = http::HttpSource { known: servers, routes, ..http::HttpSource::default() };
+            serve_with_api(vec![listeners], source, output).map(|()| url)
+        }
+        None => Err(Problem::new(Exit::Io, format!("no free port from {first} on"))),
+    };
+    opened.inspect_err(|problem| output.write_note(&format!("no live page: {}", problem.what))).ok()
+}
+
+/// Carries out the request of a button on the live page.
+async fn press_button(events: Sender<DevEvent>, headers: HeaderMap, request: String) -> Response {
+    if let Some((status, what)) = http::cross_site_refusal(&headers) {
+        return answers::not_attempted_response(status, &what);
+    }
+    match tokio::task::spawn_blocking(move || control::handle_page_request(&request, &events)).await
+    {
+        Ok(answer) => answers::json_response(
+            StatusCode::OK,
+            answer.unwrap_or_else(|problem| problem.object()),
+        ),
+        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response(),
+    }
+}
+
+fn stop_on_signal(events: Sender<DevEvent>) -> Result<(), Problem> {
+    let on_signal = move |number| {
+        // A second signal ends this process at once. The child processes end with it.
+        if number > 1 || events.send(DevEvent::Stop).is_err() {
+            terminal::restore_terminal();
+            process::exit(Exit::Interrupted.code().into());
+        }
+    };
+    signals::watch_signals(on_signal)
+}

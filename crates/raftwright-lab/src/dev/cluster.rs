@@ -1,0 +1,444 @@
+//! Running local cluster: its servers and their events.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::mpsc::{Receiver, Sender};
+use std::time::{Duration, Instant};
+use std::{mem, thread};
+
+use jiff::Zoned;
+use raftwright_cli::client::ClientConfig;
+use raftwright_cli::errors::{Problem, READ};
+use raftwright_cli::exit::Exit;
+use raftwright_cli::local_cluster::{LeaderNotice, write_endpoints_file};
+use raftwright_cli::output::Printer;
+use raftwright_cli::output::time_format::format_time_of_day;
+use raftwright_cli::values::address;
+use raftwright_protocol::{Address, Changed, MembersView};
+use serde_json::{Value, json};
+
+use super::children::{ManagedServer, ServerProcess, show_server_line};
+use super::cluster_dir::ClusterDir;
+use super::event::{ControlRequest, DevEvent, FaultChange, ReplySender, ServerExit};
+use super::faults;
+use super::leader_tracker::LeaderTracker;
+use super::shell::{command_line, program_name};
+use super::show::{KEYS, show_started_cluster};
+
+/// Maximum time until a new cluster has its first leader.
+const READY_MAX: Duration = Duration::from_secs(20);
+/// Maximum time to add one more server.
+const ADD_MAX: Duration = Duration::from_secs(60);
+/// Time that servers have to end before they are killed.
+const END_MAX: Duration = Duration::from_secs(2);
+/// Maximum number of servers; more are of no use in a local trial.
+const SERVERS_MAX: usize = 9;
+
+/// The local cluster of `raft dev`: its server processes, and the state of its display.
+pub(super) struct DevCluster {
+    cluster_dir: ClusterDir,
+    /// Control socket for other terminals.
+    socket: Option<PathBuf>,
+    election_timeout: Duration,
+    output: Printer,
+    events: Sender<DevEvent>,
+    servers: Vec<ManagedServer>,
+    /// Known ids of members by address, also of those that are down.
+    ids: BTreeMap<String, u64>,
+    leader_tracker: LeaderTracker,
+    /// Output of servers before the cluster is ready, shown only if startup fails. `None`
+    /// afterwards.
+    early: Option<Vec<(Address, String)>>,
+    /// Changes of the leader before the cluster is ready. They are shown after its table.
+    early_changes: Vec<String>,
+    /// The servers run in slow motion.
+    is_slow: bool,
+}
+
+impl DevCluster {
+    pub(super) fn new(
+        cluster_dir: ClusterDir,
+        socket: Option<PathBuf>,
+        election_timeout: Duration,
+        output: Printer,
+        events: Sender<DevEvent>,
+    ) -> Self {
+        Self {
+            cluster_dir,
+            socket,
+            election_timeout,
+            output,
+            events,
+            servers: Vec::new(),
+            ids: BTreeMap::new(),
+            leader_tracker: LeaderTracker::default(),
+            early: Some(Vec::new()),
+            early_changes: Vec::new(),
+            is_slow: false,
+        }
+    }
+
+    /// Starts all servers of the local cluster. If one fails, those already started stay in
+    /// `servers`.
+    pub(super) fn start_all_servers(&mut self) -> Result<(), Problem> {
+        for address in self.cluster_dir.addresses.clone() {
+            self.servers.push(ManagedServer::new(address));
+            self.start_server(self.servers.len() - 1)?;
+        }
+        self.write_endpoints();
+        self.notify_when_ready()
+    }
+
+    /// Handles events of the local cluster until the user stops it or no server is left.
+    pub(super) fn handle_events(
+        &mut self,
+        events: &Receiver<DevEvent>,
+        keys: bool,
+    ) -> Result<(), Problem> {
+        loop {
+            match events.recv() {
+                Ok(DevEvent::Ready(view)) => {
+                    let view = view.inspect_err(|_| self.show_early_output())?;
+                    for row in &view.members {
+                        self.ids.insert(row.address.clone(), row.id.0);
+                    }
+                    show_started_cluster(&self.cluster_dir, &self.servers, &view, &self.output)?;
+                    self.early = None;
+                    self.early_changes.iter().for_each(|change| self.show_with_time(change));
+                    if keys {
+                        self.output.write_note(KEYS);
+                    }
+                }
+                Ok(DevEvent::Line { address, line }) => self.handle_server_line(address, line),
+                Ok(DevEvent::Leader { address, notice }) => {
+                    self.handle_leader_notice(address, notice)
+                }
+                Ok(DevEvent::ServerExit(ended)) => self.handle_server_exit(&ended)?,
+                Ok(DevEvent::Added { address, result, answer }) => {
+                    self.report_added_member(&address, result, answer);
+                }
+                Ok(DevEvent::Asked(want, answer)) => self.handle_control_request(want, answer),
+                Ok(DevEvent::Key(b'q')) | Ok(DevEvent::Stop) | Err(_) => return Ok(()),
+                Ok(DevEvent::Key(key)) => self.handle_key(key),
+            }
+        }
+    }
+
+    /// Stops all servers of the local cluster, kills those that do not end in time, and waits for
+    /// every one of them, because their data directories are in use until then.
+    pub(super) fn stop_all_servers(mut self) {
+        let deadline = Instant::now() + END_MAX;
+        let mut children: Vec<ServerProcess> =
+            self.servers.iter_mut().filter_map(|server| server.child.take()).collect();
+        children.iter_mut().for_each(ServerProcess::close_stdin);
+        children.retain(|child| !child.wait_for_end_until(deadline));
+        children.iter().for_each(ServerProcess::kill);
+        self.cluster_dir.remove_if_temporary(&self.output);
+    }
+
+    fn start_server(&mut self, at: usize) -> Result<u32, Problem> {
+        let Some(server) = self.servers.get_mut(at) else {
+            return Err(Problem::new(Exit::NotFound, "no such server"));
+        };
+        let mut child = ServerProcess::start(
+            &self.cluster_dir,
+            &server.address,
+            self.election_timeout,
+            &self.events,
+        )?;
+        child.send_faults(self.is_slow);
+        let pid = child.pid;
+        server.child = Some(child);
+        server.is_stopping = false;
+        Ok(pid)
+    }
+
+    /// Writes the servers' addresses to the file where clients look for them if no endpoints are
+    /// named.
+    fn write_endpoints(&self) {
+        let Some(socket) = &self.socket else { return };
+        if let Err(error) = write_endpoints_file(socket, &self.cluster_dir.addresses) {
+            self.output
+                .write_note(&format!("clients need --endpoints to find the servers: {error}"));
+        }
+    }
+
+    /// Waits on a thread until the servers of the local cluster know the leader, then sends
+    /// [`DevEvent::Ready`].
+    fn notify_when_ready(&self) -> Result<(), Problem> {
+        let (all, events) = (self.cluster_dir.addresses.clone(), self.events.clone());
+        let wait = move || drop(events.send(DevEvent::Ready(wait_for_leader(&all))));
+        spawn_thread("ready", wait)
+    }
+
+    fn handle_server_line(&mut self, from: Address, line: String) {
+        match &mut self.early {
+            Some(early) => early.push((from, line)),
+            None => show_server_line(&from, &line, &self.output),
+        }
+    }
+
+    fn handle_leader_notice(&mut self, from: Address, notice: LeaderNotice) {
+        match (self.leader_tracker.record(&from, &notice), &mut self.early) {
+            (None, _) => {}
+            (Some(change), None) => self.show_with_time(&change),
+            (Some(change), Some(early)) => {
+                early.push((from, notice.text));
+                self.early_changes.push(change);
+            }
+        }
+    }
+
+    /// Shows the servers' output from before the cluster was ready, because startup has failed.
+    fn show_early_output(&mut self) {
+        for (from, line) in self.early.take().into_iter().flatten() {
+            show_server_line(&from, &line, &self.output);
+        }
+    }
+
+    /// Shows an event of the local cluster with the time of day.
+    fn show_with_time(&self, what: &str) {
+        self.output.write_note(&format!("{}  {what}", format_time_of_day(&Zoned::now())));
+    }
+
+    fn handle_server_exit(&mut self, ended: &ServerExit) -> Result<(), Problem> {
+        let is_it =
+            |server: &ManagedServer| server.child.as_ref().is_some_and(|c| c.pid == ended.pid);
+        let Some(at) = self.servers.iter().position(is_it) else { return Ok(()) };
+        self.leader_tracker.record_server_exit(&ended.address);
+        let Some(server) = self.servers.get_mut(at) else { return Ok(()) };
+        server.child = None;
+        if let Some(answer) = server.restart_reply.take() {
+            let started = self.start_server(at);
+            drop(answer.send(started.map(|pid| self.report_restarted_server(&ended.address, pid))));
+            return Ok(());
+        }
+        let is_stopping = mem::take(&mut server.is_stopping);
+        let left = self.servers.iter().filter(|server| server.child.is_some()).count();
+        if self.early.is_some() || (left == 0 && !is_stopping) {
+            self.show_early_output();
+            return Err(ended.problem());
+        }
+        let arguments = self.cluster_dir.server_arguments(&ended.address, self.election_timeout);
+        let (raft, address) = (program_name(), &ended.address);
+        self.show_with_time(&format!(
+            "{address} has ended ({}), {left} left; to start it again: {raft} dev restart \
+             {address}, or run the server directly:",
+            ended.how
+        ));
+        self.output.write_note(&format!("  {}", command_line(arguments)));
+        Ok(())
+    }
+
+    fn handle_key(&mut self, key: u8) {
+        let done = match key {
+            b'k' => match self.leader_tracker.leader().map(str::to_owned) {
+                Some(leader) => self.kill_server(&leader).map(drop),
+                None => Err(Problem::new(Exit::NotFound, "there is no leader at the moment")),
+            },
+            b'r' => self.restart_stopped_servers(),
+            b'a' => self.add_server(None),
+            b'\n' | b'\r' => Ok(()),
+            _ => {
+                self.output.write_note(KEYS);
+                Ok(())
+            }
+        };
+        if let Err(problem) = done {
+            self.output.write_problem(&problem);
+        }
+    }
+
+    fn handle_control_request(&mut self, want: ControlRequest, answer: ReplySender) {
+        let done = match want {
+            ControlRequest::Servers => Ok(self.servers_object()),
+            ControlRequest::Faults(change) => self.change_faults(change),
+            ControlRequest::Kill(server) => self.kill_server(&server),
+            ControlRequest::Restart(server) => match self.restart_server(&server, &answer) {
+                Ok(Some(started)) => Ok(started),
+                Ok(None) => return,
+                Err(problem) => Err(problem),
+            },
+            ControlRequest::Add => match self.add_server(Some(answer.clone())) {
+                Ok(()) => return,
+                Err(problem) => Err(problem),
+            },
+        };
+        // The terminal that asked may have disconnected.
+        drop(answer.send(done));
+    }
+
+    fn change_faults(&mut self, change: FaultChange) -> Result<Value, Problem> {
+        let text = faults::change(change, &mut self.servers, &mut self.is_slow)?;
+        text.iter().for_each(|text| self.show_with_time(text));
+        let mut object = faults::faults_object(&self.servers, self.is_slow);
+        object["done"] = text.into();
+        Ok(object)
+    }
+
+    fn servers_object(&self) -> Value {
+        let row = |server: &ManagedServer| {
+            json!({
+                "id": self.ids.get(&server.address.to_string()),
+                "address": server.address.to_string(),
+                "process": server.child.as_ref().map(|child| child.pid),
+                "data": self.cluster_dir.server_data_dir(&server.address).display().to_string(),
+                "log": self.cluster_dir.server_log_path(&server.address).display().to_string(),
+            })
+        };
+        json!({
+            "dir": self.cluster_dir.dir.display().to_string(),
+            "leader": self.leader_tracker.leader(),
+            "servers": self.servers.iter().map(row).collect::<Vec<_>>(),
+        })
+    }
+
+    fn kill_server(&mut self, address: &str) -> Result<Value, Problem> {
+        let at = self.server_position(address)?;
+        let Some(server) = self.servers.get_mut(at) else {
+            return Err(unknown_server_problem(address));
+        };
+        let Some(child) = &server.child else {
+            return Err(Problem::new(Exit::Refused, format!("{address} is not running"))
+                .hint(format!("to start it: raft dev restart {address}")));
+        };
+        server.is_stopping = true;
+        child.kill();
+        Ok(json!({ "server": address, "process": child.pid }))
+    }
+
+    /// Restarts a server of the local cluster. A stopped one starts at once. A running one has to
+    /// end first: then the answer is sent later, and this returns `None`.
+    fn restart_server(
+        &mut self,
+        address: &str,
+        answer: &ReplySender,
+    ) -> Result<Option<Value>, Problem> {
+        let at = self.server_position(address)?;
+        let Some(server) = self.servers.get_mut(at) else {
+            return Err(unknown_server_problem(address));
+        };
+        if let Some(child) = &mut server.child {
+            child.close_stdin();
+            server.restart_reply = Some(answer.clone());
+            return Ok(None);
+        }
+        let address = server.address.clone();
+        let pid = self.start_server(at)?;
+        Ok(Some(self.report_restarted_server(&address, pid)))
+    }
+
+    fn restart_stopped_servers(&mut self) -> Result<(), Problem> {
+        let down = |(_, server): &(usize, &ManagedServer)| server.child.is_none();
+        let down: Vec<usize> =
+            self.servers.iter().enumerate().filter(down).map(|(at, _)| at).collect();
+        if down.is_empty() {
+            self.output.write_note("all servers are running");
+        }
+        for at in down {
+            let pid = self.start_server(at)?;
+            if let Some(server) = self.servers.get(at) {
+                self.report_restarted_server(&server.address, pid);
+            }
+        }
+        Ok(())
+    }
+
+    fn report_restarted_server(&self, address: &Address, pid: u32) -> Value {
+        self.show_with_time(&format!("{address} is started again, process {pid}"));
+        json!({ "server": address.to_string(), "process": pid })
+    }
+
+    /// Starts one more server and adds it to the local cluster on a thread, because the others may
+    /// first have to elect a leader.
+    fn add_server(&mut self, answer: Option<ReplySender>) -> Result<(), Problem> {
+        if self.servers.len() >= SERVERS_MAX {
+            let what = format!("a local cluster has at most {SERVERS_MAX} servers");
+            return Err(Problem::new(Exit::Refused, what));
+        }
+        let endpoints = self.cluster_dir.addresses.clone();
+        let address = self.cluster_dir.reserve_next_port()?;
+        self.servers.push(ManagedServer::new(address.clone()));
+        let pid = self.start_server(self.servers.len() - 1)?;
+        self.write_endpoints();
+        self.show_with_time(&format!("{address} is started, process {pid}, and is being added"));
+        let events = self.events.clone();
+        spawn_thread("add", move || {
+            let result = join_cluster(endpoints, &address);
+            drop(events.send(DevEvent::Added { address, result, answer }));
+        })
+    }
+
+    fn report_added_member(
+        &mut self,
+        address: &Address,
+        result: Result<u64, Problem>,
+        answer: Option<ReplySender>,
+    ) {
+        match (&result, &answer) {
+            (Ok(id), _) => {
+                self.ids.insert(address.to_string(), *id);
+                self.show_with_time(&format!("{address} is a member, n{id}"));
+            }
+            (Err(problem), None) => self.output.write_problem(problem),
+            (Err(problem), Some(_)) => self.show_with_time(&format!("{address}: {}", problem.what)),
+        }
+        if let Some(answer) = answer {
+            drop(answer.send(result.map(|id| json!({ "server": address.to_string(), "id": id }))));
+        }
+    }
+
+    fn server_position(&self, address: &str) -> Result<usize, Problem> {
+        let at = self.servers.iter().position(|server| server.address.to_string() == address);
+        at.ok_or_else(|| unknown_server_problem(address))
+    }
+}
+
+fn unknown_server_problem(address: &str) -> Problem {
+    Problem::new(Exit::NotFound, format!("{address} is not a server of this local cluster"))
+}
+
+fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), Problem> {
+    let spawned = thread::Builder::new().name(name.into()).spawn(work);
+    spawned.map(drop).map_err(|error| Problem::of_thread(&error))
+}
+
+/// Waits until all servers in `all` that are members know the leader, and returns the members.
+fn wait_for_leader(all: &[Address]) -> Result<MembersView, Problem> {
+    let config = |endpoints| ClientConfig { endpoints, timeout: Some(READY_MAX) };
+    let problem = |config: &ClientConfig, error| config.problem(&error, READ);
+    let any = config(all.to_vec());
+    let first =
+        any.client_without_notices()?.members().wait().map_err(|error| problem(&any, error))?;
+    let mut asked = Vec::new();
+    for member in first.members.iter().filter_map(|row| address(&row.address).ok()) {
+        if all.contains(&member) {
+            let one = config(vec![member]);
+            let client = one.client_without_notices()?;
+            let pending = client.members();
+            asked.push((one, client, pending));
+        }
+    }
+    let mut last = first;
+    for (one, _client, pending) in asked {
+        last = pending.wait().map_err(|error| problem(&one, error))?;
+    }
+    Ok(last)
+}
+
+/// Waits until the new server answers, then adds it to the cluster. Returns its id.
+fn join_cluster(endpoints: Vec<Address>, new: &Address) -> Result<u64, Problem> {
+    let itself = ClientConfig { endpoints: vec![new.clone()], timeout: Some(READY_MAX) };
+    let answered = itself.client_without_notices()?.status().wait();
+    answered.map_err(|error| itself.problem(&error, READ))?;
+    let config = ClientConfig { endpoints, timeout: Some(ADD_MAX) };
+    let added = config.client_without_notices()?.add_member(new).wait();
+    match added.map_err(|error| config.problem(&error, "added"))?.0 {
+        Changed::Added { id, .. } | Changed::AlreadyMember { id, .. } => Ok(id.0),
+        // Any other answer means that the server is not a member.
+        _ => {
+            let what = format!("{new} was not added: it did not catch up with the log");
+            Err(Problem::new(Exit::Refused, what))
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! Texts that `raft dev` shows about the cluster.
+
+use raftwright_cli::errors::Problem;
+use raftwright_cli::output::{Printer, Table};
+use raftwright_cli::values::join_addresses;
+use raftwright_protocol::{Address, MembersView, ServerRole};
+use serde_json::Value;
+
+use super::children::ManagedServer;
+use super::cluster_dir::ClusterDir;
+use super::shell::program_name;
+
+/// Help text for the keys.
+pub(super) const KEYS: &str =
+    "keys: k kill the leader   r restart stopped servers   a add a server   q quit";
+
+/// Shows a table of the local cluster's servers, and commands to try.
+pub(super) fn show_started_cluster(
+    cluster_dir: &ClusterDir,
+    servers: &[ManagedServer],
+    view: &MembersView,
+    output: &Printer,
+) -> Result<(), Problem> {
+    let mut table = Table::new(&["address", "process", "role", "data"]);
+    for server in servers {
+        table.add_row(vec![
+            server.address.to_string(),
+            server.child.as_ref().map_or_else(|| "-".into(), |child| child.pid.to_string()),
+            server_role(view, &server.address)
+                .map_or_else(|| "no member".into(), |role| role.to_string()),
+            cluster_dir.server_data_dir(&server.address).display().to_string(),
+        ]);
+    }
+    output.write_table(&table, "members", Vec::new(), Value::Null)?;
+    let leads = |address: &&Address| server_role(view, address) == Some(ServerRole::Leader);
+    let members =
+        cluster_dir.addresses.iter().filter(|address| server_role(view, address).is_some());
+    let (leader, followers): (Vec<_>, Vec<_>) = members.partition(leads);
+    let (raft, all) = (program_name(), join_addresses(&cluster_dir.addresses));
+    // Prefers a follower: it forwards requests, and still runs after the leader was killed.
+    let ask = followers.first().or(leader.first()).map_or(all.clone(), ToString::to_string);
+    let mut text = format!(
+        "\nTry, in another terminal:\n  \
+         {raft} -C clientcommand -m 'I like beer.' -S '{ask}'\n  \
+         {raft} append 'I like wine.' --endpoints '{all}'\n  \
+         {raft} print --endpoints '{ask}'\n  \
+         {raft} status --endpoints '{ask}'\n"
+    );
+    if let Some(page) = &cluster_dir.page {
+        text += &format!("  {page}    (live page for a browser)\n");
+    }
+    if cluster_dir.has_etcd_port {
+        text += "  etcdctl put beer cold    (etcd clients work with this cluster)\n";
+    }
+    if followers.len() > 1 {
+        text += &format!("  {raft} dev kill leader    (then append again)\n");
+    }
+    text += if cluster_dir.is_temporary() {
+        "Ctrl-C stops all servers and removes their data (--dir DIR keeps it)."
+    } else {
+        "Ctrl-C stops all servers; their data stays."
+    };
+    output.write_line(&text, Value::Null)
+}
+
+/// Returns the role of a server; `None` if it is no member.
+fn server_role(view: &MembersView, address: &Address) -> Option<ServerRole> {
+    let row = view.members.iter().find(|row| row.address == address.to_string())?;
+    Some(if row.leader { ServerRole::Leader } else { ServerRole::Follower.with_vote(row.voter) })
+}

@@ -1,0 +1,85 @@
+//! `raft learn`: a page that replays simulated runs of the production code, and explains each event.
+
+mod data;
+mod page;
+mod source;
+
+use std::io::{self, IsTerminal};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::{env, fs};
+
+use clap::Args;
+use raftwright_cli::Context;
+use raftwright_cli::errors::Problem;
+use raftwright_cli::exit::Exit;
+use raftwright_cli::output::Printer;
+use raftwright_http as http;
+use raftwright_protocol::Address;
+use serde_json::json;
+
+/// First port that is tried for the page, and the number of ports.
+const FIRST_PORT: u16 = 19_900;
+const PORTS: u16 = 80;
+
+#[derive(Debug, PartialEq, Args)]
+pub(crate) struct LearnArgs {
+    /// Write the page to this file instead of serving it; it works without a network
+    #[arg(long, value_name = "FILE")]
+    write: Option<PathBuf>,
+}
+
+impl LearnArgs {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let output = &context.output;
+        let can_run = self.write.is_none();
+        let lessons = data::lessons(can_run).map_err(|why| Problem::new(Exit::Refused, why))?;
+        let page = page::learn_page(&lessons);
+        match &self.write {
+            Some(path) => write_page(path, &page, output),
+            None => serve_page(page, output),
+        }
+    }
+}
+
+fn write_page(path: &Path, page: &str, output: &Printer) -> Result<(), Problem> {
+    fs::write(path, page).map_err(|error| {
+        Problem::new(Exit::Io, format!("cannot write {}: {error}", path.display()))
+            .hint("choose another file: raft learn --write FILE")
+    })?;
+    let text = format!(
+        "wrote {} ({} kB); it opens in a browser without a network",
+        path.display(),
+        page.len() / 1000
+    );
+    output.write_line(&text, json!({ "file": path.display().to_string(), "bytes": page.len() }))
+}
+
+fn serve_page(page: String, output: &Printer) -> Result<(), Problem> {
+    let mut ports = FIRST_PORT..FIRST_PORT + PORTS;
+    let listeners = ports
+        .find_map(|port| http::bind(&Address::local(port), http::AccessOptions::default()).ok());
+    let listeners = listeners.ok_or_else(|| {
+        Problem::new(Exit::Io, format!("no free port from {FIRST_PORT} on"))
+            .hint("to write the page to a file: raft learn --write FILE")
+    })?;
+    let url = listeners.url();
+    output.write_line(
+        &format!("Open {url} in a browser. Ctrl-C ends this program."),
+        json!({ "url": url }),
+    )?;
+    open_in_browser(&url);
+    page::serve_learn_page(listeners, page, data::run)
+        .map_err(|error| Problem::new(Exit::Io, format!("cannot serve the page: {error}")))
+}
+
+/// Opens the page, if a person sits at a desktop.
+fn open_in_browser(url: &str) {
+    let has_desktop = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| env::var_os(name).is_some());
+    if has_desktop && io::stdout().is_terminal() {
+        let mut command = Command::new("xdg-open");
+        command.arg(url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        // The address is printed anyway.
+        drop(command.spawn());
+    }
+}

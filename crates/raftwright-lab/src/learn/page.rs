@@ -1,0 +1,88 @@
+//! The page of `raft learn`: one HTML file with its styles, scripts and data, and the server for other runs.
+
+use std::io;
+
+use axum::Router;
+use axum::body::Bytes;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{Html, Response};
+use axum::routing::{get, post};
+use raftwright_cli::answers::{json_response, not_attempted_response};
+use raftwright_http::{HttpListeners, check_host, cross_site_refusal, page_file};
+use serde_json::Value;
+use tokio::runtime::Builder;
+use tokio::task::JoinSet;
+
+/// Styles and JavaScript modules of the live page that this page shares.
+const SHARED_STYLES: [&str; 3] = ["/page.css", "/parts.css", "/figures.css"];
+const SHARED_MODULES: [&str; 5] = ["/dom.js", "/state.js", "/members.js", "/ring.js", "/logs.js"];
+
+/// JavaScript modules, each after those that it imports.
+const MODULES: [&str; 5] = [
+    include_str!("files/run.js"),
+    include_str!("files/player.js"),
+    include_str!("files/picture.js"),
+    include_str!("files/what_if.js"),
+    include_str!("files/main.js"),
+];
+
+/// Function that answers the page's request for a run.
+type Run = fn(&[u8]) -> Result<Value, String>;
+
+/// Returns the page with these lessons.
+pub(crate) fn learn_page(lessons: &Value) -> String {
+    // No text of the data may end the element that contains it.
+    let lessons = lessons.to_string().replace('<', "\\u003c");
+    let shared = |path| page_file(path).expect("a file of the live page");
+    let styles = SHARED_STYLES.map(shared).concat() + include_str!("files/learn.css");
+    let modules = SHARED_MODULES.map(shared).into_iter().chain(MODULES);
+    include_str!("files/index.html")
+        .replace("/*styles*/", &styles)
+        .replace("/*modules*/", &modules.map(inline_module).collect::<String>())
+        .replace("/*lessons*/", &lessons)
+}
+
+/// Converts a module to a block in which only its exports are visible to the later ones.
+fn inline_module(module: &str) -> String {
+    let (mut body, mut exports) = (String::new(), Vec::new());
+    for line in module.lines().filter(|line| !line.starts_with("import ")) {
+        let declaration = line.strip_prefix("export ");
+        exports.extend(declaration.and_then(|declaration| declaration.split([' ', '(']).nth(1)));
+        body.extend([declaration.unwrap_or(line), "\n"]);
+    }
+    let exports = exports.join(", ");
+    format!("const {{ {exports} }} = (() => {{\n{body}return {{ {exports} }};\n}})();\n")
+}
+
+/// Serves the page until the process ends.
+pub(crate) fn serve_learn_page(listeners: HttpListeners, page: String, run: Run) -> io::Result<()> {
+    let page = Bytes::from(page);
+    let router = Router::new().route("/", get(async move || Html(page))).route(
+        "/run",
+        post(async move |headers: HeaderMap, request: Bytes| answer_run(run, &headers, &request)),
+    );
+    Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let mut servers = JoinSet::new();
+        for listener in listeners.into_listeners() {
+            servers.spawn(
+                axum::serve(tokio::net::TcpListener::from_std(listener)?, router.clone())
+                    .into_future(),
+            );
+        }
+        servers.join_all().await.into_iter().collect()
+    })
+}
+
+/// Simulates a run. That takes milliseconds, and the thread has nothing else to do.
+fn answer_run(run: Run, headers: &HeaderMap, request: &[u8]) -> Response {
+    if let Err(status) = check_host(Some("localhost"), headers) {
+        return not_attempted_response(StatusCode::FORBIDDEN, status.reason().unwrap_or_default());
+    }
+    if let Some((status, what)) = cross_site_refusal(headers) {
+        return not_attempted_response(status, &what);
+    }
+    match run(request) {
+        Ok(run) => json_response(StatusCode::OK, run),
+        Err(what) => not_attempted_response(StatusCode::BAD_REQUEST, &what),
+    }
+}

@@ -1,0 +1,37 @@
+//! Subcommands of `raft` to try, measure and learn Raft. No server and no operator needs them.
+
+mod bench;
+mod dev;
+mod learn;
+mod sim;
+
+use clap::Subcommand;
+use raftwright_cli::errors::Problem;
+use raftwright_cli::{Context, MoreCommands};
+
+pub use dev::control::ServerName;
+
+/// The subcommands of this crate, in the order of the help.
+#[derive(Debug, PartialEq, Subcommand)]
+#[expect(private_interfaces, reason = "only the parser creates the arguments")]
+pub enum LabCommands {
+    /// Run a test cluster on this machine
+    Dev(dev::DevArgs),
+    /// Learn Raft in a browser: replay runs of this program, with an explanation of each event
+    Learn(learn::LearnArgs),
+    /// Measure the throughput and latency of a cluster
+    Bench(bench::BenchArgs),
+    /// Test simulated clusters with random faults; exit code 1 if a run fails
+    Sim(sim::args::SimArgs),
+}
+
+impl MoreCommands for LabCommands {
+    fn run(self, context: &Context) -> Result<(), Problem> {
+        match self {
+            Self::Dev(args) => args.run(context),
+            Self::Learn(args) => args.run(context),
+            Self::Bench(args) => args.run(context),
+            Self::Sim(args) => args.run(context),
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! `raft sim`: simulates whole clusters in this process, with all kinds of faults. Each run follows
+//! from one number, its seed.
+//!
+//! Runs are independent of each other, and each thread executes one at a time. The first failure
+//! ends all of them. That run is then reduced to the smallest one that still fails, and shown as a
+//! diagram.
+
+pub(crate) mod args;
+mod seed_runner;
+mod shrunk_failure;
+mod summary;
+mod views;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::{process, thread};
+
+use raftwright_cli::Context;
+use raftwright_cli::errors::Problem;
+use raftwright_cli::exit::Exit;
+use raftwright_cli::host::machine;
+use raftwright_cli::host::signals;
+use raftwright_cli::output::Printer;
+use raftwright_sim::{Plan, Probe};
+use serde_json::Map;
+
+use args::{Seeds, SimArgs};
+use seed_runner::SeedRunner;
+use shrunk_failure::ShrunkFailure;
+use summary::SimulationSummary;
+use views::Views;
+
+/// Default seeds.
+const SEEDS: Seeds = Seeds { from: 0, to: Some(100) };
+
+impl SimArgs {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let (args, output) = (&self, &context.output);
+        let stop = stop_on_signal()?;
+        let plan = Plan {
+            seed: args.seed.unwrap_or_default(),
+            schedule: args.schedule,
+            members: args.members.map(usize::from),
+            storage: args.storage,
+            network: args.network,
+            length: args.length.map(|length| length.as_millis() as u64),
+            short: args.short,
+            without: args.without.clone().map(|numbers| numbers.0).unwrap_or_default(),
+        };
+        if let Some(views) = Views::of(args)? {
+            return replay_seed(&plan, args, &views, &stop, output);
+        }
+        let runner = SeedRunner {
+            seeds: select_seeds(args)?,
+            time_limit: args.minutes,
+            threads: args.threads.map_or_else(core_count, usize::from),
+            plan,
+        };
+        let (summary, failed) = runner.run(&stop, output)?;
+        if stop.load(Ordering::Relaxed) {
+            output.write_note("interrupted: these are the results until then");
+        }
+        let Some((plan, failure)) = failed else {
+            summary.write(args.probes, Map::new(), output)?;
+            return check_simulation_coverage(&summary, args);
+        };
+        if output.format.is_json() {
+            let found = ShrunkFailure::of(&plan, *failure, &stop);
+            let more = Map::from_iter([("failure".to_owned(), found.object())]);
+            summary.write(args.probes, more, output)?;
+            return Err(found.problem());
+        }
+        // The search for a smaller run takes a while, so the summary comes first.
+        summary.write(args.probes, Map::new(), output)?;
+        let found = ShrunkFailure::of(&plan, *failure, &stop);
+        found.write(args.mermaid, output)?;
+        Err(found.problem())
+    }
+}
+
+/// Runs the simulation with one seed, and shows its events.
+fn replay_seed(
+    plan: &Plan,
+    args: &SimArgs,
+    views: &Views,
+    stop: &AtomicBool,
+    output: &Printer,
+) -> Result<(), Problem> {
+    seed_runner::record_panic_locations();
+    let begin = Instant::now();
+    let ran = seed_runner::run_plan(plan, true);
+    let mut summary = SimulationSummary::new(1);
+    (summary.took, summary.worked) = (begin.elapsed(), machine::processor_time());
+    let trace = match &ran {
+        Ok(report) => &report.trace,
+        Err(failure) => &failure.trace,
+    };
+    let mut more = views.show(trace, ran.is_ok(), output)?;
+    match ran {
+        Ok(report) => {
+            summary.add(plan.seed, &report);
+            // The diagram alone is a document for other programs.
+            let alone = views.is_only_mermaid() && !output.format.is_json();
+            if alone { Ok(()) } else { summary.write(args.probes, more, output) }
+        }
+        Err(failure) => {
+            let found = ShrunkFailure::of(plan, *failure, stop);
+            if output.format.is_json() {
+                more.insert("failure".into(), found.object());
+                summary.write(args.probes, more, output)?;
+            } else {
+                found.write(args.mermaid, output)?;
+            }
+            Err(found.problem())
+        }
+    }
+}
+
+/// Returns an error if the simulated runs did too little to be a test.
+fn check_simulation_coverage(summary: &SimulationSummary, args: &SimArgs) -> Result<(), Problem> {
+    if let Some(why) = summary.find_insufficient_work() {
+        return Err(Problem::failed_check(
+            Exit::Refused,
+            format!("these runs test too little: {why}"),
+        )
+        .hint("use longer runs, or other options: raft sim -h"));
+    }
+    let missed = summary.missed_probes();
+    let reached = Probe::ALL.len() - missed.len();
+    if args.probes_all && !missed.is_empty() {
+        let what = format!("{} probes were not reached: {}", missed.len(), missed.join("; "));
+        return Err(
+            Problem::failed_check(Exit::Refused, what).hint("run more seeds, or other schedules")
+        );
+    }
+    if let Some(wanted) = args.probes_min.filter(|wanted| reached < *wanted) {
+        let what = format!("{reached} probes were reached, fewer than {wanted}");
+        return Err(
+            Problem::failed_check(Exit::Refused, what).hint("to list them: raft sim --probes")
+        );
+    }
+    Ok(())
+}
+
+fn select_seeds(args: &SimArgs) -> Result<Seeds, Problem> {
+    let chosen = match (args.seed, args.seeds, args.minutes) {
+        (Some(seed), ..) => Seeds { from: seed, to: Some(seed + 1) },
+        (None, Some(seeds), minutes) => {
+            if seeds.to.is_none() && minutes.is_none() {
+                return Err(Problem::usage(format!("--seeds {}.. has no end", seeds.from))
+                    .hint("give an end (0..100), or a time limit: --minutes 5"));
+            }
+            seeds
+        }
+        (None, None, Some(_)) => Seeds { from: new_first_seed(), to: None },
+        (None, None, None) => SEEDS,
+    };
+    Ok(chosen)
+}
+
+/// Returns a first seed for the simulator that was probably never used, and is short enough to
+/// type.
+fn new_first_seed() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
+    now.as_secs().wrapping_mul(1_000_000) % 1_000_000_000_000
+}
+
+fn core_count() -> usize {
+    thread::available_parallelism().map_or(1, usize::from)
+}
+
+/// Ends the simulated runs early on the first signal, and the program on the second.
+fn stop_on_signal() -> Result<Arc<AtomicBool>, Problem> {
+    let stop = Arc::new(AtomicBool::new(false));
+    let told = Arc::clone(&stop);
+    let on_signal = move |number| {
+        if number > 1 {
+            process::exit(Exit::Interrupted.code().into());
+        }
+        told.store(true, Ordering::Relaxed);
+    };
+    signals::watch_signals(on_signal)?;
+    Ok(stop)
+}

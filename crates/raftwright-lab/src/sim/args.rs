@@ -1,0 +1,146 @@
+//! The command line of `raft sim`.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use clap::Args;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use raftwright_cli::values::duration;
+use raftwright_sim::{Reach, Schedule, Storage};
+
+#[derive(Clone, Debug, PartialEq, Args)]
+pub(crate) struct SimArgs {
+    /// Run only this seed; the same seed always gives the same run
+    #[arg(long, value_name = "N", conflicts_with_all = ["seeds", "minutes"],
+          value_parser = clap::value_parser!(u64).range(..u64::MAX))]
+    pub(crate) seed: Option<u64>,
+    /// Range of seeds to run: A..B, or A.. together with --minutes [default: 0..100]
+    #[arg(long, value_name = "A..B", value_parser = parse_seed_range)]
+    pub(crate) seeds: Option<Seeds>,
+    /// Run new seeds for this many minutes
+    #[arg(long, value_name = "M", value_parser = parse_minutes)]
+    pub(crate) minutes: Option<Duration>,
+    /// Schedule of the faults [default: each seed chooses]
+    #[arg(long, value_name = "NAME",
+          value_parser = PossibleValuesParser::new(Schedule::ALL.map(Schedule::name))
+              .try_map(|name| name.parse::<Schedule>()))]
+    pub(crate) schedule: Option<Schedule>,
+    /// Number of initial members, 1 to 7 [default: each seed chooses]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=7))]
+    pub(crate) members: Option<u8>,
+    /// Disk damage: up to what a cluster must survive, or more [default: each seed chooses]
+    #[arg(long, value_name = "WHAT",
+          value_parser = PossibleValuesParser::new(Storage::ALL.map(Storage::name))
+              .try_map(|name| name.parse::<Storage>()))]
+    pub(crate) storage: Option<Storage>,
+    /// Network latency, with a matching election timeout [default: each seed chooses]
+    #[arg(long, value_name = "WHAT",
+          value_parser = PossibleValuesParser::new(Reach::ALL.map(Reach::name))
+              .try_map(|name| name.parse::<Reach>()))]
+    pub(crate) network: Option<Reach>,
+    /// Time during which faults happen, in virtual time [default: each seed chooses]
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    pub(crate) length: Option<Duration>,
+    /// End the faults soon after 1,500 events, for many short runs
+    #[arg(long, conflicts_with = "length")]
+    pub(crate) short: bool,
+    /// Numbers of the faults to leave out, for example 3,5,9-12
+    #[arg(long, value_name = "NUMBERS", requires = "seed", value_parser = parse_fault_numbers)]
+    pub(crate) without: Option<Numbers>,
+    /// Number of concurrent runs [default: one for each core]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
+    pub(crate) threads: Option<u16>,
+    /// With --seed: show all events
+    #[arg(long, requires = "seed")]
+    pub(crate) trace: bool,
+    /// With --seed: show the events that matter as sentences, each with the rule that caused it
+    #[arg(long, requires = "seed")]
+    pub(crate) story: bool,
+    /// With --seed: print the sequence diagram as text
+    #[arg(long, requires = "seed")]
+    pub(crate) diagram: bool,
+    /// With --seed: show nothing before this virtual time, for example 4010 (milliseconds) or 4s
+    #[arg(long, value_name = "TIME", requires = "seed", value_parser = parse_virtual_time)]
+    pub(crate) from: Option<u64>,
+    /// With --seed: show nothing after this virtual time
+    #[arg(long, value_name = "TIME", requires = "seed", value_parser = parse_virtual_time)]
+    pub(crate) to: Option<u64>,
+    /// With --seed, or after a failure: print the sequence diagram in Mermaid format
+    #[arg(long)]
+    pub(crate) mermaid: bool,
+    /// Show how often each kind of fault happened, and each probe (a rare event) was reached
+    #[arg(long)]
+    pub(crate) probes: bool,
+    /// Fail if fewer than N probes were reached
+    #[arg(long, value_name = "N")]
+    pub(crate) probes_min: Option<usize>,
+    /// Fail if any probe was not reached
+    #[arg(long, conflicts_with = "probes_min")]
+    pub(crate) probes_all: bool,
+}
+
+/// Range of seeds. `to` is excluded; without it the range has no end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Seeds {
+    pub(crate) from: u64,
+    pub(crate) to: Option<u64>,
+}
+
+/// Set of numbers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Numbers(pub(crate) BTreeSet<u32>);
+
+/// Parses a range of seeds, as in `0..100` or `1000..`.
+fn parse_seed_range(text: &str) -> Result<Seeds, String> {
+    let wrong = || "must be a range such as 0..100, or 1000.. with --minutes".to_owned();
+    let (from, to) = text.split_once("..").ok_or_else(wrong)?;
+    let number = |text: &str| text.trim().parse::<u64>().map_err(|_| wrong());
+    let to = if to.trim().is_empty() { None } else { Some(number(to)?) };
+    let seeds = Seeds { from: number(from)?, to };
+    if seeds.to.is_some_and(|to| to <= seeds.from) {
+        return Err("the range is empty: its end is not included".into());
+    }
+    Ok(seeds)
+}
+
+/// Parses a number of minutes, as in `5` or `0.5`.
+fn parse_minutes(text: &str) -> Result<Duration, String> {
+    let minutes = text.parse().ok().filter(|minutes| (0.01..=100_000.0).contains(minutes));
+    let minutes: f64 = minutes.ok_or("must be between 0.01 and 100000 minutes")?;
+    Duration::try_from_secs_f64(minutes * 60.0).map_err(|error| error.to_string())
+}
+
+/// Parses a virtual time in milliseconds, as in `4010` or `4s`.
+fn parse_virtual_time(text: &str) -> Result<u64, String> {
+    let with_unit = || duration(text).map(|time| time.as_millis() as u64);
+    text.parse()
+        .or_else(|_| with_unit())
+        .map_err(|_| "must be a time such as 4010 (milliseconds) or 4s".into())
+}
+
+/// Parses a set of numbers, as in `3,5,9-12`.
+fn parse_fault_numbers(text: &str) -> Result<Numbers, String> {
+    raftwright_sim::plan::parse_fault_numbers(text).map(Numbers)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn which_seeds() {
+        assert_eq!(parse_seed_range("3..7"), Ok(Seeds { from: 3, to: Some(7) }));
+        assert_eq!(parse_seed_range("1000.."), Ok(Seeds { from: 1000, to: None }));
+        for wrong in ["", "7", "7..3", "7..7", "..7", "a..b"] {
+            assert!(parse_seed_range(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn how_long() {
+        assert_eq!(parse_minutes("0.5"), Ok(Duration::from_secs(30)));
+        for wrong in ["", "0", "-1", "inf", "NaN", "5m"] {
+            assert!(parse_minutes(wrong).is_err(), "{wrong}");
+        }
+    }
+}

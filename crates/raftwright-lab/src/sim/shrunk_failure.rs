@@ -1,0 +1,153 @@
+//! Report of a failed run: the failure, the command that repeats it, and the smallest run found
+//! that still fails, with a diagram.
+
+use std::io::{self, IsTerminal, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use raftwright_cli::errors::Problem;
+use raftwright_cli::exit::Exit;
+use raftwright_cli::output::Printer;
+use raftwright_sim::diagram::Period;
+use raftwright_sim::schedule::InjectedFault;
+use raftwright_sim::trace::TraceLine;
+use raftwright_sim::{Plan, RunFailure, Shrunk, diagram, shrink};
+use serde_json::{Value, json};
+
+use super::seed_runner;
+
+/// Maximum time to search for a smaller run that fails.
+const SHRINK_MAX: Duration = Duration::from_secs(30);
+
+/// Failed run of the simulator, with the smallest run found that still fails.
+pub(super) struct ShrunkFailure {
+    plan: Plan,
+    /// Description of the original failure.
+    what: String,
+    shrunk: Shrunk,
+    /// Events of the smaller run.
+    trace: Vec<TraceLine>,
+}
+
+impl ShrunkFailure {
+    /// Searches for a smaller simulated run that still fails, and records its events.
+    pub(super) fn of(plan: &Plan, failure: RunFailure, stop: &AtomicBool) -> Self {
+        let what = format!("seed {}, at {} ms: {}", plan.seed, failure.time, failure.violation);
+        let shrunk = shrink_failure(plan, failure, stop);
+        let trace = match seed_runner::run_plan(&shrunk.plan, true) {
+            Ok(report) => report.trace,
+            Err(failure) => failure.trace,
+        };
+        Self { plan: plan.clone(), what, shrunk, trace }
+    }
+
+    pub(super) fn write(&self, mermaid: bool, output: &Printer) -> Result<(), Problem> {
+        let draw = if mermaid { diagram::draw_mermaid } else { diagram::draw_text };
+        output.write_text(&format!(
+            "\n{}\n{}\n",
+            describe_shrunk_failure(&self.shrunk),
+            draw(&self.trace, Period::default())
+        ))?;
+        output.write_note(&format!("the original run: raft sim {} --trace", self.plan));
+        output.write_note(&format!("the smallest run: raft sim {} --trace", self.shrunk.plan));
+        Ok(())
+    }
+
+    pub(super) fn object(&self) -> Value {
+        let failure = &self.shrunk.failure;
+        let fault = |fault: &InjectedFault| {
+            let InjectedFault { number, time, kind, text } = fault;
+            json!({ "number": number, "ms": time, "kind": kind, "text": text })
+        };
+        json!({
+            "seed": self.plan.seed,
+            "checker": failure.violation.checker,
+            "what": failure.violation.what,
+            "replay": format!("raft sim {}", self.plan),
+            "smaller": format!("raft sim {}", self.shrunk.plan),
+            "is_minimal": self.shrunk.is_minimal,
+            "troubles": failure.faults.iter().map(fault).collect::<Vec<_>>(),
+            "diagram": diagram::draw_text(&self.trace, Period::default()),
+        })
+    }
+
+    pub(super) fn problem(&self) -> Problem {
+        Problem::failed_check(Exit::Refused, &*self.what)
+            .hint(format!("raft sim {}", self.shrunk.plan))
+    }
+}
+
+/// Describes the violation that the simulator found, and the faults that are necessary for it.
+fn describe_shrunk_failure(shrunk: &Shrunk) -> String {
+    let Shrunk { failure, runs, is_minimal, .. } = shrunk;
+    let tried =
+        if *is_minimal { "no fault can be left out" } else { "a smaller run may fail, too" };
+    let (members, length) = (failure.members, failure.length);
+    let mut text = format!(
+        "{}\n{members} initial members, faults for {length} ms; after {runs} runs: {tried}\n",
+        failure.violation
+    );
+    for InjectedFault { number, time, kind, text: extent } in &failure.faults {
+        text += &format!("fault {number} at {time} ms: {kind} {extent}\n");
+    }
+    text
+}
+
+fn shrink_failure(plan: &Plan, failure: RunFailure, stop: &AtomicBool) -> Shrunk {
+    let (begin, terminal) = (Instant::now(), io::stderr().is_terminal());
+    let mut run = |plan: &Plan| seed_runner::run_plan(plan, false).map(drop);
+    let mut go_on = |best: &Shrunk| {
+        if terminal {
+            // Standard error may be closed.
+            let _ = write!(
+                io::stderr(),
+                "\r\x1b[Ksearching for a smaller run: {} runs, {} faults in {} ms, {} members",
+                best.runs,
+                best.failure.faults.len(),
+                best.failure.length,
+                best.failure.members,
+            );
+        }
+        begin.elapsed() < SHRINK_MAX && !stop.load(Ordering::Relaxed)
+    };
+    let shrunk = shrink(plan, failure, &mut run, &mut go_on);
+    if terminal {
+        let _ = write!(io::stderr(), "\r\x1b[K");
+    }
+    shrunk
+}
+
+#[cfg(test)]
+mod tests {
+    use raftwright_sim::checkers::Violation;
+
+    use super::*;
+
+    #[test]
+    fn what_it_takes_to_fail() {
+        let fault =
+            InjectedFault { number: 7, time: 512, kind: "disk error", text: ":7002".into() };
+        let failure = RunFailure {
+            violation: Violation { checker: "commit", what: "too early".into() },
+            time: 777,
+            length: 760,
+            members: 3,
+            due: 9,
+            faults: vec![fault],
+            trace: Vec::new(),
+        };
+        let plan = Plan { seed: 3, without: [0, 1].into(), ..Plan::default() };
+        let mut shrunk = Shrunk { plan, failure, runs: 14, is_minimal: true };
+        let expected = "commit: too early\n\
+            3 initial members, faults for 760 ms; after 14 runs: no fault can be left out\n\
+            fault 7 at 512 ms: disk error :7002\n";
+        assert_eq!(describe_shrunk_failure(&shrunk), expected);
+        shrunk.is_minimal = false;
+        assert!(describe_shrunk_failure(&shrunk).contains("a smaller run may fail"));
+        let plan = shrunk.plan.clone();
+        let found = ShrunkFailure { plan, what: "seed 3".into(), shrunk, trace: Vec::new() };
+        let told = found.problem().object();
+        // No request failed, so there is no outcome.
+        assert_eq!((&told["error"]["exit"], &told["error"]["outcome"]), (&json!(1), &Value::Null));
+    }
+}

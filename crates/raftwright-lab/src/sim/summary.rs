@@ -1,0 +1,358 @@
+//! Totals of many simulation runs, for people and for programs.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raftwright_cli::errors::Problem;
+use raftwright_cli::output::{Format, Printer, Table};
+use raftwright_sim::hash::TraceHash;
+use raftwright_sim::plan::EVENTS_MIN;
+use raftwright_sim::{Probe, Reach, RunReport, Schedule, Storage};
+use serde_json::{Map, Value, json};
+
+/// Totals over all runs of the simulator.
+#[derive(Debug, Default)]
+pub(super) struct SimulationSummary {
+    pub(super) runs: u64,
+    threads: usize,
+    pub(super) took: Duration,
+    /// Processor time of all threads.
+    pub(super) worked: Duration,
+    events: u64,
+    /// Number of runs with few events, and the number of events in the smallest run.
+    small: u64,
+    least: Option<u64>,
+    /// Simulated time in milliseconds.
+    time: u64,
+    committed: u64,
+    acknowledged: u64,
+    /// Longest time in milliseconds until all members accepted writes again, and the seed of that
+    /// run.
+    healed: Option<(u64, u64)>,
+    schedules: BTreeMap<&'static str, u64>,
+    /// Number of runs with more disk damage than a cluster survives.
+    exceeded: u64,
+    /// Number of runs with a wide-area network.
+    wide: u64,
+    /// Number of runs by the initial number of members.
+    members: BTreeMap<usize, u64>,
+    faults: BTreeMap<&'static str, u64>,
+    probes: BTreeMap<&'static str, u64>,
+    /// Trace hash of each run, by seed.
+    hashes: BTreeMap<u64, u128>,
+}
+
+/// Number of seeds whose trace hashes are combined into one, so that two sets of runs can be
+/// compared block by block.
+const BLOCK: u64 = 50;
+
+/// Minimum number of runs for [`SimulationSummary::find_insufficient_work`], because a few runs may
+/// have done little.
+const RUNS_TO_JUDGE: u64 = 20;
+
+impl SimulationSummary {
+    pub(super) fn new(threads: usize) -> Self {
+        Self { threads, ..Self::default() }
+    }
+
+    pub(super) fn add(&mut self, seed: u64, report: &RunReport) {
+        self.runs += 1;
+        self.events += report.events;
+        self.small += u64::from(report.events < EVENTS_MIN);
+        self.least = self.least.into_iter().chain([report.events]).min();
+        self.time += report.time;
+        self.committed += report.committed as u64;
+        self.acknowledged += report.acknowledged as u64;
+        let healed = (report.healed_after, seed);
+        if self.healed.is_none_or(|(worst, of)| healed.0 > worst || healed.0 == worst && seed < of)
+        {
+            self.healed = Some(healed);
+        }
+        let sums = [(&mut self.faults, &report.kinds), (&mut self.probes, &report.probes)];
+        for (sum, counts) in sums {
+            for (what, count) in counts {
+                *sum.entry(what).or_default() += count;
+            }
+        }
+        if let Some(schedule) = report.schedule {
+            *self.schedules.entry(schedule.name()).or_default() += 1;
+        }
+        self.exceeded += u64::from(report.storage == Storage::Exceeded);
+        self.wide += u64::from(report.reach == Reach::Wide);
+        *self.members.entry(report.members).or_default() += 1;
+        self.hashes.insert(seed, report.hash);
+    }
+
+    /// Returns the names of the simulator's probes that no run reached.
+    pub(super) fn missed_probes(&self) -> Vec<&'static str> {
+        let names = Probe::ALL.iter().map(|probe| probe.name());
+        names.filter(|name| !self.probes.contains_key(name)).collect()
+    }
+
+    fn reached_probe_count(&self) -> usize {
+        Probe::ALL.len() - self.missed_probes().len()
+    }
+
+    /// Returns a description if so few writes were acknowledged that the simulated runs are no
+    /// test.
+    pub(super) fn find_insufficient_work(&self) -> Option<String> {
+        let few = self.runs >= RUNS_TO_JUDGE && self.acknowledged < 5 * self.runs;
+        few.then(|| {
+            format!("only {} writes were acknowledged in {} runs", self.acknowledged, self.runs)
+        })
+    }
+
+    /// Returns the ratio of simulated time to processor time.
+    fn simulated_time_ratio(&self) -> f64 {
+        let real = self.worked.as_secs_f64();
+        if real > 0.0 { self.time as f64 / 1000.0 / real } else { 0.0 }
+    }
+
+    /// Returns one hash of all simulated runs, in the order of the seeds.
+    fn combined_hash(&self) -> u128 {
+        let mut digest = TraceHash::new();
+        for (seed, hash) in &self.hashes {
+            digest.number(*seed);
+            digest.bytes(&hash.to_le_bytes());
+        }
+        digest.digest()
+    }
+
+    /// Returns the simulator's progress as one line for a terminal.
+    pub(super) fn format_progress(&self) -> String {
+        let most = self.format_largest_counts(&self.faults, 3);
+        format!(
+            "{} runs, {} events, {:.1} simulated hours, {:.0} times real time; faults: {most}",
+            self.runs,
+            group_digits(self.events),
+            self.time as f64 / 3.6e6,
+            self.simulated_time_ratio(),
+        )
+    }
+
+    /// Returns the `few` largest counts with their names, as text.
+    fn format_largest_counts(&self, counts: &BTreeMap<&'static str, u64>, few: usize) -> String {
+        let mut all: Vec<(&str, u64)> = counts.iter().map(|(what, n)| (*what, *n)).collect();
+        all.sort_by_key(|(what, count)| (u64::MAX - count, *what));
+        let told = all.iter().take(few).map(|(what, count)| format!("{what} {count}"));
+        told.collect::<Vec<_>>().join(", ")
+    }
+
+    /// Writes the totals of all simulated runs. In the JSON formats, `more` is added to the same
+    /// document.
+    pub(super) fn write(
+        &self,
+        probes: bool,
+        mut more: Map<String, Value>,
+        output: &Printer,
+    ) -> Result<(), Problem> {
+        if output.format.is_json() {
+            let mut object = self.object(probes);
+            if let Value::Object(fields) = &mut object {
+                fields.append(&mut more);
+            }
+            return output.write_line("", object);
+        }
+        let mut text = String::new();
+        for (name, value) in self.summary_rows() {
+            text += match output.format {
+                Format::Plain => format!("{name}\t{value}\n"),
+                _ => format!("{name:<13} {value}\n"),
+            }
+            .as_str();
+        }
+        output.write_text(&text)?;
+        if probes {
+            output.write_text(&self.fault_table(output.format))?;
+            output.write_text(&self.probe_table(output.format))?;
+        }
+        Ok(())
+    }
+
+    fn summary_rows(&self) -> Vec<(&'static str, String)> {
+        let first = self.hashes.keys().next().copied().unwrap_or_default();
+        let last = self.hashes.keys().next_back().copied().unwrap_or_default();
+        let seeds = match self.hashes.len() {
+            0 => String::new(),
+            1 => format!(" (seed {first})"),
+            _ => format!(" (seeds {first} to {last})"),
+        };
+        let minutes = self.time as f64 / 60_000.0;
+        let healed = match self.healed {
+            Some((after, seed)) => format!("after at most {after} ms, with seed {seed}"),
+            None => "-".into(),
+        };
+        vec![
+            ("runs", format!("{}{seeds}", self.runs)),
+            ("events", self.describe_event_counts()),
+            (
+                "virtual time",
+                format!(
+                    "{minutes:.1} minutes, {:.0} times real time per core",
+                    self.simulated_time_ratio()
+                ),
+            ),
+            ("committed", format!("{} entries", self.committed)),
+            ("acknowledged", format!("{} writes", self.acknowledged)),
+            ("faults", self.describe_fault_count()),
+            (
+                "severe damage",
+                format!(
+                    "{} runs, with more disk damage than a cluster must survive",
+                    self.exceeded
+                ),
+            ),
+            ("WAN", format!("{} runs, with longer election timeouts", self.wide)),
+            ("recovered", healed),
+            ("probes", format!("{} of {} reached", self.reached_probe_count(), Probe::ALL.len())),
+        ]
+    }
+
+    fn describe_event_counts(&self) -> String {
+        let (least, small) = (self.least.unwrap_or_default(), self.small);
+        let few = match small {
+            0 => String::new(),
+            _ => format!("; {small} runs have fewer than {EVENTS_MIN}"),
+        };
+        format!("{}, at least {least} in each run{few}", self.events)
+    }
+
+    fn describe_fault_count(&self) -> String {
+        let kinds = self.faults.len();
+        format!("{} of {kinds} kinds", self.faults.values().sum::<u64>())
+    }
+
+    fn fault_table(&self, format: Format) -> String {
+        let mut table = Table::new(&["fault", "count"]);
+        for (kind, count) in &self.faults {
+            table.add_row(vec![(*kind).into(), count.to_string()]);
+        }
+        format_table(&table, format)
+    }
+
+    fn probe_table(&self, format: Format) -> String {
+        let mut table = Table::new(&["probe", "count", "meaning"]);
+        for probe in Probe::ALL {
+            let count = self.probes.get(probe.name()).copied().unwrap_or_default();
+            table.add_row(vec![probe.name().into(), count.to_string(), probe.meaning().into()]);
+        }
+        format_table(&table, format)
+    }
+
+    fn object(&self, probes: bool) -> Value {
+        let mut blocks: BTreeMap<u64, TraceHash> = BTreeMap::new();
+        for (seed, hash) in &self.hashes {
+            blocks.entry(seed / BLOCK * BLOCK).or_default().bytes(&hash.to_le_bytes());
+        }
+        let blocks: BTreeMap<String, String> = blocks
+            .into_iter()
+            .map(|(from, hash)| (from.to_string(), format!("{:032x}", hash.digest())))
+            .collect();
+        let mut object = json!({
+            "runs": self.runs,
+            "events": self.events,
+            "events_least": self.least,
+            "runs_small": self.small,
+            "virtual_seconds": self.time as f64 / 1000.0,
+            "seconds": self.took.as_secs_f64(),
+            "processor_seconds": self.worked.as_secs_f64(),
+            "threads": self.threads,
+            "speed": self.simulated_time_ratio(),
+            "committed": self.committed,
+            "acknowledged": self.acknowledged,
+            "schedules": self.schedules,
+            "storage_exceeded": self.exceeded,
+            "network_wide": self.wide,
+            "members": self.members,
+            "troubles": self.faults,
+            "healed_after_ms": self.healed.map(|(after, _)| after),
+            "healed_last": self.healed.map(|(_, seed)| seed),
+            "probes_reached": self.reached_probe_count(),
+            "probes_missed": self.missed_probes(),
+            "trace_hash": format!("{:032x}", self.combined_hash()),
+            "trace_hashes": blocks,
+        });
+        if probes {
+            object["probes"] = json!(self.probes);
+        }
+        object
+    }
+}
+
+fn format_table(table: &Table, format: Format) -> String {
+    if format == Format::Plain {
+        table.format_plain()
+    } else {
+        "\n".to_owned() + &table.format_aligned()
+    }
+}
+
+/// Returns the report of one simulated run as a JSON object.
+pub(super) fn run_report_object(seed: u64, report: &RunReport) -> Value {
+    json!({
+        "seed": seed,
+        "trace_hash": format!("{:032x}", report.hash),
+        "events": report.events,
+        "virtual_seconds": report.time as f64 / 1000.0,
+        "committed": report.committed,
+        "acknowledged": report.acknowledged,
+        "schedule": report.schedule.map(Schedule::name),
+        "storage": report.storage.name(),
+        "network": report.reach.name(),
+        "members": report.members,
+        "troubles": report.kinds,
+        "healed_after_ms": report.healed_after,
+    })
+}
+
+/// Formats `1234567` as `1,234,567`.
+pub(super) fn group_digits(number: u64) -> String {
+    let digits = number.to_string();
+    let mut out = String::new();
+    for (place, digit) in digits.chars().enumerate() {
+        if place > 0 && (digits.len() - place).is_multiple_of(3) {
+            out.push(',');
+        }
+        out.push(digit);
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_are_readable() {
+        let all = [(0, "0"), (999, "999"), (1000, "1,000"), (1_234_567, "1,234,567")];
+        for (number, text) in all {
+            assert_eq!(group_digits(number), text);
+        }
+    }
+
+    #[test]
+    fn the_order_in_which_runs_end_does_not_matter() {
+        let report = |hash| RunReport { hash, healed_after: 7, ..RunReport::default() };
+        let (mut one, mut other) = (SimulationSummary::default(), SimulationSummary::default());
+        one.add(1, &report(10));
+        one.add(2, &report(20));
+        other.add(2, &report(20));
+        other.add(1, &report(10));
+        assert_eq!(one.combined_hash(), other.combined_hash());
+        assert_eq!(one.healed, other.healed);
+        let mut third = SimulationSummary::default();
+        third.add(1, &report(20));
+        third.add(2, &report(10));
+        assert_ne!(one.combined_hash(), third.combined_hash());
+    }
+
+    #[test]
+    fn runs_in_which_nothing_is_done_are_found() {
+        let mut summary = SimulationSummary::default();
+        for seed in 0..RUNS_TO_JUDGE {
+            assert_eq!(summary.find_insufficient_work(), None);
+            summary.add(seed, &RunReport { acknowledged: 4, ..RunReport::default() });
+        }
+        assert!(summary.find_insufficient_work().is_some());
+    }
+}

@@ -1,0 +1,266 @@
+//! Tests of the command line in both syntaxes, from the words to the arguments of a command.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+use std::time::Duration;
+
+use clap::{CommandFactory, Parser};
+use raftwright_cli::exit::Exit;
+use raftwright_cli::output::{Format, Printer};
+use raftwright_cli::values::{duration, parse_byte_size};
+
+use crate::{Cli, parse};
+
+/// Parses a command line whose words are separated by spaces.
+fn words(line: &str) -> Cli {
+    parse(&line.split(' ').collect::<Vec<_>>()).expect(line)
+}
+
+/// Checks that the arguments contain these fields. Their types are private.
+fn assert_has(cli: &Cli, fields: &[&str]) {
+    let text = format!("{cli:?}");
+    fields.iter().for_each(|field| assert!(text.contains(field), "{field}: {text}"));
+}
+
+#[test]
+fn clap_finds_no_fault() {
+    Cli::command().debug_assert();
+}
+
+#[test]
+fn no_verb_takes_a_classic_letter() {
+    fn walk(command: &clap::Command) {
+        for verb in command.get_subcommands() {
+            for arg in verb.get_arguments().filter(|arg| !arg.is_global_set()) {
+                let letter = arg.get_short().unwrap_or('-');
+                assert!(!"cpCmS".contains(letter), "{} -{letter}", verb.get_name());
+            }
+            walk(verb);
+        }
+    }
+    walk(&Cli::command());
+}
+
+#[test]
+fn every_classic_spelling_of_a_server() {
+    let three = ":9990,:9991,:9992";
+    let lines: &[&[&str]] = &[
+        &["-c", three, "-p", "9990"],
+        &["-c", three, "-p", ":9990"],
+        &["-p", "9990", "-c", three],
+        &["-c=:9990,:9991,:9992", "-p=9990"],
+        &["--c", three, "--p", "9990"],
+        &["--c=:9990,:9991,:9992", "--p=:9990"],
+        &["-c", ":9990, :9991 ,  :9992", "-p", " 9990 "],
+        &["-c", "9990,9991,9992", "-p", "9990"],
+        &["-c", ":1", "-p", "1", "-c", three, "-p", "9990"],
+    ];
+    let first = parse(lines[0]).expect("parsed");
+    for line in lines {
+        assert_eq!(parse(line).as_ref(), Ok(&first), "{line:?}");
+    }
+    let pairs = [
+        ("-c :9990,:9991,:9992 -p 9990", "server --cluster :9990,:9991,:9992 --listen :9990"),
+        ("-p 9990", "server"),
+        ("-p host:9990", "server --listen host:9990"),
+        ("-c a:1,[::1]:2 -p [::1]:2", "server --cluster a:1,[::1]:2 --listen [::1]:2"),
+    ];
+    for (classic, modern) in pairs {
+        // Only the names of the flags for messages differ.
+        let text = format!("{:?}", words(classic)).replace("\"-c\"", "\"--cluster\"");
+        assert_eq!(text.replace("\"-p\"", "\"--listen\""), format!("{:?}", words(modern)));
+    }
+}
+
+/// Checks that `-C clientcommand` has the arguments of `raft append`, except that its text is literal.
+fn assert_appends(classic: &[&str], modern: &[&str]) {
+    let text = format!("{:?}", parse(classic).expect("parsed"));
+    let expected = format!("{:?}", parse(modern).expect("parsed"));
+    assert_eq!(text, expected.replace("is_literal: false", "is_literal: true"));
+}
+
+#[test]
+fn every_classic_spelling_of_a_client() {
+    let lines: &[&[&str]] = &[
+        &["-C", "clientcommand", "-m", "I like beer.", "-S", ":9990"],
+        &["-S", "9990", "-m", "I like beer.", "-C", "clientcommand"],
+        &["-C=clientcommand", "-m=I like beer.", "-S=:9990"],
+        &["--C", "clientcommand", "--m", "I like beer.", "--S", "9990"],
+        &["--C=clientcommand", "--m=I like beer.", "--S=:9990"],
+    ];
+    for line in lines {
+        assert_appends(line, &["append", "I like beer.", "--endpoints", ":9990"]);
+    }
+    let several = ["-C", "clientcommand", "-m", "x", "-S", ":9990, :9991"];
+    assert_appends(&several, &["append", "x", "--endpoints", ":9990,:9991"]);
+    assert_appends(&["-C", "clientcommand", "-m", "x"], &["append", "x"]);
+    assert_eq!(words("-C addserver -m :9993 -S :9990"), words("member add 9993 --endpoints 9990"));
+    assert_eq!(
+        words("-C removeserver -m 9993 -S 9990"),
+        words("member remove :9993 --endpoints :9990")
+    );
+}
+
+#[test]
+fn a_message_is_whatever_the_shell_hands_over() {
+    for text in ["-5", "--help", "-S", "-", "a\nb", "it's \"quoted\"", "count", " ", "append"] {
+        assert_appends(&["-C", "clientcommand", "-m", text], &["append", "--", text]);
+    }
+    let raw = OsString::from_vec(b"\xff\xfe".to_vec());
+    for line in [&["-C", "clientcommand", "-m"][..], &["append"]] {
+        let line: Vec<OsString> = line.iter().map(OsString::from).chain([raw.clone()]).collect();
+        assert_has(&parse(&line).expect("parsed"), &[&format!("text: Some({raw:?})")]);
+    }
+}
+
+#[test]
+fn what_is_missing_or_wrong_is_named() {
+    let cases: &[(&[&str], &str)] = &[
+        (&["-C", "clientcommand", "-S", ":9990"], "-m is missing"),
+        (&["-C", "addserver", "-S", ":9990"], "-m is missing"),
+        (&["-C", "add", "-m", "x", "-S", ":9990"], "-C 'add' is not known"),
+        (&["-C", "", "-m", "x", "-S", ":9990"], "-C '' is not known"),
+        (&["-C", "addserver", "-m", "beer", "-S", ":9990"], "-m: "),
+        (&["-C", "removeserver", "-m", ":99999", "-S", ":9990"], "-m: "),
+        (&["-C", "clientcommand", "-m", "x", "-S", ":x"], "-S: "),
+        (&["-C", "clientcommand", "-m", "x", "-S", ":9990,"], "-S: "),
+        (&["-C", "clientcommand", "-m", "x", "-S", ""], "-S: "),
+        (
+            &["-C", "clientcommand", "-m", "x", "-S", ":1", "-p", "9990"],
+            "-C cannot be used with -c or -p",
+        ),
+        (&["-C", "clientcommand", "-m", "x", "-S", ":1", "--insecure"], "--insecure"),
+        (&["-c", ":9990"], "-p is missing"),
+        (&["-c", ":9990,:9990", "-p", "9990"], "-c: :9990 is listed twice"),
+        (&["-c", ":9990,:0x", "-p", "9990"], "-c: "),
+        (&["-c", ":9990", "-p", "nine"], "-p: "),
+        (&["-p", "9990", "-m", "x"], "-m cannot be used with -p"),
+        (&["-p", "9990", "-S", "x"], "-S cannot be used with -p"),
+        (&["-m", "x", "-S", ":9990"], "neither -p (run a server) nor -C"),
+    ];
+    for (line, expected) in cases {
+        let problem = parse(line).expect_err("refused");
+        assert_eq!(problem.exit.code(), 2, "{line:?}");
+        assert!(problem.what.contains(expected), "{line:?}: {}", problem.what);
+    }
+}
+
+#[test]
+fn values_and_defaults() {
+    let cases: &[(&str, &[&str])] = &[
+        ("status --timeout 2500ms", &["watch: None", "timeout: Some(2.5s)"]),
+        ("status --watch", &["watch: Some(2s)"]),
+        ("status --watch 0.5", &["watch: Some(500ms)"]),
+        ("status --watch=5s", &["watch: Some(5s)"]),
+        ("put k -1", &["value: Some(\"-1\")"]),
+        ("put k ", &["value: Some(\"\")"]),
+        ("put --file=- k", &["value: None", "file: Some(\"-\")"]),
+        ("member demote n12 --dry-run", &["member: Id(", "12", "dry_run: true"]),
+        ("transfer 9991", &["to: Some(Address(\":9991\"))"]),
+        ("log dump data", &["from: 1, to: 18446744073709551615, blocks: false"]),
+        ("dev -n 5", &["nodes: 5", "election_timeout: 500ms"]),
+        ("dev kill leader", &["server: Leader"]),
+        (
+            "bench --clients 256 --rate 5000",
+            &["local: false", "work: Append, clients: 256, connections: None"],
+        ),
+        (
+            "bench",
+            &["in_flight: 1,", "value_size: 256", "keys: 10000", "consistency: Linearizable"],
+        ),
+        ("bench get --consistency local", &["work: Get", "consistency: Local"]),
+    ];
+    for (line, fields) in cases {
+        assert_has(&words(line), fields);
+    }
+}
+
+#[test]
+fn wrong_values_are_named() {
+    let cases = [
+        ("member remove x3", "a member id looks like n3"),
+        ("transfer ", "a member id looks like n3"),
+        ("member add n3", "ADDRESS: "),
+        ("print --endpoints x", "--endpoints: "),
+        ("dev kill beer", "ID 'beer': "),
+        ("log dump data --from 9 --to 3", "--from 9 is greater than --to 3"),
+        ("get ", "KEY is empty"),
+    ];
+    for (line, expected) in cases {
+        let cli = parse(&line.split(' ').collect::<Vec<_>>());
+        let problem = cli.and_then(|cli| cli.run(Printer::default())).expect_err(line);
+        assert_eq!(problem.exit, Exit::Usage, "{line}");
+        assert!(problem.what.contains(expected), "{line}: {}", problem.what);
+    }
+}
+
+#[test]
+fn the_format_stands_before_or_behind() {
+    for line in [
+        &["-o", "json", "member", "list"][..],
+        &["member", "list", "-o", "json"],
+        &["member", "-o=json", "list"],
+        &["-C", "clientcommand", "-m", "x", "-S", "1", "--output", "json"],
+    ] {
+        assert_eq!(parse(line).expect("parsed").output, Some(Format::Json), "{line:?}");
+    }
+}
+
+#[test]
+fn the_parser_refuses() {
+    for line in [
+        &["append"][..],
+        &["append", "x", "--file", "y"],
+        &["put", "k"],
+        &["put", "k", "v", "--file", "y"],
+        &["get", "k", "--prefix", "--file", "y"],
+        &["append", "two", "words"],
+        &["append", "x", "--timeout", "5"],
+        &["append", "x", "--timeout", "0s"],
+        &["append", "x", "--timeout", "-5s"],
+        &["server", "--election-timeout", "1ms"],
+        &["server", "--election-timeout", "1h"],
+        &["dev", "-n", "0"],
+        &["status", "--watch", "0"],
+        &["status", "--watch", "-1"],
+        &["status", "--watch", "often"],
+        &["completions", "tcsh"],
+        &["dev", "-n", "8"],
+        &["dev", "-n", "3", "ls"],
+        &["dev", "kill"],
+        &["log"],
+        &["log", "dump"],
+        &["log", "dump", "d", "--from", "x"],
+        &["member"],
+        &["member", "add"],
+        &["bench", "--dir", "x"],
+        &["-c"],
+        &["-x"],
+        &["beer"],
+    ] {
+        let words = std::iter::once("raft").chain(line.iter().copied());
+        let error = Cli::try_parse_from(words).expect_err("refused");
+        assert_eq!(error.exit_code(), 2, "{line:?}");
+    }
+}
+
+#[test]
+fn times() {
+    let times = [("5s", 5000), ("300ms", 300), ("1m30s", 90_000), ("1.5s", 1500), ("2 s", 2000)];
+    for (text, millis) in times {
+        assert_eq!(duration(text), Ok(Duration::from_millis(millis)), "{text}");
+    }
+    for text in ["", "5", "s", "-1s", "0ms", "5 beers"] {
+        assert!(duration(text).is_err(), "{text}");
+    }
+}
+
+#[test]
+fn sizes_have_units() {
+    for (text, size) in [("1", 1), ("64KiB", 1 << 16), ("1GiB", 1 << 30), ("1TiB", 1 << 40)] {
+        assert_eq!(parse_byte_size(text), Ok(size));
+    }
+    for text in ["", "0", "-1", "1TB", "16777216TiB"] {
+        assert!(parse_byte_size(text).is_err(), "{text}");
+    }
+}

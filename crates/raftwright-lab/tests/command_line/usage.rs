@@ -1,0 +1,120 @@
+//! Errors and hints for command lines that do not parse.
+
+use raftwright_cli::closest_classic_command;
+use raftwright_cli::exit::Exit;
+
+use crate::parse;
+
+/// Arguments, and the resulting error and hint.
+const MISTAKES: &[(&[&str], &str)] = &[
+    (&["statsu"], "unrecognized subcommand 'statsu' -> did you mean status?"),
+    (&["member", "ad", ":1"], "unrecognized subcommand 'ad' -> did you mean add?"),
+    (
+        &["append", "x", "--endponts", ":1"],
+        "unexpected argument '--endponts' found -> did you mean --endpoints?",
+    ),
+    (&["--timeuot", "5s"], "unexpected argument '--timeuot' found -> did you mean --timeout?"),
+    (
+        &["append", "x", "-S", ":1"],
+        "unexpected argument '-S' found -> with raft append, use --endpoints",
+    ),
+    (
+        &["append", "-m", "x"],
+        "unexpected argument '-m' found -> give the message without a flag: raft append \
+             'I like beer.'",
+    ),
+    (&["server", "-c", ":1"], "unexpected argument '-c' found -> with raft server, use --cluster"),
+    (
+        &["-C", "clientcommand", "-m", "x", "--endpoints", ":1"],
+        "unexpected argument '--endpoints' found -> the classic flag is -S",
+    ),
+    (
+        &["append", "x", "-endpoints", ":1"],
+        "unexpected argument '-e' found -> a long option has two dashes: --endpoints",
+    ),
+    (&["--watch"], "unexpected argument '--watch' found -> this is an option of raft status"),
+    (
+        &["append", "two", "words"],
+        "unexpected argument 'words' found -> quote values that contain spaces: -m 'I like \
+             beer.', -c ':9990, :9991'",
+    ),
+    (&["append"], "missing: <TEXT> -> for the usage: raft append -h"),
+    (
+        &["append", "x", "--file", "y"],
+        "the argument '[TEXT]' cannot be used with '--file <FILE>' -> for the usage: \
+             raft append -h",
+    ),
+    (&["-x"], "unexpected argument '-x' found -> for the usage: raft -h"),
+    (
+        &["-o", "jsn", "status"],
+        "invalid value 'jsn' for '--output <FORMAT>' -> did you mean json? possible values: \
+             table, json, jsonl, plain",
+    ),
+    (
+        &["completions", "tcsh"],
+        "invalid value 'tcsh' for '<SHELL>' -> did you mean zsh? possible values: bash, zsh, \
+             fish",
+    ),
+    (
+        &["append", "x", "--timeout", "5"],
+        "invalid value '5' for '--timeout <TIME>': must be a duration above zero, such as 5s, \
+             300ms or 1m30s -> for the usage: raft append -h",
+    ),
+    (
+        &["sim", "--schedule", "randon"],
+        "invalid value 'randon' for '--schedule <NAME>' -> did you mean random? possible \
+             values: random, isolate-one, bridge, ring, flap, chase-the-leader, crash-all, \
+             churn-while-transferring, pause-the-leader, slow-leader-disk, full-window",
+    ),
+    (
+        &["sim", "--seeds", "7"],
+        "invalid value '7' for '--seeds <A..B>': must be a range such as 0..100, or 1000.. \
+             with --minutes -> for the usage: raft sim -h",
+    ),
+    (
+        &["-c"],
+        "a value is required for '-c <ADDRESSES>' but none was supplied -> for the usage: \
+             raft -h",
+    ),
+    (
+        &["-C", "addsever", "-m", ":1", "-S", ":2"],
+        "-C 'addsever' is not known -> did you mean addserver? -C takes clientcommand, \
+             addserver or removeserver",
+    ),
+    (
+        &["-C", "beer", "-m", ":1", "-S", ":2"],
+        "-C 'beer' is not known -> -C takes clientcommand, addserver or removeserver",
+    ),
+];
+
+fn hint_for_command_line(line: &[&str]) -> String {
+    let problem = parse(line).expect_err("refused");
+    assert_eq!(problem.exit, Exit::Usage, "{line:?}");
+    assert!(!problem.what.contains('\n'), "{line:?}: {}", problem.what);
+    format!("{} -> {}", problem.what, problem.hint.unwrap_or_default())
+}
+
+#[test]
+fn what_is_mistyped_is_recognised() {
+    for (line, expected) in MISTAKES {
+        assert_eq!(hint_for_command_line(line), *expected, "{line:?}");
+    }
+}
+
+#[test]
+fn near_values_of_the_classic_flag() {
+    let near = [
+        ("addsever", Some("addserver")),
+        ("AddServer", Some("addserver")),
+        ("add-server", Some("addserver")),
+        ("remove", Some("removeserver")),
+        ("removserver", Some("removeserver")),
+        ("clientcomand", Some("clientcommand")),
+        ("append", Some("clientcommand")),
+        ("server", None),
+        ("", None),
+    ];
+    for (text, name) in near {
+        assert_eq!(closest_classic_command(text), name, "{text}");
+    }
+}
