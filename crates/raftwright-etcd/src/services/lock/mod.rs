@@ -17,9 +17,6 @@ use crate::services::lock::queue::{Place, failure, queue_range};
 use crate::services::{Etcd, decode, encode};
 use crate::status::{Code, Status};
 
-/// Error of a question for the leader while there is none.
-const NO_LEADER: &str = "election: no leader";
-
 /// Returns `true` if a call belongs to one of these services.
 pub(crate) fn serves(call: &str) -> bool {
     call.starts_with("Lock/") || call.starts_with("Election/")
@@ -104,12 +101,14 @@ impl Etcd {
 
     /// Returns the leader of an election.
     async fn leader(&self, request: &LeaderRequest) -> Result<LeaderResponse, Status> {
+        self.find_leader(request).await?.ok_or_else(|| failure("election: no leader"))
+    }
+
+    async fn find_leader(&self, request: &LeaderRequest) -> Result<Option<LeaderResponse>, Status> {
         let first = RangeRequest { limit: 1, ..queue_range(&request.name) };
         let response = self.range(first).await?;
-        match response.kvs.into_iter().next() {
-            Some(kv) => Ok(LeaderResponse { header: response.header, kv: Some(kv) }),
-            None => Err(failure(NO_LEADER)),
-        }
+        let first = response.kvs.into_iter().next();
+        Ok(first.map(|kv| LeaderResponse { header: response.header, kv: Some(kv) }))
     }
 }
 
@@ -122,21 +121,18 @@ pub(crate) async fn observe(
 ) {
     let mut changes = etcd.changes();
     loop {
-        let answer = etcd.leader(&request).await;
-        let leader = answer.as_ref().ok().and_then(|response| response.kv.clone());
+        let answer = etcd.find_leader(&request).await.transpose();
+        let leader = answer.as_ref().and_then(|answer| answer.as_ref().ok()?.kv.clone());
         let next = async {
             match leader {
                 Some(leader) => etcd.wait_for_change(&mut changes, &[leader]).await.is_ok(),
                 None => changes.changed().await.is_ok(),
             }
         };
-        match answer {
-            Err(status) if status.text == NO_LEADER => {}
-            answer => {
-                let is_last = answer.is_err();
-                if responses.send(answer).await.is_err() || is_last {
-                    return;
-                }
+        if let Some(answer) = answer {
+            let is_last = answer.is_err();
+            if responses.send(answer).await.is_err() || is_last {
+                return;
             }
         }
         tokio::select! {
