@@ -1,4 +1,4 @@
-//! Tests of the answers to `Why` and to questions about an earlier request.
+//! Tests of the diagnosis, and of the answers to questions about an earlier request.
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId};
