@@ -166,7 +166,7 @@ impl Cluster {
             let disk = SimulatedDisk::new(random.next_u64());
             let members =
                 InitialMembers::of(address, &addresses, "new", &origin).expect("a member");
-            create_member_directory(disk.mount(), holder(), &members, machine, (at, Term(0)))
+            create_member_directory(disk.mount(), holder(), &members, machine, at, Term(0))
                 .expect("created");
             disk.cut_power();
             let date = DATES[random.below(DATES.len() as u64) as usize];

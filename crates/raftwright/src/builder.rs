@@ -16,7 +16,6 @@ use raftwright_server::notice::Notice;
 use raftwright_server::replica::{Limits, SnapshotLimits, Unusable};
 use raftwright_server::server::Settings;
 use raftwright_server::{Hosted, StateMachine};
-use tokio::sync::mpsc;
 
 use crate::net::handshake_threads::HandshakeThreads;
 use crate::net::listen::ListenAddress;
@@ -244,14 +243,13 @@ impl Builder {
             state_machine: M::NAME,
             newest_format: newest_format(self.commands_version),
         };
-        let channel = mpsc::unbounded_channel();
-        let events = channel.0.clone();
         let observed = Observed::new(self.labels);
         let security = Arc::new(Security { key: Some(key), ..self.security });
-        let own = (Arc::clone(&security), settings.address.clone(), Arc::clone(&observed));
-        let handshakes = HandshakeThreads::start(security, &settings.address.to_string());
+        let address = settings.address.clone();
+        let handshakes = HandshakeThreads::start(Arc::clone(&security), &address.to_string());
         let handshakes = handshakes.map_err(|error| thread_failure(&error))?;
-        let context = NodeContext::new(settings, handshakes, observed, channel);
+        let context = NodeContext::new(settings, handshakes, Arc::clone(&observed));
+        let events = context.outside_sender();
         let limits = Limits { snapshots: self.snapshots, ..Limits::default() };
         let machine = Hosted::new(create);
         if matches!(dir.identity(), NodeState::Member(_)) {
@@ -266,7 +264,7 @@ impl Builder {
         let running = runs::run(context, resources, listen_address);
         let end = node_threads::start(jobs, heartbeat, running);
         let end = end.map_err(|error| thread_failure(&error))?;
-        Ok(Node::new(events, end, own, state))
+        Ok(Node::new(events, end, security, address, observed, state))
     }
 
     /// Returns the node's own address. Checks first that the node may listen beyond this machine,

@@ -81,7 +81,9 @@ impl<M: StateMachine> Node<M> {
     pub(crate) fn new(
         events: mpsc::UnboundedSender<ReactorEvent>,
         end: watch::Receiver<End>,
-        (security, address, observed): (Arc<Security>, Address, Arc<Observed>),
+        security: Arc<Security>,
+        address: Address,
+        observed: Arc<Observed>,
         state: StateView<M>,
     ) -> Self {
         let shared = Arc::new(SharedHandle { events, end, security, address, observed });

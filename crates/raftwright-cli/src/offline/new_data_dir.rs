@@ -61,7 +61,8 @@ impl NewDataDir {
             holder,
             initial_members,
             machine,
-            (at, term),
+            at,
+            term,
         );
         begun.map_err(|error| creation_failed_problem(&error))?;
         Ok(making)

@@ -104,7 +104,8 @@ impl ConnectionBindings {
     pub fn handle_hello(
         &mut self,
         now: Time,
-        (connection, direction): (ConnectionId, Direction),
+        connection: ConnectionId,
+        direction: Direction,
         id: NodeId,
         boot: Boot,
         out: &mut Vec<Output>,
@@ -124,7 +125,7 @@ impl ConnectionBindings {
         match peer.boot.compare_start(&boot) {
             Ok(true) | Err(HelloReason::DuplicateIdentity { .. }) if !peer.live.is_empty() => {
                 self.pings += 1;
-                peer.ask(boot, (connection, direction), self.pings, now + time_limit, out);
+                peer.ask(boot, connection, direction, self.pings, now + time_limit, out);
             }
             Err(reason) => {
                 out.push(Output::Refuse(connection, peer.replace_duplicate_reason(reason)))
@@ -285,7 +286,8 @@ impl Peer {
     fn ask(
         &mut self,
         boot: Boot,
-        (connection, direction): (ConnectionId, Direction),
+        connection: ConnectionId,
+        direction: Direction,
         ping: u64,
         deadline: Time,
         out: &mut Vec<Output>,

@@ -142,7 +142,8 @@ impl Dials {
     pub(super) fn keep_connected(
         &mut self,
         now: Time,
-        (number, role): (u64, Role),
+        number: u64,
+        role: Role,
         to: ExpectedIdentity,
         out: &mut Vec<Action>,
     ) {

@@ -13,6 +13,11 @@
 //! limit of bytes alone expires too. One-shot sessions (a command typed into a shell) have limits
 //! of their own, so that a loop in a script cannot expire the session of a long-lived client.
 //!
+//! Only the client that registered a session can use it.
+//! A client generates a random secret and sends it in the hello of each connection. Members store
+//! only its hash, in the session table and so in the log and in snapshots. This way every leader
+//! can check the owner, and a reader of a snapshot cannot impersonate the client.
+//!
 //! A request with an unknown outcome can be withdrawn: see
 //! [`WriteResult`](raftwright_protocol::WriteResult).
 //!
@@ -31,7 +36,6 @@ use answers::StoredAnswers;
 
 mod answers;
 mod image;
-mod owner;
 mod write_result;
 
 pub(crate) use image::SessionsBody;
@@ -191,6 +195,21 @@ impl Sessions {
         [&mut self.clients, &mut self.one_shots]
             .into_iter()
             .find(|class| class.sessions.contains_key(&session))
+    }
+
+    /// Sets the client that a session belongs to.
+    pub fn set_owner(&mut self, session: u64, owner: ClientId) {
+        let session = self.class_of(session).and_then(|class| class.sessions.get_mut(&session));
+        if let Some(session) = session {
+            session.owner = owner;
+        }
+    }
+
+    /// Returns the client that a session belongs to, or `None` if the session does not exist.
+    #[must_use]
+    pub fn owner(&self, session: u64) -> Option<ClientId> {
+        let classes = [&self.clients, &self.one_shots];
+        classes.into_iter().find_map(|class| class.sessions.get(&session)).map(|found| found.owner)
     }
 }
 
@@ -359,5 +378,22 @@ mod tests {
         assert_eq!(Limits::CLIENTS, limits(16_384, 64 << 20));
         assert_eq!(Limits::ONE_SHOTS, limits(4096, 32 << 20));
         assert_eq!((WINDOW_MAX, ANSWER_OVERHEAD_BYTES), (1024, 64));
+    }
+
+    #[test]
+    fn a_session_keeps_its_owner_in_a_snapshot() {
+        let mut sessions = Sessions::default();
+        let owner = ClientId::of_secret(7);
+        sessions.register(Index(3), false);
+        assert_eq!(sessions.owner(3), Some(ClientId::default()));
+        sessions.set_owner(3, owner);
+        let restored = sessions
+            .empty_with_same_limits()
+            .decode_sessions(sessions.encode_sessions())
+            .expect("the same table");
+        assert_eq!((restored.owner(3), restored.owner(4)), (Some(owner), None));
+        assert_eq!(restored, sessions);
+        assert!(owner.is_known() && owner != ClientId::of_secret(8));
+        assert!(!ClientId::of_secret(0).is_known());
     }
 }

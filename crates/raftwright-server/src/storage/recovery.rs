@@ -166,7 +166,8 @@ pub fn create_member_directory(
     holder: LockHolder,
     InitialMembers(me, revisions): &InitialMembers,
     machine: &Machine,
-    (at, term): (LogId, Term),
+    at: LogId,
+    term: Term,
 ) -> Result<(), RecoveryError> {
     // A start ignores a snapshot at index 0, which the survivor with an empty log would write.
     let at = if at.index == Index(0) { LogId::new(1, 1) } else { at };

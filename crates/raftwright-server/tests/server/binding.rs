@@ -37,7 +37,7 @@ impl Bench {
 
     fn hello_on(&mut self, now: u64, on: (ConnectionId, Direction), boot: Boot) -> Vec<Output> {
         let mut out = Vec::new();
-        self.0.handle_hello(Time(now), on, PEER, boot, &mut out);
+        self.0.handle_hello(Time(now), on.0, on.1, PEER, boot, &mut out);
         out
     }
 

@@ -130,7 +130,7 @@ fn a_new_cluster_starts_with_all_entries_of_the_old_log() {
         apply_whole_log(&inspection, &dir.snapshots().unwrap(), machine(&me)).expect("applied");
     assert_eq!((survived.applied(), survived.query(b"")), (Index(4), 7_u64.encode()));
     let last = inspection.last();
-    create_member_directory(disk(new.path()), holder(), &alone(), &survived, (last, Term(4)))
+    create_member_directory(disk(new.path()), holder(), &alone(), &survived, last, Term(4))
         .expect("begun");
 
     // Opens the directory like a starting server.
@@ -172,7 +172,7 @@ fn a_new_cluster_begins_in_a_low_term() {
             apply_whole_log(&inspection, &snapshots, machine(&me)).expect("applied");
         let ends = (inspection.last(), Term(vote));
         assert_eq!(ends.0, LogId::new(5, entry));
-        create_member_directory(disk(new.path()), holder(), &alone(), &survived, ends)
+        create_member_directory(disk(new.path()), holder(), &alone(), &survived, ends.0, ends.1)
             .expect("begun");
 
         let mut dir = DataDir::open(disk(new.path()), holder()).expect("a directory");

@@ -36,7 +36,8 @@ pub(crate) struct NodeContext {
     leadership: Option<Leadership>,
     leadership_watches: Vec<mpsc::UnboundedSender<Leadership>>,
     /// Events from outside: inbound connections, and requests of the program.
-    doors: (mpsc::UnboundedSender<ReactorEvent>, mpsc::UnboundedReceiver<ReactorEvent>),
+    outside: mpsc::UnboundedReceiver<ReactorEvent>,
+    outside_sender: mpsc::UnboundedSender<ReactorEvent>,
     /// Events of the current run: from its connections, dials and threads. Events of earlier runs
     /// are dropped.
     incoming: mpsc::UnboundedReceiver<ReactorEvent>,
@@ -51,9 +52,9 @@ impl NodeContext {
         settings: Settings,
         handshakes: HandshakeThreads,
         observed: Arc<Observed>,
-        doors: (mpsc::UnboundedSender<ReactorEvent>, mpsc::UnboundedReceiver<ReactorEvent>),
     ) -> Self {
         let (sender, incoming) = mpsc::unbounded_channel();
+        let (outside_sender, outside) = mpsc::unbounded_channel();
         let client = LocalClient::new(settings.address.to_string());
         Self {
             settings,
@@ -63,13 +64,19 @@ impl NodeContext {
             leadership_watches: Vec::new(),
             observed,
             jobs: Arc::default(),
-            doors,
+            outside,
+            outside_sender,
             incoming,
             sender,
             faults: FaultState::new(),
             last_connection: 0,
             reported: Reported::default(),
         }
+    }
+
+    /// Returns a sender for requests of the program.
+    pub(crate) fn outside_sender(&self) -> mpsc::UnboundedSender<ReactorEvent> {
+        self.outside_sender.clone()
     }
 
     /// Begins a new run of the server. Events that belong to an earlier run no longer arrive.
@@ -116,18 +123,18 @@ impl NodeContext {
         tokio::select! {
             biased;
             incoming = self.incoming.recv() => incoming,
-            outside = self.doors.1.recv() => outside,
+            outside = self.outside.recv() => outside,
         }
     }
 
     /// Returns an event for the reactor that has arrived already, if there is one.
     pub(crate) fn next_ready(&mut self) -> Option<ReactorEvent> {
-        self.incoming.try_recv().or_else(|_| self.doors.1.try_recv()).ok()
+        self.incoming.try_recv().or_else(|_| self.outside.try_recv()).ok()
     }
 
     /// Accepts connections from these listening sockets for as long as the node runs.
     pub(crate) fn accept_from(&self, listeners: Vec<TcpListener>) -> std::io::Result<()> {
-        self.handshakes.accept_from(listeners, &self.doors.0)
+        self.handshakes.accept_from(listeners, &self.outside_sender)
     }
 
     /// Tells the operator about a refused connection, unless the same refusal was reported before.

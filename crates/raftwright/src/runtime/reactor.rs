@@ -76,10 +76,12 @@ pub(crate) struct Reactor<'a> {
 
 impl<'a> Reactor<'a> {
     pub(crate) fn new(
-        (context, dir): (&'a mut NodeContext, &'a mut DataDir),
+        context: &'a mut NodeContext,
+        dir: &'a mut DataDir,
         output: Option<&'a OutputThread>,
         server: Server,
-        (workers, wal_wake): (Option<Workers>, Arc<Notify>),
+        workers: Option<Workers>,
+        wal_wake: Arc<Notify>,
     ) -> Self {
         Self {
             context,

@@ -5,13 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftwright_core::Config;
-use raftwright_log::{DataDir, MemberIdentity, NodeState, OpenError, Options};
+use raftwright_log::{DataDir, Log, MemberIdentity, NodeState, OpenError, Options};
 use raftwright_server::DynStateMachine;
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::{Halt, Limits, Machine, initial_membership, read_shown_mark};
 use raftwright_server::server::{Joining, LogSpace, Member, Next, Server, Start};
 use raftwright_server::storage::snapshots::restore_newest_snapshot;
-use rand::RngExt;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
@@ -60,7 +59,6 @@ async fn run_node(mut context: NodeContext, resources: NodeResources) -> Result<
     let mut machine = None;
     loop {
         context.begin_run();
-        let seed = rand::rng().random();
         let wal_wake = Arc::new(Notify::new());
         let (server, workers) = match dir.identity().clone() {
             NodeState::Member(mut me) => {
@@ -81,23 +79,20 @@ async fn run_node(mut context: NodeContext, resources: NodeResources) -> Result<
                 let Some(machine) = machine.take() else { return Ok(()) };
                 let (machine, damaged) = restore_newest_snapshot(&log, machine)?;
                 damaged.iter().for_each(notice::emit);
-                check_own_address(&context, &mut dir, &mut me, (&log, &machine))?;
-                let (member, workers) = create_member(
-                    &context,
-                    &dir,
-                    (me, log, machine),
-                    (seed, limits.clone(), &wal_wake),
-                )?;
+                check_own_address(&context, &mut dir, &mut me, &log, &machine)?;
+                let (member, workers) =
+                    create_member(&context, &dir, me, log, machine, limits.clone(), &wal_wake)?;
                 (Server::Member(Box::new(member)), Some(workers))
             }
             state => {
+                let seed = rand::random();
                 let joining = Joining::new(context.settings.clone(), &state, seed, context.now());
                 (Server::Joining(Box::new(joining)), None)
             }
         };
         context.handshakes.set_cluster(server.member().map(|member| member.identity().cluster));
-        let threads = (workers, wal_wake);
-        let reactor = Reactor::new((&mut context, &mut dir), output.as_ref(), server, threads);
+        let reactor =
+            Reactor::new(&mut context, &mut dir, output.as_ref(), server, workers, wal_wake);
         match reactor.run().await? {
             Next::Stop(None) => return Ok(()),
             Next::Stop(Some(state)) => return store_removal(&mut dir, *state),
@@ -129,10 +124,7 @@ fn store_removal(dir: &mut DataDir, state: NodeState) -> Result<(), Failure> {
 /// Opens the log of a member. On a full disk, waits for space: the member's promises are in its
 /// log, and it must record its new start there before it sends anything. Returns `None` if the node
 /// is asked to stop meanwhile.
-async fn open_log(
-    context: &mut NodeContext,
-    dir: &mut DataDir,
-) -> Result<Option<raftwright_log::Log>, Failure> {
+async fn open_log(context: &mut NodeContext, dir: &mut DataDir) -> Result<Option<Log>, Failure> {
     let mut told = false;
     loop {
         match dir.open_log(Options::default()) {
@@ -165,7 +157,8 @@ fn check_own_address(
     context: &NodeContext,
     dir: &mut DataDir,
     me: &mut MemberIdentity,
-    (log, machine): (&raftwright_log::Log, &Machine),
+    log: &Log,
+    machine: &Machine,
 ) -> Result<(), Failure> {
     let settings = &context.settings;
     if settings.may_start_member(me, &log.recovered, machine.restored_snapshot())? {
@@ -192,8 +185,11 @@ fn check_own_address(
 fn create_member(
     context: &NodeContext,
     dir: &DataDir,
-    (me, log, machine): (MemberIdentity, raftwright_log::Log, Machine),
-    (seed, limits, wal_wake): (u64, Limits, &Arc<Notify>),
+    me: MemberIdentity,
+    log: Log,
+    machine: Machine,
+    limits: Limits,
+    wal_wake: &Arc<Notify>,
 ) -> Result<(Member, Workers), Failure> {
     let timeout = context.settings.election_timeout;
     let config = Config {
@@ -210,7 +206,7 @@ fn create_member(
         earlier_starts: log.earlier_starts,
         machine,
         room: LogSpace::of(&log.spares),
-        seed,
+        seed: rand::random(),
         now: context.now(),
     };
     let member = Member::new(start).map_err(Failure::from)?;

@@ -11,7 +11,7 @@ const THERE: ConnectionId = ConnectionId(1);
 fn connected() -> Dials {
     let mut dials = Dials::new(PeerIdentity::default(), Vec::new(), Protocols::OURS, 1000, 7);
     let (mut out, now) = (Vec::new(), Time(0));
-    dials.keep_connected(now, (PEER, Role::Peer), ExpectedIdentity::default(), &mut out);
+    dials.keep_connected(now, PEER, Role::Peer, ExpectedIdentity::default(), &mut out);
     assert_eq!(
         dials.handle_dial_result(now, DialId(1), Ok((THERE, Credential::default())), &mut out),
         None
@@ -50,8 +50,8 @@ fn a_connection_that_lasted_is_dialled_again_at_once() {
 fn an_unwanted_peer_is_neither_dialled_nor_greeted() {
     let mut dials = Dials::new(PeerIdentity::default(), Vec::new(), Protocols::OURS, 1000, 7);
     let (mut out, now) = (Vec::new(), Time(0));
-    dials.keep_connected(now, (2, Role::Peer), ExpectedIdentity::default(), &mut out);
-    dials.keep_connected(now, (3, Role::Peer), ExpectedIdentity::default(), &mut out);
+    dials.keep_connected(now, 2, Role::Peer, ExpectedIdentity::default(), &mut out);
+    dials.keep_connected(now, 3, Role::Peer, ExpectedIdentity::default(), &mut out);
     dials.handle_dial_result(now, DialId(2), Ok((THERE, Credential::default())), &mut out);
     out.clear();
     dials.retain_peers(|_| false, &mut out);

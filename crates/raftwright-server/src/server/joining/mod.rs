@@ -137,7 +137,8 @@ impl Joining {
                 ExpectedIdentity { address: address.to_owned(), ..ExpectedIdentity::default() };
             self.dials.keep_connected(
                 now,
-                (place as u64, Role::InitialMember),
+                place as u64,
+                Role::InitialMember,
                 to,
                 &mut self.actions,
             );

@@ -30,7 +30,7 @@ impl Member {
     pub(super) fn handle_dial_outcome(&mut self, now: Time, outcome: DialOutcome) {
         match outcome {
             DialOutcome::Welcomed { number, connection, hello, welcome } => {
-                self.handle_welcome(now, (connection, NodeId(number)), &hello, &welcome);
+                self.handle_welcome(now, connection, NodeId(number), &hello, &welcome);
             }
             DialOutcome::Refused { number } => {
                 self.replica.handle_input(now, Input::Refused { peer: NodeId(number) });
@@ -47,7 +47,7 @@ impl Member {
                 self.handle_refusal(now, NodeId(number), refused);
             }
             DialOutcome::SnapshotPath { peer, connection, hello, welcome } => {
-                self.handle_transfer_welcome(now, (peer, connection), &hello, &welcome);
+                self.handle_transfer_welcome(now, peer, connection, &hello, &welcome);
             }
             DialOutcome::NoSnapshotPath { peer } => self.give_up_transfer(now, peer),
             DialOutcome::Met { request: OWN, address, answer } => {
@@ -86,7 +86,7 @@ impl Member {
                 continue;
             }
             let to = self.expected_identity(*id, member);
-            self.dials.keep_connected(now, (id.0, Role::Peer), to, &mut self.actions);
+            self.dials.keep_connected(now, id.0, Role::Peer, to, &mut self.actions);
         }
         self.cancel_dials_to_non_members();
     }
@@ -105,11 +105,10 @@ impl Member {
     /// a while; it is not dialled again when its connection ends.
     pub(super) fn cancel_dials_to_non_members(&mut self) {
         let membership = self.replica.raft().membership();
-        let outbound = &self.outbound;
         let wanted = |number| {
             let id = NodeId(number);
             let is_member = membership.members.contains_key(&id);
-            outbound.contains_key(&id) || (is_member && !is_superseded(id, membership))
+            self.connections.outbound(id).is_some() || (is_member && !is_superseded(id, membership))
         };
         self.dials.retain_peers(wanted, &mut self.actions);
     }

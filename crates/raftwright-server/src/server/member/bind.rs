@@ -72,19 +72,17 @@ impl Member {
         };
         match (hello.role, hello.from.id) {
             (Role::Client, _) => {
-                if let Some(connection_state) = self.connections.get_mut(&id) {
-                    connection_state.owner = ClientId::of_secret(hello.from.incarnation);
-                    connection_state.user = credential.user;
+                if let Some(end) = self.connections.other_end(id) {
+                    end.client = (ClientId::of_secret(hello.from.incarnation), credential.user);
                 }
                 self.send_welcome(id, ConnectionKind::Client, welcome);
             }
             (Role::Peer, Some(peer)) => {
-                self.welcomes.insert(id, welcome);
-                if let Some(connection_state) = self.connections.get_mut(&id) {
-                    connection_state.moved_to =
-                        hello.from.moved.then(|| hello.from.address.clone());
+                if let Some(end) = self.connections.other_end(id) {
+                    end.welcome = Some(Box::new(welcome));
+                    end.moved_to = hello.from.moved.then(|| hello.from.address.clone());
                 }
-                self.bind_connection(now, (id, Direction::Inbound), peer, hello.from.boot());
+                self.bind_connection(now, id, Direction::Inbound, peer, hello.from.boot());
             }
             (Role::Snapshot, Some(peer)) => {
                 self.send_welcome(id, ConnectionKind::SnapshotFrom(peer), welcome);
@@ -100,16 +98,9 @@ impl Member {
         }
     }
 
-    /// Sets the role of a connection's other end.
-    fn set_kind(&mut self, id: ConnectionId, kind: ConnectionKind) {
-        if let Some(connection_state) = self.connections.get_mut(&id) {
-            connection_state.kind = kind;
-        }
-    }
-
     /// Accepts a connection: sends the welcome, and records the role of the other end.
     fn send_welcome(&mut self, id: ConnectionId, kind: ConnectionKind, welcome: Welcome) {
-        self.set_kind(id, kind);
+        self.connections.set_kind(id, kind);
         self.actions.push(Action::AllowLargeFrames(id));
         self.push(id, &Frame::Welcome(welcome));
     }
@@ -124,8 +115,8 @@ impl Member {
             self.note_refused_connection(now, &refused);
             self.actions.push(Action::TellRefused(refused.clone()));
         }
-        self.set_kind(id, ConnectionKind::Leaving);
-        self.expect_to_leave(now, id);
+        self.connections.set_kind(id, ConnectionKind::Leaving);
+        self.connections.expect_to_leave(id, now + self.settings.idle_connection_timeout());
         self.push(id, &Frame::Refused(refused));
     }
 
@@ -141,7 +132,8 @@ impl Member {
     pub(super) fn handle_welcome(
         &mut self,
         now: Time,
-        (id, peer): (ConnectionId, NodeId),
+        id: ConnectionId,
+        peer: NodeId,
         hello: &Hello,
         welcome: &Welcome,
     ) {
@@ -155,8 +147,8 @@ impl Member {
             return self.dials.handle_lost_connection(now, peer.0, false, &mut self.actions);
         }
         self.replica.set_peer_format(peer, welcome.protocol);
-        self.add_connection(id, ConnectionKind::Unbound(peer, Direction::Outbound));
-        self.bind_connection(now, (id, Direction::Outbound), peer, welcome.from.boot());
+        self.connections.add(id, ConnectionKind::Unbound(peer, Direction::Outbound));
+        self.bind_connection(now, id, Direction::Outbound, peer, welcome.from.boot());
     }
 
     /// Binds a peer's connection to one start of that peer, unless two processes with the same
@@ -164,16 +156,17 @@ impl Member {
     fn bind_connection(
         &mut self,
         now: Time,
-        (id, direction): (ConnectionId, Direction),
+        id: ConnectionId,
+        direction: Direction,
         peer: NodeId,
         boot: Boot,
     ) {
-        if let Some(connection_state) = self.connections.get_mut(&id) {
-            (connection_state.kind, connection_state.boot) =
-                (ConnectionKind::Unbound(peer, direction), boot);
+        self.connections.set_kind(id, ConnectionKind::Unbound(peer, direction));
+        if let Some(end) = self.connections.other_end(id) {
+            end.boot = Some(boot);
         }
         self.update_bindings(now, |binding, out| {
-            binding.handle_hello(now, (id, direction), peer, boot, out)
+            binding.handle_hello(now, id, direction, peer, boot, out)
         });
     }
 
@@ -195,7 +188,7 @@ impl Member {
             }
         }
         // Keep only the peers that have no new connection.
-        lost.retain(|peer| !self.outbound.contains_key(peer));
+        lost.retain(|peer| self.connections.outbound(*peer).is_none());
         for peer in lost {
             self.redial(now, peer);
         }
@@ -203,17 +196,10 @@ impl Member {
 
     /// Puts a bound connection to a peer into use: from here on its messages count.
     fn activate_connection(&mut self, now: Time, id: ConnectionId) {
-        let kind = self.connections.get(&id).map(|connection_state| connection_state.kind);
-        let Some(ConnectionKind::Unbound(peer, direction)) = kind else { return };
-        let (bound, table) = match direction {
-            Direction::Inbound => (ConnectionKind::Inbound(peer), &mut self.inbound),
-            Direction::Outbound => (ConnectionKind::Outbound(peer), &mut self.outbound),
-        };
-        table.insert(peer, id);
-        self.set_kind(id, bound);
+        let Some((peer, direction)) = self.connections.link(id) else { return };
         self.actions.push(Action::SetUserTimeout(id));
-        if let Some(welcome) = self.welcomes.remove(&id) {
-            self.send_welcome(id, bound, welcome);
+        if let Some(welcome) = self.connections.other_end(id).and_then(|end| end.welcome.take()) {
+            self.send_welcome(id, ConnectionKind::Inbound(peer), *welcome);
         }
         if direction == Direction::Outbound {
             self.removal.discard_removal_answer(peer);
@@ -222,7 +208,7 @@ impl Member {
         }
         self.replica.handle_link(now, peer, direction, true);
         // Only now is it certain that this is the member.
-        if let Some(address) = self.connections.get_mut(&id).and_then(|p| p.moved_to.take()) {
+        if let Some(address) = self.connections.other_end(id).and_then(|end| end.moved_to.take()) {
             self.note_move(now, peer, address);
         }
     }
@@ -235,20 +221,9 @@ impl Member {
         id: ConnectionId,
         reason: HelloReason,
     ) {
-        let Some((kind, boot)) = self.connections.get(&id).map(|p| (p.kind, p.boot)) else {
-            return;
-        };
-        let (peer, direction) = match kind {
-            ConnectionKind::Unbound(peer, direction) => (peer, direction),
-            ConnectionKind::Inbound(peer) => (peer, Direction::Inbound),
-            ConnectionKind::Outbound(peer) => (peer, Direction::Outbound),
-            ConnectionKind::SnapshotTo(_)
-            | ConnectionKind::SnapshotFrom(_)
-            | ConnectionKind::UnknownPeer(_)
-            | ConnectionKind::Client
-            | ConnectionKind::Passing
-            | ConnectionKind::Leaving => return,
-        };
+        let Some(kind) = self.connections.kind(id) else { return };
+        let boot = self.connections.other_end(id).and_then(|end| end.boot);
+        let Some(((peer, direction), boot)) = kind.link().zip(boot) else { return };
         let refused = PeerIdentity {
             cluster: Some(self.me.cluster),
             id: Some(peer),

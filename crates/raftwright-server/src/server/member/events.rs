@@ -1,29 +1,88 @@
 //! Descriptions of elections and membership changes for the operator.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use raftwright_core::{ChangeKind, Membership, Message, NodeId, Term, VoteRefusal, VoteResponse};
+use raftwright_core::{
+    ChangeKind, Membership, Message, NodeId, RoleKind, Term, VoteRefusal, VoteResponse,
+};
 
-use super::{Action, Member};
+use super::Action;
+use crate::notice::Notice;
+use crate::replica::RoleChange;
 
-impl Member {
+/// Reports the elections that a member sees, each event once.
+#[derive(Debug)]
+pub(super) struct ElectionEvents {
+    me: NodeId,
+    /// Current leader and its term.
+    leader: Option<(NodeId, u64)>,
+    /// Last vote response sent to each candidate.
+    votes: BTreeMap<NodeId, Message>,
+}
+
+impl ElectionEvents {
+    pub(super) const fn new(me: NodeId) -> Self {
+        Self { me, leader: None, votes: BTreeMap::new() }
+    }
+
+    /// Returns the leader that was reported last.
+    pub(super) fn leader(&self) -> Option<NodeId> {
+        self.leader.map(|(id, _)| id)
+    }
+
     /// Records this member's answer to a candidate as an event. If the candidate gets the same
     /// answer again, it is not recorded again.
-    pub(super) fn record_vote_event(&mut self, candidate: NodeId, message: &Message) {
-        let Some((text, granted)) = describe_vote(self.me.id, candidate, message) else { return };
+    pub(super) fn record_vote(
+        &mut self,
+        candidate: NodeId,
+        message: &Message,
+        out: &mut Vec<Action>,
+    ) {
+        let Some((text, granted)) = describe_vote(self.me, candidate, message) else { return };
         if self.votes.insert(candidate, message.clone()).as_ref() == Some(message) {
             return;
         }
-        self.actions.push(match granted {
+        out.push(match granted {
             Some(term) => Action::RecordVote { candidate, term, text },
             None => Action::RecordEvent("vote", text),
         });
     }
 
-    /// Returns the id and address of a member, such as `n2 (:9991)`.
-    pub(super) fn id_and_address(&self, id: NodeId) -> String {
-        describe_member(id, self.members())
+    /// Tells the operator about a candidacy, a new leader, or the loss of one. Returns `true` if the
+    /// leader changed.
+    pub(super) fn role_changed(
+        &mut self,
+        change: RoleChange,
+        members: &Membership,
+        out: &mut Vec<Action>,
+    ) -> bool {
+        let RoleChange { role, term: Term(term), leader } = change;
+        if role == RoleKind::Candidate {
+            let text = format!("{} is a candidate in term {term}", self.me);
+            out.push(Action::RecordEvent("vote", text));
+        }
+        let known = leader.map(|leader| (leader, term));
+        if known == self.leader {
+            return false;
+        }
+        let had_one = std::mem::replace(&mut self.leader, known).is_some();
+        let named = leader.map_or_else(|| "nobody".into(), |id| describe_member(id, members));
+        out.push(Action::RecordEvent("role", format!("{named} leads in term {term}")));
+        match leader {
+            Some(id) => {
+                let (address, own) = (address_or_id(id, members), id == self.me);
+                out.push(Action::Tell(Notice::Leads { address, term, own }));
+            }
+            None if had_one => out.push(Action::Tell(Notice::NoLeader { term })),
+            None => {}
+        }
+        true
     }
+}
+
+/// Returns the address of a member, or its id if it is not in the configuration.
+pub(super) fn address_or_id(id: NodeId, membership: &Membership) -> String {
+    membership.members.get(&id).map_or_else(|| id.to_string(), |member| member.address.clone())
 }
 
 /// Describes the answer of `voter` to a candidate. Also returns the term if the vote is granted. A

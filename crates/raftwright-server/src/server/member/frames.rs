@@ -1,4 +1,4 @@
-//! Frames that arrive on connections.
+//! Events of connections: their start, the frames that arrive on them, and their end.
 
 use bytes::Bytes;
 use raftwright_core::{Direction, Input, Message, NodeId, Time};
@@ -6,12 +6,33 @@ use raftwright_log::decode_entries;
 use raftwright_protocol::Request;
 use raftwright_protocol::wire::{AppendHead, Frame, PeerContent, PeerMessage};
 
-use super::turns::request_cost;
 use super::{Action, ConnectionKind, Member};
 use crate::replica::{Chunk, Origin, entry_metadata};
+use crate::server::action::WriteStatus;
 use crate::server::binding::ConnectionId;
+use raftwright_protocol::credential::Credential;
 
 impl Member {
+    /// Handles a new inbound connection to this member.
+    pub fn handle_inbound_connection(
+        &mut self,
+        now: Time,
+        id: ConnectionId,
+        credential: Credential,
+    ) {
+        self.connections.add(id, ConnectionKind::UnknownPeer(credential));
+        self.connections.expect_to_leave(id, now + self.settings.idle_connection_timeout());
+    }
+
+    /// Returns the member whose messages count on this connection.
+    #[must_use]
+    pub fn peer_at(&self, id: ConnectionId) -> Option<NodeId> {
+        match self.connections.kind(id)? {
+            ConnectionKind::Inbound(peer) | ConnectionKind::Outbound(peer) => Some(peer),
+            _ => None,
+        }
+    }
+
     /// Handles frames from a connection. An earlier frame may change how the later ones are
     /// handled.
     pub fn handle_frames(
@@ -22,35 +43,28 @@ impl Member {
         since_us: u64,
     ) {
         for frame in frames {
-            let Some(kind) =
-                self.connections.get(&id).map(|connection_state| connection_state.kind)
-            else {
+            let Some(kind) = self.connections.kind(id) else {
                 if let Some(outcome) = self.dials.handle_frame(now, id, frame, &mut self.actions) {
                     self.handle_dial_outcome(now, outcome);
                 }
                 continue;
             };
-            if let Err(what) = self.handle_frame(now, (id, kind), frame, since_us) {
+            if let Err(what) = self.handle_frame(now, id, kind, frame, since_us) {
                 self.warn_protocol_error(kind, &what);
                 self.drop_connection(now, id);
                 return;
             }
         }
-        match self.connections.get_mut(&id) {
-            Some(connection_state) => {
-                connection_state.paused = true;
-                self.resume_reading_if_allowed(id);
-            }
-            None if self.dials.is_in_handshake(id) => self.actions.push(Action::Resume(id)),
-            None => {}
+        if self.connections.pause_reading(id) {
+            self.connections.resume_reading(id, &mut self.actions);
+        } else if self.dials.is_in_handshake(id) {
+            self.actions.push(Action::Resume(id));
         }
     }
 
     /// Records that part of a frame has arrived, so that its sender counts as alive.
     pub fn note_partial_frame(&mut self, now: Time, id: ConnectionId) {
-        if let Some(ConnectionKind::Inbound(from)) =
-            self.connections.get(&id).map(|connection_state| connection_state.kind)
-        {
+        if let Some(ConnectionKind::Inbound(from)) = self.connections.kind(id) {
             self.replica.handle_input(now, Input::Arriving { from });
         }
     }
@@ -60,7 +74,8 @@ impl Member {
     fn handle_frame(
         &mut self,
         now: Time,
-        (id, kind): (ConnectionId, ConnectionKind),
+        id: ConnectionId,
+        kind: ConnectionKind,
         frame: Frame,
         since_us: u64,
     ) -> Result<(), String> {
@@ -70,11 +85,11 @@ impl Member {
             }
             (ConnectionKind::Client, Frame::Request { id: request, request: body }) => {
                 let (owner, user) =
-                    self.connections.get(&id).map(|p| (p.owner, p.user)).unwrap_or_default();
+                    self.connections.other_end(id).map(|end| end.client).unwrap_or_default();
                 let connection = id.0;
                 let origin =
                     Origin { connection, request, since_us, owner, user, ..Origin::default() };
-                self.handle_client_request(now, id, origin, body);
+                self.handle_client_request(now, origin, body);
             }
             (
                 ConnectionKind::Inbound(_),
@@ -90,7 +105,7 @@ impl Member {
                     since_us,
                     ..Origin::default()
                 };
-                self.handle_client_request(now, id, origin, body);
+                self.handle_client_request(now, origin, body);
             }
             (
                 ConnectionKind::Inbound(from) | ConnectionKind::Outbound(from),
@@ -102,10 +117,10 @@ impl Member {
                 self.replica.handle_forwarded_reply(now, from, request, reply);
             }
             (ConnectionKind::SnapshotFrom(from), Frame::SnapshotOffer { term, info }) => {
-                self.snapshot_offered(now, (from, id), term, info);
+                self.snapshot_offered(now, from, id, term, info);
             }
             (ConnectionKind::SnapshotFrom(_), Frame::SnapshotChunk { offset, bytes }) => {
-                self.handle_snapshot_piece(now, id, (offset, bytes))?;
+                self.handle_snapshot_piece(now, id, offset, bytes)?;
             }
             (ConnectionKind::SnapshotTo(peer), Frame::SnapshotWant { offset }) => {
                 self.handle_snapshot_request(now, peer, offset)?;
@@ -138,30 +153,14 @@ impl Member {
     }
 
     /// Handles a request of a client, within the limits for its work.
-    fn handle_client_request(
-        &mut self,
-        now: Time,
-        id: ConnectionId,
-        mut origin: Origin,
-        request: Request,
-    ) {
+    fn handle_client_request(&mut self, now: Time, origin: Origin, request: Request) {
         self.counts.requests += 1;
         // Reads that wait for changes do not count as work: the replica limits their size. The member
         // that forwards urgent requests limits those.
         if origin.is_urgent() || matches!(request, Request::Read { wait: Some(_), .. }) {
             return self.handle_request(origin, request);
         }
-        let is_crowded = self.is_crowded();
-        let Some(connection_state) = self.connections.get_mut(&id) else { return };
-        origin.units = request_cost(&request);
-        let takes_answers = connection_state.takes_answers(is_crowded);
-        let account = connection_state.client_account(origin.client);
-        if takes_answers {
-            let client = (id, origin.client);
-            self.turns.ask(now, (client, account), (origin, request), &mut self.requests);
-        } else {
-            account.keep_for_later_turn(origin, request);
-        }
+        self.connections.admit(now, origin, request, &mut self.requests);
     }
 
     /// Handles a message of a peer. Its entries are verified before they reach the core.
@@ -191,6 +190,129 @@ impl Member {
             self.replica.receive_digest(now, term, digest);
         }
         Ok(())
+    }
+
+    /// Sends a frame on a connection.
+    pub(super) fn push(&mut self, to: ConnectionId, frame: &Frame) {
+        let frame = frame.encode();
+        if self.connections.add_waiting_bytes(to, frame.byte_count()) {
+            self.actions.push(Action::Push { to, frame, entries: None });
+        }
+    }
+
+    /// Handles the write status of a connection, and continues the work that waited for the socket.
+    pub fn handle_write_status(&mut self, now: Time, id: ConnectionId, status: WriteStatus) {
+        if self.connections.flushed(now, id, status, &mut self.replica, &mut self.requests) {
+            return self.drop_connection(now, id);
+        }
+        self.connections.resume_reading(id, &mut self.actions);
+    }
+
+    /// Handles the end of a connection. `nonsense` describes received bytes that are not a valid
+    /// frame.
+    pub fn handle_closed_connection(
+        &mut self,
+        now: Time,
+        id: ConnectionId,
+        nonsense: Option<String>,
+    ) {
+        if self.dials.is_in_handshake(id) {
+            if let Some(outcome) = self.dials.handle_closed_connection(now, id, &mut self.actions) {
+                self.handle_dial_outcome(now, outcome);
+            }
+            return;
+        }
+        let Some(kind) = self.connections.kind(id) else {
+            return;
+        };
+        if let Some(what) = nonsense {
+            self.warn_protocol_error(kind, &what);
+        }
+        self.drop_connection(now, id);
+    }
+
+    /// Tells the operator that the other end of a connection broke the protocol.
+    fn warn_protocol_error(&mut self, kind: ConnectionKind, what: &str) {
+        let other_end = match kind {
+            ConnectionKind::Inbound(peer)
+            | ConnectionKind::Outbound(peer)
+            | ConnectionKind::Unbound(peer, _)
+            | ConnectionKind::SnapshotTo(peer)
+            | ConnectionKind::SnapshotFrom(peer) => self.address_or_id(peer),
+            ConnectionKind::Client => "a client".into(),
+            ConnectionKind::UnknownPeer(_) | ConnectionKind::Passing | ConnectionKind::Leaving => {
+                "somebody who dialled".into()
+            }
+        };
+        self.actions.push(Action::WarnProtocolError(format!("{other_end} was cut off: {what}")));
+    }
+
+    /// Closes a connection and ends everything that depends on it. Dials the peer again if this
+    /// member had dialled it.
+    pub(super) fn drop_connection(&mut self, now: Time, id: ConnectionId) {
+        if let Some(peer) = self.end_connection(now, id) {
+            self.redial(now, peer);
+        }
+    }
+
+    /// Connects to a peer again after the connection has ended, if it is still a member.
+    pub(super) fn redial(&mut self, now: Time, peer: NodeId) {
+        self.dials.handle_lost_connection(now, peer.0, true, &mut self.actions);
+        self.cancel_dials_to_non_members();
+    }
+
+    /// Closes a connection and ends everything that depends on it. Returns the peer if this member
+    /// had dialled it, because it must be dialled again.
+    pub(super) fn end_connection(&mut self, now: Time, id: ConnectionId) -> Option<NodeId> {
+        let kind = self.connections.remove(id)?;
+        // Frames that were pushed before, such as a refusal, are still written.
+        self.actions.push(Action::Close(id));
+        self.deactivate_connection(now, id, kind);
+        self.update_bindings(now, |binding, out| binding.handle_closed_connection(id, out));
+        if let ConnectionKind::Outbound(peer) = kind {
+            self.drop_transfer(now, peer);
+        }
+        let (peer, direction) = kind.link()?;
+        (direction == Direction::Outbound).then_some(peer)
+    }
+
+    /// Takes a connection out of use, and ends everything that depends on it, such as open
+    /// requests.
+    pub(super) fn deactivate_connection(
+        &mut self,
+        now: Time,
+        id: ConnectionId,
+        kind: ConnectionKind,
+    ) {
+        match kind {
+            ConnectionKind::Inbound(peer) => {
+                if self.connections.unlink(id, peer, Direction::Inbound) {
+                    self.replica.handle_link(now, peer, Direction::Inbound, false);
+                }
+                self.drop_requests_of_connection(now, id);
+            }
+            ConnectionKind::Outbound(peer) => {
+                if self.connections.unlink(id, peer, Direction::Outbound) {
+                    let text = format!("lost the connection to {}", self.address_or_id(peer));
+                    self.actions.push(Action::RecordEvent("link", text));
+                    self.replica.handle_link(now, peer, Direction::Outbound, false);
+                }
+            }
+            ConnectionKind::Client => self.drop_requests_of_connection(now, id),
+            ConnectionKind::SnapshotTo(_) | ConnectionKind::SnapshotFrom(_) => {
+                self.transfer_ended(now, id, kind)
+            }
+            ConnectionKind::Unbound(..)
+            | ConnectionKind::UnknownPeer(_)
+            | ConnectionKind::Passing
+            | ConnectionKind::Leaving => {}
+        }
+    }
+
+    /// Drops all requests that came on a closed connection: their replies are no longer needed.
+    fn drop_requests_of_connection(&mut self, now: Time, id: ConnectionId) {
+        self.requests.retain(|(origin, _)| origin.connection != id.0);
+        self.replica.drop_requests_of_connection(now, id.0);
     }
 }
 

@@ -2,43 +2,40 @@
 
 mod admission;
 mod bind;
+mod connections;
 mod events;
 mod frames;
-mod incoming;
 mod moves;
 mod ready;
 mod removal;
-mod removed_peers;
 mod snapshot_transfers;
-mod sockets;
 mod space;
 mod turns;
 
-use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use raftwright_core::{Config, Direction, Index, Membership, Message, NodeId, Random, Time};
-use raftwright_log::{MemberIdentity, RecoveredLog};
-use raftwright_protocol::credential::Credential;
+use raftwright_core::{Config, Index, LogId, Membership, NodeId, Random, Time, WriteId};
+use raftwright_log::{MemberIdentity, RecoveredLog, SpareSegmentError};
 use raftwright_protocol::earlier_starts::NAMED_MAX;
-use raftwright_protocol::hello::{Boot, Protocols, Welcome};
+use raftwright_protocol::hello::{Boot, Protocols};
 use raftwright_protocol::stats::Counters;
-use raftwright_protocol::{ClientId, Request, UserId, hello};
+use raftwright_protocol::{Request, hello};
 
 use super::action::Action;
 use super::claims::Claims;
 use super::dials::Dials;
 use super::{End, Settings};
+use crate::notice::Notice;
 use crate::replica::{
     Chunk, Limits, Machine, MachineJob, MachineResult, Origin, Ready, Replica, Unusable, recovered,
 };
-use crate::server::binding::{ConnectionBindings, ConnectionId};
+use crate::server::binding::ConnectionBindings;
+use connections::{ConnectionKind, Connections};
+use events::ElectionEvents;
 use moves::MovedMembers;
-use removal::RemovalEvidence;
-use removed_peers::RemovedPeers;
+use removal::{RemovalEvidence, RemovedPeers};
 use snapshot_transfers::SnapshotTransfers;
-use space::DiskSpaceState;
-use turns::{ClientAccount, ClientScheduler};
+use space::DiskMonitor;
 
 pub use space::LogSpace;
 
@@ -53,21 +50,10 @@ pub struct Member {
     starts: Vec<raftwright_log::Boot>,
     dials: Dials,
     pub(super) claims: Claims,
-    connections: BTreeMap<ConnectionId, ConnectionState>,
-    inbound: BTreeMap<NodeId, ConnectionId>,
-    outbound: BTreeMap<NodeId, ConnectionId>,
-    /// Welcomes to send once their connections are bound.
-    welcomes: BTreeMap<ConnectionId, Welcome>,
-    /// Accepted connections, and the time at which each is closed if it belongs to neither a client
-    /// nor a member by then.
-    guests: VecDeque<(Time, ConnectionId)>,
-    space: DiskSpaceState,
+    connections: Connections,
+    space: DiskMonitor,
     transfers: SnapshotTransfers,
     removed_peers: RemovedPeers,
-    turns: ClientScheduler,
-    /// Bytes of answers that clients have not read.
-    unread: usize,
-    unread_max: usize,
     moves: MovedMembers,
     removal: RemovalEvidence,
     /// Client requests whose turn has come. The next step passes them to the replica.
@@ -78,10 +64,7 @@ pub struct Member {
     counts: Counters,
     /// Arrival times of the answered writes, in microseconds.
     answered: Vec<u64>,
-    /// Current leader and its term.
-    leader: Option<(NodeId, u64)>,
-    /// Last vote response sent to each candidate.
-    votes: BTreeMap<NodeId, Message>,
+    elections: ElectionEvents,
     stop_by: Option<Time>,
     end: Option<End>,
 }
@@ -124,55 +107,6 @@ pub trait ReplicaHooks {
 /// Observer that does nothing.
 impl ReplicaHooks for () {}
 
-/// Role of the other end of a member's connection, such as a client or another member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ConnectionKind {
-    /// Unknown: no hello has arrived yet.
-    UnknownPeer(Credential),
-    /// A client.
-    Client,
-    /// A member whose connection is not bound to a start of it yet.
-    Unbound(NodeId, Direction),
-    /// A member that dialled this one.
-    Inbound(NodeId),
-    /// A member that this one dialled.
-    Outbound(NodeId),
-    /// A member that this one sends a snapshot to.
-    SnapshotTo(NodeId),
-    /// A member that claims to lead and sends a snapshot to this one.
-    SnapshotFrom(NodeId),
-    /// A server that receives some information and then closes the connection.
-    Passing,
-    /// The other end receives a last frame before this member closes the connection.
-    Leaving,
-}
-
-/// A member's view of one connection: the other end, its open requests, and the bytes to be sent.
-#[derive(Debug)]
-struct ConnectionState {
-    kind: ConnectionKind,
-    /// Start of the member at the other end, as named in its hello.
-    boot: Boot,
-    /// Client at the other end, identified by its secret.
-    owner: ClientId,
-    /// User at the other end, if it is a client.
-    user: UserId,
-    /// New address of the member at the other end, if it said that it moved.
-    moved_to: Option<String>,
-    /// Requests that the other end makes for itself.
-    own: ClientAccount,
-    /// Requests that a member forwards for its clients, by client number.
-    passed_on: BTreeMap<u64, ClientAccount>,
-    /// Bytes that wait for the socket.
-    waiting: usize,
-    /// The client does not read its answers, so the replica produces no more for it.
-    held: bool,
-    /// Nothing is read from the connection until [`Action::Resume`].
-    paused: bool,
-    /// The socket is full.
-    blocked: bool,
-}
-
 impl Member {
     /// Creates a member that continues from its recovered log.
     ///
@@ -198,7 +132,7 @@ impl Member {
         };
         let mut random = Random::new(seed);
         let formats = Protocols { min: machine.format(), max: settings.newest_format };
-        let clients = limits.clients;
+        let connections = Connections::new(limits.clients);
         let replica = Replica::new(config, recovered, machine, limits, random.next_u64(), now);
         let starts = start.earlier_starts;
         let latest = starts[starts.len().saturating_sub(NAMED_MAX)..].to_vec();
@@ -207,38 +141,29 @@ impl Member {
             starts,
             claims: Claims::new(own.clone(), settings.election_timeout),
             dials: Dials::new(own, latest, formats, settings.election_timeout, random.next_u64()),
+            moves: MovedMembers::new(settings.moved.then_some(now)),
+            elections: ElectionEvents::new(me.id),
             settings,
             me,
             replica,
-            connections: BTreeMap::new(),
-            inbound: BTreeMap::new(),
-            outbound: BTreeMap::new(),
-            welcomes: BTreeMap::new(),
-            guests: VecDeque::new(),
-            space: DiskSpaceState::new(room),
+            connections,
+            space: DiskMonitor::new(room),
             transfers: SnapshotTransfers::default(),
             removed_peers: RemovedPeers::default(),
-            turns: ClientScheduler::new(clients),
-            unread: 0,
-            unread_max: clients.unread_bytes_max,
-            moves: MovedMembers::default(),
             removal: RemovalEvidence::default(),
             requests: Vec::new(),
             ready: Ready::default(),
             actions: Vec::new(),
             counts: Counters::default(),
             answered: Vec::new(),
-            leader: None,
-            votes: BTreeMap::new(),
             stop_by: None,
             end: None,
         };
         let membership = Arc::clone(member.replica.raft().membership());
         member.warn_of_other_address(&membership);
         member.dial_members(now, &membership);
-        member.schedule_search_for_moved_members(now);
-        member.request_segment();
-        member.request_disk_check();
+        member.space.request_segment(&mut member.actions);
+        member.space.request_check(&mut member.actions);
         Ok(member)
     }
 
@@ -291,10 +216,9 @@ impl Member {
             self.replica.next_deadline(),
             self.binding.next_deadline(),
             self.dials.next_deadline(),
-            self.guests.front().map(|(deadline, _)| *deadline),
-            self.space.again,
+            self.connections.next_deadline(),
+            self.space.next_deadline(),
             self.transfers.next_deadline(),
-            self.turns.next_deadline(),
             self.removed_peers.next_deadline(),
             self.moves.next_deadline(),
             self.stop_by,
@@ -305,7 +229,7 @@ impl Member {
     /// Ends a step of the replica, which contains everything that arrived since the last one.
     /// Carries out its results, and handles timeouts.
     pub fn step(&mut self, now: Time, watch: &mut impl ReplicaHooks) {
-        self.space_timer(now);
+        self.space.handle_timer(now, &mut self.actions);
         self.claims.expire(now);
         self.check_snapshot_transfers(now);
         // Their results may change the replica, so they come before the end of its step.
@@ -327,8 +251,10 @@ impl Member {
         let mut ready = std::mem::take(&mut self.ready);
         self.replica.finish_step(now, &mut ready);
         self.end_step(now, ready, watch);
-        self.take_turns(now);
-        self.close_idle_connections(now);
+        self.connections.take_turns(now, &mut self.requests, &mut self.actions);
+        while let Some(idle) = self.connections.next_idle(now) {
+            self.drop_connection(now, idle);
+        }
         self.tell_removed_peers(now);
         self.search_moved_members(now);
         self.continue_stop(now);
@@ -353,7 +279,7 @@ impl Member {
         let mut ready = std::mem::take(&mut self.ready);
         self.replica.finish_job(now, result, &mut ready);
         self.end_step(now, ready, watch);
-        self.take_turns(now);
+        self.connections.take_turns(now, &mut self.requests, &mut self.actions);
         self.continue_stop(now);
     }
 
@@ -370,6 +296,37 @@ impl Member {
     /// Handles entries that were read back from the log.
     pub fn log_read(&mut self, now: Time, request: u64, chunk: Option<Chunk>) {
         self.replica.log_read(now, request, chunk);
+    }
+
+    /// Notes that the log on disk now begins after the entry `start`.
+    pub fn compacted(&mut self, now: Time, start: LogId) {
+        self.replica.compacted(now, start);
+    }
+
+    /// Records that all log writes up to this write id are durable, and how much space the log has
+    /// now.
+    pub fn persisted(&mut self, now: Time, write_id: WriteId, room: LogSpace) {
+        self.replica.persisted(now, write_id);
+        self.space.log_written(room, &mut self.actions);
+        self.space.report(now, &mut self.replica);
+    }
+
+    /// Handles the result of creating a log segment.
+    pub fn segment_made(&mut self, now: Time, made: Result<(), SpareSegmentError>, room: LogSpace) {
+        self.space.segment_made(made, room, &mut self.actions);
+        self.space.report(now, &mut self.replica);
+    }
+
+    /// Handles the result of a check of the free disk space.
+    pub fn disk_seen(&mut self, now: Time, free: u64) {
+        self.space.disk_seen(free);
+        self.space.report(now, &mut self.replica);
+    }
+
+    /// Handles a log write that waits for disk space.
+    pub fn no_space(&mut self, what: String) {
+        self.actions.push(Action::Tell(Notice::NoSpace { what }));
+        self.space.request_check(&mut self.actions);
     }
 
     /// Starts to stop the member. It first hands leadership over and sends outstanding answers, for
@@ -416,7 +373,7 @@ impl Member {
 
     /// Returns the address of a member, or its id if it is not in the configuration.
     fn address_or_id(&self, id: NodeId) -> String {
-        self.replica.address_of(id).map_or_else(|| id.to_string(), str::to_owned)
+        events::address_or_id(id, self.members())
     }
 
     /// Returns the cluster configuration in force.

@@ -23,7 +23,7 @@ use crate::server::binding::ConnectionId;
 pub(super) const OWN: u64 = 0;
 
 /// New addresses of members that have moved, and the time of the next search for them.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct MovedMembers {
     /// Addresses that are not in the configuration yet.
     found: BTreeMap<NodeId, String>,
@@ -32,6 +32,11 @@ pub(super) struct MovedMembers {
 }
 
 impl MovedMembers {
+    /// Creates the state with the time of the first search, if this server was started with `--moved`.
+    pub(super) const fn new(first_search: Option<Time>) -> Self {
+        Self { found: BTreeMap::new(), again: first_search }
+    }
+
     /// Returns the time of the next search for members that have moved.
     pub(super) const fn next_deadline(&self) -> Option<Time> {
         self.again
@@ -44,11 +49,6 @@ impl MovedMembers {
 }
 
 impl Member {
-    /// Schedules the search for members that have moved, if this server was started with `--moved`.
-    pub(super) fn schedule_search_for_moved_members(&mut self, now: Time) {
-        self.moves.again = self.settings.moved.then_some(now);
-    }
-
     /// Looks for missing members at the addresses of `-c`. A leader also enters a new address into
     /// the configuration.
     pub(super) fn search_moved_members(&mut self, now: Time) {
@@ -62,7 +62,8 @@ impl Member {
         self.moves.found.retain(|id, address| differs(id, address));
         let goes_on = self.settings.moved || !self.moves.found.is_empty();
         self.moves.again = goes_on.then_some(now + self.settings.election_timeout);
-        let is_lost = |id: &NodeId| *id != self.me.id && !self.outbound.contains_key(id);
+        let is_linked = |id| self.connections.outbound(id).is_some();
+        let is_lost = |id: &NodeId| *id != self.me.id && !is_linked(*id);
         if self.settings.moved && members.keys().any(is_lost) {
             for address in self.settings.cluster.clone() {
                 if !address.is_same_address(&self.settings.address) {
@@ -73,7 +74,7 @@ impl Member {
         if self.replica.raft().is_leader() {
             let own = (self.me.id, self.settings.address.to_string());
             let own = Some(own).filter(|(id, address)| self.settings.moved && differs(id, address));
-            let others = self.moves.found.iter().filter(|(id, _)| self.outbound.contains_key(id));
+            let others = self.moves.found.iter().filter(|(id, _)| is_linked(**id));
             let mut moved = own.into_iter().chain(others.map(|(id, at)| (*id, at.clone())));
             if let Some((id, address)) = moved.next() {
                 self.propose_new_address(now, id, address);
@@ -122,7 +123,7 @@ impl Member {
         let is_it = from.cluster == Some(self.me.cluster)
             && self.members().members.get(&id).is_some_and(|m| m.incarnation == from.incarnation);
         // A connected member has been found already.
-        if is_it && !self.outbound.contains_key(&id) {
+        if is_it && self.connections.outbound(id).is_none() {
             self.note_move(now, id, address);
         }
     }
@@ -138,7 +139,7 @@ impl Member {
         self.moves.found.insert(id, address);
         self.moves.again.get_or_insert(now);
         let to = self.expected_identity(id, &member);
-        self.dials.keep_connected(now, (id.0, Role::Peer), to, &mut self.actions);
+        self.dials.keep_connected(now, id.0, Role::Peer, to, &mut self.actions);
     }
 }
 

@@ -1,16 +1,13 @@
 //! Carries out what the replica orders.
 
-use raftwright_core::{Index, Membership, Message, NodeId, RoleKind, Term, Time};
+use raftwright_core::{Index, Membership, Message, NodeId, Time};
 use raftwright_protocol::wire::{Frame, encode_message};
 use raftwright_protocol::{Answer, Reason, Refusal, Reply};
 
 use super::moves::OWN;
-use super::{Action, End, Member, events};
+use super::{Action, Connections, End, Member, events};
 use crate::notice::{Notice, Remedy};
-use crate::replica::{
-    Forward, InstalledSnapshot, LogRead, Origin, OutgoingMessage, Ready, RoleChange, URGENT,
-};
-use crate::server::binding::ConnectionId;
+use crate::replica::{Forward, InstalledSnapshot, LogRead, Origin, OutgoingMessage, Ready, URGENT};
 use crate::server::{LOCAL, REPLY_BYTES_MAX};
 use crate::storage::snapshots::SnapshotJob;
 
@@ -42,7 +39,11 @@ impl Member {
             diverged,
             halt,
         } = ready;
-        role_changes.drain(..).for_each(|change| self.role_changed(change));
+        for change in role_changes.drain(..) {
+            let members = self.replica.raft().membership();
+            let is_new = self.elections.role_changed(change, members, &mut self.actions);
+            self.counts.leader_changes += u64::from(is_new);
+        }
         for membership in memberships.drain(..) {
             self.membership_changed(now, &membership);
         }
@@ -89,7 +90,8 @@ impl Member {
             "{} sent an invalid message ({what}); its connections were closed",
             self.address_or_id(peer)
         )));
-        self.drop_peer(now, peer);
+        let both = [self.connections.inbound(peer), self.connections.outbound(peer)];
+        both.into_iter().flatten().for_each(|id| self.drop_connection(now, id));
     }
 
     /// Handles a new configuration: connects to its members.
@@ -104,9 +106,9 @@ impl Member {
     /// the peer dialled. Without that connection the message is dropped, because the core sends
     /// again what a peer lacks.
     fn send_message(&mut self, OutgoingMessage { to, message, entries }: &OutgoingMessage) {
-        let direction = if message.is_response() { &self.inbound } else { &self.outbound };
-        let Some(id) = direction.get(to).copied() else { return };
-        self.record_vote_event(*to, message);
+        let link = if message.is_response() { Connections::inbound } else { Connections::outbound };
+        let Some(id) = link(&self.connections, *to) else { return };
+        self.elections.record_vote(*to, message, &mut self.actions);
         let digest = self.replica.digest();
         let frame = encode_message(message, entries, self.space.free_log_bytes(), digest);
         let marks = match message {
@@ -118,7 +120,9 @@ impl Member {
             }
             _ => None,
         };
-        self.push_encoded(id, frame, marks);
+        if self.connections.add_waiting_bytes(id, frame.byte_count()) {
+            self.actions.push(Action::Push { to: id, frame, entries: marks });
+        }
     }
 
     /// Sends a reply to the client that made the request, or to the member that forwarded it.
@@ -129,7 +133,7 @@ impl Member {
         if let Answer::Read(answer) = &reply.answer
             && answer.response.len() > REPLY_BYTES_MAX
             && origin.connection != LOCAL
-            && self.unread + answer.response.len() > self.unread_max
+            && !self.connections.has_room_for_answer(answer.response.len())
         {
             let what = "clients do not read the large answers that they asked for".into();
             reply.answer = Refusal::not_applied(Reason::Busy { what }).into();
@@ -145,38 +149,23 @@ impl Member {
             status.claims = self.claims.iter().cloned().collect();
             status.snapshots.transfers = self.transfers();
             // Updates the free disk space for the next status.
-            self.request_disk_check();
+            self.space.request_check(&mut self.actions);
             Action::Report { origin, reply: Box::new(reply) }
         } else {
             Action::reply(origin, reply)
         };
-        if let Some(connection_state) = self.connections.get_mut(&ConnectionId(origin.connection)) {
-            self.turns.answered(now, connection_state.client_account(origin.client), origin);
-            if let Action::Push { frame, .. } = &action {
-                self.unread += connection_state.push(frame.byte_count());
-                if !connection_state.held && !connection_state.takes_answers(false) {
-                    connection_state.held = true;
-                    self.turns.stop_counting_as_busy(&mut connection_state.own);
-                    self.replica.hold_answers(origin.connection, true);
-                }
-            }
-        } else if origin.connection != LOCAL {
-            // The requester has closed its connection.
-            return;
+        let is_open = self.connections.answered(now, origin, &action, &mut self.replica);
+        if is_open || origin.connection == LOCAL {
+            self.actions.push(action);
         }
-        self.actions.push(action);
     }
 
     /// Forwards a client's request to the leader. Refuses it if too much waits for the leader
     /// already, because nothing else limits what many clients send to one follower.
     fn forward_request(&mut self, now: Time, forward: Forward) {
         let Forward { to, number: id, client, owner, user, request } = forward;
-        let Some(connection) = self.outbound.get(&to).copied() else { return };
-        let waiting = self
-            .connections
-            .get(&connection)
-            .map_or(0, |connection_state| connection_state.waiting);
-        if waiting < FORWARD_BYTES_MAX || client == URGENT {
+        let Some(connection) = self.connections.outbound(to) else { return };
+        if self.connections.waiting_bytes(connection) < FORWARD_BYTES_MAX || client == URGENT {
             return self.push(connection, &Frame::Forward { id, client, owner, user, request });
         }
         let what = "the leader takes requests more slowly than they come".into();
@@ -205,7 +194,7 @@ impl Member {
         let remedy = Remedy {
             replaces: Some(self.me.id.to_string()),
             address: self.me.address.clone(),
-            member: self.leader.map(|(id, _)| self.address_or_id(id)),
+            member: self.elections.leader().map(|id| self.address_or_id(id)),
         };
         let notice = Notice::Diverged { at, remedy };
         self.actions.push(Action::RecordEvent("diverged", notice.to_string()));
@@ -226,30 +215,6 @@ impl Member {
                 own.address
             );
             self.actions.push(Action::Tell(Notice::Warning(what)));
-        }
-    }
-
-    /// Tells the operator about a candidacy, a new leader, or the loss of one.
-    fn role_changed(&mut self, RoleChange { role, term: Term(term), leader }: RoleChange) {
-        if role == RoleKind::Candidate {
-            let text = format!("{} is a candidate in term {term}", self.me.id);
-            self.actions.push(Action::RecordEvent("vote", text));
-        }
-        let known = leader.map(|leader| (leader, term));
-        if known == self.leader {
-            return;
-        }
-        let had_one = std::mem::replace(&mut self.leader, known).is_some();
-        self.counts.leader_changes += 1;
-        let named = leader.map_or_else(|| "nobody".into(), |id| self.id_and_address(id));
-        self.actions.push(Action::RecordEvent("role", format!("{named} leads in term {term}")));
-        match leader {
-            Some(id) => {
-                let (address, own) = (self.address_or_id(id), id == self.me.id);
-                self.actions.push(Action::Tell(Notice::Leads { address, term, own }));
-            }
-            None if had_one => self.actions.push(Action::Tell(Notice::NoLeader { term })),
-            None => {}
         }
     }
 }

@@ -1,17 +1,20 @@
-//! Detection that this member was removed while it was down or disconnected.
+//! Removals that a member missed while it was down or disconnected: its own, and those of peers.
 //!
-//! Any server that can reach this member's port can claim that. The claim counts only if this
-//! member itself dialled the other voters of its configuration, and a majority of them answered so.
+//! Any server that can reach this member's port can claim that it was removed. That counts only if
+//! this member itself dialled the other voters of its configuration, and a majority of them answered so.
 //! A voter that left the cluster itself cannot know; it counts towards the majority, but at least
 //! one other voter must name the configuration.
 
 use std::collections::BTreeMap;
 
-use raftwright_core::{Index, NodeId};
+use raftwright_core::{Index, Membership, NodeId, Time};
 use raftwright_protocol::hello::{HelloReason, HelloRefused};
 
 use super::{Action, End, Member};
 use crate::notice::Notice;
+
+/// Election timeouts for which a leader still sends entries to a removed member.
+const REPLICATION_TIMEOUTS: u64 = 10;
 
 /// Answers of members that refused this one because it was removed. Enough of them prove the
 /// removal.
@@ -30,6 +33,40 @@ impl RemovalEvidence {
     pub(super) fn discard_removal_answer(&mut self, peer: NodeId) {
         self.said.remove(&peer);
     }
+
+    /// Returns the index of the first known configuration without this member, if enough voters
+    /// answered that it was removed.
+    fn removed_at(&self, me: NodeId, membership: &Membership) -> Option<Index> {
+        let voters = membership.voters.iter().chain(membership.old_voters.iter().flatten());
+        let others: BTreeMap<NodeId, _> =
+            voters.filter(|id| **id != me).map(|id| (*id, self.said.get(id))).collect();
+        let said: Vec<Option<Index>> = others.values().flatten().map(|at| **at).collect();
+        let at = said.iter().flatten().min().copied()?;
+        (2 * said.len() > others.len()).then_some(at)
+    }
+}
+
+/// Removed members, and the time at which to tell each of its removal.
+#[derive(Debug, Default)]
+pub(super) struct RemovedPeers {
+    /// Index of the last configuration that was checked for removed members.
+    checked_index: Index,
+    deadlines: BTreeMap<NodeId, Time>,
+}
+
+impl RemovedPeers {
+    /// Returns the time at which the next removed member must be told of its removal.
+    pub(super) fn next_deadline(&self) -> Option<Time> {
+        self.deadlines.values().min().copied()
+    }
+
+    /// Handles a pre-vote request. If its sender was removed from the cluster, it is told at once,
+    /// because no leader sends to it.
+    pub(super) fn handle_removed_candidate(&mut self, now: Time, peer: NodeId) {
+        if let Some(deadline) = self.deadlines.get_mut(&peer) {
+            *deadline = now;
+        }
+    }
 }
 
 impl Member {
@@ -40,7 +77,7 @@ impl Member {
         if at.is_some() || has_left(peer, &refused, self.me.cluster) {
             self.removal.said.insert(peer, at);
         }
-        if let Some(at) = self.removed_at() {
+        if let Some(at) = self.removal.removed_at(self.me.id, self.members()) {
             self.end_with(End::Removed(at));
         } else if !refused.is_normal_handshake_step() && !refused.waits_for_a_cluster() {
             self.actions.push(Action::TellRefused(refused));
@@ -62,18 +99,31 @@ impl Member {
         }
     }
 
-    /// Returns the index of the first known configuration without this member, if enough voters
-    /// answered that it was removed.
-    fn removed_at(&self) -> Option<Index> {
-        let membership = self.members();
-        let voters = membership.voters.iter().chain(membership.old_voters.iter().flatten());
-        let others: BTreeMap<NodeId, _> = voters
-            .filter(|id| **id != self.me.id)
-            .map(|id| (*id, self.removal.said.get(id)))
-            .collect();
-        let said: Vec<Option<Index>> = others.values().flatten().map(|at| **at).collect();
-        let at = said.iter().flatten().min().copied()?;
-        (2 * said.len() > others.len()).then_some(at)
+    /// Tells removed members of their removal. A leader sends entries to a removed member until it
+    /// has that entry. But the leader may fail first, or its messages may be lost, and the member
+    /// sends no new hello that could be refused while its connections last. So every member that
+    /// applied the removal tells it, once no leader sends to it any more.
+    pub(super) fn tell_removed_peers(&mut self, now: Time) {
+        let (at, membership) = self.replica.final_membership();
+        if at > self.removed_peers.checked_index {
+            self.removed_peers.checked_index = at;
+            let deadline = now + REPLICATION_TIMEOUTS * self.settings.election_timeout;
+            let peers = self.connections.peers();
+            for peer in peers.filter(|peer| membership.has_removed(*peer, at)) {
+                self.removed_peers.deadlines.entry(peer).or_insert(deadline);
+            }
+        }
+        while let Some((&peer, _)) =
+            self.removed_peers.deadlines.iter().find(|(_, deadline)| **deadline <= now)
+        {
+            self.removed_peers.deadlines.remove(&peer);
+            if let Some(id) = self.connections.inbound(peer) {
+                self.refuse_peer_connection(now, id, HelloReason::Removed { at });
+            }
+            if let Some(id) = self.connections.outbound(peer) {
+                self.drop_connection(now, id);
+            }
+        }
     }
 }
 

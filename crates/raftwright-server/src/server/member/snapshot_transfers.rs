@@ -8,20 +8,19 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use raftwright_core::{Input, LogId, NodeId, Term, Time};
+use raftwright_core::{Input, NodeId, Term, Time};
 use raftwright_log::SnapshotInfo;
 use raftwright_protocol::hello::{Hello, Welcome};
 use raftwright_protocol::wire::{Frame, SnapshotAnswer};
 use raftwright_protocol::{SnapshotTransfer, hello};
 
-use super::incoming::IncomingSnapshot;
 use super::{Action, ConnectionKind, Member};
 use crate::notice::Notice;
 use crate::server::binding::ConnectionId;
 use crate::storage::snapshots::{CHUNK_BYTES, SnapshotDone, SnapshotJob};
 
 /// Bytes that may be sent beyond the offset that the receiver asked for.
-pub(super) const WINDOW_BYTES: u64 = 4 * CHUNK_BYTES as u64;
+const WINDOW_BYTES: u64 = 4 * CHUNK_BYTES as u64;
 
 /// Election timeouts before a member that could not use a snapshot is sent another one.
 const PAUSE_TIMEOUTS: u64 = 5;
@@ -30,18 +29,22 @@ const PAUSE_TIMEOUTS: u64 = 5;
 /// takes a while to build a state from the received bytes.
 const SILENCE_MAX: u64 = 60_000;
 
+/// Milliseconds for which the sender is told, at most, that work on its snapshot continues. A disk
+/// that hangs must not keep a leader in office for ever.
+const WORK_MAX: u64 = 600_000;
+
 /// All snapshot transfers of a member: those to peers, and the one from its leader.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotTransfers {
     /// Number of the last transfer, in either direction.
-    pub(super) last: u64,
+    last: u64,
     to: BTreeMap<NodeId, OutgoingSnapshot>,
     /// Members that could not use a snapshot: the time of the next try, and the text shown to the
     /// operator.
     paused: BTreeMap<NodeId, (Time, String)>,
     /// Text shown to the operator about the last snapshot that could not be used here.
-    pub(super) told: Option<String>,
-    pub(super) from: Option<IncomingSnapshot>,
+    told: Option<String>,
+    from: Option<IncomingSnapshot>,
     /// Earliest time to send the next piece. All transfers share one rate limit, because they share
     /// the disk and the network.
     next_at: Option<Time>,
@@ -64,6 +67,33 @@ struct OutgoingSnapshot {
     reading: bool,
     /// Time of the last message from the other end, or of the start of the transfer.
     heard: Time,
+}
+
+/// A snapshot that this member receives from its leader, and the progress of the transfer.
+#[derive(Debug)]
+struct IncomingSnapshot {
+    from: NodeId,
+    term: Term,
+    /// `None` if the connection broke after everything had arrived.
+    connection: Option<ConnectionId>,
+    /// Number of this transfer. It identifies late results of an earlier one, which may have been
+    /// of the same snapshot.
+    transfer: u64,
+    info: SnapshotInfo,
+    have: u64,
+    /// End offset of the received bytes, which may not be processed yet.
+    came: u64,
+    finishing: bool,
+    work: Option<SnapshotWork>,
+}
+
+/// Time since which this member processes the received bytes of a snapshot, and the time to report
+/// that to the leader.
+#[derive(Clone, Copy, Debug)]
+struct SnapshotWork {
+    since: Time,
+    /// Time at which to tell the sender that the work continues.
+    tell_at: Time,
 }
 
 impl SnapshotTransfers {
@@ -116,7 +146,8 @@ impl Member {
     fn handle_opened_snapshot(
         &mut self,
         now: Time,
-        (peer, transfer): (NodeId, u64),
+        peer: NodeId,
+        transfer: u64,
         info: Option<SnapshotInfo>,
     ) {
         let outgoing = self.transfers.to.get_mut(&peer);
@@ -140,7 +171,8 @@ impl Member {
     pub(super) fn handle_transfer_welcome(
         &mut self,
         now: Time,
-        (peer, id): (NodeId, ConnectionId),
+        peer: NodeId,
+        id: ConnectionId,
         hello: &Hello,
         welcome: &Welcome,
     ) {
@@ -156,7 +188,7 @@ impl Member {
             self.actions.push(Action::Close(id));
             return self.give_up_transfer(now, peer);
         };
-        self.add_connection(id, ConnectionKind::SnapshotTo(peer));
+        self.connections.add(id, ConnectionKind::SnapshotTo(peer));
         self.push(id, &offer);
     }
 
@@ -299,7 +331,7 @@ impl Member {
                 self.replica.snapshot_written(now, result);
             }
             SnapshotDone::Opened { peer, transfer, info } => {
-                self.handle_opened_snapshot(now, (peer, transfer), info)
+                self.handle_opened_snapshot(now, peer, transfer, info)
             }
             SnapshotDone::Read { peer, offset, bytes } => {
                 self.send_snapshot_piece(now, peer, offset, bytes)
@@ -314,11 +346,6 @@ impl Member {
             }
             SnapshotDone::Came(Err(answer)) => self.answer_snapshot(answer),
         }
-    }
-
-    /// Notes that the log on disk now begins after the entry `start`.
-    pub fn compacted(&mut self, now: Time, start: LogId) {
-        self.replica.compacted(now, start);
     }
 
     /// Ends the snapshot transfer to a peer, and closes its connection. The peer keeps the bytes
@@ -368,5 +395,161 @@ impl Member {
             bytes: incoming.info.bytes,
         });
         to.chain(from).collect()
+    }
+
+    // ---- the snapshot from a leader -------------------------------------------------------------
+
+    /// Handles a leader's offer of a snapshot.
+    pub(super) fn snapshot_offered(
+        &mut self,
+        now: Time,
+        from: NodeId,
+        connection: ConnectionId,
+        term: Term,
+        info: SnapshotInfo,
+    ) {
+        let raft = self.replica.raft();
+        let refusal = if term < raft.term() {
+            Some(SnapshotAnswer::StaleTerm { term: raft.term() })
+        } else if info.id.index <= raft.commit_index() {
+            Some(SnapshotAnswer::NotNewer { commit_index: raft.commit_index() })
+        } else {
+            None
+        };
+        if let Some(answer) = refusal {
+            return self.push(connection, &Frame::SnapshotAnswer(answer));
+        }
+        if let Some(incoming) = self.transfers.from.as_mut().filter(|incoming| incoming.finishing) {
+            // A complete snapshot is about to become this member's state. For another one, the
+            // leader must ask again.
+            let before = if incoming.info == info {
+                (incoming.from, incoming.term) = (from, term);
+                incoming.connection.replace(connection)
+            } else {
+                Some(connection)
+            };
+            return before.into_iter().for_each(|id| self.drop_connection(now, id));
+        }
+        self.transfers.last += 1;
+        let transfer = self.transfers.last;
+        let incoming = IncomingSnapshot {
+            transfer,
+            from,
+            term,
+            connection: Some(connection),
+            info,
+            have: 0,
+            came: 0,
+            finishing: false,
+            work: self.snapshot_work_since(now),
+        };
+        // Replaces the transfer of another leader, or an earlier try.
+        let before = self.transfers.from.replace(incoming).and_then(|before| before.connection);
+        if let Some(before) = before.filter(|before| *before != connection) {
+            self.drop_connection(now, before);
+        }
+        self.actions.push(Action::Snapshot(SnapshotJob::Begin { transfer, info }));
+    }
+
+    /// Handles a piece of the leader's snapshot, and passes it on to be written.
+    pub(super) fn handle_snapshot_piece(
+        &mut self,
+        now: Time,
+        connection: ConnectionId,
+        offset: u64,
+        bytes: Bytes,
+    ) -> Result<(), String> {
+        let work = self.snapshot_work_since(now);
+        let incoming = self.transfers.from.as_mut();
+        let Some(incoming) = incoming.filter(|i| i.connection == Some(connection)) else {
+            // Sent before this snapshot was answered, or before another one was offered.
+            return Ok(());
+        };
+        if incoming.finishing {
+            // All missing bytes have arrived: the rest is in the files of earlier snapshots.
+            return Ok(());
+        }
+        if incoming.have.saturating_add(2 * WINDOW_BYTES) < offset {
+            return Err("a piece of a snapshot that was not asked for".into());
+        }
+        // After the last piece of a file, the whole file is read again.
+        incoming.came = incoming.came.max(offset.saturating_add(bytes.len() as u64));
+        incoming.work = incoming.work.or(work);
+        self.actions.push(Action::Snapshot(SnapshotJob::Add { offset, bytes }));
+        Ok(())
+    }
+
+    /// Asks the leader for the next bytes of its snapshot, or restores the snapshot if all have
+    /// arrived.
+    fn handle_next_wanted_offset(
+        &mut self,
+        now: Time,
+        transfer: u64,
+        wanted: Result<Option<u64>, SnapshotAnswer>,
+    ) {
+        let work = self.snapshot_work_since(now);
+        let incoming = self.transfers.from.as_mut();
+        let Some(incoming) = incoming.filter(|incoming| incoming.transfer == transfer) else {
+            return;
+        };
+        match wanted {
+            Ok(Some(offset)) => {
+                incoming.have = offset;
+                incoming.work = work.filter(|_| offset < incoming.came);
+                if let Some(connection) = incoming.connection {
+                    self.push(connection, &Frame::SnapshotWant { offset });
+                }
+            }
+            Ok(None) if incoming.finishing => {}
+            Ok(None) => {
+                (incoming.have, incoming.finishing) = (incoming.info.bytes, true);
+                incoming.work = work;
+                let machine = Box::new(self.replica.machine().fresh());
+                self.actions.push(Action::Snapshot(SnapshotJob::Finish(machine)));
+            }
+            Err(answer) => self.answer_snapshot(answer),
+        }
+    }
+
+    /// Sends the leader the final answer to its snapshot, and ends the transfer.
+    pub(super) fn answer_snapshot(&mut self, answer: SnapshotAnswer) {
+        let Some(incoming) = self.transfers.from.take() else { return };
+        self.transfers.told = match &answer {
+            SnapshotAnswer::Useless(why) | SnapshotAnswer::NoRoom(why) => {
+                let from = self.address_or_id(incoming.from);
+                let text = format!("the snapshot of {from} cannot be used here: {why}");
+                if self.transfers.told.as_ref() != Some(&text) {
+                    self.actions.push(Action::Tell(Notice::Warning(text.clone())));
+                }
+                Some(text)
+            }
+            _ => None,
+        };
+        if let Some(connection) = incoming.connection {
+            self.push(connection, &Frame::SnapshotAnswer(answer));
+        }
+    }
+
+    /// Tells the leader that this member still works on its snapshot. Building a large state takes
+    /// longer than a leader waits for progress (rule R15). If the leader gave up, and the cluster
+    /// depends on this member, the next leader would have to begin anew.
+    fn report_snapshot_work(&mut self, now: Time) {
+        let pause = self.settings.election_timeout / 2;
+        let Some(IncomingSnapshot { connection, work, .. }) = &mut self.transfers.from else {
+            return;
+        };
+        let Some(SnapshotWork { since, tell_at }) = work.filter(|work| work.tell_at <= now) else {
+            return;
+        };
+        let is_hung = since + WORK_MAX <= now;
+        *work = (!is_hung).then_some(SnapshotWork { since, tell_at: tell_at.max(now) + pause });
+        if let Some(connection) = connection.filter(|_| !is_hung) {
+            self.push(connection, &Frame::Ping { nonce: 0 });
+        }
+    }
+
+    /// Returns the times for work on a received snapshot that begins at `now`.
+    fn snapshot_work_since(&self, now: Time) -> Option<SnapshotWork> {
+        Some(SnapshotWork { since: now, tell_at: now + self.settings.election_timeout / 2 })
     }
 }

@@ -1,11 +1,12 @@
 //! Disk space for the log: spare segments, and free space on the disk.
 
-use raftwright_core::{Time, WriteId};
+use raftwright_core::Time;
 use raftwright_log::{SpareMaker, SpareSegmentError};
 use raftwright_protocol::stats::DISK_FREE_LOW;
 
-use super::{Action, Member};
+use super::Action;
 use crate::notice::Notice;
+use crate::replica::Replica;
 
 /// Milliseconds between checks of a disk that is nearly full. A timer is needed, because a member
 /// that refuses all writes is not woken by any.
@@ -35,8 +36,8 @@ impl LogSpace {
 }
 
 /// Known free disk space of a member, and checks that are under way.
-#[derive(Debug)]
-pub(super) struct DiskSpaceState {
+#[derive(Debug, Default)]
+pub(super) struct DiskMonitor {
     room: LogSpace,
     /// Free bytes on the disk. `u64::MAX` until the first check, so that no shortage is assumed.
     disk_free: u64,
@@ -50,20 +51,12 @@ pub(super) struct DiskSpaceState {
     /// ignored.
     full: bool,
     /// Time of the next check.
-    pub(super) again: Option<Time>,
+    again: Option<Time>,
 }
 
-impl DiskSpaceState {
-    pub(super) const fn new(room: LogSpace) -> Self {
-        Self {
-            room,
-            disk_free: u64::MAX,
-            making: false,
-            looking: false,
-            failing: false,
-            full: false,
-            again: None,
-        }
+impl DiskMonitor {
+    pub(super) fn new(room: LogSpace) -> Self {
+        Self { room, disk_free: u64::MAX, ..Self::default() }
     }
 
     /// Stores the new values of the log's space. If the log needs no more segments, because it got
@@ -80,90 +73,71 @@ impl DiskSpaceState {
         let disk = if self.full { 0 } else { self.disk_free };
         self.room.spare_bytes.saturating_add(disk)
     }
-}
 
-impl Member {
-    /// Records that all log writes up to this write id are durable, and how much space the log has
-    /// now.
-    pub fn persisted(&mut self, now: Time, write_id: WriteId, room: LogSpace) {
-        self.replica.persisted(now, write_id);
-        self.space.set_room(room);
-        if !self.space.failing {
-            self.request_segment();
+    pub(super) const fn next_deadline(&self) -> Option<Time> {
+        self.again
+    }
+
+    /// Handles the space that the log has after a write.
+    pub(super) fn log_written(&mut self, room: LogSpace, out: &mut Vec<Action>) {
+        self.set_room(room);
+        if !self.failing {
+            self.request_segment(out);
         }
-        self.report_free_space(now);
     }
 
     /// Handles the result of creating a log segment. Only a full disk is a reason to refuse writes,
     /// because they do not need the new segment yet.
-    pub fn segment_made(
+    pub(super) fn segment_made(
         &mut self,
-        now: Time,
         result: Result<(), SpareSegmentError>,
         room: LogSpace,
+        out: &mut Vec<Action>,
     ) {
-        self.space.making = false;
-        self.space.full = matches!(result, Err(SpareSegmentError::NoSpace { .. }));
-        let was_failing = std::mem::replace(&mut self.space.failing, result.is_err());
-        if let Err(error) = result
-            && !was_failing
-        {
-            self.actions.push(Action::Tell(Notice::NoSpace { what: error.to_string() }));
+        self.making = false;
+        self.full = matches!(result, Err(SpareSegmentError::NoSpace { .. }));
+        let was_failing = std::mem::replace(&mut self.failing, result.is_err());
+        if let Some(error) = result.err().filter(|_| !was_failing) {
+            out.push(Action::Tell(Notice::NoSpace { what: error.to_string() }));
         }
-        self.space.set_room(room);
-        self.report_free_space(now);
+        self.set_room(room);
     }
 
-    /// Handles the result of a check of the free disk space.
-    pub fn disk_seen(&mut self, now: Time, free: u64) {
-        self.space.looking = false;
-        self.space.disk_free = free;
-        self.report_free_space(now);
-    }
-
-    /// Handles a log write that waits for disk space.
-    pub fn no_space(&mut self, what: String) {
-        self.actions.push(Action::Tell(Notice::NoSpace { what }));
-        self.request_disk_check();
+    pub(super) const fn disk_seen(&mut self, free: u64) {
+        (self.looking, self.disk_free) = (false, free);
     }
 
     /// Requests a new log segment, if the log needs one, and a check of the disk. Only one of each
     /// is under way at a time, because the same thread reads old entries from the log.
-    pub(super) fn request_segment(&mut self) {
-        if !self.space.making && self.space.room.segment_wanted {
-            self.space.making = true;
-            self.actions.push(Action::MakeSegment);
-            self.request_disk_check();
+    pub(super) fn request_segment(&mut self, out: &mut Vec<Action>) {
+        if !self.making && self.room.segment_wanted {
+            self.making = true;
+            out.push(Action::MakeSegment);
+            self.request_check(out);
         }
     }
 
     /// Requests a check of the free disk space, unless one is under way.
-    pub(super) fn request_disk_check(&mut self) {
-        if !std::mem::replace(&mut self.space.looking, true) {
-            self.actions.push(Action::LookAtDisk);
+    pub(super) fn request_check(&mut self, out: &mut Vec<Action>) {
+        if !std::mem::replace(&mut self.looking, true) {
+            out.push(Action::LookAtDisk);
         }
     }
 
     /// Reports the free disk space to the replica, and schedules another check if it is low.
-    fn report_free_space(&mut self, now: Time) {
-        let free_log_bytes = self.space.free_log_bytes();
-        let log_bytes = self.space.room.log_bytes;
-        self.replica.set_log_space(now, free_log_bytes, log_bytes);
-        let is_low = self.space.failing || free_log_bytes < DISK_FREE_LOW;
-        self.space.again = match self.space.again {
-            _ if !is_low => None,
-            None => Some(now + LOOK_AGAIN_MS),
-            waiting => waiting,
-        };
+    pub(super) fn report(&mut self, now: Time, replica: &mut Replica) {
+        replica.set_log_space(now, self.free_log_bytes(), self.room.log_bytes);
+        let is_low = self.failing || self.free_log_bytes() < DISK_FREE_LOW;
+        self.again = is_low.then(|| self.again.unwrap_or(now + LOOK_AGAIN_MS));
     }
 
     /// Checks the free disk space again if that is due, and requests a new log segment if the log
     /// needs one.
-    pub(super) fn space_timer(&mut self, now: Time) {
-        if self.space.again.is_some_and(|again| again <= now) {
-            self.space.again = Some(now + LOOK_AGAIN_MS);
-            self.request_segment();
-            self.request_disk_check();
+    pub(super) fn handle_timer(&mut self, now: Time, out: &mut Vec<Action>) {
+        if self.again.is_some_and(|again| again <= now) {
+            self.again = Some(now + LOOK_AGAIN_MS);
+            self.request_segment(out);
+            self.request_check(out);
         }
     }
 }

@@ -150,10 +150,12 @@ impl ClientScheduler {
     pub(super) fn ask(
         &mut self,
         now: Time,
-        (client, account): (ClientKey, &mut ClientAccount),
-        (origin, request): (Origin, Request),
+        account: &mut ClientAccount,
+        origin: Origin,
+        request: Request,
         begun: &mut Vec<(Origin, Request)>,
     ) {
+        let client = (ConnectionId(origin.connection), origin.client);
         self.update_busy(now, account, origin.units);
         if !account.is_busy && !matches!(request, Request::Report(_)) {
             if self.is_busy_alone(now) {
@@ -183,7 +185,8 @@ impl ClientScheduler {
     pub(super) fn take_turn(
         &mut self,
         now: Time,
-        (client, account): (ClientKey, &mut ClientAccount),
+        client: ClientKey,
+        account: &mut ClientAccount,
         begun: &mut Vec<(Origin, Request)>,
     ) {
         self.update_busy(now, account, 0);

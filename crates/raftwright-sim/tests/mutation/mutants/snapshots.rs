@@ -3,7 +3,7 @@
 use super::{Edit, Mutant};
 
 const CORE: &str = "raftwright-core/src/rules/snapshots.rs";
-const INCOMING: &str = "raftwright-server/src/server/member/incoming.rs";
+const INCOMING: &str = "raftwright-server/src/server/member/snapshot_transfers.rs";
 const FROZEN: &str = "raftwright-server/src/replica/frozen_state.rs";
 const RECEIVER: &str = "raftwright-log/src/snapshot/receiver.rs";
 const REPLICA: &str = "raftwright-server/src/replica/snapshots.rs";

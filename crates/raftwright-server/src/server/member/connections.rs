@@ -1,0 +1,397 @@
+//! A member's connections: who is at the other end, the bytes that wait to be sent, and the requests
+//! that wait for their turn.
+//!
+//! **Invariant:** the unread bytes are the sum of the bytes that wait for the sockets of clients, and
+//! the scheduler counts only work of open connections.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use raftwright_core::{Direction, Input, NodeId, Time};
+use raftwright_protocol::credential::Credential;
+use raftwright_protocol::hello::{Boot, Welcome};
+use raftwright_protocol::{ClientId, Request, UserId};
+
+use super::turns::{ClientAccount, ClientScheduler, request_cost};
+use crate::replica::{ClientLimits, Origin, Replica};
+use crate::server::REPLY_BYTES_MAX;
+use crate::server::action::{Action, WriteStatus};
+use crate::server::binding::ConnectionId;
+
+/// Number of accounts for another member's clients at which idle accounts are removed.
+const PASSED_ON_MAX: usize = 1024;
+
+/// All open connections of a member, after their handshakes if it dialled them.
+#[derive(Debug)]
+pub(super) struct Connections {
+    all: BTreeMap<ConnectionId, Connection>,
+    inbound: BTreeMap<NodeId, ConnectionId>,
+    outbound: BTreeMap<NodeId, ConnectionId>,
+    /// Accepted connections, and the time at which each is closed if it belongs to neither a client
+    /// nor a member by then.
+    guests: VecDeque<(Time, ConnectionId)>,
+    turns: ClientScheduler,
+    /// Bytes of answers that clients have not read.
+    unread: usize,
+    unread_max: usize,
+}
+
+/// Role of the other end of a member's connection, such as a client or another member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ConnectionKind {
+    /// Unknown: no hello has arrived yet.
+    UnknownPeer(Credential),
+    /// A client.
+    Client,
+    /// A member whose connection is not bound to a start of it yet.
+    Unbound(NodeId, Direction),
+    /// A member that dialled this one.
+    Inbound(NodeId),
+    /// A member that this one dialled.
+    Outbound(NodeId),
+    /// A member that this one sends a snapshot to.
+    SnapshotTo(NodeId),
+    /// A member that claims to lead and sends a snapshot to this one.
+    SnapshotFrom(NodeId),
+    /// A server that receives some information and then closes the connection.
+    Passing,
+    /// The other end receives a last frame before this member closes the connection.
+    Leaving,
+}
+
+/// What the other end of a connection said about itself in the handshake.
+#[derive(Debug, Default)]
+pub(super) struct OtherEnd {
+    /// Start of the member.
+    pub(super) boot: Option<Boot>,
+    /// Client, identified by its secret, and its user.
+    pub(super) client: (ClientId, UserId),
+    /// New address of the member, if it moved.
+    pub(super) moved_to: Option<String>,
+    /// Welcome that the member gets once its connection is bound.
+    pub(super) welcome: Option<Box<Welcome>>,
+}
+
+/// One connection: the other end, its open requests, and the bytes to be sent.
+#[derive(Debug)]
+struct Connection {
+    kind: ConnectionKind,
+    other_end: OtherEnd,
+    /// Requests that the other end makes for itself.
+    own: ClientAccount,
+    /// Requests that a member forwards for its clients, by client number.
+    passed_on: BTreeMap<u64, ClientAccount>,
+    /// Bytes that wait for the socket.
+    waiting: usize,
+    /// The client does not read its answers, so the replica produces no more for it.
+    held: bool,
+    /// Nothing is read from the connection until [`Action::Resume`].
+    paused: bool,
+    /// The socket is full.
+    blocked: bool,
+}
+
+impl Connections {
+    pub(super) fn new(limits: ClientLimits) -> Self {
+        let (all, inbound, outbound, guests) = Default::default();
+        let (turns, unread_max) = (ClientScheduler::new(limits), limits.unread_bytes_max);
+        Self { all, inbound, outbound, guests, turns, unread: 0, unread_max }
+    }
+
+    /// Starts to manage a connection whose other end has this role.
+    pub(super) fn add(&mut self, id: ConnectionId, kind: ConnectionKind) {
+        let (other_end, own, passed_on, waiting, held, paused, blocked) = Default::default();
+        let new = Connection { kind, other_end, own, passed_on, waiting, held, paused, blocked };
+        self.all.insert(id, new);
+    }
+
+    /// Forgets a connection and its requests. Returns the role of its other end.
+    pub(super) fn remove(&mut self, id: ConnectionId) -> Option<ConnectionKind> {
+        let mut connection = self.all.remove(&id)?;
+        connection.drop_requests(&mut self.turns);
+        self.unread -= connection.unread_answer_bytes();
+        Some(connection.kind)
+    }
+
+    pub(super) fn kind(&self, id: ConnectionId) -> Option<ConnectionKind> {
+        self.all.get(&id).map(|connection| connection.kind)
+    }
+
+    /// Sets the role of a connection's other end.
+    pub(super) fn set_kind(&mut self, id: ConnectionId, kind: ConnectionKind) {
+        if let Some(connection) = self.all.get_mut(&id) {
+            connection.kind = kind;
+        }
+    }
+
+    pub(super) fn other_end(&mut self, id: ConnectionId) -> Option<&mut OtherEnd> {
+        self.all.get_mut(&id).map(|connection| &mut connection.other_end)
+    }
+
+    /// Returns the members that send messages on a connection, or soon will.
+    pub(super) fn peers(&self) -> impl Iterator<Item = NodeId> {
+        self.all.values().filter_map(|connection| Some(connection.kind.link()?.0))
+    }
+
+    /// Returns the bound connection that a peer dialled.
+    pub(super) fn inbound(&self, peer: NodeId) -> Option<ConnectionId> {
+        self.inbound.get(&peer).copied()
+    }
+
+    /// Returns the bound connection on which this member dialled a peer.
+    pub(super) fn outbound(&self, peer: NodeId) -> Option<ConnectionId> {
+        self.outbound.get(&peer).copied()
+    }
+
+    /// Makes an unbound connection the link to its peer. Returns the peer and the direction.
+    pub(super) fn link(&mut self, id: ConnectionId) -> Option<(NodeId, Direction)> {
+        let ConnectionKind::Unbound(peer, direction) = self.kind(id)? else { return None };
+        let (bound, links) = match direction {
+            Direction::Inbound => (ConnectionKind::Inbound(peer), &mut self.inbound),
+            Direction::Outbound => (ConnectionKind::Outbound(peer), &mut self.outbound),
+        };
+        links.insert(peer, id);
+        self.set_kind(id, bound);
+        Some((peer, direction))
+    }
+
+    /// Takes a peer's connection out of use, and drops the requests that wait on it. Returns `true`
+    /// if it was the link to that peer.
+    pub(super) fn unlink(&mut self, id: ConnectionId, peer: NodeId, direction: Direction) -> bool {
+        if let Some(connection) = self.all.get_mut(&id) {
+            connection.drop_requests(&mut self.turns);
+        }
+        let links = match direction {
+            Direction::Inbound => &mut self.inbound,
+            Direction::Outbound => &mut self.outbound,
+        };
+        links.get(&peer) == Some(&id) && links.remove(&peer).is_some()
+    }
+
+    /// Sets the time at which a connection is closed if it belongs to neither a client nor a member.
+    pub(super) fn expect_to_leave(&mut self, id: ConnectionId, deadline: Time) {
+        self.guests.push_back((deadline, id));
+    }
+
+    /// Returns the next inbound connection whose other end never said hello, or was answered and did
+    /// not hang up in time.
+    pub(super) fn next_idle(&mut self, now: Time) -> Option<ConnectionId> {
+        use ConnectionKind::{Leaving, Passing, UnknownPeer};
+        loop {
+            let (_, id) = self.guests.pop_front_if(|(deadline, _)| *deadline <= now)?;
+            if matches!(self.kind(id), Some(UnknownPeer(_) | Passing | Leaving)) {
+                return Some(id);
+            }
+        }
+    }
+
+    /// Returns the time of the next idle connection, or of the next turn of a client.
+    pub(super) fn next_deadline(&self) -> Option<Time> {
+        let idle = self.guests.front().map(|(deadline, _)| *deadline);
+        idle.into_iter().chain(self.turns.next_deadline()).min()
+    }
+
+    /// Returns the bytes that wait for a connection's socket.
+    pub(super) fn waiting_bytes(&self, id: ConnectionId) -> usize {
+        self.all.get(&id).map_or(0, |connection| connection.waiting)
+    }
+
+    /// Counts bytes that now wait for a connection's socket. Returns `false` if it is closed.
+    pub(super) fn add_waiting_bytes(&mut self, id: ConnectionId, bytes: usize) -> bool {
+        let Some(connection) = self.all.get_mut(&id) else { return false };
+        connection.set_waiting(connection.waiting + bytes, &mut self.unread);
+        true
+    }
+
+    /// Returns `true` if clients may leave an answer of this size unread, besides all others.
+    pub(super) const fn has_room_for_answer(&self, bytes: usize) -> bool {
+        self.unread + bytes <= self.unread_max
+    }
+
+    /// Returns `true` if clients leave so much unread that only those that have read everything are
+    /// served.
+    const fn is_crowded(&self) -> bool {
+        self.unread >= self.unread_max
+    }
+
+    /// Takes a client's request, and adds it to `begun` at once if it need not wait for its turn.
+    pub(super) fn admit(
+        &mut self,
+        now: Time,
+        mut origin: Origin,
+        request: Request,
+        begun: &mut Vec<(Origin, Request)>,
+    ) {
+        let is_crowded = self.is_crowded();
+        let Some(connection) = self.all.get_mut(&ConnectionId(origin.connection)) else { return };
+        origin.units = request_cost(&request);
+        let takes_answers = connection.takes_answers(is_crowded);
+        let account = connection.client_account(origin.client);
+        if takes_answers {
+            self.turns.ask(now, account, origin, request, begun);
+        } else {
+            account.keep_for_later_turn(origin, request);
+        }
+    }
+
+    /// Records that a request is answered by `reply`. The replica holds further answers back if the
+    /// client does not read them. Returns `false` if the connection is closed.
+    pub(super) fn answered(
+        &mut self,
+        now: Time,
+        origin: Origin,
+        reply: &Action,
+        replica: &mut Replica,
+    ) -> bool {
+        let id = ConnectionId(origin.connection);
+        let Some(connection) = self.all.get_mut(&id) else { return false };
+        self.turns.answered(now, connection.client_account(origin.client), origin);
+        if let Action::Push { frame, .. } = reply {
+            connection.set_waiting(connection.waiting + frame.byte_count(), &mut self.unread);
+            if !connection.held && !connection.takes_answers(false) {
+                connection.held = true;
+                self.turns.stop_counting_as_busy(&mut connection.own);
+                replica.hold_answers(id.0, true);
+            }
+        }
+        true
+    }
+
+    /// Handles the write status of a connection, and continues the work that waited for the socket.
+    /// Returns `true` if the last frame was sent, so that the connection must be closed.
+    pub(super) fn flushed(
+        &mut self,
+        now: Time,
+        id: ConnectionId,
+        status: WriteStatus,
+        replica: &mut Replica,
+        begun: &mut Vec<(Origin, Request)>,
+    ) -> bool {
+        let Some(connection) = self.all.get_mut(&id) else { return false };
+        connection.set_waiting(status.waiting, &mut self.unread);
+        if connection.takes_answers(self.unread >= self.unread_max) {
+            if std::mem::take(&mut connection.held) {
+                replica.hold_answers(id.0, false);
+            }
+            if connection.own.has_waiting() {
+                self.turns.take_turn(now, (id, 0), &mut connection.own, begun);
+            }
+        }
+        let blocked = status.waiting > 0;
+        let turned = std::mem::replace(&mut connection.blocked, blocked) != blocked;
+        if let ConnectionKind::Outbound(peer) = connection.kind {
+            if turned {
+                replica.handle_input(now, Input::Writable { peer, writable: !blocked });
+            }
+            if let Some((through, bytes)) = status.sent {
+                replica.handle_input(now, Input::Sent { peer, through, bytes });
+            }
+        }
+        connection.kind == ConnectionKind::Leaving && !blocked
+    }
+
+    /// Adds waiting requests of busy clients to `begun`, one client after the other, while there is
+    /// room.
+    pub(super) fn take_turns(
+        &mut self,
+        now: Time,
+        begun: &mut Vec<(Origin, Request)>,
+        out: &mut Vec<Action>,
+    ) {
+        for _ in 0..self.turns.count() {
+            let Some(client) = self.turns.next(now) else { return };
+            let (is_crowded, (id, number)) = (self.is_crowded(), client);
+            let Some(connection) = self.all.get_mut(&id) else { continue };
+            let takes_answers = connection.takes_answers(is_crowded);
+            let account = connection.client_account(number);
+            account.is_queued = false;
+            if takes_answers {
+                self.turns.take_turn(now, client, account, begun);
+            }
+            self.resume_reading(id, out);
+        }
+    }
+
+    /// Records that a connection has delivered frames, and is not read until it is resumed. Returns
+    /// `false` if it is closed.
+    pub(super) fn pause_reading(&mut self, id: ConnectionId) -> bool {
+        self.all.get_mut(&id).map(|connection| connection.paused = true).is_some()
+    }
+
+    /// Reads from a paused connection again, if more may be read from it.
+    pub(super) fn resume_reading(&mut self, id: ConnectionId, out: &mut Vec<Action>) {
+        let Some(connection) = self.all.get_mut(&id) else { return };
+        if connection.paused && connection.may_read_more() {
+            connection.paused = false;
+            out.push(Action::Resume(id));
+        }
+    }
+}
+
+impl ConnectionKind {
+    /// Returns the member that sends messages on this connection, or soon will, and who dialled.
+    pub(super) const fn link(self) -> Option<(NodeId, Direction)> {
+        match self {
+            Self::Unbound(peer, direction) => Some((peer, direction)),
+            Self::Inbound(peer) => Some((peer, Direction::Inbound)),
+            Self::Outbound(peer) => Some((peer, Direction::Outbound)),
+            _ => None,
+        }
+    }
+}
+
+impl Connection {
+    /// Sets the bytes that wait for the socket, and updates the sum of all unread answers.
+    fn set_waiting(&mut self, bytes: usize, unread: &mut usize) {
+        *unread -= self.unread_answer_bytes();
+        self.waiting = bytes;
+        *unread += self.unread_answer_bytes();
+    }
+
+    /// Returns `true` if more may be read from this connection. A client is not read while requests
+    /// of it wait. A member is read whatever its clients ask, because votes and acknowledgements
+    /// must not wait behind that.
+    fn may_read_more(&self) -> bool {
+        let reads = self.waiting < REPLY_BYTES_MAX;
+        match self.kind {
+            // The other end sends nothing here that causes more output to it.
+            ConnectionKind::Outbound(_) => true,
+            ConnectionKind::Inbound(_) => reads,
+            _ => reads && !self.own.has_waiting(),
+        }
+    }
+
+    /// Returns `true` if more requests of the other end may be carried out. A client must read its
+    /// answers; if `is_crowded` is set, it must have read all of them.
+    const fn takes_answers(&self, is_crowded: bool) -> bool {
+        match self.kind {
+            ConnectionKind::Client if is_crowded => self.waiting == 0,
+            ConnectionKind::Client => self.waiting < REPLY_BYTES_MAX,
+            _ => true,
+        }
+    }
+
+    /// Returns the bytes of answers that the client has not read yet.
+    fn unread_answer_bytes(&self) -> usize {
+        if self.kind == ConnectionKind::Client { self.waiting } else { 0 }
+    }
+
+    /// Drops all requests that came on this connection.
+    fn drop_requests(&mut self, turns: &mut ClientScheduler) {
+        turns.drop_account(&mut self.own);
+        self.passed_on.values_mut().for_each(|account| turns.drop_account(account));
+        self.passed_on.clear();
+    }
+
+    /// Returns the work that is counted for a client. Number 0 is the other end itself; other
+    /// numbers are clients whose requests it forwards.
+    fn client_account(&mut self, client: u64) -> &mut ClientAccount {
+        if client == 0 {
+            return &mut self.own;
+        }
+        let accounts = &mut self.passed_on;
+        if accounts.len() >= PASSED_ON_MAX && !accounts.contains_key(&client) {
+            accounts.retain(|_, account| !account.is_idle());
+        }
+        accounts.entry(client).or_default()
+    }
+}
