@@ -1,100 +1,20 @@
-//! Client requests: admission, the batch of one step, the requests that wait for their entries, and
-//! those forwarded to the leader.
-
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+//! Client requests: each is answered, refused, forwarded to the leader, or admitted to the log.
 
 use bytes::Bytes;
-use raftwright_core::{Index, Input, LogId, NodeId, RequestId, Term, Time};
-use raftwright_log::{Kind, LogBuffer, encoded_len};
+use raftwright_core::{Input, NodeId, Time};
+use raftwright_log::Kind;
+use raftwright_protocol::diagnosis::Asked;
+use raftwright_protocol::users::AdminCommand;
+use raftwright_protocol::wire::encode_admin_command;
 use raftwright_protocol::{
-    Answer, InitObstacle, MemberChange, Outcome, Reason, Reply, Request, Rules,
+    Answer, InitObstacle, Outcome, Reason, Reply, Request, RequestName, Rules, WriteResult,
 };
 
-use super::entry_header::EntryHeader;
+use super::members::ChangeRequest;
 use super::permissions::is_command;
-use super::postponed::PostponedRequests;
+use super::proposals::{EntryHeader, QueuedRequest};
 use super::queries::QueryRequest;
-use super::{Forward, Origin, Ready, Replica, URGENT};
-
-/// Client requests in progress at this member: queued, proposed, or forwarded to the leader.
-#[derive(Debug)]
-pub(super) struct Clients {
-    pub(super) id: NodeId,
-    /// Admitted requests, proposed at the end of the step.
-    batch: Vec<QueuedRequest>,
-    /// Proposed requests in order of their index; answered when applied.
-    pending: VecDeque<PendingProposal>,
-    pending_bytes: u64,
-    pub(super) postponed: PostponedRequests,
-    /// Membership changes by request id: the change, and the requests that wait for its result.
-    pub(super) changes: BTreeMap<RequestId, (MemberChange, Vec<Origin>)>,
-    /// Requests to transfer leadership, each with the target if the client named one.
-    pub(super) transfers: Vec<(Origin, Option<String>)>,
-    forwards: BTreeMap<u64, ForwardedRequest>,
-    pub(super) meetings: BTreeMap<u64, PendingIdentityRequest>,
-    /// Peers with an outbound connection.
-    pub(super) linked: BTreeSet<NodeId>,
-    /// Member that takes over leadership because it has disk space that this member lacks.
-    pub(super) transfer_target: Option<NodeId>,
-    next: u64,
-    stopping: bool,
-    /// Index of the no-op entry of this member's last leadership. Once it is applied, all sessions
-    /// opened under earlier leaders are known.
-    pub(super) leads_from: Index,
-}
-
-/// A client's request that is admitted and will be proposed with the current batch.
-#[derive(Debug)]
-pub(super) struct QueuedRequest {
-    pub(super) origin: Origin,
-    pub(super) kind: Kind,
-    pub(super) header: EntryHeader,
-    pub(super) command: Bytes,
-}
-
-/// A client's request whose log entry is proposed but not applied yet.
-#[derive(Debug)]
-struct PendingProposal {
-    index: Index,
-    term: Term,
-    origin: Origin,
-    bytes: u64,
-}
-
-/// A client's request that was forwarded to the leader and not answered yet.
-#[derive(Debug)]
-struct ForwardedRequest {
-    origin: Origin,
-    to: NodeId,
-    /// Target of the transfer if the request is one; `Some(None)` if the client named no target.
-    transfer: Option<Option<String>>,
-}
-
-/// A membership change that waits until the new server has told its identity.
-#[derive(Debug)]
-pub(super) struct PendingIdentityRequest {
-    pub(super) origin: Origin,
-    pub(super) request: RequestId,
-    pub(super) change: MemberChange,
-}
-
-impl QueuedRequest {
-    /// Creates the request for an entry that changes a client session.
-    pub(super) fn session_entry(origin: Origin, what: u8, numbers: &[u64]) -> Self {
-        let header = EntryHeader::new(Some(what), numbers);
-        Self { origin, kind: Kind::SESSION, header, command: Bytes::new() }
-    }
-
-    /// Returns the size of the request's log entry in bytes.
-    fn encoded_bytes(&self) -> usize {
-        encoded_len(self.header.len() + self.command.len())
-    }
-
-    /// Returns `true` if the request ends a client session.
-    fn ends_session(&self) -> bool {
-        self.kind == Kind::SESSION && self.header.first() == Some(&2)
-    }
-}
+use super::{Origin, Replica};
 
 impl Replica {
     /// Handles a request of a client, or of a member for its client. The reply may come later.
@@ -111,20 +31,28 @@ impl Replica {
     pub fn handle_forwarded_reply(&mut self, now: Time, from: NodeId, request: u64, reply: Reply) {
         if self.begin_call(now) {
             let leader = self.address_of(from).map(str::to_owned);
-            self.clients.answer_forwarded(request, reply, leader, &mut self.ready);
+            self.forwards.answer_forwarded(request, reply, leader, &mut self.ready);
         }
     }
 
     /// Drops the requests of a closed connection: their replies are no longer needed.
     pub fn drop_requests_of_connection(&mut self, now: Time, connection: u64) {
         self.begin_call(now);
-        self.clients.drop_requests_of_connection(connection);
+        self.forwards.drop_requests_of_connection(connection);
+        self.postponed.drop_requests_of_connection(connection);
+        self.members.drop_requests_of_connection(connection);
         let is_busy = self.is_machine_busy();
         self.queries.drop_reads_of_connection(connection, is_busy);
     }
 
+    /// Stops or resumes answering the reads of a client. The driver stops them while the client
+    /// does not read the answers already sent to it.
+    pub fn hold_answers(&mut self, connection: u64, hold: bool) {
+        self.queries.hold_answers(connection, hold);
+    }
+
     /// Handles a client's request: answers it, queues it for the log, or forwards it to the leader.
-    pub(super) fn dispatch_request(&mut self, now: Time, origin: Origin, request: Request) {
+    fn dispatch_request(&mut self, now: Time, origin: Origin, request: Request) {
         if let Err(reason) = self.check_user(&origin, &request) {
             return self.ready.refuse(origin, Outcome::NotApplied, reason);
         }
@@ -143,7 +71,7 @@ impl Replica {
         if request == Request::Snapshot {
             return self.queue_snapshot_request(origin);
         }
-        if self.clients.stopping {
+        if self.stopping {
             return self.ready.refuse(origin, Outcome::NotApplied, Reason::ShuttingDown);
         }
         let Rules { is_local, needs_sessions, .. } = request.rules();
@@ -157,7 +85,8 @@ impl Replica {
             // Handled above.
             Request::Report(_) | Request::Init | Request::Snapshot => {}
             Request::Read { query, consistency, wait } => {
-                self.read(now, origin, QueryRequest { query, consistency, wait });
+                let question = QueryRequest { query, consistency, wait };
+                self.queries.add(now, origin, question, &self.limits, &mut self.ready);
             }
             Request::Members => {
                 let view = Box::new(self.members_view());
@@ -185,7 +114,7 @@ impl Replica {
             Request::Users { audit_records } => self.list_users(origin, audit_records),
             Request::Result(name) => self.answer_write_result(origin, name),
             Request::Change { request, change } => {
-                self.change_members(now, (origin, request, change));
+                self.change_members(now, ChangeRequest { origin, request, change });
             }
             Request::Transfer { to } => self.transfer_leadership(now, origin, to),
             Request::FinishUpgrade => self.finish_upgrade(origin),
@@ -195,25 +124,21 @@ impl Replica {
     /// Forwards a client's request to the leader. Refuses it if no leader is connected, or if the
     /// request was already forwarded.
     fn forward_request(&mut self, origin: Origin, request: Request) {
-        let leader = self.raft.leader().filter(|id| *id != self.clients.id);
+        let leader = self.raft.leader().filter(|id| *id != self.raft.id());
         let named = leader.and_then(|id| self.address_of(id)).map(str::to_owned);
+        let newest = self.machine.newest_format();
         let refusal = match leader {
             // That leader knows of no upgrade, and would call it finished.
-            Some(to) if request == Request::FinishUpgrade && !self.is_newest(to) => {
+            Some(to)
+                if request == Request::FinishUpgrade && !self.peers.understands(to, newest) =>
+            {
                 let leader = named.unwrap_or_default();
                 Reason::Invalid(format!("the leader {leader} runs an older program"))
             }
-            Some(to) if !origin.forwarded && self.clients.linked.contains(&to) => {
-                let number = self.clients.number();
-                let transfer = match &request {
-                    Request::Transfer { to } => Some(to.clone()),
-                    _ => None,
-                };
-                self.clients.forwards.insert(number, ForwardedRequest { origin, to, transfer });
-                let Origin { connection: client, owner, user, .. } = origin;
-                let client = if origin.is_urgent() { URGENT } else { client };
-                self.ready.forwards.push(Forward { to, number, client, owner, user, request });
-                return;
+            Some(to) if !origin.forwarded && self.peers.is_linked(to) => {
+                let number = self.next_number();
+                let forward = self.forwards.add(number, to, origin, request);
+                return self.ready.forwards.push(forward);
             }
             Some(_) => Reason::NotLeader { leader: named },
             None => Reason::NoLeader,
@@ -221,15 +146,141 @@ impl Replica {
         self.ready.refuse(origin, Outcome::NotApplied, refusal);
     }
 
+    /// Keeps a client's request until the state machine has finished its work, or refuses it if too
+    /// many wait.
+    fn postpone_request(&mut self, origin: Origin, request: Request) {
+        let bytes_max = self.limits.uncommitted_bytes_max;
+        if !self.postponed.add(origin, request, self.clock.time(), bytes_max) {
+            let what = "the state machine works on a long command".into();
+            self.ready.refuse(origin, Outcome::NotApplied, Reason::Busy { what });
+        }
+    }
+
+    /// Handles the postponed requests once the state machine is back, or once another member leads.
+    pub(super) fn continue_postponed_requests(&mut self, now: Time) {
+        let must_wait = self.is_machine_busy() && self.raft.is_leader();
+        if self.postponed.is_empty() || must_wait {
+            return;
+        }
+        for (origin, request, arrival) in self.postponed.take_all() {
+            self.postponed.set_continued(Some(arrival));
+            self.dispatch_request(now, origin, request);
+        }
+        self.postponed.set_continued(None);
+        self.note_refusals(now, Asked::Write);
+    }
+
+    /// Opens a session for a client, to which it belongs if the client has a secret.
+    fn register_session(&mut self, origin: Origin, one_shot: bool) {
+        let owner = origin.owner;
+        let queued = match owner.is_known() {
+            true => {
+                let halves = [owner.0 as u64, (owner.0 >> 64) as u64];
+                QueuedRequest::session_entry(origin, 4 + u8::from(one_shot), &halves)
+            }
+            false => QueuedRequest::session_entry(origin, u8::from(one_shot), &[]),
+        };
+        self.queue_request(queued);
+    }
+
+    /// Checks that a session exists and belongs to the client. A write to a session that does not
+    /// exist must not enter the log: the next registration may get that number.
+    fn check_session_owner(&self, origin: Origin, session: u64) -> Result<(), Reason> {
+        match self.machine.sessions().owner(session) {
+            Some(owner) if !owner.is_known() || owner == origin.owner => Ok(()),
+            Some(_) => Err(Reason::OtherClient { session }),
+            None if !self.is_current() => Err(Reason::LeaderNotReady),
+            // A newer leader may have opened the session with an entry that this member lacks.
+            None if session > self.machine.applied().0 => Err(Reason::LeaderNotReady),
+            None => Err(Reason::SessionExpired { session }),
+        }
+    }
+
+    /// Returns `true` if the client may write in this session, and the write is new. Otherwise answers
+    /// it: a repeated write that is already applied gets the first answer, without another entry.
+    fn is_new_write(&mut self, origin: Origin, session: u64, sequence: u64) -> bool {
+        if let Err(reason) = self.check_session_owner(origin, session) {
+            self.ready.refuse(origin, Outcome::NotApplied, reason);
+            return false;
+        }
+        if let Some((at, response)) = self.machine.stored_answer(session, sequence) {
+            self.ready.reply(origin, Answer::Written { at, response });
+            return false;
+        }
+        true
+    }
+
+    /// Answers a client's question about the outcome of one of its earlier writes.
+    fn answer_write_result(&mut self, origin: Origin, name: RequestName) {
+        match self.check_session_owner(origin, name.session) {
+            // An expired session applies no further writes.
+            Ok(()) | Err(Reason::SessionExpired { .. }) => {}
+            Err(Reason::LeaderNotReady) if self.is_current() => {
+                let what = "no session of that number has been opened yet".into();
+                return self.ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(what));
+            }
+            Err(reason) => {
+                return self.ready.refuse(origin, Outcome::NotApplied, reason);
+            }
+        }
+        if let Some((at, response)) = self.machine.stored_answer(name.session, name.sequence) {
+            self.ready.reply(origin, Answer::WriteResult(WriteResult::Applied { at, response }));
+            return;
+        }
+        // Anything else is true only from an entry on.
+        self.queue_request(QueuedRequest::session_entry(origin, 3, &[name.session, name.sequence]));
+    }
+
+    /// Queues a client's command for the log, with the cluster time.
+    fn queue_command(
+        &mut self,
+        origin: Origin,
+        [session, sequence, lowest_unacknowledged]: [u64; 3],
+        command: Bytes,
+    ) {
+        let numbers =
+            [session, sequence, lowest_unacknowledged, self.entry_time(), self.clock.date()];
+        let (kind, header) = match origin.user.is_root() {
+            true => (Kind::COMMAND, EntryHeader::new(None, &numbers)),
+            false => (Kind::USER_COMMAND, EntryHeader::with_user(numbers, origin.user)),
+        };
+        self.queue_request(QueuedRequest { origin, kind, header, command });
+    }
+
+    /// Queues a command of an administrator for the log. `numbers` are those of the request.
+    pub(super) fn queue_admin_command(
+        &mut self,
+        origin: Origin,
+        [session, sequence, lowest_unacknowledged]: [u64; 3],
+        command: &AdminCommand,
+    ) {
+        let numbers =
+            [session, sequence, lowest_unacknowledged, self.entry_time(), self.clock.date()];
+        let header = EntryHeader::with_user(numbers, origin.user);
+        let (kind, command) = (Kind::ADMIN, encode_admin_command(command));
+        self.queue_request(QueuedRequest { origin, kind, header, command });
+    }
+
+    /// Returns the cluster time for the next entry. Any command may end leases, so none gets a later time
+    /// than a request that still waits.
+    fn entry_time(&self) -> u64 {
+        self.postponed.first_arrival().unwrap_or(self.clock.time())
+    }
+
+    /// Appends an entry that wakes the state machine, if it is time.
+    pub(super) fn wake_state_machine(&mut self) {
+        if self.clock.time_until_wake(self.idle_machine()) == Some(0) && self.accepts_entries() {
+            let (kind, header, command) = (Kind::TIME, self.clock.wake(), Bytes::new());
+            self.queue_request(QueuedRequest { origin: Origin::NOBODY, kind, header, command });
+        }
+    }
+
     /// Queues a client's request for the log, or refuses it. A refusal here is definite, because
     /// nothing has been appended.
     pub(super) fn queue_request(&mut self, queued: QueuedRequest) {
         match self.reason_to_refuse(&queued) {
             Some(reason) => self.ready.refuse(queued.origin, Outcome::NotApplied, reason),
-            None => {
-                self.clients.pending_bytes += queued.encoded_bytes() as u64;
-                self.clients.batch.push(queued);
-            }
+            None => self.proposals.queue(queued),
         }
     }
 
@@ -241,7 +292,7 @@ impl Replica {
             return Some(Reason::TooLarge { limit, size });
         }
         if is_command(queued.kind) {
-            match self.machine.admits(&queued.command, self.clients.pending_bytes) {
+            match self.machine.admits(&queued.command, self.proposals.bytes()) {
                 Ok(()) => {}
                 // The cluster time would run on while the client waits for its next attempt.
                 Err(Reason::Busy { .. }) if queued.origin.is_urgent() => {}
@@ -249,7 +300,7 @@ impl Replica {
             }
         }
         let wanted = self.required_log_bytes(queued);
-        if !self.has_room(wanted) {
+        if !self.space.has_room(wanted, &self.raft) {
             return Some(self.reason_for_lack_of_space(wanted));
         }
         self.overload().map(|what| Reason::Busy { what: what.into() })
@@ -258,18 +309,18 @@ impl Replica {
     /// Returns `true` if this member leads, and does not refuse all entries.
     #[must_use]
     pub fn accepts_entries(&self) -> bool {
-        let is_leaving = self.clients.stopping || self.raft.handing_over().is_some();
+        let is_leaving = self.stopping || self.raft.handing_over().is_some();
         self.raft.is_leader()
             && !is_leaving
             && self.diverged_at.is_none()
-            && self.has_room(self.log_bytes_to_admit(0))
+            && self.space.has_room(self.log_bytes_to_admit(0), &self.raft)
             && self.overload().is_none()
     }
 
     /// Returns the cause if so much work is in progress that the leader accepts no more.
     fn overload(&self) -> Option<&'static str> {
-        let uncommitted = self.clients.pending_bytes;
-        let held = self.buffer.bytes();
+        let uncommitted = self.proposals.bytes();
+        let held = self.log.buffer().bytes();
         let max = self.limits.uncommitted_bytes_max;
         if uncommitted > max || held > 3 * max {
             return Some("the log has too much that is not committed");
@@ -283,7 +334,7 @@ impl Replica {
     fn required_log_bytes(&self, queued: &QueuedRequest) -> u64 {
         let bytes = queued.encoded_bytes() as u64;
         match queued.ends_session() {
-            true => bytes + self.clients.pending_bytes,
+            true => bytes + self.proposals.bytes(),
             false => self.log_bytes_to_admit(bytes),
         }
     }
@@ -292,222 +343,49 @@ impl Replica {
     /// the reserve.
     pub(super) fn log_bytes_to_admit(&self, entry_bytes: u64) -> u64 {
         let own = entry_bytes.max(self.limits.entry_room_min);
-        own + self.clients.pending_bytes + self.limits.reserved_log_bytes
+        own + self.proposals.bytes() + self.limits.reserved_log_bytes
     }
 
     /// Proposes all client requests that this step admitted as one batch.
     pub(super) fn propose_queued_requests(&mut self, now: Time) {
-        if self.clients.batch.is_empty() {
-            return;
-        }
-        let size =
-            |queued: &QueuedRequest| u32::try_from(queued.encoded_bytes()).unwrap_or(u32::MAX);
-        let sizes = self.clients.batch.iter().map(size).collect();
-        self.step_core(now, Input::Propose { sizes });
-    }
-}
-
-impl Clients {
-    pub(super) fn new(id: NodeId) -> Self {
-        Self {
-            id,
-            batch: Vec::new(),
-            pending: VecDeque::new(),
-            pending_bytes: 0,
-            postponed: PostponedRequests::default(),
-            changes: BTreeMap::new(),
-            transfers: Vec::new(),
-            forwards: BTreeMap::new(),
-            meetings: BTreeMap::new(),
-            linked: BTreeSet::new(),
-            transfer_target: None,
-            next: 0,
-            stopping: false,
-            leads_from: Index(0),
+        let sizes: Vec<u32> = self.proposals.batch_sizes().collect();
+        if !sizes.is_empty() {
+            self.step_core(now, Input::Propose { sizes });
         }
     }
 
-    /// Appends the proposed batch of client requests to the log buffer. The requests then wait for
-    /// their entries to be applied.
-    pub(super) fn record_proposal(&mut self, first: LogId, count: u64, buffer: &mut LogBuffer) {
-        buffer.truncate_from(first.index);
-        let batch = self.batch.drain(..).take(count as usize);
-        for (offset, queued) in batch.enumerate() {
-            let index = buffer.append(first.term, queued.kind, &[&queued.header, &queued.command]);
-            debug_assert_eq!(index.0, first.index.0 + offset as u64);
-            let bytes = queued.encoded_bytes() as u64;
-            self.pending.push_back(PendingProposal {
-                index,
-                term: first.term,
-                origin: queued.origin,
-                bytes,
-            });
+    /// Returns the reason to refuse a client's request for lack of disk space. If a quorum has
+    /// space without this member, the voter with the most space is chosen as the next leader, and
+    /// the client is sent there. Otherwise the disks are full.
+    fn reason_for_lack_of_space(&mut self, bytes: u64) -> Reason {
+        match self.space.choose_successor(bytes, &self.raft, &self.peers) {
+            Some(to) => self.handing_over(to),
+            None => Reason::DiskFull,
         }
     }
 
-    /// Refuses all client requests of a batch that the Raft core did not accept.
-    pub(super) fn refuse_batch(&mut self, reason: &Reason, ready: &mut Ready) {
-        for queued in self.batch.drain(..) {
-            self.pending_bytes -= queued.encoded_bytes() as u64;
-            ready.refuse(queued.origin, Outcome::NotApplied, reason.clone());
-        }
-    }
-
-    /// Answers the client request whose entry at this index and term was applied.
-    pub(super) fn answer(
-        &mut self,
-        index: Index,
-        term: Term,
-        answer: Option<Answer>,
-        ready: &mut Ready,
-    ) {
-        let Some(waiting) = self.pending.pop_front_if(|pending| pending.index <= index) else {
-            return;
-        };
-        self.pending_bytes -= waiting.bytes;
-        if waiting.origin.connection == Origin::NOBODY.connection {
-            return;
-        }
-        match answer {
-            Some(answer) if waiting.index == index && waiting.term == term => {
-                ready.reply(waiting.origin, answer);
-            }
-            _ => ready.refuse(waiting.origin, Outcome::Unknown, Reason::LeaderLost),
-        }
-    }
-
-    /// Answers all pending client requests when this member loses leadership. Their entries may
-    /// still commit, so their outcome is unknown.
-    pub(super) fn fail_pending_requests(&mut self, ready: &mut Ready) {
-        for pending in self.pending.drain(..) {
-            self.pending_bytes -= pending.bytes;
-            ready.refuse(pending.origin, Outcome::Unknown, Reason::LeaderLost);
-        }
-        for (_, meeting) in std::mem::take(&mut self.meetings) {
-            ready.refuse(meeting.origin, Outcome::NotApplied, Reason::NotLeader { leader: None });
-        }
-    }
-
-    /// Answers a membership change whose outcome is unknown, because this member no longer leads.
-    pub(super) fn fail_change(&mut self, request: RequestId, ready: &mut Ready) {
-        let origins = self.changes.remove(&request).map(|(_, origins)| origins);
-        for origin in origins.into_iter().flatten() {
-            ready.refuse(origin, Outcome::Unknown, Reason::LeaderLost);
-        }
-    }
-
-    /// Answers the clients that asked for a leadership transfer. `to` is the address of the new
-    /// leader, or `None` if no member took over in time. `stays` is `true` if this member still
-    /// leads; `told` is `true` if a voter was told to take over and may still do it.
-    pub(super) fn answer_transfers(
-        &mut self,
-        to: Option<String>,
-        (stays, told): (bool, bool),
-        ready: &mut Ready,
-    ) {
-        for (origin, wanted) in self.transfers.drain(..) {
-            match &to {
-                // Another transfer was in progress. The client can repeat this one at the next
-                // leader.
-                Some(to) if wanted.is_some_and(|wanted| wanted != *to) => {
-                    let leader = Some(to.clone());
-                    ready.refuse(origin, Outcome::NotApplied, Reason::NotLeader { leader });
-                }
-                Some(to) => ready.reply(origin, Answer::Transferred { to: to.clone() }),
-                None if !stays => ready.refuse(origin, Outcome::Unknown, Reason::LeaderLost),
-                None if told => {
-                    let why = "a voter was told to take over, did not do it in time, and may do it \
-                               yet";
-                    ready.refuse(origin, Outcome::Unknown, Reason::Invalid(why.into()));
-                }
-                None => {
-                    let why = "no other voter took over in time, so the leader stays the same";
-                    ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(why.into()));
-                }
-            }
-        }
-    }
-
-    /// Passes the leader's reply to a forwarded request on to the client.
-    pub(super) fn answer_forwarded(
-        &mut self,
-        number: u64,
-        mut reply: Reply,
-        leader: Option<String>,
-        ready: &mut Ready,
-    ) {
-        if let Some(ForwardedRequest { origin, .. }) = self.forwards.remove(&number) {
-            reply.forwarded_to = leader;
-            ready.replies.push((origin, reply));
-        }
-    }
-
-    /// Records that there is a connection to a peer, so that requests can be forwarded to it.
-    pub(super) fn handle_peer_connection(&mut self, peer: NodeId) {
-        self.linked.insert(peer);
-    }
-
-    /// Gives up client requests that were forwarded over a lost connection: they may or may not
-    /// have arrived.
-    pub(super) fn fail_forwards_to(&mut self, peer: NodeId, ready: &mut Ready) {
-        self.linked.remove(&peer);
-        self.give_up_forwards(|forwarded| forwarded.to == peer, ready);
-    }
-
-    /// Handles a new leader, or the loss of one. Requests forwarded to a former leader are given
-    /// up, because a leader that hangs may never answer.
-    ///
-    /// A forwarded transfer succeeds if the new leader is the requested target, or if none was
-    /// named.
-    pub(super) fn handle_leader_change(
-        &mut self,
-        leader: Option<(NodeId, String)>,
-        ready: &mut Ready,
-    ) {
-        let at = leader.as_ref().map(|(id, _)| *id);
-        let Some((_, address)) = leader else {
-            return self.give_up_forwards(|forwarded| forwarded.transfer.is_none(), ready);
-        };
-        let meant = |wanted: &Option<String>| wanted.as_ref().is_none_or(|to| *to == address);
-        let done = self.forwards.extract_if(.., |_, forwarded| {
-            Some(forwarded.to) != at && forwarded.transfer.as_ref().is_some_and(meant)
+    /// Transfers leadership to the chosen voter with more disk space. If the state machine waits for a
+    /// time, the leader does not wait for a write to choose one: its cluster time stands still.
+    pub(super) fn transfer_for_space(&mut self, now: Time) {
+        let chosen = self.space.take_successor().or_else(|| {
+            self.machine.next_wake()?;
+            self.space.voter_with_most_room(self.log_bytes_to_admit(0), &self.raft, &self.peers)
         });
-        for (_, forwarded) in done {
-            ready.reply(forwarded.origin, Answer::Transferred { to: address.clone() });
-        }
-        self.give_up_forwards(|forwarded| Some(forwarded.to) != at, ready);
-    }
-
-    fn give_up_forwards(&mut self, lost: impl Fn(&ForwardedRequest) -> bool, ready: &mut Ready) {
-        for (_, forwarded) in self.forwards.extract_if(.., |_, forwarded| lost(forwarded)) {
-            ready.refuse(forwarded.origin, Outcome::Unknown, Reason::LeaderLost);
+        let Some(to) = chosen else { return };
+        if self.raft.is_leader() && self.raft.handing_over().is_none() {
+            self.step_core(now, Input::TransferLeadership { to: Some(to) });
         }
     }
 
-    /// Forgets the forwarded requests, transfers and membership changes of a closed connection.
-    pub(super) fn drop_requests_of_connection(&mut self, connection: u64) {
-        self.forwards.retain(|_, forwarded| forwarded.origin.connection != connection);
-        self.postponed.drop_requests_of_connection(connection);
-        self.transfers.retain(|(origin, _)| origin.connection != connection);
-        for (_, origins) in self.changes.values_mut() {
-            origins.retain(|origin| origin.connection != connection);
-        }
-    }
-
-    /// Returns `true` if a client still waits for an entry to be applied, or for the leader's
-    /// reply.
-    pub(super) fn has_unanswered_requests(&self) -> bool {
-        !self.pending.is_empty() || !self.forwards.is_empty() || !self.postponed.is_empty()
-    }
-
-    /// Stops the admission of new client requests, because this member is about to stop.
-    pub(super) const fn stop(&mut self) {
-        self.stopping = true;
+    /// Answers all requests that wait for this leader, because it no longer is one.
+    pub(super) fn fail_pending_requests(&mut self) {
+        self.proposals.fail_pending_requests(&mut self.ready);
+        self.members.fail_meetings(&mut self.ready);
     }
 
     /// Returns a new number for a forwarded request or an identity request.
-    pub(super) const fn number(&mut self) -> u64 {
-        self.next += 1;
-        self.next
+    pub(super) const fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
     }
 }

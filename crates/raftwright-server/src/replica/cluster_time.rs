@@ -21,16 +21,10 @@
 //! A state machine may ask to be woken at a time. The leader then appends an entry that has only a
 //! time, so that all members wake their state machines at the same place in the log.
 
-use bytes::Bytes;
-use raftwright_core::{Index, Term, Time};
-use raftwright_log::Kind;
-use raftwright_protocol::payload::EntryTime;
-use raftwright_protocol::users::AdminCommand;
-use raftwright_protocol::wire::encode_admin_command;
+use raftwright_core::{Index, Raft, Term, Time};
 
-use super::clients::QueuedRequest;
-use super::entry_header::EntryHeader;
-use super::{Origin, Replica};
+use super::Machine;
+use super::proposals::EntryHeader;
 
 /// Shortest cluster time between two entries that only wake the state machine, in milliseconds.
 const WAKE_INTERVAL: u64 = 10;
@@ -130,6 +124,10 @@ impl ClusterClock {
         self.run_until(self.now);
     }
 
+    pub(super) const fn set_date(&mut self, date: u64) {
+        self.date = date;
+    }
+
     pub(super) const fn date(&self) -> u64 {
         self.date
     }
@@ -153,97 +151,40 @@ impl ClusterClock {
             if is_unapplied { (self.woken, RETRY) } else { (applied, WAKE_INTERVAL) };
         Some(wanted.max(last.saturating_add(pause)))
     }
-}
 
-impl Replica {
-    /// Sets the date in milliseconds since 1970. It is written into log entries: for display, and for the
-    /// revision of a restored state.
-    pub const fn set_date(&mut self, date: u64) {
-        self.clock.date = date;
-    }
-
-    /// Queues a client's command for the log, with the cluster time.
-    pub(super) fn queue_command(
-        &mut self,
-        origin: Origin,
-        [session, sequence, lowest_unacknowledged]: [u64; 3],
-        command: Bytes,
-    ) {
-        let numbers =
-            [session, sequence, lowest_unacknowledged, self.entry_time(), self.clock.date];
-        let (kind, header) = match origin.user.is_root() {
-            true => (Kind::COMMAND, EntryHeader::new(None, &numbers)),
-            false => (Kind::USER_COMMAND, EntryHeader::with_user(numbers, origin.user)),
-        };
-        self.queue_request(QueuedRequest { origin, kind, header, command });
-    }
-
-    /// Queues a command of an administrator for the log. `numbers` are those of the request.
-    pub(super) fn queue_admin_command(
-        &mut self,
-        origin: Origin,
-        [session, sequence, lowest_unacknowledged]: [u64; 3],
-        command: &AdminCommand,
-    ) {
-        let numbers =
-            [session, sequence, lowest_unacknowledged, self.entry_time(), self.clock.date];
-        let header = EntryHeader::with_user(numbers, origin.user);
-        let (kind, command) = (Kind::ADMIN, encode_admin_command(command));
-        self.queue_request(QueuedRequest { origin, kind, header, command });
-    }
-
-    /// Returns the cluster time for the next entry. Any command may end leases, so none gets a later time
-    /// than a request that still waits.
-    fn entry_time(&self) -> u64 {
-        self.clients.postponed.first_arrival().unwrap_or(self.clock.time)
-    }
-
-    /// Decides at the end of a step how long the cluster time runs from now on.
-    pub(super) fn pace_clock(&mut self, now: Time) {
-        if !self.raft.is_leader() {
-            return;
-        }
-        let (commit, applied) = (self.raft.commit_index(), self.machine.applied());
-        let has_uncommitted = self.raft.last_log_id().index > commit;
-        let has_postponed = !self.clients.postponed.is_empty();
-        let is_ready = applied >= self.clients.leads_from;
+    /// Decides at the end of a leader's step how long the cluster time runs from now on.
+    pub(super) fn pace(&mut self, raft: &Raft, applied: Index, serves: bool, has_postponed: bool) {
+        let (now, commit) = (self.now, raft.commit_index());
+        let has_uncommitted = raft.last_log_id().index > commit;
         let limits = [
-            (!is_ready || !self.accepts_entries()).then_some(now),
-            self.clock.commit.stalls_at(now, commit, has_uncommitted),
-            self.clock.apply.stalls_at(now, applied, commit > applied || has_postponed),
+            (!serves).then_some(now),
+            self.commit.stalls_at(now, commit, has_uncommitted),
+            self.apply.stalls_at(now, applied, commit > applied || has_postponed),
         ];
-        self.clock.run_until(limits.into_iter().flatten().min().unwrap_or(Time(u64::MAX)));
+        self.run_until(limits.into_iter().flatten().min().unwrap_or(Time(u64::MAX)));
         if !has_uncommitted && !has_postponed {
-            self.clock.settled = self.clock.time;
+            self.settled = self.time;
         }
     }
 
-    /// Returns the time of the next step that the cluster time needs, if it runs.
-    pub(super) fn next_clock_step(&self) -> Option<Time> {
-        let tick = self.clock.tick?;
-        let wake = self.time_until_wake().map(|left| self.clock.now + left.clamp(1, TICK));
+    /// Returns the time of the next step that the cluster time needs, if it runs. `machine` is `None`
+    /// while it works.
+    pub(super) fn next_deadline(&self, machine: Option<&Machine>) -> Option<Time> {
+        let tick = self.tick?;
+        let wake = self.time_until_wake(machine).map(|left| self.now + left.clamp(1, TICK));
         Some(wake.map_or(tick, |wake| wake.min(tick)))
     }
 
     /// Returns the cluster time until this member must append an entry that wakes the state machine.
-    fn time_until_wake(&self) -> Option<u64> {
-        if self.is_machine_busy() {
-            return None;
-        }
-        let wake = self.clock.wake_time(self.machine.next_wake(), self.machine.time())?;
-        Some(wake.saturating_sub(self.clock.time))
+    pub(super) fn time_until_wake(&self, machine: Option<&Machine>) -> Option<u64> {
+        let wake = self.wake_time(machine?.next_wake(), machine?.time())?;
+        Some(wake.saturating_sub(self.time))
     }
 
-    /// Appends an entry that wakes the state machine, if it is time.
-    pub(super) fn wake_state_machine(&mut self) {
-        if self.time_until_wake() != Some(0) || !self.accepts_entries() {
-            return;
-        }
-        let time = EntryTime { cluster_ms: self.clock.time, date_ms: self.clock.date };
-        let header = EntryHeader::new(None, &[time.cluster_ms, time.date_ms]);
-        let (kind, command) = (Kind::TIME, Bytes::new());
-        self.clock.woken = time.cluster_ms;
-        self.queue_request(QueuedRequest { origin: Origin::NOBODY, kind, header, command });
+    /// Records that an entry wakes the state machine now, and returns its header.
+    pub(super) fn wake(&mut self) -> EntryHeader {
+        self.woken = self.time;
+        EntryHeader::new(None, &[self.time, self.date])
     }
 }
 

@@ -3,12 +3,14 @@
 //! Client requests are refused in many places. The refusals are recorded in one place, where the
 //! replies leave the replica.
 
-use raftwright_core::{ChangeKind, NodeId, PeerStatus, RepeatedRefusal, SameKind, Time};
+use raftwright_core::{NodeId, PeerStatus, RepeatedRefusal, SameKind, Time};
 use raftwright_protocol::diagnosis::{
     Asked, ChangeView, PastRefusal, PeerView, RefusedItem, StateAtRefusal,
 };
 use raftwright_protocol::{Answer, Sections, ServerReport};
 
+use super::disk_space::byte_count;
+use super::members::describe_change;
 use super::{Chunk, Replica};
 
 /// Refusal by the replica itself, which the core has no record of.
@@ -50,10 +52,9 @@ impl Replica {
         from: NodeId,
         received: &Chunk,
     ) -> bool {
-        let takes = self.has_space_for_entries(received);
+        let (bytes, free) = (byte_count(&received.bytes), self.space.own_free());
+        let takes = self.space.has_space_for_entries(bytes);
         if !takes {
-            let bytes = received.bytes.iter().map(|slice| slice.len() as u64).sum();
-            let free = self.own_free;
             self.note_refusal(now, RefusedItem::Entries { from, bytes, free });
         }
         takes
@@ -94,7 +95,7 @@ impl Replica {
         ServerReport {
             refused: self.past_refusals(now),
             peers: core.peers.iter().map(peer).collect(),
-            reaches: self.clients.linked.iter().copied().collect(),
+            reaches: self.peers.linked().collect(),
             change: self.change_view(core.catching_up.map(|(_, since)| ago(since))),
             write_out_ms: core.write_out_since.map(ago),
             ..report
@@ -104,7 +105,7 @@ impl Replica {
     /// Returns the refusals of the core and of the replica, by the time of their last occurrence.
     fn past_refusals(&self, now: Time) -> Vec<PastRefusal> {
         let past =
-            |what: RefusedItem, knew: StateAtRefusal, count: u64, (first, last): (Time, Time)| {
+            |what: RefusedItem, knew: StateAtRefusal, count: u64, first: Time, last: Time| {
                 PastRefusal { what, knew, count, first_ms: now - first, last_ms: now - last }
             };
         let core =
@@ -116,11 +117,11 @@ impl Replica {
                     leader: refused.leader,
                 };
                 let thing = RefusedItem::Peer { from: refused.from, request: refused.what };
-                past(thing, knew, kept.count, (kept.first, kept.last))
+                past(thing, knew, kept.count, kept.first, kept.last)
             });
         let own = self.refusals.iter().map(|kept| {
             let ReplicaRefusal { thing, knew } = kept.what.clone();
-            past(thing, knew, kept.count, (kept.first, kept.last))
+            past(thing, knew, kept.count, kept.first, kept.last)
         });
         let mut all: Vec<PastRefusal> = core.chain(own).collect();
         all.sort_by_key(|refusal| std::cmp::Reverse(refusal.last_ms));
@@ -131,12 +132,7 @@ impl Replica {
     fn change_view(&self, stuck_ms: Option<u64>) -> Option<ChangeView> {
         let membership = self.membership();
         let pending = membership.pending_change.as_ref()?;
-        let (what, about) = match pending.kind {
-            ChangeKind::Promote(id) => (format!("adding {id}"), id),
-            ChangeKind::Remove(id) => (format!("removing {id}"), id),
-            ChangeKind::Demote(id) => (format!("demoting {id}"), id),
-            ChangeKind::Replace { old, new } => (format!("replacing {old} by {new}"), new),
-        };
+        let (what, about) = describe_change(pending.kind);
         let index = self.raft.status().membership_index;
         let joint = membership.old_voters.is_some();
         Some(ChangeView { what, about, index, joint, stuck_ms })

@@ -50,8 +50,8 @@ impl Replica {
         if expected.value != own {
             self.diverged_at = Some(index);
             // This member will not learn the outcome of these requests.
-            self.clients.fail_pending_requests(&mut self.ready);
-            self.clients.handle_leader_change(None, &mut self.ready);
+            self.fail_pending_requests();
+            self.forwards.handle_leader_change(None, &mut self.ready);
             self.queries.refuse_all(&Reason::Diverged { at: index }, &mut self.ready);
             self.ready.diverged = Some(index);
         }

@@ -50,6 +50,22 @@ pub struct MachineResult {
     halt: Option<Halt>,
 }
 
+/// Lends the state machine to one job at a time.
+#[derive(Debug, Default)]
+pub(super) struct Jobs {
+    /// The next job, until the driver takes it.
+    next: Option<Box<MachineJob>>,
+    last_number: u64,
+    /// The state machine is away with the last job.
+    is_working: bool,
+    /// A snapshot has replaced the state machine that works.
+    is_replaced: bool,
+    /// The empty state machine, while it is not needed.
+    stand_in: Option<Box<Machine>>,
+    /// A committed entry cannot be applied, so none after it may be.
+    halted: bool,
+}
+
 /// Result of applying one log entry.
 #[derive(Debug)]
 pub(super) struct AppliedEntry {
@@ -142,47 +158,60 @@ impl Halt {
     }
 }
 
+impl Jobs {
+    /// Records that a snapshot replaced the state machine. If the previous one is at work, the new one
+    /// has to wait: only one works at a time, so that a thread is left for consensus.
+    pub(super) const fn note_replacement(&mut self) {
+        self.is_replaced = self.is_working;
+    }
+}
+
 impl Replica {
     /// Returns the next work for the state machine, if there is any. The driver must run it, and
     /// pass the result to [`Self::finish_job`].
     pub const fn take_job(&mut self) -> Option<Box<MachineJob>> {
-        self.job.take()
+        self.jobs.next.take()
     }
 
     /// Returns `true` if the state machine works on this job. It does not if a snapshot has replaced it
     /// since.
     #[must_use]
     pub fn is_working_on(&self, job: &MachineJob) -> bool {
-        self.working == Some(job.number) && !self.is_replaced
+        self.jobs.is_working && self.jobs.last_number == job.number && !self.jobs.is_replaced
     }
 
     /// Returns `true` while the state machine works.
     #[must_use]
     pub const fn is_machine_busy(&self) -> bool {
-        self.working.is_some()
+        self.jobs.is_working
+    }
+
+    /// Returns the state machine, unless it works.
+    pub(super) fn idle_machine(&self) -> Option<&Machine> {
+        (!self.is_machine_busy()).then_some(&self.machine)
     }
 
     /// Returns `true` if the last step left committed entries or client reads for lack of budget.
     /// The caller should then call [`Self::finish_step`] again soon.
     #[must_use]
     pub fn has_backlog(&self) -> bool {
-        let is_stopped = self.progress.halted || self.diverged_at.is_some();
+        let is_stopped = self.jobs.halted || self.diverged_at.is_some();
         !self.is_machine_busy()
             && !is_stopped
-            && (self.is_behind() && self.reads.for_machine.is_none() && !self.snapshots.holds()
+            && (self.is_behind() && !self.log.is_reading_ahead() && !self.snapshots.holds()
                 || self.queries.has_backlog(&self.machine)
-                || !self.clients.postponed.is_empty())
+                || !self.postponed.is_empty())
     }
 
     /// Returns `true` if there are committed entries that are not applied yet.
     #[must_use]
     pub fn is_behind(&self) -> bool {
-        self.progress.bound > self.machine.applied()
+        self.log.apply_bound() > self.machine.applied()
     }
 
     /// Creates the next job for the state machine, unless it is busy or there is nothing to do.
     pub(super) fn prepare_job(&mut self, now: Time) {
-        if self.is_machine_busy() || self.progress.halted || self.diverged_at.is_some() {
+        if self.is_machine_busy() || self.jobs.halted || self.diverged_at.is_some() {
             return;
         }
         self.queries.wake_waiting_reads(now, &self.machine, self.limits.change_checks_max);
@@ -197,14 +226,15 @@ impl Replica {
         if entries.is_empty() && reads.is_empty() && snapshot.is_none() {
             return;
         }
-        self.last_job += 1;
-        let number = self.last_job;
-        self.working = Some(number);
+        self.jobs.last_number += 1;
+        let number = self.jobs.last_number;
+        self.jobs.is_working = true;
         // While the state machine is away, an empty one knows what is applied.
-        let mut stand_in = self.stand_in.take().unwrap_or_else(|| Box::new(self.machine.fresh()));
+        let mut stand_in =
+            self.jobs.stand_in.take().unwrap_or_else(|| Box::new(self.machine.fresh()));
         stand_in.copy_position(&self.machine);
         let machine = std::mem::replace(&mut self.machine, stand_in);
-        self.job = Some(Box::new(MachineJob {
+        self.jobs.next = Some(Box::new(MachineJob {
             number,
             machine,
             entries,
@@ -215,22 +245,29 @@ impl Replica {
         }));
     }
 
+    /// Returns the next committed entries for the state machine.
+    fn entries_to_apply(&mut self, now: Time) -> Vec<Entry> {
+        let (applied, bound) = (self.machine.applied(), self.apply_bound(now));
+        let bytes_max = self.limits.apply_bytes_max;
+        self.log.entries_to_apply(applied, bound, bytes_max, &self.raft, &mut self.ready)
+    }
+
     /// Takes the state machine back after a job, and answers the clients that waited for it. Moves the
     /// results of this call and of all others since the last step into `ready`, which must be empty.
     pub fn finish_job(&mut self, now: Time, result: MachineResult, ready: &mut Ready) {
         self.clock.advance(now);
         let MachineResult { number, machine, applied, lines, reads, frozen, halt } = result;
-        debug_assert_eq!(self.working, Some(number));
-        self.working = None;
-        if std::mem::take(&mut self.is_replaced) {
+        debug_assert!(self.jobs.is_working && self.jobs.last_number == number);
+        self.jobs.is_working = false;
+        if std::mem::take(&mut self.jobs.is_replaced) {
             // A leader's snapshot replaced the state machine meanwhile. The new one answers.
             self.queries.put_back(reads);
             return self.take_ready(now, ready);
         }
         let before = self.machine.applied();
-        self.stand_in = Some(std::mem::replace(&mut self.machine, machine));
+        self.jobs.stand_in = Some(std::mem::replace(&mut self.machine, machine));
         for entry in applied {
-            self.clients.answer(entry.index, entry.term, entry.answer, &mut self.ready);
+            self.proposals.answer(entry.index, entry.term, entry.answer, &mut self.ready);
             self.compare_digests(entry.index, entry.digest);
             if self.diverged_at.is_some() {
                 break;
@@ -240,14 +277,14 @@ impl Replica {
         let is_shown = |index| self.diverged_at.is_none_or(|diverged| index < diverged);
         self.ready.lines.extend(lines.into_iter().filter(|(index, _)| is_shown(*index)));
         if let Some(why) = halt {
-            self.progress.halted = true;
+            self.jobs.halted = true;
             self.ready.halt = Some(why);
         }
         self.clock.observe(self.machine.time());
         if self.machine.applied() > before {
             self.step_core(now, Input::Applied(self.machine.applied()));
         }
-        self.finish_reads(reads);
+        self.queries.finish_reads(reads, self.diverged_at, &mut self.ready);
         self.note_refusals(now, Asked::Read);
         if let Some(frozen) = frozen {
             self.write_snapshot(frozen);

@@ -396,8 +396,8 @@ impl Machine {
                 let EntryTime { cluster_ms, date_ms } = time;
                 self.time = self.time.max(cluster_ms);
                 let time_ms = self.time;
-                let request = (RequestName { session, sequence }, lowest_unacknowledged);
-                Some(self.apply_once(at, request, |machine| {
+                let request = RequestName { session, sequence };
+                Some(self.apply_once(at, request, lowest_unacknowledged, |machine| {
                     if let Err(why) = machine.permits_now(user, &bytes) {
                         return Ok(Err(why));
                     }
@@ -410,8 +410,8 @@ impl Machine {
                 })?)
             }
             Payload::Admin { session, sequence, lowest_unacknowledged, time, user, command } => {
-                let request = (RequestName { session, sequence }, lowest_unacknowledged);
-                self.apply_admin_command(at, time, request, (user, command))?
+                let request = RequestName { session, sequence };
+                self.apply_admin_command(at, time, request, lowest_unacknowledged, user, command)?
             }
             Payload::Time(time) => {
                 if std::mem::take(&mut self.awaits_bump) {
@@ -460,7 +460,8 @@ impl Machine {
     pub(super) fn apply_once(
         &mut self,
         at: LogId,
-        (request, lowest_unacknowledged): (RequestName, u64),
+        request: RequestName,
+        lowest_unacknowledged: u64,
         apply: impl FnOnce(&mut Self) -> Result<Result<Bytes, Reason>, Halt>,
     ) -> Result<Answer, Halt> {
         let RequestName { session, sequence } = request;

@@ -1,23 +1,48 @@
-//! Requests about members: listing them, membership changes, and transfers of leadership.
+//! Requests about members: listing them, membership changes, transfers of leadership, and the end
+//! of an upgrade.
+
+use std::collections::BTreeMap;
 
 use raftwright_core::{
     Change, ChangeKind, ChangeOutcome, ChangeRefused, Input, Member, NodeId, PendingChange,
     RequestId, RoleKind, Time,
 };
+use raftwright_log::Kind;
 use raftwright_protocol::diagnosis::Asked;
+use raftwright_protocol::format::FormatChange;
 use raftwright_protocol::{
     Address, Answer, Changed, MemberChange, MemberName, MemberRow, MembersView, Outcome, Reason,
     Refusal,
 };
 
-use super::clients::PendingIdentityRequest;
-use super::{Origin, Replica};
+use super::proposals::{EntryHeader, QueuedRequest};
+use super::{Machine, Origin, Ready, Replica};
 
 /// Maximum number of servers that are asked for their identity at the same time.
 const MEETINGS_MAX: usize = 16;
 
+/// Membership changes and transfers of leadership that clients wait for at this leader.
+#[derive(Debug, Default)]
+pub(super) struct MemberRequests {
+    /// Changes that wait until the new server has told its identity, by the number of that question.
+    meetings: BTreeMap<u64, ChangeRequest>,
+    /// Proposed changes by request id: the change, and the requests that wait for its result.
+    changes: BTreeMap<RequestId, (MemberChange, Vec<Origin>)>,
+    /// Requests to transfer leadership, each with the target if the client named one.
+    transfers: Vec<(Origin, Option<String>)>,
+    /// Time of the last transfer of leadership from or to this member.
+    transferred: Option<Time>,
+    /// Shortest time between two transfers, in milliseconds. Each stops all writes for a moment.
+    transfer_pause: u64,
+}
+
 /// Membership change requested by a client.
-pub(super) type ChangeRequest = (Origin, RequestId, MemberChange);
+#[derive(Debug)]
+pub(super) struct ChangeRequest {
+    pub(super) origin: Origin,
+    pub(super) request: RequestId,
+    pub(super) change: MemberChange,
+}
 
 /// Next step of a membership change that a client requested: propose it, ask the new server for its
 /// identity first, or refuse it.
@@ -27,6 +52,73 @@ enum ChangeStep {
     /// Ask the server at this address for its identity first.
     Meet(String),
     Refuse(Reason),
+}
+
+impl MemberRequests {
+    pub(super) fn new(election_timeout: u64) -> Self {
+        Self { transfer_pause: 2 * election_timeout, ..Self::default() }
+    }
+
+    /// Records that a leader hands over to this member.
+    pub(super) const fn note_transfer(&mut self, now: Time) {
+        self.transferred = Some(now);
+    }
+
+    /// Refuses the changes that are not proposed yet, because this member no longer leads.
+    pub(super) fn fail_meetings(&mut self, ready: &mut Ready) {
+        for meeting in std::mem::take(&mut self.meetings).into_values() {
+            ready.refuse(meeting.origin, Outcome::NotApplied, Reason::NotLeader { leader: None });
+        }
+    }
+
+    /// Answers a membership change whose outcome is unknown, because this member no longer leads.
+    pub(super) fn fail_change(&mut self, request: RequestId, ready: &mut Ready) {
+        let origins = self.changes.remove(&request).map(|(_, origins)| origins);
+        for origin in origins.into_iter().flatten() {
+            ready.refuse(origin, Outcome::Unknown, Reason::LeaderLost);
+        }
+    }
+
+    /// Answers the clients that asked for a leadership transfer. `to` is the address of the new
+    /// leader, or `None` if no member took over in time. `stays` is `true` if this member still
+    /// leads; `told` is `true` if a voter was told to take over and may still do it.
+    pub(super) fn answer_transfers(
+        &mut self,
+        to: Option<String>,
+        stays: bool,
+        told: bool,
+        ready: &mut Ready,
+    ) {
+        for (origin, wanted) in self.transfers.drain(..) {
+            match &to {
+                // Another transfer was in progress. The client can repeat this one at the next
+                // leader.
+                Some(to) if wanted.is_some_and(|wanted| wanted != *to) => {
+                    let leader = Some(to.clone());
+                    ready.refuse(origin, Outcome::NotApplied, Reason::NotLeader { leader });
+                }
+                Some(to) => ready.reply(origin, Answer::Transferred { to: to.clone() }),
+                None if !stays => ready.refuse(origin, Outcome::Unknown, Reason::LeaderLost),
+                None if told => {
+                    let why = "a voter was told to take over, did not do it in time, and may do it \
+                               yet";
+                    ready.refuse(origin, Outcome::Unknown, Reason::Invalid(why.into()));
+                }
+                None => {
+                    let why = "no other voter took over in time, so the leader stays the same";
+                    ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(why.into()));
+                }
+            }
+        }
+    }
+
+    /// Forgets the transfers and proposed changes of a closed connection.
+    pub(super) fn drop_requests_of_connection(&mut self, connection: u64) {
+        self.transfers.retain(|(origin, _)| origin.connection != connection);
+        for (_, origins) in self.changes.values_mut() {
+            origins.retain(|origin| origin.connection != connection);
+        }
+    }
 }
 
 impl Replica {
@@ -47,9 +139,8 @@ impl Replica {
 
     /// Handles a client's request for a membership change.
     pub(super) fn change_members(&mut self, now: Time, asked: ChangeRequest) {
-        let (origin, request, change) = asked;
-        let known = self.is_known_change(request);
-        let step = match &change {
+        let known = self.is_known_change(asked.request);
+        let step = match &asked.change {
             // The core finds the request by its id and ignores the other fields.
             _ if known => ChangeStep::Core(Change::Remove(NodeId(0))),
             MemberChange::Add(address) => self.step_to_add(address),
@@ -59,9 +150,11 @@ impl Replica {
             MemberChange::Update { member, address } => self.step_to_update(member, address),
         };
         match step {
-            ChangeStep::Core(core) => self.propose_change(now, (origin, request, change), core),
-            ChangeStep::Meet(address) => self.ask_identity((origin, request, change), address),
-            ChangeStep::Refuse(reason) => self.ready.refuse(origin, Outcome::NotApplied, reason),
+            ChangeStep::Core(core) => self.propose_change(now, asked, core),
+            ChangeStep::Meet(address) => self.ask_identity(asked, address),
+            ChangeStep::Refuse(reason) => {
+                self.ready.refuse(asked.origin, Outcome::NotApplied, reason)
+            }
         }
     }
 
@@ -89,7 +182,7 @@ impl Replica {
         match self.member_at(address) {
             // The identity of a connected member is certain. At the address of any other one, there
             // may be a server with a new data directory by now.
-            Some((id, member)) if id == self.clients.id || self.clients.linked.contains(&id) => {
+            Some((id, member)) if id == self.raft.id() || self.peers.is_linked(id) => {
                 ChangeStep::Core(Change::Add(member.clone()))
             }
             Some(_) => ChangeStep::Meet(address.to_owned()),
@@ -144,14 +237,13 @@ impl Replica {
     }
 
     /// Asks the server at an address for its identity, before it is added or replaces a member.
-    fn ask_identity(&mut self, (origin, request, change): ChangeRequest, address: String) {
-        if self.clients.meetings.len() >= MEETINGS_MAX {
+    fn ask_identity(&mut self, asked: ChangeRequest, address: String) {
+        if self.members.meetings.len() >= MEETINGS_MAX {
             let what = "many servers are being asked whether they can be added".into();
-            self.ready.refuse(origin, Outcome::NotApplied, Reason::Busy { what });
-            return;
+            return self.ready.refuse(asked.origin, Outcome::NotApplied, Reason::Busy { what });
         }
-        let number = self.clients.number();
-        self.clients.meetings.insert(number, PendingIdentityRequest { origin, request, change });
+        let number = self.next_number();
+        self.members.meetings.insert(number, asked);
         self.ready.identity_requests.push((number, address));
     }
 
@@ -179,20 +271,17 @@ impl Replica {
         if !self.begin_call(now) {
             return;
         }
-        let Some(PendingIdentityRequest { origin, request, change }) =
-            self.clients.meetings.remove(&number)
-        else {
-            return;
-        };
+        let Some(asked) = self.members.meetings.remove(&number) else { return };
+        let origin = asked.origin;
         let core = if self.raft.is_leader() {
             // The server may have taken seconds to answer, and the user may be gone by now.
             let checked = self.machine.check_administrator(origin.user);
-            checked.and_then(|()| self.change_after_meeting(&change, result))
+            checked.and_then(|()| self.change_after_meeting(&asked.change, result))
         } else {
             Err(Reason::NotLeader { leader: None })
         };
         match core {
-            Ok(core) => self.propose_change(now, (origin, request, change), core),
+            Ok(core) => self.propose_change(now, asked, core),
             Err(reason) => self.ready.refuse(origin, Outcome::NotApplied, reason),
         }
         self.note_refusals(now, Asked::Change);
@@ -227,13 +316,13 @@ impl Replica {
 
     /// Proposes a membership change to the Raft core.
     fn propose_change(&mut self, now: Time, asked: ChangeRequest, change: Change) {
-        let (origin, request, asked) = asked;
+        let ChangeRequest { origin, request, change: asked } = asked;
         let record = (!self.is_known_change(request)).then(|| asked.to_string());
-        let waiting = self.clients.changes.entry(request).or_insert_with(|| (asked, Vec::new()));
+        let waiting = self.members.changes.entry(request).or_insert_with(|| (asked, Vec::new()));
         waiting.1.push(origin);
         self.step_core(now, Input::ChangeMembership { request, change });
         if let Some(record) = record
-            && self.clients.changes.contains_key(&request)
+            && self.members.changes.contains_key(&request)
         {
             self.audit(origin, record);
         }
@@ -245,7 +334,7 @@ impl Replica {
         request: RequestId,
         result: Result<ChangeOutcome, ChangeRefused>,
     ) {
-        let Some((asked, origins)) = self.clients.changes.remove(&request) else { return };
+        let Some((asked, origins)) = self.members.changes.remove(&request) else { return };
         let answer = match result {
             Ok(outcome) => Answer::Changed(answer_of_outcome(outcome)),
             Err(refused) => match self.success_if_already_done(&asked, &refused) {
@@ -309,7 +398,7 @@ impl Replica {
         let to = match to {
             None => None,
             Some(address) => match self.member_at(&address) {
-                Some((id, _)) if id == self.clients.id => {
+                Some((id, _)) if id == self.raft.id() => {
                     self.ready.reply(origin, Answer::Transferred { to: address });
                     return;
                 }
@@ -320,10 +409,10 @@ impl Replica {
                 }
             },
         };
-        // Each transfer stops all writes for a moment. A request during a transfer joins it.
-        let pause = 2 * self.election_timeout;
-        self.transferred.take_if(|last| *last + pause <= now);
-        if self.transferred.is_some() && self.raft.handing_over().is_none() {
+        // A request during a transfer joins it.
+        let pause = self.members.transfer_pause;
+        self.members.transferred.take_if(|last| *last + pause <= now);
+        if self.members.transferred.is_some() && self.raft.handing_over().is_none() {
             let what = format!("leadership was handed over less than {pause} ms ago");
             self.ready.refuse(origin, Outcome::NotApplied, Reason::Busy { what });
             return;
@@ -334,10 +423,10 @@ impl Replica {
             // During the transfer, nothing can be appended.
             self.propose_queued_requests(now);
         }
-        self.clients.transfers.push((origin, wanted));
+        self.members.transfers.push((origin, wanted));
         self.step_core(now, Input::TransferLeadership { to });
         if self.raft.handing_over().is_some() {
-            self.transferred.get_or_insert(now);
+            self.members.transferred.get_or_insert(now);
         }
     }
 
@@ -345,7 +434,7 @@ impl Replica {
     pub(super) fn members_view(&self) -> MembersView {
         let membership = self.membership();
         let status = self.raft.status();
-        let me = self.clients.id;
+        let me = self.raft.id();
         let leads = status.role == RoleKind::Leader;
         let row = |(id, member): (&NodeId, &Member)| {
             let peer = status.peers.iter().find(|peer| peer.id == *id);
@@ -366,18 +455,63 @@ impl Replica {
         MembersView {
             leader: status.leader,
             joint: membership.old_voters.is_some(),
-            job: membership.pending_change.as_ref().map(|change| match change.kind {
-                ChangeKind::Promote(id) => format!("adding {id}"),
-                ChangeKind::Remove(id) => format!("removing {id}"),
-                ChangeKind::Demote(id) => format!("demoting {id}"),
-                ChangeKind::Replace { old, new } => format!("replacing {old} by {new}"),
-            }),
+            job: membership.pending_change.as_ref().map(|change| describe_change(change.kind).0),
             members: membership.members.iter().map(row).collect(),
             index: status.commit_index,
             answered_by: self.address_of(me).unwrap_or_default().to_owned(),
             is_leader: leads,
             out_of_space: self.members_out_of_space(),
         }
+    }
+
+    /// Handles a client's request to switch the cluster to the newest format version. Every member,
+    /// including learners, must understand it.
+    pub(super) fn finish_upgrade(&mut self, origin: Origin) {
+        let newest = self.machine.newest_format();
+        if self.machine.format() >= newest {
+            return self.ready.reply(origin, Answer::UpgradeFinished { format: newest });
+        }
+        if self.membership().pending_change.is_some() {
+            return self.ready.refuse(origin, Outcome::NotApplied, Reason::ChangeInProgress);
+        }
+        let behind: Vec<String> = self
+            .membership()
+            .members
+            .iter()
+            .filter(|(id, _)| **id != self.raft.id())
+            .filter_map(|(id, member)| {
+                Some(format!(
+                    "{} {}",
+                    member.address,
+                    self.peers.reason_against_upgrade(*id, newest)?
+                ))
+            })
+            .collect();
+        if behind.is_empty() {
+            self.audit(origin, format!("finish the upgrade to format version {newest}"));
+            let (kind, header) = (Kind::FORMAT, EntryHeader::new(None, &[]));
+            let command = FormatChange::to(newest).encode().into();
+            return self.queue_request(QueuedRequest { origin, kind, header, command });
+        }
+        let what = format!(
+            "the upgrade to format version {newest} needs every member: {}",
+            behind.join(", ")
+        );
+        self.ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(what));
+    }
+
+    /// Returns the members because of which this leader refuses writes for lack of space: those with a
+    /// full disk, or itself if its state machine is full.
+    fn members_out_of_space(&self) -> Vec<NodeId> {
+        let (raft, bytes) = (&self.raft, self.log_bytes_to_admit(0));
+        let are_disks_full = !self.space.has_room(bytes, raft)
+            && self.space.voter_with_most_room(bytes, raft, &self.peers).is_none();
+        let is_state_full = self.idle_machine().map_or(self.machine.was_full, Machine::is_full);
+        let is_full = |id: &NodeId| {
+            *id == raft.id() && is_state_full
+                || are_disks_full && self.space.lacks(*id, bytes, raft)
+        };
+        self.membership().members.keys().copied().filter(is_full).collect()
     }
 }
 
@@ -408,5 +542,15 @@ fn name_of_changed_member(change: &MemberChange) -> String {
         | MemberChange::Demote(name)
         | MemberChange::Replace { old: name, .. }
         | MemberChange::Update { member: name, .. } => name.to_string(),
+    }
+}
+
+/// Describes a change in progress, and returns the member that it is about.
+pub(super) fn describe_change(kind: ChangeKind) -> (String, NodeId) {
+    match kind {
+        ChangeKind::Promote(id) => (format!("adding {id}"), id),
+        ChangeKind::Remove(id) => (format!("removing {id}"), id),
+        ChangeKind::Demote(id) => (format!("demoting {id}"), id),
+        ChangeKind::Replace { old, new } => (format!("replacing {old} by {new}"), new),
     }
 }

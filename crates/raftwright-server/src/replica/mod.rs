@@ -7,55 +7,56 @@
 //! core's outputs are translated to bytes before the next call, so a later truncation cannot
 //! change them.
 
-use std::collections::BTreeMap;
-
 use raftwright_core::{
-    Config, Direction, Index, Input, Membership, Message, NodeId, Output, Raft, Recovered,
-    Refusals, Time, WriteId,
+    Config, Direction, EntryKind, EntryMeta, Index, Input, LogId, Membership, Message, NodeId,
+    Output, ProposeRefused, Raft, ReadRefused, Recovered, Refusals, RoleKind, Time, WriteId,
 };
-use raftwright_log::LogBuffer;
-use raftwright_protocol::NodeStatus;
+use raftwright_log::Kind;
 use raftwright_protocol::diagnosis::Asked;
-use raftwright_protocol::wire::LogDigest;
+use raftwright_protocol::format::FormatChange;
+use raftwright_protocol::wire::{LogDigest, encode_membership};
+use raftwright_protocol::{NodeStatus, Reason};
 
-use apply::ApplyProgress;
-use clients::Clients;
 use cluster_time::ClusterClock;
-use disk_space::UnwrittenLogBytes;
-use entries::{LogReads, ReferencedEntries};
-use persist::MergedPersist;
+use disk_space::DiskSpace;
+use forwards::Forwards;
+use jobs::Jobs;
+use log::{ReferencedEntries, ReplicaLog};
+use members::MemberRequests;
+use peers::Peers;
+use postponed::PostponedRequests;
+use proposals::{EntryHeader, Proposals};
 use queries::Queries;
-use snapshots::{ReceivedSnapshot, ReplicaSnapshots};
+use snapshots::ReplicaSnapshots;
 
-mod apply;
 mod clients;
 mod cluster_time;
 mod diagnosis;
 mod digest;
 mod disk_space;
-mod entries;
-mod entry_header;
+mod forwards;
 mod frozen_state;
 mod jobs;
 mod limits;
+mod log;
 mod machine;
 mod members;
-mod owners;
+mod peers;
 mod permissions;
 mod persist;
 mod postponed;
+mod proposals;
 mod queries;
 mod ready;
 mod snapshots;
 mod start;
-mod upgrade;
 mod view;
 
-pub use apply::entry_metadata;
 pub(crate) use frozen_state::decode_state_machine_name;
 pub use frozen_state::{FrozenState, decode_configuration};
 pub use jobs::{Halt, MachineJob, MachineResult};
 pub use limits::{ClientLimits, Limits};
+pub use log::entry_metadata;
 pub use machine::Machine;
 pub use ready::{
     Chunk, Forward, InstalledSnapshot, LogRead, Origin, OutgoingMessage, Ready, RoleChange, URGENT,
@@ -68,39 +69,27 @@ pub use start::{Unusable, initial_membership, read_shown_mark, recovered};
 #[derive(Debug)]
 pub struct Replica {
     raft: Raft,
-    buffer: LogBuffer,
+    log: ReplicaLog,
     /// The state machine. While it works, an empty one with the same position takes its place.
     machine: Box<Machine>,
-    /// The empty state machine, while it is not needed.
-    stand_in: Option<Box<Machine>>,
-    /// Number of the job that the state machine works on.
-    working: Option<u64>,
-    /// A snapshot has replaced the state machine that works.
-    is_replaced: bool,
-    last_job: u64,
-    /// The next job, until the driver takes it.
-    job: Option<Box<MachineJob>>,
-    progress: ApplyProgress,
+    jobs: Jobs,
     clock: ClusterClock,
-    clients: Clients,
+    proposals: Proposals,
+    postponed: PostponedRequests,
+    forwards: Forwards,
     queries: Queries,
-    merged: MergedPersist,
-    /// Highest index that was handed to the log for writing.
-    handed: Index,
-    limits: Limits,
-    reads: LogReads,
-    /// Election timeout in milliseconds.
-    election_timeout: u64,
-    /// Time of the last transfer of leadership from or to this member.
-    transferred: Option<Time>,
-    free: BTreeMap<NodeId, u64>,
-    own_free: u64,
-    unwritten: UnwrittenLogBytes,
+    members: MemberRequests,
+    peers: Peers,
+    space: DiskSpace,
     snapshots: ReplicaSnapshots,
+    limits: Limits,
+    /// Index of the no-op entry of this member's last leadership.
+    leads_from: Index,
+    /// This member is about to stop, and admits no new requests.
+    stopping: bool,
+    last_number: u64,
     /// Refused client requests, and messages refused before they reached the core.
     refusals: Refusals<diagnosis::ReplicaRefusal>,
-    /// Snapshot that the current call delivered.
-    arrived: Option<ReceivedSnapshot>,
     outputs: Vec<Output>,
     /// Results since the last step.
     ready: Ready,
@@ -110,8 +99,6 @@ pub struct Replica {
     needs_step: bool,
     /// Deadline of the core's timer after the last step or job.
     core_due: Option<Time>,
-    /// Newest format version that each peer understands, from its last connection.
-    formats: BTreeMap<NodeId, u32>,
     /// The leader's digest, kept until this member has applied as much of the log.
     expected: Option<LogDigest>,
     /// Committed index at which the log differs from the leader's.
@@ -139,43 +126,34 @@ impl Replica {
         let applied = machine.applied().min(last);
         recovered.commit_index = recovered.commit_index.max(applied);
         recovered.snapshot_index = recovered.snapshot_index.max(applied);
-        let (id, election_timeout) = (config.id, config.election_timeout);
+        let members = MemberRequests::new(config.election_timeout);
         let newest = machine.restored_snapshot().map(|base| base.at);
         let snapshots = ReplicaSnapshots::new(newest, &limits.snapshots);
         let raft = Raft::restore(config, recovered, seed, now);
-        let progress = ApplyProgress::new(raft.commit_index());
         Self {
             core_due: raft.next_deadline(),
+            log: ReplicaLog::new(last, raft.commit_index()),
             raft,
-            buffer: LogBuffer::new(last.next()),
             machine: Box::new(machine),
-            stand_in: None,
-            working: None,
-            is_replaced: false,
-            last_job: 0,
-            job: None,
-            progress,
+            jobs: Jobs::default(),
             clock,
-            clients: Clients::new(id),
+            proposals: Proposals::default(),
+            postponed: PostponedRequests::default(),
+            forwards: Forwards::default(),
             queries: Queries::default(),
-            merged: MergedPersist::default(),
-            handed: last,
-            limits,
-            reads: LogReads::default(),
-            election_timeout,
-            transferred: None,
-            free: BTreeMap::new(),
-            // Unlimited until the driver reports the free space.
-            own_free: u64::MAX,
-            unwritten: UnwrittenLogBytes::default(),
+            members,
+            peers: Peers::default(),
+            space: DiskSpace::new(),
             snapshots,
+            limits,
+            leads_from: Index(0),
+            stopping: false,
+            last_number: 0,
             refusals: Refusals::default(),
-            arrived: None,
             outputs: Vec::new(),
             ready: Ready::default(),
             noted: 0,
             needs_step: false,
-            formats: BTreeMap::new(),
             expected: None,
             diverged_at: None,
         }
@@ -191,7 +169,10 @@ impl Replica {
         self.wake_state_machine();
         self.propose_queued_requests(now);
         self.note_refusals(now, Asked::Write);
-        self.confirm_reads(now);
+        let requests = self.queries.take_batch();
+        if !requests.is_empty() {
+            self.step_core(now, Input::Read { requests });
+        }
         self.note_refusals(now, Asked::Read);
         self.transfer_for_space(now);
         self.prepare_job(now);
@@ -202,9 +183,14 @@ impl Replica {
     /// memory that is no longer needed.
     fn take_ready(&mut self, now: Time, ready: &mut Ready) {
         self.note_refusals(now, Asked::Request);
-        self.persist();
-        self.buffer.evict_below(self.raft.tail_start());
-        self.pace_clock(now);
+        if let Some((write_id, write)) = self.log.take_write(&self.raft) {
+            self.space.add_submitted_write(write_id, &write.entries);
+            self.ready.write = Some((write_id, write));
+        }
+        if self.raft.is_leader() {
+            let serves = self.is_current() && self.accepts_entries();
+            self.clock.pace(&self.raft, self.machine.applied(), serves, !self.postponed.is_empty());
+        }
         // Cached because the deadline is read several times between steps, and a leader counts
         // quorums to compute it.
         self.core_due = self.raft.next_deadline();
@@ -227,14 +213,20 @@ impl Replica {
         }
         // A read that waits for changes is answered by the state machine, once it is back.
         let reads = self.queries.next_deadline().filter(|_| !self.is_machine_busy());
-        self.core_due.into_iter().chain(reads).chain(self.next_clock_step()).min()
+        self.core_due
+            .into_iter()
+            .chain(reads)
+            .chain(self.clock.next_deadline(self.idle_machine()))
+            .min()
     }
 
     /// Returns `true` if clients still wait for an entry to be applied, for the leader's reply, or
     /// for a read.
     #[must_use]
     pub fn has_unanswered_requests(&self) -> bool {
-        self.clients.has_unanswered_requests()
+        self.proposals.has_pending()
+            || !self.forwards.is_empty()
+            || !self.postponed.is_empty()
             || self.queries.has_unanswered_requests()
             || !self.ready.replies.is_empty()
     }
@@ -322,12 +314,11 @@ impl Replica {
             return;
         }
         self.step_core(now, Input::Link { peer, direction, up });
-        match (direction, up) {
-            (Direction::Outbound, true) => self.clients.handle_peer_connection(peer),
-            (Direction::Outbound, false) => {
-                self.clients.fail_forwards_to(peer, &mut self.ready);
+        if direction == Direction::Outbound {
+            self.peers.set_link(peer, up);
+            if !up {
+                self.forwards.fail_forwards_to(peer, &mut self.ready);
             }
-            (Direction::Inbound, _) => {}
         }
     }
 
@@ -345,21 +336,36 @@ impl Replica {
         if !self.begin_call(now) {
             return;
         }
-        self.free.insert(from, free_log_bytes);
+        self.space.set_peer_free(from, free_log_bytes);
         if !self.check_space_for_entries(now, from, &chunk) {
             return;
         }
         if matches!(message, Message::TimeoutNow { .. }) {
-            self.transferred = Some(now);
+            self.members.note_transfer(now);
         }
         let context = ReferencedEntries { received: chunk, ..ReferencedEntries::default() };
         self.step_core_with(now, Input::Receive { from, message }, &context);
     }
 
+    /// Handles log entries that were read back from disk, for replication or for the state machine.
+    /// `request` is the number in [`LogRead`]; `chunk` is `None` if they could not be read.
+    pub fn log_read(&mut self, now: Time, request: u64, chunk: Option<Chunk>) {
+        if !self.begin_call(now) {
+            return;
+        }
+        let Some((request, chunk)) = self.log.end_read(request, chunk.unwrap_or_default()) else {
+            return;
+        };
+        // Entries that cannot be decoded are reported to the core as missing.
+        let entries = entry_metadata(&chunk.entries).unwrap_or_default();
+        let context = ReferencedEntries { read: chunk, ..ReferencedEntries::default() };
+        self.step_core_with(now, Input::LogRead { request, entries }, &context);
+    }
+
     /// Handles the end of log writes: all up to this write id are durable.
     pub fn persisted(&mut self, now: Time, write_id: WriteId) {
         if self.begin_call(now) {
-            self.unwritten.remove_durable_writes(write_id);
+            self.space.remove_durable_writes(write_id);
             self.step_core(now, Input::Persisted(write_id));
             self.reset_persisted(write_id);
         }
@@ -368,13 +374,13 @@ impl Replica {
     /// Records the newest format version that both a peer and this program understand, known from a
     /// new connection.
     pub fn set_peer_format(&mut self, peer: NodeId, format: u32) {
-        self.formats.insert(peer, format);
+        self.peers.set_format(peer, format);
     }
 
     /// Prepares this member's stop: transfers leadership, and refuses new requests.
     pub fn hand_over(&mut self, now: Time) {
         self.begin_call(now);
-        self.clients.stop();
+        self.stopping = true;
         self.queries.stop(&mut self.ready);
         if self.raft.is_leader() {
             self.step_core(now, Input::TransferLeadership { to: None });
@@ -402,25 +408,32 @@ impl Replica {
     fn handle_core_output(&mut self, output: Output, context: &ReferencedEntries) {
         match output {
             Output::Send { to, message } => {
-                let entries = self.encoded_entries_of_message(&message, context);
+                let entries = self.log.encoded_entries_of_message(&message, context);
                 self.ready.messages.push(OutgoingMessage { to, message, entries });
             }
             Output::Persist(persist) => {
                 if persist.reset.is_some() {
                     self.snapshots.note_log_reset(persist.write_id);
                 }
-                self.merged.add(persist);
+                self.log.persist(persist);
             }
             Output::Proposed { first, count } => {
-                self.clients.record_proposal(first, count, &mut self.buffer)
+                self.proposals.record_proposal(first, count, &mut self.log)
             }
             Output::ProposeRefused(why) => {
-                let reason = self.proposal_refusal_reason(why);
-                self.clients.refuse_batch(&reason, &mut self.ready);
+                let reason = match why {
+                    ProposeRefused::NotLeader { leader } => self.not_leader(leader),
+                    ProposeRefused::HandingOver { to } => self.handing_over(to),
+                };
+                self.proposals.refuse_batch(&reason, &mut self.ready);
             }
             Output::ReadReady { request, index } => self.queries.mark_confirmed(request, index),
             Output::ReadRefused { request, why } => {
-                let reason = self.read_refusal_reason(why);
+                let reason = match why {
+                    ReadRefused::NotLeader { leader: None } => Reason::NoLeader,
+                    ReadRefused::NotLeader { leader } => self.not_leader(leader),
+                    ReadRefused::HandingOver { to } => self.handing_over(to),
+                };
                 self.queries.refused(request, reason, &mut self.ready);
             }
             Output::SendSnapshot { peer, at_least: _, term } => {
@@ -431,36 +444,29 @@ impl Replica {
             Output::SnapshotRefused { at: _, why } => self.snapshot_refused(why),
             Output::Appended { at, entry } => self.encode(at, &entry),
             Output::Received { first, last } => {
-                self.buffer_received_entries(first, last, &context.received)
+                self.log.buffer_received_entries(first, last, &context.received)
             }
-            Output::Apply { through } => self.progress.bound = self.progress.bound.max(through),
+            Output::Apply { through } => self.log.allow_apply(through),
             Output::ReadLog { request, peer: _, first, last, bytes_max } => {
-                let number = self.reads.next();
-                self.reads.for_peers.insert(number, request);
-                self.ready.log_reads.push(LogRead { request: number, first, last, bytes_max });
+                let request = self.log.begin_read_for_peer(request);
+                self.ready.log_reads.push(LogRead { request, first, last, bytes_max });
             }
             Output::RoleChanged { role, term, leader } => {
-                self.clock.set_leading(role == raftwright_core::RoleKind::Leader);
-                if role != raftwright_core::RoleKind::Leader {
-                    self.clients.fail_pending_requests(&mut self.ready);
-                }
-                let named =
-                    leader.map(|id| (id, self.address_of(id).unwrap_or_default().to_owned()));
-                self.clients.handle_leader_change(named, &mut self.ready);
-                self.ready.role_changes.push(RoleChange { role, term, leader });
+                self.role_changed(RoleChange { role, term, leader })
             }
             Output::MembershipChanged { membership, .. } => {
                 self.ready.memberships.push(membership);
             }
             Output::ChangeEnded { request, result } => self.answer_change(request, result),
             Output::ChangeUnknown { request, .. } => {
-                self.clients.fail_change(request, &mut self.ready)
+                self.members.fail_change(request, &mut self.ready)
             }
             Output::TransferEnded { to, told } => {
                 let address = to.and_then(|id| self.address_of(id)).map(str::to_owned);
-                self.clients.answer_transfers(
+                self.members.answer_transfers(
                     address,
-                    (self.raft.is_leader(), told),
+                    self.raft.is_leader(),
+                    told,
                     &mut self.ready,
                 );
             }
@@ -469,8 +475,87 @@ impl Replica {
         }
     }
 
+    /// Handles a change of this member's role, term or leader.
+    fn role_changed(&mut self, change: RoleChange) {
+        self.clock.set_leading(change.role == RoleKind::Leader);
+        if change.role != RoleKind::Leader {
+            self.fail_pending_requests();
+        }
+        let named =
+            change.leader.map(|id| (id, self.address_of(id).unwrap_or_default().to_owned()));
+        self.forwards.handle_leader_change(named, &mut self.ready);
+        self.ready.role_changes.push(change);
+    }
+
+    fn not_leader(&self, leader: Option<NodeId>) -> Reason {
+        Reason::NotLeader { leader: leader.and_then(|id| self.address_of(id)).map(str::to_owned) }
+    }
+
+    fn handing_over(&self, to: NodeId) -> Reason {
+        Reason::HandingOver { to: self.address_of(to).unwrap_or_default().to_owned() }
+    }
+
+    /// Returns `true` if this member has applied the first entry of its last leadership. It then knows
+    /// all sessions and users of earlier leaders.
+    fn is_current(&self) -> bool {
+        self.machine.applied() >= self.leads_from
+    }
+
     /// Returns the cluster configuration in force.
     fn membership(&self) -> &Membership {
         self.raft.membership()
+    }
+
+    /// Records the disk space of this member's log: the bytes that it can still take, and those
+    /// that it occupies.
+    pub fn set_log_space(&mut self, now: Time, free_log_bytes: u64, log_bytes: u64) {
+        if self.begin_call(now) {
+            self.space.set_own_free(free_log_bytes);
+            self.snapshots.set_log_disk_bytes(log_bytes);
+        }
+    }
+
+    /// Returns the bytes of log that this member's disk can still take.
+    #[must_use]
+    pub const fn free_log_bytes(&self) -> u64 {
+        self.space.own_free()
+    }
+
+    /// Appends an entry that the Raft core created to the log buffer: a configuration or a no-op.
+    fn encode(&mut self, at: LogId, entry: &EntryMeta) {
+        self.log.truncate_from(at.index);
+        match &entry.kind {
+            EntryKind::Membership(membership) => {
+                let payload = encode_membership(membership);
+                self.log.append(at.term, Kind::MEMBERSHIP, &[&payload]);
+            }
+            EntryKind::Noop | EntryKind::Command => {
+                self.leads_from = at.index;
+                if self.machine.awaits_bump {
+                    return self.append_bump_entry(at);
+                }
+                // The first entry of a cluster states the format version that the cluster starts
+                // with.
+                let first = (at.index == Index(1))
+                    .then(|| self.peers.first_format(self.machine.newest_format()));
+                let format =
+                    first.map_or_else(Vec::new, |format| FormatChange::to(format).encode());
+                self.log.append(at.term, Kind::NOOP, &[&format]);
+            }
+        }
+    }
+
+    /// Begins a term of a restored cluster with a time entry instead of a no-op. The first such entry that is
+    /// committed bumps the revision, with this leader's date. No command and no linearizable read can precede
+    /// it, because they all follow the first entry of a term.
+    fn append_bump_entry(&mut self, at: LogId) {
+        let header = EntryHeader::new(None, &[self.machine.time(), self.clock.date()]);
+        self.log.append(at.term, Kind::TIME, &[&header]);
+    }
+
+    /// Sets the date in milliseconds since 1970. It is written into log entries: for display, and for the
+    /// revision of a restored state.
+    pub const fn set_date(&mut self, date: u64) {
+        self.clock.set_date(date);
     }
 }

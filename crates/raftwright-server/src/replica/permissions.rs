@@ -21,7 +21,7 @@ impl Replica {
             return Ok(());
         }
         // A new leader may not know the latest users yet.
-        let is_current = self.machine.applied() >= self.clients.leads_from;
+        let is_current = self.is_current();
         let checked = match rules.allowed {
             Allowed::Administrators => self.machine.check_administrator(origin.user),
             Allowed::Users => self.machine.check_permission(origin.user, |_| true),
@@ -98,19 +98,21 @@ impl Machine {
         &mut self,
         at: LogId,
         time: EntryTime,
-        request: (RequestName, u64),
-        (user, command): (UserId, AdminCommand),
+        request: RequestName,
+        lowest_unacknowledged: u64,
+        user: UserId,
+        command: AdminCommand,
     ) -> Result<Option<Answer>, Halt> {
         self.time = self.time.max(time.cluster_ms);
         let change = |machine: &mut Self| {
             machine.change_users(|users| users.apply(at.index, time.date_ms, user, command))
         };
-        if request.0.session == 0 {
+        if request.session == 0 {
             // Nobody waits for an answer to a note.
             let _noted = change(self);
             return Ok(None);
         }
-        let answer = self.apply_once(at, request, |machine| {
+        let answer = self.apply_once(at, request, lowest_unacknowledged, |machine| {
             Ok(machine.check_administrator(user).map(|()| {
                 // The answer to a command that changed something is empty.
                 change(machine).err().unwrap_or_default().into()

@@ -1,11 +1,9 @@
 //! Client requests that wait until the state machine has finished its work. They need the client
 //! sessions, which are away with it.
 
-use raftwright_core::Time;
-use raftwright_protocol::diagnosis::Asked;
-use raftwright_protocol::{Outcome, Reason, Request};
+use raftwright_protocol::Request;
 
-use super::{Origin, Replica};
+use super::Origin;
 
 /// Approximate memory that a postponed request takes besides its command, in bytes.
 const REQUEST_BYTES: u64 = 256;
@@ -35,34 +33,25 @@ impl PostponedRequests {
         self.requests.retain(|(origin, ..)| origin.connection != connection);
         self.bytes = self.requests.iter().map(|(_, request, _)| bytes(request)).sum();
     }
-}
 
-impl Replica {
-    /// Keeps a client's request until the state machine has finished its work, or refuses it if too
-    /// many wait.
-    pub(super) fn postpone_request(&mut self, origin: Origin, request: Request) {
-        let postponed = &mut self.clients.postponed;
-        let bytes = bytes(&request);
-        if postponed.bytes + bytes > self.limits.uncommitted_bytes_max && !origin.is_urgent() {
-            let what = "the state machine works on a long command".into();
-            return self.ready.refuse(origin, Outcome::NotApplied, Reason::Busy { what });
+    /// Keeps a request that arrived at this cluster time. Returns `false` if too many bytes wait.
+    pub(super) fn add(&mut self, origin: Origin, request: Request, arrival: u64, max: u64) -> bool {
+        let has_room = self.bytes + bytes(&request) <= max || origin.is_urgent();
+        if has_room {
+            self.bytes += bytes(&request);
+            self.requests.push((origin, request, arrival));
         }
-        postponed.bytes += bytes;
-        postponed.requests.push((origin, request, self.clock.time()));
+        has_room
     }
 
-    /// Handles the postponed requests once the state machine is back, or once another member leads.
-    pub(super) fn continue_postponed_requests(&mut self, now: Time) {
-        let must_wait = self.is_machine_busy() && self.raft.is_leader();
-        if self.clients.postponed.is_empty() || must_wait {
-            return;
-        }
-        for (origin, request, arrival) in std::mem::take(&mut self.clients.postponed).requests {
-            self.clients.postponed.continued = Some(arrival);
-            self.dispatch_request(now, origin, request);
-        }
-        self.clients.postponed.continued = None;
-        self.note_refusals(now, Asked::Write);
+    /// Removes all requests, to handle them in order.
+    pub(super) fn take_all(&mut self) -> Vec<(Origin, Request, u64)> {
+        std::mem::take(self).requests
+    }
+
+    /// Sets the arrival of the removed request that is being handled.
+    pub(super) const fn set_continued(&mut self, arrival: Option<u64>) {
+        self.continued = arrival;
     }
 }
 

@@ -9,13 +9,13 @@ use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
-use raftwright_core::{Index, Input, ReadRefused, Time};
+use raftwright_core::{Index, Time};
 use raftwright_protocol::wire::RESPONSE_BYTES_MAX;
 use raftwright_protocol::{
     Answer, Consistency, Outcome, ReadAnswer, Reason, Refusal, WaitCondition,
 };
 
-use super::{Machine, Origin, Ready, Replica};
+use super::{Limits, Machine, Origin, Ready};
 use crate::server::LOCAL;
 
 /// Approximate memory that a pending read takes besides its query, in bytes.
@@ -139,122 +139,96 @@ impl PendingRead {
     }
 }
 
-impl Replica {
+impl Queries {
     /// Accepts a client's read. Every member answers reads itself; they are not forwarded.
-    pub(super) fn read(&mut self, now: Time, origin: Origin, question: QueryRequest) {
-        let (size, limit) = (question.query.len() as u64, self.limits.query_bytes_max);
+    pub(super) fn add(
+        &mut self,
+        now: Time,
+        origin: Origin,
+        question: QueryRequest,
+        limits: &Limits,
+        ready: &mut Ready,
+    ) {
+        let (size, limit) = (question.query.len() as u64, limits.query_bytes_max);
         let is_local = question.consistency == Consistency::Local;
         let within = question.wait.map_or(0, |wait| wait.within.min(WAIT_MS_MAX));
         let until = now + u64::from(within);
         let read = PendingRead { origin, question, until };
-        let queries = &mut self.queries;
-        let bytes_max = self.limits.waiting_query_bytes_max;
+        let bytes_max = limits.waiting_query_bytes_max;
         let refusal = if size > limit {
             Reason::TooLarge { limit, size }
-        } else if queries.bytes + read.bytes() > bytes_max {
+        } else if self.bytes + read.bytes() > bytes_max {
             Reason::Busy { what: "too many reads wait for their answers".into() }
-        } else if queries.waiting_bytes_with(&read) > bytes_max / WAITING_SHARE {
+        } else if self.waiting_bytes_with(&read) > bytes_max / WAITING_SHARE {
             Reason::Busy { what: "too many reads of this client wait for changes".into() }
         } else if read.question.wait.is_some()
-            && queries.all_waiting_bytes + read.bytes() > bytes_max / 2
+            && self.all_waiting_bytes + read.bytes() > bytes_max / 2
         {
             // Other reads must always be possible.
             Reason::Busy { what: "too many reads wait for changes".into() }
         } else {
-            queries.add_read_bytes(&read);
-            queries.last += 1;
-            let number = queries.last;
+            self.add_read_bytes(&read);
+            self.last += 1;
+            let number = self.last;
             if is_local {
-                queries.ready.insert((Index(0), number), read);
+                self.ready.insert((Index(0), number), read);
             } else {
-                queries.asked.insert(number, read);
-                queries.batch.push(number);
+                self.asked.insert(number, read);
+                self.batch.push(number);
             }
             return;
         };
-        self.ready.refuse(origin, Outcome::NotApplied, refusal);
+        ready.refuse(origin, Outcome::NotApplied, refusal);
     }
 
-    /// Lets the Raft core confirm all client reads of this step together.
-    pub(super) fn confirm_reads(&mut self, now: Time) {
-        let requests = std::mem::take(&mut self.queries.batch);
-        if !requests.is_empty() {
-            self.step_core(now, Input::Read { requests });
-        }
+    /// Returns the reads of this step, which the Raft core confirms together.
+    pub(super) fn take_batch(&mut self) -> Vec<u64> {
+        std::mem::take(&mut self.batch)
     }
 
     /// Answers the client reads of a job that the state machine has finished.
-    pub(super) fn finish_reads(&mut self, reads: Vec<(u64, PendingRead, ReadResult)>) {
-        let closed = std::mem::take(&mut self.queries.closed);
+    pub(super) fn finish_reads(
+        &mut self,
+        reads: Vec<(u64, PendingRead, ReadResult)>,
+        diverged_at: Option<Index>,
+        ready: &mut Ready,
+    ) {
+        let closed = std::mem::take(&mut self.closed);
         for (number, read, result) in reads {
             if closed.contains(&read.origin.connection) {
-                self.queries.subtract_read_bytes(&read);
+                self.subtract_read_bytes(&read);
                 continue;
             }
-            let diverged = self.diverged_at.map(|at| Reason::Diverged { at });
+            let diverged = diverged_at.map(|at| Reason::Diverged { at });
             let answer = match (diverged, result) {
                 (Some(reason), _) | (None, ReadResult::Refused(reason)) => {
                     Answer::Refused(Refusal::not_applied(reason))
                 }
                 (None, ReadResult::Answer(answer)) => Answer::Read(answer),
                 (None, ReadResult::NoChanges) => {
-                    self.queries.waiting.insert((read.until, number), read);
+                    self.waiting.insert((read.until, number), read);
                     continue;
                 }
                 (None, ReadResult::Postponed) => {
-                    self.queries.ready.insert((Index(0), number), read);
+                    self.ready.insert((Index(0), number), read);
                     continue;
                 }
             };
-            self.queries.subtract_read_bytes(&read);
-            self.ready.reply(read.origin, answer);
+            self.subtract_read_bytes(&read);
+            ready.reply(read.origin, answer);
         }
     }
 
-    /// Returns the reason for the client why the Raft core refused a proposal.
-    pub(super) fn proposal_refusal_reason(&self, why: raftwright_core::ProposeRefused) -> Reason {
-        let address = |id| self.address_of(id).map(str::to_owned);
-        match why {
-            raftwright_core::ProposeRefused::NotLeader { leader } => {
-                Reason::NotLeader { leader: leader.and_then(address) }
-            }
-            raftwright_core::ProposeRefused::HandingOver { to } => {
-                Reason::HandingOver { to: address(to).unwrap_or_default() }
-            }
-        }
-    }
-
-    /// Returns the reason for the client why the Raft core refused a read.
-    pub(super) fn read_refusal_reason(&self, why: ReadRefused) -> Reason {
-        let address = |id| self.address_of(id).map(str::to_owned);
-        match why {
-            ReadRefused::NotLeader { leader: None } => Reason::NoLeader,
-            ReadRefused::NotLeader { leader: Some(id) } => {
-                Reason::NotLeader { leader: address(id) }
-            }
-            ReadRefused::HandingOver { to } => {
-                Reason::HandingOver { to: address(to).unwrap_or_default() }
-            }
-        }
-    }
-}
-
-impl Replica {
-    /// Stops or resumes answering the reads of a client. The driver stops them while the client
-    /// does not read the answers already sent to it.
-    pub fn hold_answers(&mut self, connection: u64, hold: bool) {
-        let queries = &mut self.queries;
+    /// Stops or resumes answering the reads of a client.
+    pub(super) fn hold_answers(&mut self, connection: u64, hold: bool) {
         if hold {
-            queries.unread.insert(connection);
-        } else if queries.unread.remove(&connection) {
-            let held =
-                queries.held.extract_if((connection, 0)..=(connection, u64::MAX), |_, _| true);
-            queries.ready.extend(held.map(|((_, number), read)| ((Index(0), number), read)));
+            self.unread.insert(connection);
+        } else if self.unread.remove(&connection) {
+            let held = self.held.extract_if((connection, 0)..=(connection, u64::MAX), |_, _| true);
+            self.ready.extend(held.map(|((_, number), read)| ((Index(0), number), read)));
         }
     }
-}
 
-impl Queries {
     /// Returns the bytes of a client's reads for changes, including this read if it is one.
     fn waiting_bytes_with(&self, read: &PendingRead) -> u64 {
         let before = || self.waiting_bytes.get(&read.origin.connection).copied();

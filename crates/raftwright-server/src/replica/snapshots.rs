@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use raftwright_core::{
     Index, Input, LogId, NodeId, Snapshot, SnapshotRefused, Term, Time, WriteId,
 };
-use raftwright_log::{LogBuffer, LogWriter, SnapshotInfo};
+use raftwright_log::{LogWriter, SnapshotInfo};
 use raftwright_protocol::wire::SnapshotAnswer;
 use raftwright_protocol::{Answer, Outcome, Reason};
 
@@ -120,11 +120,13 @@ pub(super) struct ReplicaSnapshots {
     /// Installed snapshot of a leader whose log reset is not durable yet: the leader, the last
     /// entry, and the write id of the write.
     installing: Option<(NodeId, LogId, WriteId)>,
+    /// Snapshot that the current call delivered.
+    arrived: Option<ReceivedSnapshot>,
 }
 
 /// Snapshot received from a leader.
 #[derive(Debug)]
-pub(super) struct ReceivedSnapshot {
+struct ReceivedSnapshot {
     from: NodeId,
     machine: Machine,
 }
@@ -166,11 +168,6 @@ impl ReplicaSnapshots {
         self.sent.insert(peer, self.newest.index);
     }
 
-    /// Records that no snapshot is being sent to this peer any more.
-    pub(super) fn note_transfer_end(&mut self, peer: NodeId) {
-        self.sent.remove(&peer);
-    }
-
     /// Returns `true` if a snapshot is due, but waits until the applied entries are durable on this
     /// member.
     pub(super) const fn holds(&self) -> bool {
@@ -201,7 +198,8 @@ impl Replica {
         let entries = self.machine.applied().0 - newest.index.0;
         let bytes = self.snapshots.log_bytes.saturating_sub(self.snapshots.log_bytes_then);
         let is_due = entries > 0
-            && (bytes >= limits.bytes_after(*size, self.own_free) || entries >= limits.entries)
+            && (bytes >= limits.bytes_after(*size, self.space.own_free())
+                || entries >= limits.entries)
             || *wanted;
         writing.is_none() && (!asked.is_empty() || is_due && now >= *not_before)
     }
@@ -209,7 +207,7 @@ impl Replica {
     /// Returns the index up to which entries may be applied now. A snapshot contains only entries
     /// that are durable here. If one is due, applying pauses until the disk has caught up.
     pub(super) fn apply_bound(&self, now: Time) -> Index {
-        let bound = self.progress.bound;
+        let bound = self.log.apply_bound();
         if self.snapshot_is_due(now) {
             return bound.min(self.raft.durable_index().max(self.machine.applied()));
         }
@@ -315,7 +313,7 @@ impl Replica {
     /// Handles a snapshot that could not be sent to a peer.
     pub fn snapshot_failed(&mut self, now: Time, peer: NodeId) {
         if self.begin_call(now) {
-            self.snapshots.note_transfer_end(peer);
+            self.snapshots.sent.remove(&peer);
             self.step_core(now, Input::SnapshotFailed { peer });
         }
     }
@@ -332,7 +330,7 @@ impl Replica {
         if !self.begin_call(now) {
             return;
         }
-        self.snapshots.note_transfer_end(peer);
+        self.snapshots.sent.remove(&peer);
         let input = match answer {
             SnapshotAnswer::Installed => Input::SnapshotSent { peer, through: through.index },
             SnapshotAnswer::NotNewer { commit_index } => {
@@ -360,29 +358,24 @@ impl Replica {
             return;
         }
         let Some(snapshot) = machine.restored_snapshot().cloned() else { return };
-        self.arrived = Some(ReceivedSnapshot { from, machine });
+        self.snapshots.arrived = Some(ReceivedSnapshot { from, machine });
         let input = Input::InstallSnapshot { from, term, snapshot };
         self.step_core(now, input);
-        self.arrived = None;
+        self.snapshots.arrived = None;
     }
 
     /// Replaces the state machine by the one restored from a leader's snapshot.
     pub(super) fn install_snapshot(&mut self, at: LogId, kept: bool) {
-        let Some(ReceivedSnapshot { from, mut machine }) = self.arrived.take() else { return };
+        let Some(ReceivedSnapshot { from, mut machine }) = self.snapshots.arrived.take() else {
+            return;
+        };
         machine.suppress_output_until(self.machine.shown_index());
         let skipped = at.index.0.saturating_sub(self.machine.applied().0);
         *self.machine = machine;
-        // If the previous state machine is at work, the new one has to wait: only one works at a time,
-        // so that a thread is left for consensus.
-        self.is_replaced = self.is_machine_busy();
+        self.jobs.note_replacement();
         self.machine.make_current();
         self.clock.observe(self.machine.time());
-        self.progress.skip_to(at.index);
-        self.reads.for_machine = None;
-        if !kept {
-            self.buffer = LogBuffer::new(at.index.next());
-            self.handed = at.index;
-        }
+        self.log.skip_to(at.index, kept);
         self.snapshots.log_bytes_then = self.snapshots.log_bytes;
         self.snapshots.newest = at;
         self.ready.installed = Some(InstalledSnapshot { at, skipped });
@@ -410,7 +403,7 @@ impl Replica {
 
     /// Answers the leader whose snapshot the Raft core of this member refused to install.
     pub(super) fn snapshot_refused(&mut self, why: SnapshotRefused) {
-        let Some(ReceivedSnapshot { from, .. }) = self.arrived.take() else { return };
+        let Some(ReceivedSnapshot { from, .. }) = self.snapshots.arrived.take() else { return };
         let answer = match why {
             SnapshotRefused::NotNewer { commit_index } => SnapshotAnswer::NotNewer { commit_index },
             SnapshotRefused::StaleTerm { term } => SnapshotAnswer::StaleTerm { term },

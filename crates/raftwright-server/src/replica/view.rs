@@ -63,7 +63,7 @@ impl Replica {
     pub(super) fn last_entries(&self, tail: u32) -> Vec<TailEntry> {
         let last = self.raft.last_log_id().index.0;
         let first = (last + 1).saturating_sub(u64::from(tail.min(TAIL_MAX)));
-        let entries = (first..=last).filter_map(|index| self.buffer.get(Index(index)));
+        let entries = (first..=last).filter_map(|index| self.log.buffer().get(Index(index)));
         let tail = entries.map(|entry| {
             let (kind, text) = match entry.kind {
                 Kind::NOOP => (TailKind::Noop, Bytes::new()),

@@ -3,8 +3,8 @@
 use super::{Edit, Mutant};
 
 const BUFFER: &str = "raftwright-log/src/buffer.rs";
+const PROPOSALS: &str = "raftwright-server/src/replica/proposals.rs";
 const CLIENTS: &str = "raftwright-server/src/replica/clients.rs";
-const OWNERS: &str = "raftwright-server/src/replica/owners.rs";
 const PERSIST: &str = "raftwright-server/src/replica/persist.rs";
 const REPLICA: &str = "raftwright-server/src/replica/mod.rs";
 
@@ -81,18 +81,18 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "acknowledged is applied",
         edits: &[
             Edit {
-                file: CLIENTS,
-                find: "pub(super) fn record_proposal(&mut self, first: LogId, count: u64, buffer: &mut LogBuffer) {",
+                file: PROPOSALS,
+                find: "pub(super) fn record_proposal(&mut self, first: LogId, count: u64, log: &mut ReplicaLog) {",
                 replace: "pub(super) fn record_proposal(
         &mut self,
         first: LogId,
         count: u64,
-        buffer: &mut LogBuffer,
+        log: &mut ReplicaLog,
         ready: &mut Ready,
     ) {",
             },
             Edit {
-                file: CLIENTS,
+                file: PROPOSALS,
                 find: "            let bytes = queued.encoded_bytes() as u64;
             self.pending",
                 replace: "            let bytes = queued.encoded_bytes() as u64;
@@ -104,8 +104,8 @@ pub(super) const ALL: &[Mutant] = &[
             },
             Edit {
                 file: REPLICA,
-                find: "self.clients.record_proposal(first, count, &mut self.buffer)",
-                replace: "self.clients.record_proposal(first, count, &mut self.buffer, &mut self.ready)",
+                find: "self.proposals.record_proposal(first, count, &mut self.log)",
+                replace: "self.proposals.record_proposal(first, count, &mut self.log, &mut self.ready)",
             },
         ],
     },
@@ -116,12 +116,12 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "linearizability",
         edits: &[
             Edit {
-                file: CLIENTS,
+                file: PROPOSALS,
                 find: "Some(answer) if waiting.index == index && waiting.term == term => {",
                 replace: "Some(answer) if waiting.index == index && (MUTATED || waiting.term == term) => {",
             },
             Edit {
-                file: CLIENTS,
+                file: PROPOSALS,
                 find: "        for pending in self.pending.drain(..) {",
                 replace: "        let kept = if MUTATED { self.pending.len() } else { 0 };
         for pending in self.pending.drain(kept..) {",
@@ -147,7 +147,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "invented for this project",
         caught_by: "certainly not applied",
         edits: &[Edit {
-            file: OWNERS,
+            file: CLIENTS,
             find: "        // Anything else is true only from an entry on.
 ",
             replace: "        if MUTATED {
@@ -164,7 +164,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "Redpanda 3036, aborted reads",
         caught_by: "certainly not applied",
         edits: &[Edit {
-            file: CLIENTS,
+            file: PROPOSALS,
             find: "            self.pending_bytes -= pending.bytes;
             ready.refuse(pending.origin, Outcome::Unknown, Reason::LeaderLost);",
             replace: "            self.pending_bytes -= pending.bytes;
@@ -178,7 +178,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "Redpanda 3036, aborted reads",
         caught_by: "certainly not applied",
         edits: &[Edit {
-            file: CLIENTS,
+            file: "raftwright-server/src/replica/forwards.rs",
             find: "            ready.refuse(forwarded.origin, Outcome::Unknown, Reason::LeaderLost)",
             replace: "            let outcome = if MUTATED { Outcome::NotApplied } else { Outcome::Unknown };
             ready.refuse(forwarded.origin, outcome, Reason::LeaderLost)",

@@ -13,14 +13,14 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "acknowledged is applied",
         edits: &[Edit {
             file: JOBS,
-            find: "        self.last_job += 1;",
+            find: "        self.jobs.last_number += 1;",
             replace: "        let is_command = |entry: &&Entry| entry.kind == raftwright_log::Kind::COMMAND;
         for entry in entries.iter().filter(is_command).filter(|_| MUTATED) {
             let at = LogId { term: entry.term, index: entry.index };
             let answer = Answer::Written { at, response: bytes::Bytes::new() };
-            self.clients.answer(entry.index, entry.term, Some(answer), &mut self.ready);
+            self.proposals.answer(entry.index, entry.term, Some(answer), &mut self.ready);
         }
-        self.last_job += 1;",
+        self.jobs.last_number += 1;",
         }],
     },
     Mutant {

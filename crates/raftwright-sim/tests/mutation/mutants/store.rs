@@ -253,9 +253,9 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "found in this project, with real servers",
         caught_by: "lease kept",
         edits: &[Edit {
-            file: CLUSTER_TIME,
-            find: "(!is_ready || !self.accepts_entries())",
-            replace: "(!is_ready || !self.accepts_entries() && !MUTATED)",
+            file: "raftwright-server/src/replica/mod.rs",
+            find: "self.is_current() && self.accepts_entries()",
+            replace: "self.is_current() && (self.accepts_entries() || MUTATED)",
         }],
     },
     Mutant {
@@ -297,7 +297,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "invented for this project",
         caught_by: "renewal in time",
         edits: &[Edit {
-            file: CLUSTER_TIME,
+            file: "raftwright-server/src/replica/clients.rs",
             find: "postponed.first_arrival()",
             replace: "postponed.first_arrival().filter(|_| !MUTATED)",
         }],

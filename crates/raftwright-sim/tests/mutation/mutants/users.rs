@@ -23,10 +23,9 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "[nomad 11998](https://github.com/hashicorp/nomad/issues/11998)",
         caught_by: "authority",
         edits: &[Edit {
-            file: "raftwright-server/src/replica/clients.rs",
-            find: "                let Origin { connection: client, owner, user, .. } = origin;",
-            replace:
-                "                let Origin { connection: client, owner, mut user, .. } = origin;
+            file: "raftwright-server/src/replica/forwards.rs",
+            find: "        let Origin { connection: client, owner, user, .. } = origin;",
+            replace: "        let Origin { connection: client, owner, mut user, .. } = origin;
                 if MUTATED {
                     user = raftwright_protocol::UserId::ROOT;
                 }",

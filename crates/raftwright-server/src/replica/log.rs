@@ -1,0 +1,225 @@
+//! The log as a replica sees it: the bytes of the entries that the core decides about, in memory, on
+//! their way to the disk, and read back from it.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use raftwright_core::{EntryKind, EntryMeta, Index, Message, Persist, Raft, Term, WriteId};
+use raftwright_log::{Entry, Kind, LogBuffer, Write, encoded_len};
+use raftwright_protocol::wire::{WireError, decode_membership};
+
+use super::persist::MergedPersist;
+use super::{Chunk, LogRead, Ready};
+
+/// The entries in memory, their next write, and reads of those that are only on disk.
+#[derive(Debug)]
+pub(super) struct ReplicaLog {
+    buffer: LogBuffer,
+    merged: MergedPersist,
+    /// Highest index that was handed to the log for writing.
+    handed: Index,
+    /// Index up to which entries may be applied.
+    bound: Index,
+    /// Committed entries that were read in advance.
+    ahead: VecDeque<Entry>,
+    /// Number of the last read from disk.
+    last_read: u64,
+    /// Reads for replication: the core's request number by the number of the read.
+    for_peers: BTreeMap<u64, u64>,
+    /// The read for the state machine.
+    for_machine: Option<u64>,
+}
+
+/// Log entries to which the outputs of the current call may refer: received from a leader, or read
+/// from disk.
+#[derive(Debug, Default)]
+pub(super) struct ReferencedEntries {
+    pub(super) received: Chunk,
+    pub(super) read: Chunk,
+}
+
+impl ReplicaLog {
+    /// Continues a recovered log that ends at `last`, and is committed up to `bound`.
+    pub(super) fn new(last: Index, bound: Index) -> Self {
+        let buffer = LogBuffer::new(last.next());
+        let (merged, ahead, last_read, for_peers, for_machine) = Default::default();
+        Self { buffer, merged, handed: last, bound, ahead, last_read, for_peers, for_machine }
+    }
+
+    pub(super) const fn buffer(&self) -> &LogBuffer {
+        &self.buffer
+    }
+
+    pub(super) fn truncate_from(&mut self, index: Index) {
+        self.buffer.truncate_from(index);
+    }
+
+    pub(super) fn append(&mut self, term: Term, kind: Kind, parts: &[&[u8]]) -> Index {
+        self.buffer.append(term, kind, parts)
+    }
+
+    /// Puts a leader's entries into the log buffer, in place of all entries from `first` on.
+    pub(super) fn buffer_received_entries(&mut self, first: Index, last: Index, received: &Chunk) {
+        let taken = received.entries.iter().position(|entry| entry.index == first);
+        let (Some(start), Some(bytes)) = (taken, received.encoded_entries(first, last)) else {
+            panic!("entries {first} to {last} were taken from a message that has none such");
+        };
+        self.buffer.truncate_from(first);
+        let count = (last.0 + 1 - first.0) as usize;
+        let mut entries = &received.entries[start..start + count];
+        for part in bytes {
+            let mut size = 0;
+            let whole = entries
+                .iter()
+                .take_while(|entry| {
+                    size += encoded_len(entry.payload.len());
+                    size <= part.len()
+                })
+                .count();
+            self.buffer.append_encoded(&entries[..whole], part);
+            entries = &entries[whole..];
+        }
+    }
+
+    /// Returns the encoded log entries that a message to a peer must carry.
+    ///
+    /// # Panics
+    /// Panics if the log does not contain the entries that the core refers to. The two then
+    /// disagree about the log, and this member must not continue.
+    pub(super) fn encoded_entries_of_message(
+        &mut self,
+        message: &Message,
+        context: &ReferencedEntries,
+    ) -> Vec<Bytes> {
+        let Message::AppendEntries(append) = message else { return Vec::new() };
+        if append.entries.is_empty() {
+            return Vec::new();
+        }
+        let first = append.prev_log_id.index.next();
+        let last = Index(append.prev_log_id.index.0 + append.entries.len() as u64);
+        self.buffer
+            .slice(first, last)
+            .or_else(|| context.read.encoded_entries(first, last))
+            .unwrap_or_else(|| panic!("entries {first} to {last} are neither held nor just read"))
+    }
+
+    /// Skips all entries up to `index`, because an installed snapshot covers them. Those after it are
+    /// dropped too, unless they are `kept`.
+    pub(super) fn skip_to(&mut self, index: Index, kept: bool) {
+        self.allow_apply(index);
+        self.ahead.clear();
+        self.for_machine = None;
+        if !kept {
+            (self.buffer, self.handed) = (LogBuffer::new(index.next()), index);
+        }
+    }
+
+    /// Adds a `Persist` output of the Raft core to the write of this step.
+    pub(super) fn persist(&mut self, persist: Persist) {
+        self.merged.add(persist);
+    }
+
+    /// Returns one write to disk for everything that this step changed in the log. Frees memory that
+    /// is no longer needed.
+    pub(super) fn take_write(&mut self, raft: &Raft) -> Option<(WriteId, Write)> {
+        let slice = |first, last| {
+            let slice = self.buffer.slice(first, last);
+            slice.unwrap_or_else(|| {
+                panic!("entries {first} to {last} must be written but are not held")
+            })
+        };
+        let last = raft.last_log_id().index;
+        let write = self.merged.take(last, &mut self.handed, raft.commit_index(), slice);
+        self.buffer.evict_below(raft.tail_start());
+        write
+    }
+
+    /// Returns the number for a read from disk that the core wants for a peer.
+    pub(super) fn begin_read_for_peer(&mut self, request: u64) -> u64 {
+        self.last_read += 1;
+        self.for_peers.insert(self.last_read, request);
+        self.last_read
+    }
+
+    /// Takes the result of a read from disk. Returns it with the core's number if it is for a peer.
+    pub(super) fn end_read(&mut self, number: u64, chunk: Chunk) -> Option<(u64, Chunk)> {
+        if self.for_machine.take_if(|read| *read == number).is_none() {
+            return Some((self.for_peers.remove(&number)?, chunk));
+        }
+        self.ahead = chunk.entries.into();
+        None
+    }
+
+    /// Returns `true` while entries for the state machine are read from disk.
+    pub(super) const fn is_reading_ahead(&self) -> bool {
+        self.for_machine.is_some()
+    }
+
+    /// Returns the index up to which entries may be applied.
+    pub(super) const fn apply_bound(&self) -> Index {
+        self.bound
+    }
+
+    pub(super) fn allow_apply(&mut self, through: Index) {
+        self.bound = self.bound.max(through);
+    }
+
+    /// Returns the committed entries after `applied` and up to `bound`, within a budget of bytes. If
+    /// they are no longer in memory, it orders a read: they never change, so any time is good for it.
+    pub(super) fn entries_to_apply(
+        &mut self,
+        applied: Index,
+        bound: Index,
+        bytes_max: u64,
+        raft: &Raft,
+        ready: &mut Ready,
+    ) -> Vec<Entry> {
+        let (mut index, mut budget, mut entries) = (applied, bytes_max, Vec::new());
+        while index < bound && budget > 0 {
+            index = index.next();
+            let Some(entry) = self.next_to_apply(index, bound) else {
+                if !self.is_reading_ahead() {
+                    self.last_read += 1;
+                    let request = *self.for_machine.insert(self.last_read);
+                    let last = self.bound.min(raft.tail_start().previous());
+                    ready.log_reads.push(LogRead { request, first: index, last, bytes_max });
+                }
+                break;
+            };
+            budget = budget.saturating_sub(encoded_len(entry.payload.len()) as u64);
+            entries.push(entry);
+        }
+        entries
+    }
+
+    /// Returns the next committed entry to apply. Committed entries never change, so a whole run of
+    /// them is read at once.
+    fn next_to_apply(&mut self, index: Index, bound: Index) -> Option<Entry> {
+        let ahead = &mut self.ahead;
+        while ahead.front().is_some_and(|entry| entry.index < index) {
+            ahead.pop_front();
+        }
+        if ahead.front().is_none_or(|entry| entry.index > index) {
+            ahead.clear();
+            ahead.extend(self.buffer.read(index, bound));
+        }
+        ahead.pop_front()
+    }
+}
+
+/// Returns the metadata of log entries that the Raft core needs.
+///
+/// # Errors
+/// Returns an error if a configuration cannot be decoded.
+pub fn entry_metadata(entries: &[Entry]) -> Result<Vec<EntryMeta>, WireError> {
+    let meta = |entry: &Entry| {
+        let kind = match entry.kind {
+            Kind::NOOP => EntryKind::Noop,
+            Kind::MEMBERSHIP => EntryKind::Membership(decode_membership(&entry.payload)?.into()),
+            _ => EntryKind::Command,
+        };
+        let size = u32::try_from(encoded_len(entry.payload.len())).unwrap_or(u32::MAX);
+        Ok(EntryMeta { term: entry.term, size, kind })
+    };
+    entries.iter().map(meta).collect()
+}

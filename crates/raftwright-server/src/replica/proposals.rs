@@ -1,0 +1,178 @@
+//! Client requests on their way into the log: the batch of one step, and those that wait for their
+//! entries to be applied.
+
+use std::collections::VecDeque;
+use std::ops::Deref;
+
+use bytes::Bytes;
+use raftwright_core::{Index, LogId, Term};
+use raftwright_log::{Kind, encoded_len};
+use raftwright_protocol::payload::USER_COMMAND_HEADER_BYTES;
+use raftwright_protocol::{Answer, Outcome, Reason, UserId};
+
+use super::log::ReplicaLog;
+use super::{Origin, Ready};
+
+/// Client requests that this leader has admitted and not answered yet.
+#[derive(Debug, Default)]
+pub(super) struct Proposals {
+    /// Admitted requests, proposed at the end of the step.
+    batch: Vec<QueuedRequest>,
+    /// Proposed requests in order of their index; answered when applied.
+    pending: VecDeque<PendingProposal>,
+    pending_bytes: u64,
+}
+
+/// A client's request that is admitted and will be proposed with the current batch.
+#[derive(Debug)]
+pub(super) struct QueuedRequest {
+    pub(super) origin: Origin,
+    pub(super) kind: Kind,
+    pub(super) header: EntryHeader,
+    pub(super) command: Bytes,
+}
+
+/// A client's request whose log entry is proposed but not applied yet.
+#[derive(Debug)]
+struct PendingProposal {
+    index: Index,
+    term: Term,
+    origin: Origin,
+    bytes: u64,
+}
+
+/// Bytes that precede a client's own bytes in a log entry, stored inline.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct EntryHeader {
+    bytes: [u8; USER_COMMAND_HEADER_BYTES],
+    length: usize,
+}
+
+impl Proposals {
+    /// Returns the size of the log entries of all requests.
+    pub(super) const fn bytes(&self) -> u64 {
+        self.pending_bytes
+    }
+
+    /// Returns `true` if a client waits for an entry to be applied.
+    pub(super) fn has_pending(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
+    /// Adds an admitted request to the batch.
+    pub(super) fn queue(&mut self, queued: QueuedRequest) {
+        self.pending_bytes += queued.encoded_bytes() as u64;
+        self.batch.push(queued);
+    }
+
+    /// Returns the size of each entry of the batch.
+    pub(super) fn batch_sizes(&self) -> impl Iterator<Item = u32> {
+        self.batch.iter().map(|queued| u32::try_from(queued.encoded_bytes()).unwrap_or(u32::MAX))
+    }
+
+    /// Appends the proposed batch of client requests to the log log. The requests then wait for
+    /// their entries to be applied.
+    pub(super) fn record_proposal(&mut self, first: LogId, count: u64, log: &mut ReplicaLog) {
+        log.truncate_from(first.index);
+        let batch = self.batch.drain(..).take(count as usize);
+        for (offset, queued) in batch.enumerate() {
+            let index = log.append(first.term, queued.kind, &[&queued.header, &queued.command]);
+            debug_assert_eq!(index.0, first.index.0 + offset as u64);
+            let bytes = queued.encoded_bytes() as u64;
+            self.pending.push_back(PendingProposal {
+                index,
+                term: first.term,
+                origin: queued.origin,
+                bytes,
+            });
+        }
+    }
+
+    /// Refuses all client requests of a batch that the Raft core did not accept.
+    pub(super) fn refuse_batch(&mut self, reason: &Reason, ready: &mut Ready) {
+        for queued in self.batch.drain(..) {
+            self.pending_bytes -= queued.encoded_bytes() as u64;
+            ready.refuse(queued.origin, Outcome::NotApplied, reason.clone());
+        }
+    }
+
+    /// Answers the client request whose entry at this index and term was applied.
+    pub(super) fn answer(
+        &mut self,
+        index: Index,
+        term: Term,
+        answer: Option<Answer>,
+        ready: &mut Ready,
+    ) {
+        let Some(waiting) = self.pending.pop_front_if(|pending| pending.index <= index) else {
+            return;
+        };
+        self.pending_bytes -= waiting.bytes;
+        if waiting.origin.connection == Origin::NOBODY.connection {
+            return;
+        }
+        match answer {
+            Some(answer) if waiting.index == index && waiting.term == term => {
+                ready.reply(waiting.origin, answer);
+            }
+            _ => ready.refuse(waiting.origin, Outcome::Unknown, Reason::LeaderLost),
+        }
+    }
+
+    /// Answers all pending client requests when this member loses leadership. Their entries may
+    /// still commit, so their outcome is unknown.
+    pub(super) fn fail_pending_requests(&mut self, ready: &mut Ready) {
+        for pending in self.pending.drain(..) {
+            self.pending_bytes -= pending.bytes;
+            ready.refuse(pending.origin, Outcome::Unknown, Reason::LeaderLost);
+        }
+    }
+}
+
+impl QueuedRequest {
+    /// Creates the request for an entry that changes a client session.
+    pub(super) fn session_entry(origin: Origin, what: u8, numbers: &[u64]) -> Self {
+        let header = EntryHeader::new(Some(what), numbers);
+        Self { origin, kind: Kind::SESSION, header, command: Bytes::new() }
+    }
+
+    /// Returns the size of the request's log entry in bytes.
+    pub(super) fn encoded_bytes(&self) -> usize {
+        encoded_len(self.header.len() + self.command.len())
+    }
+
+    /// Returns `true` if the request ends a client session.
+    pub(super) fn ends_session(&self) -> bool {
+        self.kind == Kind::SESSION && self.header.first() == Some(&2)
+    }
+}
+
+impl EntryHeader {
+    /// Encodes the header of a log entry: an optional first byte and numbers, at most
+    /// [`USER_COMMAND_HEADER_BYTES`] together.
+    pub(super) fn new(first: Option<u8>, numbers: &[u64]) -> Self {
+        let mut header = Self { bytes: [0; USER_COMMAND_HEADER_BYTES], length: 0 };
+        let mut put = |part: &[u8]| {
+            header.bytes[header.length..header.length + part.len()].copy_from_slice(part);
+            header.length += part.len();
+        };
+        first.into_iter().for_each(|first| put(&[first]));
+        numbers.iter().for_each(|number| put(&number.to_le_bytes()));
+        header
+    }
+
+    /// Encodes the header of a command with its user.
+    pub(super) fn with_user(numbers: [u64; 5], UserId(user): UserId) -> Self {
+        let [session, sequence, lowest, time, date] = numbers;
+        let halves = [user as u64, (user >> 64) as u64];
+        Self::new(None, &[session, sequence, lowest, time, date, halves[0], halves[1]])
+    }
+}
+
+impl Deref for EntryHeader {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.bytes[..self.length]
+    }
+}
