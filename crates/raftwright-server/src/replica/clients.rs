@@ -108,7 +108,7 @@ impl Replica {
             Request::Administer { session, sequence, lowest_unacknowledged, command } => {
                 if self.is_new_write(origin, session, sequence) {
                     let numbers = [session, sequence, lowest_unacknowledged];
-                    self.queue_admin_command(origin, numbers, &command);
+                    self.queue_admin(origin, numbers, &command);
                 }
             }
             Request::Users { audit_records } => self.list_users(origin, audit_records),
@@ -219,27 +219,21 @@ impl Replica {
                 let what = "no session of that number has been opened yet".into();
                 return self.ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(what));
             }
-            Err(reason) => {
-                return self.ready.refuse(origin, Outcome::NotApplied, reason);
-            }
+            Err(reason) => return self.ready.refuse(origin, Outcome::NotApplied, reason),
         }
         if let Some((at, response)) = self.machine.stored_answer(name.session, name.sequence) {
-            self.ready.reply(origin, Answer::WriteResult(WriteResult::Applied { at, response }));
-            return;
+            return self
+                .ready
+                .reply(origin, Answer::WriteResult(WriteResult::Applied { at, response }));
         }
         // Anything else is true only from an entry on.
         self.queue_request(QueuedRequest::session_entry(origin, 3, &[name.session, name.sequence]));
     }
 
-    /// Queues a client's command for the log, with the cluster time.
-    fn queue_command(
-        &mut self,
-        origin: Origin,
-        [session, sequence, lowest_unacknowledged]: [u64; 3],
-        command: Bytes,
-    ) {
-        let numbers =
-            [session, sequence, lowest_unacknowledged, self.entry_time(), self.clock.date()];
+    /// Queues a client's command for the log. `numbers` are its session, its sequence number, and the
+    /// lowest one that is not acknowledged.
+    fn queue_command(&mut self, origin: Origin, numbers: [u64; 3], command: Bytes) {
+        let numbers = self.with_time(numbers);
         let (kind, header) = match origin.user.is_root() {
             true => (Kind::COMMAND, EntryHeader::new(None, &numbers)),
             false => (Kind::USER_COMMAND, EntryHeader::with_user(numbers, origin.user)),
@@ -247,24 +241,18 @@ impl Replica {
         self.queue_request(QueuedRequest { origin, kind, header, command });
     }
 
-    /// Queues a command of an administrator for the log. `numbers` are those of the request.
-    pub(super) fn queue_admin_command(
-        &mut self,
-        origin: Origin,
-        [session, sequence, lowest_unacknowledged]: [u64; 3],
-        command: &AdminCommand,
-    ) {
-        let numbers =
-            [session, sequence, lowest_unacknowledged, self.entry_time(), self.clock.date()];
-        let header = EntryHeader::with_user(numbers, origin.user);
-        let (kind, command) = (Kind::ADMIN, encode_admin_command(command));
+    /// Queues a command of an administrator for the log, like [`Self::queue_command`].
+    pub(super) fn queue_admin(&mut self, origin: Origin, numbers: [u64; 3], admin: &AdminCommand) {
+        let header = EntryHeader::with_user(self.with_time(numbers), origin.user);
+        let (kind, command) = (Kind::ADMIN, encode_admin_command(admin));
         self.queue_request(QueuedRequest { origin, kind, header, command });
     }
 
-    /// Returns the cluster time for the next entry. Any command may end leases, so none gets a later time
-    /// than a request that still waits.
-    fn entry_time(&self) -> u64 {
-        self.postponed.first_arrival().unwrap_or(self.clock.time())
+    /// Adds the cluster time and the date to the numbers of a command. Any command may end leases, so
+    /// none gets a later time than a request that still waits.
+    fn with_time(&self, [session, sequence, lowest]: [u64; 3]) -> [u64; 5] {
+        let time = self.postponed.first_arrival().unwrap_or(self.clock.time());
+        [session, sequence, lowest, time, self.clock.date()]
     }
 
     /// Appends an entry that wakes the state machine, if it is time.

@@ -46,12 +46,7 @@ impl Replica {
 
     /// Returns `true` if there is disk space for a leader's entries. If not, the refusal is
     /// recorded; the caller drops the message without a response.
-    pub(super) fn check_space_for_entries(
-        &mut self,
-        now: Time,
-        from: NodeId,
-        received: &Chunk,
-    ) -> bool {
+    pub(super) fn check_space(&mut self, now: Time, from: NodeId, received: &Chunk) -> bool {
         let (bytes, free) = (byte_count(&received.bytes), self.space.own_free());
         let takes = self.space.has_space_for_entries(bytes);
         if !takes {

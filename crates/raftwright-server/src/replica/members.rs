@@ -144,8 +144,8 @@ impl Replica {
             // The core finds the request by its id and ignores the other fields.
             _ if known => ChangeStep::Core(Change::Remove(NodeId(0))),
             MemberChange::Add(address) => self.step_to_add(address),
-            MemberChange::Remove(name) => self.step_for_existing_member(name, Change::Remove),
-            MemberChange::Demote(name) => self.step_for_existing_member(name, Change::Demote),
+            MemberChange::Remove(name) => self.step_for_member(name, Change::Remove),
+            MemberChange::Demote(name) => self.step_for_member(name, Change::Demote),
             MemberChange::Replace { old, new } => self.step_to_replace(old, new),
             MemberChange::Update { member, address } => self.step_to_update(member, address),
         };
@@ -166,11 +166,7 @@ impl Replica {
     }
 
     /// Returns the next step of a change that concerns an existing member, such as its removal.
-    fn step_for_existing_member(
-        &self,
-        name: &MemberName,
-        change: fn(NodeId) -> Change,
-    ) -> ChangeStep {
+    fn step_for_member(&self, name: &MemberName, change: fn(NodeId) -> Change) -> ChangeStep {
         match self.member_named(name) {
             Some((id, _)) => ChangeStep::Core(change(id)),
             None => ChangeStep::Refuse(not_member_reason(name)),
@@ -218,22 +214,16 @@ impl Replica {
         let Some((id, member)) = self.member_named(name) else {
             return ChangeStep::Refuse(not_member_reason(name));
         };
-        match self.unreachable_from_here(address) {
-            Some(reason) => ChangeStep::Refuse(reason),
-            None => {
-                let member = Member { address: address.to_owned(), ..*member };
-                ChangeStep::Core(Change::Update { id, member })
-            }
-        }
+        let member = Member { address: address.to_owned(), ..*member };
+        let update = ChangeStep::Core(Change::Update { id, member });
+        self.unreachable_from_here(address).map_or(update, ChangeStep::Refuse)
     }
 
     /// Returns the step that asks the server at this address for its identity, or a refusal if the
     /// address cannot be used.
     fn step_to_ask_identity(&self, address: &str) -> ChangeStep {
-        match self.unreachable_from_here(address) {
-            Some(reason) => ChangeStep::Refuse(reason),
-            None => ChangeStep::Meet(address.to_owned()),
-        }
+        let meet = ChangeStep::Meet(address.to_owned());
+        self.unreachable_from_here(address).map_or(meet, ChangeStep::Refuse)
     }
 
     /// Asks the server at an address for its identity, before it is added or replaces a member.
@@ -399,13 +389,15 @@ impl Replica {
             None => None,
             Some(address) => match self.member_at(&address) {
                 Some((id, _)) if id == self.raft.id() => {
-                    self.ready.reply(origin, Answer::Transferred { to: address });
-                    return;
+                    return self.ready.reply(origin, Answer::Transferred { to: address });
                 }
                 Some((id, _)) => Some(id),
                 None => {
-                    self.ready.refuse(origin, Outcome::NotApplied, Reason::NotMember { address });
-                    return;
+                    return self.ready.refuse(
+                        origin,
+                        Outcome::NotApplied,
+                        Reason::NotMember { address },
+                    );
                 }
             },
         };
@@ -414,8 +406,7 @@ impl Replica {
         self.members.transferred.take_if(|last| *last + pause <= now);
         if self.members.transferred.is_some() && self.raft.handing_over().is_none() {
             let what = format!("leadership was handed over less than {pause} ms ago");
-            self.ready.refuse(origin, Outcome::NotApplied, Reason::Busy { what });
-            return;
+            return self.ready.refuse(origin, Outcome::NotApplied, Reason::Busy { what });
         }
         if self.raft.handing_over().is_none() {
             let to = wanted.as_deref().unwrap_or("another member");

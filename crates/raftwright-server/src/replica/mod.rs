@@ -337,7 +337,7 @@ impl Replica {
             return;
         }
         self.space.set_peer_free(from, free_log_bytes);
-        if !self.check_space_for_entries(now, from, &chunk) {
+        if !self.check_space(now, from, &chunk) {
             return;
         }
         if matches!(message, Message::TimeoutNow { .. }) {
@@ -454,21 +454,15 @@ impl Replica {
             Output::RoleChanged { role, term, leader } => {
                 self.role_changed(RoleChange { role, term, leader })
             }
-            Output::MembershipChanged { membership, .. } => {
-                self.ready.memberships.push(membership);
-            }
+            Output::MembershipChanged { membership, .. } => self.ready.memberships.push(membership),
             Output::ChangeEnded { request, result } => self.answer_change(request, result),
             Output::ChangeUnknown { request, .. } => {
                 self.members.fail_change(request, &mut self.ready)
             }
             Output::TransferEnded { to, told } => {
                 let address = to.and_then(|id| self.address_of(id)).map(str::to_owned);
-                self.members.answer_transfers(
-                    address,
-                    self.raft.is_leader(),
-                    told,
-                    &mut self.ready,
-                );
+                let stays = self.raft.is_leader();
+                self.members.answer_transfers(address, stays, told, &mut self.ready);
             }
             Output::Removed { at } => self.ready.removed = Some(at),
             Output::Alarm { peer, what } => self.ready.alarms.push((peer, what)),

@@ -40,7 +40,7 @@ impl Replica {
     /// Writes an administrative change into the log.
     pub(super) fn audit(&mut self, origin: Origin, what: String) {
         let origin = Origin { user: origin.user, ..Origin::NOBODY };
-        self.queue_admin_command(origin, [0; 3], &AdminCommand::Note(what));
+        self.queue_admin(origin, [0; 3], &AdminCommand::Note(what));
     }
 
     /// Lists the users and roles, and the last audit records.

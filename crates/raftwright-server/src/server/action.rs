@@ -3,6 +3,7 @@
 use raftwright_core::{Index, NodeId, Term, WriteId};
 use raftwright_log::{NodeState, Write};
 use raftwright_protocol::Reply;
+use raftwright_protocol::credential::Credential;
 use raftwright_protocol::refused::HelloRefused;
 use raftwright_protocol::wire::{EncodedFrame, Frame};
 
@@ -11,6 +12,9 @@ use crate::replica::{Compaction, Origin};
 use crate::server::binding::ConnectionId;
 use crate::state_machine::Show;
 use crate::storage::snapshots::SnapshotJob;
+
+/// Result of an attempt to connect: the connection, and what the other end has proven.
+pub type DialResult = Result<(ConnectionId, Credential), NoConnection>;
 
 /// Number of an attempt to connect to another server. Unique within one run of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

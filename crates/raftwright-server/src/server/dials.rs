@@ -13,7 +13,7 @@ use raftwright_protocol::hello::{
 };
 use raftwright_protocol::wire::{Admit, Frame};
 
-use super::action::{Action, DialId, NoConnection};
+use super::action::{Action, DialId, DialResult, NoConnection};
 use crate::server::binding::ConnectionId;
 
 /// The first and the longest pause between two dials, in milliseconds.
@@ -46,12 +46,12 @@ pub(super) struct Dials {
 
 /// Purpose of a connection to another server, which decides the hello that is sent.
 #[derive(Clone, Debug)]
-enum DialPurpose {
+pub(super) enum DialPurpose {
     /// Stay connected to the peer with this number.
     Keep(u64),
     /// Ask a server for its identity.
     Meet { request: u64, address: String },
-    /// Tell a server its identity as a member.
+    /// Tell a server its identity as a member. If that fails, its next refusal leads to another dial.
     Admit(NodeId, Box<Admit>),
     /// Send a snapshot to a member.
     SendSnapshot(NodeId, Box<ExpectedIdentity>),
@@ -151,10 +151,8 @@ impl Dials {
             return;
         }
         self.stop_dialling(number, out);
-        self.kept.insert(
-            number,
-            PersistentPeer { role, to, pause: PAUSE_MIN, state: DialState::Dialling },
-        );
+        let peer = PersistentPeer { role, to, pause: PAUSE_MIN, state: DialState::Dialling };
+        self.kept.insert(number, peer);
         self.dial(now, DialPurpose::Keep(number), out);
     }
 
@@ -181,10 +179,7 @@ impl Dials {
 
     /// Cancels the attempt to connect to a peer for a snapshot.
     pub(super) fn cancel_snapshot_dial(&mut self, peer: NodeId, out: &mut Vec<Action>) {
-        self.cancel_dials(
-            |purpose| matches!(purpose, DialPurpose::SendSnapshot(to, _) if *to == peer),
-            out,
-        );
+        self.cancel_dials(|of| matches!(of, DialPurpose::SendSnapshot(to, _) if *to == peer), out);
     }
 
     /// Cancels the attempts to connect that have such a purpose.
@@ -195,42 +190,8 @@ impl Dials {
         out.extend(talks.map(|(connection, _)| Action::Close(connection)));
     }
 
-    /// Connects to the server at an address to ask for its identity.
-    pub(super) fn ask_identity(
-        &mut self,
-        now: Time,
-        request: u64,
-        address: String,
-        out: &mut Vec<Action>,
-    ) {
-        self.dial(now, DialPurpose::Meet { request, address }, out);
-    }
-
-    /// Connects to a server to tell it that it is a member now. If that fails, the server's next
-    /// refusal leads to another call.
-    pub(super) fn send_admission(
-        &mut self,
-        now: Time,
-        peer: NodeId,
-        admit: Admit,
-        out: &mut Vec<Action>,
-    ) {
-        self.dial(now, DialPurpose::Admit(peer, Box::new(admit)), out);
-    }
-
-    /// Connects to a member to send it a snapshot.
-    pub(super) fn dial_for_snapshot(
-        &mut self,
-        now: Time,
-        peer: NodeId,
-        to: ExpectedIdentity,
-        out: &mut Vec<Action>,
-    ) {
-        self.dial(now, DialPurpose::SendSnapshot(peer, Box::new(to)), out);
-    }
-
     /// Starts an attempt to connect to another server.
-    fn dial(&mut self, now: Time, purpose: DialPurpose, out: &mut Vec<Action>) {
+    pub(super) fn dial(&mut self, now: Time, purpose: DialPurpose, out: &mut Vec<Action>) {
         let (address, incarnation) = match &purpose {
             DialPurpose::Keep(number) => {
                 let Some(kept) = self.kept.get_mut(number) else { return };
@@ -254,7 +215,7 @@ impl Dials {
         &mut self,
         now: Time,
         dial: DialId,
-        result: Result<(ConnectionId, Credential), NoConnection>,
+        result: DialResult,
         out: &mut Vec<Action>,
     ) -> Option<DialOutcome> {
         let Some((purpose, deadline)) = self.under_way.remove(&dial) else {
@@ -276,12 +237,8 @@ impl Dials {
     /// Creates the hello for a new connection to another server.
     fn create_hello(&self, purpose: &DialPurpose) -> Hello {
         let admission = |incarnation, address: &String| {
-            let to = ExpectedIdentity {
-                incarnation,
-                address: address.clone(),
-                ..ExpectedIdentity::default()
-            };
-            (Role::Admission, to)
+            let address = address.clone();
+            (Role::Admission, ExpectedIdentity { incarnation, address, ..Default::default() })
         };
         let (role, to) = match purpose {
             DialPurpose::Keep(number) => match self.kept.get(number) {

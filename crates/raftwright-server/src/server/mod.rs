@@ -24,7 +24,7 @@ use crate::notice::Notice;
 use crate::replica::{Halt, Machine, Origin, Unusable, recovered};
 use crate::server::binding::ConnectionId;
 
-pub use action::{Action, DialId, LOCAL, NoConnection, WriteStatus};
+pub use action::{Action, DialId, DialResult, LOCAL, NoConnection, WriteStatus};
 pub use joining::Joining;
 pub use member::{LogSpace, Member, ReplicaHooks, Start};
 
@@ -149,11 +149,7 @@ impl Settings {
     pub fn member_start_notices(&self, me: &MemberIdentity) -> impl Iterator<Item = Notice> {
         let cluster = (me.cluster >> 64) as u64;
         let identity = Notice::Fact(format!("member {} of cluster {cluster:016x}", me.id));
-        let initial_members: Vec<&str> = me
-            .initial_members
-            .iter()
-            .map(|initial_member| initial_member.address.as_str())
-            .collect();
+        let initial_members: Vec<&str> = me.initial_members.iter().map(|m| &*m.address).collect();
         let is_same = self.cluster.len() == initial_members.len()
             && self.cluster.iter().all(|address| initial_members.contains(&&*address.to_string()));
         let ignored = (!self.cluster.is_empty() && !is_same).then(|| {
@@ -169,17 +165,10 @@ impl Settings {
 
 impl Server {
     /// Handles a new inbound connection to this server.
-    pub fn handle_inbound_connection(
-        &mut self,
-        now: Time,
-        connection: ConnectionId,
-        credential: Credential,
-    ) {
+    pub fn handle_inbound_connection(&mut self, now: Time, id: ConnectionId, proof: Credential) {
         match self {
-            Self::Joining(joining) => {
-                joining.handle_inbound_connection(now, connection, credential)
-            }
-            Self::Member(member) => member.handle_inbound_connection(now, connection, credential),
+            Self::Joining(joining) => joining.handle_inbound_connection(now, id, proof),
+            Self::Member(member) => member.handle_inbound_connection(now, id, proof),
         }
     }
 
@@ -194,12 +183,7 @@ impl Server {
     }
 
     /// Handles the result of an attempt to connect to another server.
-    pub fn handle_dial_result(
-        &mut self,
-        now: Time,
-        dial: DialId,
-        result: Result<(ConnectionId, Credential), NoConnection>,
-    ) {
+    pub fn handle_dial_result(&mut self, now: Time, dial: DialId, result: DialResult) {
         match self {
             Self::Joining(joining) => joining.handle_dial_result(now, dial, result),
             Self::Member(member) => member.handle_dial_result(now, dial, result),
@@ -224,9 +208,9 @@ impl Server {
 
     /// Records that part of a frame has arrived and that more is coming, so that its sender counts
     /// as alive. To be called a few times per election timeout.
-    pub fn note_partial_frame(&mut self, now: Time, connection: ConnectionId) {
+    pub fn note_partial_frame(&mut self, now: Time, id: ConnectionId) {
         if let Self::Member(member) = self {
-            member.note_partial_frame(now, connection);
+            member.note_partial_frame(now, id);
         }
     }
 
@@ -235,25 +219,20 @@ impl Server {
     pub fn handle_closed_connection(
         &mut self,
         now: Time,
-        connection: ConnectionId,
+        id: ConnectionId,
         nonsense: Option<String>,
     ) {
         match self {
-            Self::Joining(joining) => joining.handle_closed_connection(now, connection),
-            Self::Member(member) => member.handle_closed_connection(now, connection, nonsense),
+            Self::Joining(joining) => joining.handle_closed_connection(now, id),
+            Self::Member(member) => member.handle_closed_connection(now, id, nonsense),
         }
     }
 
     /// Handles the write status of a connection, which tells how much the socket has taken.
-    pub fn handle_write_status(
-        &mut self,
-        now: Time,
-        connection: ConnectionId,
-        flushed: WriteStatus,
-    ) {
+    pub fn handle_write_status(&mut self, now: Time, id: ConnectionId, status: WriteStatus) {
         match self {
-            Self::Joining(joining) => joining.handle_write_status(now, connection, flushed),
-            Self::Member(member) => member.handle_write_status(now, connection, flushed),
+            Self::Joining(joining) => joining.handle_write_status(now, id, status),
+            Self::Member(member) => member.handle_write_status(now, id, status),
         }
     }
 

@@ -67,7 +67,7 @@ fn a_server_without_the_key_of_its_directory_gets_nothing() {
     for (key, accepted) in [(Some(incarnation), true), (Some(5), false), (None, false)] {
         let mut dials = Dials::new(own.clone(), Vec::new(), Protocols::OURS, 1000, 7);
         let (mut out, now) = (Vec::new(), Time(0));
-        dials.ask_identity(now, 1, ":1".into(), &mut out);
+        dials.dial(now, DialPurpose::Meet { request: 1, address: ":1".into() }, &mut out);
         dials.handle_dial_result(
             now,
             DialId(1),

@@ -12,18 +12,19 @@ use raftwright_protocol::hello::{
     self, ExpectedIdentity, HandshakeState, Hello, PeerIdentity, Protocols, Role,
 };
 use raftwright_protocol::wire::{Admit, FRAME_BYTES_MAX, Frame};
-use raftwright_protocol::{AddressClaim, InitObstacle, MembershipState, UserId};
+use raftwright_protocol::{
+    AddressClaim, Answer, InitObstacle, MembershipState, Reason, Refusal, UserId,
+};
 
-use super::action::{Action, DialId, NoConnection, WriteStatus};
+use super::action::{Action, DialId, DialResult, WriteStatus};
 use super::claims::Claims;
 use super::dials::{DialOutcome, Dials, redial_time_max};
 use super::{End, REPLY_BYTES_MAX, Settings};
 use crate::notice::{Notice, Remedy};
 use crate::replica::Origin;
 use crate::server::binding::ConnectionId;
-use crate::server::bootstrap::{Bootstrap, Obstacle, Output};
+use crate::server::bootstrap::{Bootstrap, Obstacle, Output, cluster_id};
 
-mod init;
 mod status;
 
 /// Milliseconds before this server reports that it waits for others.
@@ -133,26 +134,15 @@ impl Joining {
     fn dial_others(&mut self, now: Time) {
         let Some(bootstrap) = &self.bootstrap else { return };
         for (place, address) in bootstrap.addresses_to_dial().enumerate() {
-            let to =
-                ExpectedIdentity { address: address.to_owned(), ..ExpectedIdentity::default() };
-            self.dials.keep_connected(
-                now,
-                place as u64,
-                Role::InitialMember,
-                to,
-                &mut self.actions,
-            );
+            let to = ExpectedIdentity { address: address.to_owned(), ..Default::default() };
+            let place = place as u64;
+            self.dials.keep_connected(now, place, Role::InitialMember, to, &mut self.actions);
         }
     }
 
     /// Handles a new inbound connection to this server, which is no member.
-    pub fn handle_inbound_connection(
-        &mut self,
-        now: Time,
-        id: ConnectionId,
-        credential: Credential,
-    ) {
-        self.add_connection(now, id, RemoteRole::UnknownPeer(credential));
+    pub fn handle_inbound_connection(&mut self, now: Time, id: ConnectionId, proof: Credential) {
+        self.add_connection(now, id, RemoteRole::UnknownPeer(proof));
     }
 
     /// Records a new connection, and the time at which it began.
@@ -161,12 +151,7 @@ impl Joining {
     }
 
     /// Handles the result of an attempt to connect to another server.
-    pub fn handle_dial_result(
-        &mut self,
-        now: Time,
-        dial: DialId,
-        result: Result<(ConnectionId, Credential), NoConnection>,
-    ) {
+    pub fn handle_dial_result(&mut self, now: Time, dial: DialId, result: DialResult) {
         let outcome = self.dials.handle_dial_result(now, dial, result, &mut self.actions);
         self.handle_dial_outcome(now, outcome);
     }
@@ -183,14 +168,7 @@ impl Joining {
                 self.actions.push(Action::TellRefused(refused));
             }
             // Initial members are dialled until they answer, and no other servers are dialled.
-            Some(
-                DialOutcome::Refused { .. }
-                | DialOutcome::Denied { .. }
-                | DialOutcome::Met { .. }
-                | DialOutcome::SnapshotPath { .. }
-                | DialOutcome::NoSnapshotPath { .. },
-            )
-            | None => {}
+            _ => {}
         }
     }
 
@@ -284,9 +262,13 @@ impl Joining {
     }
 
     fn push(&mut self, id: ConnectionId, frame: &Frame) {
-        let action = Action::push(id, frame);
-        if let (Action::Push { frame, .. }, Some(connection)) =
-            (&action, self.connections.get_mut(&id))
+        self.send(Action::push(id, frame));
+    }
+
+    /// Adds an action. If it sends a frame, its bytes count as waiting for the socket.
+    fn send(&mut self, action: Action) {
+        if let Action::Push { to, frame, .. } = &action
+            && let Some(connection) = self.connections.get_mut(to)
         {
             connection.waiting += frame.byte_count();
         }
@@ -445,10 +427,7 @@ impl Joining {
     /// Returns the time at which [`Self::step`] must be called.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
-        [self.leave_at, Some(self.report_at), self.dials.next_deadline()]
-            .into_iter()
-            .flatten()
-            .min()
+        self.leave_at.into_iter().chain(self.dials.next_deadline()).chain([self.report_at]).min()
     }
 
     /// Returns the reason why this server stopped waiting for a cluster, such as that it became a
@@ -514,13 +493,60 @@ impl Joining {
             }
             RemoteRole::Client(_) | RemoteRole::InitialMember(_) => false,
         };
-        let late = self
-            .connections
-            .iter()
-            .filter(|(_, connection)| is_late(connection))
-            .map(|(id, _)| *id);
+        let late = self.connections.iter().filter(|(_, open)| is_late(open)).map(|(id, _)| *id);
         for id in late.collect::<Vec<_>>() {
             self.close(now, id);
+        }
+    }
+
+    /// Returns `true` if this server has no cluster, and creates one on request.
+    fn awaits_init(&self) -> bool {
+        self.membership_state == MembershipState::New
+            && self.settings.needs_init()
+            && self.end.is_none()
+    }
+
+    /// Handles a request to create a cluster. [`Self::continue_init`] answers it, unless it is
+    /// refused at once.
+    fn handle_init(&mut self, origin: Origin) {
+        let has_cluster =
+            self.membership_state != MembershipState::New || self.end == Some(End::Member);
+        let reason = if !origin.user.is_root() {
+            Reason::Denied { what: "only root may create a cluster".into() }
+        } else if has_cluster {
+            Reason::CannotInit(InitObstacle::HasCluster)
+        } else if !self.settings.needs_init() {
+            Reason::CannotInit(InitObstacle::Joining)
+        } else if self.end.is_some() {
+            Reason::ShuttingDown
+        } else if self.init.is_some() {
+            Reason::Busy { what: "another request creates the cluster".into() }
+        } else {
+            return self.init = Some(origin);
+        };
+        self.answer(origin, Refusal::not_applied(reason).into());
+    }
+
+    /// Creates the requested cluster, unless another one claims this server's address. A server
+    /// that has just started first gives the members of such a cluster time to dial it.
+    fn continue_init(&mut self) {
+        let claim = self.claims.iter().next().map(|claim| claim.by.clone());
+        if let Some(by) = claim {
+            return self.refuse_waiting_init(InitObstacle::Claimed { by });
+        }
+        let is_due = self.claims_due.is_none() && self.awaits_init();
+        let Some(origin) = self.init.take_if(|_| is_due) else { return };
+        let (address, incarnation) = (self.own.address.clone(), self.own.incarnation);
+        let initial_members = vec![InitialMember { address, incarnation }];
+        let cluster = cluster_id(&initial_members);
+        self.join_formed_cluster(Formed { cluster, initial_members });
+        self.answer(origin, Answer::Initialized { cluster });
+    }
+
+    /// Refuses the request to create a cluster, if one waits.
+    fn refuse_waiting_init(&mut self, obstacle: InitObstacle) {
+        if let Some(origin) = self.init.take() {
+            self.answer(origin, Refusal::not_applied(Reason::CannotInit(obstacle)).into());
         }
     }
 }
@@ -528,7 +554,5 @@ impl Joining {
 /// Returns the address of another initial member of the cluster from which this server was removed.
 fn other_initial_member(state: &NodeState, own: &str) -> Option<String> {
     let NodeState::Removed(me, _) = state else { return None };
-    let mut initial_members =
-        me.initial_members.iter().map(|initial_member| &initial_member.address);
-    initial_members.find(|address| *address != own).cloned()
+    me.initial_members.iter().map(|member| &member.address).find(|other| *other != own).cloned()
 }

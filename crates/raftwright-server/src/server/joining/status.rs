@@ -35,13 +35,7 @@ impl Joining {
             self.actions.push(Action::Report { origin, reply: Box::new(reply) });
             return;
         }
-        let action = Action::reply(origin, reply);
-        if let Action::Push { to, frame, .. } = &action
-            && let Some(connection) = self.connections.get_mut(to)
-        {
-            connection.waiting += frame.byte_count();
-        }
-        self.actions.push(action);
+        self.send(Action::reply(origin, reply));
     }
 
     /// Returns the status of this server, which is no member of a cluster.

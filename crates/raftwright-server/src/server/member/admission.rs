@@ -2,25 +2,18 @@
 //! them their identity as members.
 
 use raftwright_core::{Index, Input, Member as Peer, Membership, NodeId, Time};
-use raftwright_protocol::credential::Credential;
 use raftwright_protocol::hello::{Boot, ExpectedIdentity, HelloRefused, Role, Welcome};
 use raftwright_protocol::wire::{Admit, Frame};
 use raftwright_protocol::{MembershipState, Reason, hello};
 
 use super::moves::OWN;
 use super::{Action, Member};
-use crate::server::action::{DialId, NoConnection};
-use crate::server::binding::ConnectionId;
-use crate::server::dials::DialOutcome;
+use crate::server::action::{DialId, DialResult};
+use crate::server::dials::{DialOutcome, DialPurpose};
 
 impl Member {
     /// Handles the result of an attempt to connect to another server.
-    pub fn handle_dial_result(
-        &mut self,
-        now: Time,
-        dial: DialId,
-        result: Result<(ConnectionId, Credential), NoConnection>,
-    ) {
+    pub fn handle_dial_result(&mut self, now: Time, dial: DialId, result: DialResult) {
         if let Some(outcome) = self.dials.handle_dial_result(now, dial, result, &mut self.actions) {
             self.handle_dial_outcome(now, outcome);
         }
@@ -158,7 +151,7 @@ impl Member {
             initial_members: self.me.initial_members.clone(),
             at: added_at,
         };
-        self.dials.send_admission(now, peer, admit, &mut self.actions);
+        self.dials.dial(now, DialPurpose::Admit(peer, Box::new(admit)), &mut self.actions);
     }
 }
 

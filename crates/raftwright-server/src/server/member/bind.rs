@@ -1,7 +1,7 @@
 //! Connections between members: checked, bound to one start of the peer, and accepted.
 
 use raftwright_core::{Direction, NodeId, Time};
-use raftwright_log::{PEERS_MAX, PeerBoot, Write};
+use raftwright_log::{MemberIdentity, PEERS_MAX, PeerBoot, Write};
 use raftwright_protocol::bootstrap::{AddressUse, Formed, Report, View};
 use raftwright_protocol::credential::Credential;
 use raftwright_protocol::hello::{
@@ -21,17 +21,9 @@ impl Member {
         let is_taken = membership.members.values().any(|member| {
             is_same_address(&member.address, &to.address) && member.incarnation != to.incarnation
         });
-        Report {
-            address: self.me.address.clone(),
-            incarnation: self.me.incarnation,
-            view: View::Formed(
-                Formed {
-                    cluster: self.me.cluster,
-                    initial_members: self.me.initial_members.clone(),
-                },
-                AddressUse { is_taken, at },
-            ),
-        }
+        let MemberIdentity { address, incarnation, cluster, initial_members, .. } = self.me.clone();
+        let view = View::Formed(Formed { cluster, initial_members }, AddressUse { is_taken, at });
+        Report { address, incarnation, view }
     }
 
     /// Calls `verdict` with everything that this member knows for judging the hello of another
@@ -256,12 +248,8 @@ impl Member {
         let (at, membership) = self.replica.final_membership();
         // The table is written below in any case.
         self.binding.retain_peers(|id| !membership.has_removed(id, at), &mut Vec::new());
-        let boot = |(id, boot): (NodeId, Boot)| PeerBoot {
-            id,
-            incarnation: boot.incarnation,
-            epoch: boot.epoch,
-            nonce: boot.nonce,
-        };
+        let boot =
+            |(id, Boot { incarnation, epoch, nonce })| PeerBoot { id, incarnation, epoch, nonce };
         let table = self.binding.last_starts();
         table.iter().for_each(|(id, boot)| self.dials.note_peer_start(id.0, boot.start()));
         let mut peers: Vec<PeerBoot> = table.into_iter().map(boot).collect();

@@ -11,7 +11,7 @@ use raftwright_protocol::credential::Credential;
 use raftwright_protocol::hello::{Boot, Welcome};
 use raftwright_protocol::{ClientId, Request, UserId};
 
-use super::turns::{ClientAccount, ClientScheduler, request_cost};
+use super::turns::{Begun, ClientAccount, ClientScheduler, request_cost};
 use crate::replica::{ClientLimits, Origin, Replica};
 use crate::server::REPLY_BYTES_MAX;
 use crate::server::action::{Action, WriteStatus};
@@ -219,7 +219,7 @@ impl Connections {
         now: Time,
         mut origin: Origin,
         request: Request,
-        begun: &mut Vec<(Origin, Request)>,
+        begun: &mut Begun,
     ) {
         let is_crowded = self.is_crowded();
         let Some(connection) = self.all.get_mut(&ConnectionId(origin.connection)) else { return };
@@ -264,7 +264,7 @@ impl Connections {
         id: ConnectionId,
         status: WriteStatus,
         replica: &mut Replica,
-        begun: &mut Vec<(Origin, Request)>,
+        begun: &mut Begun,
     ) -> bool {
         let Some(connection) = self.all.get_mut(&id) else { return false };
         connection.set_waiting(status.waiting, &mut self.unread);
@@ -291,12 +291,7 @@ impl Connections {
 
     /// Adds waiting requests of busy clients to `begun`, one client after the other, while there is
     /// room.
-    pub(super) fn take_turns(
-        &mut self,
-        now: Time,
-        begun: &mut Vec<(Origin, Request)>,
-        out: &mut Vec<Action>,
-    ) {
+    pub(super) fn take_turns(&mut self, now: Time, begun: &mut Begun, out: &mut Vec<Action>) {
         for _ in 0..self.turns.count() {
             let Some(client) = self.turns.next(now) else { return };
             let (is_crowded, (id, number)) = (self.is_crowded(), client);

@@ -14,13 +14,8 @@ use raftwright_protocol::credential::Credential;
 
 impl Member {
     /// Handles a new inbound connection to this member.
-    pub fn handle_inbound_connection(
-        &mut self,
-        now: Time,
-        id: ConnectionId,
-        credential: Credential,
-    ) {
-        self.connections.add(id, ConnectionKind::UnknownPeer(credential));
+    pub fn handle_inbound_connection(&mut self, now: Time, id: ConnectionId, proof: Credential) {
+        self.connections.add(id, ConnectionKind::UnknownPeer(proof));
         self.connections.expect_to_leave(id, now + self.settings.idle_connection_timeout());
     }
 
@@ -79,6 +74,7 @@ impl Member {
         frame: Frame,
         since_us: u64,
     ) -> Result<(), String> {
+        let arrival = Origin { connection: id.0, since_us, ..Origin::default() };
         match (kind, frame) {
             (ConnectionKind::UnknownPeer(credential), Frame::Hello(hello)) => {
                 self.hello_from(now, id, credential, &hello);
@@ -86,25 +82,14 @@ impl Member {
             (ConnectionKind::Client, Frame::Request { id: request, request: body }) => {
                 let (owner, user) =
                     self.connections.other_end(id).map(|end| end.client).unwrap_or_default();
-                let connection = id.0;
-                let origin =
-                    Origin { connection, request, since_us, owner, user, ..Origin::default() };
+                let origin = Origin { request, owner, user, ..arrival };
                 self.handle_client_request(now, origin, body);
             }
             (
                 ConnectionKind::Inbound(_),
                 Frame::Forward { id: request, client, owner, user, request: body },
             ) => {
-                let origin = Origin {
-                    connection: id.0,
-                    request,
-                    forwarded: true,
-                    client,
-                    owner,
-                    user,
-                    since_us,
-                    ..Origin::default()
-                };
+                let origin = Origin { request, forwarded: true, client, owner, user, ..arrival };
                 self.handle_client_request(now, origin, body);
             }
             (

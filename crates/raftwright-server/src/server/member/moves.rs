@@ -17,6 +17,7 @@ use crate::notice::Notice;
 use crate::replica::Origin;
 use crate::server::LOCAL;
 use crate::server::binding::ConnectionId;
+use crate::server::dials::DialPurpose;
 
 /// Number of this member's own requests. Requests of programs and to new servers are numbered from
 /// 1.
@@ -67,7 +68,8 @@ impl Member {
         if self.settings.moved && members.keys().any(is_lost) {
             for address in self.settings.cluster.clone() {
                 if !address.is_same_address(&self.settings.address) {
-                    self.dials.ask_identity(now, OWN, address.to_string(), &mut self.actions);
+                    let meet = DialPurpose::Meet { request: OWN, address: address.to_string() };
+                    self.dials.dial(now, meet, &mut self.actions);
                 }
             }
         }

@@ -8,6 +8,7 @@ use super::moves::OWN;
 use super::{Action, Connections, End, Member, events};
 use crate::notice::{Notice, Remedy};
 use crate::replica::{Forward, InstalledSnapshot, LogRead, Origin, OutgoingMessage, Ready, URGENT};
+use crate::server::dials::DialPurpose;
 use crate::server::{LOCAL, REPLY_BYTES_MAX};
 use crate::storage::snapshots::SnapshotJob;
 
@@ -68,8 +69,8 @@ impl Member {
         snapshot_receivers.drain(..).for_each(|(peer, term)| self.send_snapshot(now, peer, term));
         replies.drain(..).for_each(|(origin, reply)| self.send_reply(now, origin, reply));
         forwards.drain(..).for_each(|forward| self.forward_request(now, forward));
-        for (number, address) in identity_requests.drain(..) {
-            self.dials.ask_identity(now, number, address, &mut self.actions);
+        for (request, address) in identity_requests.drain(..) {
+            self.dials.dial(now, DialPurpose::Meet { request, address }, &mut self.actions);
         }
         self.actions.extend(lines.drain(..).map(|(index, lines)| Action::Show { index, lines }));
         alarms.drain(..).for_each(|(peer, what)| self.cut_off_peer(now, peer, what));

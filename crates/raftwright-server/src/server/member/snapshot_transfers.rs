@@ -17,6 +17,7 @@ use raftwright_protocol::{SnapshotTransfer, hello};
 use super::{Action, ConnectionKind, Member};
 use crate::notice::Notice;
 use crate::server::binding::ConnectionId;
+use crate::server::dials::DialPurpose;
 use crate::storage::snapshots::{CHUNK_BYTES, SnapshotDone, SnapshotJob};
 
 /// Bytes that may be sent beyond the offset that the receiver asked for.
@@ -51,7 +52,7 @@ pub(super) struct SnapshotTransfers {
 }
 
 /// A snapshot that this member sends to a peer, and the progress of the transfer.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct OutgoingSnapshot {
     /// Number of this transfer. It identifies late results of an earlier one that was given up.
     transfer: u64,
@@ -127,16 +128,7 @@ impl Member {
         }
         self.transfers.last += 1;
         let transfer = self.transfers.last;
-        let outgoing = OutgoingSnapshot {
-            transfer,
-            term,
-            info: None,
-            connection: None,
-            wanted: None,
-            sent: 0,
-            reading: false,
-            heard: now,
-        };
+        let outgoing = OutgoingSnapshot { transfer, term, heard: now, ..Default::default() };
         self.transfers.to.insert(peer, outgoing);
         self.actions.push(Action::Snapshot(SnapshotJob::Open { peer, transfer }));
     }
@@ -164,7 +156,7 @@ impl Member {
         let member = self.replica.raft().membership().members.get(&peer);
         let Some(member) = member else { return self.give_up_transfer(now, peer) };
         let to = self.expected_identity(peer, member);
-        self.dials.dial_for_snapshot(now, peer, to, &mut self.actions);
+        self.dials.dial(now, DialPurpose::SendSnapshot(peer, Box::new(to)), &mut self.actions);
     }
 
     /// Offers the snapshot to a peer after the handshake on the connection for it.
@@ -302,9 +294,7 @@ impl Member {
             self.transfers.paused.remove(&peer);
         }
         match outgoing.info {
-            Some(info) => {
-                self.replica.snapshot_answered(now, peer, info.id, &answer);
-            }
+            Some(info) => self.replica.snapshot_answered(now, peer, info.id, &answer),
             None => self.replica.snapshot_failed(now, peer),
         }
         if let Some(connection) = outgoing.connection {
@@ -455,13 +445,13 @@ impl Member {
     pub(super) fn handle_snapshot_piece(
         &mut self,
         now: Time,
-        connection: ConnectionId,
+        id: ConnectionId,
         offset: u64,
         bytes: Bytes,
     ) -> Result<(), String> {
         let work = self.snapshot_work_since(now);
         let incoming = self.transfers.from.as_mut();
-        let Some(incoming) = incoming.filter(|i| i.connection == Some(connection)) else {
+        let Some(incoming) = incoming.filter(|i| i.connection == Some(id)) else {
             // Sent before this snapshot was answered, or before another one was offered.
             return Ok(());
         };

@@ -48,6 +48,9 @@ const FORWARDED_UNITS_MAX: u64 = 16 * 1024;
 /// Key of a client: its connection, and its number there if another member forwards its requests.
 pub(super) type ClientKey = (ConnectionId, u64);
 
+/// Requests whose turn has come.
+pub(super) type Begun = Vec<(Origin, Request)>;
+
 /// Requests of one client that are in progress or wait, and the units of work that they cost.
 #[derive(Debug, Default)]
 pub(super) struct ClientAccount {
@@ -153,7 +156,7 @@ impl ClientScheduler {
         account: &mut ClientAccount,
         origin: Origin,
         request: Request,
-        begun: &mut Vec<(Origin, Request)>,
+        begun: &mut Begun,
     ) {
         let client = (ConnectionId(origin.connection), origin.client);
         self.update_busy(now, account, origin.units);
@@ -187,7 +190,7 @@ impl ClientScheduler {
         now: Time,
         client: ClientKey,
         account: &mut ClientAccount,
-        begun: &mut Vec<(Origin, Request)>,
+        begun: &mut Begun,
     ) {
         self.update_busy(now, account, 0);
         let end = account.under_way + self.limits.light_max;
