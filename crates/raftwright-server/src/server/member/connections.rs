@@ -119,7 +119,10 @@ impl Connections {
     /// Sets the role of a connection's other end.
     pub(super) fn set_kind(&mut self, id: ConnectionId, kind: ConnectionKind) {
         if let Some(connection) = self.all.get_mut(&id) {
+            // Bytes may wait from before the hello, such as a pong.
+            self.unread -= connection.unread_answer_bytes();
             connection.kind = kind;
+            self.unread += connection.unread_answer_bytes();
         }
     }
 

@@ -321,6 +321,21 @@ fn unread_answers_of_all_clients_are_limited() {
 }
 
 #[test]
+fn a_ping_before_the_hello_does_not_upset_the_count_of_unread_answers() {
+    let mut leader = Leader::leading(ClientLimits::default());
+    let id = ConnectionId(10);
+    leader.server.handle_inbound_connection(leader.now, id, NO_KEY);
+    let frames = vec![Frame::Ping { nonce: 1 }, hello(Role::Client, PeerIdentity::default())];
+    leader.server.handle_frames(leader.now, id, frames, 0);
+    leader.step();
+    leader.read();
+    // A server that sees too much unread would make this client read its welcome first.
+    leader.connect(11);
+    leader.ask(11, 1, &read());
+    assert_eq!(leader.step(), [11]);
+}
+
+#[test]
 fn a_stopping_member_ends_with_the_answer_to_the_last_write() {
     let mut leader = Leader::leading(ClientLimits::default());
     leader.connect(5);
