@@ -12,10 +12,10 @@ use raftwright_core::{
     Output, ProposeRefused, Raft, ReadRefused, Recovered, Refusals, RoleKind, Time, WriteId,
 };
 use raftwright_log::Kind;
+use raftwright_protocol::Reason;
 use raftwright_protocol::diagnosis::Asked;
 use raftwright_protocol::format::FormatChange;
 use raftwright_protocol::wire::{LogDigest, encode_membership};
-use raftwright_protocol::{NodeStatus, Reason};
 
 use cluster_time::ClusterClock;
 use disk_space::DiskSpace;
@@ -31,7 +31,6 @@ use snapshots::ReplicaSnapshots;
 
 mod clients;
 mod cluster_time;
-mod diagnosis;
 mod digest;
 mod disk_space;
 mod forwards;
@@ -48,9 +47,9 @@ mod postponed;
 mod proposals;
 mod queries;
 mod ready;
+mod report;
 mod snapshots;
 mod start;
-mod view;
 
 pub(crate) use frozen_state::decode_state_machine_name;
 pub use frozen_state::{FrozenState, decode_configuration};
@@ -87,9 +86,10 @@ pub struct Replica {
     leads_from: Index,
     /// This member is about to stop, and admits no new requests.
     stopping: bool,
+    /// Number of the last forwarded request or identity request.
     last_number: u64,
     /// Refused client requests, and messages refused before they reached the core.
-    refusals: Refusals<diagnosis::ReplicaRefusal>,
+    refusals: Refusals<report::ReplicaRefusal>,
     outputs: Vec<Output>,
     /// Results since the last step.
     ready: Ready,
@@ -213,11 +213,8 @@ impl Replica {
         }
         // A read that waits for changes is answered by the state machine, once it is back.
         let reads = self.queries.next_deadline().filter(|_| !self.is_machine_busy());
-        self.core_due
-            .into_iter()
-            .chain(reads)
-            .chain(self.clock.next_deadline(self.idle_machine()))
-            .min()
+        let clock = self.clock.next_deadline(self.idle_machine());
+        self.core_due.into_iter().chain(reads).chain(clock).min()
     }
 
     /// Returns `true` if clients still wait for an entry to be applied, for the leader's reply, or
@@ -273,21 +270,6 @@ impl Replica {
     #[must_use]
     pub fn address_of(&self, id: NodeId) -> Option<&str> {
         self.raft.membership().members.get(&id).map(|member| member.address.as_str())
-    }
-
-    /// Returns this member's view of itself and the cluster.
-    #[must_use]
-    pub fn status(&self) -> NodeStatus {
-        view::status(self)
-    }
-
-    /// Begins a call that may change this replica. Returns `false` if the log has diverged: this
-    /// member then takes no part in the cluster, and only answers requests with the reason.
-    fn begin_call(&mut self, now: Time) -> bool {
-        self.clock.advance(now);
-        self.needs_step = true;
-        self.note_refusals(now, Asked::Request);
-        self.diverged_at.is_none()
     }
 
     /// Passes an input to the Raft core that concerns nothing else in the replica, such as
@@ -377,6 +359,27 @@ impl Replica {
         self.peers.set_format(peer, format);
     }
 
+    /// Records the disk space of this member's log: the bytes that it can still take, and those
+    /// that it occupies.
+    pub fn set_log_space(&mut self, now: Time, free_log_bytes: u64, log_bytes: u64) {
+        if self.begin_call(now) {
+            self.space.set_own_free(free_log_bytes);
+            self.snapshots.set_log_disk_bytes(log_bytes);
+        }
+    }
+
+    /// Returns the bytes of log that this member's disk can still take.
+    #[must_use]
+    pub const fn free_log_bytes(&self) -> u64 {
+        self.space.own_free()
+    }
+
+    /// Sets the date in milliseconds since 1970. It is written into log entries: for display, and for the
+    /// revision of a restored state.
+    pub const fn set_date(&mut self, date: u64) {
+        self.clock.set_date(date);
+    }
+
     /// Prepares this member's stop: transfers leadership, and refuses new requests.
     pub fn hand_over(&mut self, now: Time) {
         self.begin_call(now);
@@ -385,6 +388,15 @@ impl Replica {
         if self.raft.is_leader() {
             self.step_core(now, Input::TransferLeadership { to: None });
         }
+    }
+
+    /// Begins a call that may change this replica. Returns `false` if the log has diverged: this
+    /// member then takes no part in the cluster, and only answers requests with the reason.
+    fn begin_call(&mut self, now: Time) -> bool {
+        self.clock.advance(now);
+        self.needs_step = true;
+        self.note_refusals(now, Asked::Request);
+        self.diverged_at.is_none()
     }
 
     /// Passes one input to the Raft core and collects the results.
@@ -500,21 +512,6 @@ impl Replica {
         self.raft.membership()
     }
 
-    /// Records the disk space of this member's log: the bytes that it can still take, and those
-    /// that it occupies.
-    pub fn set_log_space(&mut self, now: Time, free_log_bytes: u64, log_bytes: u64) {
-        if self.begin_call(now) {
-            self.space.set_own_free(free_log_bytes);
-            self.snapshots.set_log_disk_bytes(log_bytes);
-        }
-    }
-
-    /// Returns the bytes of log that this member's disk can still take.
-    #[must_use]
-    pub const fn free_log_bytes(&self) -> u64 {
-        self.space.own_free()
-    }
-
     /// Appends an entry that the Raft core created to the log buffer: a configuration or a no-op.
     fn encode(&mut self, at: LogId, entry: &EntryMeta) {
         self.log.truncate_from(at.index);
@@ -545,11 +542,5 @@ impl Replica {
     fn append_bump_entry(&mut self, at: LogId) {
         let header = EntryHeader::new(None, &[self.machine.time(), self.clock.date()]);
         self.log.append(at.term, Kind::TIME, &[&header]);
-    }
-
-    /// Sets the date in milliseconds since 1970. It is written into log entries: for display, and for the
-    /// revision of a restored state.
-    pub const fn set_date(&mut self, date: u64) {
-        self.clock.set_date(date);
     }
 }

@@ -180,7 +180,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "invented for this project",
         caught_by: "bootstrap",
         edits: &[Edit {
-            file: "raftwright-server/src/server/joining/mod.rs",
+            file: "raftwright-server/src/server/joining.rs",
             find: "        if !self.may_join(admit.cluster) {",
             replace: "        if !self.may_join(admit.cluster) && !MUTATED {",
         }],

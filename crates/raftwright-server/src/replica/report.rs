@@ -1,17 +1,29 @@
-//! Refusals of this replica, and the full diagnosis that it gives on request.
+//! The report of a replica: its status, its last log entries, and its refusals.
 //!
 //! Client requests are refused in many places. The refusals are recorded in one place, where the
 //! replies leave the replica.
 
-use raftwright_core::{NodeId, PeerStatus, RepeatedRefusal, SameKind, Time};
+use bytes::Bytes;
+use raftwright_core::{
+    Index, Member, Membership, NodeId, PeerStatus, RepeatedRefusal, SameKind, Time,
+};
+use raftwright_log::{Entry, Kind};
 use raftwright_protocol::diagnosis::{
     Asked, ChangeView, PastRefusal, PeerView, RefusedItem, StateAtRefusal,
 };
-use raftwright_protocol::{Answer, Sections, ServerReport};
+use raftwright_protocol::payload::{COMMAND_HEADER_BYTES, Payload, USER_COMMAND_HEADER_BYTES};
+use raftwright_protocol::report::{TAIL_TEXT_BYTES, TailEntry, TailKind};
+use raftwright_protocol::stats::Stats;
+use raftwright_protocol::{
+    Answer, KnownMember, MembershipState, NodeStatus, Sections, ServerReport, SnapshotsView,
+};
 
 use super::disk_space::byte_count;
 use super::members::describe_change;
 use super::{Chunk, Replica};
+
+/// Maximum number of log entries that are shown.
+const TAIL_MAX: u32 = 64;
 
 /// Refusal by the replica itself, which the core has no record of.
 #[derive(Clone, Debug)]
@@ -28,6 +40,41 @@ impl SameKind for ReplicaRefusal {
 }
 
 impl Replica {
+    /// Returns this member's view of itself and the cluster.
+    #[must_use]
+    pub fn status(&self) -> NodeStatus {
+        let status = self.raft.status();
+        // The stand-in of a state machine that works is empty.
+        let usage = if self.is_machine_busy() { Vec::new() } else { self.machine.usage() };
+        let named = |id| (id, self.address_of(id).unwrap_or_default().to_owned());
+        NodeStatus {
+            id: Some(status.id),
+            address: named(status.id).1,
+            membership_state: MembershipState::Member,
+            role: status.role.into(),
+            term: status.term,
+            leader: status.leader.map(named),
+            last_log_id: status.last_log_id,
+            durable_index: status.durable_index,
+            commit_index: status.commit_index,
+            applied_index: self.machine.applied(),
+            version: env!("CARGO_PKG_VERSION").into(),
+            cluster: None,
+            stats: Box::new(Stats { usage, ..Stats::default() }),
+            members: known_members(self.membership()),
+            snapshots: Box::new(SnapshotsView {
+                log_start: status.log_start.index,
+                newest: self.snapshots.newest(),
+                transfers: Vec::new(),
+            }),
+            format: self.machine.format(),
+            newest_format: self.machine.newest_format(),
+            diverged_at: self.diverged_at,
+            awaits_init: false,
+            claims: Vec::new(),
+        }
+    }
+
     /// Records the refusals among the replies since the last call, for diagnosis. They concern
     /// requests of the kind `asked`.
     pub(super) fn note_refusals(&mut self, now: Time, asked: Asked) {
@@ -97,6 +144,35 @@ impl Replica {
         }
     }
 
+    /// Returns the last entries of the log that are still in memory, for display.
+    fn last_entries(&self, tail: u32) -> Vec<TailEntry> {
+        let last = self.raft.last_log_id().index.0;
+        let first = (last + 1).saturating_sub(u64::from(tail.min(TAIL_MAX)));
+        let entries = (first..=last).filter_map(|index| self.log.buffer().get(Index(index)));
+        let tail = entries.map(|entry| {
+            let (kind, text) = match entry.kind {
+                Kind::NOOP => (TailKind::Noop, Bytes::new()),
+                Kind::MEMBERSHIP => (TailKind::Membership, Bytes::new()),
+                Kind::COMMAND => (TailKind::Command, command_text(&entry, COMMAND_HEADER_BYTES)),
+                Kind::USER_COMMAND => {
+                    (TailKind::Command, command_text(&entry, USER_COMMAND_HEADER_BYTES))
+                }
+                Kind::ADMIN => (TailKind::Admin, admin_text(&entry).into()),
+                Kind::TIME => (TailKind::Time, Bytes::new()),
+                Kind::FORMAT => (TailKind::Format, Bytes::new()),
+                _ => (TailKind::Session, session_text(&entry).into()),
+            };
+            TailEntry {
+                index: entry.index,
+                term: entry.term,
+                kind,
+                text: text[..text.len().min(TAIL_TEXT_BYTES)].to_vec(),
+                size: entry.payload.len() as u64,
+            }
+        });
+        tail.collect()
+    }
+
     /// Returns the refusals of the core and of the replica, by the time of their last occurrence.
     fn past_refusals(&self, now: Time) -> Vec<PastRefusal> {
         let past =
@@ -132,4 +208,38 @@ impl Replica {
         let joint = membership.old_voters.is_some();
         Some(ChangeView { what, about, index, joint, stuck_ms })
     }
+}
+
+/// Returns the members in a configuration, as they are shown to clients.
+fn known_members(membership: &Membership) -> Vec<KnownMember> {
+    let known = |(id, member): (&NodeId, &Member)| KnownMember {
+        id: Some(*id),
+        address: member.address.clone(),
+        voter: membership.voters.contains(id),
+        old_voter: membership.old_voters.as_ref().is_some_and(|old| old.contains(id)),
+    };
+    membership.members.iter().map(known).collect()
+}
+
+/// Describes a session entry, after the word "session".
+fn session_text(entry: &Entry) -> String {
+    match Payload::decode(entry.kind, &entry.payload) {
+        Ok(Payload::Register { .. }) => format!("{} begins", entry.index),
+        Ok(Payload::EndSession { session }) => format!("{session} ends"),
+        Ok(Payload::Withdraw(name)) => format!("{name} is withdrawn"),
+        _ => String::new(),
+    }
+}
+
+/// Describes the administrative change.
+fn admin_text(entry: &Entry) -> String {
+    match Payload::decode(entry.kind, &entry.payload) {
+        Ok(Payload::Admin { command, .. }) => command.to_string(),
+        _ => String::new(),
+    }
+}
+
+/// Returns the client's own bytes of a command entry.
+fn command_text(entry: &Entry, header_bytes: usize) -> Bytes {
+    entry.payload.slice(header_bytes.min(entry.payload.len())..)
 }
