@@ -16,7 +16,7 @@ mod status;
 mod transfer;
 mod upgrade;
 mod users;
-mod why;
+pub mod why;
 
 use clap::Subcommand;
 

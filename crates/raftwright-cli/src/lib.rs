@@ -21,8 +21,8 @@ pub mod secret;
 mod usage;
 pub mod values;
 
-pub use commands::server::{PRINT_BYTES_ON_TERMINAL, answers, api::serve_with_api};
-pub use commands::{MoreCommands, NoMoreCommands};
+pub use commands::server::{PRINT_BYTES_ON_TERMINAL, api};
+pub use commands::{MoreCommands, NoMoreCommands, why};
 pub use context::Context;
 pub use program::{Cli, main};
 pub use usage::{closest_classic_command, describe_parse_error};

@@ -31,6 +31,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use clap::Args;
 use raftwright_cli::Context;
+use raftwright_cli::api;
 use raftwright_cli::errors::Problem;
 use raftwright_cli::exit::Exit;
 use raftwright_cli::host::datadir;
@@ -38,7 +39,6 @@ use raftwright_cli::host::signals;
 use raftwright_cli::output::Printer;
 use raftwright_cli::output::terminal::{self, Interactive};
 use raftwright_cli::values::election_timeout;
-use raftwright_cli::{answers, serve_with_api};
 use raftwright_http as http;
 use raftwright_protocol::Address;
 
@@ -138,7 +138,7 @@ fn serve_live_page(
             let button = post(async |headers, line| press_button(events, headers, line).await);
             let routes = Router::new().route("/v1/dev", button);
             let source = http::HttpSource { known: servers, routes, ..http::HttpSource::default() };
-            serve_with_api(vec![listeners], source, output).map(|()| url)
+            api::serve_with_api(vec![listeners], source, output).map(|()| url)
         }
         None => Err(Problem::new(Exit::Io, format!("no free port from {first} on"))),
     };
@@ -148,14 +148,13 @@ fn serve_live_page(
 /// Carries out the request of a button on the live page.
 async fn press_button(events: Sender<DevEvent>, headers: HeaderMap, request: String) -> Response {
     if let Some((status, what)) = http::cross_site_refusal(&headers) {
-        return answers::not_attempted_response(status, &what);
+        return api::not_attempted_response(status, &what);
     }
     match tokio::task::spawn_blocking(move || control::handle_page_request(&request, &events)).await
     {
-        Ok(answer) => answers::json_response(
-            StatusCode::OK,
-            answer.unwrap_or_else(|problem| problem.object()),
-        ),
+        Ok(answer) => {
+            api::json_response(StatusCode::OK, answer.unwrap_or_else(|problem| problem.object()))
+        }
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response(),
     }
 }

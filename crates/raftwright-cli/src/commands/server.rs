@@ -1,7 +1,6 @@
 //! `raft server`, and `-c ... -p ...`.
 
-pub mod answers;
-pub(crate) mod api;
+pub mod api;
 pub(crate) mod args;
 mod invitation;
 mod joining;

@@ -5,8 +5,6 @@
 //! are judged without further requests (`report`), and written for people or programs (`view`),
 //! once or repeatedly (`watch`).
 
-mod advice;
-pub(super) mod missing_leader;
 pub(super) mod report;
 pub(super) mod survey;
 #[cfg(test)]

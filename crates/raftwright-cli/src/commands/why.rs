@@ -5,33 +5,36 @@
 //! requests (`findings`), described (`wording`), and written for people or programs (`view`).
 
 mod findings;
-mod members;
-#[cfg(test)]
-mod tests;
 mod view;
 mod wording;
 
 use raftwright_protocol::Sections;
 use serde_json::json;
 
-use super::status::survey;
+use super::status::survey::survey_servers;
+
+pub use super::status::survey::{NoAnswer, SurveyedServer};
 use crate::client::ClientArgs;
 use crate::context::Context;
 use crate::errors::Problem;
-use crate::output::Format;
+use crate::output::{Format, with_format_version};
 
 pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> {
-    let (config, output) = (&client.load(context)?, &context.output);
-    let heard = survey::survey_servers(config, Sections::DIAGNOSIS)?;
-    let verdict = findings::find_problems(&heard);
-    match output.format {
-        Format::Table => output.write_text(&view::format_findings(&verdict))?,
-        Format::Plain => output.write_text(&view::format_findings_plain(&verdict))?,
-        Format::Json => output.write_text(&view::findings_json_line(&verdict, &heard))?,
-        Format::Jsonl => {
-            let mut findings = verdict.findings.iter();
-            findings.try_for_each(|finding| output.write_line("", json!(finding)))?;
-        }
-    }
-    verdict.problem.map_or(Ok(()), Err)
+    let heard = survey_servers(&client.load(context)?, Sections::DIAGNOSIS)?;
+    let (text, problem) = explain(&heard, context.output.format);
+    context.output.write_text(&text)?;
+    problem.map_or(Ok(()), Err)
+}
+
+/// Returns the output of `raft why` for these answers, and its error if anything is wrong.
+pub fn explain(heard: &[SurveyedServer], format: Format) -> (String, Option<Problem>) {
+    let verdict = findings::find_problems(heard);
+    let line = |finding| with_format_version(json!(finding)).to_string() + "\n";
+    let text = match format {
+        Format::Table => view::format_findings(&verdict),
+        Format::Plain => view::format_findings_plain(&verdict),
+        Format::Json => view::findings_json_line(&verdict, heard),
+        Format::Jsonl => verdict.findings.iter().map(line).collect(),
+    };
+    (text, verdict.problem)
 }

@@ -25,6 +25,20 @@ pub(crate) fn format_size(bytes: u64) -> String {
     }
 }
 
+/// Formats bytes, with a dash for 0, which means that nothing was measured.
+pub(crate) fn format_size_or_dash(bytes: u64) -> String {
+    let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
+    match units.iter().find(|(shift, _)| bytes >> shift > 0) {
+        Some((shift, unit)) if bytes >> shift < 10 => {
+            let tenths = (bytes >> (shift - 10)) * 10 / 1024;
+            format!("{}.{} {unit}", tenths / 10, tenths % 10)
+        }
+        Some((shift, unit)) => format!("{} {unit}", bytes >> shift),
+        None if bytes == 0 => "-".into(),
+        None => format!("{bytes} B"),
+    }
+}
+
 /// Returns each member's id and address, as in `n1 :9990`.
 pub(crate) fn format_members(membership: &Membership) -> Vec<String> {
     let name = |id: &NodeId, address: &str| {

@@ -7,7 +7,7 @@ use axum::body::Bytes;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{Html, Response};
 use axum::routing::{get, post};
-use raftwright_cli::answers::{json_response, not_attempted_response};
+use raftwright_cli::api::{json_response, not_attempted_response};
 use raftwright_http::{HttpListeners, check_host, cross_site_refusal, page_file};
 use serde_json::Value;
 use tokio::runtime::Builder;

@@ -6,25 +6,26 @@ use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
 use axum::extract::{Request, State};
-use axum::http::StatusCode;
-use axum::response::Response;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Router};
 use raftwright::client::{Client, ClientOptions};
 use raftwright::{Admin, Node, UserId};
 use raftwright_http::{HttpListeners, HttpSource, answer_within, cross_site_refusal};
-use raftwright_protocol::Address;
+use raftwright_protocol::client_core::ClientError;
+use raftwright_protocol::{Address, Outcome, Reason};
 use raftwright_store::Store;
+use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::answers;
 use crate::commands::append::append_result_json;
 use crate::commands::member::members_object;
 use crate::commands::status::member_object;
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
-use crate::output::Printer;
+use crate::output::{Printer, with_format_version};
 use crate::values::join_addresses;
 
 /// Maximum time for a read.
@@ -96,16 +97,16 @@ fn routes(source: &HttpSource<'_>) -> io::Result<Router> {
 
 async fn get_status(own: &Address, State(api): State<Arc<Api>>) -> Response {
     match answer_within(READ_TIMEOUT, api.node.status()).await {
-        Ok(status) => answers::json_response(StatusCode::OK, member_object(own, status)),
-        Err(error) => answers::failed_request_response(&error, READ, &api.asked),
+        Ok(status) => json_response(StatusCode::OK, member_object(own, status)),
+        Err(error) => failed_request_response(&error, READ, &api.asked),
     }
 }
 
 async fn get_members(State(api): State<Arc<Api>>) -> Response {
     // The error after the first timeout says why there is no leader.
     match answer_within(2 * READ_TIMEOUT, api.node.members()).await {
-        Ok(view) => answers::json_response(StatusCode::OK, members_object(&view)),
-        Err(error) => answers::failed_request_response(&error, READ, &api.asked),
+        Ok(view) => json_response(StatusCode::OK, members_object(&view)),
+        Err(error) => failed_request_response(&error, READ, &api.asked),
     }
 }
 
@@ -116,11 +117,11 @@ async fn post_message(
     request: Request,
 ) -> Response {
     if let Some((status, what)) = cross_site_refusal(request.headers()) {
-        return answers::not_attempted_response(status, &what);
+        return not_attempted_response(status, &what);
     }
     let Ok(_place) = timeout(MESSAGE_TIMEOUT, api.room.acquire()).await else {
         let what = format!("{MESSAGES_MAX} other messages are still in progress; nothing was sent");
-        return answers::not_attempted_response(StatusCode::SERVICE_UNAVAILABLE, &what);
+        return not_attempted_response(StatusCode::SERVICE_UNAVAILABLE, &what);
     };
     let message = match read_message_body(request.into_body()).await {
         Ok(message) => message,
@@ -132,20 +133,99 @@ async fn post_message(
         Writer::Client(client) => client.write(command),
     };
     match written.await {
-        Ok(written) => answers::json_response(StatusCode::OK, append_result_json(&written)),
-        Err(error) => answers::failed_request_response(&error, "appended", &api.asked),
+        Ok(written) => json_response(StatusCode::OK, append_result_json(&written)),
+        Err(error) => failed_request_response(&error, "appended", &api.asked),
     }
 }
 
 async fn read_message_body(body: Body) -> Result<bytes::Bytes, Box<Response>> {
     match timeout(MESSAGE_TIMEOUT, to_bytes(body, MESSAGE_BYTES_MAX)).await {
         Ok(Ok(message)) if !message.is_empty() => Ok(message),
-        Ok(Ok(_)) => Err(Box::new(answers::invalid_size_response(0, MESSAGE_BYTES_MAX))),
+        Ok(Ok(_)) => Err(Box::new(invalid_size_response(0, MESSAGE_BYTES_MAX))),
         // Too large, or the connection broke: then the response is not read.
-        Ok(Err(_)) => Err(Box::new(answers::invalid_size_response(usize::MAX, MESSAGE_BYTES_MAX))),
+        Ok(Err(_)) => Err(Box::new(invalid_size_response(usize::MAX, MESSAGE_BYTES_MAX))),
         Err(_) => {
             let what = "the message did not arrive in time; nothing was sent";
-            Err(Box::new(answers::not_attempted_response(StatusCode::REQUEST_TIMEOUT, what)))
+            Err(Box::new(not_attempted_response(StatusCode::REQUEST_TIMEOUT, what)))
+        }
+    }
+}
+
+/// Returns an HTTP response with a JSON object and the version of its format.
+pub fn json_response(status: StatusCode, object: Value) -> Response {
+    let text = with_format_version(object).to_string() + "\n";
+    (status, [(header::CONTENT_TYPE, "application/json")], text).into_response()
+}
+
+/// Returns the HTTP response to a request that the server did not attempt.
+pub fn not_attempted_response(status: StatusCode, what: &str) -> Response {
+    error_response(status, &Problem::usage(what), None)
+}
+
+/// Returns the HTTP response to a failed client request, with its outcome. `action` is the
+/// request's effect.
+fn failed_request_response(error: &ClientError, action: &str, own: &str) -> Response {
+    let problem = Problem::of_request(error, action, own);
+    let reason = error.reason.as_ref();
+    error_response(http_status_of_error(error), &problem, reason.map(Reason::code))
+}
+
+/// Returns an HTTP response with an error. `reason` is the code of the reason why a server refused.
+fn error_response(status: StatusCode, problem: &Problem, reason: Option<&str>) -> Response {
+    let mut document = problem.object();
+    document["error"]["reason"] = reason.into();
+    json_response(status, document)
+}
+
+/// Returns the HTTP status code for a failed client request. It depends on the outcome first,
+/// because an unknown outcome must not look like a refusal.
+fn http_status_of_error(error: &ClientError) -> StatusCode {
+    match (error.outcome, &error.reason) {
+        (Outcome::Unknown, _) => StatusCode::GATEWAY_TIMEOUT,
+        (Outcome::NotSent, _) => StatusCode::SERVICE_UNAVAILABLE,
+        (Outcome::NotApplied, Some(Reason::TooLarge { .. })) => StatusCode::PAYLOAD_TOO_LARGE,
+        (Outcome::NotApplied, Some(Reason::DiskFull | Reason::Full { .. })) => {
+            StatusCode::INSUFFICIENT_STORAGE
+        }
+        (Outcome::NotApplied, Some(reason)) if reason.retryable() => {
+            StatusCode::SERVICE_UNAVAILABLE
+        }
+        (Outcome::NotApplied, _) => StatusCode::CONFLICT,
+    }
+}
+
+/// Returns the HTTP response to a message that is empty or too large.
+fn invalid_size_response(size: usize, limit: usize) -> Response {
+    if size == 0 {
+        let what = "the message is empty: it needs at least one byte";
+        return not_attempted_response(StatusCode::BAD_REQUEST, what);
+    }
+    let what = format!("the message has more than {limit} bytes");
+    error_response(StatusCode::PAYLOAD_TOO_LARGE, &Problem::new(Exit::Refused, what), None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn error(outcome: Outcome, reason: Option<Reason>) -> ClientError {
+        ClientError { outcome, reason, what: "it failed".into(), request: None }
+    }
+
+    #[test]
+    fn the_status_follows_the_outcome() {
+        let cases = [
+            (Outcome::Unknown, Some(Reason::DiskFull), 504),
+            (Outcome::Unknown, None, 504),
+            (Outcome::NotSent, Some(Reason::NoLeader), 503),
+            (Outcome::NotApplied, Some(Reason::NoLeader), 503),
+            (Outcome::NotApplied, Some(Reason::DiskFull), 507),
+            (Outcome::NotApplied, Some(Reason::TooLarge { limit: 1, size: 2 }), 413),
+            (Outcome::NotApplied, Some(Reason::LastMember), 409),
+        ];
+        for (outcome, reason, status) in cases {
+            let error = error(outcome, reason);
+            assert_eq!(http_status_of_error(&error).as_u16(), status, "{error:?}");
         }
     }
 }

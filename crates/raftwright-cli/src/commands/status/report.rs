@@ -1,15 +1,15 @@
-//! Status report of a cluster, derived from its members' answers. Sends no requests.
+//! Status report of a cluster, derived from its members' answers: the problems, the reason for a missing
+//! leader, and the next step for an operator. Sends no requests.
 
 use raftwright_protocol::{
-    KnownMember, MembershipState, NodeId, NodeStatus, ProblemKind, ServerRole,
+    KnownMember, MembershipState, NodeId, NodeStatus, ProblemKind, ServerRole, SnapshotsView,
 };
 
-use super::advice;
-use super::missing_leader::{explain_missing_leader, join_names};
 use super::survey::{self, NoAnswer, SurveyedServer};
-use super::view::describe_incoming_snapshot;
-use crate::errors::{HOW_TO_JOIN, Problem, replace_command};
+use crate::commands::recover;
+use crate::errors::{HOW_TO_JOIN, Problem, add_command, init_or_join, replace_command};
 use crate::exit::Exit;
+use crate::output::text::format_size_or_dash;
 use crate::values::address;
 
 /// Number of missing entries above which a member is reported as behind.
@@ -100,8 +100,7 @@ impl StatusReport {
         rows.extend(seen.into_iter().map(|seen| {
             ServerRow::new(seen.address.to_string(), seen.answer.map(|report| report.status))
         }));
-        let contact =
-            advice::member_for_changes(&rows, cluster, leader.as_ref().map(|(id, _)| *id));
+        let contact = member_for_changes(&rows, cluster, leader.as_ref().map(|(id, _)| *id));
         let contact = contact.map(str::to_owned);
         for row in &mut rows {
             row.find_issues(cluster, commit, contact.as_deref());
@@ -138,7 +137,7 @@ impl StatusReport {
             (None, ill) => format!("{ill} of {} servers are not well", self.rows.len()),
         };
         let mut problem = Problem::failed_check(Exit::NotFound, what);
-        problem.hint = advice::first_step_hint(self);
+        problem.hint = first_step_hint(self);
         Some(problem)
     }
 
@@ -148,13 +147,13 @@ impl StatusReport {
         let mut issues = self.rows.iter().flat_map(|row| &row.issues);
         if issues.any(|issue| issue.kind == IssueKind::TwoClusters) {
             let what = "two clusters claim one address, and both may accept writes";
-            return Some(Problem::failed_check(Exit::NotFound, what).hint(advice::END_ONE_CLUSTER));
+            return Some(Problem::failed_check(Exit::NotFound, what).hint(END_ONE_CLUSTER));
         }
         let denied: Vec<&ServerRow> = self.rows.iter().filter(|row| row.is_denied()).collect();
         let is_answered = self.rows.iter().any(|row| row.answer.is_ok());
         if !denied.is_empty() {
             let what = format!("access denied by {}", join_names(&denied));
-            let hint = advice::hint_after_denial(is_answered);
+            let hint = hint_after_denial(is_answered);
             return Some(Problem::failed_check(Exit::Denied, what).hint(hint));
         }
         let what = match self.cluster {
@@ -163,7 +162,7 @@ impl StatusReport {
             Some(_) => return None,
         };
         let mut problem = Problem::failed_check(Exit::NotFound, what);
-        problem.hint = advice::first_step_hint(self);
+        problem.hint = first_step_hint(self);
         Some(problem)
     }
 }
@@ -188,6 +187,13 @@ impl ServerRow {
     pub(in crate::commands) fn is_member(&self, cluster: Option<u128>) -> bool {
         let member = |status: &NodeStatus| is_member_of_cluster(status, cluster);
         self.answer.as_ref().is_ok_and(member)
+    }
+
+    /// Returns `true` for a member that answers with a new data directory, so that its stored data
+    /// is missing.
+    pub(in crate::commands) fn is_emptied(&self) -> bool {
+        let is_new = |status: &NodeStatus| status.membership_state == MembershipState::New;
+        self.id.is_some() && self.voter.is_some() && self.answer.as_ref().is_ok_and(is_new)
     }
 
     /// Returns `true` if the server runs, and does not let this client in.
@@ -344,4 +350,267 @@ fn latest_members(seen: &[SurveyedServer], cluster: Option<u128>) -> Vec<KnownMe
 fn known_leader(seen: &[SurveyedServer], cluster: Option<u128>) -> Option<(NodeId, String)> {
     let knowing = member_answers(seen, cluster).filter(|status| status.leader.is_some());
     knowing.max_by_key(|status| status.term)?.leader.clone()
+}
+
+/// Describes how much of a snapshot this server has received, if it is receiving one.
+pub(in crate::commands) fn describe_incoming_snapshot(view: &SnapshotsView) -> Option<String> {
+    let transfer = view.transfers.iter().find(|transfer| !transfer.outgoing)?;
+    let percent = transfer.done * 100 / transfer.bytes.max(1);
+    Some(format!(
+        "it has received {percent}% of a snapshot of {}",
+        format_size_or_dash(transfer.bytes)
+    ))
+}
+
+/// Explains in one line why the cluster has no leader. `rows` are all servers of the status report.
+fn explain_missing_leader(rows: &[ServerRow], cluster: Option<u128>) -> String {
+    explain_missing_majority(rows, cluster).unwrap_or_else(|| describe_undecided(rows, cluster))
+}
+
+/// Returns the reason why no leader can be elected. Returns `None` if enough voters answer.
+pub(in crate::commands) fn explain_missing_majority(
+    rows: &[ServerRow],
+    cluster: Option<u128>,
+) -> Option<String> {
+    let denied: Vec<&ServerRow> = rows.iter().filter(|row| row.is_denied()).collect();
+    if !denied.is_empty() {
+        let by = join_names(&denied);
+        return Some(format!("the state of the cluster is unknown: access denied by {by}"));
+    }
+    if rows.iter().all(|row| row.answer.is_err()) {
+        return Some("no leader is known: no server answers".into());
+    }
+    if cluster.is_none() {
+        return Some(describe_no_cluster(rows));
+    }
+    if rows.iter().all(|row| row.voter.is_none()) {
+        let why = "no leader is known: the servers that answer were removed from the cluster; \
+                   contact a member";
+        return Some(why.into());
+    }
+    let [old, new]: [fn(VotingRights) -> bool; 2] = [|vote| vote.old, |vote| vote.new];
+    if !rows.iter().any(|row| row.voter.is_some_and(old)) {
+        return describe_missing_majority("", rows, cluster, new);
+    }
+    // Both halves of a joint configuration have to elect.
+    describe_missing_majority("old ", rows, cluster, old)
+        .or_else(|| describe_missing_majority("new ", rows, cluster, new))
+}
+
+/// Describes the voters that do not answer, if fewer answer than are needed for a majority.
+fn describe_missing_majority(
+    name: &str,
+    rows: &[ServerRow],
+    cluster: Option<u128>,
+    half: fn(VotingRights) -> bool,
+) -> Option<String> {
+    let voters = || rows.iter().filter(|row| row.voter.is_some_and(half));
+    let (count, needed) = (voters().count(), voters().count() / 2 + 1);
+    let (there, absent): (Vec<&ServerRow>, Vec<&ServerRow>) =
+        voters().partition(|row| row.is_member(cluster));
+    let (emptied, silent): (Vec<&ServerRow>, Vec<&ServerRow>) =
+        absent.into_iter().partition(|row| row.is_emptied());
+    let verb = |rows: &[&ServerRow], one, many| if rows.len() == 1 { one } else { many };
+    let silent = (!silent.is_empty())
+        .then(|| format!("{} {} not answer", join_names(&silent), verb(&silent, "does", "do")));
+    let emptied = (!emptied.is_empty()).then(|| {
+        format!("{} {} lost all data", join_names(&emptied), verb(&emptied, "has", "have"))
+    });
+    (there.len() < needed).then(|| {
+        format!(
+            "no leader: {needed} of {count} {name}voters {} needed, but {}; {}",
+            if needed == 1 { "is" } else { "are" },
+            match there.len() {
+                0 => "none is available".into(),
+                1 => format!("only {} is available", join_names(&there)),
+                _ => format!("only {} are available", join_names(&there)),
+            },
+            [silent, emptied].into_iter().flatten().collect::<Vec<_>>().join("; "),
+        )
+    })
+}
+
+/// Describes a cluster without a leader in which enough voters answer.
+fn describe_undecided(rows: &[ServerRow], cluster: Option<u128>) -> String {
+    let voters = rows.iter().filter(|row| row.voter.is_some_and(|vote| vote.new || vote.old));
+    let (count, there) = (voters.clone().count(), voters.filter(|row| row.is_member(cluster)));
+    format!(
+        "no leader, although {} of {count} voters answer: an election is in progress, or the \
+         voters cannot reach each other; try again in a moment",
+        there.count()
+    )
+}
+
+/// Describes the situation if no server that answers belongs to a cluster.
+fn describe_no_cluster(rows: &[ServerRow]) -> String {
+    let initial_members = || rows.iter().filter(|row| row.voter.is_some());
+    let is_new = |row: &&ServerRow| {
+        row.answer.as_ref().is_ok_and(|status| status.membership_state == MembershipState::New)
+    };
+    let all: Vec<&ServerRow> = initial_members().collect();
+    if rows.iter().any(|row| row.answer.as_ref().is_ok_and(|status| status.awaits_init)) {
+        return "no cluster: the servers that answer wait to join one, or for raft init".into();
+    }
+    if all.is_empty() {
+        return "no cluster: the servers that answer wait to be added to one, or were removed from \
+                it"
+        .into();
+    }
+    let absent: Vec<&ServerRow> = initial_members().filter(|row| !is_new(row)).collect();
+    let bootstrap = format!("no cluster yet: {} must all run to create it", join_names(&all));
+    match absent.len() {
+        0 => format!("{bootstrap}; all answer, try again in a moment"),
+        1 => format!("{bootstrap}; {} does not answer", join_names(&absent)),
+        _ => format!("{bootstrap}; {} do not answer", join_names(&absent)),
+    }
+}
+
+fn join_names(rows: &[&ServerRow]) -> String {
+    join_words(&rows.iter().map(|row| row.address.as_str()).collect::<Vec<_>>())
+}
+
+/// Joins words, as in `a, b and c`.
+pub(in crate::commands) fn join_words(words: &[&str]) -> String {
+    match words {
+        [] => String::new(),
+        [only] => (*only).into(),
+        [first @ .., last] => format!("{} and {last}", first.join(", ")),
+    }
+}
+
+/// Next step if two clusters claim one address.
+const END_ONE_CLUSTER: &str = "decide which cluster has the right data, and stop all \
+    servers of the other one now. Keep their directories, move their secret files away if they \
+    differ, start them with empty directories, and run raft status again";
+
+/// Returns the next step if servers deny access. `is_answered` is `true` if others allow it.
+fn hint_after_denial(is_answered: bool) -> String {
+    let login = "log in: run raft join-token on the machine of a server, then raft login TOKEN here. \
+                 Or use a login with more rights";
+    match is_answered {
+        true => format!(
+            "{login}. If the login is right, those servers have another secret: read their output"
+        ),
+        false => login.into(),
+    }
+}
+
+/// Returns the member that should receive a membership change: the leader if it answers, otherwise
+/// another member that answers. Returns `None` without a majority, because then no change is
+/// possible.
+fn member_for_changes(
+    rows: &[ServerRow],
+    cluster: Option<u128>,
+    leader: Option<NodeId>,
+) -> Option<&str> {
+    let answering = || rows.iter().filter(|row| row.voter.is_some() && row.is_member(cluster));
+    // A leader has a majority, even if this machine cannot reach the others.
+    if leader.is_none() && !has_majority(rows, |row| row.is_member(cluster)) {
+        return None;
+    }
+    let leads = |row: &&ServerRow| leader.is_some() && row.id == leader;
+    answering().find(leads).or_else(|| answering().next()).map(|row| row.address.as_str())
+}
+
+/// Returns the first step to fix the problems that `raft status` reports.
+fn first_step_hint(report: &StatusReport) -> Option<String> {
+    let StatusReport { rows, cluster, leader, .. } = report;
+    let has = |row: &&ServerRow, kind| row.issues.iter().any(|issue| issue.kind == kind);
+    let contact = member_for_changes(rows, *cluster, leader.as_ref().map(|(id, _)| *id));
+    if cluster.is_some() && contact.is_none() {
+        return hint_without_majority(report);
+    }
+    let silent: Vec<&str> = addresses(rows.iter().filter(|row| has(row, IssueKind::Silent)));
+    if !silent.is_empty() {
+        return Some(describe_start_servers(&silent));
+    }
+    let outside = |row: &&ServerRow| has(row, IssueKind::New) || has(row, IssueKind::Removed);
+    let row = rows.iter().find(outside)?;
+    if cluster.is_none() && row.answer.as_ref().is_ok_and(|status| status.awaits_init) {
+        // Another of these servers may belong to a cluster that exists.
+        let is_claimed = rows.iter().any(|row| has(&row, IssueKind::Foreign));
+        return (!is_claimed).then(|| init_or_join(&row.address));
+    }
+    Some(format!("to add {}: {}", row.address, add_command(&row.address, contact?)))
+}
+
+/// Returns the next step if no majority of the voters answers. Voters that are only down have to be
+/// started. If their data is lost for good, the remaining member with the newest log starts a new
+/// cluster.
+fn hint_without_majority(report: &StatusReport) -> Option<String> {
+    let StatusReport { rows, cluster, .. } = report;
+    let voters = || rows.iter().filter(|row| row.voter.is_some_and(|vote| vote.new || vote.old));
+    let silent = addresses(voters().filter(|row| row.answer.is_err()));
+    let emptied = addresses(voters().filter(|row| row.is_emptied()));
+    let left = voters().filter(|row| row.is_member(*cluster));
+    let newest = left.max_by_key(|row| {
+        let last = row.answer.as_ref().map(|status| status.last_log_id).unwrap_or_default();
+        (last.term, last.index)
+    });
+    let Some((row, status)) = newest.and_then(|row| Some((row, row.answer.as_ref().ok()?))) else {
+        return (!silent.is_empty()).then(|| describe_start_servers(&silent));
+    };
+    let others = addresses(voters().filter(|other| other.address != row.address));
+    let recover = describe_recovery(&row.address, status, &others);
+    if has_majority(rows, |row| row.is_member(*cluster) || row.answer.is_err()) {
+        let disks = if silent.len() == 1 { "its disk is" } else { "their disks are" };
+        return Some(format!(
+            "{}. Only if {disks} permanently lost: {recover}",
+            describe_start_servers(&silent)
+        ));
+    }
+    if emptied.is_empty() {
+        return None;
+    }
+    let first = match silent.as_slice() {
+        [] => String::new(),
+        silent => {
+            format!(
+                " First {}, and try again, because the newest log counts.",
+                describe_start_servers(silent)
+            )
+        }
+    };
+    let (count, all) = (emptied.len(), voters().count());
+    let (have, disks) =
+        if count == 1 { ("has", "its old disk is") } else { ("have", "their old disks are") };
+    Some(format!(
+        "{count} of {all} members {have} lost their data.{first} If {disks} permanently lost: \
+         {recover}"
+    ))
+}
+
+/// Describes how to start a new cluster from the data of one member.
+fn describe_recovery(own: &str, status: &NodeStatus, others: &[&str]) -> String {
+    let recover = match status.stats.data_dir.as_str() {
+        // A node in another program may not report its directory.
+        "" => "run `raft recover` on its data directory".to_owned(),
+        dir => format!("run `{}` on its machine", recover::recover_command_line(dir)),
+    };
+    let add = |other: &&str| format!("`raft member add '{other}' --endpoints '{own}'`");
+    let add: Vec<String> = others.iter().map(add).collect();
+    format!(
+        "stop {own}, {recover}, start it again, then add the others, with empty directories: {}",
+        add.join(", ")
+    )
+}
+
+fn describe_start_servers(silent: &[&str]) -> String {
+    let them = if silent.len() == 1 { "it" } else { "them" };
+    format!("start {}, or check the network to {them}", join_words(silent))
+}
+
+fn addresses<'a>(rows: impl Iterator<Item = &'a ServerRow>) -> Vec<&'a str> {
+    rows.map(|row| row.address.as_str()).collect()
+}
+
+/// Returns `true` if a majority of the voters fulfils `is_there`. A joint configuration needs a
+/// majority in both halves.
+fn has_majority(rows: &[ServerRow], is_there: impl Fn(&ServerRow) -> bool) -> bool {
+    let halves: [fn(VotingRights) -> bool; 2] = [|vote| vote.new, |vote| vote.old];
+    halves.iter().all(|half| {
+        let voters = || rows.iter().filter(|row| row.voter.is_some_and(half));
+        let count = voters().count();
+        count == 0 || voters().filter(|row| is_there(row)).count() > count / 2
+    })
 }

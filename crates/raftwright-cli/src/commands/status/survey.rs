@@ -21,14 +21,16 @@ const ROUNDS_MAX: usize = 4;
 
 /// A server whose status was requested, with its answer or the error instead of one.
 #[derive(Clone, Debug)]
-pub(in crate::commands) struct SurveyedServer {
-    pub(in crate::commands) address: Address,
-    pub(in crate::commands) answer: Result<ServerReport, NoAnswer>,
+pub struct SurveyedServer {
+    /// Address at which it was asked.
+    pub address: Address,
+    /// Its report.
+    pub answer: Result<ServerReport, NoAnswer>,
 }
 
 /// Reason why a server did not give its status.
 #[derive(Clone, Debug)]
-pub(in crate::commands) struct NoAnswer {
+pub struct NoAnswer {
     pub(in crate::commands) what: String,
     /// The server runs, and does not let this user or machine in.
     pub(in crate::commands) is_denied: bool,
@@ -36,7 +38,7 @@ pub(in crate::commands) struct NoAnswer {
 
 impl NoAnswer {
     /// Creates the error for a server that was not reached.
-    pub(in crate::commands) fn silence(what: impl Into<String>) -> Self {
+    pub fn silence(what: impl Into<String>) -> Self {
         Self { what: what.into(), is_denied: false }
     }
 }

@@ -1,10 +1,11 @@
 //! Output of the status report: a table and lines for people, one document for programs.
 
 use anstyle::{AnsiColor, Style};
-use raftwright_protocol::{Index, MembershipState, NodeStatus, ServerRole, SnapshotsView};
+use raftwright_protocol::{Index, MembershipState, NodeStatus, ServerRole};
 use serde_json::{Map, Value, json};
 
 use super::report::{IssueKind, ServerRow, StatusReport};
+use crate::output::text::format_size_or_dash;
 use crate::output::{Table, with_format_version};
 
 const HEADINGS: [&str; 13] = [
@@ -124,20 +125,6 @@ fn format_duration(micros: u64) -> String {
     }
 }
 
-/// Formats bytes, with a dash for 0, which means that nothing was measured.
-pub(in crate::commands) fn format_size_or_dash(bytes: u64) -> String {
-    let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
-    match units.iter().find(|(shift, _)| bytes >> shift > 0) {
-        Some((shift, unit)) if bytes >> shift < 10 => {
-            let tenths = (bytes >> (shift - 10)) * 10 / 1024;
-            format!("{}.{} {unit}", tenths / 10, tenths % 10)
-        }
-        Some((shift, unit)) => format!("{} {unit}", bytes >> shift),
-        None if bytes == 0 => "-".into(),
-        None => format!("{bytes} B"),
-    }
-}
-
 /// Returns the report of `raft status` as one line of JSON.
 pub(super) fn report_json_line(report: &StatusReport) -> String {
     with_format_version(report_object(report)).to_string() + "\n"
@@ -187,14 +174,4 @@ pub(in crate::commands) fn status_object(status: Option<&NodeStatus>, more: Valu
     // The document that contains this object lists the members.
     object.remove("members");
     object.into()
-}
-
-/// Describes how much of a snapshot this server has received, if it is receiving one.
-pub(in crate::commands) fn describe_incoming_snapshot(view: &SnapshotsView) -> Option<String> {
-    let transfer = view.transfers.iter().find(|transfer| !transfer.outgoing)?;
-    let percent = transfer.done * 100 / transfer.bytes.max(1);
-    Some(format!(
-        "it has received {percent}% of a snapshot of {}",
-        format_size_or_dash(transfer.bytes)
-    ))
 }

@@ -1,6 +1,5 @@
 //! Repeated status reports: in place on a terminal, otherwise one document after the other.
 
-use raftwright_protocol::Sections;
 use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::Duration;
@@ -8,6 +7,7 @@ use std::{env, process};
 
 use anstream::adapter::strip_str;
 use anstream::{AutoStream, ColorChoice};
+use raftwright_protocol::Sections;
 
 use super::report::StatusReport;
 use super::{survey, view};

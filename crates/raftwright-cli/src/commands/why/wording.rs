@@ -6,7 +6,7 @@ use raftwright_protocol::diagnosis::{
     StateAtRefusal, VoteRefusal,
 };
 
-use super::members::format_size;
+use crate::output::text::format_size_or_dash;
 
 /// Describes a request that a server refused, as in `refused to vote for :9991 in term 7: its log
 /// ends at 12@3, ...`.
@@ -127,4 +127,9 @@ pub(super) fn format_span(ms: u64) -> String {
         seconds @ 7_200..172_800 => format!("{} h", seconds / 3_600),
         seconds => format!("{} d", seconds / 86_400),
     }
+}
+
+/// Formats a number of bytes as `raft status` does.
+fn format_size(count: u64) -> String {
+    if count == 0 { "0 B".into() } else { format_size_or_dash(count) }
 }

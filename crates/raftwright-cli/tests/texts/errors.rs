@@ -1,7 +1,7 @@
 //! Tests of all error messages of the program. They are in one table, `errors.txt`, so that a
 //! changed text can be compared with the others.
 //!
-//! `UPDATE_GOLDENFILES=1 cargo test -p raftwright-cli --test errors` writes the table again.
+//! `UPDATE_GOLDENFILES=1 cargo test -p raftwright-cli errors` writes the table again.
 
 use std::fmt::Write;
 use std::{fs, io};
@@ -17,7 +17,7 @@ use raftwright_protocol::{Index, InitObstacle, Reason, RequestName, RequestToken
 use raftwright_store::Store;
 use serde_json::json;
 
-const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/errors.txt");
+const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/texts/errors.txt");
 const ENDPOINTS: &str = ":9990,:9991";
 
 /// Returns one example of each reason for which a server refuses a request. A new reason does not

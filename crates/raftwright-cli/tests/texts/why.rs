@@ -1,11 +1,15 @@
 //! Tests of the texts that follow from the servers' answers. All situations and their texts are in
-//! one table, `tests/why.txt`, so that a changed text can be compared with the others.
+//! one table, `why.txt`, so that a changed text can be compared with the others.
 //!
 //! `UPDATE_GOLDENFILES=1 cargo test -p raftwright-cli why` writes the table again.
 
 use std::fmt::Write as _;
 use std::{env, fs};
 
+use raftwright_cli::errors::Problem;
+use raftwright_cli::exit::Exit;
+use raftwright_cli::output::Format;
+use raftwright_cli::why::{NoAnswer, SurveyedServer, explain};
 use raftwright_protocol::diagnosis::{
     AppendResult, Asked, ChangeView, PastRefusal, PeerView, RefusedItem, RefusedRequest,
     RequestVote, StateAtRefusal, VoteRefusal,
@@ -17,12 +21,7 @@ use raftwright_protocol::{
 };
 use serde_json::Value;
 
-use super::findings::{ClusterFindings, find_problems};
-use super::view;
-use crate::commands::status::survey::{NoAnswer, SurveyedServer};
-use crate::exit::Exit;
-
-const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/why.txt");
+const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/texts/why.txt");
 
 const HANGS: &str = "a write to the log has been under way for 4.2 s";
 
@@ -381,10 +380,10 @@ fn all_test_clusters() -> Vec<(&'static str, Heard)> {
 fn what_a_person_reads() {
     let mut table = String::new();
     for (name, heard) in all_test_clusters() {
-        let verdict = find_problems(&heard);
-        writeln!(table, "# {name}: exit {}", exit_code_of(&verdict)).expect("written");
-        table.push_str(&view::format_findings(&verdict));
-        if let Some(problem) = &verdict.problem {
+        let (text, problem) = explain(&heard, Format::Table);
+        writeln!(table, "# {name}: exit {}", exit_code_of(problem.as_ref())).expect("written");
+        table.push_str(&text);
+        if let Some(problem) = &problem {
             writeln!(table, "error: {}", problem.what).expect("written");
             let hint = problem.hint.as_ref().map(|hint| format!("hint: {hint}\n"));
             table.push_str(&hint.unwrap_or_default());
@@ -398,34 +397,39 @@ fn what_a_person_reads() {
     assert!(table == golden, "{GOLDEN} says otherwise; look at the difference:\n{table}");
 }
 
-fn exit_code_of(verdict: &ClusterFindings) -> u8 {
-    verdict.problem.as_ref().map_or(0, |problem| problem.exit.code())
+fn exit_code_of(problem: Option<&Problem>) -> u8 {
+    problem.map_or(0, |problem| problem.exit.code())
 }
 
 /// The findings depend neither on the order of the answers nor on which server is asked first.
 #[test]
 fn the_order_of_the_answers_does_not_matter() {
     for (name, heard) in all_test_clusters() {
-        let mut sorted = finding_texts(&find_problems(&heard));
+        let mut sorted = finding_texts(&heard);
         sorted.sort();
         let mut turned = heard;
         turned.reverse();
-        let mut other = finding_texts(&find_problems(&turned));
+        let mut other = finding_texts(&turned);
         other.sort();
         assert_eq!(sorted, other, "{name}");
     }
 }
 
-fn finding_texts(verdict: &ClusterFindings) -> Vec<String> {
-    verdict.findings.iter().map(|finding| finding.says.clone()).collect()
+fn finding_texts(heard: &[SurveyedServer]) -> Vec<String> {
+    let says = |line| {
+        serde_json::from_str::<Value>(line).expect("JSON")["says"]
+            .as_str()
+            .expect("text")
+            .to_owned()
+    };
+    explain(heard, Format::Jsonl).0.lines().map(says).collect()
 }
 
 #[test]
 fn for_programs() {
     let (_, heard) = clusters_without_leader().swap_remove(3);
-    let verdict = find_problems(&heard);
-    assert_eq!(exit_code_of(&verdict), Exit::NotFound.code());
-    let line = view::findings_json_line(&verdict, &heard);
+    let (line, problem) = explain(&heard, Format::Json);
+    assert_eq!(exit_code_of(problem.as_ref()), Exit::NotFound.code());
     let document: Value = serde_json::from_str(&line).expect("one line of JSON");
     assert_eq!((&document["v"], &document["healthy"]), (&1.into(), &false.into()));
     assert_eq!(document["findings"][0]["about"], "leader");
@@ -436,6 +440,6 @@ fn for_programs() {
         (&2.into(), &7.into(), &12.into(), &4.into())
     );
     assert_eq!(document["servers"][2]["error"], "nobody listens there");
-    let plain = view::format_findings_plain(&verdict);
+    let (plain, _) = explain(&heard, Format::Plain);
     assert!(plain.starts_with("leader\t\t\t\tno leader: :9990 refused to vote"), "{plain}");
 }
