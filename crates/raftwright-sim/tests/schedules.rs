@@ -50,7 +50,7 @@ fn every_schedule_causes_its_faults_and_enough_events() {
                 "newcomer dies",
                 "retire",
                 "socket full",
-                "unknown_peer",
+                "unknown peer",
             ],
             Schedule::IsolateOne => &["half-open", "partition: one alone", "partition: one deaf"],
             Schedule::Bridge => &["partition: bridge"],

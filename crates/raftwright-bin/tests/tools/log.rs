@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use serde_json::Value;
@@ -181,6 +182,10 @@ fn the_data_of_a_development_version_is_refused_and_not_changed() {
     let scene = Scene::new();
     copy_dir(&kept("v1"), &scene.path("d"));
     fs::copy(kept("v1.snapshot"), scene.path("backup")).expect("copied");
+    // Git does not store the modes.
+    for (name, mode) in [("d", 0o700), ("d/NODE", 0o600), ("backup", 0o600)] {
+        fs::set_permissions(scene.path(name), fs::Permissions::from_mode(mode)).expect("set");
+    }
     for (file, line) in [
         ("NODE", "server --listen :1 --data-dir d"),
         ("NODE", "log verify d"),

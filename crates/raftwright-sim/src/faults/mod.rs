@@ -207,7 +207,7 @@ impl FaultKind {
             Self::Snap => "connection breaks",
             Self::Stall => "socket full",
             Self::ClientEnds => "client ends",
-            Self::UnknownPeer => "unknown_peer",
+            Self::UnknownPeer => "unknown peer",
             Self::NewcomerDies => "newcomer dies",
             Self::LeaverLeads => "leaver leads",
             Self::Overlap => "snapshot overlaps",

@@ -126,7 +126,7 @@ impl Cluster {
                 for frame in frames {
                     if !matches!(frame, Frame::Refused(_)) {
                         let what = format!("an unknown peer is not refused, but told {frame:?}");
-                        self.world.checkers.fail("unknown_peers", what);
+                        self.world.checkers.fail("unknown peers", what);
                     }
                 }
             }

@@ -161,7 +161,7 @@ impl World {
         let (purpose, place) = match actor {
             Participant::Host(host) => ("host", host),
             Participant::Client(client) => ("client", client),
-            Participant::UnknownPeer(number) => ("unknown_peer", number as usize),
+            Participant::UnknownPeer(number) => ("unknown peer", number as usize),
         };
         let own = self.random_streams.get(&Some(actor)).cloned();
         let own = own.unwrap_or_else(|| random_stream(self.plan.seed, purpose, place as u64));

@@ -152,7 +152,7 @@ pub(super) const ALL: &[Mutant] = &[
         what: "members compare only the number of starts, so they accept a copy of a data \
                directory that was started often enough",
         escaped: "restored backups and cloned disks, which go unnoticed",
-        caught_by: "unknown_peers",
+        caught_by: "unknown peers",
         edits: &[Edit {
             file: "raftwright-protocol/src/handshake/earlier_starts.rs",
             find: "            Some(false) => Err(HelloReason::Copied { start: seen.epoch }),",
@@ -200,7 +200,7 @@ pub(super) const ALL: &[Mutant] = &[
         name: "key-not-compared",
         what: "a server may name any data directory, whether or not it has the key",
         escaped: "invented for this project",
-        caught_by: "unknown_peers",
+        caught_by: "unknown peers",
         edits: &[Edit {
             file: CREDENTIAL,
             find: "!has_key(incarnation) || self.key == Some(incarnation)",
