@@ -50,7 +50,7 @@ impl LogReader {
                 Err(_) => break,
                 Ok(body) => body,
             };
-            let done = self.take_entries(&at, &body, (next, last), &mut bytes_left, &mut range)?;
+            let done = self.take_entries(&at, &body, next, last, &mut bytes_left, &mut range)?;
             next = Index(first.0 + range.entries.len() as u64);
             if done {
                 break;
@@ -76,7 +76,8 @@ impl LogReader {
         &self,
         at: &BlockLocation,
         body: &Bytes,
-        (first, last): (Index, Index),
+        first: Index,
+        last: Index,
         bytes_left: &mut u64,
         range: &mut LogRange,
     ) -> Result<bool, ReadError> {

@@ -298,7 +298,7 @@ impl Cluster {
             ScheduledEvent::Written { .. } => process.complete_log_write(&mut self.world),
             ScheduledEvent::LogTimer { .. } => process.run_log_thread(&mut self.world),
             ScheduledEvent::Read { request, first, last, bytes_max, .. } => {
-                process.read_log(&mut self.world, request, (first, last, bytes_max));
+                process.read_log(&mut self.world, request, first, last, bytes_max);
             }
             ScheduledEvent::Snapshot { .. } => process.complete_snapshot_job(&mut self.world),
             ScheduledEvent::Spare { .. } => process.make_spare_segment(&mut self.world),

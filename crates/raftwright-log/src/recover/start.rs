@@ -77,7 +77,7 @@ impl StartupState {
         write_header(&segment, &header, &mut WriteCounters::default())
             .map_err(|source| self.io_error(&segment, "write the header", source))?;
 
-        self.update_catalog_at_start(&shared, &segment, &header, (&handover, &moved));
+        self.update_catalog_at_start(&shared, &segment, &header, &handover, &moved);
         shared.pool().spares.extend(later);
         let (segment_seq, salt) = (header.segment_seq, header.salt);
         let first_segment_seq = header.first_segment_seq;
@@ -253,7 +253,8 @@ impl StartupState {
         shared: &SharedLogState,
         segment: &SegmentFile,
         header: &SegmentHeader,
-        (handover, moved): (&SegmentHandover, &BTreeMap<u64, u64>),
+        handover: &SegmentHandover,
+        moved: &BTreeMap<u64, u64>,
     ) {
         let mut catalog = shared.catalog_mut();
         for (number, segment) in self.found.segments_in_use() {

@@ -290,7 +290,7 @@ impl LogWriter {
         let begin = self.segment.cursor;
         let mut headers = Vec::with_capacity(drafts.len());
         for draft in drafts {
-            let header = draft.header(&self.segment, (self.next_seq, synced_seq), self.chain);
+            let header = draft.header(&self.segment, self.next_seq, synced_seq, self.chain);
             let (bytes, crc) = header.encode(self.segment.cursor);
             headers.push(bytes);
             placed.extend(draft.catalog_changes(&self.segment, &header));
@@ -351,7 +351,7 @@ impl OpenSegment {
 }
 
 impl BlockDraft {
-    fn header(&self, segment: &OpenSegment, (seq, synced): (u64, u64), chain: u32) -> BlockHeader {
+    fn header(&self, segment: &OpenSegment, seq: u64, synced: u64, chain: u32) -> BlockHeader {
         BlockHeader {
             flags: self.flags,
             chain,

@@ -94,14 +94,15 @@ impl Checkers {
         asked: StartedWrite,
         now: Time,
         command: &Bytes,
-        (at, response): (LogId, &Bytes),
+        at: LogId,
+        response: &Bytes,
     ) {
         if std::mem::take(&mut self.is_full) {
             self.probe("written after room came back");
         }
         match &asked.operation {
             HistoryPlace::Message(number) => {
-                self.message_history.append_answered(*number, now, command, (at, response));
+                self.message_history.append_answered(*number, now, command, at, response);
             }
             HistoryPlace::Value(operation) => {
                 let checked = self.values.operation_answered(operation, now, response);
@@ -150,7 +151,8 @@ impl Checkers {
         &mut self,
         client: usize,
         now: Time,
-        (query, consistency): (&Bytes, Consistency),
+        query: &Bytes,
+        consistency: Consistency,
     ) -> Option<StartedRead> {
         let query = Query::decode(query).ok()?;
         if consistency == Consistency::Local {

@@ -145,7 +145,8 @@ impl CommitChecker {
     /// `counts` accepts.
     pub(super) fn are_on_quorum(
         &self,
-        (first, last): (Index, Index),
+        first: Index,
+        last: Index,
         counts: &dyn Fn(usize) -> bool,
         disks: &DiskModels,
     ) -> bool {

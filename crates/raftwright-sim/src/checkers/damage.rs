@@ -347,7 +347,7 @@ impl Checkers {
         let sure = |host: usize| {
             !without.contains(&host) && self.damage.first_forgettable_entry(host).is_none()
         };
-        self.commits.are_on_quorum((first, last), &sure, &self.disks)
+        self.commits.are_on_quorum(first, last, &sure, &self.disks)
     }
 
     /// Records that a client's write was refused because the disk is full.

@@ -75,7 +75,8 @@ impl LeadershipChecker {
     /// is in force in which this member does not vote.
     pub(super) fn check_leader(
         &mut self,
-        (host, me): (usize, NodeId),
+        host: usize,
+        me: NodeId,
         raft: &Raft,
         left_out: bool,
         now: Time,

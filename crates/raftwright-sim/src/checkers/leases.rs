@@ -127,7 +127,8 @@ impl Checkers {
         &mut self,
         host: usize,
         replica: &Replica,
-        (origin, request): (&Origin, &Request),
+        origin: &Origin,
+        request: &Request,
     ) {
         let (checker, raft) = (&mut self.leases, replica.raft());
         let Request::Write { command, .. } = request else { return };
@@ -148,7 +149,7 @@ impl Checkers {
 
     /// Records a step of a replica at this time on its clock, for the time in which leases can be renewed.
     pub fn measure_service(&mut self, host: usize, now: Time, replica: &Replica, ready: &Ready) {
-        let outage = self.leases.service.record_step((host, now), replica, ready);
+        let outage = self.leases.service.record_step(host, now, replica, ready);
         if let Some(probe) = outage.filter(|_| !self.leases.leases.is_empty()) {
             self.observer.count_probe(probe);
         }

@@ -192,12 +192,12 @@ impl MapModel {
             done.push(match op {
                 Op::Put(key, value) => {
                     is_changed = true;
-                    self.put_key(key, value, (next, 0));
+                    self.put_key(key, value, next, 0);
                     Done::Put
                 }
                 Op::Update { key, value: Some(value), lease: Some(lease) } => {
                     is_changed = true;
-                    self.put_key(key, value, (next, *lease));
+                    self.put_key(key, value, next, *lease);
                     Done::Put
                 }
                 Op::Delete(keys) => {
@@ -222,7 +222,7 @@ impl MapModel {
     }
 
     /// Sets the value and the lease of a key in the modelled map.
-    fn put_key(&mut self, key: &Bytes, value: &[u8], (revision, lease): (u64, u64)) {
+    fn put_key(&mut self, key: &Bytes, value: &[u8], revision: u64, lease: u64) {
         let old = self.records_at(&Keys::One(key.clone()), revision).pop();
         let (created, version) =
             old.map_or((revision, 0), |old| (old.create_revision(), old.version()));

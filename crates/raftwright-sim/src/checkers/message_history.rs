@@ -49,7 +49,8 @@ impl MessageHistory {
         operation: usize,
         now: Time,
         command: &Bytes,
-        (at, response): (LogId, &Bytes),
+        at: LogId,
+        response: &Bytes,
     ) {
         // An answer that is not a number counts as zero, which is wrong at every place.
         let count = || str::from_utf8(response).ok().and_then(|text| text.parse().ok());

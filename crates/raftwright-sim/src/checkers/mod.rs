@@ -203,7 +203,8 @@ impl Checkers {
         host: usize,
         me: &MemberIdentity,
         log: &Log,
-        (base, sim_disk): (Option<&Snapshot>, &SimulatedDisk),
+        base: Option<&Snapshot>,
+        sim_disk: &SimulatedDisk,
     ) {
         self.probe("member started");
         self.observer.record_start(host, me.id, log);
@@ -310,7 +311,7 @@ impl Checkers {
         request: &Request,
     ) {
         self.waiting_requests.request_handled(origin);
-        self.write_arrived(host, replica, (origin, request));
+        self.write_arrived(host, replica, origin, request);
     }
 
     /// Records the messages in these frames, which a member handles in this step.
@@ -408,7 +409,8 @@ impl Checkers {
         &mut self,
         host: usize,
         to: NodeId,
-        (message, entries): (&Message, &[Bytes]),
+        message: &Message,
+        entries: &[Bytes],
         raft: &Raft,
     ) {
         let state = self.disks.model_of(host).and_then(|model| model.state.as_ref());
@@ -431,7 +433,7 @@ impl Checkers {
         let (byzantine, disks) = (self.byzantine, &self.disks);
         let lies = |id| byzantine.is_some() && disks.host_of(id) == byzantine;
         let obeyed = self.memberships.used_configuration(host).unwrap_or_else(|| raft.membership());
-        let checked = self.pre_votes.check_sent_message((from, to), message, lies, obeyed);
+        let checked = self.pre_votes.check_sent_message(from, to, message, lies, obeyed);
         self.record_result("pre-vote", checked);
         let checked = self.elections.check_vote(from, to, message);
         self.record_result("election safety", checked);
@@ -470,7 +472,7 @@ impl Checkers {
         let checked = self.memberships.check_used_configuration(host, raft);
         self.record_result("configuration in force", checked);
         let left_out = self.memberships.is_left_out(host, id, raft.commit_index());
-        let checked = self.leadership.check_leader((host, id), raft, left_out, self.now);
+        let checked = self.leadership.check_leader(host, id, raft, left_out, self.now);
         self.record_result("leadership ends", checked);
         self.check_log_start(host, replica);
     }

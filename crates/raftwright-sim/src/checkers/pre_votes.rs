@@ -22,7 +22,8 @@ impl PreVoteChecker {
     /// the step may change it.
     pub(super) fn check_sent_message(
         &mut self,
-        (from, to): (NodeId, NodeId),
+        from: NodeId,
+        to: NodeId,
         message: &Message,
         lies: impl Fn(NodeId) -> bool,
         obeyed: &Membership,

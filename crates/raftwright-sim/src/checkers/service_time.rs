@@ -74,7 +74,8 @@ impl ServiceTime {
     /// serve from now on.
     pub(super) fn record_step(
         &mut self,
-        (host, now): (usize, Time),
+        host: usize,
+        now: Time,
         replica: &Replica,
         ready: &Ready,
     ) -> Option<Probe> {

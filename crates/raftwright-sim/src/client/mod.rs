@@ -143,7 +143,7 @@ impl VirtualClient {
         };
         let read = match &op {
             Op::Send(Request::Read { query, consistency, .. }) => {
-                world.checkers.read_started(self.index, world.now(), (query, *consistency))
+                world.checkers.read_started(self.index, world.now(), query, *consistency)
             }
             _ => None,
         };
@@ -452,7 +452,7 @@ fn report_looked_up_outcome(
     };
     match write_result {
         Some(WriteResult::Applied { at, response }) => {
-            world.checkers.check_acknowledged_write(write, now, command, (*at, response));
+            world.checkers.check_acknowledged_write(write, now, command, *at, response);
         }
         Some(WriteResult::Withdrawn { .. }) => {
             world.checkers.check_failed_write(write, now, command, Outcome::NotApplied);
@@ -492,7 +492,7 @@ fn report_write_result(
     match result {
         Ok(success) => match &success.answer {
             Answer::Written { at, response } => {
-                world.checkers.check_acknowledged_write(asked, now, command, (*at, response));
+                world.checkers.check_acknowledged_write(asked, now, command, *at, response);
             }
             other => world.checkers.fail("conversation", format!("{command:?} -> {other:?}")),
         },

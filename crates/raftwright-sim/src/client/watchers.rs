@@ -225,7 +225,7 @@ impl Watchers {
                 if random.below(4) == 0 {
                     return watch.send_progress(feed, checkers);
                 }
-                match watch.send_changes(selection, (feed, self.format), checkers, state) {
+                match watch.send_changes(selection, feed, self.format, checkers, state) {
                     Ok(()) => return,
                     Err(compacted) if random.below(2) == 0 => WatcherState::Starting(compacted),
                     Err(_) => WatcherState::Listing(first_page(&selection.keys)),
@@ -273,7 +273,8 @@ impl Watch {
     fn send_changes(
         &mut self,
         selection: &Selection,
-        (feed, format): (&RecentChanges, EventFormat),
+        feed: &RecentChanges,
+        format: EventFormat,
         checkers: &mut Checkers,
         StoreState { store, applied, restored_revision }: StoreState<'_>,
     ) -> Result<(), u64> {

@@ -374,7 +374,7 @@ impl DiskState {
         let file = self.files.entry(id).or_default();
         file.write(offset, bytes.clone(), &mut self.random);
         if let Some(mut random) = self.astray.take()
-            && !self.misdirect_last_write((id, offset as u64), &bytes, &mut random)
+            && !self.misdirect_last_write(id, offset as u64, &bytes, &mut random)
         {
             self.astray = Some(random);
         }
@@ -384,7 +384,8 @@ impl DiskState {
     /// `true` if it did.
     fn misdirect_last_write(
         &mut self,
-        (id, offset): (u64, u64),
+        id: u64,
+        offset: u64,
         bytes: &Bytes,
         random: &mut Random,
     ) -> bool {

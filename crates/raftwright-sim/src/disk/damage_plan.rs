@@ -28,7 +28,8 @@ impl DamagePlan {
     #[must_use]
     pub fn draw(
         storage: Storage,
-        (initial_members, joiners): (usize, usize),
+        initial_members: usize,
+        joiners: usize,
         random: &mut Random,
     ) -> Self {
         let count = initial_members + joiners;
@@ -87,7 +88,7 @@ mod tests {
             let mut random = Random::new(seed);
             let (initial_members, joiners) = (1 + seed as usize % 5, seed as usize % 3);
             let damage_plan =
-                DamagePlan::draw(Storage::Tolerated, (initial_members, joiners), &mut random);
+                DamagePlan::draw(Storage::Tolerated, initial_members, joiners, &mut random);
             let stay =
                 (0..initial_members).filter(|host| !damage_plan.may_remove_host(*host)).count();
             sizes.insert(damage_plan.hosts().len());
@@ -101,7 +102,7 @@ mod tests {
 
     #[test]
     fn with_exceeded_storage_any_disk_may_be_damaged() {
-        let damage_plan = DamagePlan::draw(Storage::Exceeded, (2, 1), &mut Random::new(1));
+        let damage_plan = DamagePlan::draw(Storage::Exceeded, 2, 1, &mut Random::new(1));
         assert_eq!(damage_plan.hosts().len(), 3);
         assert!((0..3).all(|host| damage_plan.may_remove_host(host)));
     }

@@ -335,7 +335,7 @@ impl RunSettings {
         let reach = plan.network.unwrap_or(drawn);
         let t = if reach == Reach::Wide { pick(far, WIDE) } else { T };
         let random = &mut random_stream(plan.seed, "settings", 0);
-        let mut settings = Self::random_settings(random, schedule, (reach, t));
+        let mut settings = Self::random_settings(random, schedule, reach, t);
         settings.mixed_versions = random_stream(plan.seed, "versions", 0).below(5) == 0;
         settings.adapt_to_schedule(random);
         if plan.short && plan.length.is_none() {
@@ -394,7 +394,7 @@ impl RunSettings {
     }
 
     /// Draws settings that suit every fault schedule. Some schedules then change some of them.
-    fn random_settings(random: &mut Random, schedule: Schedule, (reach, t): (Reach, u64)) -> Self {
+    fn random_settings(random: &mut Random, schedule: Schedule, reach: Reach, t: u64) -> Self {
         let faults: Vec<FaultKind> = FAULTS
             .into_iter()
             .flat_map(|fault| std::iter::repeat_n(fault, pick(random, [0, 0, 1, 3])))

@@ -51,7 +51,7 @@ impl ReplicaHooks for ReplicaObserver<'_> {
             world.checkers.snapshot_installed(index, at, skipped);
         }
         for OutgoingMessage { to, message, entries } in &ready.messages {
-            world.checkers.check_sent_message(index, *to, (message, entries), raft);
+            world.checkers.check_sent_message(index, *to, message, entries, raft);
         }
         if let Some((_, write)) = &ready.write {
             world.checkers.check_submitted_write(index, write, raft);

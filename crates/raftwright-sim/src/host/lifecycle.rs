@@ -91,9 +91,9 @@ impl ProcessResources {
         }
         record_misdirected_write(world, self.index, &self.sim_disk);
         probe_newest_segment(world, &self.sim_disk);
-        let restored = restore_newest_snapshot(&log, machine).map_err(open_error_from)?;
+        let (machine, damaged) = restore_newest_snapshot(&log, machine).map_err(open_error_from)?;
         self.sim_disk.clear_read_errors();
-        let machine = self.record_recovery(world, restored, &log.recovered.notes);
+        let machine = self.record_recovery(world, machine, damaged, &log.recovered.notes);
         if !settings
             .may_start_member(&me, &log.recovered, machine.restored_snapshot())
             .unwrap_or(false)
@@ -104,8 +104,8 @@ impl ProcessResources {
             me.address = settings.address.to_string();
             self.write_new_address(world, &me)?;
         }
-        let from = (machine.restored_snapshot(), &self.sim_disk);
-        world.checkers.check_started_member(self.index, &me, &log, from);
+        let base = machine.restored_snapshot();
+        world.checkers.check_started_member(self.index, &me, &log, base, &self.sim_disk);
         let start = Start {
             settings,
             config: world.settings.core_config(me.id),
@@ -148,7 +148,8 @@ impl ProcessResources {
     fn record_recovery(
         &mut self,
         world: &mut World,
-        (machine, damaged): (Machine, Vec<Notice>),
+        machine: Machine,
+        damaged: Vec<Notice>,
         at_open: &[String],
     ) -> Machine {
         if !damaged.is_empty() || at_open.iter().any(|note| note.ends_with("; not used")) {
@@ -340,7 +341,9 @@ impl Process {
         &mut self,
         world: &mut World,
         request: u64,
-        (first, last, bytes_max): (Index, Index, u64),
+        first: Index,
+        last: Index,
+        bytes_max: u64,
     ) {
         let Some(workers) = &self.workers else { return };
         let chunk = match workers.reader.read(first, last, bytes_max) {

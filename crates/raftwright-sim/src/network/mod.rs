@@ -276,16 +276,16 @@ impl Network {
         if bytes.len() > 1 && found.random.below(16) == 0 {
             let first = bytes.split_to(1 + found.random.below(bytes.len() as u64 - 1) as usize);
             let delay = way + self.delays.draw(&mut found.random);
-            half.schedule_delivery(clock, (wire, end), (delay, limit), first);
+            half.schedule_delivery(clock, (wire, end), delay, limit, first);
         }
         let delay = way + self.delays.draw(&mut found.random);
         // On a slow path a large frame arrives in small pieces.
         let most =
             limit.map_or(usize::MAX, |(bytes_per_ms, t)| (bytes_per_ms * t / 4 + 1) as usize);
         while bytes.len() > most {
-            half.schedule_delivery(clock, (wire, end), (delay, limit), bytes.split_to(most));
+            half.schedule_delivery(clock, (wire, end), delay, limit, bytes.split_to(most));
         }
-        half.schedule_delivery(clock, (wire, end), (delay, limit), bytes);
+        half.schedule_delivery(clock, (wire, end), delay, limit, bytes);
     }
 
     /// Decodes received bytes, and returns the frames that are complete. A frame that was corrupted

@@ -86,7 +86,8 @@ impl WireHalf {
         &mut self,
         clock: &mut EventQueue,
         (wire, end): (WireId, WireEnd),
-        (delay, limit): (u64, Option<(u64, u64)>),
+        delay: u64,
+        limit: Option<(u64, u64)>,
         bytes: Bytes,
     ) {
         let now = clock.now().0;

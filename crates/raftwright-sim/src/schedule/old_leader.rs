@@ -39,7 +39,8 @@ impl Cluster {
     pub(super) fn delay_successor(
         &mut self,
         number: u32,
-        (old, client): (usize, usize),
+        old: usize,
+        client: usize,
         random: &mut Random,
     ) -> Option<TriggerResult> {
         let raft = self.hosts[old].member()?.replica().raft();

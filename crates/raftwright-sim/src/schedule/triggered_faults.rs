@@ -57,7 +57,7 @@ impl Cluster {
             FaultTrigger::HandOver => self.interrupt_leadership_transfer().map(last),
             FaultTrigger::Following => self.block_acknowledgements(number, random),
             FaultTrigger::Lagging(leader, follower) => {
-                self.force_unneeded_snapshot(number, (leader, follower)).map(last)
+                self.force_unneeded_snapshot(number, leader, follower).map(last)
             }
             FaultTrigger::Behind(follower) => self.reconnect_follower(number, follower),
             FaultTrigger::SnapshotOffered(follower) => self.delay_snapshot_job(follower),
@@ -66,7 +66,7 @@ impl Cluster {
             }
             FaultTrigger::Quiet => self.request_leadership_transfer(),
             FaultTrigger::HandsOver(old, client) => {
-                self.delay_successor(number, (old, client), random)
+                self.delay_successor(number, old, client, random)
             }
             FaultTrigger::Campaign(transfer) => self.isolate_old_leader(number, transfer),
             FaultTrigger::Succeeded(transfer) => self.write_through_new_leader(transfer),
@@ -163,7 +163,8 @@ impl Cluster {
     fn force_unneeded_snapshot(
         &mut self,
         number: u32,
-        (leader, follower): (usize, usize),
+        leader: usize,
+        follower: usize,
     ) -> Option<String> {
         let leads = self.hosts[leader].member()?.replica().raft();
         let member = self.hosts[follower].member()?;

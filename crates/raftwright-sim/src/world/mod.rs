@@ -84,8 +84,13 @@ impl World {
         let damage_plan = match settings.byzantine {
             Some(_) => DamagePlan::default(),
             None => {
-                let hosts = (settings.initial_members, settings.joiners);
-                DamagePlan::draw(settings.storage, hosts, &mut random_stream(plan.seed, "atlas", 0))
+                let random = &mut random_stream(plan.seed, "atlas", 0);
+                DamagePlan::draw(
+                    settings.storage,
+                    settings.initial_members,
+                    settings.joiners,
+                    random,
+                )
             }
         };
         let mut checkers = Checkers::default();

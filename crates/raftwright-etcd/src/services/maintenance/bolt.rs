@@ -70,9 +70,9 @@ impl Layout {
             let mut meta: Vec<u8> = FORMAT.into_iter().flat_map(u32::to_le_bytes).collect();
             meta.extend(numbers.into_iter().flat_map(u64::to_le_bytes));
             meta.extend(fnv(&meta).to_le_bytes());
-            write_page(to, (transaction, META, 0), &meta)?;
+            write_page(to, transaction, META, 0, &meta)?;
         }
-        write_page(to, (FREE_LIST_PAGE, FREE_LIST, 0), &[])?;
+        write_page(to, FREE_LIST_PAGE, FREE_LIST, 0, &[])?;
         let written = write_buckets(buckets, to)?;
         debug_assert_eq!(written, self, "the buckets have changed");
         Ok(())
@@ -89,7 +89,9 @@ fn fnv(bytes: &[u8]) -> u64 {
 /// the content takes.
 fn write_page(
     to: &mut dyn Write,
-    (number, kind, elements): (u64, u16, usize),
+    number: u64,
+    kind: u16,
+    elements: usize,
     content: &[u8],
 ) -> io::Result<u64> {
     let pages = (HEAD_BYTES + content.len()).div_ceil(PAGE_BYTES);
@@ -186,7 +188,7 @@ impl TreePages<'_> {
         }
         elements.iter().for_each(|element| element.write_data(&mut content));
         let page = self.next;
-        self.next += write_page(self.to, (page, kind, elements.len()), &content)?;
+        self.next += write_page(self.to, page, kind, elements.len(), &content)?;
         Ok((elements.first().map(|first| first.key.clone()).unwrap_or_default(), page))
     }
 }
