@@ -12,17 +12,15 @@ use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use http_body::Frame;
 use http_body_util::{BodyExt, Limited, StreamBody};
 use prost::Message;
-use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::messages::{LeaderResponse, SnapshotRequest, SnapshotResponse};
 use crate::services::health::HEALTH_CHECK;
 use crate::services::lease::renewals::{REQUEST_IDS_MAX, STREAM_REQUESTS_MAX};
-use crate::services::maintenance::snapshot;
+use crate::services::watch;
 use crate::services::{Etcd, REQUEST_TIMEOUT, decode, encode};
-use crate::services::{lock, watch};
 use crate::status::{Code, Status, header_value};
 use crate::transport::json;
+use crate::transport::streams::{Responses, observe, snapshot};
 use crate::{LongStream, log_refusal};
 
 /// Maximum bytes of a request, as in etcd.
@@ -37,18 +35,24 @@ const SHARED_BYTES: usize = 16 * 1024;
 /// Maximum time for the rest of a request that is refused. The request for a stream has no end.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Responses that a stream prepares before its client has read them.
-const RESPONSES_AHEAD: usize = 4;
-
 /// Answers a call for the user of `etcd`.
 pub(crate) async fn answer(etcd: &Arc<Etcd>, call: &str, body: Body) -> Result<Response, Status> {
     match call {
-        "Watch/Watch" => Ok(serve_watches(Arc::clone(etcd), body)),
-        "Lease/LeaseKeepAlive" => Ok(keep_leases_alive(Arc::clone(etcd), body)),
-        "Election/Observe" => observe_leader(Arc::clone(etcd), body).await,
-        "Maintenance/Snapshot" => serve_snapshot(Arc::clone(etcd), body).await,
-        _ => answer_call(etcd, call, body).await,
+        "Watch/Watch" => return Ok(serve_watches(Arc::clone(etcd), body)),
+        "Lease/LeaseKeepAlive" => return Ok(keep_leases_alive(Arc::clone(etcd), body)),
+        _ => {}
     }
+    let request = MessageReader::new(body).only_one().await?;
+    Ok(match call {
+        "Election/Observe" => stream_response(observe(Arc::clone(etcd), request)?),
+        "Maintenance/Snapshot" => stream_response(snapshot(Arc::clone(etcd), request)?),
+        _ => {
+            let message = etcd.call(call, request).await?;
+            let frames = [Frame::data(frame(&message)), Frame::trailers(status_headers(None))];
+            let frames = frames.map(Ok::<_, Infallible>);
+            response(Body::new(StreamBody::new(stream::iter(frames))), HeaderMap::new())
+        }
+    })
 }
 
 /// Returns `true` if a request is a gRPC call. A web page of another site cannot send this type without
@@ -150,14 +154,6 @@ impl MessageReader {
     }
 }
 
-async fn answer_call(etcd: &Arc<Etcd>, method: &str, body: Body) -> Result<Response, Status> {
-    let request = MessageReader::new(body).only_one().await?;
-    let message = etcd.call(method, request).await?;
-    let frames = [Frame::data(frame(&message)), Frame::trailers(status_headers(None))];
-    let frames = frames.map(Ok::<_, Infallible>);
-    Ok(response(Body::new(StreamBody::new(stream::iter(frames))), HeaderMap::new()))
-}
-
 /// Reads a short request that is going to be refused. Some HTTP/2 clients fail if the response comes first.
 pub(crate) async fn discard_request(body: Body) {
     let chunks = Limited::new(body, REQUEST_BYTES_MAX).into_data_stream();
@@ -207,13 +203,6 @@ fn frame_events(responses: Vec<watch::Response>) -> Vec<Bytes> {
     chunks
 }
 
-async fn observe_leader(etcd: Arc<Etcd>, body: Body) -> Result<Response, Status> {
-    let request = decode(MessageReader::new(body).only_one().await?)?;
-    let (sender, receiver) = mpsc::channel(RESPONSES_AHEAD);
-    tokio::spawn(lock::observe(etcd, request, sender));
-    Ok(stream_response::<LeaderResponse>(receiver))
-}
-
 fn keep_leases_alive(etcd: Arc<Etcd>, body: Body) -> Response {
     // A client with many leases sends their renewals at once.
     let groups = MessageReader::new(body).into_stream().ready_chunks(REQUEST_IDS_MAX);
@@ -222,38 +211,22 @@ fn keep_leases_alive(etcd: Arc<Etcd>, body: Body) -> Response {
         async move { etcd.renew_leases(&requests.into_iter().collect::<Result<Vec<_>, _>>()?).await }
     };
     // A renewal does not wait for the answers to earlier ones, because its lease may end meanwhile.
-    let answers = Box::pin(groups.map(renew).buffered(STREAM_REQUESTS_MAX));
-    let frames = stream::unfold(Some(answers), async |answers| {
-        let mut answers = answers?;
-        Some(match answers.next().await {
-            Some(Ok(responses)) => {
-                let frames = responses.iter().flat_map(|response| frame(&encode(response)));
-                (Frame::data(frames.collect()), Some(answers))
+    let answers = groups.map(renew).buffered(STREAM_REQUESTS_MAX);
+    stream_response(answers.map_ok(|responses| responses.iter().map(encode).collect()))
+}
+
+/// Returns a response with all messages of a stream. An error ends it.
+fn stream_response(messages: impl Stream<Item = Responses> + Send + 'static) -> Response {
+    let frames = stream::unfold(Some(Box::pin(messages)), async |messages| {
+        let mut messages = messages?;
+        Some(match messages.next().await {
+            Some(Ok(ready)) => {
+                let frames: Vec<Bytes> = ready.iter().map(|message| frame(message)).collect();
+                (Frame::data(frames.concat().into()), Some(messages))
             }
             Some(Err(status)) => (error_trailers(&status), None),
             None => (Frame::trailers(status_headers(None)), None),
         })
-    });
-    long_response(frames)
-}
-
-async fn serve_snapshot(etcd: Arc<Etcd>, body: Body) -> Result<Response, Status> {
-    let SnapshotRequest {} = decode(MessageReader::new(body).only_one().await?)?;
-    let (sender, receiver) = mpsc::channel(RESPONSES_AHEAD);
-    tokio::spawn(snapshot::serve(etcd, sender));
-    Ok(stream_response::<SnapshotResponse>(receiver))
-}
-
-/// Returns a response with all messages from this channel. An error ends it.
-fn stream_response<M: Message + 'static>(receiver: mpsc::Receiver<Result<M, Status>>) -> Response {
-    let frames = stream::unfold(Some(receiver), async |receiver| {
-        let mut receiver = receiver?;
-        let (frame, receiver) = match receiver.recv().await {
-            Some(Ok(message)) => (Frame::data(frame(&encode(&message))), Some(receiver)),
-            Some(Err(status)) => (error_trailers(&status), None),
-            None => (Frame::trailers(status_headers(None)), None),
-        };
-        Some((frame, receiver))
     });
     long_response(frames)
 }

@@ -11,32 +11,28 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Router};
 use bytes::{Buf, Bytes};
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use prost::Message;
 use prost_reflect::{
     DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions,
 };
 use serde_json::{Value, json};
-use tokio::sync::mpsc;
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
-use crate::messages::{SnapshotRequest, WatchRequest};
+use crate::messages::WatchRequest;
 use crate::services::health::HealthQuery;
 use crate::services::maintenance::ETCD_VERSION;
-use crate::services::maintenance::snapshot;
 use crate::services::request_limits::check_json;
-use crate::services::{Etcd, REQUEST_TIMEOUT, decode, encode};
-use crate::services::{auth, lock, watch};
+use crate::services::{Etcd, REQUEST_TIMEOUT, decode};
+use crate::services::{auth, watch};
 use crate::status::{Code, Status};
 use crate::transport::grpc::check_message_size;
+use crate::transport::streams::{Responses, observe, snapshot};
 use crate::{LongStream, log_refusal};
 
 /// Maximum bytes of a request: more than in gRPC, because bytes are in base64.
 const REQUEST_BYTES_MAX: usize = 3 * 1024 * 1024;
-
-/// Responses that a stream prepares before its client has read them.
-const RESPONSES_AHEAD: usize = 4;
 
 /// Paths below `/v3/`, and the calls behind them.
 const CALLS: [(&str, &str); 30] = [
@@ -72,7 +68,7 @@ const CALLS: [(&str, &str); 30] = [
     ("election/resign", "Election/Resign"),
 ];
 
-/// The same for calls with a stream of responses, which have handlers of their own.
+/// The same for calls with a stream of responses.
 const STREAMS: [(&str, &str); 3] = [
     ("watch", "Watch/Watch"),
     ("election/observe", "Election/Observe"),
@@ -87,21 +83,15 @@ static MESSAGES: LazyLock<Option<DescriptorPool>> = LazyLock::new(|| {
 pub(crate) fn routes() -> Router<Arc<Etcd>> {
     let mut router = Router::new();
     for version in ["/v3", "/v3beta"] {
-        for (path, method) in CALLS.into_iter().chain(auth::CALLS) {
+        for (path, method) in calls() {
             let call = async move |Extension(etcd): Extension<Arc<Etcd>>,
                                    headers: HeaderMap,
                                    body: Body| {
-                match call(&etcd, method, &headers, body).await {
-                    Ok(json) => json_response(200, json),
-                    Err(status) => error_response(method, status),
-                }
+                let response = answer(etcd, method, &headers, body).await;
+                response.unwrap_or_else(|status| error_response(method, status))
             };
             router = router.route(&format!("{version}/{path}"), post(call));
         }
-        router = router
-            .route(&format!("{version}/watch"), post(serve_watch))
-            .route(&format!("{version}/election/observe"), post(observe_leader))
-            .route(&format!("{version}/maintenance/snapshot"), post(serve_snapshot));
     }
     let refuse = |code, text: &str, why: &str| {
         let status = Status::with_text(code, text.into()).because(why);
@@ -239,35 +229,38 @@ fn result_of(json: &str) -> String {
     format!("{{\"result\":{json}}}")
 }
 
-async fn call(
-    etcd: &Arc<Etcd>,
+/// Answers a call. A stream continues until the client ends the connection.
+async fn answer(
+    etcd: Arc<Etcd>,
     method: &str,
     headers: &HeaderMap,
     body: Body,
-) -> Result<String, Status> {
+) -> Result<Response, Status> {
     let (request, response) = types_of(method)?;
-    let request = from_json(&read_body(headers, body).await?, request)?;
-    let json = to_json(etcd.call(method, request).await?, response)?;
-    Ok(if is_stream(method) { result_of(&json) } else { json })
+    let json = read_body(headers, body).await?;
+    if method == "Watch/Watch" {
+        let responses = watch::serve(etcd, watch_requests(json, request)?);
+        let encode =
+            |responses: Vec<_>| responses.into_iter().map(watch::Response::into_bytes).collect();
+        return Ok(stream_response(responses.map_ok(encode), response));
+    }
+    let request = from_json(&json, request)?;
+    Ok(match method {
+        "Maintenance/Snapshot" => stream_response(snapshot(etcd, request)?, response),
+        "Election/Observe" => stream_response(observe(etcd, request)?, response),
+        _ => {
+            let json = to_json(etcd.call(method, request).await?, response)?;
+            json_response(200, if is_stream(method) { result_of(&json) } else { json })
+        }
+    })
 }
 
-/// Reads the only request of a stream. Returns it with the type of the responses.
-async fn read_stream_request<M: Message + Default>(
-    method: &str,
-    headers: &HeaderMap,
-    body: Body,
-) -> Result<(M, MessageDescriptor), Status> {
-    let (request, response) = types_of(method)?;
-    Ok((decode(from_json(&read_body(headers, body).await?, request)?)?, response))
-}
-
-/// Reads the requests of a watch, which follow each other in the body. Returns them with the type of the responses.
-async fn read_watch_requests(
-    headers: &HeaderMap,
-    body: Body,
-) -> Result<(impl Stream<Item = Result<WatchRequest, Status>> + use<>, MessageDescriptor), Status> {
-    let (kind, response) = types_of("Watch/Watch")?;
-    let values = serde_json::Deserializer::from_reader(read_body(headers, body).await?.reader());
+/// Decodes the requests of a watch, which follow each other in the body.
+fn watch_requests(
+    json: Bytes,
+    kind: MessageDescriptor,
+) -> Result<impl Stream<Item = Result<WatchRequest, Status>>, Status> {
+    let values = serde_json::Deserializer::from_reader(json.reader());
     let mut requests = values.into_iter::<Value>().map(move |value| {
         let json = value.map_err(|error| invalid(&error))?.to_string();
         decode(from_json(json.as_bytes(), kind.clone())?)
@@ -279,68 +272,12 @@ async fn read_watch_requests(
         yield_now().await;
         request
     });
-    Ok((stream::iter(first.map(Ok)).chain(rest), response))
-}
-
-/// Serves a watch until the client ends the connection.
-async fn serve_watch(
-    Extension(etcd): Extension<Arc<Etcd>>,
-    headers: HeaderMap,
-    body: Body,
-) -> Response {
-    let (requests, kind) = match read_watch_requests(&headers, body).await {
-        Ok(watch) => watch,
-        Err(status) => return error_response("Watch/Watch", status),
-    };
-    let responses = watch::serve(etcd, requests);
-    let messages = responses
-        .map(|responses| Ok(responses?.into_iter().map(watch::Response::into_bytes).collect()));
-    stream_response(messages, kind)
-}
-
-async fn serve_snapshot(
-    Extension(etcd): Extension<Arc<Etcd>>,
-    headers: HeaderMap,
-    body: Body,
-) -> Response {
-    let method = "Maintenance/Snapshot";
-    let (_, kind): (SnapshotRequest, _) = match read_stream_request(method, &headers, body).await {
-        Ok(snapshot) => snapshot,
-        Err(status) => return error_response(method, status),
-    };
-    let (sender, receiver) = mpsc::channel(RESPONSES_AHEAD);
-    tokio::spawn(snapshot::serve(etcd, sender));
-    stream_response(messages_of(receiver), kind)
-}
-
-async fn observe_leader(
-    Extension(etcd): Extension<Arc<Etcd>>,
-    headers: HeaderMap,
-    body: Body,
-) -> Response {
-    let method = "Election/Observe";
-    let (request, kind) = match read_stream_request(method, &headers, body).await {
-        Ok(election) => election,
-        Err(status) => return error_response(method, status),
-    };
-    let (sender, receiver) = mpsc::channel(RESPONSES_AHEAD);
-    tokio::spawn(lock::observe(etcd, request, sender));
-    stream_response(messages_of(receiver), kind)
-}
-
-/// Returns the messages from this channel, encoded.
-fn messages_of<M: Message>(
-    receiver: mpsc::Receiver<Result<M, Status>>,
-) -> impl Stream<Item = Result<Vec<Bytes>, Status>> {
-    stream::unfold(receiver, async |mut receiver| {
-        let message = receiver.recv().await?;
-        Some((message.map(|message| vec![encode(&message)]), receiver))
-    })
+    Ok(stream::iter(first.map(Ok)).chain(rest))
 }
 
 /// Returns a response with one JSON object for each message.
 fn stream_response(
-    messages: impl Stream<Item = Result<Vec<Bytes>, Status>> + Send + 'static,
+    messages: impl Stream<Item = Responses> + Send + 'static,
     kind: MessageDescriptor,
 ) -> Response {
     let lines = messages.flat_map(move |messages| {

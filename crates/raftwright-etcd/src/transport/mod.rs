@@ -3,6 +3,7 @@
 pub(crate) mod call_limits;
 pub(crate) mod grpc;
 pub(crate) mod json;
+mod streams;
 
 use std::sync::Arc;
 

@@ -1,0 +1,45 @@
+//! Calls with one request and a stream of responses, for both protocols.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::{Stream, stream};
+use prost::Message;
+use tokio::sync::mpsc;
+
+use crate::messages::SnapshotRequest;
+use crate::services::{Etcd, decode, encode, lock, maintenance};
+use crate::status::Status;
+
+/// Responses that a stream prepares before its client has read them.
+const RESPONSES_AHEAD: usize = 4;
+
+/// Encoded responses that are ready together, or the error that ends their stream.
+pub(super) type Responses = Result<Vec<Bytes>, Status>;
+
+pub(super) fn snapshot(
+    etcd: Arc<Etcd>,
+    request: Bytes,
+) -> Result<impl Stream<Item = Responses>, Status> {
+    let SnapshotRequest {} = decode(request)?;
+    let (sender, receiver) = mpsc::channel(RESPONSES_AHEAD);
+    tokio::spawn(maintenance::snapshot::serve(etcd, sender));
+    Ok(encoded(receiver))
+}
+
+pub(super) fn observe(
+    etcd: Arc<Etcd>,
+    request: Bytes,
+) -> Result<impl Stream<Item = Responses>, Status> {
+    let (sender, receiver) = mpsc::channel(RESPONSES_AHEAD);
+    tokio::spawn(lock::observe(etcd, decode(request)?, sender));
+    Ok(encoded(receiver))
+}
+
+fn encoded<M: Message>(
+    mut receiver: mpsc::Receiver<Result<M, Status>>,
+) -> impl Stream<Item = Responses> {
+    stream::poll_fn(move |context| {
+        receiver.poll_recv(context).map_ok(|message| vec![encode(&message)])
+    })
+}
