@@ -1,6 +1,6 @@
 //! A disk that keeps a hash of all requests to it, and of all its answers.
 
-use std::fmt;
+use std::fmt::{self, Debug};
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,6 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use raftwright_log::{Disk, DiskFile};
 
 use crate::trace::hash::TraceHash;
+
+type OpenedFile = io::Result<Arc<dyn DiskFile>>;
 
 /// Hash of all requests to one simulated disk and of their results, through all starts of its
 /// server.
@@ -47,100 +49,56 @@ impl DiskRecorder {
     }
 
     /// Adds a disk operation and its result to the hash.
-    fn record_operation<T>(
-        &self,
-        asked: fmt::Arguments<'_>,
-        result: io::Result<T>,
-        answer: impl FnOnce(&mut TraceHash, &T),
-    ) -> io::Result<T> {
-        self.with(|hash| {
-            hash.text(asked);
-            match &result {
-                Ok(answered) => answer(hash, answered),
-                Err(error) => hash.text(format_args!("{:?}", error.kind())),
-            }
-        });
+    fn record<T: Debug>(&self, asked: fmt::Arguments<'_>, result: io::Result<T>) -> io::Result<T> {
+        let answer = result.as_ref().map_err(io::Error::kind);
+        self.with(|hash| hash.text(format_args!("{asked} {answer:?}")));
         result
     }
 }
 
-/// Adds nothing to the hash, for operations without a result.
-fn add_nothing<T>(_: &mut TraceHash, _: &T) {}
-
-/// Adds a number that an operation returned to the hash.
-fn add_number(hash: &mut TraceHash, number: &u64) {
-    hash.number(*number);
-}
-
 impl RecordedDisk {
-    fn file(&self, name: &str, file: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
-        Arc::new(RecordedFile { file, name: name.into(), recorder: self.recorder.clone() })
+    fn file(&self, how: &str, name: &str, file: OpenedFile) -> OpenedFile {
+        let answer = file.as_ref().map(drop).map_err(io::Error::kind);
+        self.recorder.with(|hash| hash.text(format_args!("{how} {name} {answer:?}")));
+        Ok(Arc::new(RecordedFile {
+            file: file?,
+            name: name.into(),
+            recorder: self.recorder.clone(),
+        }))
     }
 }
 
 impl Disk for RecordedDisk {
-    fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let opened = self.recorder.record_operation(
-            format_args!("open {name}"),
-            self.disk.open(name),
-            add_nothing,
-        );
-        Ok(self.file(name, opened?))
+    fn open(&self, name: &str) -> OpenedFile {
+        self.file("open", name, self.disk.open(name))
     }
 
-    fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let made = self.recorder.record_operation(
-            format_args!("create {name}"),
-            self.disk.create(name),
-            add_nothing,
-        );
-        Ok(self.file(name, made?))
+    fn create(&self, name: &str) -> OpenedFile {
+        self.file("create", name, self.disk.create(name))
     }
 
     fn create_dir(&self, name: &str) -> io::Result<()> {
-        self.recorder.record_operation(
-            format_args!("mkdir {name}"),
-            self.disk.create_dir(name),
-            add_nothing,
-        )
+        self.recorder.record(format_args!("mkdir {name}"), self.disk.create_dir(name))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.recorder.record_operation(
-            format_args!("move {from} {to}"),
-            self.disk.rename(from, to),
-            add_nothing,
-        )
+        self.recorder.record(format_args!("move {from} {to}"), self.disk.rename(from, to))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.recorder.record_operation(
-            format_args!("remove {name}"),
-            self.disk.remove(name),
-            add_nothing,
-        )
+        self.recorder.record(format_args!("remove {name}"), self.disk.remove(name))
     }
 
     fn list(&self, dir: &str) -> io::Result<Vec<String>> {
-        self.recorder.record_operation(
-            format_args!("list {dir}"),
-            self.disk.list(dir),
-            |hash, names| {
-                names.iter().for_each(|name| hash.bytes(name.as_bytes()));
-            },
-        )
+        self.recorder.record(format_args!("list {dir}"), self.disk.list(dir))
     }
 
     fn sync_dir(&self, dir: &str) -> io::Result<()> {
-        self.recorder.record_operation(
-            format_args!("sync {dir}"),
-            self.disk.sync_dir(dir),
-            add_nothing,
-        )
+        self.recorder.record(format_args!("sync {dir}"), self.disk.sync_dir(dir))
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
-        self.recorder.record_operation(format_args!("free"), self.disk.free_bytes(), add_number)
+        self.recorder.record(format_args!("free"), self.disk.free_bytes())
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -148,62 +106,42 @@ impl Disk for RecordedDisk {
     }
 }
 
+impl RecordedFile {
+    fn record<T: Debug>(&self, asked: fmt::Arguments<'_>, result: io::Result<T>) -> io::Result<T> {
+        self.recorder.record(format_args!("{}: {asked}", self.name), result)
+    }
+}
+
 impl DiskFile for RecordedFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
-        let read = self.file.read_at(buffer, offset);
-        self.recorder.record_operation(
-            format_args!("read {} {offset}", self.name),
-            read,
-            |hash, count| {
-                hash.bytes(buffer.get(..*count).unwrap_or_default());
-            },
-        )
+        let count =
+            self.record(format_args!("read {offset}"), self.file.read_at(buffer, offset))?;
+        self.recorder.with(|hash| hash.bytes(&buffer[..count]));
+        Ok(count)
     }
 
     fn write_at(&self, parts: &[&[u8]], offset: u64) -> io::Result<()> {
         self.recorder.with(|hash| parts.iter().for_each(|part| hash.bytes(part)));
-        let written = self.file.write_at(parts, offset);
-        self.recorder.record_operation(
-            format_args!("write {} {offset}", self.name),
-            written,
-            add_nothing,
-        )
+        self.record(format_args!("write {offset}"), self.file.write_at(parts, offset))
     }
 
     fn fill_with_zeros(&self, bytes: u64) -> io::Result<()> {
-        let filled = self.file.fill_with_zeros(bytes);
-        self.recorder.record_operation(
-            format_args!("fill {} {bytes}", self.name),
-            filled,
-            add_nothing,
-        )
+        self.record(format_args!("fill {bytes}"), self.file.fill_with_zeros(bytes))
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let synced = self.file.sync_data();
-        self.recorder.record_operation(format_args!("sync {}", self.name), synced, add_nothing)
+        self.record(format_args!("sync"), self.file.sync_data())
     }
 
     fn sync_all(&self) -> io::Result<()> {
-        let synced = self.file.sync_all();
-        self.recorder.record_operation(format_args!("sync all {}", self.name), synced, add_nothing)
+        self.record(format_args!("sync all"), self.file.sync_all())
     }
 
     fn bytes(&self) -> io::Result<u64> {
-        self.recorder.record_operation(
-            format_args!("length {}", self.name),
-            self.file.bytes(),
-            add_number,
-        )
+        self.record(format_args!("length"), self.file.bytes())
     }
 
     fn try_lock(&self) -> io::Result<bool> {
-        self.recorder.record_operation(
-            format_args!("lock {}", self.name),
-            self.file.try_lock(),
-            |hash, held| {
-                hash.number(u64::from(*held));
-            },
-        )
+        self.record(format_args!("lock"), self.file.try_lock())
     }
 }
