@@ -9,7 +9,6 @@
 
 mod gradual;
 mod look;
-mod prune;
 mod reader;
 mod receiver;
 mod save;
@@ -144,7 +143,42 @@ impl Snapshots {
     /// Removes old snapshots once the log continues from the snapshot `newest`. Keeps one undamaged
     /// older snapshot, and all files that are being read or written.
     pub fn prune(&self, newest: LogId) -> Result<(), SnapshotError> {
-        self.store.prune(newest)
+        let store = &self.store;
+        let (mut needed, mut unknown, mut older) = (BTreeSet::new(), false, 0);
+        let mut removed = false;
+        for id in self.list()? {
+            let name = file_name(id);
+            if older > 0 && !store.lock_held().contains_key(&name) {
+                store.remove(&name)?;
+                removed = true;
+                continue;
+            }
+            match self.open(id) {
+                Ok(reader) => {
+                    older += u32::from((id.index, id.term) < (newest.index, newest.term));
+                    needed.extend(reader.parts().into_iter().filter_map(sealed_file));
+                }
+                // The snapshot may be readable again later, and its parts are unknown until then:
+                // all parts are kept.
+                Err(_) => unknown = true,
+            }
+        }
+        if removed {
+            // A part is removed only after the names of all snapshots that use it.
+            store.sync_names()?;
+        }
+        for name in store.names()? {
+            let full = format!("{SNAPSHOT_DIR}/{name}");
+            let useless = if name.ends_with(".part") {
+                !unknown && !needed.contains(&full)
+            } else {
+                parse_id(&name).is_none() && is_temporary(&name)
+            };
+            if useless && !store.lock_held().contains_key(&full) {
+                store.remove(&full)?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -298,4 +332,17 @@ fn parse_id(name: &str) -> Option<LogId> {
 /// Returns the name of a sealed part's file, such as `snap/00000000000000a1.part`.
 fn sealed_name(name: u64) -> String {
     format!("{SNAPSHOT_DIR}/{name:016x}.part")
+}
+
+fn sealed_file(part: SnapshotPart) -> Option<String> {
+    match part {
+        SnapshotPart::Sealed(name) => Some(sealed_name(name)),
+        SnapshotPart::Changing => None,
+    }
+}
+
+/// Returns `true` for the names of temporary snapshot files that an interrupted process left.
+/// Foreign files are left alone.
+fn is_temporary(name: &str) -> bool {
+    name.ends_with(".tmp") || name.ends_with(".recv")
 }

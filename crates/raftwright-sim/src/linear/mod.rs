@@ -29,11 +29,11 @@
 pub mod chain;
 mod history;
 mod models;
-mod partition;
 mod search;
 mod shrink;
 mod timeline;
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 pub use history::{History, Moment, Operation, OperationOutcome};
@@ -41,7 +41,6 @@ pub use models::{
     HistoryOf, KeyOperation, List, ListInput, Map, MapInput, MapOutput, Model, Place, Register,
     RegisterInput, RegisterOutput,
 };
-pub use partition::by_key;
 pub use search::{SearchLimits, SearchOutcome, search};
 pub use shrink::minimal;
 pub use timeline::{Bar, Timeline};
@@ -96,6 +95,17 @@ pub fn check<M: Model>(model: &M, history: &HistoryOf<M>, limits: SearchLimits) 
         }
     }
     checked
+}
+
+/// Returns the history of every part, by its key. A history is linearizable if and only if the history of
+/// each part is (Herlihy and Wing call that locality).
+#[must_use]
+pub fn by_key<M: Model>(model: &M, history: &HistoryOf<M>) -> BTreeMap<M::Key, HistoryOf<M>> {
+    let mut parts: BTreeMap<M::Key, Vec<_>> = BTreeMap::new();
+    for operation in history.operations() {
+        parts.entry(model.key(&operation.input)).or_default().push(operation.clone());
+    }
+    parts.into_iter().map(|(key, operations)| (key, History::of(operations))).collect()
 }
 
 impl fmt::Display for CounterExample {

@@ -9,7 +9,6 @@ pub mod byzantine;
 mod corruption;
 mod delays;
 mod link_faults;
-mod lossy_connections;
 mod wire;
 
 use std::collections::BTreeMap;
@@ -179,6 +178,19 @@ impl Network {
         self.break_lossy_connections(clock);
         self.link_faults.remove_fault(number);
         self.deliver_held_data(clock);
+    }
+
+    /// Breaks the connections on which consensus messages were lost. On a real network lost data is
+    /// sent again, or the connection breaks: none continues as if nothing had been sent.
+    fn break_lossy_connections(&self, clock: &mut EventQueue) {
+        for (wire, NetworkWire { dialler, listener, .. }) in &self.wires {
+            let (one, other) = (dialler.place, listener.place);
+            if self.link_faults.loses_messages(one, other)
+                || self.link_faults.loses_messages(other, one)
+            {
+                clock.schedule_after(0, ScheduledEvent::Snap(*wire));
+            }
+        }
     }
 
     /// Delivers data that waited for the end of a network fault and is no longer blocked.
