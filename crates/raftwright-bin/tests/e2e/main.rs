@@ -21,6 +21,7 @@ mod etcd_leases;
 mod etcd_logins;
 mod etcd_members;
 mod etcd_watches;
+mod grpc;
 mod health;
 mod http;
 mod input;

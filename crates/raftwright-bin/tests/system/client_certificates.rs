@@ -4,10 +4,29 @@ use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
 
-use crate::grpc_status::{FUTURE_READ, PUT, grpc};
 use raftwright_testkit::e2e::{
     Company, Ended, Process, Scene, clean, free_ports, raft, require, run,
 };
+
+/// Encoded requests: a put of the key `a`, and a read of it at revision 99.
+const PUT: &[u8] = b"\x0a\x01a";
+const FUTURE_READ: &[u8] = b"\x0a\x01a\x20\x63";
+
+/// Makes a gRPC call. Returns the code and the text of its status.
+fn grpc(scene: &Scene, options: &str, url: &str, request: &[u8]) -> (u8, String) {
+    let (file, length) = (scene.record("request"), request.len() as u32);
+    fs::write(&file, [&[0][..], &length.to_be_bytes(), request].concat()).expect("written");
+    let mut curl = clean("curl");
+    curl.args("-sS -D - -o /dev/null -H content-type:application/grpc".split(' '));
+    curl.args(url.starts_with("http:").then_some("--http2-prior-knowledge"));
+    curl.args(options.split_whitespace()).arg("--data-binary").arg(format!("@{}", file.display()));
+    curl.arg(url).current_dir(scene.path());
+    let headers = run(scene, curl).out;
+    let header = |name: &str| headers.lines().find_map(|line| line.trim().strip_prefix(name));
+    let code = header("grpc-status: ").and_then(|code| code.parse().ok());
+    let code = code.unwrap_or_else(|| panic!("no gRPC status from {url}: {headers}"));
+    (code, header("grpc-message: ").unwrap_or_default().to_owned())
+}
 
 /// A server that requires certificates of the company.
 struct Server<'a> {

@@ -16,7 +16,6 @@ mod etcd_logins;
 mod etcd_members;
 mod etcd_snapshot;
 mod full_disk;
-mod grpc_status;
 mod health;
 mod init;
 mod install;

@@ -1,0 +1,114 @@
+//! Tests of etcd's API through gRPC, and of the statuses with which calls fail.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use bytes::Bytes;
+use ::http::{HeaderMap, Request};
+use raftwright_testkit::e2e::etcd::start_raft;
+use raftwright_testkit::e2e::{Cluster, Scene, Signal, TIMEOUT};
+
+/// An encoded put of the value `beer` to the key `a`.
+const PUT: &[u8] = b"\x0a\x01a\x12\x04beer";
+
+/// The end of a gRPC call.
+struct Answer {
+    /// The code and the text of the status.
+    status: (u8, String),
+    /// The encoded responses.
+    body: Vec<u8>,
+}
+
+/// Makes a gRPC call with these headers, on a new connection.
+fn call(port: u16, method: &str, headers: &[(&str, &str)], message: &[u8]) -> Answer {
+    let mut head = Request::post(format!("http://127.0.0.1:{port}/{method}"));
+    for (name, value) in headers.iter().chain(&[("content-type", "application/grpc")]) {
+        head = head.header(*name, *value);
+    }
+    let length = u32::try_from(message.len()).expect("a small message").to_be_bytes();
+    let frame = Bytes::from([&[0][..], &length, message].concat());
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let exchange = exchange(port, head.body(()).expect("a valid request"), frame);
+    let ended = runtime.expect("a runtime").block_on(async { tokio::time::timeout(TIMEOUT, exchange).await });
+    let (headers, body) = ended.expect("an answer in time").expect("no error of HTTP/2");
+    let header = |name| headers.get(name).map(|value| value.to_str().expect("text"));
+    let code = header("grpc-status").and_then(|code| code.parse().ok());
+    let code = code.unwrap_or_else(|| panic!("no gRPC status from {method}: {headers:?}"));
+    Answer { status: (code, header("grpc-message").unwrap_or_default().to_owned()), body }
+}
+
+/// Returns the headers and trailers of the answer, and its body.
+async fn exchange(port: u16, head: Request<()>, frame: Bytes) -> Result<(HeaderMap, Vec<u8>), h2::Error> {
+    let socket = tokio::net::TcpStream::connect(("127.0.0.1", port)).await.expect("an open port");
+    let (client, connection) = h2::client::handshake(socket).await?;
+    tokio::spawn(connection);
+    let (response, mut request) = client.ready().await?.send_request(head, false)?;
+    request.send_data(frame, true)?;
+    let (mut head, mut stream) = response.await?.into_parts();
+    let mut body = Vec::new();
+    if !head.headers.contains_key("grpc-status") {
+        while let Some(data) = stream.data().await {
+            body.extend(data?);
+        }
+        head.headers.extend(stream.trailers().await?.unwrap_or_default());
+    }
+    Ok((head.headers, body))
+}
+
+#[test]
+fn a_value_that_was_put_at_one_member_is_read_at_all() {
+    let mut cluster = Cluster::new(3);
+    let ports = cluster.add_http_addresses();
+    cluster.start_all();
+    assert_eq!(call(ports[cluster.follower()], "etcdserverpb.KV/Put", &[], PUT).status.0, 0);
+    for port in ports {
+        let Answer { status, body } = call(port, "etcdserverpb.KV/Range", &[], b"\x0a\x01a");
+        assert_eq!(status.0, 0, "{status:?}");
+        assert!(body.windows(4).any(|bytes| bytes == b"beer"), "{body:?}");
+    }
+}
+
+#[test]
+fn an_unknown_outcome_has_no_code_that_makes_the_go_client_write_again() {
+    let mut cluster = Cluster::new(3);
+    let ports = cluster.add_http_addresses();
+    cluster.start_all();
+    let leader = cluster.leader();
+    let status = |method: &str, headers: &[(&str, &str)], message: &[u8]| {
+        call(ports[leader], &format!("etcdserverpb.{method}"), headers, message).status
+    };
+    assert_eq!(status("KV/Put", &[], PUT).0, 0);
+    for follower in (0..3).filter(|server| *server != leader) {
+        cluster.servers[follower].process().signal(Signal::STOP);
+    }
+    let timed_out = |code| (code, "etcdserver: request timed out".to_owned());
+    assert_eq!(status("KV/Put", &[], PUT), timed_out(14));
+    let hasty = [("grpc-timeout", "100m"), ("client-api-version", "3.7")];
+    assert_eq!(status("KV/Put", &hasty, PUT), timed_out(14));
+    assert_eq!(status("Lease/LeaseGrant", &hasty, b"\x08\x09"), timed_out(2));
+}
+
+#[test]
+fn every_refusal_is_a_status_and_a_line_in_the_log() {
+    let scene = Scene::new();
+    let (server, port) = start_raft(&scene);
+    let status = |method: &str, message: &[u8]| call(port, method, &[], message).status;
+    let unknown = "unknown method RangeStream for service etcdserverpb.KV";
+    assert_eq!(status("etcdserverpb.KV/RangeStream", b""), (12, unknown.into()));
+    assert_eq!(status("beer.Bar/Order", b""), (12, "unknown service beer.Bar".into()));
+    assert_eq!(status("etcdserverpb.KV/Put", b"\xff").0, 13);
+
+    // A transaction in a transaction, with 700,000 empty operations.
+    let nested = [&b"\x12\xc4\xb9\x55\x22\xc0\xb9\x55"[..], &b"\x12\0".repeat(700_000)].concat();
+    let too_many = "etcdserver: too many operations in txn request";
+    assert_eq!(status("etcdserverpb.KV/Txn", &nested), (3, too_many.into()));
+    server
+        .process()
+        .wait_err("refused /etcdserverpb.KV/Txn from 127.0.0.1: a transaction has more than");
+
+    let mut wrong_port = TcpStream::connect(("127.0.0.1", server.port)).expect("an open port");
+    wrong_port.set_read_timeout(Some(TIMEOUT)).expect("a limit");
+    wrong_port.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").expect("sent");
+    drop(wrong_port.read_to_end(&mut Vec::new()));
+    server.process().wait_err("etcd clients and browsers need the address of --http");
+}
