@@ -127,6 +127,9 @@ impl Default for Limits {
 }
 
 impl Store {
+    /// Name of the map in the [`Usage`] that the store reports.
+    pub const MAP: &str = "map";
+
     /// Creates an empty store. The limits of the history must be the same on all members.
     #[must_use]
     pub fn new(limits: Limits, history: HistoryLimits) -> Self {
@@ -219,7 +222,7 @@ impl Store {
     /// Returns the size of the key-value map and its limit.
     fn map_usage(&self) -> StoreUsage {
         let leases = self.map.leases().iter().len() as u64;
-        ("map", self.map.bytes() + leases * LEASE_BYTES, self.limits.map_bytes_max)
+        (Self::MAP, self.map.bytes() + leases * LEASE_BYTES, self.limits.map_bytes_max)
     }
 
     /// Returns the size of text log and map together and its limit, if there is one.

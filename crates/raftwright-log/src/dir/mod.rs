@@ -204,6 +204,7 @@ impl DataDir {
                 let path = self.disk.path(NODE_NAME);
                 let note = format!("{}: start {epoch} not counted: {error}", path.display());
                 log.recovered.notes.push(note);
+                log.recovered.is_start_uncounted = true;
             }
             Err(error) => return Err(opening.error(NODE_NAME, "write", error)),
         }

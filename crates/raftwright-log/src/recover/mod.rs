@@ -77,6 +77,8 @@ pub struct RecoveredLog {
     /// `true` if the end of the log was cut and the removed part could have been durable. The
     /// member votes, but campaigns later than others.
     pub tail_ambiguous: bool,
+    /// The disk was too full to count this start in `NODE`.
+    pub is_start_uncounted: bool,
     /// Messages for standard error, one per line.
     pub notes: Vec<String>,
 }

@@ -158,6 +158,7 @@ impl Replay {
     pub(crate) fn recovered(&self, boot: Boot) -> RecoveredLog {
         let Self { state, memberships, tail_ambiguous, notes, .. } = self;
         RecoveredLog {
+            is_start_uncounted: false,
             hard_state: state.hard_state,
             start: state.start(),
             snapshot: None,

@@ -208,7 +208,7 @@ impl Checkers {
     ) {
         self.probe("member started");
         self.observer.record_start(host, me.id, log);
-        let is_counted = !log.recovered.notes.iter().any(|note| note.contains("not counted"));
+        let is_counted = !log.recovered.is_start_uncounted;
         if !is_counted {
             self.probe("start not counted for lack of room");
         }

@@ -156,7 +156,7 @@ impl Observer {
         self.record_event(|| TraceEvent::Started { host, id });
         let (term, last) = (log.recovered.hard_state.term, log.recovered.last_index);
         self.narrate(|narrator| narrator.start(host, id, term, last));
-        if log.recovered.notes.iter().any(|note| note.contains(": cut at byte ")) {
+        if log.recovered.tail_ambiguous {
             self.count_probe(Probe::TailCut);
         }
         match self.observed_server(host).map(|server| server.id) {

@@ -97,7 +97,7 @@ impl Etcd {
 
     pub(crate) async fn status(&self, _: StatusRequest) -> Result<StatusResponse, Status> {
         let status = self.node.status().await?;
-        let map = status.stats.usage.iter().find(|usage| usage.what == "map");
+        let map = status.stats.usage.iter().find(|usage| usage.what == Store::MAP);
         let (bytes, quota) = map.map_or((0, 0), |map| (map.bytes, map.bytes_max));
         let is_voter = |id| status.members.iter().any(|member| member.id == id && member.voter);
         let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
