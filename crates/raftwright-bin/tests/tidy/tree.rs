@@ -93,13 +93,13 @@ impl Tree {
     pub(crate) fn rust(&self) -> Vec<RustFile> {
         let test_homes = self.test_homes();
         let rust = |(path, text): (&str, &str)| {
-            let (krate, rest) = path.strip_prefix("crates/")?.split_once('/')?;
+            let (_, rest) = path.strip_prefix("crates/")?.split_once('/')?;
             if !has_extension(path, "rs") {
                 return None;
             }
             let stem = path.trim_end_matches(".rs");
             let only_tests = !rest.starts_with("src/")
-                || krate == "raftwright-testkit"
+               
                 || test_homes
                     .iter()
                     .any(|home| stem == home || path.starts_with(&format!("{home}/")));

@@ -7,7 +7,7 @@ use crate::tree::{Finding, Tree, has_extension};
 
 /// Files whose tests may sleep, with the reason.
 const SLEEPERS: &[(&str, &str)] = &[
-    ("crates/raftwright-testkit/src/e2e/leases.rs", "its clients renew their leases at intervals"),
+    ("crates/raftwright-testkit/e2e/leases.rs", "its clients renew their leases at intervals"),
     ("crates/raftwright-log/examples/floor.rs", "it measures for a given time"),
     ("crates/raftwright/src/connection.rs", "it tests the order of events after a deadline"),
 ];

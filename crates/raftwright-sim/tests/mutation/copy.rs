@@ -66,6 +66,7 @@ pub(crate) fn mutate_all(mutants: &[Mutant], target: &Path) -> PathBuf {
         let krate = Path::new("crates").join(krate);
         let single = ["Cargo.toml", "build.rs"].map(|name| krate.join(name));
         files.extend(single.into_iter().filter(|file| root().join(file).exists()));
+        // The manifest of the testkit is valid without its sources.
         for part in ["src", "examples", "proto"] {
             collect(&krate.join(part), &mut files);
         }

@@ -23,7 +23,7 @@ const RAMFS: i64 = 0x8584_58f6;
 const PROGRAMS: [&str; 4] = ["mkfs.ext4", "mount", "umount", "python3"];
 
 /// The script that cuts the power. Its first lines describe it.
-const POWER_CUT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/e2e/power_cut.py");
+const POWER_CUT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/e2e/power_cut.py");
 
 /// Both file systems write by themselves only after this number of seconds, when every test has
 /// ended.
