@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 pub use mutate::mutate;
 pub use raftwright_core::Random;
@@ -82,7 +82,7 @@ pub fn within<T>(cap: Cap, length: usize, decode: impl FnOnce() -> T) -> T {
 /// Tries all stored inputs, then variations of them. `made` returns inputs that the current encoder
 /// creates.
 pub fn fuzz(target: &Target, made: impl FnOnce() -> Vec<Named>) {
-    let mut corpus = Corpus::read(target.name);
+    let mut corpus = Corpus::read_file(&Corpus::path(target.name));
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
         corpus.update(target, made());
         corpus.write(target.name);
@@ -123,8 +123,9 @@ struct Line {
 }
 
 /// The stored inputs of a target in another crate.
-pub fn kept(beside: &str, name: &str) -> Vec<Vec<u8>> {
-    let corpus = Corpus::read(&format!("../../{beside}/tests/corpus/{name}"));
+pub fn kept(krate: &str, name: &str) -> Vec<Vec<u8>> {
+    let corpus =
+        Corpus::read_file(&crate::in_project(&format!("crates/{krate}")).join(Corpus::path(name)));
     corpus.lines.into_iter().map(|line| line.bytes).collect()
 }
 
@@ -144,13 +145,13 @@ impl Corpus {
         PathBuf::from(format!("tests/corpus/{name}.txt"))
     }
 
-    fn read(name: &str) -> Self {
-        let text = fs::read_to_string(Self::path(name)).unwrap_or_default();
+    fn read_file(path: &Path) -> Self {
+        let text = fs::read_to_string(path).unwrap_or_default();
         let line = |line: &str| {
             let mut parts = line.splitn(3, ' ');
             let (sign, bytes) = (parts.next(), parts.next().and_then(unhex));
             let (Some(sign @ ("+" | "-")), Some(bytes)) = (sign, bytes) else {
-                panic!("tests/corpus/{name}.txt: invalid line: {line}");
+                panic!("{}: invalid line: {line}", path.display());
             };
             let what = parts.next().unwrap_or_default().to_owned();
             Line { accepted: sign == "+", bytes, what }

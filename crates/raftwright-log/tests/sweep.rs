@@ -2,8 +2,8 @@
 //! reader of the format (`layout`) computes the expected result. An inspection and a start must
 //! both give this result: never wrong data, and never a loss of acknowledged data without an error.
 //!
-//! `RAFT_LOG_CASE` selects a single case. A failed run prints its value. `RAFT_TEST_LONG` flips
-//! every bit.
+//! `RAFT_LOG_CASE` selects a single case. A failed run prints its value. A normal run tries a
+//! sample of the bytes; `RAFT_TEST_LONG` flips every bit of all of them.
 #![allow(clippy::print_stdout, reason = "a failed case prints the command that repeats it")]
 
 use std::collections::BTreeMap;
@@ -301,7 +301,12 @@ fn losses(scene: &Scene, outcomes: &Outcomes) -> Vec<(&'static str, &'static str
 #[test]
 fn every_byte() {
     for scene in scenes() {
-        let outcomes = run(&scene, &byte_changes(&scene));
+        let mut changes = byte_changes(&scene);
+        if !is_long() && std::env::var_os("RAFT_LOG_CASE").is_none() {
+            // A prime, so that the samples meet every offset in headers and pages.
+            changes = changes.into_iter().step_by(37).collect();
+        }
+        let outcomes = run(&scene, &changes);
         let allowed = |outcome| outcome == CUT && !scene.name.ends_with("attested");
         let losses = losses(&scene, &outcomes);
         assert!(losses.iter().all(|(_, outcome, _)| allowed(*outcome)), "{losses:?}");

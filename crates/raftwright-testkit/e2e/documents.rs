@@ -69,7 +69,8 @@ fn normalized(out: &str, any_port: bool) -> String {
         }
         in_number = is_digit;
     }
-    text
+    // The unit of a size depends on its number.
+    text.replace("N KiB", "N B")
 }
 
 /// The servers that the document has started, by port, and its exported variables.

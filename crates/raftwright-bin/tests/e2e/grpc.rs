@@ -3,8 +3,8 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use bytes::Bytes;
 use ::http::{HeaderMap, Request};
+use bytes::Bytes;
 use raftwright_testkit::e2e::etcd::start_raft;
 use raftwright_testkit::e2e::{Cluster, Scene, Signal, TIMEOUT};
 
@@ -29,7 +29,9 @@ fn call(port: u16, method: &str, headers: &[(&str, &str)], message: &[u8]) -> An
     let frame = Bytes::from([&[0][..], &length, message].concat());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let exchange = exchange(port, head.body(()).expect("a valid request"), frame);
-    let ended = runtime.expect("a runtime").block_on(async { tokio::time::timeout(TIMEOUT, exchange).await });
+    let ended = runtime
+        .expect("a runtime")
+        .block_on(async { tokio::time::timeout(TIMEOUT, exchange).await });
     let (headers, body) = ended.expect("an answer in time").expect("no error of HTTP/2");
     let header = |name| headers.get(name).map(|value| value.to_str().expect("text"));
     let code = header("grpc-status").and_then(|code| code.parse().ok());
@@ -38,7 +40,11 @@ fn call(port: u16, method: &str, headers: &[(&str, &str)], message: &[u8]) -> An
 }
 
 /// Returns the headers and trailers of the answer, and its body.
-async fn exchange(port: u16, head: Request<()>, frame: Bytes) -> Result<(HeaderMap, Vec<u8>), h2::Error> {
+async fn exchange(
+    port: u16,
+    head: Request<()>,
+    frame: Bytes,
+) -> Result<(HeaderMap, Vec<u8>), h2::Error> {
     let socket = tokio::net::TcpStream::connect(("127.0.0.1", port)).await.expect("an open port");
     let (client, connection) = h2::client::handshake(socket).await?;
     tokio::spawn(connection);

@@ -99,7 +99,6 @@ impl Tree {
             }
             let stem = path.trim_end_matches(".rs");
             let only_tests = !rest.starts_with("src/")
-               
                 || test_homes
                     .iter()
                     .any(|home| stem == home || path.starts_with(&format!("{home}/")));

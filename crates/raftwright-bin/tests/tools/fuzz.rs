@@ -20,7 +20,7 @@ fn log_of_any_directory() {
         runs: 60,
         check: |_| Ok(String::new()),
     };
-    let inputs = kept("../raftwright-log", target.name);
+    let inputs = kept("raftwright-log", target.name);
     let long = std::env::var_os("RAFT_TEST_LONG").is_some();
     let runs = if long { 3000 } else { target.runs };
     let seeds: Vec<&[u8]> = inputs.iter().map(|input| &**input).collect();

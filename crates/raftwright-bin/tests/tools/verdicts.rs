@@ -1,5 +1,5 @@
 //! Tests of `raft log verify` for every state of a directory. The expected output is in
-//! `verdicts.txt`, which `UPDATE_GOLDENFILES=1 cargo test -p raftwright-cli --test tools verdicts` writes
+//! `verdicts.txt`, which `UPDATE_GOLDENFILES=1 cargo test -p raftwright-bin --test tools verdicts` writes
 //! again.
 
 use std::fmt::Write as _;

@@ -220,6 +220,7 @@ fn stream_response(messages: impl Stream<Item = Responses> + Send + 'static) -> 
     let frames = stream::unfold(Some(Box::pin(messages)), async |messages| {
         let mut messages = messages?;
         Some(match messages.next().await {
+            Some(Ok(ready)) if ready.len() == 1 => (Frame::data(frame(&ready[0])), Some(messages)),
             Some(Ok(ready)) => {
                 let frames: Vec<Bytes> = ready.iter().map(|message| frame(message)).collect();
                 (Frame::data(frames.concat().into()), Some(messages))

@@ -19,8 +19,13 @@ use disk::Kept;
 use explore::{Case, Explorer, Failure, Known, Tally};
 use life::{Workload, live};
 use picks::Effort;
+use raftwright_testkit::is_long;
 use workloads::{DRAWN, drawn, workloads};
 
+/// For a normal run: every moment, with a sample of its states.
+const QUICK: Effort =
+    Effort { all: 16, drawn: 2, garbage: 1, again_one_in: 3000, kill_one_in: 100 };
+/// For the fixed scripts of a long run.
 const PLAIN: Effort =
     Effort { all: 4096, drawn: 48, garbage: 6, again_one_in: 300, kill_one_in: 5 };
 /// For scripts with a failing sync, of which there are many.
@@ -73,11 +78,12 @@ fn work(jobs: &[Job<'_>], known: &Known, total: &mut Total) {
     });
 }
 
-/// The jobs for a script: one without a failure, and one for each sync that fails.
+/// The jobs for a script: one without a failure, and one for each sync that fails. A normal run
+/// takes a sample of the syncs.
 fn jobs(workload: &Workload, effort: Effort) -> Vec<Job<'_>> {
     let mut jobs = vec![Job { workload, effort, failing: None }];
     let syncs = live(workload, None).map_or(0, |story| story.syncs);
-    for number in 0..syncs {
+    for number in (0..syncs).step_by(if is_long() { 1 } else { 17 }) {
         let kept = [Kept::Nothing, Kept::Some, Kept::All][usize::try_from(number % 3).unwrap()];
         jobs.push(Job { workload, effort: FAILING, failing: Some((number, kept)) });
     }
@@ -110,12 +116,12 @@ fn every_disk_state_after_a_crash_can_be_opened() {
         return replay(&case.parse().expect("a case as it was printed"));
     }
     let (known, mut total) = (Known::default(), Total::default());
-    explore(&workloads(), PLAIN, &known, &mut total);
-    assert!(known.disks() >= 100_000, "too few distinct disks");
-    assert!(total.tally.ambiguous >= 10_000, "too few disks with a torn end");
-    let long = std::env::var_os("RAFT_TEST_LONG").is_some();
+    let (effort, disks_min) = if is_long() { (PLAIN, 100_000) } else { (QUICK, 5000) };
+    explore(&workloads(), effort, &known, &mut total);
+    assert!(known.disks() >= disks_min, "too few distinct disks");
+    assert!(total.tally.ambiguous * 10 >= disks_min as u64, "too few disks with a torn end");
     let mut seeds = DRAWN..;
-    while long && known.disks() < 5_000_000 {
+    while is_long() && known.disks() < 5_000_000 {
         let more: Vec<Workload> = seeds.by_ref().take(20).map(drawn).collect();
         explore(&more, LONG, &known, &mut total);
     }

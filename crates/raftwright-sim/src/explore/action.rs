@@ -1,4 +1,4 @@
-//! Events of the small world, each encoded as one number so that a long trail fits in memory.
+//! Events of the model, each encoded as one number so that a long trail fits in memory.
 
 use raftwright_core::{NodeId, RoleKind};
 
@@ -108,7 +108,7 @@ impl EventCode {
     }
 }
 
-/// Lists every event that can happen next in a state of the small world, in a fixed order.
+/// Lists every event that can happen next in a state of the model, in a fixed order.
 pub(super) fn list_events(
     bounds: &Bounds,
     world: &WorldState,

@@ -1,4 +1,4 @@
-//! One member of the small world: the core, the driver's copy of the log, and the disk.
+//! One member of the model: the core, the driver's copy of the log, and the disk.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -389,7 +389,7 @@ impl MemberState {
             Output::Alarm { peer, what } => {
                 return Err(format!("false alarm: {} says that {peer} {what}", self.id));
             }
-            // The small world has no reads by clients and no snapshots.
+            // The model has no reads by clients and no snapshots.
             Output::ReadReady { .. }
             | Output::ReadRefused { .. }
             | Output::SendSnapshot { .. }

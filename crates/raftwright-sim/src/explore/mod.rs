@@ -1,4 +1,4 @@
-//! Visits every state of a small world: a few clones of the real core go through every order of
+//! Visits every state of a model: a few clones of the real core go through every order of
 //! every event that can happen within [`Bounds`]. There is no separate model of the core that could
 //! be wrong.
 //!
@@ -40,7 +40,7 @@ mod world;
 
 pub use report::{Closure, RuleViolation, SearchProgress};
 
-/// Limits of the small world.
+/// Limits of the model.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bounds {
     /// Number of members, at most seven.
@@ -74,7 +74,7 @@ pub struct Bounds {
     /// removals or pre-votes, because the successor of a removed leader, and the pre-candidate that
     /// gives way, depend on the names.
     pub symmetry: bool,
-    /// Fault planted in the driver, to check that the search finds it.
+    /// Fault of the driver, to check that the search finds it.
     pub fault: Option<Fault>,
     /// Number of states after which the search gives up.
     pub states_max: u64,

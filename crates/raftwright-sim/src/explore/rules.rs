@@ -1,4 +1,4 @@
-//! Rules that hold in every state of the small world: the properties of figure 3 of the paper and
+//! Rules that hold in every state of the model: the properties of figure 3 of the paper and
 //! the durability rules. They are checked against the members' logs and disks, never against what a
 //! core reports about itself.
 

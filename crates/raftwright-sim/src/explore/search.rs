@@ -142,7 +142,7 @@ impl<'a> Search<'a> {
     }
 }
 
-/// Creates the initial state of the small world, in which no member ever ran.
+/// Creates the initial state of the model, in which no member ever ran.
 fn initial_world(bounds: &Bounds, catalog: &mut StateCatalog) -> WorldState {
     let ids = (1..=bounds.members as u64).map(NodeId);
     let members: Vec<MemberState> = ids.map(|id| MemberState::new(id, &catalog.setting)).collect();

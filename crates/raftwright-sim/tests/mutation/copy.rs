@@ -1,4 +1,4 @@
-//! Copies the sources, plants all faults in the copy, and builds it once. An environment variable
+//! Copies the sources, applies all mutants in the copy, and builds it once. An environment variable
 //! selects the active fault. Released sources contain no faults.
 
 use std::collections::BTreeSet;
@@ -36,14 +36,14 @@ fn find_once(text: &str, edit: &Edit) -> Result<(), String> {
     match text.matches(edit.find).count() {
         1 => Ok(()),
         count => Err(format!(
-            "crates/{} has these lines {count} times, not once; if they changed, plant the fault \
-             in what they became:\n{}",
+            "crates/{} has these lines {count} times, not once; if they changed, put the fault \
+             into what they became:\n{}",
             edit.file, edit.find
         )),
     }
 }
 
-/// Returns the text of a file with the fault planted.
+/// Returns the text of a file with the mutant applied.
 pub(crate) fn mutate(text: &str, name: &str, edit: &Edit) -> Result<String, String> {
     find_once(text, edit).map_err(|what| format!("{name}: {what}"))?;
     let home = match edit.file.split('/').next() {
@@ -55,7 +55,7 @@ pub(crate) fn mutate(text: &str, name: &str, edit: &Edit) -> Result<String, Stri
     Ok(text.replace(edit.find, &edit.replace.replace("MUTATED", &question)))
 }
 
-/// Copies the sources below `target`, plants all faults, and returns the path of the copy.
+/// Copies the sources below `target`, applies all mutants, and returns the path of the copy.
 pub(crate) fn mutate_all(mutants: &[Mutant], target: &Path) -> PathBuf {
     let copy = target.join("source");
     let mut files = BTreeSet::new();
@@ -83,7 +83,7 @@ pub(crate) fn mutate_all(mutants: &[Mutant], target: &Path) -> PathBuf {
             Ok(mut text) => {
                 for (name, edit) in here {
                     match mutate(&text, name, edit) {
-                        Ok(planted) => text = planted,
+                        Ok(mutated) => text = mutated,
                         Err(what) => wrong.push(what),
                     }
                 }

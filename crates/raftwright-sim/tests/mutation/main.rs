@@ -1,4 +1,4 @@
-//! Mutation tests: faults that once escaped the tests of Raft systems, planted in a copy of these
+//! Mutation tests: faults that once escaped the tests of Raft systems, put into a copy of these
 //! sources. The simulator must catch each fault with the checker that its row names.
 //!
 //! ```console
@@ -150,15 +150,15 @@ fn names_are_unique_and_rows_complete() {
 fn mutants_must_match_the_code_exactly_once() {
     let edit =
         Edit { file: "raftwright-core/src/raft.rs", find: "a < b", replace: "MUTATED || a < b" };
-    let planted = copy::mutate("if a < b {", "less", &edit).expect("the line is there once");
-    assert_eq!(planted, "if crate::is_mutated(\"less\") || a < b {");
+    let mutated = copy::mutate("if a < b {", "less", &edit).expect("the line is there once");
+    assert_eq!(mutated, "if crate::is_mutated(\"less\") || a < b {");
     let gone = copy::mutate("if a <= b {", "less", &edit).expect_err("the line is not there");
     assert!(gone.starts_with("less: crates/raftwright-core/src/raft.rs has these lines 0 times"));
     let twice = copy::mutate("a < b && a < b", "less", &edit).expect_err("the line is there twice");
     assert!(twice.contains("2 times"), "{twice}");
     let node = Edit { file: "raftwright-protocol/src/handshake/hello.rs", ..edit };
-    let planted = copy::mutate("a < b", "less", &node).expect("the line is there once");
-    assert_eq!(planted, "raftwright_core::is_mutated(\"less\") || a < b");
+    let mutated = copy::mutate("a < b", "less", &node).expect("the line is there once");
+    assert_eq!(mutated, "raftwright_core::is_mutated(\"less\") || a < b");
 }
 
 #[test]
