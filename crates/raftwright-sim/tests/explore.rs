@@ -62,7 +62,7 @@ fn crash() {
 
 /// Two commands of one leader. One process crashes.
 #[test]
-fn commands() {
+fn large_commands() {
     close("commands", &Bounds { proposals: 2, crashes: 1, ..ONE_TERM }, 8_000_000);
 }
 
@@ -74,13 +74,13 @@ fn rivals() {
 
 /// No command, as many campaigns as two terms allow, and one crash.
 #[test]
-fn rivals_and_a_crash() {
+fn large_rivals_and_a_crash() {
     close("rivals and a crash", &Bounds { campaigns: ANY, crashes: 1, ..TWO_TERMS }, 4_000_000);
 }
 
 /// Two crashes, of the same process or of different ones.
 #[test]
-fn two_crashes() {
+fn large_two_crashes() {
     close("two crashes", &Bounds { crashes: 2, ..TWO_TERMS }, 3_000_000);
 }
 
@@ -117,7 +117,7 @@ fn whole_messages() {
 
 /// Pre-votes are messages, and voters reject candidates while they hear from a leader.
 #[test]
-fn pre_votes() {
+fn large_pre_votes() {
     close("pre-votes", &Bounds { pre_votes: true, campaigns: 3, ..TWO_TERMS }, 5_000_000);
     close("pre-votes and a crash", &Bounds { pre_votes: true, crashes: 1, ..TWO_TERMS }, 3_500_000);
 }
@@ -136,14 +136,14 @@ fn large_two_commands() {
 
 /// Like [`crash`], with as many campaigns as two terms allow.
 #[test]
-fn large_rivals_and_a_crash() {
+fn large_rivals_a_command_and_a_crash() {
     let bounds = Bounds { campaigns: ANY, proposals: 1, crashes: 1, ..TWO_TERMS };
     close("rivals, a command and a crash", &bounds, 1);
 }
 
 /// One command and two crashes.
 #[test]
-fn large_two_crashes() {
+fn large_two_crashes_and_a_command() {
     close("two crashes and a command", &Bounds { proposals: 1, crashes: 2, ..TWO_TERMS }, 1);
 }
 
@@ -161,7 +161,7 @@ fn large_removal() {
 
 /// Pre-votes are messages. One command and one crash.
 #[test]
-fn large_pre_votes() {
+fn large_pre_votes_and_a_command() {
     let bounds = Bounds { pre_votes: true, proposals: 1, crashes: 1, ..TWO_TERMS };
     close("pre-votes, a command and a crash", &bounds, 12_000_000);
 }

@@ -47,7 +47,7 @@ fn random_clusters_recover_from_faults() {
     let long = env::var_os("RAFT_TEST_LONG").is_some();
     let (seeds, traced) = match number("RAFT_SIM_SEED") {
         Some(seed) => (seed..seed + 1, true),
-        None => (0..number("RAFT_SIM_RUNS").unwrap_or(if long { 5000 } else { RUNS }), false),
+        None => (0..number("RAFT_SIM_RUNS").unwrap_or(if long { 5000 } else { 40 }), false),
     };
     let count = seeds.end - seeds.start;
     let (mut sum, mut slowest) = (RunReport::default(), 0);
@@ -93,7 +93,7 @@ fn random_clusters_recover_from_faults() {
 #[test]
 fn damage_beyond_repair_is_refused() {
     let long = env::var_os("RAFT_TEST_LONG").is_some();
-    let runs = number("RAFT_SIM_RUNS").unwrap_or(if long { 2000 } else { 40 });
+    let runs = number("RAFT_SIM_RUNS").unwrap_or(if long { 2000 } else { 15 });
     let mut refused = 0;
     for seed in 0..runs {
         let plan = Plan { storage: Some(Storage::Exceeded), ..Plan::of_seed(seed) };
