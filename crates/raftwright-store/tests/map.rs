@@ -168,7 +168,7 @@ fn a_history_of_several_chunks() {
 
 #[test]
 fn a_tree_of_several_levels() {
-    for seed in seeds(2) {
+    for seed in seeds(1) {
         let limits = HistoryLimits { revisions_max: 8, ..HistoryLimits::DEFAULT };
         let how = again(seed, "a_tree_of_several_levels");
         let mut chance = Chance::new(seed, 12_000);

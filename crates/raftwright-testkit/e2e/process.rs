@@ -129,6 +129,8 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         self.signal(Signal::KILL);
+        // The next server may need its directory and ports. A process whose disk hangs cannot end.
+        self.pidfd.ended(Duration::from_secs(5));
     }
 }
 
