@@ -179,7 +179,9 @@ fn both_readers_agree_on_stored_directories() {
     let mut dirs: Vec<_> =
         fs::read_dir(fixtures).unwrap().map(|entry| entry.unwrap().path()).collect();
     // The others have an old format.
-    dirs.retain(|dir| dir.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"v2")));
+    dirs.retain(|dir| {
+        dir.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"v2"))
+    });
     dirs.sort();
     let mut script = Script::start();
     for dir in dirs {
