@@ -2,7 +2,7 @@
 //! `raftwright_sim::explore`). Those named `large_` take up to minutes and gigabytes of memory, so only
 //! `.ci/run --long` runs them. This command runs one search
 //! and prints its number of states:
-//! `cargo test -p raftwright-sim --test explore crash -- --nocapture`.
+//! `cargo test -p raftwright-sim --test explore reconnect -- --nocapture`.
 
 #![allow(clippy::print_stdout, reason = "the tests print the number of states")]
 
@@ -56,7 +56,7 @@ fn close(name: &str, bounds: &Bounds, at_least: u64) -> Closure {
 
 /// One command. One process crashes at any point.
 #[test]
-fn crash() {
+fn large_crash() {
     close("crash", &Bounds { proposals: 1, crashes: 1, ..TWO_TERMS }, 9_000_000);
 }
 
@@ -134,7 +134,7 @@ fn large_two_commands() {
     close("two commands", &Bounds { proposals: 2, ..TWO_TERMS }, 25_000_000);
 }
 
-/// Like [`crash`], with as many campaigns as two terms allow.
+/// Like [`large_crash`], with as many campaigns as two terms allow.
 #[test]
 fn large_rivals_a_command_and_a_crash() {
     let bounds = Bounds { campaigns: ANY, proposals: 1, crashes: 1, ..TWO_TERMS };
