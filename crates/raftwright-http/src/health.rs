@@ -6,10 +6,10 @@ use std::time::Duration;
 use raftwright::Admin;
 use raftwright::client::{Client, ClientOptions};
 use raftwright_protocol::{Address, MembershipState, NodeStatus, ProblemKind, ServerRole};
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use crate::source::create_client;
+use crate::source::{answer_within, create_client};
 
 /// Maximum time for a health check. It is short, because health checks are repeated anyway.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(1);
@@ -104,16 +104,7 @@ impl Readiness {
 
 /// Requests the status of the server that this process runs.
 pub(crate) async fn own_status(node: &Admin) -> Result<NodeStatus, String> {
-    // Anybody may ask for health. A request keeps its place until the node has answered it, so that an event
-    // loop that hangs collects only a few.
-    static PLACES: Semaphore = Semaphore::const_new(4);
-    let answer = async {
-        let place = PLACES.acquire().await;
-        let status = node.status();
-        tokio::spawn(async move { (status.await, place).0 }).await
-    };
-    match tokio::time::timeout(TIMEOUT, answer).await {
-        Ok(Ok(status)) => status.map_err(|error| format!("this server does not answer: {error}")),
-        _ => Err(format!("this server does not answer within {} ms", TIMEOUT.as_millis())),
-    }
+    answer_within(TIMEOUT, || node.status())
+        .await
+        .map_err(|error| format!("this server does not answer: {error}"))
 }

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use axum::Router;
 use raftwright::client::{Client, ClientOptions};
-use raftwright::{Admin, ClientError, Node, Outcome, Pending};
+use raftwright::{Admin, ClientError, Node, Outcome};
 use raftwright_protocol::Address;
 use raftwright_store::Store;
+use tokio::sync::Semaphore;
 
 use crate::connection::Tls;
 
@@ -67,17 +68,39 @@ impl HttpSource<'_> {
     }
 }
 
-/// Waits for an answer, at most for this time. The timeouts of a node are kept by its event loop, so they
-/// do not help if that hangs.
+/// Maximum number of requests of [`answer_within`] that have no answer yet.
+const UNANSWERED_MAX: usize = 64;
+
+/// Sends a request with `ask`, and waits for its answer at most for this time.
+///
+/// The timeouts of a node are kept by its event loop, so they do not help if that hangs. A request counts
+/// as unanswered also after its caller has gone, so that health checks cannot pile up in such a node.
 ///
 /// # Errors
 ///
 /// The request has failed, or the time is over.
-pub async fn answer_within<T>(limit: Duration, answer: Pending<T>) -> Result<T, ClientError> {
-    tokio::time::timeout(limit, answer).await.unwrap_or_else(|_| {
-        let what = format!("no answer within {} ms", limit.as_millis());
-        Err(ClientError { outcome: Outcome::NotApplied, reason: None, what, request: None })
-    })
+pub async fn answer_within<T: Send + 'static, F>(
+    limit: Duration,
+    ask: impl FnOnce() -> F,
+) -> Result<T, ClientError>
+where
+    F: Future<Output = Result<T, ClientError>> + Send + 'static,
+{
+    static UNANSWERED: Semaphore = Semaphore::const_new(UNANSWERED_MAX);
+    let answer = async {
+        let permit = UNANSWERED.acquire().await;
+        let answer = ask();
+        let keep_permit_until_answered = async move {
+            let _permit = permit;
+            answer.await
+        };
+        tokio::spawn(keep_permit_until_answered).await
+    };
+    if let Ok(Ok(answer)) = tokio::time::timeout(limit, answer).await {
+        return answer;
+    }
+    let what = format!("no answer within {} ms", limit.as_millis());
+    Err(ClientError { outcome: Outcome::NotApplied, reason: None, what, request: None })
 }
 
 /// Creates a client that sends its requests to these servers.
@@ -87,4 +110,24 @@ pub(crate) fn create_client(
     timeout: Duration,
 ) -> io::Result<Client> {
     Client::new(asked, ClientOptions { timeout, ..options() })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_node_that_hangs_gets_a_bounded_number_of_requests() {
+        let mut sent = 0;
+        for _ in 0..2 * UNANSWERED_MAX {
+            let ask = || {
+                sent += 1;
+                pending::<Result<(), ClientError>>()
+            };
+            assert!(answer_within(Duration::from_millis(1), ask).await.is_err());
+        }
+        assert_eq!(sent, UNANSWERED_MAX);
+    }
 }

@@ -145,7 +145,7 @@ impl ClusterMonitor {
         loop {
             ticks.tick().await;
             let sections = Sections { events_after: Some(after), tail: TAIL, diagnosis: false };
-            let answer = answer_within(TIMEOUT, member.report(sections)).await;
+            let answer = answer_within(TIMEOUT, || member.report(sections)).await;
             if let Ok(report) = &answer {
                 let now = report.status.stats.uptime_ms;
                 let last = report.events.last().map_or(after, |event| event.number);

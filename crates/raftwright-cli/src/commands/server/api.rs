@@ -96,7 +96,7 @@ fn routes(source: &HttpSource<'_>) -> io::Result<Router> {
 }
 
 async fn get_status(own: &Address, State(api): State<Arc<Api>>) -> Response {
-    match answer_within(READ_TIMEOUT, api.node.status()).await {
+    match answer_within(READ_TIMEOUT, || api.node.status()).await {
         Ok(status) => json_response(StatusCode::OK, member_object(own, status)),
         Err(error) => failed_request_response(&error, READ, &api.asked),
     }
@@ -104,7 +104,7 @@ async fn get_status(own: &Address, State(api): State<Arc<Api>>) -> Response {
 
 async fn get_members(State(api): State<Arc<Api>>) -> Response {
     // The error after the first timeout says why there is no leader.
-    match answer_within(2 * READ_TIMEOUT, api.node.members()).await {
+    match answer_within(2 * READ_TIMEOUT, || api.node.members()).await {
         Ok(view) => json_response(StatusCode::OK, members_object(&view)),
         Err(error) => failed_request_response(&error, READ, &api.asked),
     }
