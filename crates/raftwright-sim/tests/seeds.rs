@@ -126,7 +126,8 @@ fn hashes(seeds: impl Iterator<Item = u64>) -> BTreeMap<u64, String> {
 /// earlier contents of memory and earlier runs differ there, and must have no influence.
 #[test]
 fn a_run_depends_only_on_its_plan() {
-    let seeds = 0..if env::var_os("RAFT_TEST_LONG").is_some() { 500 } else { 8 };
+    let long = env::var_os("RAFT_TEST_LONG").is_some();
+    let seeds = 0..number("RAFT_SIM_RUNS").unwrap_or(if long { 500 } else { 8 }).max(2);
     let again = hashes(seeds.clone().take(20));
     if env::var_os(CHILD).is_some() {
         for (seed, hash) in hashes(seeds.rev()) {

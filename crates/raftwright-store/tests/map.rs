@@ -168,34 +168,38 @@ fn a_history_of_several_chunks() {
 
 #[test]
 fn a_tree_of_several_levels() {
-    for seed in seeds(1) {
-        let limits = HistoryLimits { revisions_max: 8, ..HistoryLimits::DEFAULT };
-        let how = again(seed, "a_tree_of_several_levels");
-        let mut chance = Chance::new(seed, 12_000);
-        let mut store = Store::new(Limits::default(), limits);
-        let mut reference_model = ReferenceModel::new(limits);
-        // The map grows at both ends and in the middle, and then shrinks until it is empty.
-        for step in 0..260 {
-            let ops = |chance: &mut Chance| match step {
-                0..180 => Op::Put(chance.key(), chance.value()),
-                180..255 => Op::Delete(Keys::One(chance.key())),
-                _ => Op::Delete(Keys::prefix(
-                    [&b"k"[..], &[[0, b'a', b'b', 255][step % 4]]].concat(),
-                )),
-            };
-            let count = if step < 255 { OPS_MAX } else { 1 };
-            let mut success: Vec<Op> = (0..count).map(|_| ops(&mut chance)).collect();
-            success.sort_by_key(Op::to_string);
-            success.dedup_by(|one, other| match (one, other) {
-                (Op::Put(one, _), Op::Put(other, _)) => one == other,
-                _ => false,
-            });
-            let txn = Txn { success, ..Txn::default() };
-            let expected = reference_model.apply(&txn);
-            assert_eq!(outcome(run(&mut store, txn)), expected, "{how}");
-            if step % 60 == 0 || step > 257 {
-                compare_reads(&store, &reference_model, &mut chance, &how);
-            }
+    std::thread::scope(|scope| {
+        for seed in seeds(2) {
+            scope.spawn(move || grow_and_shrink_a_tree(seed));
+        }
+    });
+}
+
+fn grow_and_shrink_a_tree(seed: u64) {
+    let limits = HistoryLimits { revisions_max: 8, ..HistoryLimits::DEFAULT };
+    let how = again(seed, "a_tree_of_several_levels");
+    let mut chance = Chance::new(seed, 12_000);
+    let mut store = Store::new(Limits::default(), limits);
+    let mut reference_model = ReferenceModel::new(limits);
+    // The map grows at both ends and in the middle, and then shrinks until it is empty.
+    for step in 0..260 {
+        let ops = |chance: &mut Chance| match step {
+            0..180 => Op::Put(chance.key(), chance.value()),
+            180..255 => Op::Delete(Keys::One(chance.key())),
+            _ => Op::Delete(Keys::prefix([&b"k"[..], &[[0, b'a', b'b', 255][step % 4]]].concat())),
+        };
+        let count = if step < 255 { OPS_MAX } else { 1 };
+        let mut success: Vec<Op> = (0..count).map(|_| ops(&mut chance)).collect();
+        success.sort_by_key(Op::to_string);
+        success.dedup_by(|one, other| match (one, other) {
+            (Op::Put(one, _), Op::Put(other, _)) => one == other,
+            _ => false,
+        });
+        let txn = Txn { success, ..Txn::default() };
+        let expected = reference_model.apply(&txn);
+        assert_eq!(outcome(run(&mut store, txn)), expected, "{how}");
+        if step % 60 == 0 || step > 257 {
+            compare_reads(&store, &reference_model, &mut chance, &how);
         }
     }
 }
