@@ -92,7 +92,7 @@ pub fn fuzz(target: &Target, made: impl FnOnce() -> Vec<Named>) {
     if alone.is_none() {
         corpus.replay(target);
     }
-    let long = std::env::var_os("RAFT_TEST_LONG").is_some();
+    let long = crate::is_long();
     let runs = if long { target.runs * 100 } else { target.runs };
     let seeds = alone.map_or(0..runs, |seed| seed..seed + 1);
     let inputs: Vec<&[u8]> = corpus.lines.iter().map(|line| &*line.bytes).collect();

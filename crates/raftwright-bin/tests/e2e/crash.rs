@@ -1,7 +1,6 @@
 //! Tests with killed, paused and terminated servers under load: no acknowledged message is lost or
 //! duplicated, and all servers apply the same order.
 
-use std::env;
 use std::time::Instant;
 
 use raftwright_testkit::e2e::{Cluster, Dice, Load, Signal, agree, append};
@@ -116,7 +115,7 @@ fn no_line_is_shown_twice() {
 #[test]
 fn many_random_faults_lose_no_data() {
     let mut dice = Dice::new();
-    let rounds = if env::var_os("RAFT_TEST_LONG").is_some() { 150 } else { 12 };
+    let rounds = if raftwright_testkit::is_long() { 150 } else { 12 };
     let mut cluster = Cluster::start(5);
     let load = Load::start(&cluster.running(), 4);
     for _ in 0..rounds {

@@ -2,7 +2,6 @@
 //! Each write must be applied once, and every answer must be equal to the first one.
 
 use std::collections::BTreeMap;
-use std::env;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
@@ -58,7 +57,7 @@ struct Doubts {
 
 #[test]
 fn writes_that_are_repeated_during_failovers_are_applied_once() {
-    let long = env::var_os("RAFT_TEST_LONG").is_some();
+    let long = raftwright_testkit::is_long();
     let (retries, kills_min) = if long { (100_000, 60) } else { (4000, 5) };
     let mut dice = Dice::new();
     let mut cluster = Cluster::start(3);

@@ -6,8 +6,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::package::{done, in_project};
+use crate::package::done;
 use raftwright_testkit::e2e::{Company, Machines, Process, Scene, Signal, run};
+use raftwright_testkit::in_project;
 
 /// Host names of the machines in the guide.
 const NAMES: [&str; 3] = ["a", "b", "c"];

@@ -13,6 +13,7 @@ use raftwright_testkit::e2e::{
     Process, Scene, Signal, TIMEOUT, append, binary, clean, free_ports, raft, require,
     require_root, run,
 };
+use raftwright_testkit::in_project;
 
 const UNITS: [&str; 3] = ["raft.service", "raft-backup.service", "raft-backup.timer"];
 
@@ -22,10 +23,6 @@ pub(crate) fn done(command: &mut Command) -> String {
     let (out, err) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
     assert!(status.success(), "{command:?}: {status}\n{out}\n{err}");
     out.trim_end().to_owned()
-}
-
-pub(crate) fn in_project(path: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)
 }
 
 /// Builds the package of the tested program in this folder. Returns its path.

@@ -109,7 +109,7 @@ fn a_power_cut_of_one_or_two_servers_loses_no_data() {
 /// starts.
 fn lose_power(rounds: u64, choose: fn(&mut Dice) -> Vec<usize>) {
     // The disks are small and the log only grows, so more cuts need more clusters.
-    let clusters = if env::var_os("RAFT_TEST_LONG").is_some() { 25 } else { 1 };
+    let clusters = if raftwright_testkit::is_long() { 25 } else { 1 };
     let mut dice = Dice::new();
     for _ in 0..clusters {
         let scene = Scene::new();

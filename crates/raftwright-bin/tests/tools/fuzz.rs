@@ -21,7 +21,7 @@ fn log_of_any_directory() {
         check: |_| Ok(String::new()),
     };
     let inputs = kept("raftwright-log", target.name);
-    let long = std::env::var_os("RAFT_TEST_LONG").is_some();
+    let long = raftwright_testkit::is_long();
     let runs = if long { 3000 } else { target.runs };
     let seeds: Vec<&[u8]> = inputs.iter().map(|input| &**input).collect();
     let changed = (0..runs).map(|seed| mutate(&target, &seeds, &mut Random::new(seed)));

@@ -7,14 +7,10 @@ mod files;
 mod log;
 mod snapshot;
 
-use raftwright_testkit::fuzz::Named;
 use raftwright_testkit::fuzz::image::Files;
+use raftwright_testkit::fuzz::named;
 use raftwright_testkit::log::model::{entries, vote};
 use raftwright_testkit::log::{MemDisk, open_with, small};
-
-fn named(what: &str, bytes: Vec<u8>) -> Named {
-    (what.into(), bytes)
-}
 
 /// The files of a disk.
 fn files_of(disk: &MemDisk) -> Files {

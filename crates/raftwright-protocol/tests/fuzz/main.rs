@@ -18,11 +18,8 @@ use raftwright_protocol::wire::{
 };
 use raftwright_protocol::{Address, AddressList};
 
+use raftwright_testkit::fuzz::named;
 use raftwright_testkit::fuzz::{Cap, Named, Target, Verdict, fuzz, within};
-
-pub(crate) fn named(what: &str, bytes: impl Into<Vec<u8>>) -> Named {
-    (what.into(), bytes.into())
-}
 
 /// The result of decoding a stream: the frames, and the error that ended it.
 type Found = (Vec<Frame>, Option<String>);
