@@ -60,7 +60,7 @@ impl Users {
         users
     }
 
-    /// Returns the users, the roles, and the last `audit_records` audit records, for clients: without hashes and keys.
+    /// Returns the users, the roles, and this many of the last audit records, for clients: without hashes and keys.
     #[must_use]
     pub fn view(&self, audit_records: usize) -> UsersView {
         let UsersView { users, roles, audit_records: all, token_key: _, invitations } = &self.view;

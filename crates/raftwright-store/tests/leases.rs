@@ -1,4 +1,4 @@
-//! Tests of leases, of the other operations of full transactions, and of compaction.
+//! Tests of leases, of the other operations of transactions, and of compaction.
 #![allow(missing_docs)]
 
 mod support;

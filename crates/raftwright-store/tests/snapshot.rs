@@ -312,7 +312,7 @@ fn invalid_commands_are_always_refused() {
 }
 
 #[test]
-fn only_changes_of_the_requested_keys_are_changes() {
+fn only_changes_of_the_requested_keys_end_a_wait() {
     let mut store = store();
     let put = |store: &mut Store, key: &str| {
         let since = store.version(Index(0));

@@ -151,7 +151,7 @@ impl Etcd {
 
     /// Reads all changes of the state, once for all watchers.
     async fn follow_changes(self: Arc<Self>) {
-        // After a start, the node first applies old commands, which are no changes.
+        // After a start, the node first applies old commands again; they are not reported.
         while self.node.ready().await.is_err() {
             if self.node.has_ended() {
                 return;

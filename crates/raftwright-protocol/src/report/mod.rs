@@ -25,7 +25,7 @@ pub struct Sections {
     pub events_after: Option<u64>,
     /// At most this many of the last log entries.
     pub tail: u32,
-    /// What the server can contribute to a diagnosis of the cluster.
+    /// This server's data for a diagnosis of the cluster.
     pub diagnosis: bool,
 }
 

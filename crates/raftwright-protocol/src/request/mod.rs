@@ -95,19 +95,19 @@ pub enum Request {
 /// Users who may make a request. Root may make all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Allowed<'a> {
-    /// Only those with the role root.
+    /// Only users with the role root.
     Administrators,
-    /// All whom the cluster knows.
+    /// Every user of the cluster.
     Users,
-    /// Those who may write anything.
+    /// Users with at least one permission to write.
     Writers,
-    /// Those whom the state machine permits this command.
+    /// Users who have the permissions that this command needs.
     Command(&'a Bytes),
-    /// Those whom the state machine permits the query, in the state from which it is answered.
+    /// Users who have the permissions that the query needs, in the state from which it is answered.
     Query,
 }
 
-/// How servers and clients treat a kind of request.
+/// Permission, routing and retry rules of a kind of request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rules<'a> {
     /// Users who may make it.
@@ -118,13 +118,13 @@ pub struct Rules<'a> {
     pub is_local: bool,
     /// The leader decides it by the client sessions, so it waits while the state machine has them.
     pub needs_sessions: bool,
-    /// Whether a client may send it again.
+    /// Retry rule for clients.
     pub repeat: Repeat,
     /// It may take any time: the client's timeout does not run while a server works on it.
     pub is_slow: bool,
 }
 
-/// Whether a client may send a request again that may have been carried out.
+/// Retry rule for a request that may have been carried out already.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Repeat {
     /// At any server and any time. Its outcome never counts as unknown.

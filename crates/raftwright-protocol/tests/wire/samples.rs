@@ -274,7 +274,7 @@ fn users() -> UsersView {
     }
 }
 
-/// Returns a user with a password, and the audit records that exist from format version 5 on.
+/// Returns a user with a password, and audit records about passwords and logins.
 fn users_with_passwords() -> UsersView {
     let alice = String::from("alice");
     let commands = [

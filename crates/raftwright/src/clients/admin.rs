@@ -137,7 +137,7 @@ impl Admin {
         self.submit(Op::Administer(command), take)
     }
 
-    /// Returns the leader's users and roles, and at most `audit_records` of the last audit records.
+    /// Returns the leader's users and roles, and at most this many of the last audit records.
     pub fn list_users(&self, audit_records: u32) -> Pending<UsersView> {
         self.send(Request::Users { audit_records }, take!(Answer::Users(view), _ => *view))
     }

@@ -58,7 +58,7 @@ pub(super) enum ConnectionKind {
     Leaving,
 }
 
-/// What the other end of a connection said about itself in the handshake.
+/// Identity that the other end of a connection gave in the handshake.
 #[derive(Debug, Default)]
 pub(super) struct OtherEnd {
     /// Start of the member.
