@@ -251,6 +251,7 @@ pub fn follow(name: &str) -> usize {
     let path = crate::in_project(name);
     let document = fs::read_to_string(path).expect("the document");
     let mut terminals = Terminals::new();
+    let _dev_ports = super::share_dev_ports();
     let mut entered = 0;
     for block in blocks(&document) {
         let place = format!("{name}:{}", block.line);

@@ -37,7 +37,7 @@ pub use dice::Dice;
 pub use image::Image;
 pub use load::{Load, Progress, Report};
 pub use machines::Machines;
-pub use ports::free_ports;
+pub use ports::{free_ports, own_dev_ports, share_dev_ports};
 pub use process::{Pidfd, Process, Seen, Signal, clean, readable};
 pub use scene::Scene;
 pub use server::{Server, refused};

@@ -1,5 +1,6 @@
 //! Free ports for the tests.
 
+use std::fs::File;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, Ipv6Addr, TcpListener};
 use std::os::linux::net::SocketAddrExt;
@@ -23,6 +24,25 @@ struct Taken {
     /// The remaining ports of the last block.
     next: u16,
     end: u16,
+}
+
+/// Lets a test start `raft dev`, which takes free ports from 9990 on, until the file is dropped.
+pub fn share_dev_ports() -> File {
+    let file = dev_ports_file();
+    file.lock_shared().expect("the lock");
+    file
+}
+
+/// Keeps `raft dev` of all other tests from running, until the file is dropped. A test needs this if it occupies
+/// some of these ports, or wants them back after a restart.
+pub fn own_dev_ports() -> File {
+    let file = dev_ports_file();
+    file.lock().expect("the lock");
+    file
+}
+
+fn dev_ports_file() -> File {
+    File::create(crate::target_dir().join("tmp/dev-ports")).expect("a file to lock")
 }
 
 /// Returns free ports that no other test uses.

@@ -2,11 +2,13 @@
 
 use std::fs::{self, File};
 use std::net::TcpListener;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use raftwright_testkit::e2e::{Pidfd, Process, Scene, Signal, TIMEOUT, append, raft, run};
+use raftwright_testkit::e2e::{
+    Pidfd, Process, Scene, Signal, TIMEOUT, append, own_dev_ports, raft, run, share_dev_ports,
+};
 
 /// A row of the table.
 #[derive(Debug)]
@@ -31,19 +33,9 @@ struct Dev {
     children: Vec<Pidfd>,
 }
 
-/// A lock for the ports from 9990 on. Most tests of `raft dev` share it. The test that occupies
-/// some of these ports holds it alone.
-fn ports() -> File {
-    let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join("dev-ports");
-    let options = File::options().write(true).create(true).truncate(false).open(path);
-    options.expect("a file to lock")
-}
-
 /// Starts a local cluster. Others may run at the same time.
 fn begin(scene: &Scene, args: &[&str]) -> Begun {
-    let ports = ports();
-    ports.lock_shared().expect("the lock");
-    begin_with(ports, scene, args)
+    begin_with(share_dev_ports(), scene, args)
 }
 
 fn begin_with(ports: File, scene: &Scene, args: &[&str]) -> Begun {
@@ -158,8 +150,7 @@ fn a_server_may_be_killed_and_started_again() {
 #[test]
 fn ports_in_use_are_skipped() {
     let scene = Scene::new();
-    let alone = ports();
-    alone.lock().expect("the lock");
+    let alone = own_dev_ports();
     // If binding fails, another process uses the port, which has the same effect.
     let _taken: Vec<_> =
         [9990, 9992].iter().map(|&port| TcpListener::bind(("127.0.0.1", port))).collect();
@@ -184,8 +175,7 @@ fn a_named_folder_keeps_the_data() {
     let dir = scene.join("kept");
     let args = ["--dir", dir.to_str().expect("text"), "-n", "2"];
     // The ports are free for a moment between the two runs.
-    let alone = ports();
-    alone.lock().expect("the lock");
+    let alone = own_dev_ports();
     let again = alone.try_clone().expect("the same lock");
     let dev = shown(begin_with(alone, &scene, &args), 2);
     let kept: Vec<_> = dev.rows.iter().map(|row| row.port).collect();

@@ -96,7 +96,7 @@ fn clients_find_the_servers_by_default() {
 
 #[test]
 fn a_kept_directory_can_be_started_again() {
-    let scene = Scene::new();
+    let scene = Scene::alone();
     let dev = begin(&scene, &["dev", "-n", "2", "--dir", "kept"]);
     let before = rows(&scene, "kept");
     scene.ok(&["append", "beer", "--endpoints", &endpoints(&before)]);

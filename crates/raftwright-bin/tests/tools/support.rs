@@ -4,10 +4,12 @@ use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::sync::OnceLock;
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use raftwright_testkit::e2e::{own_dev_ports, share_dev_ports};
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use serde_json::Value;
@@ -16,7 +18,11 @@ use serde_json::Value;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The directory of a test, which is also used for the environment of its programs.
-pub(crate) struct Scene(tempfile::TempDir);
+pub(crate) struct Scene {
+    dir: tempfile::TempDir,
+    /// The lock for the ports of `raft dev`, from the first start of a program on.
+    dev_ports: OnceLock<File>,
+}
 
 /// The result of a program.
 pub(crate) struct Done {
@@ -34,11 +40,16 @@ pub(crate) struct Running {
 
 impl Scene {
     pub(crate) fn new() -> Self {
-        Self(tempfile::tempdir().expect("a directory"))
+        Self { dir: tempfile::tempdir().expect("a directory"), dev_ports: OnceLock::new() }
+    }
+
+    /// Creates a scene whose ports no other test takes while its local cluster is stopped.
+    pub(crate) fn alone() -> Self {
+        Self { dev_ports: own_dev_ports().into(), ..Self::new() }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.0.path().join(name)
+        self.dir.path().join(name)
     }
 
     /// The program with a clean environment. It writes only to the directory of the test.
@@ -47,7 +58,7 @@ impl Scene {
         for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("RAFT_")) {
             command.env_remove(name);
         }
-        let here = self.0.path();
+        let here = self.dir.path();
         command.args(args).current_dir(here).env("HOME", here).stdin(Stdio::null());
         command.env("TMPDIR", here).env("XDG_RUNTIME_DIR", here);
         command
@@ -70,6 +81,7 @@ impl Scene {
     }
 
     pub(crate) fn start(&self, args: &[&str], stdin: Stdio) -> Running {
+        self.dev_ports.get_or_init(share_dev_ports);
         let mut command = self.command(args);
         command.stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("the program starts");

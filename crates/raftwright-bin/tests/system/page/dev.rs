@@ -25,10 +25,7 @@ struct Dev {
 impl Dev {
     /// Starts three servers, and waits until the table is printed.
     fn start() -> Self {
-        let ports = Path::new(env!("CARGO_TARGET_TMPDIR")).join("dev-ports");
-        let ports = File::options().write(true).create(true).truncate(false).open(ports);
-        let ports = ports.expect("a file to lock");
-        ports.lock_shared().expect("the lock");
+        let ports = raftwright_testkit::e2e::share_dev_ports();
         let dir = tempfile::tempdir().expect("a directory");
         let mut command = raft(&dir, &["dev"]);
         let mut process = command.stdout(Stdio::piped()).spawn().expect("started");
