@@ -151,11 +151,12 @@ fn a_server_may_be_killed_and_started_again() {
 fn ports_in_use_are_skipped() {
     let scene = Scene::new();
     let alone = own_dev_ports();
-    // If binding fails, another process uses the port, which has the same effect.
-    let _taken: Vec<_> =
-        [9990, 9992].iter().map(|&port| TcpListener::bind(("127.0.0.1", port))).collect();
+    // A server of another test may still hold a port, and release it at any time.
+    let take = |port| Some((port, TcpListener::bind(("127.0.0.1", port)).ok()?));
+    let taken: Vec<_> = (9990..).step_by(2).filter_map(take).take(2).collect();
     let dev = shown(begin_with(alone, &scene, &[]), 3);
-    assert!(dev.rows.iter().all(|row| row.port != 9990 && row.port != 9992), "{:?}", dev.rows);
+    let is_taken = |row: &Row| taken.iter().any(|(port, _)| *port == row.port);
+    assert!(!dev.rows.iter().any(is_taken), "{:?}", dev.rows);
     dev.append_everywhere(&scene);
 }
 
