@@ -17,6 +17,7 @@ use raftwright_server::replica::{Limits, SnapshotLimits, Unusable};
 use raftwright_server::server::Settings;
 use raftwright_server::{Hosted, StateMachine};
 
+use crate::budget::Budget;
 use crate::net::handshake_threads::HandshakeThreads;
 use crate::net::listen::ListenAddress;
 use crate::runtime::context::NodeContext;
@@ -48,6 +49,7 @@ pub struct Builder {
     moved: bool,
     labels: Labels,
     lines: Lines,
+    budget: Option<Arc<Budget>>,
     commands_version: u32,
 }
 
@@ -70,6 +72,7 @@ pub fn node(dir: impl Into<PathBuf>) -> Builder {
         moved: false,
         labels: Labels::default(),
         lines: Box::new(|_| Ok(())),
+        budget: None,
         commands_version: 0,
     }
 }
@@ -201,6 +204,13 @@ impl Builder {
         self
     }
 
+    /// Sets the [budget](crate::budget) for clients. By default it follows from the limits of the process.
+    #[must_use]
+    pub fn budget(mut self, budget: Arc<Budget>) -> Self {
+        self.budget = Some(budget);
+        self
+    }
+
     /// Sets the function that receives the output lines of the state machine.
     #[must_use]
     pub fn lines(mut self, lines: Lines) -> Self {
@@ -243,6 +253,7 @@ impl Builder {
             state_machine: M::NAME,
             newest_format: newest_format(self.commands_version),
         };
+        let budget = self.budget.unwrap_or_else(|| Budget::of_process(None));
         let observed = Observed::new(self.labels);
         let security = Arc::new(Security { key: Some(key), ..self.security });
         let address = settings.address.clone();
@@ -264,7 +275,7 @@ impl Builder {
         let running = runs::run(context, resources, listen_address);
         let end = node_threads::start(jobs, heartbeat, running);
         let end = end.map_err(|error| thread_failure(&error))?;
-        Ok(Node::new(events, end, security, address, observed, state))
+        Ok(Node::new(events, end, security, address, observed, state, budget))
     }
 
     /// Returns the node's own address. Checks first that the node may listen beyond this machine,

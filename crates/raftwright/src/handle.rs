@@ -3,18 +3,23 @@
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use raftwright_protocol::client_core::{ClientError, Op};
 use raftwright_protocol::format::commands_version;
+use raftwright_protocol::users::{Access, Permissions, Scope};
 use raftwright_protocol::{Address, Answer, Consistency, Outcome, Request, UserId, WaitCondition};
+use raftwright_server::replica::URGENT;
+use raftwright_server::server::UNIT_BYTES;
 use raftwright_server::users::Users;
 use raftwright_server::{Codec, StateMachine, StateView};
 use tokio::sync::{mpsc, watch};
 
-use crate::clients::admin::{Admin, take};
+use crate::budget::Budget;
+use crate::clients::admin::{Admin, PROGRAM, take};
+use crate::clients::batch;
 use crate::clients::driver::Submission;
-use crate::clients::local_client::DEFAULT_TIMEOUT;
 use crate::clients::pending::Pending;
 use crate::clients::remote_client::{Written, written_from};
 use crate::runtime::incoming::{NodeRequest, ReactorEvent};
@@ -44,6 +49,8 @@ struct SharedHandle {
     security: Arc<Security>,
     address: Address,
     observed: Arc<Observed>,
+    budget: Arc<Budget>,
+    last_client: AtomicU64,
 }
 
 /// Role of a node, and the leader that it knows.
@@ -85,8 +92,18 @@ impl<M: StateMachine> Node<M> {
         address: Address,
         observed: Arc<Observed>,
         state: StateView<M>,
+        budget: Arc<Budget>,
     ) -> Self {
-        let shared = Arc::new(SharedHandle { events, end, security, address, observed });
+        let last_client = AtomicU64::new(PROGRAM);
+        let shared = Arc::new(SharedHandle {
+            events,
+            end,
+            security,
+            address,
+            observed,
+            budget,
+            last_client,
+        });
         let node = Arc::clone(&shared);
         Self { shared, state, admin: Admin::new(move |submission| node.submit(submission)) }
     }
@@ -96,7 +113,7 @@ impl<M: StateMachine> Node<M> {
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         let mut node = self.clone();
-        node.admin.timeout = Some(timeout);
+        node.admin.timeout = timeout;
         node
     }
 
@@ -106,17 +123,54 @@ impl<M: StateMachine> Node<M> {
     #[must_use]
     pub fn urgent(&self) -> Self {
         let mut node = self.clone();
-        node.admin.is_urgent = true;
+        node.admin.client = URGENT;
         node
     }
 
-    /// Returns a handle that acts for this user: what it sends needs the user's permissions. [`Node::read`] does
-    /// not check them; see [`Node::users`].
+    /// Returns a handle for another client of this program, such as a connection to its own port. The server gives
+    /// turns to clients, so that one with much work does not delay the others. Its local reads take turns, too.
+    #[must_use]
+    pub fn for_new_client(&self) -> Self {
+        let mut node = self.clone();
+        node.admin.client = self.shared.last_client.fetch_add(2, Ordering::Relaxed) + 2;
+        node
+    }
+
+    /// Returns a handle for the tasks of one thread, and a future that must run there as a task of its own.
+    ///
+    /// All operations that these tasks begin in one go reach the node with one wake-up, and their results come back
+    /// with one. Dropping the result of a write or a read cancels it, unless its turn has come.
+    pub fn batched(&self) -> (Self, impl Future<Output = ()> + Send + use<M>) {
+        let (mut node, shared) = (self.clone(), Arc::clone(&self.shared));
+        let (batches, calls) = mpsc::unbounded_channel();
+        node.admin.batches = Some(batches);
+        (
+            node,
+            batch::carry(calls, move |calls, inbox| shared.send(NodeRequest::Batch(calls, inbox))),
+        )
+    }
+
+    /// Waits for this client's turn to do work outside of the server that costs as much as copying `bytes`, such as
+    /// a slice of a long answer. Its other operations do not wait for these turns.
+    pub fn take_turn(&self, bytes: usize) -> Pending<()> {
+        let mut admin = self.admin.clone();
+        admin.client |= 1;
+        let units = u32::try_from(1 + bytes / UNIT_BYTES).unwrap_or(u32::MAX);
+        admin.submit_work(Op::Send(barrier(Consistency::Local)), units, |_| Some(()))
+    }
+
+    /// Returns a handle that acts for this user: its operations need the user's permissions.
     #[must_use]
     pub fn as_user(&self, user: UserId) -> Self {
         let mut node = self.clone();
         node.admin.user = user;
         node
+    }
+
+    /// Returns the budget for the clients of this node. A program charges its own listeners to it.
+    #[must_use]
+    pub fn budget(&self) -> &Arc<Budget> {
+        &self.shared.budget
     }
 
     /// Returns the user for whom this handle acts.
@@ -126,7 +180,7 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Returns the users and roles that this node knows. They are never older than data that was read before
-    /// this call: to check the permission for a read, call this after it.
+    /// this call.
     #[must_use]
     pub fn users(&self) -> Arc<Users> {
         self.state.users()
@@ -158,25 +212,46 @@ impl<M: StateMachine> Node<M> {
     /// takes no message. `read` runs on this thread, and delays commands that are to be applied.
     ///
     /// # Errors
-    /// The time limit has passed, or the node has ended. `read` was not called.
+    /// The time limit has passed, or the node has ended: `read` was not called. Or the handle acts for a user who
+    /// may not read all keys: see [`Node::read_if`].
     pub async fn read<T>(
         &self,
         consistency: Consistency,
-        mut read: impl FnOnce(&M) -> T,
+        read: impl FnOnce(&M) -> T,
     ) -> Result<T, ClientError> {
-        let until = Instant::now() + self.timeout.unwrap_or(DEFAULT_TIMEOUT);
-        if consistency == Consistency::Linearizable {
+        let permits = |user: &Permissions, _: &T| user.allow(Access::Read, &Scope::all_keys());
+        self.read_if(consistency, read, permits).await
+    }
+
+    /// Like [`Node::read`], for a part of the state. `permits` tells if a user with limited permissions may see the
+    /// result. Those permissions are never older than the state that was read.
+    ///
+    /// # Errors
+    /// The same as for [`Node::read`]; [`Reason::Denied`](crate::client::Reason::Denied) without the permission.
+    pub async fn read_if<T>(
+        &self,
+        consistency: Consistency,
+        mut read: impl FnOnce(&M) -> T,
+        permits: impl FnOnce(&Permissions, &T) -> bool,
+    ) -> Result<T, ClientError> {
+        let until = Instant::now() + self.timeout;
+        if consistency == Consistency::Linearizable || ![PROGRAM, URGENT].contains(&self.client) {
             self.reach(consistency).await?;
         }
-        loop {
+        let result = loop {
             match self.state.try_read(read) {
-                Ok(result) => return Ok(result),
+                Ok(result) => break result,
                 Err(again) => read = again,
             }
             // The state machine is at work, or not ready. It answers when it can be read.
             let left = until.saturating_duration_since(Instant::now());
             self.with_timeout(left).reach(Consistency::Local).await?;
+        };
+        if !self.user.is_root() {
+            let checked = self.users().check(self.user, |user| permits(user, &result));
+            checked.map_err(ClientError::refused)?;
         }
+        Ok(result)
     }
 
     /// Waits until the version of the state machine is above `version`; see
@@ -185,8 +260,7 @@ impl<M: StateMachine> Node<M> {
     /// # Errors
     /// The node has ended.
     pub fn changed(&self, version: u64) -> Pending<u64> {
-        let timeout = self.timeout.unwrap_or(DEFAULT_TIMEOUT);
-        let within = u32::try_from(timeout.as_millis() / 2).unwrap_or(u32::MAX);
+        let within = u32::try_from(self.timeout.as_millis() / 2).unwrap_or(u32::MAX);
         let wait = Some(WaitCondition { after: version, within });
         let (query, consistency) = (bytes::Bytes::new(), Consistency::Local);
         let request = Request::Read { query, consistency, wait };
@@ -277,9 +351,13 @@ impl<M: StateMachine> Node<M> {
 
     /// Waits until the state machine has reached the index of a read, without reading.
     async fn reach(&self, consistency: Consistency) -> Result<(), ClientError> {
-        let request = Request::Read { query: bytes::Bytes::new(), consistency, wait: None };
-        self.send(request, |_| Some(())).await
+        self.send(barrier(consistency), |_| Some(())).await
     }
+}
+
+/// Returns a read that only asks when the state may be read.
+const fn barrier(consistency: Consistency) -> Request {
+    Request::Read { query: bytes::Bytes::new(), consistency, wait: None }
 }
 
 impl SharedHandle {

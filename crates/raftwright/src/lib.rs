@@ -50,6 +50,7 @@
 //! node is started. The node waits for its subscriber: one that can block needs a queue, such as
 //! that of `tracing_appender::non_blocking`.
 
+pub mod budget;
 mod builder;
 mod clients;
 mod handle;

@@ -274,7 +274,7 @@ fn node_builder(
 /// Returns the limits of the state machine, which depend on this machine's memory.
 fn store_limits(tuning: &Tuning, notices: &Notices, output: &Printer) -> Limits {
     let mut limits = Limits::default();
-    let room = machine::available_memory() / STATE_SHARE;
+    let room = raftwright::budget::available_memory() / STATE_SHARE;
     limits.memory_bytes_max = Some(room);
     limits.text_bytes_max = tuning.text_log_max.unwrap_or(limits.text_bytes_max.min(room));
     limits.map_bytes_max = tuning.quota.unwrap_or(limits.map_bytes_max.min(room));

@@ -1,9 +1,7 @@
 //! Properties of this machine: its name, its resources, and the hosts that refer to it.
 
-use std::fs;
 use std::io::ErrorKind;
 use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
-use std::path::Path;
 use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -27,38 +25,6 @@ pub(crate) fn hostname() -> String {
 pub fn processor_time() -> Duration {
     let spent = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     spent.try_into().unwrap_or_default()
-}
-
-/// Returns the memory that this process may use, in bytes: the limit of its control groups, or the
-/// machine's memory.
-pub(crate) fn available_memory() -> u64 {
-    let machine = rustix::system::sysinfo();
-    let all = machine.totalram.saturating_mul(u64::from(machine.mem_unit));
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    cgroup_memory_limit(&groups, Path::new("/sys/fs/cgroup")).map_or(all, |limit| limit.min(all))
-}
-
-/// Returns the lowest memory limit of the control groups in `/proc/self/cgroup` and their parents.
-/// In a container, the path may be the one outside of it, while the container's own group is at the
-/// root.
-fn cgroup_memory_limit(groups: &str, root: &Path) -> Option<u64> {
-    let limits = groups.lines().filter_map(|line| {
-        let (kinds, path) = line.split_once(':')?.1.split_once(':')?;
-        let (root, file) = match kinds {
-            "" => (root.to_owned(), "memory.max"),
-            _ if kinds.split(',').any(|kind| kind == "memory") => {
-                (root.join("memory"), "memory.limit_in_bytes")
-            }
-            _ => return None,
-        };
-        let limit = |group: &Path| {
-            let group = group.strip_prefix("/").unwrap_or(group);
-            let text = fs::read_to_string(root.join(group).join(file)).ok()?;
-            text.trim().parse::<u64>().ok()
-        };
-        Path::new(path).ancestors().filter_map(limit).min()
-    });
-    limits.min()
 }
 
 /// Raises the limit on open files to the maximum that is allowed, because each client connection
@@ -119,27 +85,6 @@ fn locate_ip_address(address: IpAddr) -> HostLocation {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_lowest_limit_of_memory_counts() {
-        let root = tempfile::tempdir().expect("a directory");
-        let write = |path: &str, text: &str| {
-            let path = root.path().join(path);
-            fs::create_dir_all(path.parent().expect("a group")).expect("made");
-            fs::write(path, text).expect("written");
-        };
-        let limit = |groups| cgroup_memory_limit(groups, root.path());
-        assert_eq!(limit("0::/a/b\n"), None);
-        write("a/b/memory.max", "max\n");
-        assert_eq!(limit("0::/a/b\n"), None);
-        write("a/memory.max", "1000\n");
-        assert_eq!(limit("0::/a/b\n"), Some(1000));
-        write("memory/c/memory.limit_in_bytes", "900\n");
-        write("memory/memory.limit_in_bytes", "9223372036854771712\n");
-        assert_eq!(limit("5:cpu:/\n4:hugetlb,memory:/c\n0::/a\n"), Some(900));
-        assert_eq!(limit("4:memory:/elsewhere\n"), Some(9_223_372_036_854_771_712));
-        assert!(available_memory() > 1 << 20);
-    }
 
     #[test]
     fn what_needs_no_resolver() {

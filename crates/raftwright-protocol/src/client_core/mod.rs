@@ -243,6 +243,12 @@ impl ClientCore {
         self.send_pending_operations(now, out);
     }
 
+    /// Ends an operation now, as its timeout would.
+    pub fn cancel(&mut self, now: Time, id: OpId, out: &mut Vec<Output>) {
+        self.time_out_operation(id, out);
+        self.send_pending_operations(now, out);
+    }
+
     /// Records the cluster of a server that accepted the client's hello, before [`Self::connected`].
     ///
     /// A cluster that was restored from a backup has another id. It may lack the client's session, and gives its

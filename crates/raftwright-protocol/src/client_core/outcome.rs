@@ -68,7 +68,9 @@ pub enum ClientNotice {
 }
 
 impl ClientError {
-    pub(super) fn refused(reason: Reason) -> Self {
+    /// Creates the error of an operation that was refused, and so not applied.
+    #[must_use]
+    pub fn refused(reason: Reason) -> Self {
         let what = reason.to_string();
         Self { outcome: Outcome::NotApplied, reason: Some(reason), what, request: None }
     }

@@ -5,7 +5,11 @@ use std::collections::BTreeMap;
 use raftwright_core::NodeId;
 use raftwright_protocol::{Answer, Outcome, Reason, Reply, Request};
 
-use super::{Forward, Origin, Ready, URGENT};
+use super::{Forward, Origin, Ready};
+use crate::server::LOCAL;
+
+/// Bit that tells the clients inside this process from those with a connection. [`URGENT`](super::URGENT) has it.
+const INSIDE: u64 = 1 << 63;
 
 /// Forwarded requests without a reply, by number. Each is answered once: with the leader's reply,
 /// or with an unknown outcome when that can no longer arrive.
@@ -39,8 +43,8 @@ impl Forwards {
             _ => None,
         };
         self.0.insert(number, ForwardedRequest { origin, to, transfer });
-        let Origin { connection: client, owner, user, .. } = origin;
-        let client = if origin.is_urgent() { URGENT } else { client };
+        let Origin { connection, client, owner, user, .. } = origin;
+        let client = if connection == LOCAL { INSIDE | client } else { connection };
         Forward { to, number, client, owner, user, request }
     }
 

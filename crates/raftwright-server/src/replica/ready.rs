@@ -26,7 +26,7 @@ pub struct Origin {
     pub request: u64,
     /// `true` if another member forwarded the request. It is not forwarded again.
     pub forwarded: bool,
-    /// The forwarding member's number for its client, or [`URGENT`]; zero if there is none.
+    /// Number of the client behind the connection, if that is a member or this process, or [`URGENT`]; else zero.
     pub client: u64,
     /// Units of work charged to the client for this request.
     pub units: u32,

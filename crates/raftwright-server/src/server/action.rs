@@ -171,5 +171,5 @@ impl Action {
     }
 }
 
-/// Connection number of the program's own requests.
+/// Connection number of all clients inside the process of the server.
 pub const LOCAL: u64 = 0;

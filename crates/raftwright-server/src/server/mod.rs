@@ -12,6 +12,7 @@ pub mod bootstrap;
 mod claims;
 mod dials;
 mod joining;
+mod local_clients;
 mod member;
 
 use raftwright_core::{Index, Snapshot, Time};
@@ -26,7 +27,8 @@ use crate::server::binding::ConnectionId;
 
 pub use action::{Action, DialId, DialResult, LOCAL, NoConnection, WriteStatus};
 pub use joining::Joining;
-pub use member::{LogSpace, Member, ReplicaHooks, Start};
+pub use local_clients::{LocalClients, Operation};
+pub use member::{LogSpace, Member, ReplicaHooks, Start, UNIT_BYTES};
 
 /// Bytes of unread replies at which nothing more is read from a connection.
 const REPLY_BYTES_MAX: usize = 256 * 1024;
@@ -236,11 +238,18 @@ impl Server {
         }
     }
 
-    /// Handles a request of the program that embeds this server.
-    pub fn handle_request(&mut self, origin: Origin, request: Request) {
+    /// Handles a request of a client inside this process. Its origin has the connection [`LOCAL`].
+    pub fn handle_request(&mut self, now: Time, origin: Origin, request: Request) {
         match self {
             Self::Joining(joining) => joining.handle_request(origin, &request),
-            Self::Member(member) => member.handle_request(origin, request),
+            Self::Member(member) => member.handle_request(now, origin, request),
+        }
+    }
+
+    /// Drops a request whose caller has gone, if it still waits for its turn. It then gets no reply.
+    pub fn withdraw_request(&mut self, origin: Origin) {
+        if let Self::Member(member) = self {
+            member.withdraw_request(origin);
         }
     }
 

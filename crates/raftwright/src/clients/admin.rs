@@ -2,19 +2,28 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use raftwright_core::LogId;
-use raftwright_protocol::client_core::{Op, Success};
+use raftwright_protocol::client_core::{Op, OpId, Success};
 use raftwright_protocol::users::{AdminCommand, UsersView};
 use raftwright_protocol::{
     Address, Answer, Changed, MemberChange, MemberName, MembersView, NodeStatus, Request, Sections,
     ServerReport, UserId,
 };
-use tokio::sync::oneshot;
+use raftwright_server::server::Operation;
+use tokio::sync::{mpsc, oneshot};
 
+use crate::clients::batch::Call;
 use crate::clients::driver::Submission;
 use crate::clients::pending::Pending;
+
+/// Time limit of a node's operation, unless its handle has another.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Number of the client that the program itself is. Numbers are even; the next odd one is for its turns.
+pub(crate) const PROGRAM: u64 = 2;
 
 /// Longest timeout in milliseconds. It is practically unlimited, but can be added to a clock
 /// without overflow.
@@ -29,9 +38,12 @@ const TIMEOUT_MAX: u64 = 1 << 50;
 #[derive(Clone)]
 pub struct Admin {
     submit: Arc<dyn Fn(Submission) + Send + Sync>,
-    pub(crate) timeout: Option<Duration>,
+    /// Queue of the thread's batches, which takes the place of `submit`.
+    pub(crate) batches: Option<mpsc::UnboundedSender<Call>>,
+    pub(crate) timeout: Duration,
     pub(crate) user: UserId,
-    pub(crate) is_urgent: bool,
+    /// Number of the client at the node's own server.
+    pub(crate) client: u64,
 }
 
 /// Servers that handled a client's request.
@@ -144,7 +156,8 @@ impl Admin {
 
     /// Creates a handle that passes its operations to `submit`.
     pub(crate) fn new(submit: impl Fn(Submission) + Send + Sync + 'static) -> Self {
-        Self { submit: Arc::new(submit), timeout: None, user: UserId::ROOT, is_urgent: false }
+        let (submit, timeout) = (Arc::new(submit), DEFAULT_TIMEOUT);
+        Self { submit, batches: None, timeout, user: UserId::ROOT, client: PROGRAM }
     }
 
     pub(crate) fn send<T>(&self, request: Request, take: fn(Success) -> Option<T>) -> Pending<T> {
@@ -153,10 +166,31 @@ impl Admin {
 
     /// Begins an operation. `take` extracts the result from the answer.
     pub(crate) fn submit<T>(&self, op: Op, take: fn(Success) -> Option<T>) -> Pending<T> {
+        self.submit_work(op, 0, take)
+    }
+
+    /// Begins an operation after which the caller does some units of work.
+    pub(crate) fn submit_work<T>(
+        &self,
+        op: Op,
+        units: u32,
+        take: fn(Success) -> Option<T>,
+    ) -> Pending<T> {
+        static LAST_ID: AtomicU64 = AtomicU64::new(0);
+        let id = OpId(LAST_ID.fetch_add(1, Ordering::Relaxed) + 1);
+        // A change of members must go on, even if its caller does not wait for the end.
+        let may_cancel = matches!(op, Op::Write(_) | Op::Send(Request::Read { .. }));
+        let (client, user, timeout) = (self.client, self.user, timeout_ms(self.timeout));
         let (done, result) = oneshot::channel();
-        let timeout = self.timeout.map(timeout_ms);
-        (self.submit)(Submission { op, user: self.user, timeout, is_urgent: self.is_urgent, done });
-        Pending::new(result, take)
+        let operation = Operation { id, op, client, user, timeout, units };
+        let submission = Submission { operation, done };
+        let Some(batches) = &self.batches else {
+            (self.submit)(submission);
+            return Pending::new(result, take, None);
+        };
+        // If the thread has ended, the channel for the result is closed.
+        let _sent = batches.send(Call::Submit(submission));
+        Pending::new(result, take, may_cancel.then(|| (id, batches.clone())))
     }
 }
 

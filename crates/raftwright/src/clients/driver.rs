@@ -6,14 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftwright_core::Time;
+use raftwright_protocol::Reason;
 use raftwright_protocol::client_core::{
-    ClientCore, ClientError, ClientNotice, Op, OpId, Output, Settings, Success,
+    ClientCore, ClientError, ClientNotice, OpId, Output, Settings, Success,
 };
 use raftwright_protocol::hello::{
     ExpectedIdentity, Hello, HelloReason, PeerIdentity, Protocols, Role, Welcome,
 };
 use raftwright_protocol::wire::Frame;
-use raftwright_protocol::{Reason, UserId};
+use raftwright_server::server::Operation;
 use raftwright_server::server::binding::ConnectionId;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
@@ -27,13 +28,8 @@ use crate::security::policy::Security;
 /// An operation of a client, and the channel for its result.
 #[derive(Debug)]
 pub(crate) struct Submission {
-    pub(crate) op: Op,
-    /// User of the operation. Only the client inside a node acts for several.
-    pub(crate) user: UserId,
-    /// Time limit in milliseconds, if it differs from that of the client.
-    pub(crate) timeout: Option<u64>,
-    /// The operation does not wait behind others. Only the client inside a node can do that.
-    pub(crate) is_urgent: bool,
+    /// A client with a socket uses only its number and what is to be done.
+    pub(crate) operation: Operation,
     pub(crate) done: oneshot::Sender<Result<Success, ClientError>>,
 }
 
@@ -52,7 +48,6 @@ pub(crate) struct Driver {
     notices: Option<Box<dyn FnMut(ClientNotice) + Send>>,
     submissions: mpsc::UnboundedReceiver<Submission>,
     waiting: BTreeMap<OpId, oneshot::Sender<Result<Success, ClientError>>>,
-    last_op: u64,
     dials: (mpsc::UnboundedSender<DialResult>, mpsc::UnboundedReceiver<DialResult>),
     arrivals: (mpsc::UnboundedSender<ReactorEvent>, mpsc::UnboundedReceiver<ReactorEvent>),
     /// Number of the last dial or connection. Events of earlier ones are ignored.
@@ -83,7 +78,6 @@ impl Driver {
             notices,
             submissions,
             waiting: BTreeMap::new(),
-            last_op: 0,
             dials: mpsc::unbounded_channel(),
             arrivals: mpsc::unbounded_channel(),
             attempt: 0,
@@ -144,10 +138,9 @@ impl Driver {
 
     /// Passes a new operation of the client to the client logic.
     fn handle_submission(&mut self, submission: Submission) {
-        self.last_op += 1;
-        let id = OpId(self.last_op);
+        let Operation { id, op, .. } = submission.operation;
         self.waiting.insert(id, submission.done);
-        self.core.submit(self.now(), id, submission.op, &mut self.outputs);
+        self.core.submit(self.now(), id, op, &mut self.outputs);
     }
 
     /// Handles an event of the client's connection.

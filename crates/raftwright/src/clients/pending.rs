@@ -4,12 +4,13 @@ use std::fmt;
 use std::future::Future;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll, Wake};
+use std::task::{Context, Poll, Wake, ready};
 use std::thread::{self, Thread};
 
-use raftwright_protocol::client_core::{ClientError, Success};
-use tokio::sync::oneshot;
+use raftwright_protocol::client_core::{ClientError, OpId, Success};
+use tokio::sync::{mpsc, oneshot};
 
+use crate::clients::batch::Call;
 use crate::handle::ended_error;
 
 /// A client's operation under way. Await it as a future, or block on it with [`Pending::wait`].
@@ -17,6 +18,8 @@ use crate::handle::ended_error;
 pub struct Pending<T> {
     result: oneshot::Receiver<Result<Success, ClientError>>,
     take: fn(Success) -> Option<T>,
+    /// The operation, and the queue for its cancellation, if dropping this value cancels it.
+    cancel: Option<(OpId, mpsc::UnboundedSender<Call>)>,
 }
 
 impl<T> fmt::Debug for Pending<T> {
@@ -29,8 +32,9 @@ impl<T> Pending<T> {
     pub(crate) const fn new(
         result: oneshot::Receiver<Result<Success, ClientError>>,
         take: fn(Success) -> Option<T>,
+        cancel: Option<(OpId, mpsc::UnboundedSender<Call>)>,
     ) -> Self {
-        Self { result, take }
+        Self { result, take, cancel }
     }
 
     /// Blocks this thread until the client's operation ends.
@@ -38,8 +42,7 @@ impl<T> Pending<T> {
     /// # Errors
     /// The error says what may be concluded about the operation, and why.
     pub fn wait(self) -> Result<T, ClientError> {
-        let take = self.take;
-        finish(block_on(self.result), take)
+        block_on(self)
     }
 }
 
@@ -47,8 +50,18 @@ impl<T> Future for Pending<T> {
     type Output = Result<T, ClientError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let take = self.take;
-        Pin::new(&mut self.result).poll(context).map(|result| finish(result, take))
+        let result = ready!(Pin::new(&mut self.result).poll(context));
+        self.cancel = None;
+        Poll::Ready(finish(result, self.take))
+    }
+}
+
+impl<T> Drop for Pending<T> {
+    fn drop(&mut self) {
+        if let Some((id, batches)) = self.cancel.take() {
+            // The thread may have ended.
+            let _sent = batches.send(Call::Cancel(id));
+        }
     }
 }
 

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use raftwright_core::Time;
 use raftwright_protocol::hello::HelloRefused;
 use raftwright_server::notice::{Notice, escaped};
-use raftwright_server::server::Settings;
 use raftwright_server::server::binding::ConnectionId;
+use raftwright_server::server::{LocalClients, Settings};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::clients::local_client::LocalClient;
+use crate::clients::batch::Caller;
 use crate::handle::Leadership;
 use crate::net::handshake_threads::HandshakeThreads;
 use crate::net::listen;
@@ -29,7 +29,7 @@ pub(crate) struct NodeContext {
     pub(crate) settings: Settings,
     pub(crate) observed: Arc<Observed>,
     pub(crate) jobs: Arc<JobSlot>,
-    pub(crate) client: LocalClient,
+    pub(crate) clients: LocalClients<Caller>,
     pub(crate) handshakes: HandshakeThreads,
     /// The leader that this node knows, and those who are told of its changes. `None` before the
     /// first run of the server.
@@ -55,10 +55,11 @@ impl NodeContext {
     ) -> Self {
         let (sender, incoming) = mpsc::unbounded_channel();
         let (outside_sender, outside) = mpsc::unbounded_channel();
-        let client = LocalClient::new(settings.address.to_string());
+        let address = settings.address.to_string();
+        let clients = LocalClients::new(address, rand::random(), rand::random());
         Self {
             settings,
-            client,
+            clients,
             handshakes,
             leadership: None,
             leadership_watches: Vec::new(),
@@ -83,7 +84,7 @@ impl NodeContext {
     pub(crate) fn begin_run(&mut self) {
         (self.sender, self.incoming) = mpsc::unbounded_channel();
         let now = self.now();
-        self.client.handle_new_server(now);
+        self.clients.handle_new_server(now);
         self.set_leadership(Leadership::Unknown);
     }
 

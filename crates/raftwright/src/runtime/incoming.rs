@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use raftwright_log::SpareSegmentError;
 use raftwright_protocol::wire::Frame;
@@ -11,6 +12,7 @@ use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::storage::snapshots::SnapshotDone;
 use tokio::sync::mpsc;
 
+use crate::clients::batch::{Call, Inbox};
 use crate::clients::driver::Submission;
 use crate::net::transport::NewConnection;
 use crate::{Failure, Faults, Leadership};
@@ -69,6 +71,8 @@ pub(crate) enum ReactorEvent {
 pub(crate) enum NodeRequest {
     /// An operation like those of clients.
     Submit(Submission),
+    /// Operations of one thread, which gets their results in its inbox.
+    Batch(Vec<Call>, Arc<Inbox>),
     /// Report each change of the leader from now on.
     WatchLeadership(mpsc::UnboundedSender<Leadership>),
     /// Have these faults from now on.

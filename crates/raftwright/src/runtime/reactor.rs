@@ -24,6 +24,8 @@ use raftwright_server::storage::snapshots::SnapshotJob;
 use tokio::sync::Notify;
 use tokio::time::sleep_until;
 
+use crate::clients::batch::{Call, Caller, deliver};
+use crate::clients::driver::Submission;
 use crate::net::connection::let_readers_deliver;
 use crate::net::dial::no_connection;
 use crate::net::sockets::Sockets;
@@ -109,7 +111,7 @@ impl<'a> Reactor<'a> {
             if let Some(end) = self.server.take_end() {
                 return Ok(self.server.into_next(end));
             }
-            let deadlines = [self.server.next_deadline(), self.context.client.next_deadline()];
+            let deadlines = [self.server.next_deadline(), self.context.clients.next_deadline()];
             let deadline = deadlines.into_iter().flatten().min();
             self.wait(deadline).await;
             if deadline.is_some_and(|deadline| deadline <= self.context.now()) {
@@ -127,7 +129,7 @@ impl<'a> Reactor<'a> {
     /// Waits until there is something to do: an event, a result of a log write, or the server's
     /// deadline. Returns at once if work is left.
     async fn wait(&mut self, deadline: Option<Time>) {
-        let has_requests = self.context.client.has_requests();
+        let has_requests = self.context.clients.has_requests();
         if self.server.has_work() || has_requests || self.sockets.is_touched() {
             tokio::task::yield_now().await;
             return;
@@ -189,10 +191,8 @@ impl<'a> Reactor<'a> {
         count(&self.context.observed.counters.wakeups);
         self.handle_wal_report();
         let now = self.context.now();
-        self.context.client.handle_timeouts(now);
-        for (origin, request) in self.context.client.take_requests(self.context.observed.now_us()) {
-            self.server.handle_request(origin, request);
-        }
+        let since_us = self.context.observed.now_us();
+        self.context.clients.send_requests(now, since_us, &mut self.server);
         if let Some(member) = self.server.member_mut() {
             // A clock before 1970 is wrong anyway.
             let date = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -242,8 +242,8 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Writes to all sockets that have something to send. New output that results from this waits
-    /// for the next cycle.
+    /// Writes to all sockets that have something to send, and answers the clients inside this process. New
+    /// output that results from this waits for the next cycle.
     fn flush(&mut self) {
         while let Some((id, flushed)) = self.sockets.flush_next() {
             let now = self.context.now();
@@ -253,6 +253,7 @@ impl<'a> Reactor<'a> {
             }
         }
         self.carry_out();
+        deliver(self.context.clients.take_results());
     }
 
     /// Records the counts of this cycle of the event loop, the durations of the requests that it
@@ -361,7 +362,20 @@ impl<'a> Reactor<'a> {
     fn handle_node_request(&mut self, request: NodeRequest) {
         let (now, context) = (self.context.now(), &mut *self.context);
         match request {
-            NodeRequest::Submit(submission) => context.client.submit(now, submission),
+            NodeRequest::Submit(Submission { operation, done }) => {
+                context.clients.submit(now, operation, Caller { done, inbox: None });
+            }
+            NodeRequest::Batch(calls, inbox) => {
+                for call in calls {
+                    match call {
+                        Call::Submit(Submission { operation, done }) => {
+                            let inbox = Some(Arc::clone(&inbox));
+                            context.clients.submit(now, operation, Caller { done, inbox });
+                        }
+                        Call::Cancel(id) => context.clients.cancel(now, id),
+                    }
+                }
+            }
             NodeRequest::WatchLeadership(watch) => context.watch_leadership(watch),
             NodeRequest::SetFaults(faults) => context.faults.set(faults, &context.sender),
             NodeRequest::Stop => self.server.stop(now),
@@ -423,7 +437,7 @@ impl<'a> Reactor<'a> {
             }
             Action::Answer { request, reply } => {
                 let now = self.context.now();
-                self.context.client.handle_reply(now, request, *reply);
+                self.context.clients.handle_reply(now, request, *reply);
             }
             Action::Report { origin, reply } => {
                 let reply = self.add_runtime_status(*reply);
@@ -434,7 +448,7 @@ impl<'a> Reactor<'a> {
                     Notice::Leads { address, term, own } => {
                         self.context.set_leadership(Leadership::of(address, *term, *own));
                         let now = self.context.now();
-                        self.context.client.handle_new_leader(now);
+                        self.context.clients.handle_new_leader(now);
                     }
                     Notice::NoLeader { .. } => self.context.set_leadership(Leadership::Unknown),
                     _ => {}

@@ -13,12 +13,15 @@ use raftwright_protocol::{ClientId, Request, UserId};
 
 use super::turns::{Begun, ClientAccount, ClientScheduler, request_cost};
 use crate::replica::{ClientLimits, Origin, Replica};
-use crate::server::REPLY_BYTES_MAX;
 use crate::server::action::{Action, WriteStatus};
 use crate::server::binding::ConnectionId;
+use crate::server::{LOCAL, REPLY_BYTES_MAX};
 
-/// Number of accounts for another member's clients at which idle accounts are removed.
+/// Number of accounts for the clients behind one connection at which idle accounts are first removed.
 const PASSED_ON_MAX: usize = 1024;
+
+/// Maximum number of waiting requests of a client inside this process. A client with a socket is not read instead.
+const LOCAL_WAITING_MAX: usize = 4096;
 
 /// All open connections of a member, after their handshakes if it dialled them.
 #[derive(Debug)]
@@ -78,8 +81,10 @@ struct Connection {
     other_end: OtherEnd,
     /// Requests that the other end makes for itself.
     own: ClientAccount,
-    /// Requests that a member forwards for its clients, by client number.
+    /// Requests that a member forwards for its clients, or those of this process, by client number.
     passed_on: BTreeMap<u64, ClientAccount>,
+    /// Number of those accounts that the last removal of idle ones has left.
+    kept: usize,
     /// Bytes that wait for the socket.
     waiting: usize,
     /// The client does not read its answers, so the replica produces no more for it.
@@ -94,13 +99,16 @@ impl Connections {
     pub(super) fn new(limits: ClientLimits) -> Self {
         let (all, inbound, outbound, guests) = Default::default();
         let (turns, unread_max) = (ClientScheduler::new(limits), limits.unread_bytes_max);
-        Self { all, inbound, outbound, guests, turns, unread: 0, unread_max }
+        let mut connections = Self { all, inbound, outbound, guests, turns, unread: 0, unread_max };
+        connections.add(ConnectionId(LOCAL), ConnectionKind::Client);
+        connections
     }
 
     /// Starts to manage a connection whose other end has this role.
     pub(super) fn add(&mut self, id: ConnectionId, kind: ConnectionKind) {
-        let (other_end, own, passed_on, waiting, held, paused, blocked) = Default::default();
-        let new = Connection { kind, other_end, own, passed_on, waiting, held, paused, blocked };
+        let (other_end, own, passed_on, kept, waiting, held, paused, blocked) = Default::default();
+        let new =
+            Connection { kind, other_end, own, passed_on, kept, waiting, held, paused, blocked };
         self.all.insert(id, new);
     }
 
@@ -226,13 +234,27 @@ impl Connections {
     ) {
         let is_crowded = self.is_crowded();
         let Some(connection) = self.all.get_mut(&ConnectionId(origin.connection)) else { return };
-        origin.units = request_cost(&request);
+        origin.units = origin.units.max(request_cost(&request));
         let takes_answers = connection.takes_answers(is_crowded);
         let account = connection.client_account(origin.client);
         if takes_answers {
             self.turns.ask(now, account, origin, request, begun);
         } else {
             account.keep_for_later_turn(origin, request);
+        }
+    }
+
+    /// Returns `true` if a client inside this process has so many waiting requests that it gets no more.
+    pub(super) fn has_long_queue(&self, origin: Origin) -> bool {
+        let local = self.all.get(&ConnectionId(LOCAL)).filter(|_| origin.connection == LOCAL);
+        let account = local.and_then(|local| local.passed_on.get(&origin.client));
+        account.is_some_and(|account| account.waiting_count() >= LOCAL_WAITING_MAX)
+    }
+
+    /// Drops a request if it waits for its turn.
+    pub(super) fn withdraw(&mut self, origin: Origin) {
+        if let Some(connection) = self.all.get_mut(&ConnectionId(origin.connection)) {
+            connection.client_account(origin.client).withdraw(origin.request);
         }
     }
 
@@ -387,8 +409,9 @@ impl Connection {
             return &mut self.own;
         }
         let accounts = &mut self.passed_on;
-        if accounts.len() >= PASSED_ON_MAX && !accounts.contains_key(&client) {
+        if accounts.len() >= PASSED_ON_MAX.max(2 * self.kept) && !accounts.contains_key(&client) {
             accounts.retain(|_, account| !account.is_idle());
+            self.kept = accounts.len();
         }
         accounts.entry(client).or_default()
     }

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use raftwright_core::{Direction, Input, Message, NodeId, Time};
 use raftwright_log::decode_entries;
-use raftwright_protocol::Request;
 use raftwright_protocol::wire::{AppendHead, Frame, PeerContent, PeerMessage};
+use raftwright_protocol::{Reason, Refusal, Reply, Request};
 
 use super::{Action, ConnectionKind, Member};
 use crate::replica::{Chunk, Origin, entry_metadata};
@@ -83,14 +83,14 @@ impl Member {
                 let (owner, user) =
                     self.connections.other_end(id).map(|end| end.client).unwrap_or_default();
                 let origin = Origin { request, owner, user, ..arrival };
-                self.handle_client_request(now, origin, body);
+                self.handle_request(now, origin, body);
             }
             (
                 ConnectionKind::Inbound(_),
                 Frame::Forward { id: request, client, owner, user, request: body },
             ) => {
                 let origin = Origin { request, forwarded: true, client, owner, user, ..arrival };
-                self.handle_client_request(now, origin, body);
+                self.handle_request(now, origin, body);
             }
             (
                 ConnectionKind::Inbound(from) | ConnectionKind::Outbound(from),
@@ -137,15 +137,28 @@ impl Member {
         Ok(())
     }
 
-    /// Handles a request of a client, within the limits for its work.
-    fn handle_client_request(&mut self, now: Time, origin: Origin, request: Request) {
-        self.counts.requests += 1;
+    /// Handles a request of a client, within the limits for its work. This is the entry for all clients, with or
+    /// without a socket.
+    pub fn handle_request(&mut self, now: Time, origin: Origin, request: Request) {
+        // Turns and the process's own questions are no calls of a client.
+        let is_own = origin.is_urgent() && !matches!(request, Request::Write { .. });
+        self.counts.requests += u64::from(origin.units == 0 && !is_own);
         // Reads that wait for changes do not count as work: the replica limits their size. The member
         // that forwards urgent requests limits those.
         if origin.is_urgent() || matches!(request, Request::Read { wait: Some(_), .. }) {
-            return self.handle_request(origin, request);
+            return self.requests.push((origin, request));
+        }
+        if self.connections.has_long_queue(origin) {
+            let what = "too many requests of this client wait for their turn".into();
+            let answer = Refusal::not_applied(Reason::Busy { what }).into();
+            return self.actions.push(Action::reply(origin, Reply { answer, forwarded_to: None }));
         }
         self.connections.admit(now, origin, request, &mut self.requests);
+    }
+
+    /// Drops a request whose caller has gone, if it still waits for its turn.
+    pub fn withdraw_request(&mut self, origin: Origin) {
+        self.connections.withdraw(origin);
     }
 
     /// Handles a message of a peer. Its entries are verified before they reach the core.

@@ -38,6 +38,7 @@ use snapshot_transfers::SnapshotTransfers;
 use space::DiskMonitor;
 
 pub use space::LogSpace;
+pub use turns::UNIT_BYTES;
 
 /// A member of a cluster.
 #[derive(Debug)]
@@ -286,11 +287,6 @@ impl Member {
     /// Sets the date in milliseconds since 1970, which is written into log entries for display.
     pub const fn set_date(&mut self, date: u64) {
         self.replica.set_date(date);
-    }
-
-    /// Handles a request of the program that embeds this server.
-    pub fn handle_request(&mut self, origin: Origin, request: Request) {
-        self.requests.push((origin, request));
     }
 
     /// Handles entries that were read back from the log.

@@ -90,7 +90,7 @@ impl Member {
         let request = RequestId(u128::from(self.dials.own().nonce) << 64 | u128::from(now.0));
         let change = MemberChange::Update { member: MemberName::Id(id), address };
         let origin = Origin { connection: LOCAL, request: OWN, ..Origin::default() };
-        self.handle_request(origin, Request::Change { request, change });
+        self.requests.push((origin, Request::Change { request, change }));
     }
 
     /// Handles the reply to the change of a moved member's address. A change that failed is tried

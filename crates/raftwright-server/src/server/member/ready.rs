@@ -156,7 +156,7 @@ impl Member {
             Action::reply(origin, reply)
         };
         let is_open = self.connections.answered(now, origin, &action, &mut self.replica);
-        if is_open || origin.connection == LOCAL {
+        if is_open {
             self.actions.push(action);
         }
     }

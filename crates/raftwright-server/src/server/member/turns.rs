@@ -16,7 +16,7 @@ use crate::replica::{ClientLimits, Origin};
 use crate::server::binding::ConnectionId;
 
 /// Bytes of a request that count as one unit.
-const UNIT_BYTES: usize = 4096;
+pub const UNIT_BYTES: usize = 4096;
 
 /// Units of a status report. It counts as several requests, because all others wait while it is
 /// built.
@@ -122,6 +122,18 @@ impl ClientAccount {
         }
         self.waiting_units += u64::from(origin.units);
         self.waiting.push_back((origin, request));
+    }
+
+    /// Drops a request if it waits.
+    pub(super) fn withdraw(&mut self, request: u64) {
+        let place = self.waiting.iter().position(|(origin, _)| origin.request == request);
+        if let Some((origin, _)) = place.and_then(|place| self.waiting.remove(place)) {
+            self.waiting_units -= u64::from(origin.units);
+        }
+    }
+
+    pub(super) fn waiting_count(&self) -> usize {
+        self.waiting.len()
     }
 
     pub(super) fn is_idle(&self) -> bool {

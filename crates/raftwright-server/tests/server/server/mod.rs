@@ -401,8 +401,8 @@ fn requests_of_the_own_process_are_answered() {
     let mut server = member(&settings, identity(&[":1", ":2"]), Time(0));
     take(&mut server);
     let origin = Origin { connection: LOCAL, request: 5, ..Origin::default() };
-    server.handle_request(origin, Request::Members);
-    server.handle_request(Origin { request: 6, ..origin }, Request::STATUS);
+    server.handle_request(Time(0), origin, Request::Members);
+    server.handle_request(Time(0), Origin { request: 6, ..origin }, Request::STATUS);
     assert!(server.has_work());
     server.step(Time(0), &mut ());
     let actions = take(&mut server);

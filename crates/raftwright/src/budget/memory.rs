@@ -1,0 +1,181 @@
+//! Charges for memory.
+//!
+//! A connection may hold as much as is free after its charge: the dynamic threshold of Choudhury and Hahne. So one
+//! greedy client gets half of the budget, ten get an eleventh each, and a client that holds little always finds room.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use super::Budget;
+
+/// Bytes that a connection may hold before it is authenticated: enough for a few logins.
+const STRANGER_BYTES_MAX: usize = 32 * 1024;
+
+/// The memory that one connection holds.
+#[derive(Debug)]
+pub struct Account {
+    pub(super) budget: Arc<Budget>,
+    bytes: AtomicUsize,
+    pub(super) is_authenticated: AtomicBool,
+}
+
+/// Bytes that count towards the budget until this value is dropped.
+#[derive(Debug)]
+#[must_use = "the bytes are released when the charge is dropped"]
+pub struct Charge {
+    account: Arc<Account>,
+    bytes: usize,
+}
+
+/// A connection asked for more than its share of the memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OverBudget {
+    held: usize,
+    wanted: usize,
+    /// Bytes of the whole budget; `None` if the limit for strangers applies.
+    budget: Option<usize>,
+}
+
+impl Budget {
+    /// Opens an account that belongs to no connection.
+    #[must_use]
+    pub fn account(self: &Arc<Self>) -> Arc<Account> {
+        Account::new(self, true)
+    }
+}
+
+impl Account {
+    pub(super) fn new(budget: &Arc<Budget>, is_authenticated: bool) -> Arc<Self> {
+        let (budget, bytes) = (Arc::clone(budget), AtomicUsize::new(0));
+        Arc::new(Self { budget, bytes, is_authenticated: is_authenticated.into() })
+    }
+
+    /// Returns `true` once the connection has proved who its client is.
+    #[must_use]
+    pub fn is_authenticated(&self) -> bool {
+        self.is_authenticated.load(Ordering::Relaxed)
+    }
+
+    /// Charges bytes to this account.
+    ///
+    /// # Errors
+    /// The account would hold more than its share.
+    pub fn charge(self: &Arc<Self>, bytes: usize) -> Result<Charge, OverBudget> {
+        let mut charge = self.empty_charge();
+        charge.resize(bytes).map(|()| charge)
+    }
+
+    /// Returns a charge of no bytes, which can grow later.
+    pub fn empty_charge(self: &Arc<Self>) -> Charge {
+        Charge { account: Arc::clone(self), bytes: 0 }
+    }
+
+    /// Checks that the account may hold more. Threads that check at the same time may all pass, but each for at most
+    /// half of what is free.
+    fn check(&self, wanted: usize) -> Result<(), OverBudget> {
+        let held = self.bytes.load(Ordering::Relaxed);
+        let free = self.budget.bytes_max.saturating_sub(self.budget.bytes());
+        let total = held.saturating_add(wanted);
+        if !self.is_authenticated() && total > STRANGER_BYTES_MAX {
+            return Err(OverBudget { held, wanted, budget: None });
+        }
+        match total <= free.saturating_sub(wanted) {
+            true => Ok(()),
+            false => Err(OverBudget { held, wanted, budget: Some(self.budget.bytes_max) }),
+        }
+    }
+}
+
+impl Charge {
+    /// Returns the number of bytes.
+    #[must_use]
+    pub const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Changes the number of bytes. A smaller number always succeeds.
+    ///
+    /// # Errors
+    /// The account would hold more than its share. The charge is unchanged.
+    pub fn resize(&mut self, bytes: usize) -> Result<(), OverBudget> {
+        if bytes > self.bytes {
+            self.account.check(bytes - self.bytes)?;
+        }
+        self.set(bytes);
+        Ok(())
+    }
+
+    /// Adds bytes.
+    ///
+    /// # Errors
+    /// The account would hold more than its share. The charge is unchanged.
+    pub fn grow(&mut self, bytes: usize) -> Result<(), OverBudget> {
+        self.resize(self.bytes.saturating_add(bytes))
+    }
+
+    /// Changes the number of bytes without a check, for memory that is taken already and has another bound.
+    pub fn set(&mut self, bytes: usize) {
+        // The sums wrap around for a smaller charge.
+        let more = bytes.wrapping_sub(std::mem::replace(&mut self.bytes, bytes));
+        if more != 0 {
+            self.account.bytes.fetch_add(more, Ordering::Relaxed);
+            self.account.budget.bytes.fetch_add(more, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+impl fmt::Display for OverBudget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (held, wanted) = (self.held >> 10, self.wanted.div_ceil(1024));
+        write!(f, "this connection holds {held} KiB and needs {wanted} KiB more, ")?;
+        match self.budget {
+            Some(bytes) => write!(f, "above its share of the {} MiB for clients", bytes >> 20),
+            None => write!(f, "but has only {} KiB before a login", STRANGER_BYTES_MAX >> 10),
+        }
+    }
+}
+
+impl std::error::Error for OverBudget {}
+
+#[cfg(test)]
+mod tests {
+    use std::iter;
+
+    use super::*;
+
+    fn take_all(account: &Arc<Account>) -> Vec<Charge> {
+        iter::from_fn(|| account.charge(1000).ok()).collect()
+    }
+
+    #[test]
+    fn greedy_clients_leave_room_for_others() {
+        let budget = Budget::new(1_000_000, 1024);
+        let first = take_all(&budget.account());
+        assert_eq!(budget.bytes(), 500_000);
+        let others: Vec<_> = (0..5).map(|_| take_all(&budget.account())).collect();
+        assert!(budget.bytes() < budget.bytes_max() && budget.account().charge(1000).is_ok());
+        drop((first, others));
+        assert_eq!(budget.bytes(), 0);
+    }
+
+    #[test]
+    fn a_stranger_gets_very_little() {
+        let budget = Budget::new(1 << 30, 1024);
+        assert_eq!(take_all(&Account::new(&budget, false)).len(), STRANGER_BYTES_MAX / 1000);
+    }
+
+    #[test]
+    fn a_refused_charge_stays_as_it_is() {
+        let budget = Budget::new(1000, 1024);
+        let mut charge = budget.account().charge(100).unwrap();
+        assert!(charge.grow(usize::MAX).is_err() && charge.resize(501).is_err());
+        assert_eq!((charge.bytes(), budget.bytes()), (100, 100));
+    }
+}
