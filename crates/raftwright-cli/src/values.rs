@@ -90,6 +90,9 @@ pub fn addresses(text: &str) -> Result<Vec<Address>, String> {
 pub(crate) fn parse_client_url(text: &str) -> Result<String, String> {
     let rest = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));
     match rest.map(str::parse::<Address>) {
+        Some(Ok(address)) if address.host().is_some_and(is_wildcard) => {
+            Err("clients cannot connect to a wildcard; name this machine".into())
+        }
         Some(Ok(address)) if !address.is_hostless() => Ok(text.to_owned()),
         _ => Err("write it as http://HOST:PORT or https://HOST:PORT".into()),
     }

@@ -8,6 +8,8 @@
 //!
 //! [`Node`]: raftwright::Node
 
+mod caller;
+mod message;
 mod refusal_log;
 mod services;
 mod status;
@@ -19,21 +21,11 @@ mod messages {
     include!(concat!(env!("OUT_DIR"), "/etcdserverpb.rs"));
 }
 
+pub use message::Chunk;
 pub use refusal_log::log_refusal;
 pub use services::auth::login::Client;
 pub use services::auth::password::hash_password;
+pub use services::health::{Phase, answer_within};
 pub use services::{Counts, Etcd};
 pub use status::{Code, Status};
-pub use transport::{Api, Protocol, refuse};
-
-/// Marks a response that may send nothing for hours, such as a watch. It is in the response's extensions.
-#[derive(Clone, Copy, Debug)]
-pub struct LongStream;
-
-/// Returns `true` if the answer to a request for this path may take hours, because its client waits for a
-/// lock, or for its election.
-#[must_use]
-pub fn may_take_long(path: &str) -> bool {
-    let calls = ["Lock/Lock", "Election/Campaign", "lock/lock", "election/campaign"];
-    calls.iter().any(|call| path.ends_with(call))
-}
+pub use transport::{Api, Call, Protocol, Response, ResponseBody, error_response, refuse};

@@ -16,6 +16,7 @@
 use std::fmt::Display;
 
 use axum::http::{HeaderMap, HeaderValue};
+use raftwright::budget::OverBudget;
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Outcome, Reason};
 use raftwright_store::Refusal;
@@ -100,6 +101,11 @@ impl Status {
             .because(format_args!("{what}; send fewer requests at once"))
     }
 
+    /// Creates the error that ends a stream, because this server stops or was removed.
+    pub(crate) fn stopped() -> Self {
+        Self::new(Code::Unavailable, "server stopped")
+    }
+
     /// Creates the error for a request that did not arrive completely, or not in time.
     pub(crate) fn incomplete() -> Self {
         let text = "not applied: the request did not arrive completely within 7 s; send it again";
@@ -170,6 +176,12 @@ pub(crate) fn header_value(text: &str) -> Option<HeaderValue> {
     encoded.collect::<String>().try_into().ok()
 }
 
+impl From<OverBudget> for Status {
+    fn from(error: OverBudget) -> Self {
+        Self::too_many_requests(format_args!("not applied: {error} (--client-memory)"))
+    }
+}
+
 impl From<Refusal> for Status {
     fn from(refusal: Refusal) -> Self {
         let (code, text) = match refusal {
@@ -215,8 +227,7 @@ impl From<ClientError> for Status {
             Some(Reason::Invalid(_)) => Self::refusal(Code::FailedPrecondition, &error),
             Some(Reason::Denied { what }) => Self::permission_denied(what),
             Some(Reason::ShuttingDown | Reason::Removed { .. }) => {
-                Self::new(Code::Unavailable, "server stopped")
-                    .because(format_args!("{error}; use another member"))
+                Self::stopped().because(format_args!("{error}; use another member"))
             }
             // etcd says the same, although it cannot know that nothing was applied.
             None

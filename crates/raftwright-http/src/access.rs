@@ -10,10 +10,8 @@ use axum::response::Response;
 use futures_util::StreamExt;
 use http_body_util::{BodyStream, StreamBody};
 use raftwright::{LocalUsers, UserId};
-use raftwright_etcd::{Client, Code, Etcd, Status};
+use raftwright_etcd::{Client, Code, Etcd, Phase, Status};
 use raftwright_protocol::Address;
-
-use crate::connection::limit::RequestConnection;
 
 /// Options of a server that decide who may use `--http`.
 #[derive(Clone, Debug, Default)]
@@ -54,21 +52,33 @@ pub(crate) enum Gate {
     Certificate,
 }
 
+/// What the beginning of a connection has shown about its client.
+#[derive(Debug, Default)]
+pub(crate) struct Proof {
+    /// What the TLS handshake proved; `None` without TLS.
+    pub(crate) tls: Option<Client>,
+    /// Reason why the client, a process on this machine, is none of the users of [`Gate::LocalUsers`].
+    pub(crate) local_refusal: Option<String>,
+}
+
 impl Gate {
-    /// Chooses the gate for the address of `--http`.
-    pub(crate) fn choose(address: &Address, options: AccessOptions) -> Result<Self, AccessError> {
-        Ok(match options {
-            AccessOptions { has_client_ca: true, allows_plaintext: true, .. } => {
+    /// Chooses the gate for an address of `--http`; `None` stands for a unix socket.
+    pub(crate) fn choose(
+        address: Option<&Address>,
+        options: AccessOptions,
+    ) -> Result<Self, AccessError> {
+        Ok(match (options, address.filter(|address| !address.is_loopback())) {
+            (AccessOptions { has_client_ca: true, allows_plaintext: true, .. }, _) => {
                 return Err(AccessError::ClientCaWithPlaintext);
             }
-            AccessOptions { has_client_ca: true, .. } => Self::Certificate,
-            AccessOptions { insecure: true, .. } => Self::Open,
-            AccessOptions { local_users, .. } if address.is_loopback() => {
-                Self::LocalUsers(local_users)
+            (AccessOptions { has_client_ca: true, .. }, _) => Self::Certificate,
+            (AccessOptions { insecure: true, .. }, _) => Self::Open,
+            (AccessOptions { local_users, .. }, None) => Self::LocalUsers(local_users),
+            (AccessOptions { allows_plaintext: true, .. }, _) => {
+                Self::Password { needs_tls: false }
             }
-            AccessOptions { allows_plaintext: true, .. } => Self::Password { needs_tls: false },
-            AccessOptions { has_certificate: true, .. } => Self::Password { needs_tls: true },
-            _ => return Err(AccessError::Exposed(address.clone())),
+            (AccessOptions { has_certificate: true, .. }, _) => Self::Password { needs_tls: true },
+            (_, Some(exposed)) => return Err(AccessError::Exposed(exposed.clone())),
         })
     }
 
@@ -79,11 +89,19 @@ impl Gate {
     /// Returns what a connection proves about its client, or refuses all its requests.
     pub(crate) async fn identify(
         &self,
-        connection: &RequestConnection,
+        proof: &Proof,
         etcd: Option<&Etcd>,
     ) -> Result<Client, Status> {
-        let tls_client = connection.tls_client();
-        if self.needs_tls() && tls_client.is_none() {
+        let client = self.client(proof)?;
+        if matches!(self, Self::Password { .. }) {
+            check_logins_required(etcd).await?;
+        }
+        Ok(client)
+    }
+
+    /// The same, whatever the state of the cluster. Fails only if the connection lacks TLS.
+    pub(crate) fn client(&self, proof: &Proof) -> Result<Client, Status> {
+        if self.needs_tls() && proof.tls.is_none() {
             let text = match self {
                 Self::Certificate => {
                     "this address needs https and a client certificate (--client-ca)"
@@ -96,19 +114,18 @@ impl Gate {
         }
         match self {
             Self::Open => Ok(Client::Trusted),
-            Self::LocalUsers(users) => Ok(match connection.refusal_of_local_user(users).await {
+            Self::LocalUsers(_) => Ok(match &proof.local_refusal {
                 Some(why) => {
                     Client::Untrusted(format!("{why}; see --local-users, or use a password"))
                 }
                 None => Client::Trusted,
             }),
             Self::Password { .. } => {
-                check_logins_required(etcd).await?;
                 let why =
                     "this address needs a name and a password, which only etcd clients can send";
                 Ok(Client::Untrusted(why.into()))
             }
-            Self::Certificate => tls_client.cloned().ok_or_else(not_ready),
+            Self::Certificate => proof.tls.clone().ok_or_else(not_ready),
         }
     }
 }
@@ -145,7 +162,7 @@ pub(crate) async fn find_administrator(
     let is_trusted = *client == Client::Trusted;
     let needs_users = !is_trusted || path.starts_with("/v1/");
     // Without a leader, people need the page to find the reason.
-    if needs_users && !etcd.wait_for_users().await && (!is_trusted || etcd.has_leader()) {
+    if needs_users && !etcd.wait_for_users().await && (!is_trusted || etcd.is_serving()) {
         return Err(not_ready());
     }
     if is_trusted && etcd.requires_logins() {
@@ -157,13 +174,16 @@ pub(crate) async fn find_administrator(
     etcd.check_administrator(user).map(|()| user)
 }
 
-/// Ends the events for the live page when their user is no administrator any more.
+/// Ends the events for the live page when their user is no administrator any more, or the server stops.
 pub(crate) fn end_when_denied(response: Response, etcd: Arc<Etcd>, user: UserId) -> Response {
     if response.body().size_hint().exact().is_some() {
         return response;
     }
+    let stop = etcd.reach_phase(|phase| phase == Phase::Stopping);
     let is_allowed = move |_: &_| ready(etcd.check_administrator(user).is_ok());
-    response.map(|body| Body::new(StreamBody::new(BodyStream::new(body).take_while(is_allowed))))
+    response.map(|body| {
+        Body::new(StreamBody::new(BodyStream::new(body).take_while(is_allowed).take_until(stop)))
+    })
 }
 
 #[cfg(test)]
@@ -171,7 +191,7 @@ mod tests {
     use super::*;
 
     fn choose(address: &str, options: AccessOptions) -> Result<Gate, AccessError> {
-        Gate::choose(&address.parse().expect("an address"), options)
+        Gate::choose(Some(&address.parse().expect("an address")), options)
     }
 
     #[test]

@@ -9,7 +9,7 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::health::TIMEOUT;
+use crate::source::TIMEOUT;
 
 /// Directory of the backups. It may be on a file system that hangs, so one thread at a time reads
 /// it, and nobody waits longer than [`TIMEOUT`].

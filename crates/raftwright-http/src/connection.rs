@@ -1,8 +1,207 @@
-//! One HTTP connection: its place under the limit, and its bytes, with or without TLS.
+//! One HTTP connection: its beginning, what it proves about its client, and its end.
 
-pub(crate) mod limit;
+mod http2;
 mod server_name;
-mod stream;
+mod socket;
+mod tls;
 
-pub(crate) use stream::HttpStream;
-pub use stream::Tls;
+use std::convert::Infallible;
+use std::future::pending;
+use std::net::IpAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::{HeaderValue, Request, header};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use raftwright::budget::Place;
+use raftwright_etcd::{Api, Client, Etcd, Phase};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader};
+use tokio::net::{TcpStream, UnixStream};
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::access::{Gate, Proof};
+use crate::listen::Accepted;
+use crate::site::Site;
+
+pub use tls::Tls;
+
+/// Memory of a connection without any call: its buffers, its TLS session and its tables of headers.
+pub(crate) const CONNECTION_BYTES: usize = 64 * 1024;
+
+/// Maximum bytes of the headers of a request.
+const HEADER_BYTES_MAX: usize = 24 * 1024;
+
+/// Bytes that one read takes from the socket, if the layer above asks for fewer.
+const READ_BYTES: usize = 16 * 1024;
+
+/// Maximum time from the connection to its first request, or to the preface of HTTP/2.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Number of seconds for which a gRPC connection waits for a server that catches up with its leader.
+const CATCH_UP_SECONDS: u32 = 15;
+
+/// A plain or an encrypted stream.
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+
+/// An open HTTP connection.
+pub(crate) struct Connection {
+    site: Arc<Site>,
+    pub(crate) place: Place,
+    pub(crate) peer: IpAddr,
+    pub(crate) proof: Proof,
+    /// `None` at an address without etcd's API.
+    pub(crate) api: Option<Api>,
+    /// No later request can succeed, so the connection only takes a place.
+    is_unwanted: AtomicBool,
+}
+
+/// Serves a connection until it ends. `etcd` is the service for this thread.
+pub(crate) async fn serve(
+    socket: Accepted,
+    place: Place,
+    site: Arc<Site>,
+    etcd: Option<Arc<Etcd>>,
+) {
+    let (peer, etcd) = (socket.peer(), etcd.as_deref());
+    let begin = async {
+        let is_open = etcd.is_none_or(|etcd| etcd.phase() == Phase::Open);
+        let (stream, proof) =
+            timeout(HANDSHAKE_TIMEOUT, open(socket, &site, is_open)).await.ok()??;
+        let is_http2 = stream.buffer().starts_with(b"PR");
+        if let Some(etcd) = etcd.filter(|_| is_http2) {
+            // Without settings, a gRPC client takes the server as down. After a GOAWAY it would be back at once.
+            is_open.then_some(())?;
+            wait_for_catch_up(etcd).await;
+        }
+        Some((stream, proof, is_http2))
+    };
+    let begun = tokio::select! {
+        begun = Box::pin(begin) => begun,
+        () = place.displaced() => None,
+        () = reach_phase(etcd, |phase| phase == Phase::Stopping) => None,
+    };
+    let Some((stream, proof, is_http2)) = begun else { return };
+    // Many connections of a gRPC client carry no call for a long time.
+    if etcd
+        .zip(site.gate.client(&proof).ok())
+        .is_some_and(|(etcd, client)| etcd.user_of(&client).is_ok())
+    {
+        // If it is crowded, the first call learns that.
+        let _authenticated = place.authenticate();
+    }
+    let api = etcd.map(|etcd| Api::new(etcd, Arc::clone(place.account())));
+    let connection = Connection { site, place, peer, proof, api, is_unwanted: false.into() };
+    // A removed server still answers its operator.
+    let closing = match etcd.map(Etcd::phase) {
+        Some(Phase::Removed) if !is_http2 => reach_phase(etcd, |phase| phase == Phase::Stopping),
+        _ => reach_phase(etcd, |phase| phase != Phase::Open),
+    };
+    match is_http2 {
+        true => Box::pin(http2::serve(Box::new(stream), &connection, closing)).await,
+        false => Box::pin(serve_http1(stream, &connection, closing)).await,
+    }
+}
+
+async fn reach_phase(etcd: Option<&Etcd>, is_reached: fn(Phase) -> bool) {
+    match etcd {
+        Some(etcd) => etcd.reach_phase(is_reached).await,
+        None => pending().await,
+    }
+}
+
+/// Lets a new connection wait after a start, so that its client sends its calls to other members meanwhile. Without a
+/// leader it waits only for a second: an operator needs the connection for repairs.
+async fn wait_for_catch_up(etcd: &Etcd) {
+    for _ in 0..CATCH_UP_SECONDS {
+        if etcd.wait_for_users().await || !etcd.is_serving() {
+            return;
+        }
+    }
+}
+
+/// Does the TLS handshake if there is one, and waits for the first bytes of HTTP.
+async fn open(
+    socket: Accepted,
+    site: &Site,
+    offers_http2: bool,
+) -> Option<(BufReader<Box<dyn Stream>>, Proof)> {
+    let peer = socket.peer();
+    let users = match &site.gate {
+        Gate::LocalUsers(users) => Some(users.clone()),
+        _ => None,
+    };
+    type Check = Box<dyn FnOnce(raftwright::LocalUsers) -> Result<(), String> + Send>;
+    let (stream, check): (Box<dyn Stream>, Check) = match socket {
+        Accepted::Tcp(stream, peer) => {
+            let own = stream.local_addr().ok()?;
+            (
+                Box::new(TcpStream::from_std(stream).ok()?),
+                Box::new(move |users| users.check(own, peer)),
+            )
+        }
+        Accepted::Unix(stream) => {
+            let stream = UnixStream::from_std(stream).ok()?;
+            let user = stream.peer_cred().ok()?.uid();
+            (Box::new(stream), Box::new(move |users| users.check_user(user)))
+        }
+    };
+    let mut stream = BufReader::with_capacity(READ_BYTES, stream);
+    let mut proof = Proof::default();
+    if *stream.fill_buf().await.ok()?.first()? == tls::TLS_START {
+        let (encrypted, client) =
+            tls::accept(site.tls.as_ref(), stream, peer, offers_http2).await?;
+        // The session has a buffer of its own. This one only shows the first bytes.
+        (stream, proof.tls) = (BufReader::with_capacity(2, encrypted), Some::<Client>(client));
+        stream.fill_buf().await.ok()?.first()?;
+    }
+    if let Some(users) = users {
+        proof.local_refusal = spawn_blocking(|| check(users)).await.ok()?.err();
+    }
+    Some((stream, proof))
+}
+
+async fn serve_http1(
+    stream: impl Stream,
+    connection: &Connection,
+    closing: impl Future<Output = ()>,
+) {
+    let answer = async |request: Request<Incoming>| {
+        let (head, body) = request.into_parts();
+        let mut response = connection.site.answer(connection, head, Body::new(body)).await;
+        if connection.is_unwanted() {
+            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        Ok::<_, Infallible>(response)
+    };
+    let mut builder = http1::Builder::new();
+    // With a queue, a chunk keeps its charge until it is written.
+    builder.max_buf_size(HEADER_BYTES_MAX).writev(true);
+    let mut served =
+        pin!(builder.serve_connection(TokioIo::new(stream), service_fn(|request| answer(request))));
+    tokio::select! {
+        _ = &mut served => return,
+        () = connection.place.displaced() => return,
+        () = closing => served.as_mut().graceful_shutdown(),
+    }
+    let _ended = timeout(http2::CLOSE_TIMEOUT, served).await;
+}
+
+impl Connection {
+    /// Ends the connection after the responses that are in progress.
+    pub(crate) fn close_soon(&self) {
+        self.is_unwanted.store(true, Ordering::Relaxed);
+    }
+
+    fn is_unwanted(&self) -> bool {
+        self.is_unwanted.load(Ordering::Relaxed)
+    }
+}

@@ -10,7 +10,6 @@ use std::net::IpAddr;
 
 use axum::http::header::{self, HeaderName, HeaderValue};
 use axum::http::{HeaderMap, StatusCode};
-use axum::response::Response;
 use raftwright_etcd::{Code, Status};
 
 /// The page loads nothing from other sites, and cannot be framed.
@@ -44,9 +43,9 @@ pub fn check_host(own_host: Option<&str>, headers: &HeaderMap) -> Result<(), Sta
 }
 
 /// Adds the headers that tell a browser to protect a response from other sites.
-pub(crate) fn add_security_headers(response: &mut Response) {
+pub(crate) fn add_security_headers(headers: &mut HeaderMap) {
     for (name, value) in HEADERS {
-        response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
+        headers.entry(name).or_insert(HeaderValue::from_static(value));
     }
 }
 

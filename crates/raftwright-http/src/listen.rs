@@ -1,41 +1,66 @@
-//! HTTP listeners, with a limit on the number of connections.
+//! HTTP addresses and their listening sockets.
 
-use std::future::Future;
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
-use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::os::fd::{AsRawFd, RawFd};
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
 use std::time::Duration;
+use std::{fmt, fs, io};
 
-use axum::extract::connect_info::Connected;
-use axum::serve::{IncomingStream, Listener};
 use raftwright_protocol::Address;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::{Instant, Sleep, sleep};
 
 use crate::access::{AccessError, AccessOptions, Gate};
-use crate::connection::limit::{ConnectionSlot, ConnectionSlots, RequestConnection, SILENCE_MAX};
-use crate::connection::{HttpStream, Tls};
 
-/// Delay after a failed accept, because the system lacks some resource.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Connections that may wait to be accepted.
+const BACKLOG: i32 = 4096;
+
+/// A connection may be silent for days. After this time the system probes if its client is still there.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Time after which a client is dead if it acknowledges neither probes nor data.
+const DEAD_AFTER: Duration = Duration::from_secs(60);
+
+/// An address for HTTP: `HOST:PORT`, `:PORT`, or `unix:PATH`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum HttpAddress {
+    /// A TCP port. Without a host, only this machine can connect.
+    Tcp(Address),
+    /// The path of a unix socket.
+    Unix(PathBuf),
+}
 
 /// Listening sockets for HTTP.
 #[derive(Debug)]
 pub struct HttpListeners {
-    address: Address,
+    address: HttpAddress,
     content: Content,
     gate: Gate,
-    listeners: Vec<TcpListener>,
+    tcp: Vec<TcpListener>,
+    unix: Option<UnixListener>,
+}
+
+/// A listening socket that belongs to a runtime.
+pub(crate) enum Listener {
+    Tcp(tokio::net::TcpListener),
+    Unix(tokio::net::UnixListener),
+}
+
+/// A new connection that belongs to no runtime yet.
+pub(crate) enum Accepted {
+    /// With the address of the client.
+    Tcp(std::net::TcpStream, SocketAddr),
+    Unix(UnixStream),
 }
 
 /// Paths that an HTTP address serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Content {
     Everything,
-    /// `/livez`, `/readyz` and `/metrics`, which change nothing and show no data.
+    /// `/livez`, `/readyz`, `/health` and `/metrics`, which change nothing and show no data.
     Health,
 }
 
@@ -47,24 +72,85 @@ pub enum BindError {
     Access(#[from] AccessError),
     /// The system refused.
     #[error("cannot listen for HTTP at {0}: {1}")]
-    Listen(Address, io::Error),
+    Listen(HttpAddress, io::Error),
 }
 
-/// Listens for HTTP. As for the server's own port, an address without a host accepts connections
-/// from this machine only.
-pub fn bind(address: &Address, options: AccessOptions) -> Result<HttpListeners, BindError> {
-    let gate = Gate::choose(address, options)?;
+impl FromStr for HttpAddress {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        // A host may be called unix.
+        let path = text.strip_prefix("unix:").filter(|path| path.parse::<u16>().is_err());
+        match path.map(|path| path.strip_prefix("//").unwrap_or(path)) {
+            Some("") => Err("unix: needs the path of a socket, as in unix:/run/raft.sock".into()),
+            Some(path) => Ok(Self::Unix(path.into())),
+            None => text.parse::<Address>().map(Self::Tcp).map_err(|error| error.to_string()),
+        }
+    }
+}
+
+impl fmt::Display for HttpAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Tcp(address) => address.fmt(f),
+            Self::Unix(path) => write!(f, "unix:{}", path.display()),
+        }
+    }
+}
+
+impl From<Address> for HttpAddress {
+    fn from(address: Address) -> Self {
+        Self::Tcp(address)
+    }
+}
+
+impl HttpAddress {
+    /// Returns the address, unless it is a unix socket.
+    #[must_use]
+    pub const fn tcp(&self) -> Option<&Address> {
+        match self {
+            Self::Tcp(address) => Some(address),
+            Self::Unix(_) => None,
+        }
+    }
+}
+
+/// Listens for HTTP.
+pub fn bind(
+    address: impl Into<HttpAddress>,
+    options: AccessOptions,
+) -> Result<HttpListeners, BindError> {
+    let address = address.into();
+    let gate = Gate::choose(address.tcp(), options)?;
     Ok(HttpListeners { gate, ..listen_for(Content::Everything, address)? })
 }
 
 /// Listens for health checks and requests for metrics. Other machines may reach the address.
 pub fn bind_health(address: &Address) -> Result<HttpListeners, BindError> {
-    listen_for(Content::Health, address)
+    listen_for(Content::Health, address.clone().into())
 }
 
-fn listen_for(content: Content, address: &Address) -> Result<HttpListeners, BindError> {
-    let listeners = listen(address).map_err(|error| BindError::Listen(address.clone(), error))?;
-    Ok(HttpListeners { address: address.clone(), content, gate: Gate::Open, listeners })
+fn listen_for(content: Content, address: HttpAddress) -> Result<HttpListeners, BindError> {
+    let sockets = match &address {
+        HttpAddress::Tcp(address) => listen(address).map(|tcp| (tcp, None)),
+        HttpAddress::Unix(path) => listen_at_path(path).map(|unix| (Vec::new(), Some(unix))),
+    };
+    let (tcp, unix) = sockets.map_err(|error| BindError::Listen(address.clone(), error))?;
+    Ok(HttpListeners { address, content, gate: Gate::Open, tcp, unix })
+}
+
+fn listen_at_path(path: &Path) -> io::Result<UnixListener> {
+    // An earlier server has left its socket behind.
+    if fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket())
+        && UnixStream::connect(path)
+            .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+    {
+        fs::remove_file(path)?;
+    }
+    let listener = UnixListener::bind(path)?;
+    // The gate checks the user, as at a port of this machine.
+    fs::set_permissions(path, fs::Permissions::from_mode(0o666))?;
+    listener.set_nonblocking(true).map(|()| listener)
 }
 
 fn listen(address: &Address) -> io::Result<Vec<TcpListener>> {
@@ -84,6 +170,7 @@ fn listen(address: &Address) -> io::Result<Vec<TcpListener>> {
         }
     }
     for listener in &listeners {
+        SockRef::from(listener).listen(BACKLOG)?;
         listener.set_nonblocking(true)?;
     }
     Ok(listeners)
@@ -91,30 +178,41 @@ fn listen(address: &Address) -> io::Result<Vec<TcpListener>> {
 
 impl HttpListeners {
     /// Returns the host of a loopback address, or `localhost` if it has none. Returns `None` if
-    /// other machines can reach the address.
+    /// other machines can reach the address, or no browser can.
     pub(crate) fn own_host(&self) -> Option<&str> {
-        self.address.is_loopback().then(|| self.address.host().unwrap_or("localhost"))
+        let address = self.address.tcp().filter(|address| address.is_loopback())?;
+        Some(address.host().unwrap_or("localhost"))
+    }
+
+    /// Returns the address.
+    pub const fn address(&self) -> &HttpAddress {
+        &self.address
     }
 
     /// Returns the URL of the live page.
     pub fn url(&self) -> String {
-        self.url_with(self.address.host().unwrap_or("localhost")) + "/"
+        self.url_with(|host| host.unwrap_or("localhost")) + "/"
     }
 
     /// Returns the URL for etcd's list of members. A wildcard is no address to connect to, so the host of the
     /// member takes its place.
     pub fn client_url(&self, member: &Address) -> String {
-        let host = match self.address.host() {
-            Some(host) if host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) => member.host(),
-            host => host,
-        };
-        self.url_with(host.unwrap_or("127.0.0.1"))
+        let is_usable = |host: &&str| !host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
+        self.url_with(|host| {
+            let own = host.and_then(|host| Some(host).filter(is_usable).or(member.host()));
+            own.filter(is_usable).unwrap_or("127.0.0.1")
+        })
     }
 
-    fn url_with(&self, host: &str) -> String {
-        let scheme = if self.gate.needs_tls() { "https" } else { "http" };
-        let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
-        format!("{scheme}://{host}:{}", self.address.port())
+    fn url_with<'a>(&'a self, host: impl FnOnce(Option<&'a str>) -> &'a str) -> String {
+        let secure = if self.gate.needs_tls() { "s" } else { "" };
+        match &self.address {
+            HttpAddress::Unix(path) => format!("unix{secure}://{}", path.display()),
+            HttpAddress::Tcp(address) => match host(address.host()) {
+                host if host.contains(':') => format!("http{secure}://[{host}]:{}", address.port()),
+                host => format!("http{secure}://{host}:{}", address.port()),
+            },
+        }
     }
 
     pub(crate) const fn gate(&self) -> &Gate {
@@ -125,163 +223,61 @@ impl HttpListeners {
         self.content
     }
 
-    /// Returns the sockets, which do not block.
+    /// Returns the TCP sockets, which do not block.
     pub fn into_listeners(self) -> Vec<TcpListener> {
-        self.listeners
+        self.tcp
+    }
+
+    /// Gives the sockets to the current runtime.
+    pub(crate) fn register(self) -> io::Result<Vec<Listener>> {
+        let tcp = self.tcp.into_iter().map(|tcp| tcp.try_into().map(Listener::Tcp));
+        tcp.chain(self.unix.map(|unix| unix.try_into().map(Listener::Unix))).collect()
     }
 }
 
-/// HTTP listener that accepts a connection only when the limit on connections allows it.
-pub(crate) struct LimitedListener {
-    listener: tokio::net::TcpListener,
-    slots: Arc<ConnectionSlots>,
-    request_timeout: Duration,
-    tls: Option<Tls>,
-}
-
-impl LimitedListener {
-    pub(crate) fn new(
-        listener: TcpListener,
-        slots: Arc<ConnectionSlots>,
-        request_timeout: Duration,
-    ) -> io::Result<Self> {
-        let listener = tokio::net::TcpListener::from_std(listener)?;
-        Ok(Self { listener, slots, request_timeout, tls: None })
-    }
-
-    /// Lets clients use TLS, if there are certificates.
-    pub(crate) fn with_tls(self, tls: Option<Tls>) -> Self {
-        Self { tls, ..self }
-    }
-}
-
-impl Listener for LimitedListener {
-    type Io = TimedConnection;
-    type Addr = SocketAddr;
-
-    async fn accept(&mut self) -> (Self::Io, Self::Addr) {
-        loop {
-            match self.listener.accept().await {
-                Ok((stream, address)) => {
-                    // The page's events are small, and should not wait for each other.
-                    let _ = stream.set_nodelay(true);
-                    // A watch may be silent for hours: then the system finds out if the client is gone.
-                    let probes =
-                        TcpKeepalive::new().with_time(SILENCE_MAX).with_interval(SILENCE_MAX / 3);
-                    let _ = SockRef::from(&stream).set_tcp_keepalive(&probes);
-                    let slot = self.slots.wait_for_slot().await;
-                    let silence = Box::pin(sleep(self.request_timeout));
-                    let has_asked = false;
-                    let Ok(own) = stream.local_addr() else { continue };
-                    let stream = HttpStream::new(stream, address, self.tls.clone());
-                    return (TimedConnection { stream, silence, has_asked, slot, own }, address);
-                }
-                Err(_) => sleep(PAUSE).await,
+impl Listener {
+    pub(crate) async fn accept(&self) -> io::Result<Accepted> {
+        match self {
+            Self::Unix(listener) => listener.accept().await?.0.into_std().map(Accepted::Unix),
+            Self::Tcp(listener) => {
+                let (stream, peer) = listener.accept().await?;
+                let probes =
+                    TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_INTERVAL);
+                let socket = SockRef::from(&stream);
+                // These fail only if the connection has ended, which its first read shows.
+                let _ = socket.set_tcp_nodelay(true);
+                let _ = socket.set_tcp_keepalive(&probes);
+                let _ = socket.set_tcp_user_timeout(Some(DEAD_AFTER));
+                Ok(Accepted::Tcp(stream.into_std()?, peer))
             }
         }
     }
-
-    fn local_addr(&self) -> io::Result<Self::Addr> {
-        self.listener.local_addr()
-    }
 }
 
-/// HTTP connection that counts towards the limit until it ends. It times out if no request arrives,
-/// and later if no data passes.
-pub(crate) struct TimedConnection {
-    /// Address of this end.
-    own: SocketAddr,
-    stream: HttpStream,
-    /// Timer that ends the connection.
-    silence: Pin<Box<Sleep>>,
-    has_asked: bool,
-    slot: Arc<ConnectionSlot>,
-}
-
-impl Connected<IncomingStream<'_, LimitedListener>> for RequestConnection {
-    fn connect_info(incoming: IncomingStream<'_, LimitedListener>) -> Self {
-        let TimedConnection { slot, stream, own, .. } = incoming.io();
-        Self::new(Arc::clone(slot), stream.tls_client(), *own, *incoming.remote_addr())
-    }
-}
-
-impl TimedConnection {
-    /// Passes on the result of a read or write, and ends the HTTP connection when its timer
-    /// expires. After the first request, all data restarts the timer.
-    fn fail_on_timeout<T>(
-        &mut self,
-        context: &mut Context<'_>,
-        passed: Poll<io::Result<T>>,
-    ) -> Poll<io::Result<T>> {
-        if passed.is_ready() {
-            self.has_asked |= self.slot.has_received_request();
-            if self.has_asked {
-                self.silence.as_mut().reset(Instant::now() + self.slot.silence_max());
-            }
-            return passed;
+impl Accepted {
+    /// Returns the machine of the client.
+    pub(crate) fn peer(&self) -> IpAddr {
+        match self {
+            Self::Tcp(_, peer) => peer.ip(),
+            Self::Unix(_) => Ipv4Addr::LOCALHOST.into(),
         }
-        if self.slot.must_close(context) {
-            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
-        }
-        while self.silence.as_mut().poll(context).is_ready() {
-            if self.slot.has_stream() {
-                self.silence.as_mut().reset(Instant::now() + SILENCE_MAX);
-                continue;
-            }
-            if self.has_asked || !self.slot.has_received_request() {
-                return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
-            }
-            // The first request arrived in the meantime.
-            self.has_asked = true;
-            self.silence.as_mut().reset(Instant::now() + SILENCE_MAX);
-        }
-        Poll::Pending
     }
 }
 
-impl AsyncRead for TimedConnection {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let passed = Pin::new(&mut self.stream).poll_read(context, buffer);
-        self.fail_on_timeout(context, passed)
-    }
-}
-
-impl AsyncWrite for TimedConnection {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        let passed = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.fail_on_timeout(context, passed)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
+impl AsRawFd for Accepted {
+    fn as_raw_fd(&self) -> RawFd {
+        match self {
+            Self::Tcp(stream, _) => stream.as_raw_fd(),
+            Self::Unix(stream) => stream.as_raw_fd(),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use axum::Router;
-    use axum::extract::ConnectInfo;
-    use axum::middleware::{Next, from_fn};
-    use axum::routing::get;
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::TcpStream;
-
     use super::*;
-    use crate::connection::limit::{self, REQUEST_TIMEOUT};
 
-    fn address(text: &str) -> Address {
+    fn address<A: FromStr<Err: fmt::Debug>>(text: &str) -> A {
         text.parse().expect("an address")
     }
 
@@ -289,7 +285,7 @@ mod tests {
     fn a_taken_port_is_named() {
         let taken = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
         let port = taken.local_addr().expect("bound").port();
-        let error = bind(&Address::local(port), AccessOptions::default()).expect_err("taken");
+        let error = bind(Address::local(port), AccessOptions::default()).expect_err("taken");
         assert!(matches!(error, BindError::Listen(..)));
         assert!(error.to_string().contains(&format!(":{port}")), "{error}");
     }
@@ -300,125 +296,19 @@ mod tests {
             address: address(text),
             content: Content::Everything,
             gate,
-            listeners: Vec::new(),
+            tcp: Vec::new(),
+            unix: None,
         };
         let everywhere = listeners("0.0.0.0:2379", Gate::Certificate);
         assert_eq!(everywhere.client_url(&address("a:9990")), "https://a:2379");
+        assert_eq!(everywhere.client_url(&address(":9990")), "https://127.0.0.1:2379");
+        assert_eq!(
+            listeners("unix:///a/b", Gate::Open).client_url(&address(":9990")),
+            "unix:///a/b"
+        );
         let url = |text| listeners(text, Gate::Open).url();
         assert_eq!(url(":19990"), "http://localhost:19990/");
         assert_eq!(url("[::1]:19990"), "http://[::1]:19990/");
         assert_eq!(url("10.0.0.1:80"), "http://10.0.0.1:80/");
-    }
-
-    /// Returns a listener that allows one ordinary connection, and another one reserved for health
-    /// checks.
-    fn listener_for_one(request_timeout: Duration) -> (LimitedListener, SocketAddr) {
-        listener_with(ConnectionSlots::new(1, 0, 1), request_timeout)
-    }
-
-    fn listener_with(
-        slots: ConnectionSlots,
-        request_timeout: Duration,
-    ) -> (LimitedListener, SocketAddr) {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
-        listener.set_nonblocking(true).expect("set");
-        let address = listener.local_addr().expect("bound");
-        let limited = LimitedListener::new(listener, Arc::new(slots), request_timeout);
-        (limited.expect("registered"), address)
-    }
-
-    fn serve_test_routes(limited: LimitedListener) {
-        let slow = || async { std::future::pending::<&str>().await };
-        type Connection = ConnectInfo<RequestConnection>;
-        let admit_etcd = async |ConnectInfo(connection): Connection, request, next: Next| {
-            limit::admit_etcd_request(&connection, request, |request| next.run(request)).await
-        };
-        let admit = async |ConnectInfo(connection): Connection, request, next: Next| {
-            limit::admit_request(&connection, request, |request| next.run(request)).await
-        };
-        let router = Router::new()
-            .route("/version", get(async || "3.6.0"))
-            .route_layer(from_fn(admit_etcd))
-            .route("/", get(async || "here"))
-            .route("/livez", get(async || "live"))
-            .route("/slow", get(slow))
-            .layer(from_fn(admit))
-            .into_make_service_with_connect_info::<RequestConnection>();
-        tokio::spawn(async move { axum::serve(limited, router).await });
-    }
-
-    async fn send_get(address: SocketAddr, path: &str) -> TcpStream {
-        let mut client = TcpStream::connect(address).await.expect("connected");
-        let request = format!("GET {path} HTTP/1.1\r\nhost: here\r\nconnection: close\r\n\r\n");
-        client.write_all(request.as_bytes()).await.expect("sent");
-        client
-    }
-
-    async fn read_response(mut client: TcpStream) -> String {
-        let mut answer = String::new();
-        client.read_to_string(&mut answer).await.expect("answered");
-        answer
-    }
-
-    #[tokio::test]
-    async fn a_connection_without_a_request_ends() {
-        let (limited, address) = listener_for_one(Duration::from_millis(50));
-        serve_test_routes(limited);
-        let silent = TcpStream::connect(address).await.expect("connected");
-        assert_eq!(read_response(silent).await, "");
-    }
-
-    /// The oldest connection without a request is closed to make room for the next one.
-    #[tokio::test]
-    async fn connections_without_a_request_keep_nobody_out() {
-        let (limited, address) = listener_for_one(Duration::from_secs(3600));
-        serve_test_routes(limited);
-        let mut silent = Vec::new();
-        for _ in 0..20 {
-            silent.push(TcpStream::connect(address).await.expect("connected"));
-        }
-        let answer = read_response(send_get(address, "/livez").await).await;
-        assert!(answer.starts_with("HTTP/1.1 200 OK") && answer.ends_with("live"), "{answer}");
-    }
-
-    #[tokio::test]
-    async fn the_last_places_are_for_health_checks() {
-        let (limited, address) = listener_for_one(Duration::from_secs(3600));
-        serve_test_routes(limited);
-        let _busy = send_get(address, "/slow").await;
-        for _ in 0..3 {
-            let refused = read_response(send_get(address, "/").await).await;
-            assert!(refused.starts_with("HTTP/1.1 503"), "{refused}");
-            let live = read_response(send_get(address, "/livez").await).await;
-            assert!(live.starts_with("HTTP/1.1 200 OK") && live.ends_with("live"), "{live}");
-        }
-    }
-
-    #[tokio::test]
-    async fn programs_for_etcd_leave_places_for_the_page() {
-        let slots = ConnectionSlots::new(1, 1, 0);
-        let (limited, address) = listener_with(slots, Duration::from_secs(3600));
-        serve_test_routes(limited);
-        let _busy = send_get(address, "/slow").await;
-        for _ in 0..3 {
-            let refused = read_response(send_get(address, "/version").await).await;
-            assert!(refused.starts_with("HTTP/1.1 503"), "{refused}");
-            let page = read_response(send_get(address, "/").await).await;
-            assert!(page.starts_with("HTTP/1.1 200 OK") && page.ends_with("here"), "{page}");
-        }
-    }
-
-    #[tokio::test]
-    async fn after_a_request_each_byte_begins_the_silence_anew() {
-        let (mut limited, address) = listener_for_one(REQUEST_TIMEOUT);
-        let mut client = TcpStream::connect(address).await.expect("connected");
-        let (mut conversation, _) = limited.accept().await;
-        conversation.slot.record_request();
-        let first = conversation.silence.deadline();
-        client.write_all(b"?").await.expect("sent");
-        conversation.read_u8().await.expect("received");
-        let second = conversation.silence.deadline();
-        conversation.write_all(b"!").await.expect("sent");
-        assert!(first < second && second < conversation.silence.deadline());
     }
 }

@@ -8,6 +8,7 @@ use std::fmt::{Display, Write};
 use std::fs;
 use std::time::Duration;
 
+use raftwright::budget::Budget;
 use raftwright_etcd::Counts;
 use raftwright_protocol::NodeStatus;
 use raftwright_protocol::stats::{SYNC_BUCKETS_US, Usage};
@@ -82,6 +83,20 @@ pub(crate) fn render_counts(counts: Counts) -> String {
     page.gauge("keys", "Keys in the map.", counts.keys);
     page.gauge("leases", "Leases that have not ended.", counts.leases);
     page.gauge("watchers", "Watchers of etcd's API at this server.", counts.watchers);
+    page.0
+}
+
+/// Returns the metrics of the budget for clients.
+pub(crate) fn render_budget(budget: &Budget) -> String {
+    let (mut page, (clients, strangers)) = (MetricsPage(String::new()), budget.connection_counts());
+    page.gauge("client_memory_bytes", "Memory that clients hold.", budget.bytes());
+    page.gauge("client_memory_limit_bytes", "Memory that clients may hold.", budget.bytes_max());
+    page.gauge("authenticated_connections", "Connections that have proved who they are.", clients);
+    page.gauge(
+        "unauthenticated_connections",
+        "Connections that have not, and can be displaced.",
+        strangers,
+    );
     page.0
 }
 

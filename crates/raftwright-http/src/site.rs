@@ -2,120 +2,159 @@
 //!
 //! The checks are plain functions. As layers of a router, they took more time than the rest of a gRPC call.
 
+use std::io;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{ConnectInfo, Request, State};
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::header;
 use axum::http::request::Parts;
-use axum::response::Response;
+use http_body_util::BodyExt;
 use raftwright::UserId;
-use raftwright_etcd::{Api, Code, Etcd, Protocol, Status, log_refusal, refuse};
+use raftwright_etcd::{
+    Api, Call, Chunk, Code, Etcd, Protocol, Response, Status, error_response, log_refusal, refuse,
+};
 use tower_service::Service;
 
 use crate::access::{Gate, end_when_denied, find_administrator};
-use crate::connection::limit::{
-    HEALTH, RequestConnection, admit_etcd_request, admit_request, close_after,
-};
+use crate::connection::{Connection, Tls};
 use crate::host_check::{add_security_headers, check_host};
 use crate::listen::{Content, HttpListeners};
-use crate::routes::{self, App};
+use crate::routes::{self, App, HEALTH};
 
 /// Everything that one HTTP address serves.
 pub(crate) struct Site {
     /// Host of an address for this machine only.
     own_host: Option<String>,
-    gate: Gate,
+    pub(crate) gate: Gate,
+    pub(crate) tls: Option<Tls>,
     /// `None` at the address of `--health`, and for the page of `raft dev`.
-    api: Option<(Arc<Etcd>, Api)>,
+    etcd: Option<Arc<Etcd>>,
     routes: Router,
 }
 
+/// A request that has passed all checks.
+enum Admitted<'a> {
+    Call(&'a Api, Call),
+    Other(UserId),
+}
+
 impl Site {
-    pub(crate) fn new(app: &Arc<App>, address: &HttpListeners) -> Self {
-        let etcd = app.etcd.as_ref().filter(|_| address.content() == Content::Everything);
+    pub(crate) fn new(app: &Arc<App>, address: &HttpListeners, tls: Option<Tls>) -> Self {
         Self {
             own_host: address.own_host().map(Into::into),
             gate: address.gate().clone(),
-            api: etcd.map(|etcd| (Arc::clone(etcd), Api::new(etcd))),
+            tls,
+            etcd: app.etcd.clone().filter(|_| address.content() == Content::Everything),
             routes: routes::router(Arc::clone(app), address.content()),
         }
     }
 
-    fn etcd(&self) -> Option<&Etcd> {
-        self.api.as_ref().map(|(etcd, _)| &**etcd)
-    }
-
-    async fn route(&self, connection: &RequestConnection, request: Request) -> Response {
-        let protocol = Protocol::of(&request);
-        let (head, body) = request.into_parts();
-        let user = self.find_user(connection, &head, protocol).await;
-        let request = Request::from_parts(head, body);
-        match (user, &self.api) {
-            (Err(status), _) => Box::pin(self.refuse(request, status)).await,
-            (Ok(user), Some((_, api))) if protocol != Protocol::Other => {
-                admit_etcd_request(connection, request, |request| api.answer(request, user)).await
-            }
-            (Ok(user), _) => Box::pin(self.answer_other(request, user)).await,
-        }
-    }
-
-    /// Returns the user with whose rights a request runs. Every request passes here.
-    async fn find_user(
+    /// Answers a request.
+    pub(crate) async fn answer(
         &self,
-        connection: &RequestConnection,
+        connection: &Connection,
+        head: Parts,
+        body: Body,
+    ) -> Response {
+        let response = match self.admit(connection, &head).await {
+            Ok(Admitted::Call(api, call)) => api.answer(call, &head, body).await,
+            Ok(Admitted::Other(user)) => Box::pin(self.answer_other(&head, body, user)).await,
+            Err(status) => Box::pin(self.refuse(connection, &head, body, status)).await,
+        };
+        finish(connection, &head, response)
+    }
+
+    /// Refuses a request without looking at it.
+    pub(crate) fn refuse_at_once(
+        &self,
+        connection: &Connection,
         head: &Parts,
-        protocol: Protocol,
-    ) -> Result<UserId, Status> {
-        check_host(self.own_host.as_deref(), &head.headers)?;
-        let client = self.gate.identify(connection, self.etcd()).await?;
-        match (&self.api, protocol) {
-            (Some((_, api)), Protocol::Grpc | Protocol::Json) => api.find_user(head, &client).await,
+        status: Status,
+    ) -> Response {
+        finish(connection, head, error_response(head, status))
+    }
+
+    /// Finds the user with whose rights a request runs. Every request passes here.
+    async fn admit<'a>(
+        &self,
+        connection: &'a Connection,
+        head: &Parts,
+    ) -> Result<Admitted<'a>, Status> {
+        let (protocol, etcd) = (Protocol::of(head), self.etcd.as_deref());
+        let is_health = protocol == Protocol::Other && HEALTH.contains(&head.uri.path());
+        // A reverse proxy sends any host. A browser sends `Origin` with each call, and health checks show no data.
+        if protocol == Protocol::Other && !is_health || head.headers.contains_key(header::ORIGIN) {
+            check_host(self.own_host.as_deref(), &head.headers)?;
+        }
+        let client = self.gate.identify(&connection.proof, etcd).await?;
+        match (&connection.api, protocol) {
+            (Some(api), Protocol::Grpc | Protocol::Json) => {
+                let call = api.find_call(head, &client).await?;
+                if call.is_authenticated
+                    && let Err(crowded) = connection.place.authenticate()
+                {
+                    connection.close_soon();
+                    return Err(Status::refusal(
+                        Code::Unavailable,
+                        format_args!("not applied: {crowded}"),
+                    ));
+                }
+                Ok(Admitted::Call(api, call))
+            }
             (None, Protocol::Grpc) => {
                 let text =
                     "this address does not serve etcd's API; use the address of a server's --http";
                 Err(Status::refusal(Code::Unimplemented, text))
             }
-            _ if HEALTH.contains(&head.uri.path()) => Ok(UserId::ANONYMOUS),
-            _ => Box::pin(find_administrator(self.etcd(), &client, head.uri.path())).await,
+            _ if is_health => Ok(Admitted::Other(UserId::ANONYMOUS)),
+            _ => Box::pin(find_administrator(etcd, &client, head.uri.path()))
+                .await
+                .map(Admitted::Other),
         }
     }
 
-    async fn refuse(&self, request: Request, status: Status) -> Response {
+    async fn refuse(
+        &self,
+        connection: &Connection,
+        head: &Parts,
+        body: Body,
+        status: Status,
+    ) -> Response {
+        let may_log_in = self.etcd.as_deref().is_some_and(Etcd::requires_logins);
+        let lacks_tls = self.gate.client(&connection.proof).is_err();
         let is_shut_out =
-            status.code() != Code::Unimplemented && !self.etcd().is_some_and(Etcd::requires_logins);
-        let mut response = refuse(request, status).await;
-        // Connections are limited, and no login can follow on this one.
-        if is_shut_out && self.own_host.is_none() {
-            close_after(&mut response);
+            matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) && !may_log_in;
+        if lacks_tls || is_shut_out && self.own_host.is_none() {
+            connection.close_soon();
         }
-        response
+        refuse(head, body, status).await
     }
 
-    async fn answer_other(&self, mut request: Request, user: UserId) -> Response {
+    async fn answer_other(&self, head: &Parts, body: Body, user: UserId) -> Response {
+        let mut request = Request::from_parts(head.clone(), body);
         request.extensions_mut().insert(user);
-        let Ok(response) = self.routes.clone().call(request).await;
-        match &self.api {
-            Some((etcd, _)) => end_when_denied(response, Arc::clone(etcd), user),
-            None => response,
+        let Ok(mut response) = self.routes.clone().call(request).await;
+        if let Some(etcd) = &self.etcd {
+            response = end_when_denied(response, Arc::clone(etcd), user);
         }
+        response.map(|body| {
+            body.map_frame(|frame| frame.map_data(Chunk::from))
+                .map_err(io::Error::other)
+                .boxed_unsync()
+        })
     }
 }
 
-/// Answers a request.
-pub(crate) async fn answer(
-    State(site): State<Arc<Site>>,
-    ConnectInfo(connection): ConnectInfo<RequestConnection>,
-    request: Request,
-) -> Response {
-    let (uri, protocol) = (request.uri().clone(), Protocol::of(&request));
-    let mut response =
-        admit_request(&connection, request, |request| site.route(&connection, request)).await;
+/// Logs a refusal, and adds the headers for browsers.
+fn finish(connection: &Connection, head: &Parts, mut response: Response) -> Response {
     if let Some(reason) = response.extensions().get().and_then(Status::reason) {
-        log_refusal(format_args!("{:.100} from {}", uri.path(), connection.peer().ip()), reason);
+        log_refusal(format_args!("{:.100} from {}", head.uri.path(), connection.peer), reason);
     }
     // Browsers cannot make gRPC calls.
-    if protocol != Protocol::Grpc {
-        add_security_headers(&mut response);
+    if Protocol::of(head) != Protocol::Grpc {
+        add_security_headers(response.headers_mut());
     }
     response
 }

@@ -1,17 +1,20 @@
 //! The server or cluster that HTTP requests are about.
 
 use std::io;
+use std::num::NonZero;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use axum::Router;
 use raftwright::client::{Client, ClientOptions};
-use raftwright::{Admin, ClientError, Node, Outcome};
+use raftwright::{Admin, Node};
 use raftwright_protocol::Address;
 use raftwright_store::Store;
-use tokio::sync::Semaphore;
 
 use crate::connection::Tls;
+
+/// Maximum time for a question to a server. It is short, because the questions are repeated anyway.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Server or cluster that HTTP requests are about.
 pub struct HttpSource<'a> {
@@ -23,6 +26,8 @@ pub struct HttpSource<'a> {
     pub backup_dir: Option<PathBuf>,
     /// Settings for clients that use TLS.
     pub tls: Option<Tls>,
+    /// Number of threads for the connections of clients; by default one for every two cores, up to eight.
+    pub threads: Option<NonZero<usize>>,
     /// Options, such as the secret, for requests to the members.
     pub client_options: fn() -> ClientOptions,
     /// More routes, which only administrators may use. Their requests have the extension
@@ -46,6 +51,7 @@ impl Default for HttpSource<'_> {
             known: &[],
             backup_dir: None,
             tls: None,
+            threads: None,
             client_options: ClientOptions::default,
             routes: Router::new(),
         }
@@ -68,41 +74,6 @@ impl HttpSource<'_> {
     }
 }
 
-/// Maximum number of requests of [`answer_within`] that have no answer yet.
-const UNANSWERED_MAX: usize = 64;
-
-/// Sends a request with `ask`, and waits for its answer at most for this time.
-///
-/// The timeouts of a node are kept by its event loop, so they do not help if that hangs. A request counts
-/// as unanswered also after its caller has gone, so that health checks cannot pile up in such a node.
-///
-/// # Errors
-///
-/// The request has failed, or the time is over.
-pub async fn answer_within<T: Send + 'static, F>(
-    limit: Duration,
-    ask: impl FnOnce() -> F,
-) -> Result<T, ClientError>
-where
-    F: Future<Output = Result<T, ClientError>> + Send + 'static,
-{
-    static UNANSWERED: Semaphore = Semaphore::const_new(UNANSWERED_MAX);
-    let answer = async {
-        let permit = UNANSWERED.acquire().await;
-        let answer = ask();
-        let keep_permit_until_answered = async move {
-            let _permit = permit;
-            answer.await
-        };
-        tokio::spawn(keep_permit_until_answered).await
-    };
-    if let Ok(Ok(answer)) = tokio::time::timeout(limit, answer).await {
-        return answer;
-    }
-    let what = format!("no answer within {} ms", limit.as_millis());
-    Err(ClientError { outcome: Outcome::NotApplied, reason: None, what, request: None })
-}
-
 /// Creates a client that sends its requests to these servers.
 pub(crate) fn create_client(
     options: fn() -> ClientOptions,
@@ -110,24 +81,4 @@ pub(crate) fn create_client(
     timeout: Duration,
 ) -> io::Result<Client> {
     Client::new(asked, ClientOptions { timeout, ..options() })
-}
-
-#[cfg(test)]
-mod tests {
-    use std::future::pending;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn a_node_that_hangs_gets_a_bounded_number_of_requests() {
-        let mut sent = 0;
-        for _ in 0..2 * UNANSWERED_MAX {
-            let ask = || {
-                sent += 1;
-                pending::<Result<(), ClientError>>()
-            };
-            assert!(answer_within(Duration::from_millis(1), ask).await.is_err());
-        }
-        assert_eq!(sent, UNANSWERED_MAX);
-    }
 }

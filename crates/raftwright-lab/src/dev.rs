@@ -130,7 +130,7 @@ fn serve_live_page(
     let first = servers.first()?.port().checked_add(PAGE_ABOVE)?;
     let ports = (first..=u16::MAX).take(PAGE_PORTS);
     let listeners = ports
-        .filter_map(|port| http::bind(&Address::local(port), http::AccessOptions::default()).ok())
+        .filter_map(|port| http::bind(Address::local(port), http::AccessOptions::default()).ok())
         .next();
     let opened = match listeners {
         Some(listeners) => {
@@ -138,7 +138,7 @@ fn serve_live_page(
             let button = post(async |headers, line| press_button(events, headers, line).await);
             let routes = Router::new().route("/v1/dev", button);
             let source = http::HttpSource { known: servers, routes, ..http::HttpSource::default() };
-            api::serve_with_api(vec![listeners], source, output).map(|()| url)
+            api::serve_with_api(vec![listeners], source).map(|_| url)
         }
         None => Err(Problem::new(Exit::Io, format!("no free port from {first} on"))),
     };

@@ -58,7 +58,7 @@ fn write_page(path: &Path, page: &str, output: &Printer) -> Result<(), Problem> 
 fn serve_page(page: String, output: &Printer) -> Result<(), Problem> {
     let mut ports = FIRST_PORT..FIRST_PORT + PORTS;
     let listeners = ports
-        .find_map(|port| http::bind(&Address::local(port), http::AccessOptions::default()).ok());
+        .find_map(|port| http::bind(Address::local(port), http::AccessOptions::default()).ok());
     let listeners = listeners.ok_or_else(|| {
         Problem::new(Exit::Io, format!("no free port from {FIRST_PORT} on"))
             .hint("to write the page to a file: raft learn --write FILE")

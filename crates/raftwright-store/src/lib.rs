@@ -64,7 +64,8 @@ pub use command::txn::{
 pub use command::{
     COMMANDS_VERSION, Command, LEASE_FORMAT, MESSAGE_FORMAT, RENEWED_MAX, TXN_FORMAT, message,
 };
-pub use map::{HistoryLimits, KeyChange, Lease, MapView, RECORD_BYTES, Record};
+pub use map::{HistoryLimits, KeyChange, Lease, MapView, RECORD_BYTES, ReadView, Record};
+pub use permissions::permits_txn;
 pub use text_log::{Messages, View};
 pub use watch::{Watch, watcher};
 
@@ -159,6 +160,12 @@ impl Store {
         self.map.view()
     }
 
+    /// Returns a view for reads at the newest revision, and at older ones from `oldest_wanted` on.
+    #[must_use]
+    pub fn read_view(&self, oldest_wanted: u64) -> ReadView {
+        self.map.read_view(oldest_wanted)
+    }
+
     /// Returns the cluster time of the last command in milliseconds; 0 if there was none since the start.
     #[must_use]
     pub const fn time_ms(&self) -> u64 {
@@ -172,12 +179,18 @@ impl Store {
     }
 
     /// Returns the changes of some keys after a revision, and the revision up to which they are complete.
-    /// There are only whole revisions, as many as fit into [`ANSWER_BYTES_MAX`], and at least one.
+    /// There are only whole revisions, as many as fit into `bytes_max`, and at least one. One call searches a few
+    /// thousand revisions.
     ///
     /// # Errors
     /// [`Refusal::Compacted`] if the history begins later.
-    pub fn changes(&self, keys: &Keys, after: u64) -> Result<(Vec<KeyChange>, u64), Refusal> {
-        self.map.changes(keys, after)
+    pub fn changes(
+        &self,
+        keys: &Keys,
+        after: u64,
+        bytes_max: u64,
+    ) -> Result<(Vec<KeyChange>, u64), Refusal> {
+        self.map.changes(keys, after, bytes_max)
     }
 
     /// Returns a lease.

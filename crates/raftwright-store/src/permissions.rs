@@ -52,8 +52,10 @@ fn leases_of(txn: &Txn) -> BTreeSet<u64> {
     txn.success.iter().chain(&txn.failure).flat_map(leases).collect()
 }
 
-fn permits_txn(permissions: &Permissions, txn: &Txn) -> bool {
-    let allow = |access, keys: &Keys| permissions.allow(access, &scope_of(keys));
+/// Returns `true` if a user with these permissions may run both branches of a transaction.
+#[must_use]
+pub fn permits_txn(permissions: &Permissions, txn: &Txn) -> bool {
+    let allow = |access, keys: &Keys| permissions.allow(access, &keys.scope());
     txn.compares.iter().all(|compare| allow(Access::Read, &compare.keys()))
         && txn.success.iter().chain(&txn.failure).all(|op| match op {
             Op::Put(key, _) | Op::Update { key, .. } => {
@@ -68,18 +70,22 @@ fn permits_txn(permissions: &Permissions, txn: &Txn) -> bool {
 /// Returns `true` if a user with these permissions may ask the query.
 pub(crate) fn permits_query(permissions: &Permissions, query: &Query) -> bool {
     let scope = match query {
-        Query::Range(range) => scope_of(&range.keys),
-        Query::Events { keys, .. } => scope_of(keys),
+        Query::Range(range) => range.keys.scope(),
+        Query::Events { keys, .. } => keys.scope(),
         Query::Count => Scope::Log,
     };
     permissions.allow(Access::Read, &scope)
 }
 
-fn scope_of(keys: &Keys) -> Scope {
-    match keys {
-        Keys::One(key) => Scope::key(key),
-        Keys::Between(from, until) => Scope::Keys(from.clone(), Some(until.clone())),
-        Keys::From(from) => Scope::Keys(from.clone(), None),
+impl Keys {
+    /// Returns these keys as the scope of a permission.
+    #[must_use]
+    pub fn scope(&self) -> Scope {
+        match self {
+            Self::One(key) => Scope::key(key),
+            Self::Between(from, until) => Scope::Keys(from.clone(), Some(until.clone())),
+            Self::From(from) => Scope::Keys(from.clone(), None),
+        }
     }
 }
 

@@ -132,7 +132,7 @@ impl<M: StateMachine> Node<M> {
     #[must_use]
     pub fn for_new_client(&self) -> Self {
         let mut node = self.clone();
-        node.admin.client = self.shared.last_client.fetch_add(2, Ordering::Relaxed) + 2;
+        node.admin.client = self.shared.last_client.fetch_add(1, Ordering::Relaxed) + 1;
         node
     }
 
@@ -151,12 +151,10 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Waits for this client's turn to do work outside of the server that costs as much as copying `bytes`, such as
-    /// a slice of a long answer. Its other operations do not wait for these turns.
+    /// a slice of a long answer. A client that takes many turns counts as busy.
     pub fn take_turn(&self, bytes: usize) -> Pending<()> {
-        let mut admin = self.admin.clone();
-        admin.client |= 1;
         let units = u32::try_from(1 + bytes / UNIT_BYTES).unwrap_or(u32::MAX);
-        admin.submit_work(Op::Send(barrier(Consistency::Local)), units, |_| Some(()))
+        self.submit_work(Op::Send(barrier(Consistency::Local)), units, |_| Some(()))
     }
 
     /// Returns a handle that acts for this user: its operations need the user's permissions.
@@ -320,6 +318,12 @@ impl<M: StateMachine> Node<M> {
     /// The time limit of this handle has passed, or the node has ended.
     pub async fn ready(&self) -> Result<(), ClientError> {
         self.reach(Consistency::Linearizable).await
+    }
+
+    /// Asks a leader to hand its role to another member, and returns at once. The node goes on serving, so a program
+    /// can call this before it sends its own clients away.
+    pub fn hand_over(&self) {
+        self.shared.send(NodeRequest::HandOver);
     }
 
     /// Asks the node to end, and returns at once. A leader first hands over its role, within an election

@@ -16,8 +16,11 @@ use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 use std::{env, process, thread};
 
+use raftwright::budget::{Budget, available_memory};
 use raftwright::{Builder, CertificateFiles, Node, ServerCertificates, block_on};
-use raftwright_http::{self as http, AccessError, BindError, HttpListeners};
+use raftwright_http::{
+    self as http, AccessError, BindError, HttpAddress, HttpListeners, HttpServer,
+};
 use raftwright_protocol::Address;
 use raftwright_server::replica::SnapshotLimits;
 use raftwright_store::{COMMANDS_VERSION, HistoryLimits, Limits, Store};
@@ -45,6 +48,9 @@ const STATE_SHARE: u64 = 3;
 
 /// Maximum time to write the last error, in case standard error is blocked.
 const LAST_ERROR_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A node that has started, with its HTTP server.
+type Running = (Node<Store>, Option<HttpServer>);
 
 impl ServerArgs {
     /// Runs a server until it is stopped, or must stop.
@@ -113,13 +119,20 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
     if let Some(certificates) = &certificates {
         builder = builder.certificates(Arc::clone(certificates));
     }
-    if let Some(http) = listeners.first().filter(|_| args.tuning.http.is_some()) {
+    // Other machines need an address that they can reach.
+    let of_http = listeners.iter().take(args.tuning.http.as_ref().map_or(0, Vec::len));
+    if let Some(http) =
+        of_http.min_by_key(|http| http.address().tcp().map_or(2, |tcp| u8::from(tcp.is_loopback())))
+    {
         let own = || http.client_url(selection.address());
         builder = builder.client_url(args.tuning.client_url.clone().unwrap_or_else(own));
     }
     let node = with_default(notices.clone(), || builder.start(store)).map_err(problem)?;
     faults.inspect(|faults| stdin::give_faults_to(faults, &node));
-    *stop.lock().unwrap_or_else(PoisonError::into_inner) = Some(node.clone());
+    let serve = || serve_http(listeners, args, selection.address(), &node, certificates);
+    let mut on_stop = stop.lock().unwrap_or_else(PoisonError::into_inner);
+    *on_stop = Some((node.clone(), with_default(notices.clone(), serve)?));
+    drop(on_stop);
     if let Some(secret) = unused_secret {
         joining::keep_secret_once_member(&node, secret, notices.clone())?;
     }
@@ -137,11 +150,6 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
     if let Some(systemd) = systemd {
         systemd.report_role(node.clone()).map_err(|error| Problem::of_thread(&error))?;
     }
-    if !listeners.is_empty() {
-        let serve =
-            || serve_http(listeners, args, selection.address(), &node, certificates, output);
-        with_default(notices.clone(), serve)?;
-    }
     block_on(node.ended()).map_err(problem)
 }
 
@@ -151,8 +159,10 @@ fn serve_http(
     own: &Address,
     node: &Node<Store>,
     certificates: Option<Arc<ServerCertificates>>,
-    output: &Printer,
-) -> Result<(), Problem> {
+) -> Result<Option<HttpServer>, Problem> {
+    if listeners.is_empty() {
+        return Ok(None);
+    }
     let tuning = &args.tuning;
     let common_name_users = tuning.common_name_users;
     let source = http::HttpSource {
@@ -160,10 +170,11 @@ fn serve_http(
         known: args.cluster.as_deref().unwrap_or_default(),
         backup_dir: tuning.backup_dir.clone(),
         tls: certificates.map(|certificates| http::Tls { certificates, common_name_users }),
+        threads: tuning.http_threads,
         client_options: secret::client_options,
         ..http::HttpSource::default()
     };
-    api::serve_with_api(listeners, source, output)
+    api::serve_with_api(listeners, source).map(Some)
 }
 
 /// Loads the certificates for clients, if there are any.
@@ -189,7 +200,7 @@ fn load_certificates(tuning: &Tuning) -> Result<Option<Arc<ServerCertificates>>,
 /// Listens at the HTTP addresses of `--http` and `--health`, and notes their URLs.
 fn listen_for_http(tuning: &Tuning, notices: &Notices) -> Result<Vec<HttpListeners>, Problem> {
     let mut all = Vec::new();
-    if let Some(address) = &tuning.http {
+    for address in tuning.http.iter().flatten() {
         let access = http::AccessOptions {
             has_certificate: tuning.cert.is_some(),
             has_client_ca: tuning.client_ca.is_some(),
@@ -198,9 +209,12 @@ fn listen_for_http(tuning: &Tuning, notices: &Notices) -> Result<Vec<HttpListene
             local_users: tuning.local_users.clone().unwrap_or_default(),
         };
         let listeners =
-            http::bind(address, access).map_err(|error| bind_problem(&error, "--http"))?;
+            http::bind(address.clone(), access).map_err(|error| bind_problem(&error, "--http"))?;
         let url = listeners.url();
-        notices.note(format!("the live page is {url}, metrics are at {url}metrics"));
+        notices.note(match address.tcp() {
+            Some(_) => format!("the live page is {url}, metrics are at {url}metrics"),
+            None => format!("etcd's API is at {}", url.trim_end_matches('/')),
+        });
         all.push(listeners);
     }
     if let Some(address) = &tuning.health {
@@ -251,6 +265,7 @@ fn node_builder(
         .insecure(args.tuning.insecure)
         .name(args.tuning.name.clone().unwrap_or_default())
         .moved(args.tuning.moved)
+        .budget(Budget::of_process(args.tuning.client_memory))
         .commands_version(COMMANDS_VERSION)
         .lines(Box::new(move |line| show::show_line(&line, &output)));
     if let Some(file) = secret::file_in_use(context.secret_file.as_deref()) {
@@ -262,7 +277,7 @@ fn node_builder(
     if let Some(timeout) = args.tuning.election_timeout {
         builder = builder.election_timeout(timeout);
     }
-    if let Some(http) = &args.tuning.http {
+    if let Some(http) = args.tuning.http.iter().flatten().find_map(HttpAddress::tcp) {
         builder = builder.http(http);
     }
     let bytes = args.tuning.snapshot_bytes;
@@ -274,7 +289,7 @@ fn node_builder(
 /// Returns the limits of the state machine, which depend on this machine's memory.
 fn store_limits(tuning: &Tuning, notices: &Notices, output: &Printer) -> Limits {
     let mut limits = Limits::default();
-    let room = raftwright::budget::available_memory() / STATE_SHARE;
+    let room = available_memory() / STATE_SHARE;
     limits.memory_bytes_max = Some(room);
     limits.text_bytes_max = tuning.text_log_max.unwrap_or(limits.text_bytes_max.min(room));
     limits.map_bytes_max = tuning.quota.unwrap_or(limits.map_bytes_max.min(room));
@@ -305,7 +320,7 @@ fn server_data_dir(args: &ServerArgs) -> Result<PathBuf, Problem> {
 /// Stops the server on the first signal, after handing over leadership, and ends the process on the
 /// second. An immediate end is safe, as a power cut is.
 fn stop_on_signal(
-    stop: Arc<Mutex<Option<Node<Store>>>>,
+    stop: Arc<Mutex<Option<Running>>>,
     notices: Notices,
     systemd: Option<Systemd>,
 ) -> Result<(), Problem> {
@@ -313,9 +328,10 @@ fn stop_on_signal(
         systemd.iter().for_each(Systemd::report_stopping);
         let node = stop.lock().unwrap_or_else(PoisonError::into_inner).clone();
         match node {
-            Some(node) if number == 1 => {
+            Some((node, http)) if number == 1 => {
                 notices.note("stopping; a second signal stops at once");
-                node.stop();
+                // The HTTP server stops the node when its clients have gone.
+                http.map_or_else(|| node.stop(), |http| http.stop());
             }
             None if number == 1 => process::exit(0),
             _ => process::exit(Exit::Interrupted.code().into()),
@@ -334,7 +350,7 @@ mod tests {
         let exposed = bind_problem(&AccessError::Exposed(address.clone()).into(), "--http");
         let hint = exposed.hint.expect("there is one");
         assert!(hint.contains("--http :19990") && hint.contains("--http-allow-plaintext"));
-        let taken = BindError::Listen(address, io::ErrorKind::AddrInUse.into());
+        let taken = BindError::Listen(address.into(), io::ErrorKind::AddrInUse.into());
         assert_eq!(bind_problem(&taken, "--http").exit, Exit::Io);
     }
 }

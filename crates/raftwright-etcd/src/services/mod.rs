@@ -9,33 +9,39 @@ pub(crate) mod lease;
 pub(crate) mod lock;
 pub(crate) mod maintenance;
 pub(crate) mod request_limits;
+mod view;
 pub(crate) mod watch;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use prost::Message;
+use raftwright::Node;
+use raftwright::budget::Account;
 use raftwright::client::Client;
-use raftwright::{Leadership, Node};
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Address, Consistency, UserId};
-use raftwright_store::{Answer, Command, Keys, Only, Query, Range, Store};
+use raftwright_store::{ANSWER_BYTES_MAX, Answer, Command, Keys, Store};
 use tokio::sync::watch::{Receiver, Sender};
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::sleep;
 
+use crate::caller::Caller;
+use crate::message::Message;
 use crate::messages::{DefragmentRequest, DefragmentResponse, ResponseHeader};
 use crate::services::auth::password::PasswordHashes;
 use crate::services::cluster::Description;
-use crate::services::health::HEALTH_CHECK;
+use crate::services::health::{HEALTH_CHECK, Phase};
 use crate::services::lease::renewals::Renewals;
+use crate::services::maintenance::snapshot::SNAPSHOTS_MAX;
 use crate::services::request_limits::check_request;
 use crate::services::watch::feed::Feed;
 use crate::status::{Code, Status};
+use crate::transport::long_responses::LongResponses;
 
 /// Pause after an error of the node, before the next question.
 const RETRY: Duration = Duration::from_millis(100);
@@ -55,38 +61,60 @@ pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 /// Number of calls that ask the other members at the same time.
 const QUESTIONS_MAX: usize = 8;
 
+/// Memory and work for an operation of a transaction once it is decoded, with its response.
+const OPERATION_BYTES: usize = 768;
+
 /// Bit that gives the id of a cluster all 16 hexadecimal digits. `etcdctl` prints a shorter one with spaces before it,
 /// which scripts do not expect.
 const FIRST_DIGIT: u64 = 1 << 60;
 
 /// Creates a client for the server at an address.
-type Connect = Arc<dyn Fn(Address) -> io::Result<Client> + Send + Sync>;
+type Connect = Box<dyn Fn(Address) -> io::Result<Client> + Send + Sync>;
 
-/// Service that answers the calls of etcd's API from a node. Clones share everything but the user of the node's
-/// handle.
+/// Service that answers the calls of etcd's API from a node, for one client and one user.
 #[derive(Clone)]
 pub struct Etcd {
+    /// Handle with the client and the user.
     pub(crate) node: Node<Store>,
+    pub(crate) caller: Arc<Caller>,
+    shared: Arc<Shared>,
+}
+
+/// State that all clients share.
+pub struct Shared {
+    /// Handle for the service's own questions, which need no permission and wait for no turn.
+    pub(crate) own: Node<Store>,
     /// Creates clients for other members, which know their own HTTP addresses.
     pub(crate) connect: Connect,
     /// Ids of the cluster and of this member, once they are known.
-    ids: Arc<OnceCell<(u64, u64)>>,
-    term: Arc<AtomicU64>,
+    ids: OnceCell<(u64, u64)>,
+    term: AtomicU64,
     /// Highest revision in the answer to a write through this member.
-    written: Arc<AtomicU64>,
-    /// `true` while this member knows a leader.
-    pub(crate) has_leader: Sender<bool>,
-    feed: Arc<Mutex<Feed>>,
+    written: AtomicU64,
+    /// `true` while this member knows a leader, and nothing else keeps it from serving.
+    pub(crate) is_serving: Sender<bool>,
+    pub(crate) phase: Sender<Phase>,
+    feed: Mutex<Feed>,
     /// Revision up to which the feed has all changes.
     through: Sender<u64>,
     pub(crate) renewals: Renewals,
-    pub(crate) passwords: Arc<PasswordHashes>,
+    pub(crate) passwords: PasswordHashes,
     /// This node has applied everything that was committed before its start.
-    pub(crate) is_current: Arc<AtomicBool>,
+    pub(crate) is_current: AtomicBool,
     /// Limits how many calls ask the other members for their addresses.
-    pub(crate) member_questions: Arc<Semaphore>,
+    pub(crate) member_questions: Semaphore,
     /// Last answer of each member, by its id.
-    pub(crate) descriptions: Arc<Mutex<BTreeMap<u64, Description>>>,
+    pub(crate) descriptions: Mutex<BTreeMap<u64, Description>>,
+    pub(crate) snapshots: Arc<Semaphore>,
+    pub(crate) long_responses: LongResponses,
+}
+
+impl Deref for Etcd {
+    type Target = Shared;
+
+    fn deref(&self) -> &Shared {
+        &self.shared
+    }
 }
 
 /// Numbers for metrics.
@@ -113,25 +141,45 @@ impl Etcd {
         node: Node<Store>,
         connect: impl Fn(Address) -> io::Result<Client> + Send + Sync + 'static,
     ) -> Arc<Self> {
-        let service = Arc::new(Self {
-            node: node.with_timeout(REQUEST_TIMEOUT),
-            connect: Arc::new(connect),
-            ids: Arc::default(),
-            term: Arc::default(),
-            written: Arc::default(),
-            has_leader: Sender::new(false),
-            feed: Arc::default(),
+        let node = node.with_timeout(REQUEST_TIMEOUT);
+        let shared = Arc::new(Shared {
+            own: node.urgent(),
+            connect: Box::new(connect),
+            ids: OnceCell::new(),
+            term: AtomicU64::new(0),
+            written: AtomicU64::new(0),
+            is_serving: Sender::new(false),
+            phase: Sender::new(Phase::Open),
+            feed: Mutex::new(Feed::new(node.budget().bytes_max())),
             through: Sender::new(0),
-            renewals: Renewals::start(node.with_timeout(REQUEST_TIMEOUT)),
-            passwords: Arc::default(),
-            is_current: Arc::default(),
-            member_questions: Arc::new(Semaphore::new(QUESTIONS_MAX)),
-            descriptions: Arc::default(),
+            renewals: Renewals::start(node.clone()),
+            passwords: PasswordHashes::default(),
+            is_current: AtomicBool::new(false),
+            member_questions: Semaphore::new(QUESTIONS_MAX),
+            descriptions: Mutex::default(),
+            snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
+            long_responses: LongResponses::default(),
         });
-        tokio::spawn(Arc::clone(&service).follow_terms());
+        let caller = Arc::new(Caller::new(node.budget().account()));
+        let service = Arc::new(Self { node, caller, shared });
+        tokio::spawn(Arc::clone(&service).follow_health());
         tokio::spawn(Arc::clone(&service).follow_changes());
         tokio::spawn(Arc::clone(&service).report_counts());
         service
+    }
+
+    /// Returns the service for the connections of one thread. Must be called within the runtime of that thread.
+    #[must_use]
+    pub fn for_this_thread(&self) -> Self {
+        let (node, batches) = self.node.batched();
+        tokio::spawn(batches);
+        Self { node, ..self.clone() }
+    }
+
+    /// Returns the service for a new connection, whose client has not logged in.
+    pub(crate) fn for_connection(&self, account: Arc<Account>) -> Self {
+        let node = self.node.for_new_client().as_user(UserId::ANONYMOUS);
+        Self { node, caller: Arc::new(Caller::new(account)), shared: Arc::clone(&self.shared) }
     }
 
     /// Returns the service for a client that has logged in as this user.
@@ -139,20 +187,10 @@ impl Etcd {
         Self { node: self.node.as_user(user), ..self.clone() }
     }
 
-    async fn follow_terms(self: Arc<Self>) {
-        let mut changes = self.node.leadership();
-        while let Some(leadership) = changes.next().await {
-            if let Leadership::Leader { term } | Leadership::Follower { term, .. } = leadership {
-                self.term.store(term, Ordering::Relaxed);
-            }
-            self.has_leader.send_replace(leadership != Leadership::Unknown);
-        }
-    }
-
     /// Reads all changes of the state, once for all watchers.
     async fn follow_changes(self: Arc<Self>) {
         // After a start, the node first applies old commands again; they are not reported.
-        while self.node.ready().await.is_err() {
+        while self.own.ready().await.is_err() {
             if self.node.has_ended() {
                 return;
             }
@@ -179,10 +217,11 @@ impl Etcd {
             };
             let read = |store: &Store| {
                 // Without watchers, only the revision is needed.
-                let changes = has_watchers.then(|| store.changes(&everything, after));
+                let changes =
+                    has_watchers.then(|| store.changes(&everything, after, ANSWER_BYTES_MAX));
                 (changes, store.revision(), store.oldest_revision())
             };
-            let (changes, revision, oldest) = self.node.read(Consistency::Local, read).await?;
+            let (changes, revision, oldest) = self.own.read(Consistency::Local, read).await?;
             let (through, marked) = match changes {
                 Some(Ok((changes, through))) => (through, self.feed().push(changes, through)),
                 missed => {
@@ -196,7 +235,7 @@ impl Etcd {
                 sleep(PAUSE_PER_WATCHER.mul_f64(marked as f64).min(PAUSE_MAX)).await;
             }
             if through >= revision {
-                return self.node.changed(version).await;
+                return self.own.changed(version).await;
             }
         }
     }
@@ -220,18 +259,16 @@ impl Etcd {
     /// Returns the numbers of keys, leases and watchers, unless the state cannot be read soon. Metrics must not
     /// wait for the first leader of a restored cluster.
     pub async fn counts(&self) -> Option<Counts> {
-        let keys = Keys::From(Bytes::from_static(&[0]));
-        let range = Query::Range(Range { keys, revision: 0, limit: 0, only: Only::Count });
-        let read = |store: &Store| (store.ask(&range), store.lease_count());
-        match self.node.with_timeout(COUNTS_INTERVAL).read(Consistency::Local, read).await {
-            Ok((Answer::Range { found, .. }, leases)) => {
-                Some(Counts { keys: found.count, leases, watchers: self.feed().watchers() })
-            }
-            _ => None,
-        }
+        let read = |store: &Store| {
+            (store.read_view(u64::MAX).count(&Keys::prefix("")), store.lease_count())
+        };
+        let own = self.own.with_timeout(COUNTS_INTERVAL);
+        let (keys, leases) = own.read(Consistency::Local, read).await.ok()?;
+        Some(Counts { keys: keys as u64, leases, watchers: self.feed().watchers() })
     }
 
-    /// Copies the counts to the status of the node, from which the live page gets them.
+    /// Copies the counts to the status of the node, from which the live page gets them. Ends the responses
+    /// that have expired.
     async fn report_counts(self: Arc<Self>) {
         while !self.node.has_ended() {
             if let Some(Counts { keys, leases, watchers }) = self.counts().await {
@@ -239,20 +276,26 @@ impl Etcd {
                 self.node.set_gauge("leases", leases as u64);
                 self.node.set_gauge("watchers", watchers as u64);
             }
+            if let Ok(oldest) = self.own.read(Consistency::Local, Store::oldest_revision).await {
+                self.long_responses.expire(oldest);
+            }
             sleep(COUNTS_INTERVAL).await;
         }
     }
 
     /// Returns the ids of the cluster and of this member. After the first success, this cannot fail.
     async fn ids(&self) -> Result<(u64, u64), Status> {
+        if let Some(ids) = self.ids.get() {
+            return Ok(*ids);
+        }
         let ids = self.ids.get_or_try_init(|| async {
-            let status = self.node.as_user(UserId::ROOT).status().await?;
+            let status = self.own.status().await?;
             match (status.cluster, status.id) {
                 (Some(cluster), Some(member)) => Ok((cluster as u64 | FIRST_DIGIT, member.0)),
                 _ => Err(Status::starting()),
             }
         });
-        ids.await.copied()
+        Box::pin(ids).await.copied()
     }
 
     /// Returns the header of a response. Clients leave a member whose term is older than one that they know.
@@ -281,7 +324,7 @@ impl Etcd {
     /// answer before that. Clients of etcd expect their writes in a serializable read, and before a new watch.
     pub(crate) async fn apply_own_writes(&self) -> Result<(), Status> {
         let written = self.written.load(Ordering::Relaxed);
-        let revision = self.node.read(Consistency::Local, Store::revision).await?;
+        let revision = self.own.read(Consistency::Local, Store::revision).await?;
         // A member that was just added is empty until its snapshot arrives. To its clients, all keys would be gone.
         let is_unfilled = revision == 1 && !self.is_current.load(Ordering::Relaxed);
         if revision < written || is_unfilled {
@@ -290,30 +333,32 @@ impl Etcd {
         Ok(())
     }
 
-    /// Answers a call with one request and one response, both encoded. `method` is the name of the service
-    /// and that of the call.
+    /// Answers a call with one encoded request and one response. `method` is the name of the service and that of
+    /// the call.
     pub(crate) async fn call(
         self: &Arc<Self>,
         method: &str,
         request: Bytes,
-    ) -> Result<Bytes, Status> {
-        check_request(method, &request)?;
+    ) -> Result<Message, Status> {
+        let operation_bytes = check_request(method, &request)? * OPERATION_BYTES;
+        let _decoded = self.charge(operation_bytes)?;
+        self.spend(operation_bytes).await;
         if method == HEALTH_CHECK {
-            return Ok(encode(&self.check_health(&decode(request)?)?));
+            return Ok(Message::of(&Box::pin(self.check_health(&decode(request)?)).await?));
         }
         // A write that was applied must not fail for the lack of a header.
         self.ids().await?;
-        Ok(match method {
-            "KV/Range" => encode(&self.range(decode(request)?).await?),
-            "KV/Put" => encode(&self.put(decode(request)?).await?),
-            "KV/DeleteRange" => encode(&self.delete_range(decode(request)?).await?),
-            "KV/Txn" => encode(&self.txn(decode(request)?).await?),
+        match method {
+            "KV/Range" => self.range(decode(request)?).await,
+            "KV/Put" => self.put(decode(request)?).await,
+            "KV/Txn" => self.txn(decode(request)?).await,
             // The state of these calls is large, and would be copied for each of the frequent ones.
-            _ => Box::pin(self.call_rare(method, request)).await?,
-        })
+            "KV/DeleteRange" => Box::pin(self.delete_range(decode(request)?)).await,
+            _ => Box::pin(self.call_rare(method, request)).await,
+        }
     }
 
-    async fn call_rare(self: &Arc<Self>, method: &str, request: Bytes) -> Result<Bytes, Status> {
+    async fn call_rare(self: &Arc<Self>, method: &str, request: Bytes) -> Result<Message, Status> {
         // The user may have been removed while the request was on its way.
         self.authorize(self.node.user(), method)?;
         Ok(match method {
@@ -348,10 +393,10 @@ impl Etcd {
     }
 }
 
-pub(crate) fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
+pub(crate) fn decode<M: prost::Message + Default>(bytes: Bytes) -> Result<M, Status> {
     M::decode(bytes).map_err(Status::malformed)
 }
 
-pub(crate) fn encode(message: &impl Message) -> Bytes {
-    message.encode_to_vec().into()
+pub(crate) fn encode(message: &impl prost::Message) -> Message {
+    Message::of(message)
 }

@@ -19,19 +19,20 @@ const JSON_VALUES_MAX: usize = 16 * NESTED_OPS_MAX;
 const BRANCHES: [u32; 2] = [2, 3];
 const INNER_TXN: u32 = 4;
 
-/// Checks the encoded request of a call with one request.
-pub(crate) fn check_request(call: &str, request: &[u8]) -> Result<(), Status> {
+/// Checks the encoded request of a call with one request. Returns the number of compares and operations in it.
+pub(crate) fn check_request(call: &str, request: &[u8]) -> Result<usize, Status> {
+    let mut count = 0;
     let bytes_max = match call.split_once('/').unwrap_or_default() {
-        ("KV", "Range") => return Ok(()),
+        ("KV", "Range") => return Ok(0),
         ("Auth" | "Cluster", _) => ADMIN_BYTES_MAX,
         _ => WRITE_BYTES_MAX,
     };
     if call == "KV/Txn" {
-        count_operations(request, 0, &mut 0)?;
+        count_operations(request, 0, &mut count)?;
     }
     match request.len() > bytes_max {
         true => Err(Status::too_large(format_args!("{call} takes at most {bytes_max} bytes"))),
-        false => Ok(()),
+        false => Ok(count),
     }
 }
 
@@ -103,7 +104,7 @@ mod tests {
             let success = vec![RequestOp { request: Some(Request::RequestTxn(txn)) }];
             txn = TxnRequest { success, ..Default::default() };
         }
-        check_request("KV/Txn", &txn.encode_to_vec()).map_err(|status| status.text)
+        check_request("KV/Txn", &txn.encode_to_vec()).map(drop).map_err(|status| status.text)
     }
 
     #[test]

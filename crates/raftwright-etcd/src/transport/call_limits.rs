@@ -3,25 +3,24 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
 use axum::http::HeaderMap;
-use axum::response::Response;
-use futures_util::{StreamExt, stream};
-use http_body_util::{BodyStream, StreamBody};
+use futures_util::{Stream, StreamExt, stream};
 use tokio::time::timeout;
 
-use crate::LongStream;
 use crate::services::Etcd;
-use crate::services::auth::login::needs_leader;
+use crate::services::health::Phase;
 use crate::status::Status;
-use crate::transport::grpc::{discard_request, error_trailers};
+use crate::transport::streams::Responses;
+
+/// Time for which a call that requires a leader waits for one: enough for a leader that hands over.
+const HANDOVER_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Time without a leader after which a stream ends, if its client wants that: three election timeouts of
 /// etcd.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the time limit of a call, such as `5S` or `250m`.
-fn time_limit(headers: &HeaderMap) -> Option<Duration> {
+pub(super) fn time_limit(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get("grpc-timeout")?.to_str().ok()?;
     let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let number: u32 = number.parse().ok()?;
@@ -37,50 +36,45 @@ fn time_limit(headers: &HeaderMap) -> Option<Duration> {
     unit.checked_mul(number)
 }
 
-/// Answers a call within the limits that its client sets.
-pub(crate) async fn limit_call<F: Future<Output = Result<Response, Status>>>(
-    etcd: &Arc<Etcd>,
-    headers: &HeaderMap,
-    body: Body,
-    answer: impl FnOnce(Body) -> F,
-) -> Result<Response, Status> {
-    let needs_leader = needs_leader(headers);
-    if needs_leader && !*etcd.has_leader.borrow() {
-        discard_request(body).await;
-        return Err(Status::no_leader());
-    }
-    let response = match time_limit(headers) {
-        // The limit may be that of a proxy, and the client may still wait.
-        Some(limit) => timeout(limit, answer(body)).await.map_err(|_| Status::timed_out())??,
-        None => answer(body).await?,
+/// Checks that this member can serve a call that requires a leader.
+pub(super) async fn check_leader(etcd: &Etcd) -> Result<(), Status> {
+    let mut is_serving = etcd.is_serving.subscribe();
+    let found = timeout(HANDOVER_TIMEOUT, is_serving.wait_for(|is_serving| *is_serving)).await;
+    found.map(drop).map_err(|_| Status::no_leader())
+}
+
+/// Ends a stream after its first error. That comes when this server stops or is removed, and with `needs_leader`
+/// when it cannot serve for a while.
+pub(super) fn limit_stream(
+    etcd: Arc<Etcd>,
+    needs_leader: bool,
+    responses: impl Stream<Item = Responses> + Send + 'static,
+) -> impl Stream<Item = Responses> + Send {
+    let end = async move {
+        tokio::select! {
+            () = etcd.reach_phase(|phase| phase != Phase::Open) => Status::stopped(),
+            () = wait_without_leader(&etcd), if needs_leader => Status::no_leader(),
+        }
     };
-    Ok(if needs_leader && response.extensions().get::<LongStream>().is_some() {
-        response.map(|body| end_without_leader(Arc::clone(etcd), body))
-    } else {
-        response
+    stream::unfold(Some((responses.boxed(), Box::pin(end))), async |state| {
+        let (mut responses, mut end) = state?;
+        let next = tokio::select! {
+            biased;
+            status = &mut end => Err(status),
+            next = responses.next() => next?,
+        };
+        let rest = next.is_ok().then_some((responses, end));
+        Some((next, rest))
     })
 }
 
-/// Ends a stream with an error when there is no leader for a while.
-fn end_without_leader(etcd: Arc<Etcd>, body: Body) -> Body {
-    let lost = Box::pin(wait_without_leader(etcd));
-    let frames = stream::unfold(Some((BodyStream::new(body), lost)), async |state| {
-        let (mut frames, mut lost) = state?;
-        tokio::select! {
-            frame = frames.next() => frame.map(|frame| (frame, Some((frames, lost)))),
-            () = &mut lost => Some((Ok(error_trailers(&Status::no_leader())), None)),
-        }
-    });
-    Body::new(StreamBody::new(frames))
-}
-
-/// Waits until there was no leader for [`LEADER_TIMEOUT`].
-async fn wait_without_leader(etcd: Arc<Etcd>) {
-    let mut has_leader = etcd.has_leader.subscribe();
+/// Waits until this member could not serve for [`LEADER_TIMEOUT`].
+async fn wait_without_leader(etcd: &Etcd) {
+    let mut is_serving = etcd.is_serving.subscribe();
     loop {
         // The service keeps the sender, so there is no error.
-        drop(has_leader.wait_for(|has_leader| !has_leader).await);
-        let found = has_leader.wait_for(|has_leader| *has_leader);
+        drop(is_serving.wait_for(|is_serving| !is_serving).await);
+        let found = is_serving.wait_for(|is_serving| *is_serving);
         if timeout(LEADER_TIMEOUT, found).await.is_err() {
             return;
         }

@@ -1,35 +1,49 @@
 //! The JSON gateway: the same calls as `POST` requests, with messages as JSON. The descriptions of the
 //! messages come from `proto/`.
 
-use std::convert::Infallible;
+use std::io;
 use std::sync::{Arc, LazyLock};
 
-use axum::body::{Body, to_bytes};
-use axum::extract::State;
-use axum::http::{HeaderMap, StatusCode, Uri, header};
-use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
-use axum::{Extension, Router};
+use axum::body::Body;
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use bytes::{Buf, Bytes};
-use futures_util::{Stream, StreamExt, TryStreamExt, stream};
-use prost::Message;
+use futures_util::{Stream, StreamExt, stream};
+use http_body::Frame;
+use http_body_util::{BodyExt, StreamBody};
+use prost::Message as _;
 use prost_reflect::{
     DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions,
 };
 use serde_json::{Value, json};
-use tokio::task::yield_now;
+use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::timeout;
 
+use crate::log_refusal;
+use crate::message::{CHUNK_BYTES, Chunk, Message};
 use crate::messages::WatchRequest;
-use crate::services::health::HealthQuery;
 use crate::services::maintenance::ETCD_VERSION;
 use crate::services::request_limits::check_json;
 use crate::services::{Etcd, REQUEST_TIMEOUT, decode};
 use crate::services::{auth, watch};
 use crate::status::{Code, Status};
-use crate::transport::grpc::check_message_size;
+use crate::transport::call_limits::limit_stream;
+use crate::transport::request_body::{BodyReader, check_message_size};
 use crate::transport::streams::{Responses, observe, snapshot};
-use crate::{LongStream, log_refusal};
+use crate::transport::{Response, whole_body};
+
+pub(super) const UNKNOWN_CALL: &str =
+    "this server does not have the call; docs/etcd.md lists the differences from etcd";
+
+/// Work for a byte of JSON that is read or written.
+const BYTE_WORK: usize = 8;
+
+/// Memory for converting a response: for each of its bytes, and for each record in it.
+const BYTE_BYTES: usize = 3;
+const ITEM_BYTES: usize = 1024;
+
+/// Memory of a call with a stream of responses, besides that of any call.
+const STREAM_BYTES: usize = 8 * 1024;
 
 /// Maximum bytes of a request: more than in gRPC, because bytes are in base64.
 const REQUEST_BYTES_MAX: usize = 3 * 1024 * 1024;
@@ -79,33 +93,6 @@ static MESSAGES: LazyLock<Option<DescriptorPool>> = LazyLock::new(|| {
     DescriptorPool::decode(&include_bytes!(concat!(env!("OUT_DIR"), "/etcd.bin"))[..]).ok()
 });
 
-/// Returns the routes. Their state is only for `/health`: a call has the service for its user as an extension.
-pub(crate) fn routes() -> Router<Arc<Etcd>> {
-    let mut router = Router::new();
-    for version in ["/v3", "/v3beta"] {
-        for (path, method) in calls() {
-            let call = async move |Extension(etcd): Extension<Arc<Etcd>>,
-                                   headers: HeaderMap,
-                                   body: Body| {
-                let response = answer(etcd, method, &headers, body).await;
-                response.unwrap_or_else(|status| error_response(method, status))
-            };
-            router = router.route(&format!("{version}/{path}"), post(call));
-        }
-    }
-    let refuse = |code, text: &str, why: &str| {
-        let status = Status::with_text(code, text.into()).because(why);
-        async move || error_response("", status)
-    };
-    let unknown =
-        "this server does not have the call; docs/etcd.md lists the differences from etcd";
-    router
-        .method_not_allowed_fallback(refuse(Code::Unimplemented, "Method Not Allowed", "use POST"))
-        .fallback(refuse(Code::NotFound, "Not Found", unknown))
-        .route("/version", get(get_version))
-        .route("/health", get(get_health))
-}
-
 /// Returns the rest of a path of the gateway, after the version.
 pub(crate) fn below_version(path: &str) -> Option<&str> {
     path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))
@@ -122,42 +109,31 @@ pub(crate) fn calls() -> impl Iterator<Item = (&'static str, &'static str)> {
     CALLS.iter().chain(&STREAMS).chain(&auth::CALLS).copied()
 }
 
-async fn get_version() -> Response {
-    let fields = ["etcdserver", "etcdcluster", "storage"];
-    let fields = fields.map(|name| format!("\"{name}\":\"{ETCD_VERSION}\""));
-    json_response(200, format!("{{{}}}", fields.join(",")))
-}
-
-async fn get_health(State(etcd): State<Arc<Etcd>>, uri: Uri) -> Response {
-    let query = HealthQuery::parse(uri.query().unwrap_or_default());
-    let (status, json) = match etcd.health(query).await {
-        Ok(()) => (200, json!({ "health": "true", "reason": "" })),
-        Err(reason) => (503, json!({ "health": "false", "reason": reason })),
-    };
-    json_response(status, json.to_string())
-}
-
-fn json_response(status: u16, json: String) -> Response {
-    let status = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    (status, [(header::CONTENT_TYPE, "application/json")], json).into_response()
+fn json_response(status: u16, json: impl Into<Chunk>) -> Response {
+    let mut response = Response::new(whole_body(json.into()));
+    *response.status_mut() =
+        StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
 }
 
 /// Returns the response to a call that failed.
-pub(crate) fn error_response(call: &str, status: Status) -> Response {
+pub(crate) fn error_response(call: &str, status: &Status) -> Response {
     let (text, code) = (json!(status.text), status.code as u16);
     let json = match is_stream(call) {
-        true => stream_error(&status),
+        true => stream_error(status),
         // Some clients read the text from one field, some from the other.
         false => format!("{{\"error\":{text},\"message\":{text},\"code\":{code}}}"),
     };
-    let mut response = json_response(status.http_status(), json);
+    let mut response = json_response(status.http_status(), Bytes::from(json));
     status.add_reason(response.headers_mut());
-    response.extensions_mut().insert(status);
     response
 }
 
 /// Returns `true` if a call is a stream in gRPC. Its responses and its error are then each within an object.
-fn is_stream(call: &str) -> bool {
+pub(super) fn is_stream(call: &str) -> bool {
     call == "Lease/LeaseKeepAlive" || STREAMS.iter().any(|(_, stream)| *stream == call)
 }
 
@@ -193,22 +169,50 @@ fn from_json(json: &[u8], kind: MessageDescriptor) -> Result<Bytes, Status> {
     Ok(message.encode_to_vec().into())
 }
 
-/// Returns a message as JSON, with its fields in the order of their numbers.
-fn to_json(message: Bytes, kind: MessageDescriptor) -> Result<String, Status> {
+/// Returns a message as JSON, with its fields in the order of their numbers, between `around`.
+fn to_json(message: Bytes, kind: MessageDescriptor, around: [&str; 2]) -> Result<Bytes, Status> {
+    let mut json = Vec::with_capacity(message.len() * 3 / 2 + 64);
     let message = DynamicMessage::decode(kind, message).map_err(|error| invalid(&error))?;
     let options = SerializeOptions::new()
         .use_proto_field_name(true)
         .stringify_64_bit_integers(true)
         .skip_default_fields(true);
-    let mut json = Vec::new();
+    json.extend(around[0].bytes());
     let written =
         message.serialize_with_options(&mut serde_json::Serializer::new(&mut json), &options);
     written.map_err(|error| invalid(&error))?;
-    String::from_utf8(json).map_err(|error| invalid(&error))
+    json.extend(around[1].bytes());
+    Ok(json.into())
+}
+
+/// Converts a response as a whole. A large one is converted on another thread.
+async fn convert(
+    etcd: &Etcd,
+    message: Message,
+    kind: MessageDescriptor,
+    around: [&'static str; 2],
+) -> Result<Chunk, Status> {
+    let bytes = BYTE_BYTES * message.len() + ITEM_BYTES * message.items();
+    let mut charge = etcd.charge_response(&message, bytes)?;
+    etcd.spend(BYTE_WORK * message.len()).await;
+    let is_large = message.len() > CHUNK_BYTES;
+    let work = move || {
+        let json = to_json(message.into_bytes(), kind, around)?;
+        charge.set(ITEM_BYTES + json.len());
+        let mut chunk = Chunk::from(json);
+        chunk.charge = Some(charge);
+        Ok(chunk)
+    };
+    match is_large {
+        true => {
+            spawn_blocking(work).await.map_err(|error| Status::refusal(Code::Internal, error))?
+        }
+        false => work(),
+    }
 }
 
 /// Reads the body of a request, unless a page of another site may have sent it.
-async fn read_body(headers: &HeaderMap, body: Body) -> Result<Bytes, Status> {
+async fn read_body(headers: &HeaderMap, reader: &mut BodyReader) -> Result<Bytes, Status> {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let host = text("host").unwrap_or_default();
     let is_own = |origin: &str| origin.split_once("://").is_some_and(|(_, own)| own == host);
@@ -218,41 +222,57 @@ async fn read_body(headers: &HeaderMap, body: Body) -> Result<Bytes, Status> {
         let text = "a page of another site asked; call the API from a program, not from a browser";
         return Err(Status::refusal(Code::PermissionDenied, text));
     }
-    let json = timeout(REQUEST_TIMEOUT, to_bytes(body, REQUEST_BYTES_MAX)).await;
-    let too_large = |_| Status::too_large("a JSON request has at most 3 MiB");
-    let json = json.map_err(|_| Status::incomplete())?.map_err(too_large)?;
+    let json = timeout(REQUEST_TIMEOUT, reader.take(REQUEST_BYTES_MAX + 1)).await;
+    let json = json.map_err(|_| Status::incomplete())??;
+    if json.len() > REQUEST_BYTES_MAX {
+        return Err(Status::too_large("a JSON request has at most 3 MiB"));
+    }
     check_json(&json).map(|()| json)
 }
 
-/// Returns the JSON of a message in a stream.
-fn result_of(json: &str) -> String {
-    format!("{{\"result\":{json}}}")
-}
-
-/// Answers a call. A stream continues until the client ends the connection.
-async fn answer(
+/// Answers a request for the gateway or for `/version`. `call` is what [`call_of`] returns for its path. A stream
+/// continues until the client ends the connection.
+pub(super) async fn answer(
     etcd: Arc<Etcd>,
-    method: &str,
-    headers: &HeaderMap,
+    call: Option<&str>,
+    head: &Parts,
     body: Body,
 ) -> Result<Response, Status> {
-    let (request, response) = types_of(method)?;
-    let json = read_body(headers, body).await?;
-    if method == "Watch/Watch" {
-        let responses = watch::serve(etcd, watch_requests(json, request)?);
-        let encode =
-            |responses: Vec<_>| responses.into_iter().map(watch::Response::into_bytes).collect();
-        return Ok(stream_response(responses.map_ok(encode), response));
-    }
-    let request = from_json(&json, request)?;
-    Ok(match method {
-        "Maintenance/Snapshot" => stream_response(snapshot(etcd, request)?, response),
-        "Election/Observe" => stream_response(observe(etcd, request)?, response),
-        _ => {
-            let json = to_json(etcd.call(method, request).await?, response)?;
-            json_response(200, if is_stream(method) { result_of(&json) } else { json })
+    let refusal = |code, text: &str, why| Err(Status::with_text(code, text.into()).because(why));
+    let method = match call {
+        None if head.uri.path() == "/version" => return Ok(version()),
+        None => return refusal(Code::NotFound, "Not Found", UNKNOWN_CALL),
+        Some(_) if head.method != Method::POST => {
+            return refusal(Code::Unimplemented, "Method Not Allowed", "use POST");
         }
-    })
+        Some(method) => method,
+    };
+    let (request, response) = types_of(method)?;
+    let mut reader = BodyReader::new(&etcd, body);
+    let json = read_body(&head.headers, &mut reader).await?;
+    etcd.spend(BYTE_WORK * json.len()).await;
+    let (service, bytes) = (Arc::clone(&etcd), json.len());
+    let responses = match method {
+        "Watch/Watch" => watch::serve(service, watch_requests(json, request)?).boxed(),
+        "Maintenance/Snapshot" => snapshot(service, from_json(&json, request)?)?.boxed(),
+        "Election/Observe" => observe(service, from_json(&json, request)?)?.boxed(),
+        _ => {
+            let message = etcd.call(method, from_json(&json, request)?).await?;
+            let around = if is_stream(method) { ["{\"result\":", "}"] } else { ["", ""] };
+            return Ok(json_response(200, convert(&etcd, message, response, around).await?));
+        }
+    };
+    let charge = etcd.charge(STREAM_BYTES + bytes)?;
+    let responses = responses.inspect(move |_| {
+        let _held = &charge;
+    });
+    Ok(stream_response(Arc::clone(&etcd), limit_stream(etcd, false, responses), response))
+}
+
+fn version() -> Response {
+    let fields = ["etcdserver", "etcdcluster", "storage"];
+    let fields = fields.map(|name| format!("\"{name}\":\"{ETCD_VERSION}\""));
+    json_response(200, Bytes::from(format!("{{{}}}", fields.join(","))))
 }
 
 /// Decodes the requests of a watch, which follow each other in the body.
@@ -275,24 +295,34 @@ fn watch_requests(
     Ok(stream::iter(first.map(Ok)).chain(rest))
 }
 
-/// Returns a response with one JSON object for each message.
+/// Returns a response with one JSON object for each message. Some clients parse each chunk of it as one object.
 fn stream_response(
-    messages: impl Stream<Item = Responses> + Send + 'static,
+    etcd: Arc<Etcd>,
+    responses: impl Stream<Item = Responses> + Send + 'static,
     kind: MessageDescriptor,
 ) -> Response {
-    let lines = messages.flat_map(move |messages| {
-        let to_json = |message| to_json(message, kind.clone());
-        let values = messages.and_then(|messages| messages.into_iter().map(to_json).collect());
-        let lines = match values {
-            Ok::<Vec<String>, _>(values) => values.iter().map(|json| result_of(json)).collect(),
-            Err(status) => {
-                status.reason().inspect(|reason| log_refusal("the rest of a stream", reason));
-                vec![stream_error(&status)]
-            }
-        };
-        // Some clients parse each chunk of the response as one object.
-        stream::iter(lines).map(|line| Ok::<String, Infallible>(line + "\n"))
+    let messages = responses.flat_map(|responses| {
+        stream::iter(
+            responses
+                .map_or_else(|status| vec![Err(status)], |all| all.into_iter().map(Ok).collect()),
+        )
     });
-    let kind = [(header::CONTENT_TYPE, "application/json")];
-    (kind, Extension(LongStream), Body::from_stream(lines)).into_response()
+    let lines = stream::unfold(Some((messages.boxed(), etcd, kind)), async |state| {
+        let (mut messages, etcd, kind) = state?;
+        let line = match messages.next().await? {
+            Ok(mut message) => {
+                // The events of a huge revision may be refused, like a read.
+                message.is_read = message.len() > REQUEST_BYTES_MAX * 4;
+                convert(&etcd, message, kind.clone(), ["{\"result\":", "}\n"]).await
+            }
+            Err(status) => Err(status),
+        };
+        let rest = line.is_ok().then_some((messages, etcd, kind));
+        let line = line.unwrap_or_else(|status| {
+            status.reason().inspect(|reason| log_refusal("the rest of a stream", reason));
+            Bytes::from(stream_error(&status) + "\n").into()
+        });
+        Some((io::Result::Ok(Frame::data(line)), rest))
+    });
+    json_response(200, Chunk::default()).map(|_| StreamBody::new(lines).boxed_unsync())
 }

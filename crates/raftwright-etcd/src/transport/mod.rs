@@ -1,26 +1,30 @@
 //! The entry of all requests: finds the call and its user, and passes the request to gRPC or JSON.
 
-pub(crate) mod call_limits;
-pub(crate) mod grpc;
-pub(crate) mod json;
+mod call_limits;
+mod grpc;
+mod json;
+pub(crate) mod long_responses;
+mod request_body;
 mod streams;
 
-use std::sync::Arc;
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
 
-use axum::Router;
-use axum::extract::Request;
+use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
-use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt, Full};
+use raftwright::budget::Account;
 use raftwright_protocol::UserId;
-use tower_service::Service;
 
+use crate::message::Chunk;
 use crate::services::Etcd;
 use crate::services::auth::login::Client;
 use crate::services::health::HEALTH_CHECK;
 use crate::services::lock;
 use crate::status::{Code, Status};
-use crate::transport::call_limits::limit_call;
 
 /// Header that only etcd's Go client sends.
 const GO_CLIENT: &str = "client-api-version";
@@ -28,14 +32,17 @@ const GO_CLIENT: &str = "client-api-version";
 /// Writes that this client sends again after a timeout, although a second one has an effect or another answer.
 const REPEATED_WRITES: [&str; 2] = ["Lease/LeaseGrant", "Lease/LeaseRevoke"];
 
-/// etcd's API over HTTP: gRPC, JSON, `/version` and `/health`.
-///
-/// The response to a call that failed has its [`Status`] as an extension.
+/// Body of a response. It ends with its first trailers. After an error, the stream or connection must be reset.
+pub type ResponseBody = UnsyncBoxBody<Chunk, io::Error>;
+
+/// An HTTP response. That to a call which failed has its [`Status`] as an extension.
+pub type Response = axum::http::Response<ResponseBody>;
+
+/// etcd's API for one HTTP connection: gRPC, JSON and `/version`.
 #[derive(Debug)]
 pub struct Api {
-    /// The service with the rights of a client that has not logged in.
-    anonymous: Arc<Etcd>,
-    json: Router,
+    /// The service for the user of the last call. Nearly all connections have only one.
+    last: Mutex<Arc<Etcd>>,
 }
 
 /// Kind of an HTTP request. It decides the form of an error.
@@ -43,20 +50,30 @@ pub struct Api {
 pub enum Protocol {
     /// A gRPC call, known or not.
     Grpc,
-    /// A call of the JSON gateway, known or not, `/version` or `/health`.
+    /// A call of the JSON gateway, known or not, or `/version`.
     Json,
     /// A request that is not for etcd's API.
     Other,
 }
 
+/// A request that its user may make.
+#[derive(Clone, Copy, Debug)]
+pub struct Call {
+    name: Option<&'static str>,
+    protocol: Protocol,
+    user: UserId,
+    /// The client has proved to be a user. Some calls need no login.
+    pub is_authenticated: bool,
+}
+
 impl Protocol {
     /// Returns the kind of a request.
     #[must_use]
-    pub fn of(request: &Request) -> Self {
-        let path = request.uri().path();
-        if grpc::is_call(request.headers()) {
+    pub fn of(head: &Parts) -> Self {
+        let path = head.uri.path();
+        if grpc::is_call(&head.headers) {
             Self::Grpc
-        } else if json::below_version(path).is_some() || ["/version", "/health"].contains(&path) {
+        } else if json::below_version(path).is_some() || path == "/version" {
             Self::Json
         } else {
             Self::Other
@@ -64,21 +81,33 @@ impl Protocol {
     }
 }
 
-/// Refuses a request in the form that its client can read. The response has the status as an extension.
-pub async fn refuse(request: Request, status: Status) -> Response {
-    let protocol = Protocol::of(&request);
-    let call = json::call_of(request.uri().path()).unwrap_or_default();
-    grpc::discard_request(request.into_body()).await;
-    error_response(protocol, call, status)
+fn whole_body(chunk: Chunk) -> ResponseBody {
+    Full::new(chunk).map_err(|never| match never {}).boxed_unsync()
 }
 
-fn error_response(protocol: Protocol, call: &str, status: Status) -> Response {
-    let mut response = match protocol {
+/// Reads what is left of a short request, and refuses it.
+pub async fn refuse(head: &Parts, body: Body, status: Status) -> Response {
+    request_body::discard(body).await;
+    error_response(head, status)
+}
+
+/// Returns an error in the form that the client of a request can read.
+#[must_use]
+pub fn error_response(head: &Parts, status: Status) -> Response {
+    let mut response = match Protocol::of(head) {
         Protocol::Grpc => grpc::error_response(&status),
-        Protocol::Json => return json::error_response(call, status),
+        Protocol::Json => {
+            let call = json::call_of(head.uri.path()).filter(|_| head.method == Method::POST);
+            json::error_response(call.unwrap_or_default(), &status)
+        }
         Protocol::Other => {
-            let code = StatusCode::from_u16(status.http_status()).unwrap_or(StatusCode::FORBIDDEN);
-            (code, format!("{}\n", status.reason().unwrap_or(&status.text))).into_response()
+            let text = Bytes::from(format!("{}\n", status.reason().unwrap_or(&status.text)));
+            let mut response = Response::new(whole_body(text.into()));
+            *response.status_mut() =
+                StatusCode::from_u16(status.http_status()).unwrap_or(StatusCode::FORBIDDEN);
+            let plain = axum::http::HeaderValue::from_static("text/plain; charset=utf-8");
+            response.headers_mut().insert(axum::http::header::CONTENT_TYPE, plain);
+            response
         }
     };
     response.extensions_mut().insert(status);
@@ -86,56 +115,56 @@ fn error_response(protocol: Protocol, call: &str, status: Status) -> Response {
 }
 
 impl Api {
-    /// Creates the API of a service.
+    /// Creates the API for a connection with this account. It is a client of its own for the server.
     #[must_use]
-    pub fn new(etcd: &Etcd) -> Self {
-        let anonymous = Arc::new(etcd.as_user(UserId::ANONYMOUS));
-        Self { json: json::routes().with_state(Arc::clone(&anonymous)), anonymous }
+    pub fn new(etcd: &Etcd, account: Arc<Account>) -> Self {
+        Self { last: Mutex::new(Arc::new(etcd.for_connection(account))) }
     }
 
-    /// Returns the user of a request for the API.
+    /// Returns the service for a user, or for any.
+    fn service(&self, user: Option<UserId>) -> Arc<Etcd> {
+        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(user) = user.filter(|user| *user != last.node.user()) {
+            *last = Arc::new(last.as_user(user));
+        }
+        Arc::clone(&last)
+    }
+
+    /// Finds the call of a request for the API, and its user.
     ///
     /// # Errors
     /// There is no such call, or the client may not make it.
-    pub async fn find_user(&self, head: &Parts, client: &Client) -> Result<UserId, Status> {
-        let call = match grpc::is_call(&head.headers) {
-            true if head.method == Method::POST => Some(grpc::call_of(head.uri.path())?),
-            true => return Err(Status::refusal(Code::Unimplemented, "gRPC calls must use POST")),
-            false => json::call_of(head.uri.path()),
-        };
-        match call {
-            // The version and the health need no user.
-            None | Some(HEALTH_CHECK) => Ok(UserId::ANONYMOUS),
-            Some(call) => {
-                let found = self.anonymous.find_user(call, &head.headers, client).await;
-                found.map_err(|status| lock::login_error(call, status))
+    pub async fn find_call(&self, head: &Parts, client: &Client) -> Result<Call, Status> {
+        let protocol = Protocol::of(head);
+        let name = match protocol {
+            Protocol::Grpc if head.method == Method::POST => Some(grpc::call_of(head.uri.path())?),
+            Protocol::Grpc => {
+                return Err(Status::refusal(Code::Unimplemented, "gRPC calls must use POST"));
             }
-        }
-    }
-
-    /// Answers a request for the API, with the rights of the user that [`Self::find_user`] found.
-    pub async fn answer(&self, mut request: Request, user: UserId) -> Response {
-        let etcd = match user {
-            UserId::ANONYMOUS => Arc::clone(&self.anonymous),
-            user => Arc::new(self.anonymous.as_user(user)),
+            Protocol::Json | Protocol::Other => json::call_of(head.uri.path()),
         };
-        if grpc::is_call(request.headers()) {
-            let answered = answer_grpc(&etcd, request).await;
-            return answered.unwrap_or_else(|status| error_response(Protocol::Grpc, "", status));
-        }
-        request.extensions_mut().insert(etcd);
-        let Ok(response) = Box::pin(self.json.clone().call(request)).await;
-        response
+        let (user, is_authenticated) = match name {
+            // The version and the health need no user.
+            None | Some(HEALTH_CHECK) => (UserId::ANONYMOUS, false),
+            Some(call) => {
+                let found = self.service(None).find_user(call, &head.headers, client).await;
+                found.map_err(|status| lock::login_error(call, status))?
+            }
+        };
+        Ok(Call { name, protocol, user, is_authenticated })
     }
-}
 
-async fn answer_grpc(etcd: &Arc<Etcd>, request: Request) -> Result<Response, Status> {
-    let (head, body) = request.into_parts();
-    let call = grpc::call_of(head.uri.path())?;
-    match limit_call(etcd, &head.headers, body, |body| grpc::answer(etcd, call, body)).await {
-        Err(status) if REPEATED_WRITES.contains(&call) && head.headers.contains_key(GO_CLIENT) => {
-            Err(status.without_retry())
-        }
-        answered => answered,
+    /// Answers a request, with the rights of its user.
+    pub async fn answer(&self, call: Call, head: &Parts, body: Body) -> Response {
+        let (etcd, name) = (self.service(Some(call.user)), call.name.unwrap_or_default());
+        let answered = match call.protocol {
+            Protocol::Grpc => grpc::answer(&etcd, name, &head.headers, body).await,
+            _ => Box::pin(json::answer(etcd, call.name, head, body)).await,
+        };
+        answered.unwrap_or_else(|status| {
+            let is_repeated =
+                REPEATED_WRITES.contains(&name) && head.headers.contains_key(GO_CLIENT);
+            error_response(head, if is_repeated { status.without_retry() } else { status })
+        })
     }
 }

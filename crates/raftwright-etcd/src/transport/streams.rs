@@ -4,18 +4,18 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
-use prost::Message;
 use tokio::sync::mpsc;
 
+use crate::message::Message;
 use crate::messages::SnapshotRequest;
 use crate::services::{Etcd, decode, encode, lock, maintenance};
 use crate::status::Status;
 
 /// Responses that a stream prepares before its client has read them.
-const RESPONSES_AHEAD: usize = 4;
+const RESPONSES_AHEAD: usize = 1;
 
-/// Encoded responses that are ready together, or the error that ends their stream.
-pub(super) type Responses = Result<Vec<Bytes>, Status>;
+/// Responses that are ready together, or the error that ends their stream.
+pub(super) type Responses = Result<Vec<Message>, Status>;
 
 pub(super) fn snapshot(
     etcd: Arc<Etcd>,
@@ -36,7 +36,7 @@ pub(super) fn observe(
     Ok(encoded(receiver))
 }
 
-fn encoded<M: Message>(
+fn encoded<M: prost::Message>(
     mut receiver: mpsc::Receiver<Result<M, Status>>,
 ) -> impl Stream<Item = Responses> {
     stream::poll_fn(move |context| {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use raftwright::Admin;
+use raftwright_etcd::answer_within;
 use raftwright::client::{Client, ClientOptions};
 use raftwright_protocol::Sections;
 use tokio::sync::{broadcast, mpsc};

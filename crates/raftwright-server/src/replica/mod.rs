@@ -385,6 +385,12 @@ impl Replica {
         self.begin_call(now);
         self.stopping = true;
         self.queries.stop(&mut self.ready);
+        self.give_up_leadership(now);
+    }
+
+    /// Transfers leadership to the most suitable member, if this one leads.
+    pub fn give_up_leadership(&mut self, now: Time) {
+        self.begin_call(now);
         if self.raft.is_leader() {
             self.step_core(now, Input::TransferLeadership { to: None });
         }

@@ -7,12 +7,11 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use raftwright_core::{Random, Time};
 use raftwright_store::watcher::{
-    Cursor, EventFormat, RecentChanges, Selection, allows_progress, compacted_revision,
+    Cursor, RecentChanges, Selection, allows_progress, compacted_revision,
 };
-use raftwright_store::{Answer, Keys, Query, Range, Record, Refusal};
+use raftwright_store::{Answer, KeyChange, Keys, Query, Range, Refusal};
 
 use crate::checkers::{Checkers, WatchEvent, WatchHistory};
 use crate::client::workload::random_keys;
@@ -37,7 +36,7 @@ pub(crate) struct Watchers {
     random: Random,
     /// Time of the next turn.
     due: Time,
-    format: EventFormat,
+    batch_bytes: usize,
     recent_bytes_max: usize,
     feeds: BTreeMap<MemberStart, RecentChanges>,
     watchers: Vec<Watcher>,
@@ -81,7 +80,7 @@ impl Watchers {
         let batch_bytes = pick(&mut random, [1, 150, 64 * 1024]);
         Self {
             due: Time(0),
-            format: EventFormat { encode: encode_event, batch_bytes },
+            batch_bytes,
             recent_bytes_max: pick(&mut random, [1000, 4000, 1 << 20]),
             feeds: BTreeMap::new(),
             watchers: (0..count).map(|_| Watcher::new(&mut random, 1)).collect(),
@@ -166,7 +165,7 @@ impl Watchers {
     ) {
         let StoreState { store, restored_revision, .. } = state;
         let feed = self.feeds.entry(member).or_insert_with(|| {
-            let mut feed = RecentChanges::new(self.format, self.recent_bytes_max);
+            let mut feed = RecentChanges::new(self.recent_bytes_max);
             feed.restart(store.revision());
             feed
         });
@@ -175,7 +174,7 @@ impl Watchers {
             if after < restored_revision {
                 checkers.observer().count_probe(Probe::FeedAfterSnapshot);
             }
-            let changes = store.changes(&Keys::prefix(""), after);
+            let changes = store.changes(&Keys::prefix(""), after, u64::MAX);
             for watcher in self.watchers.iter_mut().filter(|one| one.member == Some(member)) {
                 let WatcherState::Watching(watch) = &mut watcher.state else { continue };
                 let Ok((changes, _)) = &changes else {
@@ -225,7 +224,7 @@ impl Watchers {
                 if random.below(4) == 0 {
                     return watch.send_progress(feed, checkers);
                 }
-                match watch.send_changes(selection, feed, self.format, checkers, state) {
+                match watch.send_changes(selection, feed, self.batch_bytes, checkers, state) {
                     Ok(()) => return,
                     Err(compacted) if random.below(2) == 0 => WatcherState::Starting(compacted),
                     Err(_) => WatcherState::Listing(first_page(&selection.keys)),
@@ -274,17 +273,19 @@ impl Watch {
         &mut self,
         selection: &Selection,
         feed: &RecentChanges,
-        format: EventFormat,
+        batch_bytes: usize,
         checkers: &mut Checkers,
         StoreState { store, applied, restored_revision }: StoreState<'_>,
     ) -> Result<(), u64> {
         let Some(mark) = self.mark.take() else { return Ok(()) };
         self.cursor.advance(mark);
         let after = self.cursor.after();
-        let (events, through) = match feed.read(selection, after) {
+        let (events, through) = match feed.read(selection, after, batch_bytes) {
             Some(batch) => batch,
             None => {
-                let Ok((changes, through)) = store.changes(&selection.keys, after) else {
+                let Ok((changes, through)) =
+                    store.changes(&selection.keys, after, batch_bytes as u64)
+                else {
                     let compacted = compacted_revision(store);
                     checkers.check_watch_compacted(&self.history, compacted, applied);
                     return Err(compacted);
@@ -295,7 +296,7 @@ impl Watch {
                         if is_restored { Probe::WatchReadsSnapshot } else { Probe::WatchBehind };
                     checkers.observer().count_probe(probe);
                 }
-                selection.events(changes, through, format)
+                selection.events(&changes, through, batch_bytes)
             }
         };
         self.cursor.advance(through);
@@ -303,7 +304,8 @@ impl Watch {
             self.mark_unread(through);
         }
         if !events.is_empty() {
-            let events: Vec<WatchEvent> = events.iter().map(|event| decode_event(event)).collect();
+            let event = |KeyChange { record, before }| WatchEvent { record, previous: before };
+            let events: Vec<WatchEvent> = events.into_iter().map(event).collect();
             checkers.check_watch_response(&mut self.history, &events, through);
         }
         Ok(())
@@ -349,17 +351,4 @@ fn read_page(
             WatcherState::Listing(first_page(keys))
         }
     }
-}
-
-/// Encodes an event: the length of its record, the record, and the replaced record if there is one.
-fn encode_event(record: &Record, previous: Option<&Record>) -> Bytes {
-    let (record, previous) = (record.as_bytes(), previous.map_or(&[][..], Record::as_bytes));
-    [&(record.len() as u32).to_le_bytes(), record, previous].concat().into()
-}
-
-fn decode_event(bytes: &[u8]) -> WatchEvent {
-    let (length, rest) = bytes.split_first_chunk().expect("the length of a record");
-    let (record, previous) = rest.split_at(u32::from_le_bytes(*length) as usize);
-    let record = Record::from_bytes(record).expect("the record of an event");
-    WatchEvent { record, previous: Record::from_bytes(previous) }
 }

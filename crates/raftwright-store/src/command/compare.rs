@@ -64,7 +64,8 @@ impl Compare {
     }
 
     /// Returns the keys whose state decides.
-    pub(crate) fn keys(&self) -> Keys {
+    #[must_use]
+    pub fn keys(&self) -> Keys {
         match &self.test {
             Test::Range { end: Some(end), .. } => Keys::Between(self.key.clone(), end.clone()),
             Test::Range { end: None, .. } => Keys::From(self.key.clone()),

@@ -149,21 +149,23 @@ impl ChangeHistory {
         }
     }
 
-    /// Returns the changes of some keys after a revision, which must be within the history. Takes
-    /// time for all changes since then. For a single key, their hashes are compared first;
+    /// Returns the changes of some keys after a revision, which must be within the history, up to another one. Takes
+    /// time for all changes between them. For a single key, their hashes are compared first;
     /// otherwise every key is checked.
     pub(crate) fn of<'a>(
         &'a self,
         keys: &'a Keys,
         after: u64,
+        until: u64,
     ) -> impl Iterator<Item = &'a KeyChange> + 'a {
         let only = if let Keys::One(key) = keys { Some(hash_key(key)) } else { None };
         let skip = self.chunks.partition_point(|chunk| chunk.last_revision() <= after);
         let noted =
             self.chunks.range(skip..).flat_map(|chunk| chunk.notes.iter().zip(&chunk.changes));
-        let likely = noted.filter(move |(note, _)| {
-            note.revision > after && only.is_none_or(|hash| hash == note.hash)
-        });
+        let likely =
+            noted.take_while(move |(note, _)| note.revision <= until).filter(move |(note, _)| {
+                note.revision > after && only.is_none_or(|hash| hash == note.hash)
+            });
         likely.map(|(_, change)| change).filter(|change| keys.contains(change.record.key()))
     }
 

@@ -19,6 +19,7 @@ mod record;
 mod restore;
 mod transaction;
 mod tree;
+mod view;
 
 use crate::command::answer::Answer;
 use crate::command::refusal::Refusal;
@@ -30,6 +31,7 @@ pub use leases::Lease;
 use leases::Leases;
 pub use record::{RECORD_BYTES, Record};
 use tree::Tree;
+pub use view::ReadView;
 
 /// Limits of the history. They are part of the replicated behaviour, so they change only with the
 /// version of the log's format.

@@ -1,13 +1,20 @@
 //! Reads of the map: at the present revision, at an older one, and the changes since a revision.
 
+use std::iter;
+
 use crate::command::answer::{ANSWER_BYTES_MAX, Answer, Found};
 use crate::command::refusal::Refusal;
 use crate::command::txn::{CHANGE_BYTES_MAX, Keys, NESTED_OPS_MAX, Only, Range};
 
+use super::history::ChangeHistory;
+use super::tree::Tree;
 use super::{KeyChange, Record, VersionedMap};
 
 /// Maximum bytes of events in an answer, with the length of each. The puts of one transaction always fit.
 const EVENT_BYTES_MAX: u64 = (CHANGE_BYTES_MAX + 4 * NESTED_OPS_MAX) as u64;
+
+/// Maximum number of revisions that one search for changes visits.
+const SEARCHED_MAX: u64 = 4096;
 
 /// Number of bytes that may still be added to an answer.
 pub(crate) struct Budget {
@@ -60,6 +67,25 @@ impl Collector<'_> {
         self.found.records.push(record);
         true
     }
+}
+
+/// Returns what each of some keys was at an older revision within the history, in order. `None` stands for a key that
+/// did not exist then.
+pub(super) fn scan_older<'a>(
+    current: &'a Tree,
+    history: &'a ChangeHistory,
+    keys: &Keys,
+    revision: u64,
+) -> impl Iterator<Item = Option<&'a Record>> + use<'a> {
+    let since = history.first_after(revision);
+    let [mut present, mut deleted] =
+        [current, history.deleted()].map(|tree| tree.select(keys).peekable());
+    let merged = iter::from_fn(move || match (present.peek(), deleted.peek()) {
+        (Some(one), Some(other)) if one.record.key() < other.record.key() => present.next(),
+        (_, Some(_)) => deleted.next(),
+        (_, None) => present.next(),
+    });
+    merged.map(move |newest| history.record_before(since, newest))
 }
 
 impl VersionedMap {
@@ -124,48 +150,39 @@ impl VersionedMap {
     /// Reads a range of keys at an older revision within the history. Takes time for the keys in the range,
     /// and for their changes since then.
     fn read_older_range(&self, range: &Range, revision: u64, budget: &mut Budget) -> Found {
-        let since = self.history.first_after(revision);
-        let trees = [&self.current, self.history.deleted()];
-        let records = trees.map(|tree| {
-            let newest = tree.select(&range.keys);
-            newest.filter_map(|newest| self.history.record_before(since, newest))
-        });
-        let count = records.clone().into_iter().flatten().count() as u64;
-        let found = Found { count, ..Found::default() };
-        let mut collector = Collector { range, budget, found };
-        let [mut present, mut deleted] = records.map(Iterator::peekable);
-        loop {
-            let next = match (present.peek(), deleted.peek()) {
-                (Some(one), Some(other)) if one.key() < other.key() => present.next(),
-                (_, Some(_)) => deleted.next(),
-                (_, None) => present.next(),
-            };
-            if !next.is_some_and(|record| collector.take(record)) {
-                return collector.found;
-            }
+        let mut collector = Collector { range, budget, found: Found::default() };
+        for record in scan_older(&self.current, &self.history, &range.keys, revision).flatten() {
+            collector.found.count += 1;
+            collector.take(record);
         }
+        collector.found
     }
 
-    /// Returns `true` if some of the keys changed after both revisions, or if the history no longer
-    /// covers the changes after the first one.
+    /// Returns `true` if some of the keys changed after both revisions, if the history no longer
+    /// covers the changes after the first one, or if there are too many to search.
     pub(crate) fn has_events(&self, keys: &Keys, after: u64, oldest: u64) -> bool {
-        after < self.oldest || self.history.of(keys, after.max(oldest)).next().is_some()
+        let since = after.max(oldest);
+        after < self.oldest
+            || self.revision.saturating_sub(since) > SEARCHED_MAX
+            || self.history.of(keys, since, u64::MAX).next().is_some()
     }
 
     /// Returns the changes of some keys after a revision: only whole revisions, as many as fit into
-    /// an answer. Returns the revision up to which they are complete, too.
+    /// `bytes_max` and one search. Returns the revision up to which they are complete, too.
     pub(crate) fn changes(
         &self,
         keys: &Keys,
         after: u64,
+        bytes_max: u64,
     ) -> Result<(Vec<KeyChange>, u64), Refusal> {
         if after < self.oldest {
             return Err(Refusal::Compacted { oldest: self.oldest });
         }
-        let mut budget = Budget::new(ANSWER_BYTES_MAX);
+        let mut budget = Budget::new(bytes_max);
+        let until = self.revision.min(after.saturating_add(SEARCHED_MAX));
         let (mut changes, mut whole): (Vec<KeyChange>, _) = (Vec::new(), 0);
         let revision_of = |change: &KeyChange| change.record.mod_revision();
-        for change in self.history.of(keys, after) {
+        for change in self.history.of(keys, after, until) {
             if changes.last().is_some_and(|last| revision_of(last) < revision_of(change)) {
                 whole = changes.len();
             }
@@ -180,12 +197,12 @@ impl VersionedMap {
             }
             changes.push(change.clone());
         }
-        Ok((changes, self.revision.max(after)))
+        Ok((changes, until.max(after)))
     }
 
     /// Answers a query for the changes of some keys after a revision, without the first `skip` of them.
     pub(crate) fn events(&self, keys: &Keys, after: u64, skip: u64) -> Answer {
-        let (changes, through) = match self.changes(keys, after) {
+        let (changes, through) = match self.changes(keys, after, ANSWER_BYTES_MAX) {
             Ok(changes) => changes,
             Err(refusal) => return Answer::Refused(refusal),
         };

@@ -32,13 +32,15 @@ impl MapView {
         self.records().try_for_each(|record| write_piece(to, record.as_bytes()))?;
         to.write_all(&(self.history.len() as u64).to_le_bytes())?;
         let all = Keys::From(Bytes::new());
-        self.history.of(&all, self.oldest).try_for_each(|KeyChange { record, before }| {
-            to.write_all(&record.mod_revision().to_le_bytes())?;
-            match before {
-                Some(before) => write_piece(to, before.as_bytes()),
-                None => write_piece(to, Record::missing_key(record.key()).as_bytes()),
-            }
-        })?;
+        self.history.of(&all, self.oldest, u64::MAX).try_for_each(
+            |KeyChange { record, before }| {
+                to.write_all(&record.mod_revision().to_le_bytes())?;
+                match before {
+                    Some(before) => write_piece(to, before.as_bytes()),
+                    None => write_piece(to, Record::missing_key(record.key()).as_bytes()),
+                }
+            },
+        )?;
         to.write_all(&(self.leases.len() as u64).to_le_bytes())?;
         let mut numbers = self.leases.iter().flatten();
         numbers.try_for_each(|number| to.write_all(&number.to_le_bytes()))

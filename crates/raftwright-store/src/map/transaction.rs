@@ -45,13 +45,13 @@ impl VersionedMap {
     /// Returns `true` if a transaction's condition holds in the current state.
     fn condition_holds(&self, compare: &Compare) -> bool {
         let Test::Range { test, .. } = &compare.test else {
-            return holds(&compare.test, self.current.get(&compare.key));
+            return compare.test.holds(self.current.get(&compare.key));
         };
         let keys = compare.keys();
         let mut records = self.current_records(&keys).peekable();
         match records.peek() {
-            None => holds(test, None),
-            Some(_) => records.all(|record| holds(test, Some(record))),
+            None => test.holds(None),
+            Some(_) => records.all(|record| test.holds(Some(record))),
         }
     }
 
@@ -151,16 +151,19 @@ impl VersionedMap {
     }
 }
 
-/// Returns `true` if a test holds for a key with this record.
-fn holds(test: &Test, record: Option<&Record>) -> bool {
-    let number = |of: fn(&Record) -> u64| record.map_or(0, of);
-    match test {
-        Test::Exists(exists) => record.is_some() == *exists,
-        Test::Value(is, value) => record.is_some_and(|record| is.holds(record.value(), value)),
-        Test::Version(is, version) => is.holds(&number(Record::version), version),
-        Test::Created(is, revision) => is.holds(&number(Record::create_revision), revision),
-        Test::Modified(is, revision) => is.holds(&number(Record::mod_revision), revision),
-        Test::Lease(is, lease) => is.holds(&number(Record::lease), lease),
-        Test::Range { .. } => false,
+impl Test {
+    /// Returns `true` if the test holds for a key with this record.
+    #[must_use]
+    pub fn holds(&self, record: Option<&Record>) -> bool {
+        let number = |of: fn(&Record) -> u64| record.map_or(0, of);
+        match self {
+            Self::Exists(exists) => record.is_some() == *exists,
+            Self::Value(is, value) => record.is_some_and(|record| is.holds(record.value(), value)),
+            Self::Version(is, version) => is.holds(&number(Record::version), version),
+            Self::Created(is, revision) => is.holds(&number(Record::create_revision), revision),
+            Self::Modified(is, revision) => is.holds(&number(Record::mod_revision), revision),
+            Self::Lease(is, lease) => is.holds(&number(Record::lease), lease),
+            Self::Range { .. } => false,
+        }
     }
 }

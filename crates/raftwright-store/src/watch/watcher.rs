@@ -4,18 +4,17 @@
 //! A server reads all changes once, into [`RecentChanges`]. A watcher reads the changes after its [`Cursor`]
 //! from there, or from [`Store::changes`] if it is further behind.
 
-use std::borrow::Borrow;
 use std::collections::VecDeque;
-use std::sync::OnceLock;
-
-use bytes::Bytes;
 
 use crate::Store;
 use crate::command::txn::Keys;
 use crate::map::{KeyChange, Record};
 
 /// Memory that a recent change takes in addition to its records.
-const CHANGE_BYTES: usize = 256;
+const CHANGE_BYTES: usize = 64;
+
+/// Bytes that a change counts for the size of a batch if it is not wanted, so that each search ends soon.
+const SKIPPED_BYTES: usize = 16;
 
 /// Changes that a watcher wants.
 #[derive(Clone, Debug)]
@@ -34,37 +33,20 @@ pub struct Selection {
 #[derive(Clone, Copy, Debug)]
 pub struct Cursor(u64);
 
-/// Encoding of events, and the size of their batches.
-#[derive(Clone, Copy, Debug)]
-pub struct EventFormat {
-    /// Encodes the event for a new record, with the replaced record if that is to be sent.
-    pub encode: fn(&Record, Option<&Record>) -> Bytes,
-    /// Bytes of events after which a batch gets no further revision. Must be above zero.
-    pub batch_bytes: usize,
-}
+/// Events of whole revisions, and the revision up to which they are complete. An event has the replaced record only
+/// if that is to be sent.
+pub type EventBatch = (Vec<KeyChange>, u64);
 
-/// Encoded events of whole revisions, and the revision up to which they are complete.
-pub type EventBatch = (Vec<Bytes>, u64);
-
-/// The newest changes of all keys. Their events are encoded once for all watchers.
+/// The newest changes of all keys.
 #[derive(Debug)]
 pub struct RecentChanges {
-    format: EventFormat,
-    changes: VecDeque<Change>,
+    changes: VecDeque<KeyChange>,
     /// Revision after which `changes` is complete.
     after: u64,
     /// Revision up to which `changes` is complete.
     through: u64,
     bytes: usize,
     bytes_max: usize,
-}
-
-/// A change with its events.
-#[derive(Debug)]
-struct Change {
-    change: KeyChange,
-    event: OnceLock<Bytes>,
-    event_with_previous: OnceLock<Bytes>,
 }
 
 /// Returns the compacted revision, as etcd counts it: the oldest one whose changes can be watched.
@@ -109,29 +91,28 @@ impl Cursor {
 }
 
 impl Selection {
-    /// Returns the first batch of events for changes from [`Store::changes`], which are complete up to `through`.
+    /// Returns the first batch of events for changes that are complete up to `through`. After `batch_bytes`, which
+    /// must be above zero, it gets no further revision.
     #[must_use]
-    pub fn events(&self, changes: Vec<KeyChange>, through: u64, format: EventFormat) -> EventBatch {
-        self.first_batch(changes.into_iter().map(Change::from), through, format)
-    }
-
-    fn first_batch(
+    pub fn events<'a>(
         &self,
-        changes: impl Iterator<Item = impl Borrow<Change>>,
+        changes: impl IntoIterator<Item = &'a KeyChange>,
         through: u64,
-        format: EventFormat,
+        batch_bytes: usize,
     ) -> EventBatch {
         let (mut events, mut bytes, mut last) = (Vec::new(), 0, 0);
         for change in changes {
-            let change = change.borrow();
-            if bytes >= format.batch_bytes && change.revision() > last {
+            if bytes >= batch_bytes && change.revision() > last {
                 return (events, last);
             }
-            if self.contains(&change.change.record) {
-                let event = change.event(self.has_previous, format);
-                bytes += event.len();
-                last = change.revision();
-                events.push(event.clone());
+            last = change.revision();
+            if self.contains(&change.record) {
+                let before = change.before.as_ref().filter(|_| self.has_previous).cloned();
+                let event = KeyChange { record: change.record.clone(), before };
+                bytes += event.bytes();
+                events.push(event);
+            } else {
+                bytes += SKIPPED_BYTES;
             }
         }
         (events, through)
@@ -146,8 +127,8 @@ impl Selection {
 impl RecentChanges {
     /// Creates an empty list, which takes at most `bytes_max` bytes of memory.
     #[must_use]
-    pub const fn new(format: EventFormat, bytes_max: usize) -> Self {
-        Self { format, changes: VecDeque::new(), after: 0, through: 0, bytes: 0, bytes_max }
+    pub const fn new(bytes_max: usize) -> Self {
+        Self { changes: VecDeque::new(), after: 0, through: 0, bytes: 0, bytes_max }
     }
 
     /// Returns the revision up to which all changes were read; 0 before the first read.
@@ -159,7 +140,7 @@ impl RecentChanges {
     /// Adds the next changes, which are complete up to a revision. Removes the oldest revisions if there is no
     /// room for them.
     pub fn push(&mut self, changes: Vec<KeyChange>, through: u64) {
-        for change in changes.into_iter().map(Change::from) {
+        for change in changes {
             self.bytes += change.bytes();
             self.changes.push_back(change);
         }
@@ -170,7 +151,7 @@ impl RecentChanges {
     }
 
     fn remove_oldest(&mut self) {
-        self.after = self.changes.front().map_or(self.through, Change::revision);
+        self.after = self.changes.front().map_or(self.through, KeyChange::revision);
         while let Some(change) = self.changes.pop_front_if(|change| change.revision() == self.after)
         {
             self.bytes -= change.bytes();
@@ -185,37 +166,29 @@ impl RecentChanges {
 
     /// Returns the first batch of events after a revision, or `None` if the recent changes begin later.
     #[must_use]
-    pub fn read(&self, selection: &Selection, after: u64) -> Option<EventBatch> {
+    pub fn read(
+        &self,
+        selection: &Selection,
+        after: u64,
+        batch_bytes: usize,
+    ) -> Option<EventBatch> {
         if after < self.after {
             return None;
         }
         let first = self.changes.partition_point(|change| change.revision() <= after);
-        Some(selection.first_batch(self.changes.range(first..), self.through, self.format))
+        Some(selection.events(self.changes.range(first..), self.through, batch_bytes))
     }
 }
 
-impl From<KeyChange> for Change {
-    fn from(change: KeyChange) -> Self {
-        Self { change, event: OnceLock::new(), event_with_previous: OnceLock::new() }
-    }
-}
-
-impl Change {
+impl KeyChange {
     fn revision(&self) -> u64 {
-        self.change.record.mod_revision()
+        self.record.mod_revision()
     }
 
-    /// Returns the memory that the change may take, with its encoded events.
-    fn bytes(&self) -> usize {
-        let KeyChange { record, before } = &self.change;
-        let before = before.as_ref().map_or(0, |before| before.as_bytes().len());
-        CHANGE_BYTES + 3 * record.as_bytes().len() + 2 * before
-    }
-
-    fn event(&self, has_previous: bool, format: EventFormat) -> &Bytes {
-        let KeyChange { record, before } = &self.change;
-        let previous = before.as_ref().filter(|_| has_previous);
-        let encoded = if previous.is_some() { &self.event_with_previous } else { &self.event };
-        encoded.get_or_init(|| (format.encode)(record, previous))
+    /// Returns the memory that the change takes, with its records.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let before = self.before.as_ref().map_or(0, |before| before.as_bytes().len());
+        CHANGE_BYTES + self.record.as_bytes().len() + before
     }
 }

@@ -22,8 +22,8 @@ use crate::clients::pending::Pending;
 /// Time limit of a node's operation, unless its handle has another.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Number of the client that the program itself is. Numbers are even; the next odd one is for its turns.
-pub(crate) const PROGRAM: u64 = 2;
+/// Number of the client that the program itself is.
+pub(crate) const PROGRAM: u64 = 1;
 
 /// Longest timeout in milliseconds. It is practically unlimited, but can be added to a clock
 /// without overflow.

@@ -77,6 +77,8 @@ pub(crate) enum NodeRequest {
     WatchLeadership(mpsc::UnboundedSender<Leadership>),
     /// Have these faults from now on.
     SetFaults(Faults),
+    /// Hand leadership over.
+    HandOver,
     /// Hand leadership over, then end.
     Stop,
 }

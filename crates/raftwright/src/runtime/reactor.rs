@@ -378,6 +378,9 @@ impl<'a> Reactor<'a> {
             }
             NodeRequest::WatchLeadership(watch) => context.watch_leadership(watch),
             NodeRequest::SetFaults(faults) => context.faults.set(faults, &context.sender),
+            NodeRequest::HandOver => {
+                self.server.member_mut().into_iter().for_each(|member| member.hand_over(now));
+            }
             NodeRequest::Stop => self.server.stop(now),
         }
     }

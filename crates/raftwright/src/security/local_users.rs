@@ -28,6 +28,15 @@ pub(crate) enum LocalAccess {
     Denied(String),
 }
 
+impl LocalAccess {
+    fn into_result(self) -> Result<(), String> {
+        match self {
+            Self::Owner | Self::Allowed => Ok(()),
+            Self::Denied(why) => Err(why),
+        }
+    }
+}
+
 impl LocalUsers {
     /// Returns the users in a list such as `alice,@developers`. `all` stands for every user, and `@`
     /// precedes the name of a group. `none`, by itself, also shuts out root and the user of the server.
@@ -72,21 +81,30 @@ impl LocalUsers {
     /// # Errors
     /// The reason why the user is not allowed, as text for people.
     pub fn check(&self, own: SocketAddr, peer: SocketAddr) -> Result<(), String> {
-        match self.access(own, peer) {
-            LocalAccess::Owner | LocalAccess::Allowed => Ok(()),
-            LocalAccess::Denied(why) => Err(why),
-        }
+        self.access(own, peer).into_result()
+    }
+
+    /// Like [`Self::check`], for the user with this id, as a unix socket tells it.
+    ///
+    /// # Errors
+    /// The reason why the user is not allowed, as text for people.
+    pub fn check_user(&self, user: u32) -> Result<(), String> {
+        self.access_of(Ok(Some(user))).into_result()
     }
 
     /// Returns what the user at the other end of a connection within this machine may do. May wait for
     /// the user database of the system.
     pub(crate) fn access(&self, own: SocketAddr, peer: SocketAddr) -> LocalAccess {
+        self.access_of(owner_of_socket(peer, own))
+    }
+
+    fn access_of(&self, owner: io::Result<Option<u32>>) -> LocalAccess {
         if self.is_nobody {
             return LocalAccess::Denied(
                 "no user of this machine may use this server without a login".into(),
             );
         }
-        let owner = match owner_of_socket(peer, own) {
+        let owner = match owner {
             Ok(Some(owner)) => Uid::from_raw(owner),
             _ if self.is_everybody => return LocalAccess::Allowed,
             Ok(None) => {

@@ -12,7 +12,7 @@ use axum::routing::{get, post};
 use axum::{Extension, Router};
 use raftwright::client::{Client, ClientOptions};
 use raftwright::{Admin, Node, UserId};
-use raftwright_http::{HttpListeners, HttpSource, answer_within, cross_site_refusal};
+use raftwright_http::{HttpListeners, HttpServer, HttpSource, answer_within, cross_site_refusal};
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Address, Outcome, Reason};
 use raftwright_store::Store;
@@ -25,7 +25,7 @@ use crate::commands::member::members_object;
 use crate::commands::status::member_object;
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
-use crate::output::{Printer, with_format_version};
+use crate::output::with_format_version;
 use crate::values::join_addresses;
 
 /// Maximum time for a read.
@@ -58,17 +58,14 @@ enum Writer {
     Client(Client),
 }
 
-/// Serves HTTP on these listeners, with this API, until the process ends.
+/// Serves HTTP on these listeners, with this API.
 pub fn serve_with_api(
     listeners: Vec<HttpListeners>,
     mut source: HttpSource<'_>,
-    output: &Printer,
-) -> Result<(), Problem> {
+) -> Result<HttpServer, Problem> {
     let failed = |error: io::Error| Problem::new(Exit::Io, format!("cannot start HTTP: {error}"));
     source.routes = routes(&source).map_err(failed)?.merge(source.routes);
-    let output = *output;
-    let on_failure = move |error| output.write_note(&format!("no more HTTP: {error}"));
-    raftwright_http::serve(listeners, source, on_failure).map_err(failed)
+    raftwright_http::serve(listeners, &source).map_err(failed)
 }
 
 fn routes(source: &HttpSource<'_>) -> io::Result<Router> {

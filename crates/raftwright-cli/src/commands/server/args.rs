@@ -1,11 +1,13 @@
 //! Arguments of `raft server`, and the environment variables that stand for them.
 
 use std::env;
+use std::num::NonZero;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
 use raftwright::LocalUsers;
+use raftwright_http::HttpAddress;
 use raftwright_protocol::Address;
 
 use crate::commands::join_token::JoinToken;
@@ -53,6 +55,22 @@ fn addresses_or_none(text: &str) -> Result<Addresses, String> {
     if text.is_empty() { Ok(Vec::new()) } else { addresses(text) }
 }
 
+type HttpAddresses = Vec<HttpAddress>;
+
+fn http_addresses(text: &str) -> Result<HttpAddresses, String> {
+    text.split(',').map(|address| address.trim().parse()).collect()
+}
+
+fn thread_count(text: &str) -> Result<NonZero<usize>, String> {
+    let count = text.parse().ok().filter(|count: &NonZero<usize>| count.get() <= 256);
+    count.ok_or_else(|| "expected a number from 1 to 256".into())
+}
+
+fn client_memory(text: &str) -> Result<usize, String> {
+    let bytes = usize::try_from(parse_byte_size(text)?).ok().filter(|bytes| *bytes >= 16 << 20);
+    bytes.ok_or_else(|| "the largest requests need at least 16MiB".into())
+}
+
 /// Server options that both syntaxes have.
 #[derive(Clone, Debug, Default, PartialEq, Args)]
 pub(crate) struct Tuning {
@@ -67,9 +85,18 @@ pub(crate) struct Tuning {
     /// [env: RAFT_ELECTION_TIMEOUT=]
     #[arg(long, value_name = "TIME", value_parser = election_timeout)]
     pub(crate) election_timeout: Option<Duration>,
-    /// Serve etcd's API, the live page, metrics and health checks on this address [env: RAFT_HTTP=]
-    #[arg(long, value_name = "ADDRESS", value_parser = address)]
-    pub(crate) http: Option<Address>,
+    /// Serve etcd's API, the live page, metrics and health checks on these addresses; unix:PATH is a unix
+    /// socket [env: RAFT_HTTP=]
+    #[arg(long, value_name = "ADDRESSES", value_parser = http_addresses)]
+    pub(crate) http: Option<HttpAddresses>,
+    /// Number of threads for the connections of --http [default: half of the cores, at most 8]
+    /// [env: RAFT_HTTP_THREADS=]
+    #[arg(long, value_name = "N", value_parser = thread_count)]
+    pub(crate) http_threads: Option<NonZero<usize>>,
+    /// Memory for the connections, requests, responses and watchers of all clients [default: an eighth of the
+    /// memory, between 32MiB and 1GiB] [env: RAFT_CLIENT_MEMORY=]
+    #[arg(long, value_name = "BYTES", value_parser = client_memory)]
+    pub(crate) client_memory: Option<usize>,
     /// Let etcd clients on other machines log in with passwords over plain HTTP; whoever can read the
     /// network can read the passwords [env: RAFT_HTTP_ALLOW_PLAINTEXT=]
     #[arg(long)]
@@ -81,7 +108,7 @@ pub(crate) struct Tuning {
     /// Name of this server in etcd's list of members [default: its address] [env: RAFT_NAME=]
     #[arg(long, value_name = "NAME", value_parser = parse_member_name)]
     pub(crate) name: Option<String>,
-    /// Serve only /livez, /readyz and /metrics over HTTP on this address; other machines may use it
+    /// Serve only /livez, /readyz, /health and /metrics over HTTP on this address; other machines may use it
     /// without --insecure [env: RAFT_HEALTH=]
     #[arg(long, value_name = "ADDRESS", value_parser = address)]
     pub(crate) health: Option<Address>,
@@ -164,7 +191,9 @@ impl Tuning {
             text_log_max: or_variable(self.text_log_max, "RAFT_TEXT_LOG_MAX", parse_byte_size)?,
             quota: or_variable(self.quota, "RAFT_QUOTA", parse_byte_size)?,
             bind: or_variable(self.bind, "RAFT_BIND", address)?,
-            http: or_variable(self.http, "RAFT_HTTP", address)?,
+            http: or_variable(self.http, "RAFT_HTTP", http_addresses)?,
+            http_threads: or_variable(self.http_threads, "RAFT_HTTP_THREADS", thread_count)?,
+            client_memory: or_variable(self.client_memory, "RAFT_CLIENT_MEMORY", client_memory)?,
             client_url: or_variable(self.client_url, "RAFT_CLIENT_URL", parse_client_url)?,
             name: or_variable(self.name, "RAFT_NAME", parse_member_name)?,
             health: or_variable(self.health, "RAFT_HEALTH", address)?,

@@ -12,7 +12,7 @@ use aws_lc_rs::hmac;
 use axum::http::HeaderMap;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use raftwright::users::{Access, ROOT_ROLE, Scope, UsersView};
+use raftwright::users::{Access, ROOT_ROLE, UsersView};
 use raftwright_protocol::UserId;
 use raftwright_store::Keys;
 
@@ -123,39 +123,34 @@ impl Etcd {
     /// Waits until this node knows the users after its start, but not for long: there may be no leader. Returns
     /// `false` if it does not know them.
     pub async fn wait_for_users(&self) -> bool {
-        let is_current = self.is_current.load(Ordering::Relaxed)
-            || self.node.as_user(UserId::ROOT).with_timeout(USERS_TIMEOUT).ready().await.is_ok();
-        self.is_current.store(is_current, Ordering::Relaxed);
-        is_current
+        if self.is_current.load(Ordering::Relaxed) {
+            return true;
+        }
+        let is_current = Box::pin(self.own.with_timeout(USERS_TIMEOUT).ready()).await.is_ok();
+        self.is_current.fetch_or(is_current, Ordering::Relaxed) || is_current
     }
 
-    /// Returns `true` if this node knows a leader.
-    #[must_use]
-    pub fn has_leader(&self) -> bool {
-        *self.has_leader.borrow()
-    }
-
-    /// Returns the user of a call, if that user may make it.
+    /// Returns the user of a call, if that user may make it, and `true` if the client has proved to be a user.
     pub(crate) async fn find_user(
         &self,
         call: &str,
         headers: &HeaderMap,
         client: &Client,
-    ) -> Result<UserId, Status> {
+    ) -> Result<(UserId, bool), Status> {
         let is_report = REPORTS.contains(&call);
         if !self.wait_for_users().await {
             let is_known = !matches!(client, Client::Untrusted(_));
             let refusal = if needs_leader(headers) { Status::no_leader } else { Status::starting };
-            return (is_report && is_known).then_some(UserId::ROOT).ok_or_else(refusal);
+            return (is_report && is_known).then_some((UserId::ROOT, false)).ok_or_else(refusal);
         }
         let user = match (self.requires_logins(), token_of(headers)) {
-            (true, _) if BEFORE_LOGIN.contains(&call) => UserId::ROOT,
+            (true, _) if BEFORE_LOGIN.contains(&call) => return Ok((UserId::ROOT, false)),
             (true, Some(token)) => self.log_in_with_token(token).await?,
             _ => self.user_of(client)?,
         };
         self.authorize(user, call)?;
         // A new leader refuses other users until it has committed an entry.
-        Ok(if is_report { UserId::ROOT } else { user })
+        Ok((if is_report { UserId::ROOT } else { user }, true))
     }
 
     /// Returns the user of a client without a token.
@@ -210,12 +205,8 @@ impl Etcd {
     /// Checks that the user of this call may read or write these keys. For a read, this must be called after it:
     /// only then does this node know all changes of permissions that came before the read.
     pub(crate) fn check_access(&self, access: Access, keys: &Keys) -> Result<(), Status> {
-        let scope = match keys {
-            Keys::One(key) => Scope::key(key),
-            Keys::Between(from, until) => Scope::Keys(from.clone(), Some(until.clone())),
-            Keys::From(from) => Scope::Keys(from.clone(), None),
-        };
-        let checked = self.node.users().check(self.node.user(), |user| user.allow(access, &scope));
+        let checked =
+            self.node.users().check(self.node.user(), |user| user.allow(access, &keys.scope()));
         checked.map_err(Status::permission_denied)
     }
 }

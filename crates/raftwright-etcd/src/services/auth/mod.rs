@@ -13,8 +13,8 @@ use raftwright::users::{
     AdminCommand, Permission, Permissions, ROOT_ROLE, Scope, User, Users, UsersView,
 };
 use raftwright_protocol::{Consistency, UserId};
-use raftwright_store::Store;
 
+use crate::message::Message;
 use crate::messages::auth_permission::Type;
 use crate::messages::{
     AuthNameRequest, AuthPasswordRequest, AuthPermission, AuthResponse, AuthRoleGetResponse,
@@ -242,7 +242,7 @@ fn add_user(request: AuthUserAddRequest, hash: String, users: &UsersView) -> Pla
 
 impl Etcd {
     /// Answers a call of the service Auth.
-    pub(crate) async fn call_auth(&self, method: &str, request: Bytes) -> Result<Bytes, Status> {
+    pub(crate) async fn call_auth(&self, method: &str, request: Bytes) -> Result<Message, Status> {
         match method {
             "Auth/Authenticate" => self.authenticate(decode(request)?).await,
             "Auth/AuthStatus" | "Auth/UserList" | "Auth/UserGet" | "Auth/RoleList"
@@ -253,11 +253,11 @@ impl Etcd {
 
     /// Returns the newest users, and a header.
     async fn newest_users(&self) -> Result<(Arc<Users>, Option<ResponseHeader>), Status> {
-        let revision = self.node.read(Consistency::Linearizable, Store::revision).await?;
+        let [revision, ..] = self.revisions(Consistency::Linearizable).await?;
         Ok((self.node.users(), self.header(revision).await?))
     }
 
-    async fn authenticate(&self, request: AuthPasswordRequest) -> Result<Bytes, Status> {
+    async fn authenticate(&self, request: AuthPasswordRequest) -> Result<Message, Status> {
         let (users, header) = self.users_with_token_key().await?;
         let users = users.whole_view();
         let AuthPasswordRequest { name, password, .. } = request;
@@ -289,7 +289,7 @@ impl Etcd {
         }
     }
 
-    async fn change_users(&self, method: &str, request: Bytes) -> Result<Bytes, Status> {
+    async fn change_users(&self, method: &str, request: Bytes) -> Result<Message, Status> {
         let hash = match password_of(method, request.clone())? {
             // Nobody can log in with an empty password.
             password if password.is_empty() => String::new(),
@@ -313,7 +313,7 @@ impl Etcd {
         }
     }
 
-    async fn read_users(&self, method: &str, request: Bytes) -> Result<Bytes, Status> {
+    async fn read_users(&self, method: &str, request: Bytes) -> Result<Message, Status> {
         let (users, header) = self.newest_users().await?;
         let (view, caller) = (users.whole_view(), self.node.user());
         self.authorize(caller, method)?;

@@ -5,16 +5,22 @@ use std::vec;
 use bytes::Bytes;
 use raftwright_store::{Command, Compare, Done, Found, Is, OPS_MAX, Op, Range, Refusal, Test, Txn};
 
+use crate::message::{Message, Records};
 use crate::messages::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::messages::request_op::Request;
-use crate::messages::response_op::Response;
 use crate::messages::{
     Compare as CompareMessage, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-    RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
+    RequestOp, ResponseHeader, TxnRequest, TxnResponse,
 };
 use crate::services::Etcd;
-use crate::services::kv::{key_value, keys_of, range_of, range_response};
+use crate::services::kv::keys_of;
+use crate::services::kv::range::{Selected, range_of};
+use crate::services::kv::read_only_txn::is_read_only;
 use crate::status::{Code, Status};
+
+/// Numbers of the fields with the previous records in a `PutResponse` and in a `DeleteRangeResponse`.
+const PREV_KV: u32 = 2;
+pub(super) const PREV_KVS: u32 = 3;
 
 /// Results of the operations of a transaction, in order.
 pub(crate) struct Results(pub(crate) vec::IntoIter<Done>);
@@ -39,19 +45,41 @@ fn has_changed(done: &Done) -> bool {
 
 impl Revisions {
     /// Returns the header for the next operation.
-    fn header(&mut self, has_changed: bool) -> ResponseHeader {
+    fn header(&mut self, has_changed: bool) -> Option<ResponseHeader> {
         if has_changed {
             self.current = self.last;
         }
-        ResponseHeader { revision: self.current.cast_signed(), ..Default::default() }
+        inner_header(self.current)
     }
+}
+
+/// Returns the header of a response within a transaction.
+pub(super) fn inner_header(revision: u64) -> Option<ResponseHeader> {
+    Some(ResponseHeader { revision: revision.cast_signed(), ..Default::default() })
+}
+
+/// Returns the beginning of the response to a transaction.
+pub(super) fn txn_response(header: Option<ResponseHeader>, succeeded: bool) -> Message {
+    Message::of(&TxnResponse { header, succeeded, responses: Vec::new() })
+}
+
+/// Adds the response to an operation to that of its transaction.
+pub(super) fn add_response(txn: &mut Message, operation: &Request, response: Message) {
+    let kind = match operation {
+        Request::RequestRange(_) => 1,
+        Request::RequestPut(_) => 2,
+        Request::RequestDeleteRange(_) => 3,
+        Request::RequestTxn(_) => 4,
+    };
+    // A `ResponseOp`, in the field `responses`.
+    txn.append(response.into_field(kind).into_field(3));
 }
 
 fn invalid(text: &str) -> Status {
     Status::new(Code::InvalidArgument, text)
 }
 
-fn request_of(operation: &RequestOp) -> Result<&Request, Status> {
+pub(super) fn request_of(operation: &RequestOp) -> Result<&Request, Status> {
     operation.request.as_ref().ok_or_else(|| invalid("key not found"))
 }
 
@@ -103,7 +131,7 @@ fn txn_of(request: &TxnRequest) -> Result<Txn, Status> {
     Ok(txn)
 }
 
-fn compare_of(compare: &CompareMessage) -> Result<Compare, Status> {
+pub(super) fn compare_of(compare: &CompareMessage) -> Result<Compare, Status> {
     if compare.key.is_empty() {
         return Err(Status::key_not_provided());
     }
@@ -153,82 +181,75 @@ impl Results {
         }
     }
 
-    pub(crate) fn put(&mut self, request: &PutRequest) -> PutResponse {
-        let old = request.prev_kv.then(|| self.found());
-        // The put itself has no result.
-        self.0.next();
-        let prev_kv = old.and_then(|found| found.records.first().map(key_value));
-        PutResponse { header: None, prev_kv }
+    /// Returns the records before an operation, if it has asked for them.
+    fn previous(&mut self, is_wanted: bool) -> Records {
+        Records::new(if is_wanted { self.found().records } else { Vec::new() }, true)
     }
 
-    pub(crate) fn delete_range(&mut self, request: &DeleteRangeRequest) -> DeleteRangeResponse {
-        let old = if request.prev_kv { self.found() } else { Found::default() };
+    pub(super) fn put(&mut self, request: &PutRequest, header: Option<ResponseHeader>) -> Message {
+        let old = self.previous(request.prev_kv);
+        // The put itself has no result.
+        self.0.next();
+        Message::of(&PutResponse { header, prev_kv: None }).with_records(PREV_KV, old)
+    }
+
+    /// `header` is told if a key was deleted.
+    pub(super) fn delete_range(
+        &mut self,
+        request: &DeleteRangeRequest,
+        header: impl FnOnce(bool) -> Option<ResponseHeader>,
+    ) -> Message {
+        let old = self.previous(request.prev_kv);
         let deleted = match self.0.next() {
             Some(Done::Deleted(count)) => count.cast_signed(),
             _ => 0,
         };
-        let prev_kvs = old.records.iter().map(key_value).collect();
-        DeleteRangeResponse { header: None, deleted, prev_kvs }
-    }
-
-    fn txn(
-        &mut self,
-        request: &TxnRequest,
-        revisions: &mut Revisions,
-    ) -> Result<TxnResponse, Status> {
-        match self.0.next() {
-            Some(Done::Txn { succeeded, done }) => {
-                Self(done.into_iter()).responses(request, succeeded, revisions)
-            }
-            _ => Err(Refusal::Malformed.into()),
-        }
+        let fields =
+            DeleteRangeResponse { header: header(deleted > 0), deleted, prev_kvs: Vec::new() };
+        Message::of(&fields).with_records(PREV_KVS, old)
     }
 
     /// Converts the results of the branch that ran.
-    fn responses(
+    fn txn(
         &mut self,
         request: &TxnRequest,
+        header: Option<ResponseHeader>,
         succeeded: bool,
         revisions: &mut Revisions,
-    ) -> Result<TxnResponse, Status> {
-        let branch = if succeeded { &request.success } else { &request.failure };
-        let mut responses = Vec::with_capacity(branch.len());
-        for operation in branch {
-            let response = match request_of(operation)? {
+    ) -> Result<Message, Status> {
+        let mut message = txn_response(header, succeeded);
+        for operation in if succeeded { &request.success } else { &request.failure } {
+            let operation = request_of(operation)?;
+            let response = match operation {
                 Request::RequestRange(request) => {
-                    let response = range_response(request, &self.found());
-                    let header = Some(revisions.header(false));
-                    Response::ResponseRange(RangeResponse { header, ..response })
+                    Selected::of(request, self.found()).into_message(revisions.header(false))
                 }
-                Request::RequestPut(request) => {
-                    let header = Some(revisions.header(true));
-                    Response::ResponsePut(PutResponse { header, ..self.put(request) })
-                }
+                Request::RequestPut(request) => self.put(request, revisions.header(true)),
                 Request::RequestDeleteRange(request) => {
-                    let response = self.delete_range(request);
-                    let header = Some(revisions.header(response.deleted > 0));
-                    Response::ResponseDeleteRange(DeleteRangeResponse { header, ..response })
+                    self.delete_range(request, |has_changed| revisions.header(has_changed))
                 }
                 Request::RequestTxn(request) => {
-                    let header = Some(ResponseHeader::default());
-                    let response = self.txn(request, revisions)?;
-                    Response::ResponseTxn(TxnResponse { header, ..response })
+                    let Some(Done::Txn { succeeded, done }) = self.0.next() else {
+                        return Err(Refusal::Malformed.into());
+                    };
+                    Self(done.into_iter()).txn(request, inner_header(0), succeeded, revisions)?
                 }
             };
-            responses.push(ResponseOp { response: Some(response) });
+            add_response(&mut message, operation, response);
         }
-        Ok(TxnResponse { header: None, succeeded, responses })
+        Ok(message)
     }
 }
 
 impl Etcd {
-    pub(crate) async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
-        let command = Command::Txn(txn_of(&request)?);
-        let (revision, succeeded, mut results) = self.run(command).await?;
+    pub(crate) async fn txn(&self, request: TxnRequest) -> Result<Message, Status> {
+        let txn = txn_of(&request)?;
+        if is_read_only(&request) {
+            return Box::pin(self.read_only_txn(&request, &txn)).await;
+        }
+        let (revision, succeeded, mut results) = self.run(Command::Txn(txn)).await?;
         let is_new = results.0.as_slice().iter().any(has_changed);
         let mut revisions = Revisions { current: revision - u64::from(is_new), last: revision };
-        let mut response = results.responses(&request, succeeded, &mut revisions)?;
-        response.header = self.header(revision).await?;
-        Ok(response)
+        results.txn(&request, self.header(revision).await?, succeeded, &mut revisions)
     }
 }

@@ -2,9 +2,9 @@
 
 pub(crate) mod renewals;
 
-use raftwright::users::{Access, Scope};
+use raftwright::users::{Access, Permissions, Scope};
 use raftwright_protocol::Consistency;
-use raftwright_store::{Answer, Command, Keys, Refusal, Store};
+use raftwright_store::{Answer, Command, Refusal, Store};
 use tokio::time::Instant;
 
 use crate::messages::{
@@ -18,6 +18,14 @@ use crate::status::{Code, Status};
 /// Shortest and longest time of a lease in seconds, as in etcd.
 const TTL_MIN: i64 = 2;
 const TTL_MAX: i64 = 9_000_000_000;
+
+/// Work for a request that renews leases, and for each of them. So a connection may renew 80,000 leases a second
+/// before it has to take turns.
+const REQUEST_WORK: usize = 256;
+const LEASE_WORK: usize = 32;
+
+/// Work for a key or a lease in a list.
+const LISTED_WORK: usize = 128;
 
 /// Converts milliseconds to whole seconds.
 const fn seconds(milliseconds: u64) -> i64 {
@@ -72,6 +80,11 @@ impl Etcd {
         &self,
         requests: &[LeaseKeepAliveRequest],
     ) -> Result<Vec<LeaseKeepAliveResponse>, Status> {
+        let _place = self.caller.renewals.acquire().await;
+        self.caller
+            .renewal_work
+            .spend(&self.node, REQUEST_WORK + requests.len() * LEASE_WORK)
+            .await;
         let ids = requests.iter().map(|request| request.id.cast_unsigned()).collect();
         let (revision, ttls_ms) = self.renewals.renew(self.node.user(), ids).await?;
         let header = self.header(revision).await?;
@@ -90,19 +103,24 @@ impl Etcd {
         // This changes nothing, but tells the store the present cluster time.
         self.write(Command::RenewLeases(Vec::new())).await?;
         let id = request.id;
+        let count =
+            |store: &Store| store.lease(id.cast_unsigned()).map_or(0, |lease| lease.keys.len());
+        let keys = if request.keys { self.own.read(Consistency::Local, count).await? } else { 0 };
+        self.spend(keys * LISTED_WORK).await;
         let read = |store: &Store| {
-            let lease = store.lease(id.cast_unsigned()).cloned();
-            (store.revision(), store.time_ms(), lease)
+            let mut response = LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
+            if let Some(lease) = store.lease(id.cast_unsigned()) {
+                response.ttl = seconds(lease.ends_at.saturating_sub(store.time_ms()));
+                response.granted_ttl = seconds(lease.ttl_ms);
+                response.keys = lease.keys.iter().take_while(|_| request.keys).cloned().collect();
+            }
+            (store.revision(), response)
         };
-        let (revision, now, lease) = self.node.read(Consistency::Linearizable, read).await?;
-        let mut response = LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
-        if let Some(lease) = lease {
-            response.ttl = seconds(lease.ends_at.saturating_sub(now));
-            response.granted_ttl = seconds(lease.ttl_ms);
-            response.keys = lease.keys.into_iter().filter(|_| request.keys).collect();
-            let mut keys = response.keys.iter().cloned();
-            keys.try_for_each(|key| self.check_access(Access::Read, &Keys::One(key)))?;
-        }
+        let permits = |user: &Permissions, (_, response): &(u64, LeaseTimeToLiveResponse)| {
+            response.keys.iter().all(|key| user.allow(Access::Read, &Scope::key(key)))
+        };
+        let (revision, mut response) =
+            self.node.read_if(Consistency::Linearizable, read, permits).await?;
         response.header = self.header(revision).await?;
         Ok(response)
     }
@@ -113,6 +131,8 @@ impl Etcd {
     ) -> Result<LeaseLeasesResponse, Status> {
         // As in etcd, the user must be allowed to read the keys of all leases.
         let user = self.node.user();
+        self.spend(self.own.read(Consistency::Local, Store::lease_count).await? * LISTED_WORK)
+            .await;
         let read = |store: &Store| {
             let ids = store.lease_ids();
             let mut keys =
@@ -122,7 +142,7 @@ impl Etcd {
             });
             checked.map(|()| (store.revision(), ids))
         };
-        let listed = self.node.read(Consistency::Linearizable, read).await?;
+        let listed = self.node.read_if(Consistency::Linearizable, read, |_, _| true).await?;
         let (revision, ids) = listed.map_err(Status::permission_denied)?;
         let leases = ids.into_iter().map(|id| LeaseStatus { id: id.cast_signed() }).collect();
         Ok(LeaseLeasesResponse { header: self.header(revision).await?, leases })

@@ -35,9 +35,6 @@ const KNOWN_MAX: usize = 200_000;
 /// Interval at which a member without a session for renewals looks for leases.
 const LEASES_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Maximum number of requests of one stream that are in progress.
-pub(crate) const STREAM_REQUESTS_MAX: usize = 64;
-
 /// The newest revision, and the time of each lease in milliseconds; 0 if it does not exist.
 type Renewed = (u64, Vec<u64>);
 

@@ -5,14 +5,16 @@ pub(crate) mod queue;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftwright_store::{Keys, Op};
+use raftwright_store::{Command, Keys, Op, Txn};
 use tokio::sync::mpsc;
 
+use crate::message::Message;
 use crate::messages::{
-    CampaignRequest, CampaignResponse, DeleteRangeRequest, LeaderKey, LeaderRequest,
-    LeaderResponse, LockRequest, LockResponse, ProclaimRequest, ProclaimResponse, RangeRequest,
-    ResignRequest, ResignResponse, UnlockRequest, UnlockResponse,
+    CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, LockRequest,
+    LockResponse, ProclaimRequest, ProclaimResponse, RangeRequest, ResignRequest, ResignResponse,
+    UnlockRequest, UnlockResponse,
 };
+use crate::services::kv::{key_value, keys_of};
 use crate::services::lock::queue::{Place, failure, queue_range};
 use crate::services::{Etcd, decode, encode};
 use crate::status::{Code, Status};
@@ -44,7 +46,7 @@ impl Etcd {
         self: &Arc<Self>,
         method: &str,
         request: Bytes,
-    ) -> Result<Bytes, Status> {
+    ) -> Result<Message, Status> {
         let answer = async {
             Ok(match method {
                 "Lock/Lock" => encode(&self.lock(decode(request)?).await?),
@@ -65,8 +67,9 @@ impl Etcd {
     }
 
     async fn unlock(&self, request: UnlockRequest) -> Result<UnlockResponse, Status> {
-        let request = DeleteRangeRequest { key: request.key, ..Default::default() };
-        Ok(UnlockResponse { header: self.delete_range(request).await?.header })
+        let delete = Txn::delete(keys_of(&request.key, &Bytes::new())?);
+        let (revision, ..) = self.run(Command::Txn(delete)).await?;
+        Ok(UnlockResponse { header: self.header(revision).await? })
     }
 
     async fn campaign(
@@ -106,9 +109,9 @@ impl Etcd {
 
     async fn find_leader(&self, request: &LeaderRequest) -> Result<Option<LeaderResponse>, Status> {
         let first = RangeRequest { limit: 1, ..queue_range(&request.name) };
-        let response = self.range(first).await?;
-        let first = response.kvs.into_iter().next();
-        Ok(first.map(|kv| LeaderResponse { header: response.header, kv: Some(kv) }))
+        let (revision, found) = self.find(&first).await?;
+        let (header, first) = (self.header(revision).await?, found.records.list().first());
+        Ok(first.map(|record| LeaderResponse { header, kv: Some(key_value(record)) }))
     }
 }
 

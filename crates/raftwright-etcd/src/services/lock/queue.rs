@@ -7,18 +7,22 @@ use bytes::Bytes;
 use raftwright_protocol::Consistency;
 use raftwright_protocol::users::end_of_prefix;
 use raftwright_store::{
-    Answer, Command, Compare, Done, Is, KEY_BYTES_MAX, Keys, Only, Op, Query, Range, Refusal,
-    Store, Test, Txn,
+    Command, Compare, Done, Is, KEY_BYTES_MAX, Keys, Op, Range, Record, Refusal, Store, Test, Txn,
 };
 use tokio::sync::{oneshot, watch};
 
 use crate::messages::range_request::{SortOrder, SortTarget};
-use crate::messages::{KeyValue, LeaseGrantRequest, RangeRequest, RangeResponse, ResponseHeader};
+use crate::messages::{KeyValue, LeaseGrantRequest, RangeRequest, ResponseHeader};
 use crate::services::Etcd;
+use crate::services::health::Phase;
+use crate::services::kv::key_value;
 use crate::status::{Code, Status};
 
 /// Seconds of the lease for a request that names none, as in etcd.
 const TTL: i64 = 60;
+
+/// Memory of the task that waits in a queue.
+const TASK_BYTES: usize = 8 * 1024;
 
 /// Place in a queue.
 #[derive(Clone, Debug)]
@@ -52,7 +56,10 @@ impl Etcd {
     ) -> Result<(Place, Option<ResponseHeader>), Status> {
         let (mut caller, result) = oneshot::channel();
         let etcd = Arc::clone(self);
+        // The task outlives a call that is cancelled.
+        let charge = self.charge(TASK_BYTES + name.len() + value.len())?;
         tokio::spawn(async move {
+            let _charge = charge;
             let place = match etcd.join_queue(&name, lease, value).await {
                 Ok(place) => place,
                 Err(status) => {
@@ -64,6 +71,7 @@ impl Etcd {
             let turn = tokio::select! {
                 turn = etcd.wait_until_first(&name, &place) => Some(turn),
                 () = caller.closed() => None,
+                () = etcd.reach_phase(|phase| phase != Phase::Open) => Some(Err(Status::stopped())),
             };
             let is_first = matches!(turn, Some(Ok(_)));
             let answer = turn.map(|turn| turn.map(|header| (place.clone(), header)));
@@ -137,10 +145,12 @@ impl Etcd {
         };
         let mut changes = self.changes();
         loop {
-            let RangeResponse { header, kvs, .. } = self.range(request.clone()).await?;
+            let (revision, found) = self.find(&request).await?;
+            let without_value = |record| KeyValue { value: Bytes::new(), ..key_value(record) };
+            let kvs: Vec<KeyValue> = found.records.list().iter().map(without_value).collect();
             // The own key, and the one before it.
             match &kvs[..] {
-                [own] if own.key == place.key => return Ok(header),
+                [own] if own.key == place.key => return self.header(revision).await,
                 [own, _] if own.key == place.key => {
                     self.wait_for_change(&mut changes, &kvs).await?
                 }
@@ -158,7 +168,7 @@ impl Etcd {
         let is_same = |store: &Store| {
             kvs.iter().all(|kv| modified_at(store, &kv.key) == kv.mod_revision.cast_unsigned())
         };
-        while self.node.read(Consistency::Local, is_same).await? {
+        while self.own.read(Consistency::Local, is_same).await? {
             changes.changed().await.map_err(|_| Status::timed_out())?;
         }
         Ok(())
@@ -167,11 +177,5 @@ impl Etcd {
 
 /// Returns the revision that last changed a key; 0 if it does not exist.
 fn modified_at(store: &Store, key: &Bytes) -> u64 {
-    let range = Range { only: Only::Keys, ..Range::of(Keys::One(key.clone())) };
-    match store.ask(&Query::Range(range)) {
-        Answer::Range { found, .. } => {
-            found.records.first().map_or(0, |record| record.mod_revision())
-        }
-        _ => 0,
-    }
+    store.read_view(u64::MAX).get(key).map_or(0, Record::mod_revision)
 }

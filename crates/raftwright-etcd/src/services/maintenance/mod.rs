@@ -10,10 +10,8 @@ pub(crate) mod snapshot;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raftwright_protocol::{Consistency, UserId};
-use raftwright_store::watcher::compacted_revision;
-use raftwright_store::{Command, Keys, Range, Store};
-use tokio::task::yield_now;
+use raftwright_protocol::Consistency;
+use raftwright_store::{Command, Keys, Record, Store};
 use tokio::time::timeout;
 
 use crate::messages::alarm_request::AlarmAction;
@@ -22,7 +20,6 @@ use crate::messages::{
     HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse,
     StatusRequest, StatusResponse,
 };
-use crate::services::kv::read_range;
 use crate::services::{Etcd, REQUEST_TIMEOUT};
 use crate::status::{Code, Status, precondition};
 
@@ -39,7 +36,8 @@ impl Etcd {
             self.check_administrator(self.node.user())?;
         }
         let read = |store: &Store| (store.revision(), store.alarms().collect::<BTreeSet<_>>());
-        let (revision, mut members) = self.node.read(Consistency::Linearizable, read).await?;
+        let (revision, mut members) =
+            self.node.read_if(Consistency::Linearizable, read, |_, _| true).await?;
         let member = request.member_id;
         members.extend(self.members_out_of_space(REQUEST_TIMEOUT).await?);
         match (request.action(), request.alarm()) {
@@ -68,14 +66,14 @@ impl Etcd {
     /// Returns the members with an alarm. If no leader answers, these are only the ones that clients have set.
     pub(crate) async fn known_alarms(&self) -> Result<BTreeSet<u64>, Status> {
         let mut members = BTreeSet::new();
-        if *self.has_leader.borrow() {
+        if self.is_serving() {
             // A client may have set or cleared an alarm through another member just now.
-            let node = self.node.with_timeout(LEADER_TIMEOUT);
+            let node = self.own.with_timeout(LEADER_TIMEOUT);
             let (_caught_up, full) =
                 tokio::join!(node.ready(), self.members_out_of_space(LEADER_TIMEOUT));
             members.extend(full.unwrap_or_default());
         }
-        self.node.read(Consistency::Local, |store| members.extend(store.alarms())).await?;
+        self.own.read(Consistency::Local, |store| members.extend(store.alarms())).await?;
         Ok(members)
     }
 
@@ -87,12 +85,12 @@ impl Etcd {
     /// Asks the leader because of which members it refuses writes.
     async fn members_out_of_space(&self, time_limit: Duration) -> Result<Vec<u64>, Status> {
         // `/health` needs no login.
-        let view = self.node.as_user(UserId::ROOT).with_timeout(time_limit).members().await?;
+        let view = self.own.with_timeout(time_limit).members().await?;
         Ok(view.out_of_space.iter().map(|id| id.0).collect())
     }
 
     async fn revision(&self) -> Result<u64, Status> {
-        Ok(self.node.read(Consistency::Local, Store::revision).await?)
+        Ok(self.own.read(Consistency::Local, Store::revision).await?)
     }
 
     pub(crate) async fn status(&self, _: StatusRequest) -> Result<StatusResponse, Status> {
@@ -147,31 +145,20 @@ impl Etcd {
     /// Returns the hash of all keys at a revision. Members with the same data have the same hash.
     pub(crate) async fn hash(&self, request: HashKvRequest) -> Result<HashKvResponse, Status> {
         let revision = request.revision.max(0).cast_unsigned();
-        let mut range = Range { revision, ..Range::of(Keys::prefix("")) };
-        self.node.ready().await?;
+        let wanted = if revision == 0 { u64::MAX } else { revision };
+        let mut view = self.view(Consistency::Linearizable, wanted).await?;
         let mut hash = 0;
-        // It is read in pages, so that no read delays commands for long.
-        loop {
-            let read = |store: &_| (read_range(store, &range), compacted_revision(store));
-            let (page, compacted) = self.node.read(Consistency::Local, read).await?;
-            let (newest, found) = page?;
-            for record in &found.records {
-                hash = crc32c::crc32c_append(hash, record.as_bytes());
-            }
-            match range.rest(newest, &found) {
-                Some(rest) => range = rest,
-                None => {
-                    let revision = if range.revision == 0 { newest } else { range.revision };
-                    return Ok(HashKvResponse {
-                        header: self.header(newest).await?,
-                        hash,
-                        // etcd reports -1 before the first compaction.
-                        compact_revision: if compacted == 0 { -1 } else { compacted.cast_signed() },
-                        hash_revision: revision.cast_signed(),
-                    });
-                }
-            }
-            yield_now().await;
-        }
+        let add = |record: &Record| {
+            hash = crc32c::crc32c_append(hash, record.as_bytes());
+            Some(0)
+        };
+        view.scan(&Keys::prefix(""), revision, add).await?;
+        let (newest, compacted) = (view.revision(), view.compacted());
+        Ok(HashKvResponse {
+            header: self.header(newest).await?,
+            hash,
+            compact_revision: if compacted == 0 { -1 } else { compacted.cast_signed() },
+            hash_revision: wanted.min(newest).cast_signed(),
+        })
     }
 }

@@ -12,6 +12,7 @@ use prost::Message;
 use raftwright_protocol::Consistency;
 use raftwright_store::{MapView, Record, Store};
 use sha2::{Digest, Sha256};
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
@@ -20,10 +21,14 @@ use crate::services::Etcd;
 use crate::services::kv::key_value;
 use crate::services::maintenance::ETCD_VERSION;
 use crate::services::maintenance::bolt::{Bucket, Layout};
-use crate::status::Status;
+use crate::status::{Code, Status};
+use crate::transport::long_responses::STALL_MAX;
 
 /// Maximum bytes of the file in a response.
 const BLOB_BYTES: usize = 64 * 1024;
+
+/// Number of snapshots that are sent at the same time. Each takes a thread, and keeps an old state in memory.
+pub(crate) const SNAPSHOTS_MAX: usize = 2;
 
 /// Responses of a stream; an error ends it.
 type Responses = mpsc::Sender<Result<SnapshotResponse, Status>>;
@@ -39,6 +44,10 @@ struct StoredLease {
 
 /// Sends a snapshot, which has all writes that were acknowledged before.
 pub(crate) async fn serve(etcd: Arc<Etcd>, responses: Responses) {
+    let place = tokio::select! {
+        place = Arc::clone(&etcd.snapshots).acquire_owned() => place,
+        () = responses.closed() => return,
+    };
     let view = etcd.node.read(Consistency::Linearizable, Store::map_view).await;
     // The user may have lost the rights since the request began.
     if let Err(status) = etcd.check_administrator(etcd.node.user()) {
@@ -46,7 +55,15 @@ pub(crate) async fn serve(etcd: Arc<Etcd>, responses: Responses) {
     }
     match view {
         // The client may have gone; then the rest is not sent.
-        Ok(view) => _ = spawn_blocking(move || send(&view, responses)).await,
+        Ok(view) => {
+            let blobs = responses.clone();
+            let sent = spawn_blocking(move || send(&view, blobs)).await;
+            drop(place);
+            if !matches!(sent, Ok(Ok(()))) {
+                let text = "the snapshot is incomplete, because it was not read for a minute; take another";
+                _ = responses.send(Err(Status::refusal(Code::Unavailable, text))).await;
+            }
+        }
         Err(error) => _ = responses.send(Err(error.into())).await,
     }
 }
@@ -102,7 +119,8 @@ impl Blobs {
     fn send(&self, blob: &[u8]) -> io::Result<()> {
         let (remaining_bytes, blob) = (self.remaining_bytes, Bytes::copy_from_slice(blob));
         let response = SnapshotResponse { remaining_bytes, blob, version: ETCD_VERSION.into() };
-        self.responses.blocking_send(Ok(response)).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        let sent = Handle::current().block_on(self.responses.send_timeout(Ok(response), STALL_MAX));
+        sent.map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
 

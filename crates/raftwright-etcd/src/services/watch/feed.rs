@@ -6,34 +6,21 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Bound::{Excluded, Unbounded};
-use std::ptr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use prost::Message;
-use raftwright_store::watcher::{EventBatch, EventFormat, RecentChanges, Selection};
-use raftwright_store::{KeyChange, Keys, Record};
+use raftwright_store::watcher::{EventBatch, RecentChanges, Selection};
+use raftwright_store::{KeyChange, Keys};
 use tokio::sync::Notify;
-
-use crate::messages::event::EventType;
-use crate::messages::{Event, KeyValue, WatchResponse};
-use crate::services::kv::key_value;
 
 /// Bytes of events that are sent at once, if no single revision has more. Tests reach the small limit.
 pub(crate) const EVENT_BYTES: usize = if cfg!(test) { 1024 } else { 64 * 1024 };
 
-/// Maximum memory for the recent changes in bytes.
-const RECENT_BYTES_MAX: usize = if cfg!(test) { 16 * 1024 } else { 32 * 1024 * 1024 };
+/// Maximum bytes of the recent changes. The store's history nearly always has their records, too.
+const RECENT_BYTES_MAX: usize = if cfg!(test) { 16 * 1024 } else { 16 * 1024 * 1024 };
 
-/// Format of the events in responses.
-pub(crate) const EVENTS: EventFormat =
-    EventFormat { encode: encode_event, batch_bytes: EVENT_BYTES };
-
-/// Maximum memory for all watchers in bytes.
-const WATCHER_BYTES_MAX: usize = 256 * 1024 * 1024;
-
-/// Maximum number of streams with watchers. A client that reads slowly may leave [`EVENT_BYTES`] in each.
-const STREAMS_MAX: usize = 20_000;
+/// Number of ranges whose check takes as long as a marked watcher.
+const RANGES_PER_WATCHER: usize = 100;
 
 /// Watchers of the same keys, by the number of their stream and their id.
 type Watchers = BTreeMap<(u64, i64), Arc<Marks>>;
@@ -42,10 +29,9 @@ type Watchers = BTreeMap<(u64, i64), Arc<Marks>>;
 #[derive(Debug)]
 pub(crate) struct Feed {
     recent: RecentChanges,
-    streams: usize,
     /// Number of the last stream.
     last_stream: u64,
-    watcher_bytes: usize,
+    watchers: usize,
     /// Watchers of single keys.
     single: HashMap<Bytes, Watchers>,
     /// Watchers of ranges, by the first key and the end, if there is one.
@@ -61,7 +47,7 @@ pub(crate) struct Marks {
 
 /// Returns the memory that a watcher of these keys takes.
 pub(crate) fn watcher_bytes(keys: &Keys) -> usize {
-    512 + match keys {
+    1024 + match keys {
         Keys::One(key) | Keys::From(key) => key.len(),
         Keys::Between(from, end) => from.len() + end.len(),
     }
@@ -103,32 +89,31 @@ impl Marks {
     }
 }
 
-impl Default for Feed {
-    fn default() -> Self {
+impl Feed {
+    /// Creates the feed of a server with this budget for its clients, in bytes.
+    pub(crate) fn new(budget: usize) -> Self {
+        let recent = RecentChanges::new(RECENT_BYTES_MAX.min(budget / 16));
         Self {
-            recent: RecentChanges::new(EVENTS, RECENT_BYTES_MAX),
-            streams: 0,
+            recent,
             last_stream: 0,
-            watcher_bytes: 0,
+            watchers: 0,
             single: HashMap::new(),
             ranges: BTreeMap::new(),
         }
     }
-}
 
-impl Feed {
     /// Returns the revision up to which all changes were read; 0 before the first read.
     pub(crate) const fn through(&self) -> u64 {
         self.recent.through()
     }
 
-    pub(crate) fn has_watchers(&self) -> bool {
-        !self.single.is_empty() || !self.ranges.is_empty()
+    pub(crate) const fn has_watchers(&self) -> bool {
+        self.watchers > 0
     }
 
     /// Returns the number of watchers.
-    pub(crate) fn watchers(&self) -> usize {
-        self.single.values().chain(self.ranges.values()).map(BTreeMap::len).sum()
+    pub(crate) const fn watchers(&self) -> usize {
+        self.watchers
     }
 
     fn watchers_mut(&mut self, keys: &Keys) -> &mut Watchers {
@@ -141,33 +126,20 @@ impl Feed {
         }
     }
 
-    /// Returns a number for a new stream, unless there are too many.
-    pub(crate) fn add_stream(&mut self) -> Option<u64> {
-        if self.streams == STREAMS_MAX {
-            return None;
-        }
-        self.streams += 1;
+    /// Returns a number for a new stream.
+    pub(crate) const fn number_stream(&mut self) -> u64 {
         self.last_stream += 1;
-        Some(self.last_stream)
+        self.last_stream
     }
 
-    pub(crate) const fn remove_stream(&mut self) {
-        self.streams -= 1;
-    }
-
-    /// Adds a watcher. From now on it is marked when its keys change. Returns `false` if there are too many.
-    pub(crate) fn add(&mut self, keys: &Keys, watcher: (u64, i64), marks: &Arc<Marks>) -> bool {
-        let bytes = self.watcher_bytes + watcher_bytes(keys);
-        if bytes > WATCHER_BYTES_MAX {
-            return false;
-        }
-        self.watcher_bytes = bytes;
+    /// Adds a watcher. From now on it is marked when its keys change.
+    pub(crate) fn add(&mut self, keys: &Keys, watcher: (u64, i64), marks: &Arc<Marks>) {
+        self.watchers += 1;
         self.watchers_mut(keys).insert(watcher, Arc::clone(marks));
-        true
     }
 
     pub(crate) fn remove(&mut self, keys: &Keys, watcher: (u64, i64)) {
-        self.watcher_bytes -= watcher_bytes(keys);
+        self.watchers -= 1;
         let watchers = self.watchers_mut(keys);
         watchers.remove(&watcher);
         if watchers.is_empty() {
@@ -182,19 +154,28 @@ impl Feed {
     }
 
     /// Adds the next changes, which are complete up to a revision, and marks their watchers. Returns the
-    /// number of marked watchers.
+    /// work for that, as a number of watchers.
     pub(crate) fn push(&mut self, changes: Vec<KeyChange>, through: u64) -> usize {
-        // Watchers of the same keys are marked once, for their first change.
-        let (mut marked_groups, mut marked) = (HashSet::new(), 0);
-        for change in &changes {
-            let (key, after) = (change.record.key(), change.record.mod_revision() - 1);
-            let ranges = self.ranges.iter().take_while(|((from, _), _)| **from <= *key);
-            let ranges = ranges.filter(|((_, end), _)| end.as_ref().is_none_or(|end| *key < **end));
-            for watchers in self.single.get(key).into_iter().chain(ranges.map(|(_, all)| all)) {
-                if marked_groups.insert(ptr::from_ref(watchers)) {
-                    watchers.iter().for_each(|((_, id), marks)| marks.mark(*id, after));
-                    marked += watchers.len();
-                }
+        let mut marked = self.ranges.len() / RANGES_PER_WATCHER;
+        let mut mark = |watchers: &Watchers, after| {
+            watchers.iter().for_each(|((_, id), marks)| marks.mark(*id, after));
+            marked += watchers.len();
+        };
+        // Watchers of the same key are marked once, for its first change.
+        let mut seen = HashSet::new();
+        for KeyChange { record, .. } in &changes {
+            if let Some(watchers) = self.single.get(record.key())
+                && seen.insert(record.key())
+            {
+                mark(watchers, record.mod_revision() - 1);
+            }
+        }
+        let mut keys: Vec<&[u8]> = changes.iter().map(|change| change.record.key()).collect();
+        keys.sort_unstable();
+        for ((from, end), watchers) in &self.ranges {
+            let Some(key) = keys.get(keys.partition_point(|key| **key < **from)) else { break };
+            if end.as_ref().is_none_or(|end| **key < **end) {
+                mark(watchers, self.recent.through());
             }
         }
         self.recent.push(changes, through);
@@ -212,21 +193,6 @@ impl Feed {
 
     /// Returns the first batch of events after a revision, or `None` if the recent changes begin later.
     pub(crate) fn read(&self, selection: &Selection, after: u64) -> Option<EventBatch> {
-        self.recent.read(selection, after)
+        self.recent.read(selection, after, EVENT_BYTES)
     }
-}
-
-/// Encodes an event as a response without any other field. Encoded messages can be joined: the result has the
-/// events of all of them.
-fn encode_event(record: &Record, previous: Option<&Record>) -> Bytes {
-    let (kind, kv) = if record.is_deleted() {
-        let key = Bytes::copy_from_slice(record.key());
-        let mod_revision = record.mod_revision().cast_signed();
-        (EventType::Delete, KeyValue { key, mod_revision, ..Default::default() })
-    } else {
-        (EventType::Put, key_value(record))
-    };
-    let prev_kv = previous.map(key_value);
-    let events = vec![Event { r#type: kind.into(), kv: Some(kv), prev_kv }];
-    WatchResponse { events, ..Default::default() }.encode_to_vec().into()
 }

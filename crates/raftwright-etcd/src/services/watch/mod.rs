@@ -9,28 +9,37 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
-use prost::Message;
+use raftwright::budget::Charge;
 use raftwright::users::Access;
 use raftwright_protocol::Consistency;
-use raftwright_store::watcher::{Cursor, Selection, allows_progress, compacted_revision};
-use raftwright_store::{Keys, Refusal, Store};
+use raftwright_store::watcher::{
+    Cursor, EventBatch, Selection, allows_progress, compacted_revision,
+};
+use raftwright_store::{KeyChange, Keys, Refusal, Store};
 use tokio::time::{Interval, interval, timeout};
 
 use crate::log_refusal;
+use crate::message::Message;
 use crate::messages::watch_create_request::FilterType;
 use crate::messages::watch_request::RequestUnion;
 use crate::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::services::Etcd;
-use crate::services::watch::feed::{EVENT_BYTES, EVENTS, Marks, watcher_bytes};
+use crate::services::watch::feed::{EVENT_BYTES, Marks, watcher_bytes};
 use crate::status::Status;
 
 /// Maximum bytes of events in a response to a client that accepts fragments. Tests reach the small limit.
 const FRAGMENT_BYTES: usize = if cfg!(test) { 1024 } else { 1024 * 1024 };
 
-/// Maximum memory for the watchers of one stream in bytes.
-const STREAM_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// Work for a response, for an event in it, and for a revision that is searched for events. The bytes of events do
+/// not count: their writers have taken turns.
+const RESPONSE_WORK: usize = 512;
+const EVENT_WORK: usize = 128;
+const REVISION_WORK: usize = 32;
+
+/// Work of a stream after which it lets other calls run.
+const SLICE_WORK: usize = 64 * 1024;
 
 /// Maximum time until this member knows a leader and has applied what was committed before its start.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,13 +52,6 @@ const NO_WATCHER: i64 = -1;
 
 /// Reason for the end of a watch whose user may not read the keys, or not any more.
 const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
-
-/// Encoded response to a client. The events follow the other fields, and are shared by all watchers.
-#[derive(Debug)]
-pub(crate) struct Response {
-    fields: Bytes,
-    events: Vec<Bytes>,
-}
 
 #[derive(Debug)]
 struct Watcher {
@@ -65,10 +67,13 @@ struct Watcher {
 struct WatchStream {
     etcd: Arc<Etcd>,
     requests: Pin<Box<dyn Stream<Item = Result<WatchRequest, Status>> + Send>>,
-    /// Number of the stream, once the feed knows it.
-    number: Option<u64>,
+    /// Number of the stream in the feed.
+    number: u64,
     watchers: BTreeMap<i64, Watcher>,
-    watcher_bytes: usize,
+    /// Memory of the watchers.
+    charge: Charge,
+    /// Work that was not spent yet.
+    work: usize,
     next_id: i64,
     marks: Arc<Marks>,
     /// Watcher that was the last one to get changes.
@@ -78,14 +83,14 @@ struct WatchStream {
     /// The client asked for the revision up to which all watchers have all changes.
     wants_progress: bool,
     progress: Interval,
-    responses: Vec<Response>,
+    responses: Vec<Message>,
 }
 
 /// Returns the responses to the requests of one client, until it ends the stream. An error is the last item.
 pub(crate) fn serve(
     etcd: Arc<Etcd>,
     requests: impl Stream<Item = Result<WatchRequest, Status>> + Send + 'static,
-) -> impl Stream<Item = Result<Vec<Response>, Status>> + Send {
+) -> impl Stream<Item = Result<Vec<Message>, Status>> + Send {
     stream::unfold(Some(WatchStream::new(etcd, requests)), async |stream| {
         let mut stream = stream?;
         match stream.next().await {
@@ -95,23 +100,6 @@ pub(crate) fn serve(
     })
 }
 
-impl Response {
-    pub(crate) fn len(&self) -> usize {
-        self.fields.len() + self.events.iter().map(Bytes::len).sum::<usize>()
-    }
-
-    /// Returns the parts of the encoded response.
-    pub(crate) fn into_parts(self) -> impl Iterator<Item = Bytes> {
-        [self.fields].into_iter().chain(self.events)
-    }
-
-    pub(crate) fn into_bytes(self) -> Bytes {
-        let mut bytes = Vec::with_capacity(self.len());
-        self.into_parts().for_each(|part| bytes.put(part));
-        bytes.into()
-    }
-}
-
 impl WatchStream {
     fn new(
         etcd: Arc<Etcd>,
@@ -119,13 +107,15 @@ impl WatchStream {
     ) -> Self {
         let mut progress = interval(PROGRESS_INTERVAL);
         progress.reset();
+        let number = etcd.feed().number_stream();
         Self {
+            charge: etcd.caller.account.empty_charge(),
             etcd,
             // A client that has no more requests still wants its events.
             requests: Box::pin(requests.chain(stream::pending())),
-            number: None,
+            number,
             watchers: BTreeMap::new(),
-            watcher_bytes: 0,
+            work: 0,
             next_id: 0,
             marks: Arc::default(),
             last_served: NO_WATCHER,
@@ -137,9 +127,15 @@ impl WatchStream {
     }
 
     /// Waits for the next responses.
-    async fn next(&mut self) -> Result<Vec<Response>, Status> {
+    async fn next(&mut self) -> Result<Vec<Message>, Status> {
         let marks = Arc::clone(&self.marks);
         while self.responses.is_empty() {
+            if self.work >= SLICE_WORK {
+                self.etcd.spend(mem::take(&mut self.work)).await;
+            }
+            if self.wants_progress {
+                self.work += self.watchers.len() * REVISION_WORK;
+            }
             let wanted = if self.wants_progress { self.newest_known() } else { 0 };
             tokio::select! {
                 biased;
@@ -156,12 +152,15 @@ impl WatchStream {
         &mut self,
         revision: u64,
         response: WatchResponse,
-        events: Vec<Bytes>,
+        events: Vec<KeyChange>,
     ) -> Result<(), Status> {
         let header = self.etcd.header(revision).await?;
-        let fields = WatchResponse { header, ..response }.encode_to_vec().into();
         self.newest = self.newest.max(revision);
-        self.responses.push(Response { fields, events });
+        self.work += RESPONSE_WORK + events.len() * EVENT_WORK;
+        let shared_at = events.first().map(|event| event.record.mod_revision() - 1);
+        let mut message = Message::of(&WatchResponse { header, ..response }).with_events(events);
+        message.shared_at = shared_at;
+        self.responses.push(message);
         Ok(())
     }
 
@@ -195,9 +194,7 @@ impl WatchStream {
         let started = timeout(START_TIMEOUT, self.etcd.reach(1)).await;
         started.map_err(|_| Status::starting())?;
         self.etcd.apply_own_writes().await?;
-        let read =
-            |store: &Store| (store.revision(), store.oldest_revision(), compacted_revision(store));
-        let (revision, oldest, compacted) = self.etcd.node.read(Consistency::Local, read).await?;
+        let [revision, oldest, compacted] = self.etcd.revisions(Consistency::Local).await?;
         // Then the first response has all past changes, as in etcd.
         self.etcd.reach(revision).await;
         let cursor = Cursor::new(request.start_revision.max(0).cast_unsigned(), revision);
@@ -249,19 +246,11 @@ impl WatchStream {
             log_refusal("a watch", status.reason().unwrap_or_default());
             return Err(DENIED);
         }
-        let bytes = self.watcher_bytes + watcher_bytes(&selection.keys);
-        let mut feed = self.etcd.feed();
-        self.number = self.number.or_else(|| feed.add_stream());
-        let has_room = bytes <= STREAM_BYTES_MAX
-            && self
-                .number
-                .is_some_and(|number| feed.add(&selection.keys, (number, watch_id), &self.marks));
-        drop(feed);
-        if !has_room {
-            log_refusal("a watch", "there are too many watchers; watch prefixes instead of keys");
+        if let Err(error) = self.charge.grow(watcher_bytes(&selection.keys)) {
+            log_refusal("a watch", &format!("{error}; watch prefixes instead of keys"));
             return Err("etcdserver: too many requests");
         }
-        self.watcher_bytes = bytes;
+        self.etcd.feed().add(&selection.keys, (self.number, watch_id), &self.marks);
         let (has_progress, accepts_fragments) = (request.progress_notify, request.fragment);
         let watcher = Watcher { selection, cursor, has_progress, accepts_fragments, is_idle: true };
         self.watchers.insert(watch_id, watcher);
@@ -271,10 +260,8 @@ impl WatchStream {
     /// Removes a watcher. Returns `false` if it is unknown.
     fn remove(&mut self, watch_id: i64) -> bool {
         let Some(Watcher { selection, .. }) = self.watchers.remove(&watch_id) else { return false };
-        self.watcher_bytes -= watcher_bytes(&selection.keys);
-        if let Some(number) = self.number {
-            self.etcd.feed().remove(&selection.keys, (number, watch_id));
-        }
+        self.charge.set(self.charge.bytes() - watcher_bytes(&selection.keys));
+        self.etcd.feed().remove(&selection.keys, (self.number, watch_id));
         true
     }
 
@@ -298,8 +285,10 @@ impl WatchStream {
 
     /// Sends changes to the marked watchers by turns, until there are enough for the client to read.
     async fn send_changes(&mut self) -> Result<(), Status> {
+        self.etcd.wait_for_room(2 * EVENT_BYTES).await;
         let mut bytes = 0;
         while bytes < EVENT_BYTES
+            && self.work < 2 * SLICE_WORK
             && let Some((watch_id, mark)) = self.marks.take_next(self.last_served)
         {
             self.last_served = watch_id;
@@ -329,6 +318,7 @@ impl WatchStream {
             return self.cancel_denied(watch_id).await.map(|()| 0);
         }
         watcher.cursor.advance(through);
+        self.work += RESPONSE_WORK + through.saturating_sub(after) as usize * REVISION_WORK;
         if through < self.etcd.feed().through() {
             self.marks.mark(watch_id, through);
         }
@@ -337,7 +327,7 @@ impl WatchStream {
         }
         watcher.is_idle = false;
         let accepts_fragments = watcher.accepts_fragments;
-        let bytes = events.iter().map(Bytes::len).sum();
+        let bytes = events.iter().map(KeyChange::bytes).sum();
         let mut parts = split(events, accepts_fragments).into_iter().peekable();
         while let Some(events) = parts.next() {
             let fragment = parts.peek().is_some();
@@ -389,12 +379,9 @@ impl WatchStream {
 
 impl Drop for WatchStream {
     fn drop(&mut self) {
-        if let Some(number) = self.number {
-            let mut feed = self.etcd.feed();
-            for (id, watcher) in &self.watchers {
-                feed.remove(&watcher.selection.keys, (number, *id));
-            }
-            feed.remove_stream();
+        let mut feed = self.etcd.feed();
+        for (id, watcher) in &self.watchers {
+            feed.remove(&watcher.selection.keys, (self.number, *id));
         }
     }
 }
@@ -423,25 +410,31 @@ async fn read_store(
     etcd: &Etcd,
     selection: &Selection,
     after: u64,
-) -> Result<Result<(Vec<Bytes>, u64), u64>, Status> {
-    let read = |store: &Store| (store.changes(&selection.keys, after), compacted_revision(store));
-    let (changes, compacted) = etcd.node.read(Consistency::Local, read).await?;
+) -> Result<Result<EventBatch, u64>, Status> {
+    let read = |store: &Store| {
+        (store.changes(&selection.keys, after, EVENT_BYTES as u64), compacted_revision(store))
+    };
+    // The caller checks the permission, as for events from the feed.
+    let (changes, compacted) = etcd.node.read_if(Consistency::Local, read, |_, _| true).await?;
     match changes {
-        Ok((changes, through)) => Ok(Ok(selection.events(changes, through, EVENTS))),
+        Ok((changes, through)) => Ok(Ok(selection.events(&changes, through, EVENT_BYTES))),
         Err(Refusal::Compacted { .. }) => Ok(Err(compacted)),
         Err(refusal) => Err(refusal.into()),
     }
 }
 
 /// Splits the events of a large response, if the client accepts that.
-fn split(events: Vec<Bytes>, accepts_fragments: bool) -> Vec<Vec<Bytes>> {
+fn split(events: Vec<KeyChange>, accepts_fragments: bool) -> Vec<Vec<KeyChange>> {
+    if !accepts_fragments {
+        return vec![events];
+    }
     let (mut parts, mut part, mut bytes) = (Vec::new(), Vec::new(), 0);
     for event in events {
-        if accepts_fragments && !part.is_empty() && bytes + event.len() > FRAGMENT_BYTES {
+        if !part.is_empty() && bytes + event.bytes() > FRAGMENT_BYTES {
             parts.push(mem::take(&mut part));
             bytes = 0;
         }
-        bytes += event.len();
+        bytes += event.bytes();
         part.push(event);
     }
     parts.push(part);

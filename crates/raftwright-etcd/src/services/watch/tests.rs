@@ -5,6 +5,7 @@ use std::net::TcpListener;
 
 use futures_util::future::join_all;
 use futures_util::stream::BoxStream;
+use prost::Message as _;
 use raftwright::Address;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
@@ -13,7 +14,7 @@ use super::*;
 use crate::messages::event::EventType;
 use crate::messages::request_op::Request;
 use crate::messages::{
-    CompactionRequest, DeleteRangeRequest, Event, PutRequest, RequestOp, TxnRequest,
+    CompactionRequest, DeleteRangeRequest, Event, PutRequest, RequestOp, TxnRequest, TxnResponse,
     WatchCancelRequest, WatchProgressRequest,
 };
 
@@ -23,8 +24,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// A client of a stream of watchers.
 struct Client {
     requests: mpsc::UnboundedSender<Result<WatchRequest, Status>>,
-    responses: BoxStream<'static, Result<Vec<Response>, Status>>,
-    ready: std::vec::IntoIter<Response>,
+    responses: BoxStream<'static, Result<Vec<Message>, Status>>,
+    ready: std::vec::IntoIter<Message>,
 }
 
 impl Client {
@@ -132,7 +133,8 @@ async fn change(etcd: &Etcd, number: u64) -> i64 {
         operations.push(RequestOp { request: Some(request) });
     }
     let txn = TxnRequest { success: operations, ..Default::default() };
-    let response = etcd.txn(txn).await.expect("it is done");
+    let response = etcd.txn(txn).await.expect("it is done").into_bytes();
+    let response = TxnResponse::decode(response).expect("a response");
     response.header.expect("a header").revision
 }
 
@@ -266,7 +268,7 @@ async fn an_idle_watcher_gets_progress_after_the_first_interval() {
     stream.send_changes().await.expect("there are none");
     stream.responses.clear();
     stream.notify_idle().await.expect("it is sent");
-    let decode = |response: Response| WatchResponse::decode(response.into_bytes());
+    let decode = |response: Message| WatchResponse::decode(response.into_bytes());
     let responses = stream.responses.drain(..).flat_map(decode);
     let progress = responses.map(|response| (response.watch_id, revision(&response)));
     assert_eq!(progress.collect::<Vec<_>>(), [(1, 1)]);

@@ -325,6 +325,11 @@ impl Member {
         self.space.request_check(&mut self.actions);
     }
 
+    /// Starts to hand leadership over, if this member leads.
+    pub fn hand_over(&mut self, now: Time) {
+        self.replica.give_up_leadership(now);
+    }
+
     /// Starts to stop the member. It first hands leadership over and sends outstanding answers, for
     /// at most one election timeout.
     pub fn stop(&mut self, now: Time) {

@@ -34,8 +34,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "reads",
         edits: &[Edit {
             file: READ,
-            find: "self.history.first_after(revision);",
-            replace: "self.history.first_after(revision + u64::from(MUTATED));",
+            find: "history.first_after(revision);",
+            replace: "history.first_after(revision + u64::from(MUTATED));",
         }],
     },
     Mutant {
@@ -68,8 +68,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "watches",
         edits: &[Edit {
             file: READ,
-            find: "for change in self.history.of(keys, after) {",
-            replace: "for change in self.history.of(keys, after) {
+            find: "for change in self.history.of(keys, after, until) {",
+            replace: "for change in self.history.of(keys, after, until) {
             if MUTATED && change.record.is_deleted() {
                 continue;
             }",
@@ -106,12 +106,14 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "watch ordered",
         edits: &[Edit {
             file: WATCHER,
-            find: "for change in changes.into_iter().map(Change::from) {",
+            find: "for change in changes {
+            self.bytes",
             replace: "let mut changes = changes;
         if MUTATED {
             changes.sort_by_key(|one| (one.record.mod_revision(), one.record.key().to_vec()));
         }
-        for change in changes.into_iter().map(Change::from) {",
+        for change in changes {
+            self.bytes",
         }],
     },
     Mutant {
@@ -192,14 +194,14 @@ pub(super) const ALL: &[Mutant] = &[
         }],
     },
     Mutant {
-        name: "one-encoding-for-all",
-        what: "watchers with and without the previous value share one encoded event",
+        name: "no-previous-value",
+        what: "a watcher that asks for previous values gets none",
         escaped: "invented for this project",
         caught_by: "watch prev_kv",
         edits: &[Edit {
             file: WATCHER,
-            find: "if previous.is_some() {",
-            replace: "if previous.is_some() && !MUTATED {",
+            find: "|_| self.has_previous",
+            replace: "|_| self.has_previous && !MUTATED",
         }],
     },
     Mutant {

@@ -1,0 +1,109 @@
+//! What the calls of one connection may hold and do.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftwright::Node;
+use raftwright::budget::{Account, Charge};
+use raftwright_store::Store;
+use tokio::sync::{Mutex, Semaphore};
+use tokio::time::{Instant, sleep};
+
+use crate::message::Message;
+use crate::services::Etcd;
+use crate::status::Status;
+
+/// Work for which a connection takes a turn. Work is counted as the bytes whose copy takes as long.
+const TURN_BYTES: usize = 256 * 1024;
+
+/// Time after which less work than that is forgotten.
+const WORK_WINDOW: Duration = Duration::from_millis(100);
+
+/// Work of a call below which the call itself is enough of a turn.
+const METERED_BYTES_MIN: usize = 32 * 1024;
+
+/// Maximum number of requests of one connection for renewals of leases that are in progress.
+pub(crate) const RENEWALS_MAX: usize = 64;
+
+/// Memory that a response takes until it is written, besides its bytes.
+const RESPONSE_BYTES: usize = 1024;
+
+/// Interval at which a connection that is over its share looks for room again. A signal at each release would wake
+/// all such connections for each call of the others.
+const ROOM_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The state of one connection.
+#[derive(Debug)]
+pub(crate) struct Caller {
+    pub(crate) account: Arc<Account>,
+    work: Meter,
+    /// Renewals do not wait for the other work of their connection.
+    pub(crate) renewal_work: Meter,
+    pub(crate) renewals: Semaphore,
+}
+
+/// Counts work, and takes a turn when it adds up.
+#[derive(Debug)]
+pub(crate) struct Meter(Mutex<(Instant, usize)>);
+
+impl Caller {
+    pub(crate) fn new(account: Arc<Account>) -> Self {
+        let meter = || Meter(Mutex::new((Instant::now(), 0)));
+        let renewals = Semaphore::new(RENEWALS_MAX);
+        Self { account, work: meter(), renewal_work: meter(), renewals }
+    }
+}
+
+impl Meter {
+    pub(crate) async fn spend(&self, node: &Node<Store>, bytes: usize) {
+        // Other calls of the connection wait here during the turn.
+        let (since, spent) = &mut *self.0.lock().await;
+        if since.elapsed() > WORK_WINDOW {
+            (*since, *spent) = (Instant::now(), 0);
+        }
+        *spent = spent.saturating_add(bytes);
+        while *spent >= TURN_BYTES {
+            *spent -= TURN_BYTES;
+            // A server that gives no turns has no other clients to protect.
+            if node.take_turn(TURN_BYTES).await.is_err() {
+                *spent = 0;
+            }
+        }
+    }
+}
+
+impl Etcd {
+    /// Waits until this connection may do work that takes as long as a copy of these bytes. Other calls of the thread
+    /// run meanwhile, so long work must be done in slices.
+    pub(crate) async fn spend(&self, bytes: usize) {
+        if bytes >= METERED_BYTES_MIN {
+            Box::pin(self.caller.work.spend(&self.node, bytes)).await;
+        }
+    }
+
+    /// Charges memory to this connection.
+    pub(crate) fn charge(&self, bytes: usize) -> Result<Charge, Status> {
+        Ok(self.caller.account.charge(bytes)?)
+    }
+
+    /// Charges the memory for a response. That of a write is never refused; the connection's next calls are.
+    pub(crate) fn charge_response(
+        &self,
+        message: &Message,
+        bytes: usize,
+    ) -> Result<Charge, Status> {
+        if message.is_read {
+            return self.charge(RESPONSE_BYTES + bytes);
+        }
+        let mut charge = self.caller.account.empty_charge();
+        charge.set(RESPONSE_BYTES + bytes);
+        Ok(charge)
+    }
+
+    /// Waits until this connection may hold some more bytes.
+    pub(crate) async fn wait_for_room(&self, bytes: usize) {
+        while self.caller.account.charge(bytes).is_err() {
+            sleep(ROOM_INTERVAL).await;
+        }
+    }
+}

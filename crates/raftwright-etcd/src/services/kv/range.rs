@@ -1,0 +1,184 @@
+//! Ranges: finding, selecting and sorting their records.
+
+use std::cmp::Ordering;
+
+use raftwright_protocol::Consistency;
+use raftwright_store::{Found, Keys, Only, Range, Record};
+use tokio::task::spawn_blocking;
+
+use crate::message::{Message, Records};
+use crate::messages::range_request::{SortOrder, SortTarget};
+use crate::messages::{RangeRequest, RangeResponse, ResponseHeader};
+use crate::services::Etcd;
+use crate::services::kv::keys_of;
+use crate::services::view::View;
+use crate::status::{Code, Status};
+
+/// Number of the field `kvs` of a `RangeResponse`.
+const KVS: u32 = 2;
+
+/// Memory for a record that was found: its pointer, in a list that grows by doubling.
+const FOUND_BYTES: usize = 2 * size_of::<Record>();
+
+/// Number of records above which they are sorted on another thread, and the work for each.
+const SORTED_HERE_MAX: usize = 512;
+const SORT_WORK: usize = 512;
+
+/// The answer to a range request.
+#[derive(Debug)]
+pub(crate) struct Selected {
+    pub(crate) records: Records,
+    /// Number of keys in the range, whatever the limit and the filters.
+    count: u64,
+    more: bool,
+}
+
+/// Returns `true` if the records have to be sorted or filtered after they were read.
+fn needs_selection(request: &RangeRequest) -> bool {
+    let filters = [
+        request.min_mod_revision,
+        request.max_mod_revision,
+        request.min_create_revision,
+        request.max_create_revision,
+    ];
+    let is_sorted =
+        request.sort_target() == SortTarget::Key && request.sort_order() != SortOrder::Descend;
+    !is_sorted || filters.iter().any(|revision| *revision != 0)
+}
+
+/// Returns the read that finds the records for a request.
+pub(crate) fn range_of(request: &RangeRequest) -> Result<Range, Status> {
+    let keys = keys_of(&request.key, &request.range_end)?;
+    if !SortOrder::is_valid(request.sort_order) || !SortTarget::is_valid(request.sort_target) {
+        return Err(Status::new(Code::InvalidArgument, "invalid sort option"));
+    }
+    let needs_values = request.sort_target() == SortTarget::Value;
+    let only = match (request.count_only, request.keys_only) {
+        (true, _) => Only::Count,
+        (_, true) if !needs_values => Only::Keys,
+        _ => Only::All,
+    };
+    let limit = if needs_selection(request) { 0 } else { request.limit.max(0).cast_unsigned() };
+    let revision = request.revision.max(0).cast_unsigned();
+    Ok(Range { keys, revision, limit, only })
+}
+
+/// Returns the oldest revision that a request reads; the highest number for the newest.
+pub(crate) const fn oldest_wanted(request: &RangeRequest) -> u64 {
+    if request.revision > 0 { request.revision.cast_unsigned() } else { u64::MAX }
+}
+
+fn compare(target: SortTarget, left: &Record, right: &Record) -> Ordering {
+    let by = |of: fn(&Record) -> u64| of(left).cmp(&of(right));
+    match target {
+        SortTarget::Key => left.key().cmp(right.key()),
+        SortTarget::Version => by(Record::version),
+        SortTarget::Create => by(Record::create_revision),
+        SortTarget::Mod => by(Record::mod_revision),
+        SortTarget::Value => left.value().cmp(right.value()),
+    }
+}
+
+impl Selected {
+    /// Sorts and filters the records that [`range_of`] found.
+    pub(crate) fn of(request: &RangeRequest, found: Found) -> Self {
+        let Found { mut records, count, mut more } = found;
+        if needs_selection(request) {
+            // Only the answer to a transaction can be cut. The first of some records may not be the first of all.
+            if more {
+                records.clear();
+            }
+            let is_between = |revision: u64, min: i64, max: i64| {
+                let revision = revision.cast_signed();
+                (min == 0 || revision >= min) && (max == 0 || revision <= max)
+            };
+            records.retain(|record| {
+                let (modified, created) = (record.mod_revision(), record.create_revision());
+                is_between(modified, request.min_mod_revision, request.max_mod_revision)
+                    && is_between(created, request.min_create_revision, request.max_create_revision)
+            });
+            let target = request.sort_target();
+            // In both directions, equal records stay in the order of their keys.
+            match request.sort_order() {
+                SortOrder::Descend => records.sort_by(|left, right| compare(target, right, left)),
+                _ => records.sort_by(|left, right| compare(target, left, right)),
+            }
+            let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
+            if let Some(limit) = limit.filter(|limit| *limit < records.len()) {
+                records.truncate(limit);
+                more = true;
+            }
+            records.shrink_to_fit();
+        }
+        Self { records: Records::new(records, !request.keys_only), count, more }
+    }
+
+    pub(crate) fn into_message(self, header: Option<ResponseHeader>) -> Message {
+        let (count, more) = (self.count.cast_signed(), self.more);
+        let fields = RangeResponse { header, kvs: Vec::new(), more, count };
+        Message::of(&fields).with_records(KVS, self.records)
+    }
+}
+
+impl Etcd {
+    pub(crate) async fn range(&self, request: RangeRequest) -> Result<Message, Status> {
+        let (revision, selected) = self.find(&request).await?;
+        let mut message = selected.into_message(self.header(revision).await?);
+        (message.shared_at, message.is_read) = (Some(revision), true);
+        Ok(message)
+    }
+
+    /// Returns the newest revision, and the records that a request asks for.
+    pub(crate) async fn find(&self, request: &RangeRequest) -> Result<(u64, Selected), Status> {
+        let consistency =
+            if request.serializable { Consistency::Local } else { Consistency::Linearizable };
+        let range = range_of(request)?;
+        let mut view = self.view(consistency, oldest_wanted(request)).await?;
+        Ok((view.revision(), self.select(&mut view, request, &range).await?))
+    }
+
+    /// Answers a request from a view. `range` is what [`range_of`] returns for it.
+    pub(crate) async fn select(
+        &self,
+        view: &mut View<'_>,
+        request: &RangeRequest,
+        range: &Range,
+    ) -> Result<Selected, Status> {
+        let limit = match range.only {
+            Only::Count => 0,
+            _ if range.limit == 0 => usize::MAX,
+            _ => usize::try_from(range.limit).unwrap_or(usize::MAX),
+        };
+        // Only the tree of the newest revision counts its keys.
+        let is_counted =
+            [0, view.revision()].contains(&range.revision) && !matches!(range.keys, Keys::One(_));
+        let (mut records, mut seen) = (Records::new(Vec::new(), !request.keys_only), 0);
+        let visit = |record: &Record| {
+            seen += 1;
+            if seen > limit {
+                return (!is_counted).then_some(0);
+            }
+            records.push(record);
+            Some(FOUND_BYTES)
+        };
+        view.scan(&range.keys, range.revision, visit).await?;
+        let more = seen > limit && range.only != Only::Count;
+        let count = if is_counted { view.count(&range.keys)? } else { seen } as u64;
+        if !needs_selection(request) {
+            return Ok(Selected { records, count, more });
+        }
+        Box::pin(self.sort(request, Found { records: records.into_list(), count, more })).await
+    }
+
+    async fn sort(&self, request: &RangeRequest, found: Found) -> Result<Selected, Status> {
+        let count = found.records.len();
+        self.spend(count * SORT_WORK).await;
+        if count <= SORTED_HERE_MAX {
+            return Ok(Selected::of(request, found));
+        }
+        // The work goes on if the client leaves.
+        let (request, charge) = (request.clone(), self.charge(count * FOUND_BYTES)?);
+        let sorted = spawn_blocking(move || (Selected::of(&request, found), charge)).await;
+        sorted.map(|(selected, _)| selected).map_err(|error| Status::refusal(Code::Internal, error))
+    }
+}

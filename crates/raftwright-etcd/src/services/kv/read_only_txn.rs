@@ -1,0 +1,103 @@
+//! Transactions that cannot change anything. They are answered from a view, without a log entry.
+
+use raftwright_protocol::Consistency;
+use raftwright_store::{Compare, Record, Test, Txn, permits_txn};
+
+use crate::message::Message;
+use crate::messages::request_op::Request;
+use crate::messages::{RangeRequest, ResponseHeader, TxnRequest};
+use crate::services::Etcd;
+use crate::services::kv::range::{oldest_wanted, range_of};
+use crate::services::kv::txn::{add_response, compare_of, inner_header, request_of, txn_response};
+use crate::services::view::View;
+use crate::status::Status;
+
+fn operations(txn: &TxnRequest) -> impl Iterator<Item = &Request> {
+    txn.success.iter().chain(&txn.failure).filter_map(|operation| operation.request.as_ref())
+}
+
+pub(super) fn is_read_only(txn: &TxnRequest) -> bool {
+    operations(txn).all(|operation| match operation {
+        Request::RequestRange(_) => true,
+        Request::RequestTxn(txn) => is_read_only(txn),
+        Request::RequestPut(_) | Request::RequestDeleteRange(_) => false,
+    })
+}
+
+/// Adds the ranges of both branches, with those of inner transactions.
+fn add_ranges<'a>(txn: &'a TxnRequest, ranges: &mut Vec<&'a RangeRequest>) {
+    for operation in operations(txn) {
+        match operation {
+            Request::RequestRange(range) => ranges.push(range),
+            Request::RequestTxn(txn) => add_ranges(txn, ranges),
+            Request::RequestPut(_) | Request::RequestDeleteRange(_) => {}
+        }
+    }
+}
+
+/// Returns `true` if a condition holds for all its keys. Without any, it is tested for a missing key.
+async fn holds(view: &mut View<'_>, compare: &Compare) -> Result<bool, Status> {
+    let test = match &compare.test {
+        Test::Range { test, .. } => test,
+        test => test,
+    };
+    let mut holds = test.holds(None);
+    let visit = |record: &Record| {
+        holds = test.holds(Some(record));
+        holds.then_some(0)
+    };
+    view.scan(&compare.keys(), 0, visit).await.map(|()| holds)
+}
+
+impl Etcd {
+    /// Answers a request for which [`is_read_only`] holds. `txn` is the same as a transaction of the store.
+    pub(super) async fn read_only_txn(
+        &self,
+        request: &TxnRequest,
+        txn: &Txn,
+    ) -> Result<Message, Status> {
+        txn.check()?;
+        let mut ranges = Vec::new();
+        add_ranges(request, &mut ranges);
+        let consistency = match !ranges.is_empty() && ranges.iter().all(|range| range.serializable)
+        {
+            true => Consistency::Local,
+            false => Consistency::Linearizable,
+        };
+        let oldest = ranges.into_iter().map(oldest_wanted).min().unwrap_or(u64::MAX);
+        let mut view = self.view(consistency, oldest).await?;
+        view.check(|user| permits_txn(user, txn))?;
+        let header = self.header(view.revision()).await?;
+        let mut message = self.run_in_view(&mut view, request, header).await?;
+        (message.shared_at, message.is_read) = (Some(view.revision()), true);
+        Ok(message)
+    }
+
+    async fn run_in_view(
+        &self,
+        view: &mut View<'_>,
+        request: &TxnRequest,
+        header: Option<ResponseHeader>,
+    ) -> Result<Message, Status> {
+        let mut succeeded = true;
+        for compare in &request.compare {
+            succeeded = succeeded && holds(view, &compare_of(compare)?).await?;
+        }
+        let mut message = txn_response(header, succeeded);
+        for operation in if succeeded { &request.success } else { &request.failure } {
+            let operation = request_of(operation)?;
+            let response = match operation {
+                Request::RequestRange(range) => {
+                    let selected = self.select(view, range, &range_of(range)?).await?;
+                    selected.into_message(inner_header(view.revision()))
+                }
+                Request::RequestTxn(txn) => {
+                    Box::pin(self.run_in_view(view, txn, inner_header(0))).await?
+                }
+                Request::RequestPut(_) | Request::RequestDeleteRange(_) => continue,
+            };
+            add_response(&mut message, operation, response);
+        }
+        Ok(message)
+    }
+}

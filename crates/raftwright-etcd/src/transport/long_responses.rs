@@ -1,0 +1,91 @@
+//! Responses that take many chunks. They refer to records of the store, which cost nothing while its history has them.
+//! After that they are charged in full, or they expire. They also expire if their client stops reading.
+
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use futures_util::{Stream, stream};
+use raftwright::budget::Charge;
+use tokio::time::Instant;
+
+use crate::message::{CHUNK_BYTES, Chunk, Message};
+use crate::services::Etcd;
+use crate::status::Status;
+
+/// Time after which a response expires if its client reads nothing.
+pub(crate) const STALL_MAX: Duration = Duration::from_secs(60);
+
+/// Bytes of a response that may be on their way to the socket.
+const UNDER_WAY_BYTES: usize = 3 * CHUNK_BYTES;
+
+/// Memory for a reference to the records of an item, in a list that grows by doubling.
+const ITEM_BYTES: usize = 32;
+
+/// All long responses of a server.
+#[derive(Debug, Default)]
+pub(crate) struct LongResponses(Mutex<Vec<Weak<Mutex<Option<Unsent>>>>>);
+
+#[derive(Debug)]
+struct Unsent {
+    message: Message,
+    charge: Charge,
+    last_read: Instant,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl LongResponses {
+    /// Ends the responses that have expired. `oldest` is the oldest revision in the store's history.
+    pub(crate) fn expire(&self, oldest: u64) {
+        lock(&self.0).retain(|response| {
+            let Some(response) = response.upgrade() else { return false };
+            lock(&response).take_if(|unsent| unsent.has_expired(oldest)).is_none()
+        });
+    }
+}
+
+impl Unsent {
+    fn has_expired(&mut self, oldest: u64) -> bool {
+        let is_compacted = self.message.shared_at.take_if(|revision| *revision < oldest).is_some();
+        self.last_read.elapsed() > STALL_MAX
+            || is_compacted && self.charge.grow(self.message.len()).is_err()
+    }
+}
+
+/// Returns the next chunk of a response, or `None` if that has expired, and `true` if it is the last.
+fn take_chunk(response: &Mutex<Option<Unsent>>) -> (Option<Chunk>, bool) {
+    let mut response = lock(response);
+    let Some(unsent) = &mut *response else { return (None, true) };
+    unsent.last_read = Instant::now();
+    let mut chunk = unsent.message.next_chunk();
+    chunk.charge = response.take_if(|unsent| unsent.message.len() == 0).map(|unsent| unsent.charge);
+    (Some(chunk), response.is_none())
+}
+
+/// Returns the chunks of a response. The connection takes turns for those of a read.
+pub(super) fn chunks(
+    etcd: Arc<Etcd>,
+    message: Message,
+) -> Result<impl Stream<Item = io::Result<Chunk>> + Send, Status> {
+    let held = if message.shared_at.is_some() { UNDER_WAY_BYTES } else { usize::MAX };
+    let bytes = message.len().min(held) + message.items() * ITEM_BYTES;
+    let charge = etcd.charge_response(&message, bytes)?;
+    let (is_long, is_read) = (message.len() > UNDER_WAY_BYTES, message.is_read);
+    let response =
+        Arc::new(Mutex::new(Some(Unsent { message, charge, last_read: Instant::now() })));
+    if is_long {
+        lock(&etcd.long_responses.0).push(Arc::downgrade(&response));
+    }
+    Ok(stream::unfold(Some((etcd, response)), move |state| async move {
+        let (etcd, response) = state?;
+        if is_read || is_long {
+            etcd.spend(CHUNK_BYTES).await;
+        }
+        let (chunk, is_last) = take_chunk(&response);
+        let chunk = chunk.ok_or_else(|| io::ErrorKind::TimedOut.into());
+        Some((chunk, (!is_last).then_some((etcd, response))))
+    }))
+}

@@ -1,0 +1,130 @@
+//! Reading the body of a request. All its bytes are charged to the connection.
+
+use std::io::Read;
+use std::time::Duration;
+
+use axum::body::{Body, BodyDataStream};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use flate2::bufread::GzDecoder;
+use futures_util::{StreamExt, TryStreamExt};
+use http_body_util::{BodyExt, Limited};
+use raftwright::budget::{Charge, OverBudget};
+use tokio::time::timeout;
+
+use crate::services::Etcd;
+use crate::status::{Code, Status};
+
+/// Maximum bytes of a message, as in etcd.
+const MESSAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+/// Bytes before each message: a byte for the compression, and the length.
+const HEAD_BYTES: usize = 5;
+
+/// Copies of a request that exist while it is in progress: as it arrived, and as a command.
+const COPIES: usize = 2;
+
+/// Work for a byte that gzip produces.
+const GZIP_WORK: usize = 4;
+
+/// Maximum time for the rest of a request that is refused. The request for a stream has no end.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Reads the body of a request.
+pub(super) struct BodyReader {
+    body: BodyDataStream,
+    /// Bytes that have arrived, and were not taken yet.
+    rest: Bytes,
+    /// Memory of what was taken last.
+    charge: Charge,
+}
+
+/// Checks the bytes of an encoded request.
+pub(super) fn check_message_size(bytes: usize) -> Result<(), Status> {
+    if bytes <= MESSAGE_BYTES_MAX {
+        return Ok(());
+    }
+    let text = format!("grpc: received message larger than max ({bytes} vs. {MESSAGE_BYTES_MAX})");
+    let status = Status::with_text(Code::ResourceExhausted, text);
+    Err(status.because("a message has at most 2 MiB; send smaller requests"))
+}
+
+/// Reads a short request that is going to be refused. Some HTTP/2 clients fail if the response comes first.
+pub(super) async fn discard(body: Body) {
+    let chunks = Limited::new(body, MESSAGE_BYTES_MAX).into_data_stream();
+    // Whatever arrives, the request is refused.
+    let _request = timeout(REFUSAL_TIMEOUT, chunks.try_for_each(async |_| Ok(()))).await;
+}
+
+impl BodyReader {
+    pub(super) fn new(etcd: &Etcd, body: Body) -> Self {
+        let charge = etcd.caller.account.empty_charge();
+        Self { body: body.into_data_stream(), rest: Bytes::new(), charge }
+    }
+
+    /// Waits until there are bytes to take. Returns `false` at the end of the body.
+    async fn fill(&mut self) -> Result<bool, Status> {
+        while self.rest.is_empty() {
+            // The empty rest would keep the memory of its buffer.
+            self.rest = Bytes::new();
+            let Some(next) = self.body.next().await else { return Ok(false) };
+            self.rest =
+                next.map_err(|error| match error.into_inner().downcast::<OverBudget>() {
+                    Ok(over) => Status::from(*over),
+                    Err(_) => Status::incomplete(),
+                })?;
+        }
+        Ok(true)
+    }
+
+    /// Takes this many bytes, or fewer at the end of the body. They are copied only if they arrive in pieces.
+    pub(super) async fn take(&mut self, count: usize) -> Result<Bytes, Status> {
+        if count == 0 || self.fill().await? && self.rest.len() >= count {
+            self.charge.resize(COPIES * count)?;
+            return Ok(self.rest.split_to(count));
+        }
+        let mut bytes = BytesMut::new();
+        while bytes.len() < count && self.fill().await? {
+            let piece = self.rest.split_to(self.rest.len().min(count - bytes.len()));
+            // A buffer that doubles has at most twice the size of its bytes.
+            self.charge.resize(COPIES * (bytes.len() + piece.len()))?;
+            bytes.put(piece);
+        }
+        Ok(bytes.freeze())
+    }
+
+    /// Waits for the next gRPC message. Returns `None` after the last one.
+    pub(super) async fn next_message(&mut self, etcd: &Etcd) -> Result<Option<Bytes>, Status> {
+        self.charge.set(0);
+        let mut head = self.take(HEAD_BYTES).await?;
+        if head.len() < HEAD_BYTES {
+            return Ok(None);
+        }
+        let (is_compressed, length) = (head.get_u8() != 0, head.get_u32() as usize);
+        check_message_size(length)?;
+        let message = self.take(length).await?;
+        match is_compressed {
+            _ if message.len() < length => Err(Status::incomplete()),
+            true => Box::pin(self.decompress(etcd, &message)).await.map(Some),
+            false => Ok(Some(message)),
+        }
+    }
+
+    async fn decompress(&mut self, etcd: &Etcd, message: &[u8]) -> Result<Bytes, Status> {
+        // gzip begins with these two bytes, and ends with the length.
+        let Some(length) = message.last_chunk().filter(|_| message.starts_with(&[0x1f, 0x8b]))
+        else {
+            let text = "this compression is not supported; use gzip, or none";
+            return Err(Status::refusal(Code::Unimplemented, text));
+        };
+        let length = u32::from_le_bytes(*length) as usize;
+        check_message_size(length)?;
+        self.charge.grow(COPIES * length)?;
+        etcd.spend(GZIP_WORK * length).await;
+        let mut plain = Vec::with_capacity(length);
+        let read = GzDecoder::new(message).take(length as u64 + 1).read_to_end(&mut plain);
+        match read.map_err(Status::malformed)? == length {
+            true => Ok(plain.into()),
+            false => Err(Status::malformed("gzip gives another length than it names")),
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! The threads of the HTTP server, and its end.
+//!
+//! The thread `http` accepts all connections, and serves the address for health checks. Each other connection stays on
+//! one of the threads `http-clients`, with all its calls.
+
+use std::num::NonZero;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{future, io, thread};
+
+use raftwright::Node;
+use raftwright::budget::Budget;
+use raftwright_etcd::{Etcd, log_refusal};
+use raftwright_store::Store;
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::{Notify, mpsc};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tracing::{Dispatch, dispatcher};
+
+use crate::connection::{self, CONNECTION_BYTES};
+use crate::listen::{Content, HttpListeners, Listener};
+use crate::routes::App;
+use crate::site::Site;
+use crate::source::{HttpSource, TIMEOUT, create_client};
+
+/// Default maximum of the threads for clients. More than these outrun the event loop.
+const THREADS_MAX: usize = 8;
+
+/// Maximum number of threads for blocking work, such as sorting a long range, for each thread.
+const BLOCKING_THREADS_MAX: usize = 6;
+
+/// Delay after a failed accept, because the system lacks some resource.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Maximum time for the calls that are in progress at a stop.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A running HTTP server. Dropping this value does not stop it.
+#[derive(Clone, Debug)]
+pub struct HttpServer {
+    stop: Arc<Notify>,
+}
+
+/// A thread that serves connections.
+#[derive(Clone)]
+struct Worker {
+    runtime: Handle,
+    etcd: Option<Arc<Etcd>>,
+}
+
+/// Accepts the connections of one listening socket.
+struct Acceptor {
+    site: Arc<Site>,
+    budget: Arc<Budget>,
+    workers: Vec<Worker>,
+    /// Each open connection has a clone.
+    open: mpsc::Sender<()>,
+}
+
+impl HttpServer {
+    /// Begins to stop, and returns at once. A leader hands over, new connections are refused, clients are told to go
+    /// elsewhere, and the calls in progress get up to five seconds. Then the node is stopped.
+    pub fn stop(&self) {
+        self.stop.notify_one();
+    }
+}
+
+fn new_runtime() -> io::Result<Runtime> {
+    Builder::new_current_thread().enable_all().max_blocking_threads(BLOCKING_THREADS_MAX).build()
+}
+
+/// Runs a runtime on a new thread until `main` ends. Refusals go to the log of the calling thread.
+fn spawn_thread(
+    name: &str,
+    runtime: Runtime,
+    main: impl Future<Output = ()> + Send + 'static,
+) -> io::Result<()> {
+    let subscriber = dispatcher::get_default(Dispatch::clone);
+    let run = move || {
+        dispatcher::with_default(&subscriber, || runtime.block_on(main));
+        runtime.shutdown_background();
+    };
+    thread::Builder::new().name(name.into()).spawn(run).map(drop)
+}
+
+impl Worker {
+    fn new(runtime: Handle, etcd: Option<&Etcd>) -> Self {
+        let entered = runtime.enter();
+        let etcd = etcd.map(|etcd| Arc::new(etcd.for_this_thread()));
+        drop(entered);
+        Self { runtime, etcd }
+    }
+}
+
+/// Starts the threads for clients, and etcd's API on the first of them. They end with the node.
+fn start_workers(source: &HttpSource<'_>) -> io::Result<(Vec<Worker>, Option<Arc<Etcd>>)> {
+    let Some(node) = source.own.map(|own| own.node) else { return Ok((Vec::new(), None)) };
+    let cores = thread::available_parallelism().map_or(1, NonZero::get);
+    let count = source.threads.map_or((cores / 2).clamp(1, THREADS_MAX), NonZero::get);
+    let options = source.client_options;
+    let connect = move |member| create_client(options, vec![member], TIMEOUT);
+    let (mut workers, mut etcd) = (Vec::new(), None);
+    for _ in 0..count {
+        let runtime = new_runtime()?;
+        let etcd = etcd.get_or_insert_with(|| {
+            let _entered = runtime.enter();
+            Etcd::start(node.clone(), connect)
+        });
+        workers.push(Worker::new(runtime.handle().clone(), Some(etcd)));
+        let node = node.clone();
+        spawn_thread("http-clients", runtime, async move { _ = node.ended().await })?;
+    }
+    Ok((workers, etcd))
+}
+
+/// Serves HTTP on these listeners, in new threads.
+///
+/// # Errors
+///
+/// Fails if the system has no thread or file descriptor left.
+pub fn serve(addresses: Vec<HttpListeners>, source: &HttpSource<'_>) -> io::Result<HttpServer> {
+    let (workers, etcd) = start_workers(source)?;
+    let node = source.own.map(|own| own.node.clone());
+    let budget =
+        node.as_ref().map_or_else(|| Budget::of_process(None), |node| Arc::clone(node.budget()));
+    let app = Arc::new(App::new(source, etcd.clone(), Arc::clone(&budget))?);
+    let runtime = new_runtime()?;
+    let own = Worker { runtime: runtime.handle().clone(), etcd: None };
+    let (open, closed) = mpsc::channel(1);
+    let mut acceptors = JoinSet::new();
+    let entered = runtime.enter();
+    for address in addresses {
+        let site = Arc::new(Site::new(&app, &address, source.tls.clone()));
+        let is_own = workers.is_empty() || address.content() == Content::Health;
+        let workers = if is_own { vec![own.clone()] } else { workers.clone() };
+        for listener in address.register()? {
+            let (site, budget, workers) = (Arc::clone(&site), Arc::clone(&budget), workers.clone());
+            acceptors.spawn(Acceptor { site, budget, workers, open: open.clone() }.run(listener));
+        }
+    }
+    drop(entered);
+    let stop = Arc::<Notify>::default();
+    spawn_thread("http", runtime, run(Arc::clone(&stop), node.zip(etcd), acceptors, closed))?;
+    Ok(HttpServer { stop })
+}
+
+async fn run(
+    stop: Arc<Notify>,
+    own: Option<(Node<Store>, Arc<Etcd>)>,
+    mut acceptors: JoinSet<()>,
+    mut closed: mpsc::Receiver<()>,
+) {
+    let Some((node, etcd)) = own else { return future::pending().await };
+    tokio::select! {
+        () = stop.notified() => {}
+        _ = node.ended() => return,
+    }
+    etcd.hand_over().await;
+    // First, so that clients which are sent away cannot come back.
+    acceptors.shutdown().await;
+    etcd.close();
+    let _drained = timeout(DRAIN_TIMEOUT, closed.recv()).await;
+    node.stop();
+}
+
+impl Acceptor {
+    async fn run(self, listener: Listener) {
+        for worker in self.workers.iter().cycle() {
+            let Ok(socket) = listener.accept().await else {
+                sleep(PAUSE).await;
+                continue;
+            };
+            let Some(place) = self.budget.admit(&socket, socket.peer(), CONNECTION_BYTES).await
+            else {
+                log_refusal(
+                    "a connection",
+                    "this process has too few free file descriptors; raise ulimit -n",
+                );
+                continue;
+            };
+            let (site, etcd, open) =
+                (Arc::clone(&self.site), worker.etcd.clone(), self.open.clone());
+            worker.runtime.spawn(async move {
+                connection::serve(socket, place, site, etcd).await;
+                drop(open);
+            });
+        }
+    }
+}
