@@ -120,6 +120,28 @@ fn without_a_certificate_even_root_on_loopback_gets_nothing() {
 }
 
 #[test]
+fn only_the_http_address_accepts_tls_1_2() {
+    require(&["openssl", "curl"]);
+    let scene = Scene::new();
+    company(&scene);
+    let server = Server::start(&scene, "--common-name-users");
+    let url = format!("https://localhost:{}/etcdserverpb.KV/Put", server.http);
+    for version in ["--tls-max 1.2", "--tls-max 1.2 --curves P-256", "--tlsv1.3"] {
+        let options = format!("{} {version}", login("root"));
+        assert_eq!(grpc(&scene, &options, &url, PUT).0, 0, "{version}");
+    }
+    run(&scene, server.curl("https", "--cacert ca.pem --tls-max 1.2", "/metrics")).shows_nothing();
+    server.process.wait_err("the client needs a valid certificate from an issuer in --client-ca");
+
+    for protocol in ["raft-certificate", "raft"] {
+        let args = format!("s_client -tls1_2 -alpn {protocol} -connect 127.0.0.1:{}", server.own);
+        let mut openssl = clean("openssl");
+        openssl.args(args.split(' '));
+        run(&scene, openssl).says(["alert protocol version"]);
+    }
+}
+
+#[test]
 fn a_refused_certificate_gets_the_remedy_and_then_the_errors_of_etcd() {
     require(&["openssl", "curl"]);
     let scene = Scene::new();

@@ -13,13 +13,14 @@ use std::time::{Duration, SystemTime};
 use raftwright_protocol::{Address, UserId};
 use raftwright_server::notice::Notice;
 use rustls::client::Resumption;
+use rustls::crypto::aws_lc_rs::kx_group::{SECP256R1, SECP384R1};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{
     CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime,
 };
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, VerifierBuilderError, WebPkiClientVerifier};
-use rustls::version::TLS13;
+use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, ClientConnection, Connection, RootCertStore, ServerConfig};
 use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
@@ -75,7 +76,8 @@ pub struct ServerCertificates {
 
 #[derive(Debug)]
 struct Loaded {
-    config: Arc<ServerConfig>,
+    own_port: Arc<ServerConfig>,
+    http: Arc<ServerConfig>,
     expires: SystemTime,
 }
 
@@ -123,16 +125,23 @@ impl CertificateFiles {
             .map_err(|error| format!("{}: {error}", self.key.display()))?;
         let verifier = self.client_verifier()?;
         let expires = chain.first().and_then(expiry_of).ok_or("the certificate has no end")?;
-        let mut config = ServerConfig::builder_with_provider(Arc::new(provider()))
-            .with_protocol_versions(&[&TLS13])
-            .map(|builder| builder.with_client_cert_verifier(verifier))
-            .and_then(|builder| builder.with_single_cert(chain, key))
-            .map_err(|error| format!("{}: {error}", self.certificate.display()))?;
-        // A resumed session would not check the certificate again, which may have expired.
-        config.send_tls13_tickets = 0;
-        config.session_storage = Arc::new(NoServerSessionStorage {});
-        config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).into();
-        Ok(Loaded { config: Arc::new(config), expires })
+        let configure = |provider, versions: &[_]| {
+            let mut config = ServerConfig::builder_with_provider(Arc::new(provider))
+                .with_protocol_versions(versions)
+                .map(|builder| builder.with_client_cert_verifier(Arc::clone(&verifier)))
+                .and_then(|builder| builder.with_single_cert(chain.clone(), key.clone_key()))
+                .map_err(|error| format!("{}: {error}", self.certificate.display()))?;
+            // A resumed session would not check the certificate again, which may have expired.
+            config.send_tls13_tickets = 0;
+            config.session_storage = Arc::new(NoServerSessionStorage {});
+            config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).into();
+            Ok::<_, String>(Arc::new(config))
+        };
+        // Many clients that lack TLS 1.3 also lack X25519.
+        let mut for_http = provider();
+        for_http.kx_groups.extend([SECP256R1, SECP384R1]);
+        let http = configure(for_http, &[&TLS13, &TLS12])?;
+        Ok(Loaded { own_port: configure(provider(), &[&TLS13])?, http, expires })
     }
 }
 
@@ -174,10 +183,15 @@ impl ServerCertificates {
         }
     }
 
-    /// Returns the TLS settings for new connections.
+    /// Returns the TLS settings for new connections to the HTTP address: TLS 1.2 and 1.3.
     #[must_use]
     pub fn config(&self) -> Arc<ServerConfig> {
-        Arc::clone(&self.current().config)
+        Arc::clone(&self.current().http)
+    }
+
+    /// Returns the TLS settings for new connections to the server's own port: only TLS 1.3.
+    pub(crate) fn own_port_config(&self) -> Arc<ServerConfig> {
+        Arc::clone(&self.current().own_port)
     }
 
     /// Returns the seconds until the certificate of the server expires; negative afterwards.

@@ -439,7 +439,7 @@ impl Security {
         let certificates = self.certificates.as_ref();
         let certificates =
             certificates.ok_or_else(|| denied("this server accepts no certificates"))?;
-        let connection = tls::answer_hello(&stream, hello, certificates.config())?;
+        let connection = tls::answer_hello(&stream, hello, certificates.own_port_config())?;
         let tls = tls::complete_handshake(connection, &stream).await?;
         let Some(user) = user_of_certificate(tls.peer_certificate()?) else {
             let why = "the certificate names no user: it needs a URI or a DNS name";
