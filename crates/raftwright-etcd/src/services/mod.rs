@@ -29,6 +29,7 @@ use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::sleep;
 
 use crate::messages::{DefragmentRequest, DefragmentResponse, ResponseHeader};
+use crate::services::auth::login::UsedTokens;
 use crate::services::auth::password::PasswordHashes;
 use crate::services::cluster::Description;
 use crate::services::health::HEALTH_CHECK;
@@ -81,6 +82,7 @@ pub struct Etcd {
     through: Sender<u64>,
     pub(crate) renewals: Renewals,
     pub(crate) passwords: Arc<PasswordHashes>,
+    pub(crate) used_tokens: Arc<Mutex<UsedTokens>>,
     /// This node has applied everything that was committed before its start.
     pub(crate) is_current: Arc<AtomicBool>,
     /// Limits how many calls ask the other members for their addresses.
@@ -124,6 +126,7 @@ impl Etcd {
             through: Sender::new(0),
             renewals: Renewals::start(node.with_timeout(REQUEST_TIMEOUT)),
             passwords: Arc::default(),
+            used_tokens: Arc::default(),
             is_current: Arc::default(),
             member_questions: Arc::new(Semaphore::new(QUESTIONS_MAX)),
             descriptions: Arc::default(),

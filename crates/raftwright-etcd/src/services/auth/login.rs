@@ -4,8 +4,12 @@
 //! signature of both and of the user's state. Every member has the key for the signatures, because it is part of
 //! the replicated state. So a token is valid at all members, also after a restart, until the user changes or a
 //! member leaves the cluster.
+//!
+//! Some clients never log in again. So, as in etcd, each use of a token extends it at the member that sees the use.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use aws_lc_rs::hmac;
@@ -19,8 +23,14 @@ use raftwright_store::Keys;
 use crate::services::Etcd;
 use crate::status::{Code, Status};
 
-/// Validity of a token. Some clients get a new one every five minutes.
+/// Validity of a token after its creation or its last use. Some clients get a new one every five minutes.
 const TOKEN_VALID: Duration = Duration::from_secs(600);
+
+/// Number of tokens of one user that a member extends. All logins of a user in one second get the same token.
+const USED_TOKENS_MAX: usize = 4096;
+
+/// Interval at which tokens that are no longer in use are forgotten.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum time to wait for the users after a start.
 const USERS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -65,6 +75,44 @@ pub enum Client {
     Untrusted(String),
 }
 
+/// The tokens that are in use at this member. Times are seconds since 1970.
+#[derive(Default)]
+pub(crate) struct UsedTokens {
+    /// Time of the last use, by user and signature. Each user has a limit, so none can displace another.
+    last_uses: BTreeMap<UserId, BTreeMap<[u8; SIGNATURE_BYTES], u64>>,
+    last_sweep: u64,
+}
+
+impl UsedTokens {
+    /// Returns `true` if a token with a correct signature is still valid, and then extends it.
+    fn extend(
+        &mut self,
+        user: UserId,
+        signature: &[u8; SIGNATURE_BYTES],
+        end: u64,
+        now: u64,
+    ) -> bool {
+        // The clock may have been set back.
+        let is_recent = |time: u64| now.abs_diff(time) < TOKEN_VALID.as_secs();
+        if now.abs_diff(self.last_sweep) >= SWEEP_INTERVAL.as_secs() {
+            self.last_sweep = now;
+            self.last_uses.retain(|_, tokens| {
+                tokens.retain(|_, last_use| is_recent(*last_use));
+                !tokens.is_empty()
+            });
+        }
+        let tokens = self.last_uses.entry(user).or_default();
+        let last_use = tokens.get(signature).copied();
+        // The clock of the member that created the token may be ahead.
+        let is_new = now < end && end <= now + 2 * TOKEN_VALID.as_secs();
+        let is_valid = is_new || last_use.is_some_and(is_recent);
+        if is_valid && (last_use.is_some() || tokens.len() < USED_TOKENS_MAX) {
+            tokens.insert(*signature, now);
+        }
+        is_valid
+    }
+}
+
 /// Returns the key for signatures, and the text that is signed.
 fn signed_text(users: &UsersView, name: &str, end: u64) -> Option<(hmac::Key, String)> {
     let key =
@@ -89,17 +137,22 @@ pub(crate) fn create_token(users: &UsersView, name: &str) -> Option<String> {
     Some(BASE64_URL_SAFE_NO_PAD.encode(token))
 }
 
-/// Returns the user of a token, if it is valid at this time.
-fn user_of_token(users: &UsersView, token: &str, now: u64) -> Option<UserId> {
+/// Returns the user of a token, if it is valid at this time. That counts as a use.
+fn user_of_token(
+    users: &UsersView,
+    used: &Mutex<UsedTokens>,
+    token: &str,
+    now: u64,
+) -> Option<UserId> {
     let token = BASE64_URL_SAFE_NO_PAD.decode(token).ok()?;
     let (signature, rest) = token.split_first_chunk::<SIGNATURE_BYTES>()?;
     let (end, name) = rest.split_first_chunk::<END_BYTES>()?;
     let (end, name) = (u64::from_be_bytes(*end), str::from_utf8(name).ok()?);
     let (key, signed) = signed_text(users, name, end)?;
     hmac::verify(&key, signed.as_bytes(), signature).ok()?;
-    // The clock of the member that created the token may be ahead.
-    let is_valid = now < end && end <= now + 2 * TOKEN_VALID.as_secs();
-    users.users.get(name).filter(|_| is_valid).map(|user| user.id(name))
+    let user = users.users.get(name)?.id(name);
+    let mut used = used.lock().unwrap_or_else(PoisonError::into_inner);
+    used.extend(user, signature, end, now).then_some(user)
 }
 
 /// Returns the token of a request.
@@ -183,7 +236,8 @@ impl Etcd {
     }
 
     async fn log_in_with_token(&self, token: &str) -> Result<UserId, Status> {
-        let find = || user_of_token(self.node.users().whole_view(), token, now());
+        let find =
+            || user_of_token(self.node.users().whole_view(), &self.used_tokens, token, now());
         if let Some(user) = find() {
             return Ok(user);
         }
@@ -241,18 +295,60 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn a_token_ends_with_any_change_of_its_user() {
+    const VALID: u64 = TOKEN_VALID.as_secs();
+
+    fn alice_and_bob() -> UsersView {
         let mut users = UsersView { token_key: Some("key".into()), ..UsersView::default() };
         let alice = User { number: 7, password_hash: "$hash".into(), ..User::default() };
         users.users.insert("alice".into(), alice.clone());
         users.users.insert("bob".into(), alice);
+        users
+    }
+
+    #[test]
+    fn a_token_stays_valid_at_the_member_where_it_is_in_use() {
+        let users = alice_and_bob();
+        let (start, token) = (now(), create_token(&users, "alice").unwrap());
+        let is_valid = |member, time| user_of_token(&users, member, &token, time).is_some();
+        let (member, other) = (Mutex::default(), Mutex::default());
+        let mut time = start;
+        for _ in 0..100 {
+            time += VALID - 1;
+            assert!(is_valid(&member, time), "after {} s", time - start);
+        }
+        assert!(!is_valid(&other, time), "another member has not seen the uses");
+        assert!(!is_valid(&member, time + VALID), "not used for too long");
+        assert!(!is_valid(&member, time + VALID + 1), "a refused call is no use");
+        assert!(!is_valid(&other, start - 2 * VALID), "valid for too long");
+    }
+
+    #[test]
+    fn too_many_tokens_of_a_user_displace_no_others() {
+        let [greedy, polite] = [1, 2].map(UserId::of_number);
+        let mut used = UsedTokens::default();
+        let mut is_valid = |user, number: usize, end, time| {
+            let mut signature = [0; SIGNATURE_BYTES];
+            signature[..8].copy_from_slice(&(number as u64).to_be_bytes());
+            used.extend(user, &signature, end, time)
+        };
+        assert!((0..=USED_TOKENS_MAX).all(|number| is_valid(greedy, number, VALID, 1)));
+        assert!(is_valid(polite, 0, VALID, 1));
+        assert!((0..USED_TOKENS_MAX).all(|number| is_valid(greedy, number, VALID, VALID)));
+        assert!(!is_valid(greedy, USED_TOKENS_MAX, VALID, VALID), "it was not extended");
+        assert!(is_valid(polite, 0, VALID, VALID));
+        assert!(is_valid(greedy, 0, VALID, 2 * VALID - 1), "extended although the table is full");
+
+        assert!(is_valid(polite, 1, 4 * VALID, 3 * VALID));
+        let sizes: Vec<_> = used.last_uses.values().map(BTreeMap::len).collect();
+        assert_eq!(sizes, [1], "all other tokens are forgotten");
+    }
+
+    #[test]
+    fn a_token_ends_with_any_change_of_its_user() {
+        let (users, used) = (alice_and_bob(), Mutex::default());
         let token = create_token(&users, "alice").unwrap();
-        let user = |users: &UsersView| user_of_token(users, &token, now());
+        let user = |users: &UsersView| user_of_token(users, &used, &token, now());
         assert_eq!(user(&users), Some(UserId::of_number(7)));
-        assert_eq!(user_of_token(&users, &token, now() + TOKEN_VALID.as_secs()), None, "too old");
-        let long_ago = now() - 2 * TOKEN_VALID.as_secs();
-        assert_eq!(user_of_token(&users, &token, long_ago), None, "valid for too long");
 
         let changes: [fn(&mut UsersView); 6] = [
             |users| users.users.get_mut("alice").unwrap().roles = BTreeSet::from(["r".into()]),
@@ -272,6 +368,6 @@ mod tests {
         let mut forged = BASE64_URL_SAFE_NO_PAD.decode(&token).unwrap();
         forged.truncate(SIGNATURE_BYTES + END_BYTES);
         let forged = BASE64_URL_SAFE_NO_PAD.encode([&forged[..], b"bob"].concat());
-        assert_eq!(user_of_token(&users, &forged, now()), None, "another name");
+        assert_eq!(user_of_token(&users, &used, &forged, now()), None, "another name");
     }
 }
