@@ -90,7 +90,7 @@ fn run_cluster(args: &DevArgs, output: &Printer) -> Result<(), Problem> {
         ClusterDir::open_or_create(args.dir.as_deref(), args.nodes.into(), output)?;
     let (sender, events) = mpsc::channel();
     cluster_dir.page = serve_live_page(&cluster_dir.addresses, sender.clone(), output);
-    cluster_dir.reserve_etcd_port();
+    cluster_dir.reserve_etcd_ports();
     if datadir::is_in_memory(&cluster_dir.dir) {
         output.write_note(&format!(
             "warning: {} is in memory (tmpfs): a power cut deletes the data; to use a disk: --dir \

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+use raftwright_testkit::e2e::etcd::ask;
 use raftwright_testkit::e2e::{
     Pidfd, Process, Scene, Signal, TIMEOUT, append, own_dev_ports, raft, run, share_dev_ports,
 };
@@ -89,6 +90,15 @@ impl Dev {
         }
     }
 
+    /// Returns the ports in the command that is shown for `etcdctl`.
+    fn etcd_ports(&self) -> Vec<u16> {
+        let line = self.process.wait("the command for etcdctl", |seen| {
+            seen.out.iter().find(|line| line.starts_with(b"  etcdctl ")).cloned()
+        });
+        let port = |text: &str| text.trim_end_matches(',').parse().expect("a port");
+        String::from_utf8_lossy(&line).split("127.0.0.1:").skip(1).map(port).collect()
+    }
+
     fn append_everywhere(&self, scene: &Scene) {
         self.rows.iter().for_each(|row| drop(append(scene, "beer", row.port)));
     }
@@ -148,6 +158,26 @@ fn a_server_may_be_killed_and_started_again() {
 }
 
 #[test]
+fn etcd_clients_go_on_after_a_kill() {
+    let scene = Scene::new();
+    // Under load, an election must not come between the calls.
+    let dev = Dev::start(&scene, &["--election-timeout", "2s"]);
+    let ports = dev.etcd_ports();
+    assert_eq!(ports.len(), 3);
+    dev.append_everywhere(&scene);
+    let put = ask(ports[0], "kv/put", r#"{"key":"beer","value":"cold"}"#);
+    assert!(put["header"].is_object(), "{put}");
+    dev.children[0].signal(Signal::KILL);
+    assert!(dev.children[0].ended(TIMEOUT));
+    for (row, port) in dev.rows.iter().zip(ports).skip(1) {
+        // This waits until the server has a leader again.
+        append(&scene, "the others go on", row.port);
+        let found = ask(port, "kv/range", r#"{"key":"beer"}"#);
+        assert_eq!(found["kvs"][0]["value"], "Y29sZA==", "{found}");
+    }
+}
+
+#[test]
 fn ports_in_use_are_skipped() {
     let scene = Scene::new();
     let alone = own_dev_ports();
@@ -165,7 +195,8 @@ fn two_local_clusters_can_start_at_the_same_time() {
     let scene = Scene::new();
     let both = [begin(&scene, &[]), begin(&scene, &[])].map(|begun| shown(begun, 3));
     let [first, second] = &both;
-    let ports = |dev: &Dev| dev.rows.iter().map(|row| row.port).collect::<Vec<_>>();
+    let ports =
+        |dev: &Dev| dev.rows.iter().map(|row| row.port).chain(dev.etcd_ports()).collect::<Vec<_>>();
     assert!(ports(first).iter().all(|port| !ports(second).contains(port)));
     both.iter().for_each(|dev| dev.append_everywhere(&scene));
 }

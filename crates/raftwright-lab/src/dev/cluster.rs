@@ -358,6 +358,7 @@ impl DevCluster {
         }
         let endpoints = self.cluster_dir.addresses.clone();
         let address = self.cluster_dir.reserve_next_port()?;
+        self.cluster_dir.reserve_etcd_ports();
         self.servers.push(ManagedServer::new(address.clone()));
         let pid = self.start_server(self.servers.len() - 1)?;
         self.write_endpoints();

@@ -26,7 +26,7 @@ const LOCK_NAME: &str = "dev.lock";
 const LEFT_OVER_MAX: Duration = Duration::from_secs(5);
 
 /// Port at which programs look for etcd.
-pub(super) const ETCD_PORT: u16 = 2379;
+const ETCD_PORT: u16 = 2379;
 
 /// Directory of a local cluster. It holds one directory for each server, named by its port.
 #[derive(Debug)]
@@ -38,8 +38,8 @@ pub(super) struct ClusterDir {
     initial_members: Vec<Address>,
     /// Address of the live page, if there is one.
     pub(super) page: Option<String>,
-    /// The first server has etcd's API at [`ETCD_PORT`].
-    pub(super) has_etcd_port: bool,
+    /// Ports of etcd's API, in the order of `addresses`.
+    pub(super) etcd_ports: Vec<u16>,
     temporary: bool,
     /// Lock file, held open: only one cluster at a time can use the directory.
     _lock: File,
@@ -72,7 +72,7 @@ impl ClusterDir {
             addresses: kept.iter().copied().map(Address::local).collect(),
             initial_members: Vec::new(),
             page: None,
-            has_etcd_port: false,
+            etcd_ports: Vec::new(),
             temporary: said.is_none(),
             _lock: lock,
             reserved: Vec::new(),
@@ -129,8 +129,9 @@ impl ClusterDir {
             "--data-dir".into(),
             self.server_data_dir(address).into(),
         ];
-        if self.has_etcd_port && self.addresses.first() == Some(address) {
-            arguments.extend(["--http".into(), ETCD_PORT.to_string().into()]);
+        let mut etcd_ports = self.addresses.iter().zip(&self.etcd_ports);
+        if let Some((_, port)) = etcd_ports.find(|(server, _)| *server == address) {
+            arguments.extend(["--http".into(), port.to_string().into()]);
         }
         arguments
     }
@@ -151,11 +152,14 @@ impl ClusterDir {
         Ok(command)
     }
 
-    /// Reserves the port at which programs look for etcd, if it is free.
-    pub(super) fn reserve_etcd_port(&mut self) {
-        if let Some(reserved) = reserve_port(ETCD_PORT) {
+    /// Reserves a port for etcd's API for each server that has none yet.
+    pub(super) fn reserve_etcd_ports(&mut self) {
+        // A real etcd uses the port after its client port for its peers.
+        let ports = (ETCD_PORT..FIRST_PORT).step_by(2);
+        let free = ports.filter_map(|port| Some((port, reserve_port(port)?)));
+        for (port, reserved) in free.take(self.addresses.len() - self.etcd_ports.len()) {
             self.reserved.push(reserved);
-            self.has_etcd_port = true;
+            self.etcd_ports.push(port);
         }
     }
 

@@ -49,8 +49,10 @@ pub(super) fn show_started_cluster(
     if let Some(page) = &cluster_dir.page {
         text += &format!("  {page}    (live page for a browser)\n");
     }
-    if cluster_dir.has_etcd_port {
-        text += "  etcdctl put beer cold    (etcd clients work with this cluster)\n";
+    let etcd: Vec<_> =
+        cluster_dir.etcd_ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    if !etcd.is_empty() {
+        text += &format!("  etcdctl put beer cold --endpoints {}\n", etcd.join(","));
     }
     if followers.len() > 1 {
         text += &format!("  {raft} dev kill leader    (then append again)\n");
