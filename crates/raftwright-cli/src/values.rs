@@ -7,6 +7,8 @@ use raftwright_protocol::{Address, Consistency, MemberName, NodeId};
 
 use crate::errors::Problem;
 
+use crate::host::machine::is_wildcard;
+
 /// List of addresses in one argument. With `Vec` in its place, the parser would expect several.
 pub type Addresses = Vec<Address>;
 

@@ -33,6 +33,7 @@ use tokio::time::sleep;
 use crate::caller::Caller;
 use crate::message::Message;
 use crate::messages::{DefragmentRequest, DefragmentResponse, ResponseHeader};
+use crate::services::auth::login::UsedTokens;
 use crate::services::auth::password::PasswordHashes;
 use crate::services::cluster::Description;
 use crate::services::health::{HEALTH_CHECK, Phase};
@@ -99,6 +100,7 @@ pub struct Shared {
     through: Sender<u64>,
     pub(crate) renewals: Renewals,
     pub(crate) passwords: PasswordHashes,
+    pub(crate) used_tokens: Mutex<UsedTokens>,
     /// This node has applied everything that was committed before its start.
     pub(crate) is_current: AtomicBool,
     /// Limits how many calls ask the other members for their addresses.
@@ -154,6 +156,7 @@ impl Etcd {
             through: Sender::new(0),
             renewals: Renewals::start(node.clone()),
             passwords: PasswordHashes::default(),
+            used_tokens: Mutex::default(),
             is_current: AtomicBool::new(false),
             member_questions: Semaphore::new(QUESTIONS_MAX),
             descriptions: Mutex::default(),
