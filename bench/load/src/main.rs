@@ -1,0 +1,270 @@
+//! A load for etcd's API that costs so little that the servers are measured, and not the client.
+//! It has one thread, and writes the frames of HTTP/2 itself: a library costs as much as a server.
+
+mod grpc;
+mod hpack;
+mod protobuf;
+mod socket;
+mod work;
+
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use grpc::Connection;
+use work::{Keys, LIST_KEYS, Work};
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+const USAGE: &str = "\
+Usage: etcd-load WORK HOST:PORT [OPTIONS]
+
+Puts a load on one server, and prints one line of JSON. The first wrong answer ends the program.
+
+Work:
+  put     put a key
+  cas     compare and swap, as Kubernetes updates an object
+  get     get a key, linearizable
+  list    get the 500 keys of a prefix, linearizable
+  watch   put, while watchers receive each change with the previous value; figures are per event
+  leader  no load: print whether the server is the leader
+
+Options:
+  --connections N     [default: 8]
+  --calls N           concurrent calls on each connection [default: 32]
+  --watchers N        for watch, on up to 16 connections of their own [default: 3]
+  --value-size BYTES  [default: 1024]
+  --keys N            a multiple of 500; they are put first if they are missing [default: 10000]
+  --warm-up SECONDS   [default: 0.2]
+  --seconds SECONDS   [default: 2]
+  --processes ID,...  report the processor time of these processes as server_us
+  --cacert FILE       use TLS, and trust these issuers
+  --cert FILE, --key FILE  certificate and private key of the client";
+
+const WATCH_CONNECTIONS_MAX: usize = 16;
+
+#[derive(Default)]
+struct Options {
+    work: String,
+    server: String,
+    connections: usize,
+    calls: usize,
+    watchers: usize,
+    value_size: usize,
+    keys: usize,
+    warm_up: Duration,
+    seconds: Duration,
+    processes: Vec<i32>,
+    cacert: Option<String>,
+    cert: Option<String>,
+    key: Option<String>,
+}
+
+impl Options {
+    fn parse(mut words: impl Iterator<Item = String>) -> Result<Self> {
+        let mut options = Self {
+            work: words.next().ok_or("WORK is missing")?,
+            server: words.next().ok_or("HOST:PORT is missing")?,
+            connections: 8,
+            calls: 32,
+            watchers: 3,
+            value_size: 1024,
+            keys: 10_000,
+            warm_up: Duration::from_millis(200),
+            seconds: Duration::from_secs(2),
+            ..Self::default()
+        };
+        while let Some(name) = words.next() {
+            let value = words.next().ok_or_else(|| format!("{name} needs a value"))?;
+            options.set(&name, value).map_err(|error| format!("{name}: {error}"))?;
+        }
+        if [options.connections, options.calls, options.watchers, options.value_size].contains(&0) {
+            return Err("numbers and sizes must not be 0".into());
+        }
+        if options.keys < options.callers() || !options.keys.is_multiple_of(LIST_KEYS) {
+            return Err("--keys must be a multiple of 500, with a key for each call".into());
+        }
+        Ok(options)
+    }
+
+    fn set(&mut self, name: &str, value: String) -> Result<()> {
+        match name {
+            "--connections" => self.connections = value.parse()?,
+            "--calls" => self.calls = value.parse()?,
+            "--watchers" => self.watchers = value.parse()?,
+            "--value-size" => self.value_size = value.parse()?,
+            "--keys" => self.keys = value.parse()?,
+            "--warm-up" => self.warm_up = Duration::try_from_secs_f64(value.parse()?)?,
+            "--seconds" => self.seconds = Duration::try_from_secs_f64(value.parse()?)?,
+            "--processes" => {
+                self.processes =
+                    value.split(',').map(|id| Ok(id.parse()?)).collect::<Result<_>>()?;
+            }
+            "--cacert" => self.cacert = Some(value),
+            "--cert" => self.cert = Some(value),
+            "--key" => self.key = Some(value),
+            _ => return Err("there is no such option".into()),
+        }
+        Ok(())
+    }
+
+    fn callers(&self) -> usize {
+        self.connections * self.calls
+    }
+}
+
+fn main() -> ExitCode {
+    let options = Options::parse(std::env::args().skip(1));
+    let options = options.map_err(|error| format!("{error}\n\n{USAGE}").into());
+    match options.and_then(|options| run(&options)) {
+        Ok(json) => {
+            println!("{json}");
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            eprintln!("error: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run(options: &Options) -> Result<String> {
+    let (work, watchers) = match &*options.work {
+        "put" => (Work::Put, 0),
+        "cas" => (Work::Cas, 0),
+        "get" => (Work::Get, 0),
+        "list" => (Work::List, 0),
+        "watch" => (Work::Put, options.watchers),
+        "leader" => return Ok(work::is_leader(&mut Connection::open(options, 1)?)?.to_string()),
+        other => return Err(format!("there is no such work: {other}\n\n{USAGE}").into()),
+    };
+    let mut load = Load::new(options, work)?;
+    load.watch(watchers)?;
+    load.run(options.warm_up)?;
+    // No call is open at either end, so all work between them belongs to the counted calls.
+    let worked = || Result::Ok((processor_time(&options.processes)?, processor_time(&[0])?));
+    let (before, begun) = (worked()?, Instant::now());
+    let mut latencies = load.run(options.seconds)?;
+    let (after, seconds) = (worked()?, begun.elapsed().as_secs_f64());
+    latencies.sort_unstable();
+    let count = (latencies.len() * watchers.max(1)) as f64;
+    let latency = |percent: usize| latencies[latencies.len() * percent / 100].as_micros();
+    Ok(format!(
+        "{{\"operations\": {count}, \"seconds\": {seconds:.3}, \"per_second\": {:.1}, \
+         \"p50_us\": {}, \"p99_us\": {}, \"server_us\": {:.2}, \"load_us\": {:.2}}}",
+        count / seconds,
+        latency(50),
+        latency(99),
+        (after.0 - before.0) * 1e6 / count,
+        (after.1 - before.1) * 1e6 / count,
+    ))
+}
+
+/// Sends one call after the other. It has keys of its own, so no compare-and-swap has a conflict.
+struct Caller {
+    key: usize,
+    begun: Instant,
+}
+
+struct Load<'a> {
+    options: &'a Options,
+    work: Work,
+    keys: Keys,
+    /// Those of the callers, then those of the watchers.
+    connections: Vec<Connection>,
+    callers: Vec<Caller>,
+    watchers: usize,
+}
+
+impl<'a> Load<'a> {
+    fn new(options: &'a Options, work: Work) -> Result<Self> {
+        let keys = Keys::prepare(options, &mut Connection::open(options, 1)?)?;
+        let open = |_| Connection::open(options, options.calls);
+        let connections = (0..options.connections).map(open).collect::<Result<_>>()?;
+        let callers = (0..options.callers()).map(|key| Caller { key, begun: Instant::now() });
+        Ok(Self { options, work, keys, connections, callers: callers.collect(), watchers: 0 })
+    }
+
+    fn watch(&mut self, watchers: usize) -> Result<()> {
+        let connections = watchers.min(WATCH_CONNECTIONS_MAX);
+        for first in 0..connections {
+            let slots = (watchers - first).div_ceil(connections);
+            let mut connection = Connection::open(self.options, slots)?;
+            (0..slots).for_each(|slot| self.keys.watch(&mut connection, slot));
+            self.connections.push(connection);
+        }
+        while self.watchers < watchers {
+            grpc::exchange(&mut self.connections)?;
+            for connection in &mut self.connections[self.options.connections..] {
+                connection.messages(|message| {
+                    self.watchers += usize::from(work::is_created(message)?);
+                    self.keys.events(message).map(drop)
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Begins calls for so long, and waits for all answers and events. Returns the latencies.
+    fn run(&mut self, time: Duration) -> Result<Vec<Duration>> {
+        let (begun, mut open) = (Instant::now(), self.callers.len());
+        let (mut latencies, mut events) = (Vec::new(), 0);
+        (0..open).for_each(|caller| self.start(caller, begun));
+        while open > 0 || events < latencies.len() * self.watchers {
+            grpc::exchange(&mut self.connections)?;
+            let now = Instant::now();
+            for at in 0..self.options.connections {
+                while let Some(caller) = self.finish(at)? {
+                    latencies.push(now - self.callers[caller].begun);
+                    if now < begun + time { self.start(caller, now) } else { open -= 1 }
+                }
+            }
+            events += self.events()?;
+        }
+        if events > latencies.len() * self.watchers {
+            return Err("there were more events than puts: does another load run?".into());
+        }
+        Ok(latencies)
+    }
+
+    fn start(&mut self, caller: usize, now: Instant) {
+        let (at, slot) = (caller / self.options.calls, caller % self.options.calls);
+        self.callers[caller].begun = now;
+        self.keys.start(self.work, self.callers[caller].key, &mut self.connections[at], slot);
+    }
+
+    /// Checks the next answer of a connection. Returns its caller.
+    fn finish(&mut self, at: usize) -> Result<Option<usize>> {
+        let Some((slot, answer)) = self.connections[at].answer()? else { return Ok(None) };
+        let caller = at * self.options.calls + slot;
+        let key = self.callers[caller].key;
+        self.keys.check(self.work, key, answer)?;
+        let next = key + self.callers.len();
+        self.callers[caller].key = if next < self.options.keys { next } else { caller };
+        Ok(Some(caller))
+    }
+
+    fn events(&mut self) -> Result<usize> {
+        let mut events = 0;
+        for connection in &mut self.connections[self.options.connections..] {
+            connection.messages(|message| self.keys.events(message).map(|more| events += more))?;
+        }
+        Ok(events)
+    }
+}
+
+/// Returns the seconds that all threads of these processes have worked. 0 is this process.
+fn processor_time(processes: &[i32]) -> Result<f64> {
+    let seconds = |&process: &i32| {
+        let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
+        // SAFETY: both functions only write to the variables that they are given.
+        let is_read = unsafe {
+            libc::clock_getcpuclockid(process, &raw mut clock) == 0
+                && libc::clock_gettime(clock, &raw mut time) == 0
+        };
+        if !is_read {
+            return Err(format!("there is no process {process}").into());
+        }
+        Ok(time.tv_sec as f64 + time.tv_nsec as f64 / 1e9)
+    };
+    processes.iter().map(seconds).sum()
+}
