@@ -1,11 +1,11 @@
-"""Measures: every cell of a pair, one system after the other."""
+"""Measures: every cell of a pair, one after the other."""
 
 import sys
 import time
 
 import machine
 import rows
-from peers import etcd, libraries
+from peers import libraries
 from peers.ours import Ours
 
 MEMORY_RATE = 5_000
@@ -22,8 +22,7 @@ class Measurer:
     def __init__(self, programs, quick):
         self.programs, self.quick = programs, quick
         self.seconds, self.warm_up = (1.0, 0.3) if quick else (3.0, 1.0)
-        ours = type("Ours", (Ours,), {"name": f"raft {Ours.version(programs.raft)}"})
-        self.systems = [ours, etcd.system(programs.etcd)]
+        self.version = Ours.version(programs.raft)
         self.failures = []
 
     def groups(self):
@@ -31,8 +30,7 @@ class Measurer:
         servers = {name: lambda pair, name=name: self.servers(name) for name in rows.GROUPS}
         return {
             "floor": self.floor, **servers, "open": self.open_loop, "memory": self.memory,
-            "gap": self.gap, "syncs": self.syncs, "core": self.core, "process": self.process,
-            "log": self.log,
+            "syncs": self.syncs, "core": self.core, "process": self.process, "log": self.log,
         }
 
     def measure(self, group, pair):
@@ -45,14 +43,6 @@ class Measurer:
             self.fails(group, failed)
         print(f"  {group}: {time.monotonic() - begun:.0f} s", file=sys.stderr)
 
-    def each(self, work, systems=None):
-        """The same with every system in turn; one that fails is left out."""
-        for system in systems or self.systems:
-            try:
-                yield from ((cell, system.key, values) for cell, values in work(system))
-            except machine.Failed as failed:
-                self.fails(system.name, failed)
-
     def fails(self, what, failed):
         """Tells it now and in the notes, and goes on."""
         print(f"  {what}: {failed}", file=sys.stderr)
@@ -63,18 +53,15 @@ class Measurer:
             yield "floor", "floor", libraries.floor(self.programs, self.seconds)
 
     def servers(self, group):
-        def work(system):
-            with system(self.programs) as cluster:
-                for cell, shape in rows.GROUPS[group].items():
-                    shape = {**rows.SMALL, **shape}
-                    if group == "large" and system.key == Ours.key and not cluster.go_round(shape, 2):
-                        self.failures.append("large values: our logs still took new segments")
-                    yield cell, cluster.bench(shape, self.warm_up, self.seconds)
-
-        for cell, system, values in self.each(work):
-            yield cell, system, values
-            if cell == "large values" and system == Ours.key:
-                yield from self.bare_writers(values)
+        with Ours(self.programs) as cluster:
+            for cell, shape in rows.GROUPS[group].items():
+                shape = {**rows.SMALL, **shape}
+                if group == "large" and not cluster.go_round(shape, 2):
+                    self.failures.append("large values: our logs still took new segments")
+                values = cluster.bench(shape, self.warm_up, self.seconds)
+                yield cell, Ours.key, values
+        if group == "large":
+            yield from self.bare_writers(values)
 
     def bare_writers(self, values):
         """Three bare writers that sync as many bytes at a time as our logs did."""
@@ -85,58 +72,36 @@ class Measurer:
         yield "large bare", "bytes_per_sync", size
 
     def open_loop(self, pair):
-        """Half of what the same system wrote at best."""
-        def work(system):
-            rates = [pair.get(cell, {}).get(system.key, {}).get("per_second") for cell in rows.PUTS]
-            if not any(rates):
-                raise machine.Failed("half of the peak is not known before puts and crowds")
-            shape = {"work": "put", "clients": 1000, "connections": 16,
-                     "rate": int(max(filter(None, rates)) / 2)}
-            with system(self.programs) as cluster:
-                values = cluster.bench({**rows.SMALL, **shape}, self.warm_up, self.seconds)
-                yield "open loop", {**values, "rate": shape["rate"]}
-
-        yield from self.each(work)
+        """Half of what the servers wrote at best."""
+        rates = [pair.get(cell, {}).get(Ours.key, {}).get("per_second") for cell in rows.PUTS]
+        if not any(rates):
+            raise machine.Failed("half of the peak is not known before puts and crowds")
+        shape = {"work": "put", "clients": 1000, "connections": 16,
+                 "rate": int(max(filter(None, rates)) / 2)}
+        with Ours(self.programs) as cluster:
+            values = cluster.bench({**rows.SMALL, **shape}, self.warm_up, self.seconds)
+            yield "open loop", Ours.key, {**values, "rate": shape["rate"]}
 
     def memory(self, _pair):
-        """As many puts of the same keys, at the same rate."""
-        def work(system):
-            shape = {"work": "put", "clients": 64, "connections": 16, "rate": MEMORY_RATE}
-            with system(self.programs) as cluster:
-                shape = {**rows.SMALL, **shape, "keys": MEMORY_KEYS}
-                cluster.bench(shape, NO_WARM_UP, 3 if self.quick else 15)
-                nodes = [machine.memory(server) for server in cluster.servers]
-                largest = max(nodes, key=lambda node: node["rss_mib"])
-                yield "memory", {key: mib - USER_MIB for key, mib in largest.items()}
-
-        yield from self.each(work)
-
-    def gap(self, _pair):
-        """From the kill of the leader to the next write that is answered."""
-        def work(system):
-            with system(self.programs) as cluster:
-                cluster.bench({**rows.SMALL, "work": "put", "clients": 16}, NO_WARM_UP, 1)
-                leader = cluster.leader()
-                begun = time.monotonic()
-                machine.stop([cluster.servers[leader]])
-                cluster.put_after_loss(leader)
-                yield "gap", {"gap_ms": (time.monotonic() - begun) * 1000}
-
-        yield from self.each(work)
+        """After puts of the same keys at a fixed rate."""
+        shape = {"work": "put", "clients": 64, "connections": 16, "rate": MEMORY_RATE}
+        with Ours(self.programs) as cluster:
+            shape = {**rows.SMALL, **shape, "keys": MEMORY_KEYS}
+            cluster.bench(shape, NO_WARM_UP, 3 if self.quick else 15)
+            nodes = [machine.memory(server) for server in cluster.servers]
+            largest = max(nodes, key=lambda node: node["rss_mib"])
+            yield "memory", Ours.key, {key: mib - USER_MIB for key, mib in largest.items()}
 
     def syncs(self, _pair):
         """How often each server syncs for a put, as strace sees it."""
-        def work(system):
-            for clients in (1, 64):
-                with system(self.programs) as cluster:
-                    tracer = machine.Syncs(cluster.servers, cluster.home)
-                    shape = {**rows.SMALL, "work": "put", "clients": clients, "connections": min(clients, 16)}
-                    found = cluster.bench(shape, NO_WARM_UP, self.seconds)
-                    counts = tracer.count()
-                each = sorted((count / found["operations"] for count in counts), reverse=True)
-                yield f"syncs {clients}", {"each": each, "operations": found["operations"]}
-
-        yield from self.each(work)
+        for clients in (1, 64):
+            with Ours(self.programs) as cluster:
+                tracer = machine.Syncs(cluster.servers, cluster.home)
+                shape = {**rows.SMALL, "work": "put", "clients": clients, "connections": min(clients, 16)}
+                found = cluster.bench(shape, NO_WARM_UP, self.seconds)
+                counts = tracer.count()
+            each = sorted((count / found["operations"] for count in counts), reverse=True)
+            yield f"syncs {clients}", Ours.key, {"each": each, "operations": found["operations"]}
 
     def core(self, _pair):
         for batch in rows.CORE_BATCHES:

@@ -6,7 +6,6 @@ import subprocess
 from pathlib import Path
 
 import machine
-from peers import etcd
 
 DRIVERS = machine.ROOT / "bench" / "drivers"
 FOUND = machine.TARGET / "bench" / "programs.json"
@@ -22,7 +21,6 @@ class Programs:
                 "floor": optional("raftwright-log", "examples", "floor", "--example"),
                 "core": optional("raftwright-core", "benches", "step", "--bench"),
                 "process": optional("raftwright-server", "benches", "in_process", "--bench"),
-                "etcd": str(etcd.build()),
                 "drivers": made(DRIVERS, "build", "--bins"),
             }
             FOUND.parent.mkdir(parents=True, exist_ok=True)
@@ -45,13 +43,13 @@ def optional(krate, folder, name, kind):
     return made(machine.ROOT, *verb, "-p", krate, kind, name)
 
 
-def made(folder, verb, *words):
+def made(folder, verb, *words, target=machine.TARGET):
     """Builds one program, optimised; where it is."""
     release = [] if verb == "bench" or "--release" in words else ["--release"]
     # The drivers follow what our crates need by themselves.
-    locked = ["--locked"] if folder == machine.ROOT else []
+    locked = [] if folder == DRIVERS else ["--locked"]
     command = ["cargo", verb, *locked, *release, *words, "--message-format", "json"]
-    environment = {**os.environ, "CARGO_TARGET_DIR": str(machine.TARGET)}
+    environment = {**os.environ, "CARGO_TARGET_DIR": str(target)}
     done = subprocess.run(
         command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True, check=False
     )

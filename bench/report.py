@@ -35,19 +35,10 @@ class Pair:
         found = self.cells[cell]
         return found["floor"] if cell == "floor" else found
 
-    def etcds(self, cell):
-        found = [values for name, values in self.cells[cell].items() if name.startswith("etcd")]
-        if not found:
-            raise KeyError(cell)
-        return found
-
 
 def write(results):
     """The page and its plots."""
     pairs = [Pair(cells) for cells in results["pairs"]]
-    # Ours come first.
-    ordered = sorted(results["systems"].items(), key=lambda item: (item[0] != OURS, item[0]))
-    results = {**results, "systems": dict(ordered)}
     PLOTS.mkdir(parents=True, exist_ok=True)
     plots = draw(results, pairs)
     text = PAGE_TEXT.format(
@@ -85,7 +76,7 @@ def table(pairs):
         ours, theirs = values(pairs, row.ours), values(pairs, row.theirs)
         figures = values(pairs, lambda pair, row=row: row.figure(row.ours(pair), row.theirs(pair)))
         cells = [row.what, median(ours, row.shown), row.peer, "", "", "not measured"]
-        cells[4 if row.peer in UNSYNCED else 3] = median(theirs, row.shown)
+        cells[4 if row.peer in UNSYNCED else 3] = median(theirs, row.shown) if row.peer else ""
         reached = ""
         if figures:
             cells[5] = spread(figures, figure_of(row))
@@ -235,8 +226,6 @@ OTHERS = [
 ]
 
 NOTES = [
-    "etcd gets the load of `raft bench` from a driver that speaks gRPC, which costs the load more than "
-    "our own protocol does (last column of the last table).",
     "raft-engine runs with its defaults, but without compression. All logs have their room made "
     "ahead, and none removes anything while it is measured.",
     "Large values are measured once our logs go round: so much is written before that snapshots give "
@@ -248,8 +237,9 @@ NOTES = [
 
 PAGE_TEXT = """# Performance
 
-How fast this is beside its peers, and how far from what the machine can do at best. This page is
-written by `bench/compare`, which anybody can run: [bench/README.md](../bench/README.md).
+How fast the own protocol is, how far from what the machine can do at best, and how the parts compare with
+other libraries. This page is written by `bench/compare`, which anybody can run: [bench/README.md](../bench/README.md).
+The comparison with etcd has [its own page](etcd-speed.md).
 
 {about}
 

@@ -53,7 +53,7 @@ class Row:
     unit: str = "times"
     # Whether a large figure is a good one.
     more: bool = True
-    peer: str = "best etcd"
+    peer: str = ""
     # How both sides are written.
     shown: Callable = lambda value: f"{value:,.0f}"
 
@@ -70,11 +70,6 @@ def of(cell, key, scale=1):
     return lambda pair: pair.ours(cell)[key] * scale
 
 
-def best_etcd(cell, key, best, scale=1):
-    """What the best etcd came to."""
-    return lambda pair: best(found[key] for found in pair.etcds(cell)) * scale
-
-
 def library(cell, key, scale=1):
     """What a program without servers came to."""
     return lambda pair: pair.without_servers(cell)[key] * scale
@@ -85,38 +80,19 @@ def times(ours, theirs):
     return ours / theirs
 
 
-def inverse(ours, theirs):
-    """How many times as little as they."""
-    return theirs / ours
-
-
 def own(ours, _theirs):
     """Our own figure is what counts."""
     return ours
 
 
-def best_rate(pair):
-    """The best that any etcd wrote in any way."""
-    return max(found["per_second"] for cell in PUTS for found in pair.etcds(cell))
-
-
-def rate_row(what, cell, must, aim, theirs=None):
-    """Operations a second."""
-    theirs = theirs or best_etcd(cell, "per_second", max)
-    return Row(what, of(cell, "per_second"), theirs, times, must, aim)
+def no_peer(_pair):
+    """For a row that has only our own figure."""
+    return None
 
 
 def milliseconds(value):
     """Two digits after the point are enough for any latency."""
     return f"{value:.2f} ms"
-
-
-def tail_row(clients, cell):
-    """The slowest of a hundred."""
-    return Row(
-        f"put, {clients:,} clients, p99", of(cell, "p99_us", 1e-3),
-        best_etcd(cell, "p99_us", min, 1e-3), times, 0.2, 0.1, more=False, shown=milliseconds,
-    )
 
 
 def core_row(batch, must, aim):
@@ -150,26 +126,13 @@ def log_row(batch, peer, key, must, aim):
 
 
 ROWS = [
-    rate_row("put, 1 client one at a time, puts/s", "put 1", 2.2, 3),
-    Row("its p50", of("put 1", "p50_us", 1e-3), library("floor", "p50_us", 1e-3), times, 1.25, 1.05,
-        more=False, peer="bare floor", shown=milliseconds),
-    rate_row("put, 16 clients", "put 16", 5, 8),
-    rate_row("put, 64 clients over 16 connections", "put 64", 8, 15),
-    rate_row("put, 256 clients over 16 connections", "put 256", 10, 20),
-    rate_row("put, 1,000 clients over 16 connections", "put 1000", 10, 20),
-    rate_row("put, 1,000 connections of one client", "put 1000 connections", 6, 10),
-    rate_row("put, 16 connections x 256 in flight, against etcd's best rate", "put pipelined", 15, 30,
-             best_rate),
-    *(tail_row(clients, cell) for cell, clients in CLIENTS.items() if clients > 1),
+    Row("put, 1 client one at a time, p50", of("put 1", "p50_us", 1e-3), library("floor", "p50_us", 1e-3),
+        times, 1.25, 1.05, more=False, peer="bare floor", shown=milliseconds),
     Row("p99 / p50 at half of the own peak, open loop",
         lambda pair: pair.ours("open loop")["p99_us"] / pair.ours("open loop")["p50_us"],
-        lambda pair: min(found["p99_us"] / found["p50_us"] for found in pair.etcds("open loop")),
-        own, 3, 2, unit="", more=False, shown=lambda value: f"{value:.2f}"),
-    rate_row("linearizable get, 64 clients", "get 64", 5, 15),
-    rate_row("linearizable get, 256 clients", "get 256", 8, 30),
+        no_peer, own, 3, 2, unit="", more=False, shown=lambda value: f"{value:.2f}"),
     Row("server CPU of a put at 256 clients, all three, us", of("put 256", "server_us"),
-        best_etcd("put 256", "server_us", min), own, 12, 6, unit="us", more=False,
-        shown=lambda value: f"{value:.1f}"),
+        no_peer, own, 12, 6, unit="us", more=False, shown=lambda value: f"{value:.1f}"),
     core_row(1, 1400, 700),
     core_row(64, 400, 150),
     core_row(1024, 200, 80),
@@ -182,11 +145,6 @@ ROWS = [
         lambda pair: pair.ours("large values")["log_megabytes_per_second"],
         library("large bare", "megabytes_per_second"), times, 0.8, 0.9, unit="of it",
         peer="bare writers"),
-    Row("memory of the largest node after the same puts, less user data, MiB",
-        of("memory", "rss_mib"), best_etcd("memory", "rss_mib", min), times, 0.5, None,
-        more=False),
-    Row("the same by itself, MiB", of("memory", "rss_mib"), best_etcd("memory", "rss_mib", min),
-        own, None, 48, unit="MiB", more=False),
-    Row("write gap after kill -9 of the leader, equal timeouts (1 s), ms",
-        of("gap", "gap_ms"), best_etcd("gap", "gap_ms", min), times, 0.5, 0.1, more=False),
+    Row("memory of the largest node after 75,000 puts, less user data, MiB", of("memory", "rss_mib"),
+        no_peer, own, None, 48, unit="MiB", more=False),
 ]

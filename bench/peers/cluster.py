@@ -11,7 +11,7 @@ class Cluster:
     def __init__(self, programs):
         self.programs = programs
         self.home = machine.directory()
-        self.ports = machine.free_ports(2 * SIZE)
+        self.ports = machine.free_ports(3 * SIZE)
         self.endpoints = [f"127.0.0.1:{port}" for port in self.ports[:SIZE]]
         self.servers = []
 
@@ -20,6 +20,7 @@ class Cluster:
             for at in range(SIZE):
                 self.servers.append(machine.start(self.command(at), self.home / f"{at}.log"))
             machine.wait(lambda: self.leader() is not None, 30, f"a leader of {self.name}")
+            self.prepare()
         except BaseException:
             self.__exit__()
             raise
@@ -28,6 +29,9 @@ class Cluster:
     def __exit__(self, *_):
         machine.stop(self.servers)
         machine.remove(self.home)
+
+    def prepare(self):
+        """Does what the servers need before the first load."""
 
     def bench(self, shape, warm_up, seconds):
         """The load, and what the servers worked meanwhile, seen from outside."""
@@ -40,11 +44,10 @@ class Cluster:
         watch.join()
         if watch.cores is None:
             raise machine.Failed(f"a server of {self.name} is gone")
-        # The load of etcd ends with the first failure, and knows no counters of the servers.
         failed = sum(found.get(name, 0) for name in ("refused", "not_sent", "unknown"))
         if failed:
             raise machine.Failed(f"{self.name}: {failed} requests failed: {found['first_failure']}")
-        log = [server["counts"] for server in found.get("servers", [])]
+        log = [server["counts"] for server in found["servers"]]
         return {
             "per_second": found["per_second"],
             "p50_us": found["latency_us"]["p50"],

@@ -1,4 +1,4 @@
-"""etcd with its default settings."""
+"""Servers with etcd's API: etcd with its default settings, and ours."""
 
 import base64
 import json
@@ -10,6 +10,9 @@ import urllib.request
 
 import machine
 from peers.cluster import SIZE, Cluster
+from peers.ours import Ours
+
+USER = "load"
 
 
 def build():
@@ -19,78 +22,103 @@ def build():
     return machine.TARGET / "compat/bin/etcd"
 
 
-class Etcd(Cluster):
-    """Three of them."""
+def certificates():
+    """Makes an issuer, and a certificate for servers and client. Returns the files by their flags."""
+    home = machine.directory()
+    new = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
+    machine.run([*new, "-subj", "/CN=issuer", "-out", "ca.pem", "-keyout", "ca.key"], cwd=home)
+    machine.run([
+        *new, "-subj", f"/CN={USER}", "-out", "cert.pem", "-keyout", "cert.key",
+        "-CA", "ca.pem", "-CAkey", "ca.key", "-addext", "basicConstraints=CA:FALSE",
+        "-addext", f"subjectAltName=DNS:{USER},IP:127.0.0.1",
+    ], cwd=home)
+    return {"cacert": home / "ca.pem", "cert": home / "cert.pem", "key": home / "cert.key"}
 
-    name = "etcd"
-    durable = "log synced on a majority"
-    at_once = "linearizable; a client that lost an answer may write twice"
-    program = None
 
-    def command(self, at):
-        peers = [f"http://127.0.0.1:{port}" for port in self.ports[SIZE:]]
-        client = f"http://{self.endpoints[at]}"
-        return [
-            self.program, "--name", f"n{at}", "--data-dir", self.home / str(at),
-            "--listen-client-urls", client, "--advertise-client-urls", client,
-            "--listen-peer-urls", peers[at], "--initial-advertise-peer-urls", peers[at],
-            "--initial-cluster", ",".join(f"n{n}={url}" for n, url in enumerate(peers)),
-            "--heartbeat-interval", "100", "--election-timeout", "1000",
-        ]
+class Api(Cluster):
+    """Members talk to each other at `endpoints`, and serve the API at `addresses`."""
 
-    def load(self, work, warm_up, seconds):
-        """The command that asks the leader."""
-        leader = self.leader()
-        if leader is None:
-            raise machine.Failed(f"{self.name} has no leader")
-        return [
-            self.programs.driver("etcd"), "--server", self.endpoints[leader], "--work", work,
-            "--warm-up", warm_up, "--seconds", seconds,
-        ]
+    def __init__(self, programs, tls):
+        super().__init__(programs)
+        self.tls = tls
+        self.addresses = [f"127.0.0.1:{port}" for port in self.ports[SIZE:2 * SIZE]]
 
-    def leader(self):
-        for at in range(SIZE):
+    def generate(self, work, at, flags):
+        """Runs the load generator against one member."""
+        processes = ",".join(str(server.pid) for server in self.servers)
+        command = [self.programs.load, work, self.addresses[at], "--processes", processes]
+        for name, value in {**flags, **self.tls}.items():
+            command += [f"--{name}", value]
+        return machine.run_json(command, 120 + flags.get("seconds", 0))
+
+    def pause_after_kill(self, leader):
+        """Returns the seconds from the kill to the next write. Asks both survivors every 20 ms: a
+        write that one of them sent to the old leader waits for long, a later one does not."""
+        word = base64.b64encode(b"pause").decode()
+        message, answered = json.dumps({"key": word, "value": word}).encode(), queue.Queue()
+
+        def put(address):
             try:
-                status = self.call(at, "/v3/maintenance/status", {}, 1)
-            except OSError:
-                continue
-            if status.get("leader") and status["leader"] == status["header"]["member_id"]:
-                return at
-        return None
-
-    def call(self, at, path, message, seconds):
-        """One request in JSON."""
-        request = urllib.request.Request(
-            f"http://{self.endpoints[at]}{path}", json.dumps(message).encode()
-        )
-        with urllib.request.urlopen(request, timeout=seconds) as answer:
-            return json.load(answer)
-
-    def put_after_loss(self, dead):
-        """Asks both survivors every 20 ms: a write that one of them sent to the old leader waits
-        for long, the first one after the election does not."""
-        text = lambda word: base64.b64encode(word.encode()).decode()
-        answered = queue.Queue()
-
-        def put(at):
-            try:
-                self.call(at, "/v3/kv/put", {"key": text("gap"), "value": text("1")}, 20)
-                answered.put(at)
+                with urllib.request.urlopen(f"http://{address}/v3/kv/put", message, 20):
+                    answered.put(time.monotonic())
             except OSError:
                 pass
 
         begun = time.monotonic()
+        machine.stop([self.servers[leader]])
         while time.monotonic() < begun + 20:
-            for at in set(range(SIZE)) - {dead}:
-                threading.Thread(target=put, args=(at,), daemon=True).start()
+            for at in set(range(SIZE)) - {leader}:
+                threading.Thread(target=put, args=(self.addresses[at],), daemon=True).start()
             try:
-                return answered.get(timeout=0.02)
+                return answered.get(timeout=0.02) - begun
             except queue.Empty:
                 continue
-        raise machine.Failed("etcd wrote nothing for 20 s")
+        raise machine.Failed("nothing was written for 20 s")
 
 
-def system(program):
-    """Returns the class for the servers of this program."""
-    version = machine.run([program, "--version"]).splitlines()[0].split()[-1]
-    return type("Etcd", (Etcd,), {"name": f"etcd {version}", "key": f"etcd-{version}", "program": program})
+class Raft(Api, Ours):
+    """Three of ours."""
+
+    def command(self, at):
+        command = [*super().command(at), "--http", self.addresses[at]]
+        if self.tls:
+            command += ["--cert", self.tls["cert"], "--key", self.tls["key"], "--client-ca", self.tls["cacert"]]
+        return command
+
+    def prepare(self):
+        if self.tls:
+            machine.run([self.programs.raft, "user", "set", f"cert:{USER}", "--role", "root",
+                         "--endpoints", ",".join(self.endpoints)])
+
+
+class Etcd(Api):
+    """Three of etcd."""
+
+    name = "etcd"
+
+    def command(self, at):
+        peers = [f"http://{endpoint}" for endpoint in self.endpoints]
+        client = f"{'https' if self.tls else 'http'}://{self.addresses[at]}"
+        command = [
+            self.programs.etcd, "--name", f"n{at}", "--data-dir", self.home / str(at),
+            "--listen-client-urls", client, "--advertise-client-urls", client,
+            "--listen-peer-urls", peers[at], "--initial-advertise-peer-urls", peers[at],
+            "--initial-cluster", ",".join(f"n{n}={url}" for n, url in enumerate(peers)),
+        ]
+        if self.tls:
+            command += [
+                "--cert-file", self.tls["cert"], "--key-file", self.tls["key"],
+                "--client-cert-auth", "--trusted-ca-file", self.tls["cacert"],
+                # Otherwise etcd serves gRPC with TLS through Go's slower HTTP server.
+                "--listen-client-http-urls", f"https://127.0.0.1:{self.ports[2 * SIZE + at]}",
+            ]
+        return command
+
+    def leader(self):
+        for at in range(SIZE):
+            try:
+                if self.generate("leader", at, {}):
+                    return at
+            except machine.Failed:
+                continue
+        return None

@@ -56,13 +56,6 @@ class Ours(Cluster):
                 return self.endpoints.index(row["address"])
         return None
 
-    def put_after_loss(self, _dead):
-        """One write of the command line's client, which looks for the new leader by itself."""
-        machine.run(
-            [self.programs.raft, "put", "--timeout", "20s",
-             "--endpoints", ",".join(self.endpoints), "gap", "1"]
-        )
-
     @staticmethod
     def version(raft):
         """What the program says that it is."""

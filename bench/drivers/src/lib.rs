@@ -1,7 +1,5 @@
 //! What the drivers share: flags, and one line of JSON as the result.
 
-pub mod grpc;
-
 use std::fmt::Write;
 use std::time::Duration;
 
@@ -33,12 +31,7 @@ pub fn quantile(times: &mut [Duration], at: f64) -> f64 {
 
 /// Seconds that this process has worked.
 pub fn worked() -> f64 {
-    worked_by("self")
-}
-
-/// Seconds that the process with this id has worked.
-pub fn worked_by(process: &str) -> f64 {
-    let line = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
+    let line = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields = line.rsplit(')').next().unwrap_or_default().split_whitespace();
     let ticks: f64 = fields.skip(11).take(2).filter_map(|field| field.parse::<f64>().ok()).sum();
     ticks / 100.0
