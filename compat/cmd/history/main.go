@@ -9,7 +9,6 @@ import (
 	"math/rand/v2"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"time"
 
 	"raft/compat/internal/cluster"
@@ -26,15 +25,13 @@ client saw. RAFT is the program to check (default target/debug/raft).
 `
 
 type settings struct {
-	target   string // cargo's target folder
-	program  string
-	isEtcd   bool
+	servers  cluster.Options
 	duration time.Duration
 	seed     uint64
 }
 
 func main() {
-	s, err := parse(os.Args[1:])
+	s, err := parse()
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "error:", err)
 		os.Exit(2)
@@ -45,50 +42,20 @@ func main() {
 	}
 }
 
-func parse(arguments []string) (s settings, err error) {
+func parse() (s settings, err error) {
 	flags := flag.NewFlagSet("history", flag.ExitOnError)
 	flags.DurationVar(&s.duration, "duration", time.Minute, "time under load, such as 90s or 1h; a round lasts until its five opening faults are over")
 	flags.Uint64Var(&s.seed, "seed", 0, "seed of the first round's faults and requests (default random)")
-	flags.BoolVar(&s.isEtcd, "etcd", false, "check the reference etcd instead, to show that the check raises no false alarm")
-	flags.Usage = func() {
-		fmt.Fprint(flags.Output(), usage)
-		flags.PrintDefaults()
-	}
-	// Options may stand before and after the program. Parse exits at a wrong one.
-	flags.Parse(arguments)
-	if s.program = flags.Arg(0); s.program != "" {
-		flags.Parse(flags.Args()[1:])
-	}
+	s.servers, err = cluster.ParseArguments(flags, usage)
 	switch {
-	case flags.NArg() > 0:
-		return s, fmt.Errorf("unexpected argument %q; see --help", flags.Arg(0))
+	case err != nil:
+		return s, err
 	case s.duration <= 0:
 		return s, errors.New("--duration must be positive, such as 90s or 1h")
 	case s.seed == 0:
 		s.seed = 1 + rand.Uint64N(1e9)
 	}
-	return s, s.findProgram()
-}
-
-func (s *settings) findProgram() error {
-	// This program is target/compat/bin/history.
-	self, err := os.Executable()
-	if err != nil {
-		return err
-	}
-	s.target = filepath.Join(self, "../../..")
-	if s.program == "" && s.isEtcd {
-		s.program = filepath.Join(s.target, "compat/bin/etcd")
-	} else if s.program == "" {
-		s.program = filepath.Join(s.target, "debug/raft")
-	}
-	if s.program, err = filepath.Abs(s.program); err != nil {
-		return err
-	}
-	if _, err := exec.LookPath(s.program); err != nil {
-		return fmt.Errorf("%w; the first argument is the path of the program raft", err)
-	}
-	return nil
+	return s, nil
 }
 
 func run(s settings) error {

@@ -23,7 +23,7 @@ import (
 // runRound records and checks the history of a new cluster, and returns the number of calls. The
 // folder of the round stays if it fails.
 func runRound(s settings, seed uint64, length time.Duration) (int, error) {
-	parent := filepath.Join(s.target, "compat/history")
+	parent := s.servers.Dir
 	if err := os.MkdirAll(parent, 0o755); err != nil {
 		return 0, err
 	}
@@ -32,8 +32,9 @@ func runRound(s settings, seed uint64, length time.Duration) (int, error) {
 		return 0, err
 	}
 	// Frequent snapshots make a member that was away catch up from one.
-	options := cluster.Options{Program: s.program, IsEtcd: s.isEtcd, Dir: dir, Flags: []string{"--snapshot-entries", "300"}}
-	if s.isEtcd {
+	options := s.servers
+	options.Dir, options.Flags = dir, []string{"--snapshot-entries", "300"}
+	if options.IsEtcd {
 		options.Flags = []string{"--snapshot-count", "300", "--snapshot-catchup-entries", "100"}
 	}
 	h, err := record(options, seed, length)

@@ -1,8 +1,9 @@
 // Package cluster runs three real servers, of raft or of etcd, as if on three machines, and
 // injects faults.
 //
-// Each member has a network namespace of its own. Members encrypt their traffic, and clients need
-// https and a certificate. A program calls [Isolate] first, and runs one cluster at a time.
+// Each member has a network namespace of its own. By default, members encrypt their traffic, and
+// clients need https and a certificate. A program calls [Isolate] first, and runs one
+// cluster at a time.
 package cluster
 
 import (
@@ -13,6 +14,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -29,12 +31,28 @@ const Size = 3
 // Timeout is the time after which a wait for an event fails.
 const Timeout = 2 * time.Minute
 
+// Access is the way in which clients reach the servers and prove who they are.
+type Access int
+
+const (
+	Certificate Access = iota // https with a client certificate
+	Password                  // https, logged in as root
+	Plain                     // HTTP without a login
+)
+
+func (a Access) String() string {
+	return [...]string{"certificate", "password", "plain"}[a]
+}
+
+const rootPassword = "pw"
+
 // Options says which servers to run.
 type Options struct {
 	Program string   // path of raft or of etcd
 	IsEtcd  bool     // whether Program is etcd
 	Dir     string   // new folder for data directories, certificates and logs
 	Flags   []string // further flags of each server
+	Access  Access
 }
 
 // Cluster is a running cluster. Only one goroutine at a time may use it and its members.
@@ -53,6 +71,25 @@ func Start(options Options) (*Cluster, error) {
 	return c, nil
 }
 
+// With runs a check on a new cluster, in a new folder below options.Dir. The folder stays if the
+// check fails.
+func With(options Options, check func(*Cluster) error) (err error) {
+	if err := os.MkdirAll(options.Dir, 0o755); err != nil {
+		return err
+	}
+	if options.Dir, err = os.MkdirTemp(options.Dir, ""); err != nil {
+		return err
+	}
+	c, err := Start(options)
+	if err == nil {
+		err = errors.Join(check(c), c.Close())
+	}
+	if err != nil {
+		return fmt.Errorf("%w\nthe servers' logs and data are in %s", err, options.Dir)
+	}
+	return os.RemoveAll(options.Dir)
+}
+
 // Close kills the servers and removes their network. The files stay.
 func (c *Cluster) Close() error {
 	var errs []error
@@ -68,24 +105,33 @@ func (c *Cluster) Close() error {
 
 // Client returns a new etcd client that spreads its calls over these members.
 func (c *Cluster) Client(members ...*Member) (*clientv3.Client, error) {
+	return clientv3.New(c.Config(members...))
+}
+
+// Config returns the settings of [Cluster.Client].
+func (c *Cluster) Config(members ...*Member) clientv3.Config {
 	// With gRPC's default, a client would stay away for long after a server has come back.
 	reconnect := grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: 20 * time.Second}
 	reconnect.Backoff.BaseDelay, reconnect.Backoff.MaxDelay = 100*time.Millisecond, time.Second
 	config := clientv3.Config{
 		TLS:         c.tls,
+		DialTimeout: Timeout,
 		Logger:      zap.NewNop(),
 		DialOptions: []grpc.DialOption{grpc.WithConnectParams(reconnect), grpc.WithChainUnaryInterceptor(storeReason)},
+	}
+	if c.options.Access == Password {
+		config.Username, config.Password = "root", rootPassword
 	}
 	for _, m := range members {
 		config.Endpoints = append(config.Endpoints, m.URL())
 	}
-	return clientv3.New(config)
+	return config
 }
 
 // WaitHealthy waits until each member has answered a linearizable read.
 func (c *Cluster) WaitHealthy() error {
 	for _, m := range c.Members {
-		err := c.waitFor(m.Name+" to answer a read", func(ctx context.Context) error {
+		err := c.WaitFor(m.Name+" to answer a read", func(ctx context.Context) error {
 			_, err := m.probe.Get(ctx, "health")
 			return err
 		})
@@ -98,7 +144,7 @@ func (c *Cluster) WaitHealthy() error {
 
 // Leader waits until a member says that it is the leader, and returns it.
 func (c *Cluster) Leader() (leader *Member, err error) {
-	err = c.waitFor("a leader", func(ctx context.Context) error {
+	err = c.WaitFor("a leader", func(ctx context.Context) error {
 		for _, m := range c.Members {
 			status, err := pb.NewMaintenanceClient(m.probe.ActiveConnection()).Status(ctx, &pb.StatusRequest{})
 			if err == nil && status.Leader == status.Header.MemberId {
@@ -132,14 +178,46 @@ func (c *Cluster) start() (err error) {
 		}
 		c.Members = append(c.Members, m)
 	}
-	if c.tls, err = c.createCertificates(); err != nil {
-		return err
+	if c.options.Access != Plain {
+		if c.tls, err = c.createCertificates(); err != nil {
+			return err
+		}
 	}
 	if !c.options.IsEtcd {
 		if err := run(c.options.Program, "secret", "--secret-file", c.path("secret")); err != nil {
 			return err
 		}
 	}
+	if c.options.Access == Password {
+		if err := c.requirePasswords(); err != nil {
+			return err
+		}
+	}
+	return c.startMembers()
+}
+
+// requirePasswords runs the servers once with client certificates, because raft refuses clients
+// that have none until logins are required.
+func (c *Cluster) requirePasswords() error {
+	c.options.Access = Certificate
+	if err := c.startMembers(); err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), Timeout)
+	defer cancel()
+	admin := c.Members[0].probe
+	_, addError := admin.UserAdd(ctx, "root", rootPassword)
+	_, grantError := admin.UserGrantRole(ctx, "root", "root")
+	_, enableError := admin.AuthEnable(ctx)
+	for _, m := range c.Members {
+		m.probe.Close()
+		m.kill()
+	}
+	c.options.Access, c.tls.GetClientCertificate = Password, nil
+	return errors.Join(addError, grantError, enableError)
+}
+
+func (c *Cluster) startMembers() error {
 	for _, m := range c.Members {
 		if err := m.Start(); err != nil {
 			return err
@@ -149,7 +227,12 @@ func (c *Cluster) start() (err error) {
 		return err
 	}
 	for _, m := range c.Members {
-		if m.probe, err = c.Client(m); err != nil {
+		// With a password, a new client logs in at once, which fails while there is no leader.
+		err := c.WaitFor(m.Name+" to accept a client", func(context.Context) (err error) {
+			m.probe, err = c.Client(m)
+			return err
+		})
+		if err != nil {
 			return err
 		}
 	}
@@ -158,7 +241,7 @@ func (c *Cluster) start() (err error) {
 
 // createUser gives all rights to the user of the client certificate. In etcd, it has them already.
 func (c *Cluster) createUser() error {
-	if c.options.IsEtcd {
+	if c.options.IsEtcd || c.options.Access != Certificate {
 		return nil
 	}
 	return run(c.options.Program, "user", "set", clientName, "--role", "root", "--timeout", Timeout.String(),
@@ -167,20 +250,52 @@ func (c *Cluster) createUser() error {
 
 // arguments returns the command line of a server, without the program.
 func (c *Cluster) arguments(m *Member) []string {
-	cert, key, ca := c.path(m.Name+".pem"), c.path(m.Name+".key"), c.path("ca.pem")
-	arguments := append([]string{"--name", m.Name, "--data-dir", c.path(m.Name)}, c.options.Flags...)
-	if !c.options.IsEtcd {
-		return append(arguments,
-			"-c", c.list((*Member).peerAddress), "-p", m.peerAddress(), "--secret-file", c.path("secret"),
-			"--http", m.clientAddress(), "--cert", cert, "--key", key, "--client-ca", ca, "--common-name-users")
+	own := c.raftArguments
+	if c.options.IsEtcd {
+		own = c.etcdArguments
 	}
-	peerURL := func(m *Member) string { return "https://" + m.peerAddress() }
-	return append(arguments,
+	return slices.Concat([]string{"--name", m.Name, "--data-dir", c.path(m.Name)}, c.options.Flags, own(m))
+}
+
+func (c *Cluster) raftArguments(m *Member) []string {
+	arguments := []string{
+		"-c", c.list((*Member).peerAddress), "-p", m.peerAddress(), "--secret-file", c.path("secret"),
+		"--http", m.ClientAddress(),
+	}
+	if c.options.Access == Plain {
+		return append(arguments, "--insecure")
+	}
+	arguments = append(arguments, "--cert", c.path(m.Name+".pem"), "--key", c.path(m.Name+".key"))
+	if c.options.Access == Password {
+		return arguments
+	}
+	return append(arguments, "--client-ca", c.path("ca.pem"), "--common-name-users")
+}
+
+func (c *Cluster) etcdArguments(m *Member) []string {
+	peerURL := func(m *Member) string { return c.scheme() + m.peerAddress() }
+	arguments := []string{
 		"--initial-cluster", c.list(func(m *Member) string { return m.Name + "=" + peerURL(m) }),
 		"--listen-peer-urls", peerURL(m), "--initial-advertise-peer-urls", peerURL(m),
-		"--peer-cert-file", cert, "--peer-key-file", key, "--peer-trusted-ca-file", ca, "--peer-client-cert-auth",
 		"--listen-client-urls", m.URL(), "--advertise-client-urls", m.URL(),
-		"--cert-file", cert, "--key-file", key, "--trusted-ca-file", ca, "--client-cert-auth")
+	}
+	if c.options.Access == Plain {
+		return arguments
+	}
+	cert, key, ca := c.path(m.Name+".pem"), c.path(m.Name+".key"), c.path("ca.pem")
+	arguments = append(arguments, "--cert-file", cert, "--key-file", key,
+		"--peer-cert-file", cert, "--peer-key-file", key, "--peer-trusted-ca-file", ca, "--peer-client-cert-auth")
+	if c.options.Access == Password {
+		return arguments
+	}
+	return append(arguments, "--trusted-ca-file", ca, "--client-cert-auth")
+}
+
+func (c *Cluster) scheme() string {
+	if c.options.Access == Plain {
+		return "http://"
+	}
+	return "https://"
 }
 
 // list returns one text for each member, with commas between them.
@@ -196,8 +311,8 @@ func (c *Cluster) path(name string) string {
 	return filepath.Join(c.options.Dir, name)
 }
 
-// waitFor polls until the condition returns no error. It fails at once if a server has ended.
-func (c *Cluster) waitFor(what string, condition func(context.Context) error) error {
+// WaitFor polls until the condition returns no error. It fails at once if a server has ended.
+func (c *Cluster) WaitFor(what string, condition func(context.Context) error) error {
 	for deadline := time.Now().Add(Timeout); ; time.Sleep(50 * time.Millisecond) {
 		if err := c.CheckAlive(); err != nil {
 			return err

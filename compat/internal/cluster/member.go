@@ -27,7 +27,12 @@ type Member struct {
 
 // URL returns the address for etcd clients.
 func (m *Member) URL() string {
-	return "https://" + m.clientAddress()
+	return m.cluster.scheme() + m.ClientAddress()
+}
+
+// ClientAddress returns the host and the port of [Member.URL].
+func (m *Member) ClientAddress() string {
+	return m.ip() + ":2379"
 }
 
 // Start starts the server, unless it runs. Its output is appended to NAME.log.
@@ -82,7 +87,7 @@ func (m *Member) StallDisk() (err error) {
 	if err != nil {
 		return err
 	}
-	return m.cluster.waitFor("strace", func(context.Context) error {
+	return m.cluster.WaitFor("strace", func(context.Context) error {
 		output, err := os.ReadFile(log)
 		if err == nil && !strings.Contains(string(output), " attached") {
 			return errors.New(string(output))

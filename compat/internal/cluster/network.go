@@ -60,9 +60,8 @@ func createRouter() error {
 		run("ip", "rule", "delete", "priority", "0"))
 }
 
-func (m *Member) ip() string            { return fmt.Sprintf("198.18.1.%d", m.index+1) }
-func (m *Member) peerAddress() string   { return m.ip() + ":9990" }
-func (m *Member) clientAddress() string { return m.ip() + ":2379" }
+func (m *Member) ip() string          { return fmt.Sprintf("198.18.1.%d", m.index+1) }
+func (m *Member) peerAddress() string { return m.ip() + ":9990" }
 
 // namespace returns the file that holds the member's network namespace.
 func (m *Member) namespace() string {

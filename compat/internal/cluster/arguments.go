@@ -1,0 +1,46 @@
+package cluster
+
+import (
+	"flag"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+)
+
+// ParseArguments reads the command line of a check: `[RAFT] [--etcd]` and the given flags. The
+// folder in the result is target/compat/NAME, with the name of the flags.
+func ParseArguments(flags *flag.FlagSet, usage string) (options Options, err error) {
+	flags.BoolVar(&options.IsEtcd, "etcd", false, "check the reference etcd instead")
+	flags.Usage = func() {
+		fmt.Fprint(flags.Output(), usage)
+		flags.PrintDefaults()
+	}
+	// Options may stand before and after the program. Parse exits at a wrong one.
+	flags.Parse(os.Args[1:])
+	if options.Program = flags.Arg(0); options.Program != "" {
+		flags.Parse(flags.Args()[1:])
+	}
+	if flags.NArg() > 0 {
+		return options, fmt.Errorf("unexpected argument %q; see --help", flags.Arg(0))
+	}
+	// This program is in target/compat/bin.
+	self, err := os.Executable()
+	if err != nil {
+		return options, err
+	}
+	target := filepath.Join(self, "../../..")
+	options.Dir = filepath.Join(target, "compat", flags.Name())
+	if options.Program == "" && options.IsEtcd {
+		options.Program = filepath.Join(target, "compat/bin/etcd")
+	} else if options.Program == "" {
+		options.Program = filepath.Join(target, "debug/raft")
+	}
+	if options.Program, err = filepath.Abs(options.Program); err != nil {
+		return options, err
+	}
+	if _, err := exec.LookPath(options.Program); err != nil {
+		return options, fmt.Errorf("%w; the first argument is the path of the program raft", err)
+	}
+	return options, nil
+}

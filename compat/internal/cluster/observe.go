@@ -1,0 +1,94 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"regexp"
+	"strconv"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// The metrics of the budget for clients, in bytes.
+const (
+	ClientMemory      = "raft_client_memory_bytes"
+	ClientMemoryLimit = "raft_client_memory_limit_bytes"
+)
+
+// Probe returns a client of this member alone. It ends with the cluster.
+func (m *Member) Probe() *clientv3.Client {
+	return m.probe
+}
+
+// ID asks the member for its id.
+func (m *Member) ID(ctx context.Context) (uint64, error) {
+	response, err := m.probe.Get(ctx, "id", clientv3.WithSerializable())
+	if err != nil {
+		return 0, fmt.Errorf("asking %s for its id: %w", m.Name, err)
+	}
+	return response.Header.MemberId, nil
+}
+
+// Get fetches a path such as /readyz on a new connection, as a supervisor does. Each status but 200
+// is an error.
+func (m *Member) Get(ctx context.Context, path string) (string, error) {
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, m.URL()+path, nil)
+	if err != nil {
+		return "", err
+	}
+	transport := http.Transport{TLSClientConfig: m.cluster.tls.Clone(), DisableKeepAlives: true}
+	response, err := transport.RoundTrip(request)
+	if err != nil {
+		return "", fmt.Errorf("%s of %s: %w", path, m.Name, err)
+	}
+	defer response.Body.Close()
+	body, err := io.ReadAll(response.Body)
+	if err == nil && response.StatusCode != http.StatusOK {
+		err = fmt.Errorf("%s of %s: %s: %.200s", path, m.Name, response.Status, body)
+	}
+	return string(body), err
+}
+
+// Metric returns the value of a metric without labels, and whether the server has it.
+func (m *Member) Metric(ctx context.Context, name string) (value float64, found bool, err error) {
+	text, err := m.Get(ctx, "/metrics")
+	match := regexp.MustCompile(`(?m)^` + name + ` (\S+)$`).FindStringSubmatch(text)
+	if err != nil || match == nil {
+		return 0, false, err
+	}
+	value, err = strconv.ParseFloat(match[1], 64)
+	return value, true, err
+}
+
+// PeakMemory returns the most resident memory, in bytes, that the running server has had since its
+// start or [Member.ResetPeakMemory].
+func (m *Member) PeakMemory() (float64, error) {
+	status, err := os.ReadFile(m.procPath("status"))
+	match := regexp.MustCompile(`VmHWM:\s*(\d+) kB`).FindSubmatch(status)
+	if err != nil || match == nil {
+		return 0, fmt.Errorf("%s has ended, see %s", m.Name, m.logPath())
+	}
+	kibibytes, err := strconv.ParseFloat(string(match[1]), 64)
+	return kibibytes * 1024, err
+}
+
+// ResetPeakMemory sets the peak to the memory that the running server has now.
+func (m *Member) ResetPeakMemory() error {
+	return os.WriteFile(m.procPath("clear_refs"), []byte("5"), 0)
+}
+
+// CheckNoPanic returns an error if the server has logged a panic, even one that it has survived.
+func (m *Member) CheckNoPanic() error {
+	log, err := os.ReadFile(m.logPath())
+	if line := regexp.MustCompile(`(?m)^panic: .*|.*panicked.*`).Find(log); line != nil {
+		return fmt.Errorf("%s has logged a panic: %.300s", m.Name, line)
+	}
+	return err
+}
+
+func (m *Member) procPath(name string) string {
+	return fmt.Sprintf("/proc/%d/%s", m.server.command.Process.Pid, name)
+}
