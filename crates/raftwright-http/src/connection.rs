@@ -185,8 +185,7 @@ async fn serve_http1(
     let mut builder = http1::Builder::new();
     // With a queue, a chunk keeps its charge until it is written.
     builder.max_buf_size(HEADER_BYTES_MAX).writev(true);
-    let mut served =
-        pin!(builder.serve_connection(TokioIo::new(stream), service_fn(|request| answer(request))));
+    let mut served = pin!(builder.serve_connection(TokioIo::new(stream), service_fn(&answer)));
     tokio::select! {
         _ = &mut served => return,
         () = connection.place.displaced() => return,

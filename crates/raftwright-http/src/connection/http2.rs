@@ -225,10 +225,11 @@ fn receive(
     let fill = async move {
         let mut piece = first;
         let is_reset = loop {
-            let charged = account.charge(PIECE_BYTES + piece.len()).map(|charge| match piece.len() {
-                ..COPIED_BYTES_MAX => (Bytes::copy_from_slice(&piece), charge),
-                _ => (piece, charge),
-            });
+            let charged =
+                account.charge(PIECE_BYTES + piece.len()).map(|charge| match piece.len() {
+                    ..COPIED_BYTES_MAX => (Bytes::copy_from_slice(&piece), charge),
+                    _ => (piece, charge),
+                });
             let is_refused = charged.is_err();
             if pieces.send(charged).is_err() || is_refused {
                 break false;
@@ -276,7 +277,10 @@ async fn send_body(
             Some(Ok(Err(trailers))) => {
                 return stream.send_trailers(trailers.into_trailers().unwrap_or_default());
             }
-            Some(Err(_)) => return Ok(stream.send_reset(Reason::ENHANCE_YOUR_CALM)),
+            Some(Err(_)) => {
+                stream.send_reset(Reason::ENHANCE_YOUR_CALM);
+                return Ok(());
+            }
             None => return stream.send_data(Chunk::default(), true),
         };
         if chunk.charge.is_none() {

@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use raftwright::Admin;
-use raftwright_etcd::answer_within;
 use raftwright::client::{Client, ClientOptions};
+use raftwright_etcd::answer_within;
 use raftwright_protocol::Sections;
 use tokio::sync::{broadcast, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::cluster_state::{ClusterState, StateUpdate, TAIL};
-use crate::source::{HttpSource};
+use crate::source::HttpSource;
 
 /// Interval at which each member is asked, and at which pages receive updates.
 const PERIOD: Duration = Duration::from_millis(200);
