@@ -9,8 +9,8 @@
 //!
 //! The number of sessions and the bytes of their answers are limited. Above a limit, whole sessions
 //! are removed, the least recently used by log index first. So a session either keeps all answers
-//! that it must keep, or is *expired* and applies nothing any more. A session that exceeds the
-//! limit of bytes alone expires too. One-shot sessions (a command typed into a shell) have limits
+//! that it must keep, or is *expired* and applies nothing any more. For the limit of bytes, only
+//! sessions with at least the average bytes expire, even if one exceeds it alone. One-shot sessions (a command typed into a shell) have limits
 //! of their own, so that a loop in a script cannot expire the session of a long-lived client.
 //!
 //! Only the client that registered a session can use it.
@@ -274,8 +274,19 @@ impl SessionClass {
         Arc::make_mut(&mut session.answers).insert(sequence, at, response);
         session.answer_bytes += bytes;
         self.answer_bytes += bytes;
-        while self.answer_bytes > self.limits.answer_bytes_max && self.expire_oldest() {}
+        self.expire_large_sessions();
         Ok(())
+    }
+
+    /// Removes sessions until the answers are within their limit. Small sessions stay, so that a client with large
+    /// answers cannot end those of the others.
+    fn expire_large_sessions(&mut self) {
+        while self.answer_bytes > self.limits.answer_bytes_max {
+            let average = self.answer_bytes.div_ceil(self.sessions.len().max(1) as u64);
+            let large = self.sessions.iter().filter(|(_, session)| session.answer_bytes >= average);
+            let Some((&id, _)) = large.min_by_key(|(_, session)| session.last_use) else { return };
+            self.remove(id);
+        }
     }
 
     /// Removes the least recently used session by log index. Returns `false` if there is none.

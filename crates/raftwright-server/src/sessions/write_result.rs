@@ -56,7 +56,7 @@ impl SessionClass {
         session.withdrawn.insert(sequence, at);
         session.answer_bytes += ANSWER_OVERHEAD_BYTES;
         self.answer_bytes += ANSWER_OVERHEAD_BYTES;
-        while self.answer_bytes > self.limits.answer_bytes_max && self.expire_oldest() {}
+        self.expire_large_sessions();
         Ok(WriteResult::Withdrawn { at })
     }
 }

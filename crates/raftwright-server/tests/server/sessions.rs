@@ -129,6 +129,17 @@ fn answers_are_bounded_in_bytes_by_whole_sessions() {
     assert_eq!(sessions.count(), 0);
 }
 
+#[test]
+fn large_answers_do_not_end_a_small_session() {
+    let mut sessions = Sessions::with_limits(SMALL, SMALL);
+    let (small, large) = (sessions.register(Index(1), false), sessions.register(Index(2), false));
+    write(&mut sessions, 3, small, 1, 1);
+    assert_eq!(sessions.begin_write(Index(4), large, 1, 1), Admission::Fresh);
+    sessions.record_answer(large, 1, LogId::new(4, 1), vec![0; 900].into());
+    assert_eq!(write(&mut sessions, 5, small, 1, 1), duplicate(3));
+    assert_eq!(write(&mut sessions, 6, large, 1, 1), Admission::Expired);
+}
+
 /// The same rules with a plain list, without an index and without running totals.
 struct ReferenceModel {
     sessions: Vec<ReferenceSession>,
@@ -141,11 +152,15 @@ impl ReferenceModel {
     fn expire_while(&mut self, one_shot: bool, over: impl Fn(usize, usize) -> bool) {
         loop {
             let class = self.sessions.iter().filter(|s| s.1 == one_shot);
-            let answers: usize = class.clone().flat_map(|s| &s.4).map(|a| a.2.len() + 64).sum();
-            let withdrawn: usize = class.clone().map(|s| s.5.len() * 64).sum();
-            if !over(class.clone().count(), answers + withdrawn) {
+            let bytes = |s: &ReferenceSession| {
+                s.4.iter().map(|a| a.2.len() + 64).sum::<usize>() + s.5.len() * 64
+            };
+            let (count, all) = (class.clone().count(), class.clone().map(bytes).sum());
+            if !over(count, all) {
                 return;
             }
+            let is_over_in_bytes = all as u64 > SMALL.answer_bytes_max;
+            let class = class.filter(|s| !is_over_in_bytes || bytes(s) * count >= all);
             let oldest = class.min_by_key(|s| s.2).map(|s| s.0);
             self.sessions.retain(|s| Some(s.0) != oldest);
         }
