@@ -152,6 +152,15 @@ pub enum AdminCommand {
         /// The permissions.
         permissions: Vec<Permission>,
     },
+    /// Stands for [`Self::SetRole`] in an audit record, if the difference is shorter. It is refused as a command.
+    ChangeRole {
+        /// Name of the role.
+        name: String,
+        /// Permissions that the role has got.
+        granted: Vec<Permission>,
+        /// Permissions that it has lost.
+        revoked: Vec<Permission>,
+    },
     /// Removes a role, also from all users who have it.
     RemoveRole {
         /// Name of the role.
@@ -364,9 +373,11 @@ impl fmt::Display for AdminCommand {
             }
             Self::RemoveUser { name } => write!(f, "remove user {name}"),
             Self::SetRole { name, permissions } => {
-                let texts: Vec<String> = permissions.iter().map(ToString::to_string).collect();
-                let texts: Vec<&str> = texts.iter().map(String::as_str).collect();
-                write!(f, "set role {name}, may {}", join_or_none(&texts))
+                write!(f, "set role {name}, may {}", list_permissions(permissions))
+            }
+            Self::ChangeRole { name, granted, revoked } => {
+                let [granted, revoked] = [granted, revoked].map(|list| list_permissions(list));
+                write!(f, "change role {name}, granted: {granted}; revoked: {revoked}")
             }
             Self::RemoveRole { name } => write!(f, "remove role {name}"),
             Self::Note(what) => f.write_str(what),
@@ -388,6 +399,11 @@ impl fmt::Display for AdminCommand {
             Self::EndInvitation(address) => write!(f, "end the invitation of {address}"),
         }
     }
+}
+
+fn list_permissions(permissions: &[Permission]) -> String {
+    let texts: Vec<String> = permissions.iter().map(ToString::to_string).collect();
+    join_or_none(&texts.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
 impl fmt::Display for Permission {

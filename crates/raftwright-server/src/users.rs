@@ -7,13 +7,17 @@ use bytes::Bytes;
 use raftwright_core::Index;
 use raftwright_protocol::Reason;
 use raftwright_protocol::users::{
-    AdminCommand, AuditRecord, NAME_BYTES_MAX, Permission, Permissions, ROOT_ROLE, User, UserId,
-    UsersView,
+    AdminCommand, AuditRecord, NAME_BYTES_MAX, Permission, Permissions, ROOT_ROLE, Scope, User,
+    UserId, UsersView,
 };
+use raftwright_protocol::wire::encode_admin_command;
 
 /// Number of audit records that are kept. Like all limits here, it must be equal on all
 /// members.
 const AUDIT_RECORDS_MAX: usize = 10_000;
+
+/// Approximate bytes of the audit records in one answer, at most. It must fit into a frame.
+const LISTED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// Maximum number of users, and of roles.
 const USERS_MAX: usize = 10_000;
@@ -61,10 +65,16 @@ impl Users {
     }
 
     /// Returns the users, the roles, and this many of the last audit records, for clients: without hashes and keys.
+    /// There are fewer records if they are very large.
     #[must_use]
     pub fn view(&self, audit_records: usize) -> UsersView {
         let UsersView { users, roles, audit_records: all, token_key: _, invitations } = &self.view;
-        let audit_records = all[all.len().saturating_sub(audit_records)..].to_vec();
+        let mut bytes = 0;
+        let fitting = all.iter().rev().take(audit_records).take_while(|record| {
+            bytes += record.user.len() + encode_admin_command(&record.command).len();
+            bytes <= LISTED_BYTES_MAX
+        });
+        let audit_records = all[all.len() - fitting.count()..].to_vec();
         let mut users = users.clone();
         users.values_mut().for_each(|user| user.password_hash.clear());
         UsersView {
@@ -199,7 +209,11 @@ impl Users {
                 self.view.users.remove(name).ok_or_else(|| format!("there is no user {name}"))?;
                 self.logins.retain(|_, login| login.name != *name);
             }
-            AdminCommand::SetRole { name, permissions } => self.set_role(name, permissions)?,
+            AdminCommand::SetRole { name, permissions } => {
+                let before = self.set_role(name, permissions)?;
+                command = shorter_change(name, &before.0, permissions).unwrap_or(command);
+            }
+            AdminCommand::ChangeRole { .. } => return Err("a role is set as a whole".into()),
             AdminCommand::RemoveRole { name } => {
                 self.view.roles.remove(name).ok_or_else(|| format!("there is no role {name}"))?;
                 self.update_users_with(name);
@@ -260,14 +274,15 @@ impl Users {
         Ok(())
     }
 
-    fn set_role(&mut self, name: &str, permissions: &[Permission]) -> Result<(), String> {
+    /// Sets the permissions of a role. Returns those before.
+    fn set_role(&mut self, name: &str, permissions: &[Permission]) -> Result<Permissions, String> {
         check_name("role", name, &self.view.roles)?;
         if permissions.len() > PERMISSIONS_MAX {
             return Err(format!("a role has at most {PERMISSIONS_MAX} permissions"));
         }
-        self.view.roles.insert(name.to_owned(), Permissions(permissions.to_vec()));
+        let before = self.view.roles.insert(name.to_owned(), Permissions(permissions.to_vec()));
         self.update_users_with(name);
-        Ok(())
+        Ok(before.unwrap_or_default())
     }
 
     /// Updates all users with a role that has changed. A role that does not exist any more is taken
@@ -299,6 +314,24 @@ impl Users {
     }
 }
 
+/// Returns the change of a role for its audit record, if that is shorter than all its permissions.
+fn shorter_change(name: &str, before: &[Permission], now: &[Permission]) -> Option<AdminCommand> {
+    // The keys share their memory with the whole command, which the record must not keep.
+    let copy = |permission: &&Permission| {
+        let copy = |key: &Bytes| Bytes::copy_from_slice(key);
+        let scope = match &permission.scope {
+            Scope::Keys(first, end) => Scope::Keys(copy(first), end.as_ref().map(copy)),
+            Scope::Log => Scope::Log,
+        };
+        Permission { scope, ..**permission }
+    };
+    let [old, new] = [before, now].map(BTreeSet::from_iter);
+    let granted: Vec<_> = new.difference(&old).map(copy).collect();
+    let revoked: Vec<_> = old.difference(&new).map(copy).collect();
+    let is_shorter = granted.len() + revoked.len() < now.len();
+    is_shorter.then(|| AdminCommand::ChangeRole { name: name.into(), granted, revoked })
+}
+
 /// Checks the name of a user or role that is to be set.
 fn check_name<T>(what: &str, name: &str, known: &BTreeMap<String, T>) -> Result<(), String> {
     if name.is_empty() || name.len() > NAME_BYTES_MAX {
@@ -315,7 +348,8 @@ fn check_name<T>(what: &str, name: &str, known: &BTreeMap<String, T>) -> Result<
 
 #[cfg(test)]
 mod tests {
-    use raftwright_protocol::users::{Access, Scope};
+    use raftwright_protocol::users::Access;
+    use raftwright_protocol::wire::{decode_users, encode_users};
 
     use super::*;
 
@@ -431,6 +465,33 @@ mod tests {
         assert!(apply(7, if_unchanged(6, vec![if_unchanged(6, Vec::new())])).is_err());
         assert!(apply(7, AdminCommand::RemoveRole { name: "root".into() }).is_err());
         assert_eq!(users.last_change(), Index(6));
+    }
+
+    #[test]
+    fn the_audit_record_of_a_role_has_only_the_change() {
+        let mut users = Users::default();
+        for (at, keys) in [(1, ["a", "b", "c"]), (2, ["a", "b", "d"])] {
+            let read = |key: &str| Scope::key(key.as_bytes());
+            let read = |key| Permission { scope: read(key), read: true, write: false };
+            let set =
+                AdminCommand::SetRole { name: "r".into(), permissions: keys.map(read).into() };
+            users.apply(Index(at), 0, UserId::ROOT, set).unwrap();
+        }
+        let text = users.view(1).audit_records[0].command.to_string();
+        assert_eq!(text, "change role r, granted: read d; revoked: read c");
+        assert_eq!(users.last_change(), Index(2));
+        assert_eq!(decode_users(&encode_users(&users.view)), Some(users.view));
+    }
+
+    #[test]
+    fn the_newest_audit_records_that_fit_are_listed() {
+        let mut users = Users::default();
+        for at in 1..=40 {
+            let note = AdminCommand::Note("x".repeat(500_000));
+            users.apply(Index(at), 0, UserId::ROOT, note).unwrap();
+        }
+        let listed = users.view(1000).audit_records;
+        assert!(listed.iter().map(|record| record.at.0).eq(25..=40));
     }
 
     #[test]

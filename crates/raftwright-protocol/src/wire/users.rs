@@ -50,6 +50,10 @@ impl From<&AdminCommand> for pb::AdminCommand {
             AdminCommand::SetRole { name, permissions } => {
                 AdminCommandVariant::SetRole(pb::Role::of(name, permissions))
             }
+            AdminCommand::ChangeRole { name, granted, revoked } => {
+                let [granted, revoked] = [granted, revoked].map(|of| Some(pb::Role::of(name, of)));
+                AdminCommandVariant::ChangeRole(pb::RoleChange { granted, revoked })
+            }
             AdminCommand::RemoveRole { name } => AdminCommandVariant::RemoveRole(name.clone()),
             AdminCommand::RevokeTokens => AdminCommandVariant::RevokeTokens(Empty {}),
             AdminCommand::SetTokenKey(key) => AdminCommandVariant::SetTokenKey(key.clone()),
@@ -87,6 +91,10 @@ impl pb::AdminCommand {
             AdminCommandVariant::SetRole(role) => {
                 let (name, Permissions(permissions)) = role.into_role();
                 AdminCommand::SetRole { name, permissions }
+            }
+            AdminCommandVariant::ChangeRole(pb::RoleChange { granted, revoked }) => {
+                let (name, Permissions(granted)) = granted?.into_role();
+                AdminCommand::ChangeRole { name, granted, revoked: revoked?.into_role().1.0 }
             }
             AdminCommandVariant::RemoveRole(name) => AdminCommand::RemoveRole { name },
             AdminCommandVariant::RevokeTokens(Empty {}) => AdminCommand::RevokeTokens,

@@ -7,7 +7,8 @@ use raftwright_core::LogId;
 use raftwright_log::Kind;
 use raftwright_protocol::payload::EntryTime;
 use raftwright_protocol::users::{AdminCommand, Permissions};
-use raftwright_protocol::{Allowed, Answer, Reason, Request, RequestName, UserId};
+use raftwright_protocol::wire::{RESPONSE_BYTES_MAX, encode_users};
+use raftwright_protocol::{Allowed, Answer, Outcome, Reason, Request, RequestName, UserId};
 
 use super::{Halt, Machine, Origin, Replica};
 use crate::users::Users;
@@ -46,6 +47,15 @@ impl Replica {
     /// Lists the users and roles, and the last audit records.
     pub(super) fn list_users(&mut self, origin: Origin, audit_records: u32) {
         let view = self.machine.users().view(audit_records as usize);
+        let size = encode_users(&view).len();
+        if size > RESPONSE_BYTES_MAX {
+            // The other end would close the connection, even if it is a member.
+            let what = format!(
+                "the users and roles have {size} bytes, and an answer at most \
+                 {RESPONSE_BYTES_MAX}: remove some roles"
+            );
+            return self.ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(what));
+        }
         self.ready.reply(origin, Answer::Users(Box::new(view)));
     }
 }

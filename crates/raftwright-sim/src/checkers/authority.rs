@@ -48,7 +48,9 @@ impl AuthorityChecker {
                 self.user = self.user.map(|_| false);
             }
             AdminCommand::RemoveUser { .. } => self.user = None,
-            AdminCommand::Note(_)
+            // The role has all permissions or none, so only an empty change is recorded in this way.
+            AdminCommand::ChangeRole { .. }
+            | AdminCommand::Note(_)
             | AdminCommand::SetPassword { .. }
             | AdminCommand::RequireLogins { .. }
             | AdminCommand::RevokeTokens
