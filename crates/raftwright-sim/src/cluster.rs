@@ -119,6 +119,7 @@ impl Cluster {
     /// Runs the simulation until the time `end`, or until a checker finds a violation.
     pub fn run_until(&mut self, end: Time) {
         while self.world.checkers.violation().is_none() {
+            self.carry_local_calls();
             self.update_wake_times();
             let first = self.wakes.iter().min().copied();
             let times = [first.map(|(at, _)| at), self.world.clock.next_event_time()];

@@ -231,6 +231,8 @@ probes! {
     NotApplied "not applied" "a client knows that its write was not applied",
     NotSent "nothing sent" "the client reached no server in time",
     Greedy "greedy client" "a client had many requests in progress at once",
+    LocalAnswered "local call answered" "a client inside the process of a server got an answer",
+    LocalCancelled "local call cancelled" "its caller went away before the answer",
     // Watchers of etcd's API, compactions and leases.
     WatcherLostMember "watcher lost its member" "the server ended, and the watch resumes elsewhere",
     WatcherWithoutLeader "watcher leaves a member without a leader" "the watch resumes elsewhere",

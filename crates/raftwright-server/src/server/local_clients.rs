@@ -142,6 +142,11 @@ impl<T> LocalClients<T> {
         !self.requests.is_empty()
     }
 
+    /// Returns the origins of the requests that the server has not got yet, for checkers.
+    pub fn unsent_requests(&self) -> impl Iterator<Item = &Origin> {
+        self.requests.iter().filter_map(|(origin, request)| request.as_ref().and(Some(origin)))
+    }
+
     /// Handles the timeouts that have passed, and passes all requests to the server. `since_us` is their time of
     /// arrival, for measurements.
     pub fn send_requests(&mut self, now: Time, since_us: u64, server: &mut Server) {

@@ -302,6 +302,11 @@ impl Checkers {
         self.waiting_requests.requests_received(from, frames);
     }
 
+    /// Records a request of such a client inside the process of a server.
+    pub fn local_request_received(&mut self, origin: &Origin) {
+        self.waiting_requests.local_request_received(origin);
+    }
+
     /// Records a client's request that a server handles in this step.
     pub fn request_handled(
         &mut self,

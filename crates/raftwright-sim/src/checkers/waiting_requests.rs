@@ -24,6 +24,11 @@ impl WaitingRequests {
         self.0.extend(frames.iter().filter_map(request));
     }
 
+    /// Records a request of a client inside the process of a server.
+    pub(super) fn local_request_received(&mut self, origin: &Origin) {
+        self.0.insert((origin.connection, origin.request));
+    }
+
     /// Removes a request that the server handles.
     pub(super) fn request_handled(&mut self, origin: &Origin) {
         self.0.remove(&(origin.connection, origin.request));

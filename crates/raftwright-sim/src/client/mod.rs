@@ -1,6 +1,7 @@
 //! A simulated client: the production `ClientCore` on simulated wires, and a user who submits
 //! operations.
 
+mod local;
 pub(crate) mod watchers;
 pub(crate) mod workload;
 
@@ -20,6 +21,7 @@ use raftwright_protocol::{
 use raftwright_store::{COUNT, Keys, PRINT, Watch};
 
 use crate::checkers::{self, WatchProgress};
+use crate::host::local_calls::LocalCaller;
 use crate::host::observed_store::message_text;
 use crate::network::{Participant, WireEnd, WireId};
 use crate::trace::TraceEvent;
@@ -30,6 +32,8 @@ use crate::world::World;
 pub struct VirtualClient {
     index: usize,
     core: ClientCore,
+    /// Set if the client runs inside a server. Then it needs neither its core nor a wire.
+    local: Option<LocalCaller>,
     /// Secret that proves to servers that the sessions belong to this client.
     secret: u128,
     endpoints: Vec<String>,
@@ -91,6 +95,7 @@ impl VirtualClient {
         Self {
             index,
             core: ClientCore::new(settings),
+            local: None,
             secret,
             endpoints,
             dial: world.random.next_u64() << 8,
@@ -148,7 +153,10 @@ impl VirtualClient {
             _ => None,
         };
         self.asked.insert(id, SubmittedOperation { op: op.clone(), write, read });
-        self.run_core(world, |core, now, outputs| core.submit(now, id, op, outputs));
+        match self.local {
+            Some(caller) => world.local_calls.push((caller, id, op)),
+            None => self.run_core(world, |core, now, outputs| core.submit(now, id, op, outputs)),
+        }
     }
 
     /// Asks for changes of the watched keys. If there are none yet, the client begins to watch

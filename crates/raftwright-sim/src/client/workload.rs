@@ -70,11 +70,14 @@ impl Cluster {
         let first = self.world.random.below(endpoints.len() as u64) as usize;
         endpoints.rotate_left(first);
         let timeout = [settings.t, 5 * settings.t][self.world.random.below(2) as usize];
+        let mut user = UserId::ROOT;
         if self.world.is_limited(index) {
-            let credential = Credential { key: None, user: UserId::of_certificate(USER) };
+            user = UserId::of_certificate(USER);
+            let credential = Credential { key: None, user };
             self.world.network.credentials.insert(Participant::Client(index), credential);
         }
-        VirtualClient::new(&mut self.world, index, endpoints, timeout)
+        let local = self.new_local_caller(index, user, timeout);
+        VirtualClient { local, ..VirtualClient::new(&mut self.world, index, endpoints, timeout) }
     }
 
     /// Returns the write of a new message to the text log.
@@ -176,6 +179,7 @@ impl Cluster {
     /// Chooses and submits the next operation of a simulated client.
     pub(crate) fn submit_next_operation(&mut self, index: usize) {
         self.world.set_current_actor(Participant::Client(index));
+        self.maybe_cancel_local_calls(index);
         if index >= self.world.first_greedy() {
             return self.submit_many_reads(index);
         }
@@ -437,6 +441,7 @@ impl Cluster {
     /// Ends a simulated client with all its operations, and creates another one in its place.
     pub(crate) fn replace_client(&mut self, index: usize) {
         self.world.set_current_actor(Participant::Client(index));
+        self.cancel_local_calls(index);
         self.clients[index].end(&mut self.world);
         self.clients[index] = self.new_client(index);
     }

@@ -5,6 +5,7 @@ use raftwright_log::NodeState;
 use raftwright_protocol::Request;
 use raftwright_protocol::wire::SnapshotAnswer;
 use raftwright_server::Show;
+use raftwright_server::notice::Notice;
 use raftwright_server::replica::{
     Halt, InstalledSnapshot, Origin, OutgoingMessage, Ready, Replica,
 };
@@ -144,6 +145,7 @@ impl Process {
             self.execute_action(world, action);
         }
         self.actions = actions;
+        self.finish_local_calls(world);
     }
 
     /// Carries out one action of the simulated server, such as sending a frame or writing to the
@@ -180,7 +182,10 @@ impl Process {
             Action::Report { origin, reply } => {
                 self.execute_action(world, Action::reply(origin, *reply));
             }
-            Action::Tell(notice) => world.trace(format_args!("{}: {notice}", self.address)),
+            Action::Answer { request, reply } => {
+                self.local.clients.handle_reply(world.now(), request, *reply);
+            }
+            Action::Tell(notice) => self.tell(world, &notice),
             Action::TellRefused(refused) => {
                 world.trace(format_args!("{}: {refused}", self.address));
                 world.checkers.probe("hello refused");
@@ -194,13 +199,18 @@ impl Process {
             }
             Action::Snapshot(job) => self.queue_snapshot(world, job),
             Action::Compact(compaction) => self.queue_compaction(world, compaction),
-            // These have no effect here: the result of a cancelled dial is ignored, wires have no
-            // socket options, and no program queries its own server.
-            Action::AllowLargeFrames(_)
-            | Action::SetUserTimeout(_)
-            | Action::CancelDial(_)
-            | Action::Answer { .. } => {}
+            // These have no effect here: the result of a cancelled dial is ignored, and wires have no
+            // socket options.
+            Action::AllowLargeFrames(_) | Action::SetUserTimeout(_) | Action::CancelDial(_) => {}
         }
+    }
+
+    /// Adds a notice to the trace. The clients inside the process learn of a new leader from it.
+    fn tell(&mut self, world: &mut World, notice: &Notice) {
+        if matches!(notice, Notice::Leads { .. }) {
+            self.local.clients.handle_new_leader(world.now());
+        }
+        world.trace(format_args!("{}: {notice}", self.address));
     }
 
     /// Handles a message that no correct server sends. It is a violation, unless a member is

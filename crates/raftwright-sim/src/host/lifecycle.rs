@@ -15,6 +15,7 @@ use raftwright_server::server::{End, Joining, LogSpace, Member, Next, Server, Se
 use raftwright_server::storage::snapshots::restore_newest_snapshot;
 
 use super::NEWEST_FORMAT;
+use super::local_calls::LocalCalls;
 use super::snapshots::SnapshotJobs;
 use super::sockets::ServerSockets;
 use super::wal::LogThread;
@@ -229,6 +230,7 @@ impl Process {
             due: None,
             workers,
             sockets: ServerSockets::default(),
+            local: LocalCalls::new(world, host.address.clone(), index, host.starts),
             actions: Vec::new(),
             machine_job: None,
             met_upgrade: false,
@@ -295,6 +297,7 @@ impl Process {
         }
         if self.ends.is_none() {
             (self.server, self.workers) = self.resources.create_server(world)?;
+            self.local.clients.handle_new_server(world.now());
             self.end_if_damaged_at_start(world);
             self.carry_out_actions(world);
         }

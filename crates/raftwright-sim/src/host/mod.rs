@@ -3,6 +3,7 @@
 
 mod actions;
 mod lifecycle;
+pub(crate) mod local_calls;
 pub mod observed_store;
 mod snapshots;
 mod sockets;
@@ -32,6 +33,7 @@ use crate::network::{Participant, WireEnd, WireId};
 use crate::world::World;
 use crate::world::random::{new_incarnation, random_stream};
 use lifecycle::{MemberWorkers, ProcessResources};
+use local_calls::LocalCalls;
 use sockets::ServerSockets;
 
 pub use sockets::connection_id;
@@ -90,6 +92,7 @@ pub struct Process {
     /// Workers that only a member has.
     workers: Option<MemberWorkers>,
     sockets: ServerSockets,
+    local: LocalCalls,
     actions: Vec<Action>,
     /// Work of the state machine that takes time.
     machine_job: Option<Box<MachineJob>>,
@@ -313,6 +316,7 @@ impl Host {
         ));
         if let Some(mut process) = self.process.take() {
             self.is_upgraded |= process.is_upgraded();
+            process.abandon_local_calls(world);
             process.interrupt_snapshot_job(world, &self.sim_disk);
             process.interrupt_log_write(world, &self.sim_disk);
             record_misdirected_write(world, self.index, &self.sim_disk);
@@ -398,10 +402,11 @@ impl Process {
 
     /// Returns the time at which the server next needs to run, even without input.
     fn next_run_time(&self, now: Time) -> Option<Time> {
-        if self.server.has_work() || self.sockets.has_changed_sockets() {
+        let clients = &self.local.clients;
+        if self.server.has_work() || self.sockets.has_changed_sockets() || clients.has_requests() {
             return Some(now);
         }
-        self.server.next_deadline()
+        self.server.next_deadline().into_iter().chain(clients.next_deadline()).min()
     }
 
     /// Handles all inputs, runs one step, carries out all actions, and flushes each socket once.
@@ -418,6 +423,7 @@ impl Process {
         if let Some(member) = self.server.member_mut() {
             member.set_date(wrong_date(self.index, now));
         }
+        self.send_local_requests(world);
         self.run_server_step(world);
         for (connection, flushed) in self.sockets.take_send_progress() {
             self.server.handle_write_status(now, connection, flushed);

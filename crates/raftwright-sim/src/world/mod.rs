@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use raftwright_core::{Random, Time};
+use raftwright_protocol::client_core::{Op, OpId};
 use raftwright_protocol::wire::{EncodedFrame, Frame};
 use raftwright_store::HistoryLimits;
 
@@ -15,6 +16,7 @@ use crate::checkers::Checkers;
 use crate::disk::DamagePlan;
 use crate::faults::RunSettings;
 use crate::host::address;
+use crate::host::local_calls::{LocalCaller, LocalResult};
 use crate::host::observed_store::StoreLimits;
 use crate::network::{Network, Participant, WireEnd, WireId, byzantine};
 use crate::plan::Plan;
@@ -50,6 +52,9 @@ pub struct World {
     pub faults_ended: bool,
     /// Limits for the stores of the servers.
     pub(crate) store_limits: StoreLimits,
+    /// Operations of clients that run inside a server, on their way there, and results on their way back.
+    pub(crate) local_calls: Vec<(LocalCaller, OpId, Op)>,
+    pub(crate) local_results: Vec<LocalResult>,
     /// Number of older revisions that every member keeps.
     history: u64,
     /// Server, client or unknown peer that acts at the moment.
@@ -128,6 +133,8 @@ impl World {
             events: 0,
             faults_ended: false,
             store_limits,
+            local_calls: Vec::new(),
+            local_results: Vec::new(),
             history,
             actor: None,
             touched: Vec::new(),

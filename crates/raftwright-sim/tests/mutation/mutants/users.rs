@@ -24,11 +24,23 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "authority",
         edits: &[Edit {
             file: "raftwright-server/src/replica/forwards.rs",
-            find: "        let Origin { connection: client, owner, user, .. } = origin;",
-            replace: "        let Origin { connection: client, owner, mut user, .. } = origin;
+            find: "        let Origin { connection, client, owner, user, .. } = origin;",
+            replace: "        let Origin { connection, client, owner, mut user, .. } = origin;
                 if MUTATED {
                     user = raftwright_protocol::UserId::ROOT;
                 }",
+        }],
+    },
+    Mutant {
+        name: "local-call-as-root",
+        what: "an operation of a client inside the process loses its user",
+        escaped: "invented for this project",
+        caught_by: "authority",
+        edits: &[Edit {
+            file: "raftwright-server/src/server/local_clients.rs",
+            find: "        let origin = Origin { client, user, units, ..self.origin() };",
+            replace: "        let user = if MUTATED { UserId::ROOT } else { user };
+        let origin = Origin { client, user, units, ..self.origin() };",
         }],
     },
 ];

@@ -1,0 +1,154 @@
+//! Clients inside the process of a simulated server. They use [`LocalClients`] as the calls of etcd's API do.
+
+use std::collections::BTreeMap;
+use std::mem;
+
+use bytes::Bytes;
+use raftwright_protocol::client_core::{ClientError, Op, OpId, Success};
+use raftwright_protocol::{Answer, Outcome, Request, UserId};
+use raftwright_server::StateMachine;
+use raftwright_server::server::{LocalClients, Operation};
+
+use super::Process;
+use crate::host::observed_store::ObservedStore;
+use crate::world::World;
+use crate::world::random::random_stream;
+
+/// Failed operations up to which a polite client certainly has little under way. The server may still work on them.
+const FAILURES_MAX: u32 = 8;
+
+/// A simulated client that runs inside a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LocalCaller {
+    /// Its number in the server, and its index in the simulation.
+    pub(crate) number: u64,
+    pub(crate) index: usize,
+    pub(crate) user: UserId,
+    pub(crate) timeout: u64,
+}
+
+/// The result of an operation of such a client.
+pub(crate) type LocalResult = (LocalCaller, OpId, Result<Success, ClientError>);
+
+/// The operations of all clients inside one process.
+#[derive(Debug)]
+pub(super) struct LocalCalls {
+    pub(super) clients: LocalClients<OpId>,
+    last_id: u64,
+    open: BTreeMap<OpId, OpenCall>,
+    /// Number of failed operations of each polite client, by its number.
+    failures: BTreeMap<u64, u32>,
+}
+
+#[derive(Debug)]
+struct OpenCall {
+    caller: LocalCaller,
+    /// The client's own id of the operation.
+    id: OpId,
+    /// Query with which the client reads the state itself, once the server says that it may.
+    query: Option<Bytes>,
+}
+
+impl LocalCalls {
+    pub(super) fn new(world: &World, address: String, host: usize, start: u64) -> Self {
+        let random = &mut random_stream(world.plan.seed, "process", start << 16 | host as u64);
+        let clients = LocalClients::new(address, random.next_u128(), random.next_u64());
+        Self { clients, last_id: 0, open: BTreeMap::new(), failures: BTreeMap::new() }
+    }
+}
+
+impl Process {
+    /// Begins an operation of a client inside this process.
+    pub(crate) fn submit_local(
+        &mut self,
+        world: &mut World,
+        caller: LocalCaller,
+        id: OpId,
+        mut op: Op,
+    ) {
+        let query = match &mut op {
+            Op::Send(Request::Read { query, wait: None, .. }) => Some(mem::take(query)),
+            _ => None,
+        };
+        let (LocalCaller { number, index, user, timeout }, local) = (caller, &mut self.local);
+        if index < world.first_greedy() {
+            local.failures.entry(number).or_default();
+        }
+        local.last_id += 1;
+        let key = OpId(local.last_id);
+        local.open.insert(key, OpenCall { caller, id, query });
+        let operation = Operation { id: key, op, client: number, user, timeout, units: 0 };
+        local.clients.submit(world.now(), operation, key);
+        self.due = Some(world.now());
+    }
+
+    /// Cancels all operations of a client.
+    pub(crate) fn cancel_local(&mut self, world: &mut World, caller: LocalCaller) {
+        for (key, _) in self.local.open.iter().filter(|(_, call)| call.caller == caller) {
+            world.checkers.probe("local call cancelled");
+            self.local.clients.cancel(world.now(), *key);
+            self.due = Some(world.now());
+        }
+        self.finish_local_calls(world);
+    }
+
+    /// Passes the requests of the clients inside this process to the server.
+    pub(super) fn send_local_requests(&mut self, world: &mut World) {
+        let LocalCalls { clients, failures, .. } = &mut self.local;
+        let is_polite = |number| failures.get(&number).is_some_and(|count| *count <= FAILURES_MAX);
+        for origin in clients.unsent_requests().filter(|origin| is_polite(origin.client)) {
+            if self.server.member().is_some() {
+                world.checkers.local_request_received(origin);
+            }
+        }
+        clients.send_requests(world.now(), 0, &mut self.server);
+    }
+
+    /// Gives the clients inside this process the results of their operations.
+    pub(super) fn finish_local_calls(&mut self, world: &mut World) {
+        for (key, result) in self.local.clients.take_results().collect::<Vec<_>>() {
+            let Some(OpenCall { caller, id, query }) = self.local.open.remove(&key) else {
+                return world.checkers.fail("conversation", format!("local {key:?} ends twice"));
+            };
+            let result = match (result, query) {
+                (Ok(success), Some(query)) => self.read_state(caller.user, &query, success),
+                (result, _) => result,
+            };
+            match &result {
+                Ok(_) => world.checkers.probe("local call answered"),
+                Err(_) => _ = self.local.failures.entry(caller.number).and_modify(|n| *n += 1),
+            }
+            world.local_results.push((caller, id, result));
+        }
+    }
+
+    /// Puts the present state into the answer to a read without a query, as `Node::read_if` does.
+    fn read_state(
+        &self,
+        user: UserId,
+        query: &[u8],
+        mut success: Success,
+    ) -> Result<Success, ClientError> {
+        if let (Answer::Read(answer), Some(member)) = (&mut success.answer, self.server.member()) {
+            let machine = member.replica().machine();
+            let permits = |permissions: &_| ObservedStore::permits_query(permissions, query);
+            machine.users().check(user, permits).map_err(ClientError::refused)?;
+            answer.applied = machine.applied();
+            let observer = &self.resources.store_observer;
+            observer.read_store(|state| answer.response = state.store.query(query));
+        }
+        Ok(success)
+    }
+
+    /// Ends the open operations, because their callers die with this process.
+    pub(super) fn abandon_local_calls(&mut self, world: &mut World) {
+        for OpenCall { caller, id, .. } in mem::take(&mut self.local.open).into_values() {
+            world.local_results.push((caller, id, Err(no_process(Outcome::Unknown))));
+        }
+    }
+}
+
+/// Returns the error of an operation whose process does not run.
+pub(crate) fn no_process(outcome: Outcome) -> ClientError {
+    ClientError { outcome, reason: None, what: "the process has ended".into(), request: None }
+}
