@@ -51,6 +51,7 @@ use command::answer::encode_txn;
 use command::parse_single_put;
 use flags::Flags;
 use map::VersionedMap;
+use map::cost::scanning_txn;
 use snapshot::StoreSnapshot;
 
 pub use command::answer::{ANSWER_BYTES_MAX, Answer, Done, FORMAT, Found, Query};
@@ -371,9 +372,17 @@ impl StateMachine for Store {
         }
     }
 
-    /// Checks the limits. Far from a limit, which is the usual case, the command is not even
-    /// decoded.
+    fn may_be_costly(command: &Bytes) -> bool {
+        scanning_txn(command).is_some()
+    }
+
+    fn cost(&self, command: &Bytes) -> u32 {
+        scanning_txn(command).map_or(0, |txn| self.map.scan_units(&txn))
+    }
+
+    /// Checks the limits. Far from a limit, which is the usual case, a put is not even decoded.
     fn admits(&self, command: &Bytes, ahead: u64) -> Result<(), NotAdmitted> {
+        scanning_txn(command).map_or(Ok(()), |txn| self.map.check_scans(&txn, ahead))?;
         if !self.flags.alarms.is_empty()
             && Command::decode(command).is_ok_and(|command| added_map_bytes(&command) > 0)
         {

@@ -51,6 +51,17 @@ impl Replica {
         self.queries.hold_answers(connection, hold);
     }
 
+    /// Returns the units of work that a request costs the state machine besides its bytes; `None` if that depends
+    /// on a state that is in use.
+    pub(crate) fn command_cost(&self, request: &Request) -> Option<u32> {
+        match request {
+            Request::Write { command, .. } if self.machine.apply.may_be_costly(command) => {
+                self.idle_machine()?.apply.cost(command)
+            }
+            _ => Some(0),
+        }
+    }
+
     /// Handles a client's request: answers it, queues it for the log, or forwards it to the leader.
     fn dispatch_request(&mut self, now: Time, origin: Origin, request: Request) {
         if let Err(reason) = self.check_user(&origin, &request) {

@@ -5,7 +5,8 @@ use raftwright_protocol::wire::COMMAND_BYTES_MAX;
 use super::SnapshotLimits;
 
 /// Limits of the work that clients may have in progress at one member. Work is counted in units:
-/// one for each request, and one more for each 4 KiB that it carries.
+/// one for each request, one more for each 4 KiB that it carries, and the
+/// [cost](crate::StateMachine::cost) of its command.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientLimits {
     /// Units up to which a client never waits for other clients.

@@ -67,6 +67,12 @@ pub trait DynStateMachine: Send {
     /// The reason why it is not admitted.
     fn admits(&self, command: &Bytes, version: u32, ahead: u64) -> Result<(), NotAdmitted>;
 
+    /// Returns `true` if the time to apply the command depends on the state.
+    fn may_be_costly(&self, command: &Bytes) -> bool;
+
+    /// Returns the units of work of such a command; `None` while the program reads the state.
+    fn cost(&self, command: &Bytes) -> Option<u32>;
+
     /// Returns `true` if a user with these permissions may apply the command.
     fn permits(&self, permissions: &Permissions, command: &Bytes) -> bool;
 
@@ -298,6 +304,14 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
             return Err(NotAdmitted::Undecided(what.into()));
         };
         state.admits(&command, ahead)
+    }
+
+    fn may_be_costly(&self, command: &Bytes) -> bool {
+        M::may_be_costly(command)
+    }
+
+    fn cost(&self, command: &Bytes) -> Option<u32> {
+        self.try_lock().map(|state| state.cost(command))
     }
 
     fn permits(&self, permissions: &Permissions, command: &Bytes) -> bool {

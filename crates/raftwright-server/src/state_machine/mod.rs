@@ -107,6 +107,20 @@ pub trait StateMachine: Send + 'static {
         Ok(())
     }
 
+    /// Returns `true` if the time to apply an encoded command depends on the state, so that [`Self::cost`] must be
+    /// asked. Must be fast.
+    fn may_be_costly(command: &Bytes) -> bool {
+        let _ = command;
+        false
+    }
+
+    /// Estimates the time to apply an encoded command that [`Self::may_be_costly`], in units of a small request:
+    /// about 20 µs. A client with many units in progress waits for other clients. Must be fast.
+    fn cost(&self, command: &Bytes) -> u32 {
+        let _ = command;
+        0
+    }
+
     /// Returns the version of the program's commands that a member needs to apply this one. The leader
     /// refuses the command until the cluster has agreed on it.
     fn needed_version(command: &Self::Command) -> u32 {

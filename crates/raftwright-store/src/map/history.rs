@@ -180,6 +180,11 @@ impl ChangeHistory {
         ChangeId::new(self.gone_chunks + 1 + chunk as u64, place)
     }
 
+    /// Returns an upper bound for the number of changes after a revision, which must be within the history.
+    pub(crate) fn count_after(&self, revision: u64) -> u64 {
+        self.next_id().0.saturating_sub(self.first_after(revision).0)
+    }
+
     /// Returns the record that a key had before `since`, the first change after some revision. `newest` is
     /// the last record of the key. Takes time for the changes of this key since then.
     pub(crate) fn record_before<'a>(

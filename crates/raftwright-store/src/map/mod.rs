@@ -11,6 +11,7 @@
 //! are freed.
 
 mod bump;
+pub(crate) mod cost;
 mod history;
 mod leases;
 mod list;

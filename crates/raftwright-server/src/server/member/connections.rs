@@ -230,13 +230,15 @@ impl Connections {
         now: Time,
         mut origin: Origin,
         request: Request,
+        command_cost: Option<u32>,
         begun: &mut Begun,
     ) {
         let is_crowded = self.is_crowded();
         let Some(connection) = self.all.get_mut(&ConnectionId(origin.connection)) else { return };
-        origin.units = origin.units.max(request_cost(&request));
         let takes_answers = connection.takes_answers(is_crowded);
         let account = connection.client_account(origin.client);
+        origin.units =
+            origin.units.max(request_cost(&request) + account.command_units(command_cost));
         if takes_answers {
             self.turns.ask(now, account, origin, request, begun);
         } else {

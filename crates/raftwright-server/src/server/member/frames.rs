@@ -153,7 +153,8 @@ impl Member {
             let answer = Refusal::not_applied(Reason::Busy { what }).into();
             return self.actions.push(Action::reply(origin, Reply { answer, forwarded_to: None }));
         }
-        self.connections.admit(now, origin, request, &mut self.requests);
+        let command_cost = self.replica.command_cost(&request);
+        self.connections.admit(now, origin, request, command_cost, &mut self.requests);
     }
 
     /// Drops a request whose caller has gone, if it still waits for its turn.

@@ -22,6 +22,12 @@ pub const UNIT_BYTES: usize = 4096;
 /// built.
 const REPORT_UNITS: u32 = 8;
 
+/// Most units that a command counts besides its bytes. A client has only one such command under way.
+const COMMAND_UNITS_MAX: u32 = 1024;
+
+/// Units of a command whose cost is unknown, if its client is not busy. Two of them leave it so.
+const GUESSED_UNITS: u32 = 31;
+
 /// Milliseconds for which a client still counts as busy after it had much work under way.
 const BUSY_FOR: u64 = 1000;
 
@@ -112,6 +118,13 @@ pub(super) fn request_cost(request: &Request) -> u32 {
 }
 
 impl ClientAccount {
+    /// Returns the units for a command of this client, given the state machine's estimate. There is none while it
+    /// works, perhaps on a costly command of this client.
+    pub(super) fn command_units(&self, estimate: Option<u32>) -> u32 {
+        let guess = if self.is_busy { COMMAND_UNITS_MAX } else { GUESSED_UNITS };
+        estimate.unwrap_or(guess).min(COMMAND_UNITS_MAX)
+    }
+
     /// Keeps a client's request until its turn comes.
     pub(super) fn keep_for_later_turn(&mut self, origin: Origin, mut request: Request) {
         if let Request::Write { command, .. } = &mut request

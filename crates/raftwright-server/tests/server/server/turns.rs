@@ -5,12 +5,15 @@ use std::io::{self, Read};
 
 use bytes::Bytes;
 use raftwright_core::{NodeId, Time, WriteId};
+use raftwright_protocol::client_core::{Op, OpId};
 use raftwright_protocol::hello::{PeerIdentity, Role};
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{ClientId, Consistency, Request, UserId};
 use raftwright_server::replica::{ClientLimits, Limits, Origin, Replica, URGENT};
 use raftwright_server::server::binding::ConnectionId;
-use raftwright_server::server::{Action, End, ReplicaHooks, Server, WriteStatus};
+use raftwright_server::server::{
+    Action, End, LocalClients, Operation, ReplicaHooks, Server, WriteStatus,
+};
 use raftwright_server::{Entry, Hosted, Snapshot, StateMachine};
 
 use super::net::{NO_KEY, ROOM, finish_job, member_with, settings, take};
@@ -19,7 +22,9 @@ use super::{hello, identity};
 /// The size of each answer.
 const ANSWER_BYTES: usize = 1 << 20;
 
-/// A state machine with long answers.
+const COSTLY: &str = "costly";
+
+/// A state machine with long answers, and one costly command.
 struct Talker;
 
 impl StateMachine for Talker {
@@ -29,6 +34,14 @@ impl StateMachine for Talker {
 
     fn apply(&mut self, _: Entry<'_>) -> io::Result<()> {
         Ok(())
+    }
+
+    fn may_be_costly(command: &Bytes) -> bool {
+        command == COSTLY
+    }
+
+    fn cost(&self, _: &Bytes) -> u32 {
+        u32::MAX
     }
 
     fn query(&self, _: &[u8]) -> Bytes {
@@ -366,4 +379,116 @@ fn a_stopping_member_answers_all_requests_that_it_has_read() {
         leader.read();
     }
     assert_eq!(answers, 5000);
+}
+
+/// A leader with clients inside its process.
+struct Inside {
+    leader: Leader,
+    clients: LocalClients<()>,
+    last_op: u64,
+}
+
+/// Records the commands that the replica receives, in order.
+#[derive(Default)]
+struct Commands(Vec<Bytes>);
+
+impl ReplicaHooks for Commands {
+    fn request(&mut self, _: &Replica, _: &Origin, request: &Request) {
+        if let Request::Write { command, .. } = request {
+            self.0.push(command.clone());
+        }
+    }
+}
+
+impl Inside {
+    /// Returns a leader whose process has two sessions.
+    fn new() -> Self {
+        let leader = Leader::leading(ClientLimits::default());
+        let mut inside = Self { leader, clients: LocalClients::new(":1".into(), 7, 7), last_op: 0 };
+        (1..=2).for_each(|client| _ = inside.write(client, "first"));
+        assert_eq!(inside.finish().len(), 2);
+        inside
+    }
+
+    fn write(&mut self, client: u64, command: &'static str) -> OpId {
+        self.last_op += 1;
+        let (id, op, user) = (OpId(self.last_op), Op::Write(command.into()), UserId::ROOT);
+        let write = Operation { id, op, client, user, timeout: 60_000, units: 0 };
+        self.clients.submit(self.leader.now, write, ());
+        id
+    }
+
+    /// Runs one step, in which the disk confirms nothing. Returns the commands that it took.
+    fn step(&mut self) -> Vec<Bytes> {
+        let (Leader { server, now, write_id, .. }, mut taken) =
+            (&mut self.leader, Commands::default());
+        self.clients.send_requests(*now, 0, server);
+        server.step(*now, &mut taken);
+        finish_job(server, *now);
+        for action in take(server) {
+            match action {
+                Action::Write { write_id: Some(id), .. } => *write_id = Some(id),
+                Action::Answer { request, reply } => {
+                    self.clients.handle_reply(*now, request, *reply)
+                }
+                _ => {}
+            }
+        }
+        taken.0
+    }
+
+    /// Runs until all operations have ended. Returns the commands that the leader took.
+    fn finish(&mut self) -> Vec<Bytes> {
+        let mut taken = Vec::new();
+        while self.clients.next_deadline().is_some() {
+            taken.extend(self.step());
+            self.leader.persist();
+            self.leader.now = self.leader.now + 1;
+        }
+        taken
+    }
+}
+
+#[test]
+fn a_greedy_local_client_does_not_delay_a_polite_one() {
+    let mut inside = Inside::new();
+    (0..5000).for_each(|_| _ = inside.write(1, "greedy"));
+    assert!(inside.step().len() < 5000);
+    inside.write(2, "polite");
+    assert_eq!(inside.step(), ["polite"]);
+    inside.finish();
+    assert_eq!(inside.clients.take_results().filter(|(_, result)| result.is_ok()).count(), 5003);
+}
+
+#[test]
+fn a_withdrawn_write_that_waits_is_never_proposed() {
+    let mut inside = Inside::new();
+    inside.write(1, COSTLY);
+    let withdrawn = inside.write(1, "withdrawn");
+    inside.write(1, "kept");
+    assert_eq!(inside.step(), [COSTLY]);
+    inside.clients.cancel(inside.leader.now, withdrawn);
+    assert_eq!(inside.finish(), ["kept"]);
+}
+
+#[test]
+fn a_client_has_one_costly_command_in_the_log() {
+    let mut inside = Inside::new();
+    (0..50).for_each(|_| _ = inside.write(1, COSTLY));
+    inside.write(2, "polite");
+    assert_eq!(inside.step(), [COSTLY, "polite"]);
+    assert_eq!(inside.finish().len(), 49);
+}
+
+#[test]
+fn a_client_gets_few_costly_commands_past_a_busy_state_machine() {
+    let mut inside = Inside::new();
+    inside.write(2, "slow");
+    inside.step();
+    inside.leader.persist();
+    inside.leader.server.step(inside.leader.now, &mut ());
+    let _job =
+        inside.leader.server.member_mut().and_then(|member| member.take_job()).expect("a job");
+    (0..50).for_each(|_| _ = inside.write(1, COSTLY));
+    assert!((1..=4).contains(&inside.step().len()));
 }

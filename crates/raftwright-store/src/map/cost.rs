@@ -1,0 +1,133 @@
+//! The keys that a transaction scans. Its time grows with them, not with its bytes, and all members spend that time.
+//!
+//! Deletes do not count: each key is deleted only once, so the puts have paid for that.
+
+use std::ops::Add;
+
+use bytes::Bytes;
+use raftwright_server::NotAdmitted;
+
+use crate::command::compare::{Compare, Test};
+use crate::command::txn::{Keys, Only, Op, Range, Txn};
+use crate::command::{Command, TXN_FORMAT, parse_single_put};
+
+use super::VersionedMap;
+
+/// Maximum number of keys that a transaction scans besides its largest range. They take about 20 ms.
+const SCANNED_KEYS_MAX: u64 = 500_000;
+
+/// The same if each command that is not applied yet puts as many keys as it can into each range.
+const POSSIBLE_KEYS_MAX: u64 = 16 * SCANNED_KEYS_MAX;
+
+/// Bytes that a command needs at least for each of many new keys.
+const PUT_BYTES_MIN: u64 = 12;
+
+/// Scanned keys that take as long as a small request.
+const KEYS_PER_UNIT: u64 = 512;
+
+/// Bytes of a compared value that take as long as a scanned key.
+const VALUE_BYTES_PER_KEY: u64 = 256;
+
+/// The scans of a transaction: their number, the keys of all, and those of the largest.
+#[derive(Clone, Copy, Default)]
+struct Scans {
+    count: u64,
+    keys: u64,
+    largest: u64,
+}
+
+impl Add for Scans {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        let (count, keys) = (self.count + other.count, self.keys.saturating_add(other.keys));
+        Self { count, keys, largest: self.largest.max(other.largest) }
+    }
+}
+
+/// Returns the transaction in a command, if it compares or reads a range, or reads an older revision.
+pub(crate) fn scanning_txn(command: &Bytes) -> Option<Txn> {
+    if command.first() != Some(&TXN_FORMAT) || parse_single_put(command).is_some() {
+        return None;
+    }
+    let Ok(Command::Txn(txn)) = Command::decode(command) else { return None };
+    has_scan(&txn).then_some(txn)
+}
+
+fn has_scan(txn: &Txn) -> bool {
+    let scans = |op: &Op| match op {
+        Op::Get(range) => is_scan(range),
+        Op::Txn(txn) => has_scan(txn),
+        _ => false,
+    };
+    txn.compares.iter().any(|compare| matches!(compare.test, Test::Range { .. }))
+        || txn.success.iter().chain(&txn.failure).any(scans)
+}
+
+const fn is_scan(range: &Range) -> bool {
+    range.revision != 0 || !matches!(range.keys, Keys::One(_))
+}
+
+impl VersionedMap {
+    /// Returns the units of work for the scans of a transaction.
+    pub(crate) fn scan_units(&self, txn: &Txn) -> u32 {
+        u32::try_from(self.scans(txn).keys / KEYS_PER_UNIT).unwrap_or(u32::MAX)
+    }
+
+    /// Checks that a transaction scans few enough keys, also after `ahead` bytes of other commands.
+    pub(crate) fn check_scans(&self, txn: &Txn, ahead: u64) -> Result<(), NotAdmitted> {
+        let Scans { count, keys, largest } = self.scans(txn);
+        let others = keys - largest;
+        if others > SCANNED_KEYS_MAX {
+            return Err(NotAdmitted::Invalid(format!(
+                "the transaction is too large: its compares and reads scan {others} keys besides \
+                 their largest range, and at most {SCANNED_KEYS_MAX} are allowed; use fewer or \
+                 smaller ranges"
+            )));
+        }
+        if count.saturating_sub(1).saturating_mul(ahead / PUT_BYTES_MIN) > POSSIBLE_KEYS_MAX {
+            let what = "the transaction has many ranges, which the writes before it may fill";
+            return Err(NotAdmitted::Undecided(what.into()));
+        }
+        Ok(())
+    }
+
+    /// Returns the scans of the conditions and of the more expensive branch.
+    fn scans(&self, txn: &Txn) -> Scans {
+        let one = |keys| Scans { count: 1, keys, largest: keys };
+        let of_op = |op: &Op| match op {
+            Op::Get(range) if is_scan(range) => one(self.read_keys(range)),
+            Op::Txn(txn) => self.scans(txn),
+            _ => Scans::default(),
+        };
+        let [success, failure] = [&txn.success, &txn.failure]
+            .map(|ops| ops.iter().map(of_op).fold(Scans::default(), Add::add));
+        let branch = if success.keys < failure.keys { failure } else { success };
+        let branch = Scans { count: success.count.max(failure.count), ..branch };
+        let compares = txn.compares.iter().filter_map(|compare| self.compared_keys(compare));
+        compares.map(one).fold(branch, Add::add)
+    }
+
+    /// Returns the keys that a condition scans, if it is one for a range.
+    fn compared_keys(&self, compare: &Compare) -> Option<u64> {
+        let Test::Range { test, .. } = &compare.test else { return None };
+        let bytes = if let Test::Value(_, value) = &**test { value.len() as u64 } else { 0 };
+        Some(self.current.count(&compare.keys()) as u64 * (1 + bytes / VALUE_BYTES_PER_KEY))
+    }
+
+    /// Returns the keys that a read scans. At an older revision, each change since then counts as a key too.
+    fn read_keys(&self, range: &Range) -> u64 {
+        let present = self.current.count(&range.keys) as u64;
+        match range {
+            Range { revision: 0, only: Only::Count, .. } => 0,
+            Range { revision: 0, limit: 0, .. } => present,
+            Range { revision: 0, limit, .. } => present.min(*limit),
+            Range { revision, .. } => {
+                let revision = (*revision).clamp(self.oldest, self.revision);
+                let keys = present + self.history.deleted().count(&range.keys) as u64;
+                let changes = keys.saturating_mul(self.revision - revision);
+                keys + changes.min(self.history.count_after(revision))
+            }
+        }
+    }
+}

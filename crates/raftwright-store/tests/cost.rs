@@ -1,0 +1,74 @@
+//! Tests of the limit for the keys that a transaction scans.
+
+use bytes::Bytes;
+use raftwright_server::{Entry, LogId, NotAdmitted, Output, StateMachine};
+use raftwright_store::{Command, Compare, Is, Keys, Op, Range, Store, Test, Txn};
+
+fn encoded(txn: Txn) -> Bytes {
+    Command::from(txn).encode()
+}
+
+fn apply(store: &mut Store, txn: Txn) {
+    let mut output = Output::default();
+    store.apply(Entry::new(LogId::new(1, 1), encoded(txn), &mut output)).expect("applied");
+}
+
+/// Returns a store with 10,000 keys that begin with `data/`.
+fn filled() -> Store {
+    let mut store = Store::default();
+    (0..10_000).for_each(|key| apply(&mut store, Txn::put(format!("data/{key}"), "")));
+    store
+}
+
+fn compares(count: usize, test: Test) -> Txn {
+    let test = Test::Range { end: None, test: Box::new(test) };
+    Txn { compares: vec![Compare { key: "data/".into(), test }; count], ..Txn::default() }
+}
+
+fn ops(count: usize, op: Op) -> Txn {
+    Txn { success: vec![op; count], ..Txn::default() }
+}
+
+fn read(prefix: &'static str, revision: u64, limit: u64) -> Op {
+    Op::Get(Range { revision, limit, ..Range::of(Keys::prefix(prefix)) })
+}
+
+#[test]
+fn a_transaction_that_scans_too_many_keys_is_refused() {
+    let mut store = filled();
+    let is_refused =
+        |store: &Store, txn| matches!(store.admits(&encoded(txn), 0), Err(NotAdmitted::Invalid(_)));
+    let exist = |count| compares(count, Test::Exists(true));
+    assert!(!is_refused(&store, exist(51)) && is_refused(&store, exist(52)));
+    assert!(is_refused(&store, ops(8, Op::Txn(Box::new(exist(8))))));
+    assert!(is_refused(&store, ops(100, read("data/", 0, 0))));
+    assert!(!is_refused(&store, ops(100, read("data/", 0, 1))));
+    assert!(!is_refused(&store, ops(100, Op::Delete(Keys::prefix("data/")))));
+
+    let equal = |count| compares(count, Test::Value(Is::Equal, vec![0; 100_000].into()));
+    assert!(!is_refused(&store, equal(1)), "one range may have any size");
+    assert!(is_refused(&store, equal(2)));
+
+    let before = store.revision();
+    apply(&mut store, Txn::delete(Keys::prefix("data/")));
+    assert!(!is_refused(&store, exist(100)));
+    assert!(is_refused(&store, ops(100, read("data/", before, 1))));
+}
+
+#[test]
+fn many_ranges_wait_for_the_writes_that_may_fill_them() {
+    let (store, many) = (Store::default(), encoded(compares(128, Test::Exists(true))));
+    assert_eq!(store.admits(&many, 100_000), Ok(()));
+    assert!(matches!(store.admits(&many, 4 << 20), Err(NotAdmitted::Undecided(_))));
+}
+
+#[test]
+fn only_large_scans_cost_more_than_their_bytes() {
+    let store = filled();
+    for txn in [Txn::put("a", "b"), Txn::cas("a", None, "b"), Txn::delete(Keys::prefix(""))] {
+        assert!(!Store::may_be_costly(&encoded(txn)));
+    }
+    assert_eq!(store.cost(&encoded(ops(2, read("lock/", 0, 0)))), 0);
+    let costly = encoded(compares(50, Test::Exists(true)));
+    assert!(Store::may_be_costly(&costly) && store.cost(&costly) > 900);
+}
