@@ -12,8 +12,9 @@ use raftwright_log::{
 use raftwright_protocol::Address;
 use raftwright_protocol::credential::{has_key, incarnation_of_key};
 use raftwright_protocol::format::newest_format;
+use raftwright_protocol::wire::FRAME_BYTES_MAX;
 use raftwright_server::notice::Notice;
-use raftwright_server::replica::{Limits, SnapshotLimits, Unusable};
+use raftwright_server::replica::{ClientLimits, Limits, SnapshotLimits, Unusable};
 use raftwright_server::server::Settings;
 use raftwright_server::{Hosted, StateMachine};
 
@@ -259,9 +260,13 @@ impl Builder {
         let address = settings.address.clone();
         let handshakes = HandshakeThreads::start(Arc::clone(&security), &address.to_string());
         let handshakes = handshakes.map_err(|error| thread_failure(&error))?;
-        let context = NodeContext::new(settings, handshakes, Arc::clone(&observed));
+        let context =
+            NodeContext::new(settings, handshakes, Arc::clone(&observed), Arc::clone(&budget));
         let events = context.outside_sender();
-        let limits = Limits { snapshots: self.snapshots, ..Limits::default() };
+        // The longest answer must always be possible.
+        let unread_bytes_max = (budget.bytes_max() / 4).max(FRAME_BYTES_MAX);
+        let clients = ClientLimits { unread_bytes_max, ..ClientLimits::default() };
+        let limits = Limits { clients, snapshots: self.snapshots, ..Limits::default() };
         let machine = Hosted::new(create);
         if matches!(dir.identity(), NodeState::Member(_)) {
             machine.hide_until_loaded();

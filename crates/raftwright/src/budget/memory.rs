@@ -51,6 +51,12 @@ impl Account {
         Arc::new(Self { budget, bytes, is_authenticated: is_authenticated.into() })
     }
 
+    /// Returns the budget to which this account belongs.
+    #[must_use]
+    pub const fn budget(&self) -> &Arc<Budget> {
+        &self.budget
+    }
+
     /// Returns `true` once the connection has proved who its client is.
     #[must_use]
     pub fn is_authenticated(&self) -> bool {

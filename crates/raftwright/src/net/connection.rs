@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use std::{io, mem};
 
@@ -14,9 +14,10 @@ use bytes::{Bytes, BytesMut};
 use raftwright_core::Index;
 use raftwright_protocol::wire::EncodedFrame;
 use raftwright_server::server::binding::ConnectionId;
-use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::sync::{Notify, mpsc};
 use tokio::task::AbortHandle;
 
+use crate::budget::{Account, Charge, Crowded, Place};
 use crate::net::handshake_socket::HandshakeSocket;
 use crate::net::reader::{FREE_BYTES, TransferSpeed, read};
 use crate::net::transport::Transport;
@@ -45,9 +46,9 @@ pub(crate) struct Connection {
     pub(crate) trusted: Flag,
     /// The other end is a client.
     pub(crate) is_client: Flag,
-    pub(crate) members_only: Option<u64>,
-    /// Budget, shared by all clients, for large frames that have arrived only in part.
-    pub(crate) half_frames: Option<Arc<Semaphore>>,
+    /// Place of an inbound connection, until it ends or turns out to be that of a member.
+    place: Weak<Place>,
+    pub(crate) found_member: Notify,
     pub(crate) counters: Arc<AtomicCounters>,
     tasks: Mutex<Vec<AbortHandle>>,
 }
@@ -80,6 +81,8 @@ struct Outbox {
     /// Small slices, to be written after `slices`.
     small: BytesMut,
     waiting: usize,
+    /// Charge for the waiting bytes, if they are for a client. The server limits them.
+    charge: Option<Charge>,
     /// Bytes written and bytes queued since the connection began.
     written: u64,
     queued: u64,
@@ -151,7 +154,8 @@ impl Connection {
         incoming: mpsc::UnboundedSender<ReactorEvent>,
         counters: Arc<AtomicCounters>,
     ) -> Arc<Self> {
-        let HandshakeSocket { transport, decoder, members_only, half_frames } = talk;
+        let HandshakeSocket { transport, decoder, place } = talk;
+        let place = place.map(Arc::new);
         let connection = Arc::new(Self {
             id,
             transport,
@@ -162,15 +166,27 @@ impl Connection {
             touched: Flag::default(),
             trusted: Flag::default(),
             is_client: Flag::default(),
-            members_only,
-            half_frames,
+            place: place.as_ref().map(Arc::downgrade).unwrap_or_default(),
+            found_member: Notify::new(),
             counters,
             tasks: Mutex::default(),
         });
         let reader = tokio::spawn(read(Arc::clone(&connection), decoder, incoming.clone()));
-        let flusher = tokio::spawn(flush(Arc::clone(&connection), incoming));
-        *connection.tasks() = vec![reader.abort_handle(), flusher.abort_handle()];
+        let flusher = tokio::spawn(flush(Arc::clone(&connection), incoming.clone()));
+        let keeper =
+            place.map(|place| tokio::spawn(keep_place(Arc::clone(&connection), place, incoming)));
+        let tasks = [reader, flusher].into_iter().chain(keeper);
+        *connection.tasks() = tasks.map(|task| task.abort_handle()).collect();
         connection
+    }
+
+    /// Makes this the connection of a client. Returns the account for its memory, if it is inbound.
+    pub(crate) fn become_client(&self) -> Result<Option<Arc<Account>>, Crowded> {
+        self.is_client.set(true);
+        let Some(place) = self.place.upgrade() else { return Ok(None) };
+        place.authenticate()?;
+        self.outbox().charge = Some(place.account().empty_charge());
+        Ok(Some(Arc::clone(place.account())))
     }
 
     /// Allows the connection's reader task to read again.
@@ -208,6 +224,13 @@ impl Connection {
     /// Writes as many of the waiting bytes as the socket takes.
     pub(crate) fn flush(&self) -> FlushResult {
         let mut out = self.outbox();
+        let result = self.write_waiting(&mut out);
+        let waiting = out.waiting;
+        out.charge.iter_mut().for_each(|charge| charge.set(waiting));
+        result
+    }
+
+    fn write_waiting(&self, out: &mut Outbox) -> FlushResult {
         out.finish_small_slices();
         while out.waiting > 0 {
             match self.transport.write_some(&mut out.slices) {
@@ -277,6 +300,24 @@ pub(crate) async fn let_readers_deliver() {
     }
 }
 
+/// Keeps the place of an inbound connection, and ends the connection if it is displaced. A member needs no place:
+/// file descriptors are reserved for it. Runs as a task.
+async fn keep_place(
+    connection: Arc<Connection>,
+    place: Arc<Place>,
+    incoming: mpsc::UnboundedSender<ReactorEvent>,
+) {
+    tokio::select! {
+        biased;
+        () = connection.found_member.notified() => {}
+        () = place.displaced() => {
+            // The reactor outlives its connections.
+            let _sent = incoming.send(ReactorEvent::Crowded);
+            let _sent = incoming.send(ReactorEvent::Cut(connection.id));
+        }
+    }
+}
+
 /// Writes the waiting bytes of a connection whenever its socket takes more. Runs as a task.
 async fn flush(connection: Arc<Connection>, incoming: mpsc::UnboundedSender<ReactorEvent>) {
     loop {
@@ -323,19 +364,22 @@ mod tests {
     use tokio::time::{Instant, sleep_until};
 
     use super::*;
+    use crate::budget::Budget;
 
     type Pair = (Arc<Connection>, std::net::TcpStream, mpsc::UnboundedReceiver<ReactorEvent>);
 
     /// Returns a connection whose other end belongs to the test.
-    async fn pair(members_only: Option<u64>) -> Pair {
+    async fn pair(budget: Option<&Arc<Budget>>) -> Pair {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let other = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let (stream, _) = listener.accept().await.unwrap();
+        let (stream, peer) = listener.accept().await.unwrap();
         let (sender, incoming) = mpsc::unbounded_channel();
-        let talk = HandshakeSocket {
-            members_only,
-            ..HandshakeSocket::new(Transport::plain(stream)).unwrap()
+        let place = match budget {
+            Some(budget) => budget.admit(&stream, peer.ip(), 1000).await,
+            None => None,
         };
+        let talk =
+            HandshakeSocket { place, ..HandshakeSocket::new(Transport::plain(stream)).unwrap() };
         (Connection::start(ConnectionId(1), talk, sender, Arc::default()), other, incoming)
     }
 
@@ -399,9 +443,9 @@ mod tests {
         });
     }
 
-    /// Returns all events that one frame from the other end causes.
-    async fn first_word(role: Role, members_only: Option<u64>) -> Vec<ReactorEvent> {
-        let (_connection, mut other, mut incoming) = pair(members_only).await;
+    /// Returns a connection whose other end has said hello, and the first event that this causes.
+    async fn greeted(role: Role, budget: &Arc<Budget>) -> (Pair, ReactorEvent) {
+        let (connection, mut other, mut incoming) = pair(Some(budget)).await;
         let hello = Hello {
             protocol: Protocols::OURS,
             role,
@@ -412,28 +456,46 @@ mod tests {
         for slice in Frame::Hello(hello).encode().slices() {
             other.write_all(slice).unwrap();
         }
-        let mut heard = vec![incoming.recv().await.unwrap()];
-        while let Ok(more) = incoming.try_recv() {
-            heard.push(more);
-        }
-        heard
+        let event = incoming.recv().await.unwrap();
+        ((connection, other, incoming), event)
     }
 
     #[test]
-    fn the_last_descriptors_are_for_members() {
+    fn members_get_in_when_clients_have_no_place() {
         in_a_reactor(async {
-            for (role, members_only) in
-                [(Role::Peer, Some(9)), (Role::Snapshot, Some(9)), (Role::Client, None)]
-            {
-                let heard = first_word(role, members_only).await;
-                assert!(matches!(&heard[..], [ReactorEvent::Frames { .. }]), "{heard:?}");
+            let budget = Budget::new(1000, usize::MAX);
+            for role in [Role::Peer, Role::Snapshot] {
+                let (_pair, event) = greeted(role, &budget).await;
+                assert!(matches!(event, ReactorEvent::Frames { .. }), "{event:?}");
+                let_readers_deliver().await;
+                assert_eq!(budget.connection_counts(), (0, 0));
             }
-            let heard = first_word(Role::Client, Some(9)).await;
-            let turned_away = matches!(
-                &heard[..],
-                [ReactorEvent::Crowded { limit: 9 }, ReactorEvent::Closed { .. }]
-            );
-            assert!(turned_away, "{heard:?}");
+            let ((_, _other, mut incoming), event) = greeted(Role::Client, &budget).await;
+            assert!(matches!(event, ReactorEvent::Crowded), "{event:?}");
+            assert!(matches!(incoming.recv().await, Some(ReactorEvent::Closed { .. })));
+        });
+    }
+
+    #[test]
+    fn partial_frames_and_unread_answers_are_charged() {
+        in_a_reactor(async {
+            let budget = Budget::new(1 << 30, usize::MAX);
+            let ((connection, mut other, _incoming), _) = greeted(Role::Client, &budget).await;
+            connection.allow_large_frames();
+            connection.resume();
+            let long = |bytes: Vec<u8>| Frame::SnapshotChunk { offset: 0, bytes: bytes.into() };
+            other.write_all(&long(vec![0; 1 << 20]).encode().head).unwrap();
+            while budget.bytes() < 1 << 20 {
+                let_readers_deliver().await;
+            }
+            (0..32).for_each(|_| connection.push(long(vec![0; 1 << 20]).encode()));
+            assert_eq!(connection.flush(), FlushResult::Blocked);
+            assert!(budget.bytes() > (1 << 20) + connection.waiting());
+            connection.close();
+            drop(connection);
+            while budget.bytes() > 0 {
+                let_readers_deliver().await;
+            }
         });
     }
 

@@ -2,14 +2,13 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use raftwright_protocol::wire::{FRAME_BYTES_MAX, Frame, FrameDecoder, RawFrame, WireError};
 use socket2::TcpKeepalive;
-use tokio::sync::Semaphore;
 
+use crate::budget::Place;
 use crate::net::transport::Transport;
 
 /// Smallest buffer space for a read, in bytes.
@@ -25,10 +24,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 pub(crate) struct HandshakeSocket {
     pub(crate) transport: Transport,
     pub(crate) decoder: FrameDecoder,
-    /// Limit on file descriptors, if too few are left for clients: then only members are accepted.
-    pub(crate) members_only: Option<u64>,
-    /// Budget in KiB, shared by all clients, for large frames that have arrived only in part.
-    pub(crate) half_frames: Option<Arc<Semaphore>>,
+    /// Place of an inbound connection in the budget for clients.
+    pub(crate) place: Option<Place>,
 }
 
 impl HandshakeSocket {
@@ -39,7 +36,7 @@ impl HandshakeSocket {
         socket.set_tcp_keepalive(&probes)?;
         let mut decoder = FrameDecoder::default();
         transport.take_early_bytes(&mut decoder)?;
-        Ok(Self { transport, decoder, members_only: None, half_frames: None })
+        Ok(Self { transport, decoder, place: None })
     }
 
     /// Sends a frame during the handshake.

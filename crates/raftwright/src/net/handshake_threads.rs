@@ -17,8 +17,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
+use crate::budget::{Budget, Place};
 use crate::net::dial;
-use crate::net::listen;
+use crate::net::transport::NewConnection;
 use crate::runtime::incoming::ReactorEvent;
 use crate::runtime::notice;
 use crate::security::policy::{DeniedMember, Security};
@@ -31,6 +32,9 @@ const HANDSHAKES_MAX: usize = 32;
 
 /// Number of other machines at which those without a handshake are forgotten.
 const MACHINES_MAX: usize = 1024;
+
+/// Approximate memory of an idle connection, in bytes.
+const CONNECTION_BYTES: usize = 16 * 1024;
 
 /// Pause after an error of a listening socket: no descriptor is free, or the other end has gone.
 const ACCEPT_RETRY: Duration = Duration::from_millis(10);
@@ -114,6 +118,7 @@ impl HandshakeThreads {
     pub(crate) fn accept_from(
         &self,
         listeners: Vec<TcpListener>,
+        budget: &Arc<Budget>,
         events: &UnboundedSender<ReactorEvent>,
     ) -> io::Result<()> {
         let _runtime = self.accepting.runtime.enter();
@@ -134,16 +139,21 @@ impl HandshakeThreads {
             let listener = tokio::net::TcpListener::from_std(listener)?;
             let (security, address) = (Arc::clone(&self.security), Arc::clone(&self.address));
             let (events, limits) = (events.clone(), Arc::clone(&limits));
+            let budget = Arc::clone(budget);
             tokio::spawn(async move {
                 loop {
-                    let Ok((stream, _)) = listener.accept().await else {
-                        sleep(ACCEPT_RETRY).await;
-                        continue;
-                    };
+                    let (stream, place) = next_connection(&listener, &budget, &events).await;
                     let (security, address) = (Arc::clone(&security), Arc::clone(&address));
                     let (events, limits) = (events.clone(), Arc::clone(&limits));
                     tokio::spawn(async move {
-                        if let Some(event) = accept(stream, &security, &address, &limits).await {
+                        let event = tokio::select! {
+                            () = place.displaced() => Some(ReactorEvent::Crowded),
+                            done = accept(stream, &security, &address, &limits) => match done {
+                                Ok(connection) => Some(ReactorEvent::Accepted { connection, place }),
+                                Err(event) => event,
+                            },
+                        };
+                        if let Some(event) = event {
                             // The node may have ended.
                             let _sent = events.send(event);
                         }
@@ -197,41 +207,53 @@ impl HandshakeThreads {
     }
 }
 
-/// Does the handshake on a new inbound connection. Returns the event for the reactor, if there is one.
+/// Waits for the next inbound connection that gets a place. Meanwhile, later ones wait in the queue of the system.
+async fn next_connection(
+    listener: &tokio::net::TcpListener,
+    budget: &Arc<Budget>,
+    events: &UnboundedSender<ReactorEvent>,
+) -> (TcpStream, Place) {
+    loop {
+        let Ok((stream, peer)) = listener.accept().await else {
+            sleep(ACCEPT_RETRY).await;
+            continue;
+        };
+        if let Some(place) = budget.admit(&stream, peer.ip(), CONNECTION_BYTES).await {
+            return (stream, place);
+        }
+        // The node may have ended.
+        let _sent = events.send(ReactorEvent::Crowded);
+    }
+}
+
+/// Does the handshake on a new inbound connection. The error has the event for the reactor, if there is one.
 async fn accept(
     stream: TcpStream,
     security: &Security,
     address: &str,
     limits: &HandshakeLimits,
-) -> Option<ReactorEvent> {
-    if let Some(limit) = listen::lacks_descriptors(&stream, listen::KEPT) {
-        return Some(ReactorEvent::Crowded { limit });
-    }
-    let kept = listen::KEPT + listen::KEPT_FOR_MEMBERS;
-    let members_only = listen::lacks_descriptors(&stream, kept);
-    let peer = stream.peer_addr().ok()?.ip().to_canonical();
-    // Without this, silent connections would take the places of others.
-    timeout(HANDSHAKE_MAX, stream.peek(&mut [0])).await.ok()?.ok()?;
+) -> Result<NewConnection, Option<ReactorEvent>> {
+    let peer = stream.peer_addr().map_err(|_| None)?.ip().to_canonical();
+    // Without this, silent connections would take the handshakes of others.
+    timeout(HANDSHAKE_MAX, stream.peek(&mut [0])).await.map_err(|_| None)?.map_err(|_| None)?;
     let _permit = match peer.is_loopback() {
         true => None,
         false => limits.begin(peer).await,
     };
     if has_gone(&stream) {
-        return None;
+        return Err(None);
     }
-    match timeout(HANDSHAKE_MAX, security.secure_accepted(stream, address)).await.ok()? {
-        Ok(connection) => {
-            connection.map(|connection| ReactorEvent::Accepted { connection, members_only })
-        }
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+    match timeout(HANDSHAKE_MAX, security.secure_accepted(stream, address)).await {
+        Ok(Ok(Some(connection))) => Ok(connection),
+        Ok(Err(error)) if error.kind() == ErrorKind::PermissionDenied => {
             if let Some(DeniedMember { cluster }) = DeniedMember::in_error(&error) {
-                return Some(ReactorEvent::DeniedMember { cluster, from: peer });
+                return Err(Some(ReactorEvent::DeniedMember { cluster, from: peer }));
             }
             let text = format!("refused a connection from {peer}: {error}");
-            Some(ReactorEvent::Denied { text })
+            Err(Some(ReactorEvent::Denied { text }))
         }
-        // The other end has gone, or speaks no protocol of this server.
-        Err(_) => None,
+        // The other end has got its answer, has gone, or speaks no protocol of this server.
+        _ => Err(None),
     }
 }
 

@@ -2,13 +2,11 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
-use std::os::fd::{AsRawFd, RawFd};
 use std::pin::pin;
 use std::time::Duration;
 
 use raftwright_protocol::Address;
 use raftwright_server::notice::Notice;
-use rustix::process::{Resource, getrlimit};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -20,14 +18,6 @@ use crate::{Failure, FailureClass};
 
 /// Connections that may wait to be accepted.
 const BACKLOG: i32 = 1024;
-
-/// File descriptors that are kept free of connections, because the log needs two for each segment,
-/// and snapshots and dials need some.
-pub(crate) const KEPT: u64 = 128;
-
-/// Further file descriptors that are kept free of clients. Without connections to the other
-/// members, a member drops out of the cluster, however many clients it serves.
-pub(crate) const KEPT_FOR_MEMBERS: u64 = 64;
 
 /// Pause before the next lookup of a host name that did not resolve.
 const NAME_RETRY: Duration = Duration::from_secs(1);
@@ -165,29 +155,4 @@ fn listen_at(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)?;
     socket.set_nonblocking(true)?;
     Ok(socket.into())
-}
-
-/// Returns the limit on this process's file descriptors, if fewer than `kept` are left after this
-/// connection.
-pub(crate) fn lacks_descriptors(connection: &impl AsRawFd, kept: u64) -> Option<u64> {
-    let limit = getrlimit(Resource::Nofile).current?;
-    leaves_too_few_descriptors(connection.as_raw_fd(), limit, kept).then_some(limit)
-}
-
-/// Returns `true` if fewer than `kept` file descriptors are left. The system assigns the lowest
-/// free number, so all lower ones are in use.
-fn leaves_too_few_descriptors(number: RawFd, limit: u64, kept: u64) -> bool {
-    u64::try_from(number).is_ok_and(|number| number + kept >= limit)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_last_descriptors_are_not_for_connections() {
-        assert!(!leaves_too_few_descriptors(871, 1000, KEPT));
-        assert!(leaves_too_few_descriptors(872, 1000, KEPT));
-        assert!(leaves_too_few_descriptors(9, 20, KEPT), "of so few, none is for connections");
-    }
 }

@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 
 use raftwright_protocol::hello::Role;
 use raftwright_protocol::wire::{FRAME_BYTES_MAX, Frame, FrameDecoder};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
-use tokio::time::timeout_at;
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout_at};
 
+use crate::budget::{Account, Charge, Crowded};
 use crate::net::connection::Connection;
 use crate::net::handshake_socket::{READ_BYTES_MIN, invalid_data_error, next};
 use crate::net::transport::Transport;
@@ -26,13 +27,11 @@ const FRAMES_MAX: usize = 1024;
 /// is a few times as long.
 const ARRIVING_EVERY: Duration = Duration::from_millis(10);
 
-/// Size in bytes up to which a client's frame needs no part of the shared budget. The same number
-/// of unread answer bytes may wait without a time limit.
+/// Bytes of answers that a client may leave unread without a time limit.
 pub(crate) const FREE_BYTES: usize = 256 * 1024;
 
-/// Budget in KiB, shared by all clients of a member, for larger frames that have arrived only in
-/// part.
-pub(crate) const HALF_FRAMES_KIB: usize = 64 * 1024;
+/// Pause after which a client that is over its share of the budget asks again.
+const BUDGET_RETRY: Duration = Duration::from_millis(10);
 
 /// Bytes that a client must move in every [`PACE_TIME`] while it sends a frame, or has many answers
 /// to read. Otherwise its connection is closed, because it keeps memory that others need.
@@ -49,8 +48,11 @@ pub(crate) struct TransferSpeed {
 
 /// Limits for a client's frames that have arrived only in part.
 struct PartialFrameLimits {
-    half_frames: Arc<Semaphore>,
-    permit: Option<OwnedSemaphorePermit>,
+    /// Charges for the frame that has begun, and for the space to read into.
+    frame: Charge,
+    buffer: Charge,
+    /// Bytes of a frame for which the client waits, at most.
+    awaited_max: usize,
     pace: TransferSpeed,
 }
 
@@ -87,29 +89,40 @@ impl TransferSpeed {
 }
 
 impl PartialFrameLimits {
-    fn new(half_frames: Arc<Semaphore>) -> Self {
-        Self { half_frames, permit: None, pace: TransferSpeed::default() }
+    fn new(account: &Arc<Account>) -> Self {
+        let (frame, buffer) = (account.empty_charge(), account.empty_charge());
+        // A small budget must not make the longest frame wait for ever.
+        let awaited_max = account.budget().bytes_max() / 8;
+        Self { frame, buffer, awaited_max, pace: TransferSpeed::default() }
     }
 
     /// Waits for more bytes of a client's frame of this size. The size is zero if no frame has
-    /// begun.
+    /// begun. A client that is over its share is not read.
     async fn readable(&mut self, stream: &Transport, begun_bytes: usize) -> io::Result<()> {
         if begun_bytes == 0 {
             return stream.readable().await;
         }
-        if begun_bytes > FREE_BYTES && self.permit.is_none() {
-            let kib = u32::try_from(begun_bytes >> 10).unwrap_or(u32::MAX);
-            // The semaphore is never closed.
-            self.permit = Arc::clone(&self.half_frames).acquire_many_owned(kib).await.ok();
+        if begun_bytes > self.frame.bytes().max(READ_BYTES_MIN) {
+            while self.frame.resize(begun_bytes.min(self.awaited_max)).is_err() {
+                sleep(BUDGET_RETRY).await;
+            }
+            self.frame.set(begun_bytes);
             self.pace = TransferSpeed::default();
         }
         self.pace.wait_at_minimum_speed(stream.readable(), "sends a request").await
     }
 
-    /// Releases this client's part of the shared memory budget for large frames, because all
-    /// complete frames are processed.
+    /// Counts the bytes of a read. Returns the buffer space for the next one: `room`, if the client may have it.
+    fn count_read(&mut self, taken: usize, room: usize) -> usize {
+        self.pace.count_moved_bytes(taken);
+        let _kept = self.buffer.resize(room);
+        self.buffer.bytes().max(READ_BYTES_MIN)
+    }
+
+    /// Releases the charge for a frame, because all complete frames are processed.
     fn release_budget(&mut self) {
-        (self.permit, self.pace) = (None, TransferSpeed::default());
+        self.frame.set(0);
+        self.pace = TransferSpeed::default();
     }
 }
 
@@ -125,9 +138,16 @@ fn next_buffer_size(room: usize, taken: usize) -> usize {
     }
 }
 
-/// Returns `true` if the frame is the hello of a client.
-fn is_client(frame: &Frame) -> bool {
-    matches!(frame, Frame::Hello(hello) if hello.role == Role::Client)
+/// Gives a connection the role in its hello, if that is among the frames. Returns the account of a client.
+fn take_role(connection: &Connection, frames: &[Frame]) -> Result<Option<Arc<Account>>, Crowded> {
+    let role =
+        |frame: &Frame| if let Frame::Hello(hello) = frame { Some(hello.role) } else { None };
+    match frames.iter().find_map(role) {
+        Some(Role::Client) => return connection.become_client(),
+        Some(_) => connection.found_member.notify_one(),
+        None => {}
+    }
+    Ok(None)
 }
 
 /// Reads frames from a connection until it ends, and passes them to the reactor.
@@ -157,13 +177,14 @@ pub(crate) async fn read(
                 Err(error) => break Some(invalid_data_error(error)),
             }
         };
-        if !connection.trusted.get() && frames.iter().any(is_client) {
-            if let Some(limit) = connection.members_only {
-                let _sent = incoming.send(ReactorEvent::Crowded { limit });
-                break io::Error::other("too few descriptors are left for clients");
+        if !connection.trusted.get() && !connection.is_client.get() {
+            match take_role(&connection, &frames) {
+                Ok(account) => bounds = account.as_ref().map(PartialFrameLimits::new),
+                Err(crowded) => {
+                    let _sent = incoming.send(ReactorEvent::Crowded);
+                    break io::Error::other(crowded);
+                }
             }
-            connection.is_client.set(true);
-            bounds = connection.half_frames.clone().map(PartialFrameLimits::new);
         }
         let count_of_frames = frames.len();
         if count_of_frames > 0 {
@@ -198,7 +219,7 @@ pub(crate) async fn read(
                 count(&connection.counters.socket_reads);
                 room = next_buffer_size(room, taken);
                 grew = true;
-                bounds.iter_mut().for_each(|bounds| bounds.pace.count_moved_bytes(taken));
+                room = bounds.as_mut().map_or(room, |bounds| bounds.count_read(taken, room));
             }
             Err(error) => break error,
         }

@@ -9,36 +9,23 @@ use raftwright_protocol::credential::Credential;
 use raftwright_protocol::wire::EncodedFrame;
 use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{self, DialId};
-use tokio::sync::Semaphore;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::AbortHandle;
 
+use crate::budget::Place;
 use crate::net::connection::{Connection, FlushResult};
 use crate::net::handshake_socket::HandshakeSocket;
-use crate::net::reader::HALF_FRAMES_KIB;
 use crate::net::transport::{NewConnection, Transport};
 use crate::runtime::context::NodeContext;
 use crate::runtime::incoming::ReactorEvent;
 
 /// All open connections of a node, and the attempts to connect that are under way.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Sockets {
     connections: BTreeMap<ConnectionId, Arc<Connection>>,
-    half_frames: Arc<Semaphore>,
     dials: BTreeMap<DialId, AbortHandle>,
     /// Connections that have something to write, or have just written all of it.
     touched: BTreeSet<ConnectionId>,
-}
-
-impl Default for Sockets {
-    fn default() -> Self {
-        Self {
-            connections: BTreeMap::new(),
-            half_frames: Arc::new(Semaphore::new(HALF_FRAMES_KIB)),
-            dials: BTreeMap::new(),
-            touched: BTreeSet::new(),
-        }
-    }
 }
 
 impl Sockets {
@@ -47,12 +34,11 @@ impl Sockets {
         &mut self,
         context: &mut NodeContext,
         connection: NewConnection,
-        members_only: Option<u64>,
+        place: Option<Place>,
     ) -> std::io::Result<(ConnectionId, Credential)> {
         let credential = connection.credential;
-        let half_frames = Some(Arc::clone(&self.half_frames));
         let talk = HandshakeSocket::new(Transport::new(connection)?)?;
-        let talk = HandshakeSocket { members_only, half_frames, ..talk };
+        let talk = HandshakeSocket { place, ..talk };
         let id = context.number_connection();
         let counters = Arc::clone(&context.observed.counters);
         let connection = Connection::start(id, talk, context.sender.clone(), counters);

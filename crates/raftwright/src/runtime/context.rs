@@ -12,10 +12,10 @@ use raftwright_server::server::{LocalClients, Settings};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use crate::budget::Budget;
 use crate::clients::batch::Caller;
 use crate::handle::Leadership;
 use crate::net::handshake_threads::HandshakeThreads;
-use crate::net::listen;
 use crate::runtime::faults::FaultState;
 use crate::runtime::incoming::{NodeRequest, ReactorEvent};
 use crate::runtime::node_threads::JobSlot;
@@ -31,6 +31,7 @@ pub(crate) struct NodeContext {
     pub(crate) jobs: Arc<JobSlot>,
     pub(crate) clients: LocalClients<Caller>,
     pub(crate) handshakes: HandshakeThreads,
+    pub(crate) budget: Arc<Budget>,
     /// The leader that this node knows, and those who are told of its changes. `None` before the
     /// first run of the server.
     leadership: Option<Leadership>,
@@ -52,6 +53,7 @@ impl NodeContext {
         settings: Settings,
         handshakes: HandshakeThreads,
         observed: Arc<Observed>,
+        budget: Arc<Budget>,
     ) -> Self {
         let (sender, incoming) = mpsc::unbounded_channel();
         let (outside_sender, outside) = mpsc::unbounded_channel();
@@ -61,6 +63,7 @@ impl NodeContext {
             settings,
             clients,
             handshakes,
+            budget,
             leadership: None,
             leadership_watches: Vec::new(),
             observed,
@@ -135,7 +138,7 @@ impl NodeContext {
 
     /// Accepts connections from these listening sockets for as long as the node runs.
     pub(crate) fn accept_from(&self, listeners: Vec<TcpListener>) -> std::io::Result<()> {
-        self.handshakes.accept_from(listeners, &self.outside_sender)
+        self.handshakes.accept_from(listeners, &self.budget, &self.outside_sender)
     }
 
     /// Tells the operator about a refused connection, unless the same refusal was reported before.
@@ -170,14 +173,12 @@ impl NodeContext {
         }
     }
 
-    /// Tells the operator once that a connection was closed because too few file descriptors are
-    /// left.
-    pub(crate) fn tell_crowded(&mut self, limit: u64) {
+    /// Tells the operator once that a connection was closed because the budget has no place for it.
+    pub(crate) fn tell_crowded(&mut self) {
+        let (files, mebibytes) = (self.budget.files(), self.budget.bytes_max() >> 20);
         self.warn_protocol_error(format!(
-            "too many connections: this process may have {limit} open files, and {} of them are \
-             kept for its log and its peers; let clients share connections, or raise the limit \
-             (ulimit -n)",
-            listen::KEPT + listen::KEPT_FOR_MEMBERS
+            "too many connections: this process may have {files} open files and {mebibytes} MiB \
+             for clients; let clients share connections, or raise these limits (ulimit -n)"
         ));
     }
 

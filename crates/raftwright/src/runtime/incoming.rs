@@ -12,6 +12,7 @@ use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::storage::snapshots::SnapshotDone;
 use tokio::sync::mpsc;
 
+use crate::budget::Place;
 use crate::clients::batch::{Call, Inbox};
 use crate::clients::driver::Submission;
 use crate::net::transport::NewConnection;
@@ -20,12 +21,10 @@ use crate::{Failure, Faults, Leadership};
 /// An event for the reactor, such as received frames or the result of a disk operation.
 #[derive(Debug)]
 pub(crate) enum ReactorEvent {
-    /// A new inbound connection. If `members_only` is set, too few file descriptors are left for
-    /// clients; it contains the limit of this process.
-    Accepted { connection: NewConnection, members_only: Option<u64> },
-    /// An inbound connection was closed at once, because too few of `limit` file descriptors are
-    /// left.
-    Crowded { limit: u64 },
+    /// A new inbound connection, with its place in the budget.
+    Accepted { connection: NewConnection, place: Place },
+    /// An inbound connection was closed, because the budget has no place for it.
+    Crowded,
     /// A connection was refused by one of its ends, because the other has no access.
     Denied { text: String },
     /// A secret is no longer accepted, so clients that may have used it have to connect again.

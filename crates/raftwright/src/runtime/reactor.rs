@@ -24,6 +24,7 @@ use raftwright_server::storage::snapshots::SnapshotJob;
 use tokio::sync::Notify;
 use tokio::time::sleep_until;
 
+use crate::budget::Place;
 use crate::clients::batch::{Call, Caller, deliver};
 use crate::clients::driver::Submission;
 use crate::net::connection::let_readers_deliver;
@@ -270,8 +271,8 @@ impl<'a> Reactor<'a> {
     }
 
     /// Passes a new inbound connection to the server, unless its socket is broken already.
-    fn accept(&mut self, now: Time, connection: NewConnection, members_only: Option<u64>) {
-        if let Ok((id, credential)) = self.sockets.add(self.context, connection, members_only) {
+    fn accept(&mut self, now: Time, connection: NewConnection, place: Place) {
+        if let Ok((id, credential)) = self.sockets.add(self.context, connection, Some(place)) {
             self.server.handle_inbound_connection(now, id, credential);
         }
     }
@@ -281,15 +282,13 @@ impl<'a> Reactor<'a> {
         let Some(event) = self.context.faults.disturb(event, &self.context.sender) else { return };
         let now = self.context.now();
         match event {
-            ReactorEvent::Accepted { connection, members_only } => {
-                self.accept(now, connection, members_only)
-            }
+            ReactorEvent::Accepted { connection, place } => self.accept(now, connection, place),
             ReactorEvent::Denied { text } => self.context.tell_denied(text),
             ReactorEvent::SecretWithdrawn => self.sockets.cut_clients(&self.context.sender),
             ReactorEvent::DeniedMember { cluster, from } => {
                 self.handle_denied_member(cluster, from)
             }
-            ReactorEvent::Crowded { limit } => self.context.tell_crowded(limit),
+            ReactorEvent::Crowded => self.context.tell_crowded(),
             ReactorEvent::Frames { connection, frames } => {
                 self.server.handle_frames(now, connection, frames, self.context.observed.now_us());
             }
