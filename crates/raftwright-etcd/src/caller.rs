@@ -9,9 +9,9 @@ use raftwright_store::Store;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep};
 
-use crate::message::Message;
+use crate::message::{Kind, Message};
 use crate::services::Etcd;
-use crate::status::Status;
+use crate::status::{Code, Status};
 
 /// Work for which a connection takes a turn. Work is counted as the bytes whose copy takes as long.
 const TURN_BYTES: usize = 256 * 1024;
@@ -27,6 +27,9 @@ pub(crate) const RENEWALS_MAX: usize = 64;
 
 /// Memory that a response takes until it is written, besides its bytes.
 const RESPONSE_BYTES: usize = 1024;
+
+/// Bytes of a response to a write up to which it takes the place of its call, however much the connection holds.
+const KEPT_BYTES_MAX: usize = 4096;
 
 /// Interval at which a connection that is over its share looks for room again. A signal at each release would wake
 /// all such connections for each call of the others.
@@ -86,17 +89,21 @@ impl Etcd {
         Ok(self.caller.account.charge(bytes)?)
     }
 
-    /// Charges the memory for a response. That of a write is never refused; the connection's next calls are.
+    /// Charges the memory for a response. A small one to a write is never refused; the connection's next calls are.
     pub(crate) fn charge_response(
         &self,
         message: &Message,
         bytes: usize,
     ) -> Result<Charge, Status> {
-        if message.is_read {
-            return self.charge(RESPONSE_BYTES + bytes);
+        let (mut charge, total) = (self.caller.account.empty_charge(), RESPONSE_BYTES + bytes);
+        match message.kind {
+            Kind::Read => charge.resize(total)?,
+            Kind::Write if message.len() > KEPT_BYTES_MAX => charge.resize(total).map_err(|error| {
+                let text = format!("applied, but the response is dropped: {error}; do not send the request again");
+                Status::refusal(Code::Internal, text)
+            })?,
+            Kind::Write | Kind::Stream => charge.set(total),
         }
-        let mut charge = self.caller.account.empty_charge();
-        charge.set(RESPONSE_BYTES + bytes);
         Ok(charge)
     }
 

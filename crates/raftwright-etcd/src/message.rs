@@ -33,8 +33,19 @@ pub(crate) struct Message {
     items: usize,
     /// Revision from which on the store's history has all these records; `None` if they are copies.
     pub(crate) shared_at: Option<u64>,
-    /// The call has changed nothing, so it may still be refused.
-    pub(crate) is_read: bool,
+    pub(crate) kind: Kind,
+}
+
+/// What a response answers. This decides what happens if its connection has no room for it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// A call that may have changed something. A large response is dropped, and the error says so.
+    #[default]
+    Write,
+    /// A call that has changed nothing. It is refused.
+    Read,
+    /// A stream, which has waited for room.
+    Stream,
 }
 
 #[derive(Debug)]
@@ -230,7 +241,10 @@ impl Message {
 
 impl From<Vec<u8>> for Message {
     fn from(encoded: Vec<u8>) -> Self {
-        Self { len: encoded.len(), parts: [Part::Encoded(encoded)].into(), ..Self::default() }
+        // Room for the frame before it, and for records after it.
+        let (len, mut parts) = (encoded.len(), VecDeque::with_capacity(3));
+        parts.push_back(Part::Encoded(encoded));
+        Self { len, parts, ..Self::default() }
     }
 }
 

@@ -51,7 +51,7 @@ use command::answer::encode_txn;
 use command::parse_single_put;
 use flags::Flags;
 use map::VersionedMap;
-use map::cost::scanning_txn;
+use map::cost::{scanning_txn, txn_in};
 use snapshot::StoreSnapshot;
 
 pub use command::answer::{ANSWER_BYTES_MAX, Answer, Done, FORMAT, Found, Query};
@@ -390,7 +390,7 @@ impl StateMachine for Store {
     }
 
     fn cost(&self, command: &Bytes) -> u32 {
-        scanning_txn(command).map_or(0, |txn| self.map.scan_units(&txn))
+        txn_in(command).map_or(0, |txn| self.map.units(&txn))
     }
 
     /// Checks the limits. Far from a limit, which is the usual case, a put is not even decoded.

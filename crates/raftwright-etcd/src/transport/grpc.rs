@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use crate::caller::RENEWALS_MAX;
 use crate::log_refusal;
-use crate::message::{CHUNK_BYTES, Chunk, Message};
+use crate::message::{CHUNK_BYTES, Chunk, Kind, Message};
 use crate::services::auth::login::needs_leader;
 use crate::services::health::HEALTH_CHECK;
 use crate::services::lease::renewals::REQUEST_IDS_MAX;
@@ -109,6 +109,7 @@ async fn answer_stream(
 
 fn frames_of(etcd: &Arc<Etcd>, responses: Responses) -> Result<Frames, Status> {
     let mut all = Message::default();
+    all.kind = Kind::Stream;
     responses?.into_iter().for_each(|message| all.append(message.into_frame()));
     Ok(chunks(Arc::clone(etcd), all)?.map_ok(Frame::data).boxed())
 }

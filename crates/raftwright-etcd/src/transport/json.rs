@@ -20,7 +20,7 @@ use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::timeout;
 
 use crate::log_refusal;
-use crate::message::{CHUNK_BYTES, Chunk, Message};
+use crate::message::{CHUNK_BYTES, Chunk, Kind, Message};
 use crate::messages::WatchRequest;
 use crate::services::maintenance::ETCD_VERSION;
 use crate::services::request_limits::check_json;
@@ -312,7 +312,8 @@ fn stream_response(
         let line = match messages.next().await? {
             Ok(mut message) => {
                 // The events of a huge revision may be refused, like a read.
-                message.is_read = message.len() > REQUEST_BYTES_MAX * 4;
+                message.kind =
+                    if message.len() > REQUEST_BYTES_MAX { Kind::Read } else { Kind::Stream };
                 convert(&etcd, message, kind.clone(), ["{\"result\":", "}\n"]).await
             }
             Err(status) => Err(status),

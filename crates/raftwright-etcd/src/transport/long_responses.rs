@@ -9,7 +9,7 @@ use futures_util::{Stream, stream};
 use raftwright::budget::Charge;
 use tokio::time::Instant;
 
-use crate::message::{CHUNK_BYTES, Chunk, Message};
+use crate::message::{CHUNK_BYTES, Chunk, Kind, Message};
 use crate::services::Etcd;
 use crate::status::Status;
 
@@ -73,7 +73,7 @@ pub(super) fn chunks(
     let held = if message.shared_at.is_some() { UNDER_WAY_BYTES } else { usize::MAX };
     let bytes = message.len().min(held) + message.items() * ITEM_BYTES;
     let charge = etcd.charge_response(&message, bytes)?;
-    let (is_long, is_read) = (message.len() > UNDER_WAY_BYTES, message.is_read);
+    let (is_long, is_read) = (message.len() > UNDER_WAY_BYTES, message.kind == Kind::Read);
     let response =
         Arc::new(Mutex::new(Some(Unsent { message, charge, last_read: Instant::now() })));
     if is_long {

@@ -54,12 +54,9 @@ impl Replica {
     /// Returns the units of work that a request costs the state machine besides its bytes; `None` if that depends
     /// on a state that is in use.
     pub(crate) fn command_cost(&self, request: &Request) -> Option<u32> {
-        match request {
-            Request::Write { command, .. } if self.machine.apply.may_be_costly(command) => {
-                self.idle_machine()?.apply.cost(command)
-            }
-            _ => Some(0),
-        }
+        let Request::Write { command, .. } = request else { return Some(0) };
+        let cost = self.idle_machine().and_then(|machine| machine.apply.cost(command));
+        cost.or_else(|| (!self.machine.apply.may_be_costly(command)).then_some(0))
     }
 
     /// Handles a client's request: answers it, queues it for the log, or forwards it to the leader.

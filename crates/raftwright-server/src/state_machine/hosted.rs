@@ -70,7 +70,7 @@ pub trait DynStateMachine: Send {
     /// Returns `true` if the time to apply the command depends on the state.
     fn may_be_costly(&self, command: &Bytes) -> bool;
 
-    /// Returns the units of work of such a command; `None` while the program reads the state.
+    /// Returns the units of work of a command; `None` while the program reads the state.
     fn cost(&self, command: &Bytes) -> Option<u32>;
 
     /// Returns `true` if a user with these permissions may apply the command.

@@ -107,15 +107,15 @@ pub trait StateMachine: Send + 'static {
         Ok(())
     }
 
-    /// Returns `true` if the time to apply an encoded command depends on the state, so that [`Self::cost`] must be
-    /// asked. Must be fast.
+    /// Returns `true` if the time to apply an encoded command may be long, depending on the state. This is
+    /// asked instead of [`Self::cost`] while the state is in use. Must be fast.
     fn may_be_costly(command: &Bytes) -> bool {
         let _ = command;
         false
     }
 
-    /// Estimates the time to apply an encoded command that [`Self::may_be_costly`], in units of a small request:
-    /// about 20 µs. A client with many units in progress waits for other clients. Must be fast.
+    /// Estimates the time to apply an encoded command, in units of a small request: about 20 µs, or 4 KiB of its
+    /// response. A client with many units in progress waits for other clients. Must be fast.
     fn cost(&self, command: &Bytes) -> u32 {
         let _ = command;
         0

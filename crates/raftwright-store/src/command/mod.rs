@@ -29,6 +29,9 @@ pub const COMMANDS_VERSION: u32 = 0;
 /// Maximum number of leases that one command renews.
 pub const RENEWED_MAX: usize = 10_000;
 
+/// Bytes that a usual transaction has besides its puts: enough for a compare and a read.
+const OTHER_BYTES: usize = 256;
+
 /// A command of the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
@@ -76,7 +79,8 @@ impl Command {
         match self {
             Self::Message(text) => message(text),
             Self::Txn(txn) => {
-                let mut bytes = vec![TXN_FORMAT];
+                let mut bytes = Vec::with_capacity(txn.max_added_bytes() as usize + OTHER_BYTES);
+                bytes.push(TXN_FORMAT);
                 txn.encode(&mut bytes);
                 bytes.into()
             }

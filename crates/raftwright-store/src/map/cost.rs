@@ -6,12 +6,13 @@ use std::ops::Add;
 
 use bytes::Bytes;
 use raftwright_server::NotAdmitted;
+use raftwright_server::server::UNIT_BYTES;
 
 use crate::command::compare::{Compare, Test};
 use crate::command::txn::{Keys, Only, Op, Range, Txn};
 use crate::command::{Command, TXN_FORMAT, parse_single_put};
 
-use super::VersionedMap;
+use super::{Record, VersionedMap};
 
 /// Maximum number of keys that a transaction scans besides its largest range. They take about 20 ms.
 const SCANNED_KEYS_MAX: u64 = 500_000;
@@ -27,6 +28,12 @@ const KEYS_PER_UNIT: u64 = 512;
 
 /// Bytes of a compared value that take as long as a scanned key.
 const VALUE_BYTES_PER_KEY: u64 = 256;
+
+/// Bytes of an answer from which on its client can have no other command in progress.
+const READ_BYTES_MAX: u64 = 4 << 20;
+
+/// Bytes that a small record in an answer counts.
+const RECORD_BYTES_MIN: u64 = 256;
 
 /// The scans of a transaction: their number, the keys of all, and those of the largest.
 #[derive(Clone, Copy, Default)]
@@ -45,13 +52,18 @@ impl Add for Scans {
     }
 }
 
-/// Returns the transaction in a command, if it compares or reads a range, or reads an older revision.
-pub(crate) fn scanning_txn(command: &Bytes) -> Option<Txn> {
+/// Returns the transaction in a command, unless that is a single put.
+pub(crate) fn txn_in(command: &Bytes) -> Option<Txn> {
     if command.first() != Some(&TXN_FORMAT) || parse_single_put(command).is_some() {
         return None;
     }
     let Ok(Command::Txn(txn)) = Command::decode(command) else { return None };
-    has_scan(&txn).then_some(txn)
+    Some(txn)
+}
+
+/// Returns the transaction in a command, if it compares or reads a range, or reads an older revision.
+pub(crate) fn scanning_txn(command: &Bytes) -> Option<Txn> {
+    txn_in(command).filter(has_scan)
 }
 
 fn has_scan(txn: &Txn) -> bool {
@@ -69,9 +81,34 @@ const fn is_scan(range: &Range) -> bool {
 }
 
 impl VersionedMap {
-    /// Returns the units of work for the scans of a transaction.
-    pub(crate) fn scan_units(&self, txn: &Txn) -> u32 {
-        u32::try_from(self.scans(txn).keys / KEYS_PER_UNIT).unwrap_or(u32::MAX)
+    /// Returns the units of work for the scans of a transaction, and for the records in its answer.
+    pub(crate) fn units(&self, txn: &Txn) -> u32 {
+        let mut bytes = 0;
+        self.add_read_bytes(txn, &mut bytes);
+        u32::try_from(self.scans(txn).keys / KEYS_PER_UNIT + bytes / UNIT_BYTES as u64)
+            .unwrap_or(u32::MAX)
+    }
+
+    /// Adds the bytes that the reads of both branches would find now, up to about [`READ_BYTES_MAX`].
+    fn add_read_bytes(&self, txn: &Txn, bytes: &mut u64) {
+        for op in txn.success.iter().chain(&txn.failure) {
+            match op {
+                Op::Get(Range { keys: Keys::One(key), .. }) => {
+                    *bytes += self.current.get(key).map_or(0, Record::size);
+                }
+                Op::Get(Range { keys, limit, only: Only::All | Only::Keys, .. }) => {
+                    let limit = if *limit == 0 { usize::MAX } else { *limit as usize };
+                    let mut records = self.current_records(keys).take(limit);
+                    while *bytes < READ_BYTES_MAX
+                        && let Some(record) = records.next()
+                    {
+                        *bytes += record.size().max(RECORD_BYTES_MIN);
+                    }
+                }
+                Op::Txn(txn) => self.add_read_bytes(txn, bytes),
+                _ => {}
+            }
+        }
     }
 
     /// Checks that a transaction scans few enough keys, also after `ahead` bytes of other commands.

@@ -49,6 +49,11 @@ const TURNS_MAX: u32 = 32;
 /// event of a lone client's request arrives within it.
 pub(crate) const AWAKE: Duration = Duration::from_micros(200);
 
+/// After this many polls that found nothing, only one short cycle in [`RARE_POLLS`] is followed by one. Under a load in
+/// large batches, such as reads at another member, the next event comes later.
+const IDLE_POLLS_MAX: u32 = 3;
+const RARE_POLLS: u32 = 16;
+
 /// Duration below which a cycle is short. After a longer one, other threads need the processor.
 const SHORT: Duration = Duration::from_micros(50);
 
@@ -74,6 +79,8 @@ pub(crate) struct Reactor<'a> {
     actions: Vec<Action>,
     /// The last cycle was short.
     was_short: bool,
+    /// Number of short cycles since polling last found work.
+    idle_polls: u32,
     failure: Option<Failure>,
 }
 
@@ -96,6 +103,7 @@ impl<'a> Reactor<'a> {
             sockets: Sockets::default(),
             actions: Vec::new(),
             was_short: false,
+            idle_polls: 0,
             failure: None,
         }
     }
@@ -135,8 +143,14 @@ impl<'a> Reactor<'a> {
             tokio::task::yield_now().await;
             return;
         }
-        if self.was_short && self.poll_briefly_for_work().await {
-            return;
+        if self.was_short {
+            self.idle_polls = self.idle_polls.wrapping_add(1);
+            let is_worth_it =
+                self.idle_polls <= IDLE_POLLS_MAX || self.idle_polls.is_multiple_of(RARE_POLLS);
+            if is_worth_it && self.poll_briefly_for_work().await {
+                self.idle_polls = 0;
+                return;
+            }
         }
         let at = self.context.to_instant(deadline.unwrap_or_default());
         let wake = Arc::clone(&self.wal_wake);

@@ -6,7 +6,7 @@ use raftwright_protocol::Consistency;
 use raftwright_store::{Found, Keys, Only, Range, Record};
 use tokio::task::spawn_blocking;
 
-use crate::message::{Message, Records};
+use crate::message::{Kind, Message, Records};
 use crate::messages::range_request::{SortOrder, SortTarget};
 use crate::messages::{RangeRequest, RangeResponse, ResponseHeader};
 use crate::services::Etcd;
@@ -124,7 +124,7 @@ impl Etcd {
     pub(crate) async fn range(&self, request: RangeRequest) -> Result<Message, Status> {
         let (revision, selected) = self.find(&request).await?;
         let mut message = selected.into_message(self.header(revision).await?);
-        (message.shared_at, message.is_read) = (Some(revision), true);
+        (message.shared_at, message.kind) = (Some(revision), Kind::Read);
         Ok(message)
     }
 

@@ -3,7 +3,7 @@
 use raftwright_protocol::Consistency;
 use raftwright_store::{Compare, Record, Test, Txn, permits_txn};
 
-use crate::message::Message;
+use crate::message::{Kind, Message};
 use crate::messages::request_op::Request;
 use crate::messages::{RangeRequest, ResponseHeader, TxnRequest};
 use crate::services::Etcd;
@@ -69,7 +69,7 @@ impl Etcd {
         view.check(|user| permits_txn(user, txn))?;
         let header = self.header(view.revision()).await?;
         let mut message = self.run_in_view(&mut view, request, header).await?;
-        (message.shared_at, message.is_read) = (Some(view.revision()), true);
+        (message.shared_at, message.kind) = (Some(view.revision()), Kind::Read);
         Ok(message)
     }
 
