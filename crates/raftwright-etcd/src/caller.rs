@@ -39,6 +39,9 @@ const ROOM_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub(crate) struct Caller {
     pub(crate) account: Arc<Account>,
+    /// Watchers stay for long, and must not take the room for their events. Renewals need room at any time.
+    pub(crate) watcher_account: Arc<Account>,
+    pub(crate) renewal_account: Arc<Account>,
     work: Meter,
     /// Renewals do not wait for the other work of their connection.
     pub(crate) renewal_work: Meter,
@@ -53,7 +56,8 @@ impl Caller {
     pub(crate) fn new(account: Arc<Account>) -> Self {
         let meter = || Meter(Mutex::new((Instant::now(), 0)));
         let renewals = Semaphore::new(RENEWALS_MAX);
-        Self { account, work: meter(), renewal_work: meter(), renewals }
+        let (watcher_account, renewal_account) = (account.budget().account(), account.budget().account());
+        Self { account, watcher_account, renewal_account, work: meter(), renewal_work: meter(), renewals }
     }
 }
 

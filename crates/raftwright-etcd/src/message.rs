@@ -31,6 +31,8 @@ pub(crate) struct Message {
     len: usize,
     /// Number of records and events.
     items: usize,
+    /// Bytes of the largest of them.
+    largest: usize,
     /// Revision from which on the store's history has all these records; `None` if they are copies.
     pub(crate) shared_at: Option<u64>,
     pub(crate) kind: Kind,
@@ -61,6 +63,7 @@ pub(crate) struct Records {
     list: Vec<Record>,
     has_values: bool,
     len: usize,
+    largest: usize,
 }
 
 /// A piece of a response, on its way to the socket.
@@ -125,14 +128,20 @@ fn event_len(KeyChange { record, before }: &KeyChange) -> usize {
     kind + records.map(|record| field_len(record_len(record, true))).sum::<usize>()
 }
 
+/// Returns the length of all fields with these bytes, and that of the largest.
+fn sum_and_max(fields: impl Iterator<Item = usize>) -> (usize, usize) {
+    fields.map(field_len).fold((0, 0), |(sum, max), len| (sum + len, max.max(len)))
+}
+
 impl Records {
     pub(crate) fn new(list: Vec<Record>, has_values: bool) -> Self {
-        let len = list.iter().map(|record| field_len(record_len(record, has_values))).sum();
-        Self { list, has_values, len }
+        let (len, largest) = sum_and_max(list.iter().map(|record| record_len(record, has_values)));
+        Self { list, has_values, len, largest }
     }
 
     pub(crate) fn push(&mut self, record: &Record) {
-        self.len += field_len(record_len(record, self.has_values));
+        let len = field_len(record_len(record, self.has_values));
+        (self.len, self.largest) = (self.len + len, self.largest.max(len));
         self.list.push(record.clone());
     }
 
@@ -160,18 +169,27 @@ impl Message {
         self.items
     }
 
+    /// Returns the maximum bytes of a chunk, which has only whole records and events.
+    pub(crate) const fn chunk_bytes_max(&self) -> usize {
+        CHUNK_BYTES + self.largest
+    }
+
+    fn count(&mut self, len: usize, items: usize, largest: usize) {
+        (self.len, self.items, self.largest) = (self.len + len, self.items + items, self.largest.max(largest));
+    }
+
     /// Adds records as a repeated field.
     pub(crate) fn with_records(mut self, field: u32, records: Records) -> Self {
-        let Records { list, has_values, len } = records;
-        (self.len, self.items) = (self.len + len, self.items + list.len());
+        let Records { list, has_values, len, largest } = records;
+        self.count(len, list.len(), largest);
         self.parts.push_back(Part::Records { field, has_values, records: list.into_iter() });
         self
     }
 
     /// Adds events to a `WatchResponse`.
     pub(crate) fn with_events(mut self, events: Vec<KeyChange>) -> Self {
-        self.len += events.iter().map(|event| field_len(event_len(event))).sum::<usize>();
-        self.items += events.len();
+        let (len, largest) = sum_and_max(events.iter().map(event_len));
+        self.count(len, events.len(), largest);
         self.parts.push_back(Part::Events(events.into_iter()));
         self
     }
@@ -198,7 +216,7 @@ impl Message {
     }
 
     pub(crate) fn append(&mut self, mut other: Self) {
-        (self.len, self.items) = (self.len + other.len, self.items + other.items);
+        self.count(other.len, other.items, other.largest);
         self.shared_at = self.shared_at.into_iter().chain(other.shared_at).min();
         self.parts.append(&mut other.parts);
     }

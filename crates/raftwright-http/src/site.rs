@@ -59,7 +59,14 @@ impl Site {
         body: Body,
     ) -> Response {
         let response = match self.admit(connection, &head).await {
-            Ok(Admitted::Call(api, call)) => api.answer(call, &head, body).await,
+            Ok(Admitted::Call(api, call)) => {
+                let response = api.answer(call, &head, body).await;
+                if call.is_login() && response.extensions().get::<Status>().is_none() {
+                    // If it is crowded, the next call learns that.
+                    let _authenticated = connection.place.authenticate();
+                }
+                response
+            }
             Ok(Admitted::Other(user)) => Box::pin(self.answer_other(&head, body, user)).await,
             Err(status) => Box::pin(self.refuse(connection, &head, body, status)).await,
         };

@@ -114,3 +114,21 @@ pub fn name(text: &str) -> String {
 pub fn names<const N: usize>(names: [&str; N]) -> BTreeSet<String> {
     names.map(str::to_owned).into()
 }
+
+/// Returns the value of a metric.
+pub fn metric(port: u16, name: &str) -> u64 {
+    let (_, page) = get(port, "/metrics");
+    let value =
+        page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
+    value.unwrap_or_else(|| panic!("no {name}: {page}"))
+}
+
+/// Waits until the value of a metric is as wanted.
+pub fn wait_for_metric(port: u16, name: &str, is_wanted: impl Fn(u64) -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    while let value = metric(port, name)
+        && !is_wanted(value)
+    {
+        assert!(Instant::now() < deadline, "{name} stays at {value}");
+    }
+}

@@ -10,6 +10,7 @@ pub mod documents;
 pub mod etcd;
 pub mod health;
 pub mod http;
+pub mod http2;
 mod image;
 pub mod leases;
 mod load;

@@ -3,7 +3,9 @@
 use std::net::TcpStream;
 use std::process::Command;
 
-use raftwright_testkit::e2e::{Cluster, Load, Server, agree, append};
+use raftwright_testkit::e2e::health::get;
+use raftwright_testkit::e2e::http2::{Http2, field};
+use raftwright_testkit::e2e::{Cluster, Load, Server, agree, append, free_ports};
 
 /// The command of the server with a limit on open files.
 fn with_descriptors(server: &Server, count: u32) -> Command {
@@ -41,4 +43,30 @@ fn too_many_connections_are_closed_and_the_log_still_works() {
     let lacks = |line: &String| line.contains("Too many open files");
     assert!(!seen.err.iter().any(lacks), "{}", seen.story());
     agree(&cluster, &report);
+}
+
+#[test]
+fn strangers_at_all_ports_lock_nobody_out_and_leave_the_log_its_files() {
+    let mut cluster = Cluster::new(1);
+    let [http, health] = free_ports();
+    cluster.servers[0].add_arguments(&[
+        "--http",
+        &format!(":{http}"),
+        "--health",
+        &format!(":{health}"),
+    ]);
+    let command = with_descriptors(&cluster.servers[0], 256);
+    cluster.servers[0].start_as(command, &cluster.scene).wait_err("this server leads");
+    let mut client = Http2::open(http, 1 << 20);
+    client.ask("KV/Put", &field(1, "a"));
+    let dial = |port| TcpStream::connect(("127.0.0.1", port)).expect("accepted");
+    let _crowd: Vec<TcpStream> =
+        [cluster.port(0), http, health].repeat(100).into_iter().map(dial).collect();
+    // These need new segments of the log.
+    (0..20).for_each(|_| {
+        drop(client.ask("KV/Put", &[field(1, "a"), field(2, vec![0; 1 << 20])].concat()))
+    });
+    Http2::open(http, 1 << 20).ask("KV/Put", &field(1, "a"));
+    assert_eq!([http, health].map(|port| get(port, "/livez").0), [200, 200]);
+    append(&cluster.scene, "beer", cluster.port(0));
 }

@@ -7,7 +7,7 @@ use raftwright_testkit::e2e::logins::{ask, log_in};
 use raftwright_testkit::e2e::{Cluster, Scene, raft, run};
 
 /// Creates root and alice, who may use the keys below `b/`, and requires logins.
-fn require_logins(port: u16) {
+pub(crate) fn require_logins(port: u16) {
     for (path, request) in [
         ("auth/user/add", r#"{"name":"root","password":"pw"}"#),
         ("auth/user/grant", r#"{"user":"root","role":"root"}"#),

@@ -8,8 +8,10 @@
 
 mod advice;
 mod bench;
+mod budget;
 mod changes;
 mod classic;
+mod connections;
 mod copies;
 mod crash;
 mod crowd;

@@ -4,6 +4,7 @@ use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
 
+use raftwright_testkit::e2e::http2::{GOAWAY, Http2, PING};
 use raftwright_testkit::e2e::{
     Company, Ended, Process, Scene, clean, free_ports, raft, require, run,
 };
@@ -222,4 +223,18 @@ fn a_common_name_is_a_user_only_if_that_is_asked_for() {
     drop(server);
     let server = Server::start(&scene, "--moved");
     assert!(server.call("root", "auth/user/list", "{}").contains("permission denied"));
+}
+
+#[test]
+fn a_connection_without_a_certificate_is_sent_away() {
+    let scene = Scene::new();
+    company(&scene);
+    let server = Server::start(&scene, "");
+    let mut stranger = Http2::open(server.http, 1 << 20);
+    stranger.call("KV/Put", PUT);
+    stranger.wait_for(GOAWAY);
+    // Pings do not keep it open.
+    while stranger.read().is_some() {
+        stranger.frame(PING, 0, 0, &[0; 8]);
+    }
 }

@@ -8,6 +8,7 @@
 mod backup;
 mod calls;
 mod client_certificates;
+mod client_port;
 mod directory;
 mod disk;
 mod etcd;

@@ -28,9 +28,6 @@ use crate::transport::{Response, ResponseBody, json};
 /// Memory of a call with a stream of responses, besides that of any call.
 const STREAM_BYTES: usize = 8 * 1024;
 
-/// Maximum bytes of a request in a stream: two keys, and a little more. A list in it takes more memory once decoded.
-const STREAMED_BYTES_MAX: usize = 64 * 1024;
-
 /// Memory for a request that renews leases, and for each of them.
 const RENEWAL_BYTES: usize = 1024;
 const LEASE_BYTES: usize = 128;
@@ -59,6 +56,10 @@ pub(super) async fn answer(
         Some(limit) => timeout(limit, answer).await.map_err(|_| Status::timed_out())??,
         None => answer.await?,
     };
+    if message.len() > i32::MAX as usize {
+        let text = "the response has more than 2 GiB, which gRPC cannot carry; read the keys in pages";
+        return Err(Status::refusal(Code::OutOfRange, text));
+    }
     let mut message = message.into_frame();
     let end = Ok(Frame::trailers(status_headers(None)));
     if message.len() > CHUNK_BYTES / 2 {
@@ -72,7 +73,7 @@ pub(super) async fn answer(
 }
 
 async fn only_message(etcd: &Etcd, reader: &mut BodyReader) -> Result<bytes::Bytes, Status> {
-    let message = timeout(REQUEST_TIMEOUT, reader.next_message(etcd)).await;
+    let message = timeout(REQUEST_TIMEOUT, reader.only_message(etcd)).await;
     message.map_err(|_| Status::incomplete())??.ok_or_else(Status::incomplete)
 }
 
@@ -84,7 +85,7 @@ async fn answer_stream(
 ) -> Result<Response, Status> {
     let (service, mut charge) = (Arc::clone(&etcd), etcd.charge(STREAM_BYTES)?);
     let responses = match call {
-        "Watch/Watch" => watch::serve(service, requests(Arc::clone(&etcd), reader)).boxed(),
+        "Watch/Watch" => watch::serve(service, requests(reader)).boxed(),
         "Lease/LeaseKeepAlive" => keep_leases_alive(service, reader).boxed(),
         _ => {
             let request = only_message(&etcd, &mut reader).await?;
@@ -116,27 +117,23 @@ fn frames_of(etcd: &Arc<Etcd>, responses: Responses) -> Result<Frames, Status> {
 
 /// Returns the decoded requests of a stream. An error is the last item.
 fn requests<M: prost::Message + Default>(
-    etcd: Arc<Etcd>,
     reader: BodyReader,
 ) -> impl Stream<Item = Result<M, Status>> {
-    stream::unfold(Some((etcd, reader)), async |state| {
-        let (etcd, mut reader) = state?;
-        let message = reader.next_message(&etcd).await.transpose()?.and_then(|message| {
-            let too_large = || Status::too_large("a request in a stream takes at most 64 KiB");
-            if message.len() > STREAMED_BYTES_MAX { Err(too_large()) } else { decode(message) }
-        });
-        let rest = message.is_ok().then_some((etcd, reader));
+    stream::unfold(Some(reader), async |reader| {
+        let mut reader = reader?;
+        let message = reader.next_in_stream().await.transpose()?.and_then(decode);
+        let rest = message.is_ok().then_some(reader);
         Some((message, rest))
     })
 }
 
 fn keep_leases_alive(etcd: Arc<Etcd>, reader: BodyReader) -> impl Stream<Item = Responses> {
     // A client with many leases sends their renewals at once.
-    let groups = requests(Arc::clone(&etcd), reader).ready_chunks(REQUEST_IDS_MAX);
+    let groups = requests(reader).ready_chunks(REQUEST_IDS_MAX);
     let renew = move |requests: Vec<Result<_, Status>>| {
         let etcd = Arc::clone(&etcd);
         async move {
-            let _charge = etcd.charge(RENEWAL_BYTES + requests.len() * LEASE_BYTES)?;
+            let _charge = etcd.caller.renewal_account.charge(RENEWAL_BYTES + requests.len() * LEASE_BYTES)?;
             let requests = requests.into_iter().collect::<Result<Vec<_>, _>>()?;
             Ok(etcd.renew_leases(&requests).await?.iter().map(encode).collect())
         }

@@ -9,15 +9,15 @@ use futures_util::{Stream, stream};
 use raftwright::budget::Charge;
 use tokio::time::Instant;
 
-use crate::message::{CHUNK_BYTES, Chunk, Kind, Message};
+use crate::message::{Chunk, Kind, Message};
 use crate::services::Etcd;
 use crate::status::Status;
 
 /// Time after which a response expires if its client reads nothing.
 pub(crate) const STALL_MAX: Duration = Duration::from_secs(60);
 
-/// Bytes of a response that may be on their way to the socket.
-const UNDER_WAY_BYTES: usize = 3 * CHUNK_BYTES;
+/// Number of chunks of a response that may be on their way to the socket.
+const CHUNKS_UNDER_WAY: usize = 3;
 
 /// Memory for a reference to the records of an item, in a list that grows by doubling.
 const ITEM_BYTES: usize = 32;
@@ -70,10 +70,12 @@ pub(super) fn chunks(
     etcd: Arc<Etcd>,
     message: Message,
 ) -> Result<impl Stream<Item = io::Result<Chunk>> + Send, Status> {
-    let held = if message.shared_at.is_some() { UNDER_WAY_BYTES } else { usize::MAX };
+    let under_way = CHUNKS_UNDER_WAY * message.chunk_bytes_max();
+    let chunk_bytes = message.chunk_bytes_max().min(message.len());
+    let held = if message.shared_at.is_some() { under_way } else { usize::MAX };
     let bytes = message.len().min(held) + message.items() * ITEM_BYTES;
     let charge = etcd.charge_response(&message, bytes)?;
-    let (is_long, is_read) = (message.len() > UNDER_WAY_BYTES, message.kind == Kind::Read);
+    let (is_long, is_read) = (message.len() > under_way, message.kind == Kind::Read);
     let response =
         Arc::new(Mutex::new(Some(Unsent { message, charge, last_read: Instant::now() })));
     if is_long {
@@ -82,10 +84,38 @@ pub(super) fn chunks(
     Ok(stream::unfold(Some((etcd, response)), move |state| async move {
         let (etcd, response) = state?;
         if is_read || is_long {
-            etcd.spend(CHUNK_BYTES).await;
+            etcd.spend(chunk_bytes).await;
         }
         let (chunk, is_last) = take_chunk(&response);
         let chunk = chunk.ok_or_else(|| io::ErrorKind::TimedOut.into());
         Some((chunk, (!is_last).then_some((etcd, response))))
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use raftwright::budget::Budget;
+
+    use super::*;
+
+    /// Returns the bytes that a response at revision 5 is charged after a check, unless it has expired.
+    fn charged(bytes: usize, silence: Duration, oldest: u64) -> Option<usize> {
+        let (budget, all) = (Budget::new(1000, 1024), LongResponses::default());
+        let mut message = Message::from(vec![0; bytes]);
+        message.shared_at = Some(5);
+        let (charge, last_read) = (budget.account().empty_charge(), Instant::now() - silence);
+        let response = Arc::new(Mutex::new(Some(Unsent { message, charge, last_read })));
+        lock(&all.0).push(Arc::downgrade(&response));
+        all.expire(oldest);
+        let bytes = budget.bytes();
+        take_chunk(&response).0.map(|_| bytes)
+    }
+
+    #[test]
+    fn a_response_is_charged_or_expires_when_the_history_has_lost_its_records() {
+        assert_eq!(charged(600, Duration::ZERO, 5), Some(0));
+        assert_eq!(charged(400, Duration::ZERO, 6), Some(400));
+        assert_eq!(charged(600, Duration::ZERO, 6), None);
+        assert_eq!(charged(1, STALL_MAX + Duration::from_secs(1), 5), None);
+    }
 }

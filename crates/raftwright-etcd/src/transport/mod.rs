@@ -66,6 +66,14 @@ pub struct Call {
     pub is_authenticated: bool,
 }
 
+impl Call {
+    /// Returns `true` if a success of this call proves who the client is.
+    #[must_use]
+    pub fn is_login(&self) -> bool {
+        self.name == Some("Auth/Authenticate")
+    }
+}
+
 impl Protocol {
     /// Returns the kind of a request.
     #[must_use]

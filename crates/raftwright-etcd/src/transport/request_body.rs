@@ -17,6 +17,9 @@ use crate::status::{Code, Status};
 /// Maximum bytes of a message, as in etcd.
 const MESSAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
 
+/// Maximum bytes of a request in a stream: two keys, and a little more.
+const STREAMED_BYTES_MAX: usize = 64 * 1024;
+
 /// Bytes before each message: a byte for the compression, and the length.
 const HEAD_BYTES: usize = 5;
 
@@ -92,8 +95,24 @@ impl BodyReader {
         Ok(bytes.freeze())
     }
 
-    /// Waits for the next gRPC message. Returns `None` after the last one.
-    pub(super) async fn next_message(&mut self, etcd: &Etcd) -> Result<Option<Bytes>, Status> {
+    /// Waits for the gRPC message of a call that has only one.
+    pub(super) async fn only_message(&mut self, etcd: &Etcd) -> Result<Option<Bytes>, Status> {
+        let Some((message, plain_bytes)) = self.next_frame().await? else { return Ok(None) };
+        etcd.spend(GZIP_WORK * plain_bytes.unwrap_or(0)).await;
+        decompress(message, plain_bytes).map(Some)
+    }
+
+    /// Waits for the next gRPC message of a stream. Returns `None` after the last one.
+    pub(super) async fn next_in_stream(&mut self) -> Result<Option<Bytes>, Status> {
+        let Some((message, plain_bytes)) = self.next_frame().await? else { return Ok(None) };
+        if plain_bytes.unwrap_or(message.len()) > STREAMED_BYTES_MAX {
+            return Err(Status::too_large("a request in a stream takes at most 64 KiB"));
+        }
+        decompress(message, plain_bytes).map(Some)
+    }
+
+    /// Returns the next message as it was sent, and its plain length if it is compressed.
+    async fn next_frame(&mut self) -> Result<Option<(Bytes, Option<usize>)>, Status> {
         self.charge.set(0);
         let mut head = self.take(HEAD_BYTES).await?;
         if head.len() < HEAD_BYTES {
@@ -102,29 +121,31 @@ impl BodyReader {
         let (is_compressed, length) = (head.get_u8() != 0, head.get_u32() as usize);
         check_message_size(length)?;
         let message = self.take(length).await?;
-        match is_compressed {
-            _ if message.len() < length => Err(Status::incomplete()),
-            true => Box::pin(self.decompress(etcd, &message)).await.map(Some),
-            false => Ok(Some(message)),
+        if message.len() < length {
+            return Err(Status::incomplete());
         }
+        let plain_bytes = is_compressed.then(|| gzip_length(&message)).transpose()?;
+        self.charge.grow(COPIES * plain_bytes.unwrap_or(0))?;
+        Ok(Some((message, plain_bytes)))
     }
+}
 
-    async fn decompress(&mut self, etcd: &Etcd, message: &[u8]) -> Result<Bytes, Status> {
-        // gzip begins with these two bytes, and ends with the length.
-        let Some(length) = message.last_chunk().filter(|_| message.starts_with(&[0x1f, 0x8b]))
-        else {
-            let text = "this compression is not supported; use gzip, or none";
-            return Err(Status::refusal(Code::Unimplemented, text));
-        };
-        let length = u32::from_le_bytes(*length) as usize;
-        check_message_size(length)?;
-        self.charge.grow(COPIES * length)?;
-        etcd.spend(GZIP_WORK * length).await;
-        let mut plain = Vec::with_capacity(length);
-        let read = GzDecoder::new(message).take(length as u64 + 1).read_to_end(&mut plain);
-        match read.map_err(Status::malformed)? == length {
-            true => Ok(plain.into()),
-            false => Err(Status::malformed("gzip gives another length than it names")),
-        }
+/// Returns the plain length of a compressed message. gzip begins with two known bytes, and ends with that length.
+fn gzip_length(message: &[u8]) -> Result<usize, Status> {
+    let Some(length) = message.last_chunk().filter(|_| message.starts_with(&[0x1f, 0x8b])) else {
+        let text = "this compression is not supported; use gzip, or none";
+        return Err(Status::refusal(Code::Unimplemented, text));
+    };
+    let length = u32::from_le_bytes(*length) as usize;
+    check_message_size(length).map(|()| length)
+}
+
+fn decompress(message: Bytes, plain_bytes: Option<usize>) -> Result<Bytes, Status> {
+    let Some(length) = plain_bytes else { return Ok(message) };
+    let mut plain = Vec::with_capacity(length);
+    let read = GzDecoder::new(&*message).take(length as u64 + 1).read_to_end(&mut plain);
+    match read.map_err(Status::malformed)? == length {
+        true => Ok(plain.into()),
+        false => Err(Status::malformed("gzip gives another length than it names")),
     }
 }

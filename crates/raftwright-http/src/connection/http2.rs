@@ -278,7 +278,7 @@ async fn send_body(
                 return stream.send_trailers(trailers.into_trailers().unwrap_or_default());
             }
             Some(Err(_)) => {
-                stream.send_reset(Reason::ENHANCE_YOUR_CALM);
+                stream.send_reset(Reason::INTERNAL_ERROR);
                 return Ok(());
             }
             None => return stream.send_data(Chunk::default(), true),

@@ -10,7 +10,12 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use super::Budget;
 
 /// Bytes that a connection may hold before it is authenticated: enough for a few logins.
-const STRANGER_BYTES_MAX: usize = 32 * 1024;
+const STRANGER_BYTES_MAX: usize = 64 * 1024;
+
+/// Bytes beyond its share that a connection may hold in small charges. So a connection that gets no more calls can
+/// still send the messages of those it has, such as renewals of leases.
+const RESERVE_BYTES: usize = 128 * 1024;
+const SMALL_BYTES_MAX: usize = 512;
 
 /// The memory that one connection holds.
 #[derive(Debug)]
@@ -86,7 +91,8 @@ impl Account {
         if !self.is_authenticated() && total > STRANGER_BYTES_MAX {
             return Err(OverBudget { held, wanted, budget: None });
         }
-        match total <= free.saturating_sub(wanted) {
+        let has_reserve = wanted <= SMALL_BYTES_MAX && free > 2 * RESERVE_BYTES;
+        match total <= free.saturating_sub(wanted) + if has_reserve { RESERVE_BYTES } else { 0 } {
             true => Ok(()),
             false => Err(OverBudget { held, wanted, budget: Some(self.budget.bytes_max) }),
         }
@@ -137,6 +143,14 @@ impl Drop for Charge {
     }
 }
 
+impl OverBudget {
+    /// Returns `true` if the connection is not authenticated, and would have room otherwise.
+    #[must_use]
+    pub const fn is_for_stranger(&self) -> bool {
+        self.budget.is_none()
+    }
+}
+
 impl fmt::Display for OverBudget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (held, wanted) = (self.held >> 10, self.wanted.div_ceil(1024));
@@ -165,6 +179,7 @@ mod tests {
         let budget = Budget::new(1_000_000, 1024);
         let first = take_all(&budget.account());
         assert_eq!(budget.bytes(), 500_000);
+        assert!(first[0].account.charge(SMALL_BYTES_MAX).is_ok());
         let others: Vec<_> = (0..5).map(|_| take_all(&budget.account())).collect();
         assert!(budget.bytes() < budget.bytes_max() && budget.account().charge(1000).is_ok());
         drop((first, others));

@@ -13,8 +13,8 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{Account, Budget, KEPT, KEPT_FOR_MEMBERS};
 
-/// Memory that a stranger's connection may take, with its buffers and its TLS handshake.
-const STRANGER_BYTES: usize = 64 * 1024;
+/// Memory that a stranger's connection may take, with its buffers, its TLS handshake and its charges.
+const STRANGER_BYTES: usize = 128 * 1024;
 
 /// Time for which a stranger is not displaced, for each place that strangers have. So a flood displaces at most
 /// 1,000 connections a second, and the others wait in the order of their arrival.
@@ -61,7 +61,7 @@ struct Stranger {
 
 /// Returns the number of places for strangers.
 pub(super) fn strangers_max(bytes_max: usize, files: usize) -> usize {
-    (bytes_max / 16 / STRANGER_BYTES).min(files / 8).clamp(8, 1024)
+    (bytes_max / 8 / STRANGER_BYTES).min(files / 8).clamp(8, 1024)
 }
 
 impl Budget {

@@ -197,7 +197,9 @@ impl Etcd {
             return (is_report && is_known).then_some((UserId::ROOT, false)).ok_or_else(refusal);
         }
         let user = match (self.requires_logins(), token_of(headers)) {
-            (true, _) if BEFORE_LOGIN.contains(&call) => return Ok((UserId::ROOT, false)),
+            (true, token) if BEFORE_LOGIN.contains(&call) => {
+                return Ok((UserId::ROOT, token.and_then(|token| self.user_of_token(token)).is_some()));
+            }
             (true, Some(token)) => self.log_in_with_token(token).await?,
             _ => self.user_of(client)?,
         };
@@ -230,9 +232,12 @@ impl Etcd {
         }
     }
 
+    fn user_of_token(&self, token: &str) -> Option<UserId> {
+        user_of_token(self.node.users().whole_view(), &self.used_tokens, token, now())
+    }
+
     async fn log_in_with_token(&self, token: &str) -> Result<UserId, Status> {
-        let find =
-            || user_of_token(self.node.users().whole_view(), &self.used_tokens, token, now());
+        let find = || self.user_of_token(token);
         if let Some(user) = find() {
             return Ok(user);
         }

@@ -109,7 +109,7 @@ impl WatchStream {
         progress.reset();
         let number = etcd.feed().number_stream();
         Self {
-            charge: etcd.caller.account.empty_charge(),
+            charge: etcd.caller.watcher_account.empty_charge(),
             etcd,
             // A client that has no more requests still wants its events.
             requests: Box::pin(requests.chain(stream::pending())),
@@ -128,21 +128,24 @@ impl WatchStream {
 
     /// Waits for the next responses.
     async fn next(&mut self) -> Result<Vec<Message>, Status> {
-        let marks = Arc::clone(&self.marks);
+        let (marks, etcd) = (Arc::clone(&self.marks), Arc::clone(&self.etcd));
         while self.responses.is_empty() {
             if self.work >= SLICE_WORK {
                 self.etcd.spend(mem::take(&mut self.work)).await;
             }
-            if self.wants_progress {
-                self.work += self.watchers.len() * REVISION_WORK;
-            }
-            let wanted = if self.wants_progress { self.newest_known() } else { 0 };
+            let may_report = self.wants_progress && marks.is_empty();
+            let wanted = if may_report { self.newest_known() } else { 0 };
+            self.work += if may_report { self.watchers.len() * REVISION_WORK } else { 0 };
+            let has_changes = async {
+                marks.wait().await;
+                etcd.wait_for_room(2 * EVENT_BYTES).await;
+            };
             tokio::select! {
                 biased;
                 _ = self.progress.tick() => self.notify_idle().await?,
                 Some(request) = self.requests.next() => self.handle(request?).await?,
-                () = marks.wait() => self.send_changes().await?,
-                () = self.etcd.reach(wanted), if self.wants_progress => self.send_progress().await?,
+                () = has_changes => self.send_changes().await?,
+                () = etcd.reach(wanted), if may_report => self.send_progress().await?,
             }
         }
         Ok(mem::take(&mut self.responses))
@@ -285,7 +288,6 @@ impl WatchStream {
 
     /// Sends changes to the marked watchers by turns, until there are enough for the client to read.
     async fn send_changes(&mut self) -> Result<(), Status> {
-        self.etcd.wait_for_room(2 * EVENT_BYTES).await;
         let mut bytes = 0;
         while bytes < EVENT_BYTES
             && self.work < 2 * SLICE_WORK

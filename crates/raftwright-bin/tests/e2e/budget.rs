@@ -1,0 +1,187 @@
+//! Tests of what one client of etcd's API can make a server hold or do.
+
+use raftwright_testkit::e2e::health::{get, metric, wait_for_metric};
+use raftwright_testkit::e2e::http2::{DATA, Frame, HEADERS, Http2, PING, RST_STREAM, field};
+use raftwright_testkit::e2e::{Cluster, Signal, http};
+
+use crate::etcd_logins::require_logins;
+
+const BUDGET: u64 = 16 << 20;
+const MEMORY: &str = "raft_client_memory_bytes";
+
+/// A window that no test fills.
+const WIDE: u32 = 1 << 30;
+
+/// Starts servers with a small budget and several threads. Returns the HTTP port of the leader, too.
+fn start(size: usize) -> (Cluster, u16) {
+    let mut cluster = Cluster::new(size);
+    let ports = cluster.add_http_addresses();
+    for server in &mut cluster.servers {
+        server.add_arguments(&["--client-memory", "16MiB", "--http-threads", "3"]);
+    }
+    cluster.start_all();
+    let port = ports[cluster.leader()];
+    (cluster, port)
+}
+
+fn put(key: &str, bytes: usize) -> Vec<u8> {
+    [field(1, key), field(2, vec![b'x'; bytes])].concat()
+}
+
+/// Returns a request for all keys that begin with `big/`, and puts eight of 500 kB.
+fn fill(port: u16) -> Vec<u8> {
+    let mut client = Http2::open(port, WIDE);
+    (0..8).for_each(|number| drop(client.ask("KV/Put", &put(&format!("big/{number}"), 500_000))));
+    [field(1, "big/"), field(2, "big0")].concat()
+}
+
+/// Sends all that a client has, and waits until the server has read it. Returns the frames until then.
+fn synchronise(client: &mut Http2) -> Vec<Frame> {
+    client.frame(PING, 0, 0, &[0; 8]);
+    std::iter::from_fn(|| client.read()).take_while(|frame| frame.kind != PING).collect()
+}
+
+/// Checks that the budget holds, and that another client is served.
+fn check_others_are_served(port: u16) {
+    assert!(metric(port, MEMORY) <= BUDGET);
+    let mut polite = Http2::open(port, WIDE);
+    polite.ask("KV/Put", &put("polite", 10_000));
+    assert!(polite.ask("KV/Range", &field(1, "polite")).len() > 10_000);
+    assert_eq!(get(port, "/livez").0, 200);
+}
+
+fn wait_until_all_is_released(port: u16) {
+    wait_for_metric(port, MEMORY, |bytes| bytes < 512 * 1024);
+}
+
+fn is_refusal(frame: &Frame) -> bool {
+    frame.kind == HEADERS && frame.flags & 1 == 1
+}
+
+#[test]
+fn calls_of_etcd_clients_are_counted() {
+    let (_cluster, port) = start(1);
+    let (mut client, before) =
+        (Http2::open(port, WIDE), metric(port, "raft_client_requests_total"));
+    let serializable = [field(1, "a"), vec![7 << 3, 1]].concat();
+    for (call, request) in
+        [("KV/Put", put("a", 1)), ("KV/Range", field(1, "a")), ("KV/Range", serializable)]
+    {
+        (0..10).for_each(|_| drop(client.ask(call, &request)));
+    }
+    assert!(metric(port, "raft_client_requests_total") >= before + 30);
+}
+
+#[test]
+fn a_range_above_the_budget_is_sent_while_it_is_read() {
+    let (_cluster, port) = start(1);
+    let range = field(2, field(1, fill(port)));
+    let txn = Http2::open(port, WIDE).ask("KV/Txn", &range.repeat(6));
+    assert!(txn.len() > 24_000_000);
+}
+
+#[test]
+fn unread_ranges_take_only_the_share_of_their_connection() {
+    let (_cluster, port) = start(1);
+    let (range, mut greedy) = (fill(port), Http2::open(port, 0));
+    (0..150).for_each(|_| _ = greedy.call("KV/Range", &range));
+    assert!(greedy.finish(50).iter().all(Vec::is_empty), "too many requests");
+    check_others_are_served(port);
+    drop(greedy);
+    wait_until_all_is_released(port);
+}
+
+#[test]
+fn unread_responses_to_writes_take_only_the_share_of_their_connection() {
+    let (_cluster, port) = start(1);
+    fill(port);
+    let txn = [field(2, field(2, put("small", 1))), field(2, field(1, field(1, "big/0")))].concat();
+    let mut greedy = Http2::open(port, 0);
+    (0..60).for_each(|_| _ = greedy.call("KV/Txn", &txn));
+    assert!(greedy.finish(40).iter().all(Vec::is_empty), "applied, but dropped");
+    check_others_are_served(port);
+}
+
+#[test]
+fn open_calls_take_only_the_share_of_their_connection() {
+    let (_cluster, port) = start(1);
+    let mut greedy = Http2::open(port, WIDE);
+    // Far more than 200 are fine. Each takes 14 KiB.
+    (0..400).for_each(|_| _ = greedy.begin("Watch/Watch"));
+    greedy.ask("KV/Put", &put("a", 1));
+    (0..1500).for_each(|_| _ = greedy.begin("Watch/Watch"));
+    greedy.finish(500);
+    check_others_are_served(port);
+    drop(greedy);
+    wait_until_all_is_released(port);
+}
+
+#[test]
+fn watchers_take_only_the_share_of_their_connection() {
+    let (_cluster, port) = start(1);
+    let mut greedy = Http2::open(port, WIDE);
+    let stream = greedy.begin("Watch/Watch");
+    let create = field(1, field(1, [b'k'; 4000]));
+    let refused = (0..4000).position(|_| {
+        greedy.send(stream, &create, false);
+        greedy.wait_for(DATA).payload.ends_with(b"etcdserver: too many requests")
+    });
+    assert!(refused.is_some_and(|count| count > 1000), "{refused:?}");
+    check_others_are_served(port);
+    drop(greedy);
+    wait_until_all_is_released(port);
+}
+
+#[test]
+fn a_client_without_a_login_gets_very_little() {
+    let (_cluster, port) = start(1);
+    require_logins(port);
+    let mut stranger = Http2::open(port, WIDE);
+    for _ in 0..30 {
+        let stream = stranger.begin("Auth/Authenticate");
+        stranger.frame(DATA, 0, stream, &[0, 0, 0x1e, 0x84, 0x80]);
+        (0..4).for_each(|_| stranger.frame(DATA, 0, stream, &[0; 16_000]));
+    }
+    assert!(stranger.finish(30).iter().all(Vec::is_empty));
+    wait_until_all_is_released(port);
+    let long =
+        format!("GET /livez HTTP/1.1\r\nHost: localhost\r\nX: {}\r\n", "x".repeat(24 * 1024));
+    http::try_send(port, &long);
+    assert_eq!(get(port, "/livez").0, 200);
+}
+
+#[test]
+fn a_read_only_transaction_needs_no_log_entry() {
+    let (_cluster, port) = start(1);
+    let (range, mut client) = (fill(port), Http2::open(port, WIDE));
+    let before = metric(port, "raft_last_index");
+    // The version of all these keys is above 0.
+    let compare = [&[1 << 3, 1][..], &field(3, "big/"), &[0x82, 0x04, 4], b"big0"].concat();
+    let txn = [field(1, compare).repeat(100), field(2, field(1, range))].concat();
+    assert!(client.ask("KV/Txn", &txn).len() > 4_000_000);
+    assert_eq!(metric(port, "raft_last_index"), before);
+}
+
+#[test]
+fn writes_that_wait_for_their_turn_are_dropped_with_their_calls() {
+    let mut cluster = Cluster::new(3);
+    let ports = cluster.add_http_addresses();
+    cluster.start_all();
+    let leader = cluster.leader();
+    let mut client = Http2::open(ports[leader], WIDE);
+    client.ask("KV/Put", &put("a", 1));
+    let followers = || (0..3).filter(|at| *at != leader).map(|at| cluster.servers[at].process());
+    followers().for_each(|follower| follower.signal(Signal::STOP));
+    // Only the first 1,024 can be in progress.
+    let streams: Vec<u32> = (0..1100).map(|_| client.call("KV/Put", &put("a", 1))).collect();
+    let last = client.call("KV/Put", &put("last", 1));
+    let frames = synchronise(&mut client);
+    client.frame(RST_STREAM, 0, last, &8_u32.to_be_bytes());
+    let frames = frames.into_iter().chain(synchronise(&mut client));
+    let ended = frames.filter(|frame| is_refusal(frame) && frame.stream != last).count();
+    followers().for_each(|follower| follower.signal(Signal::CONT));
+    client.finish(streams.len() - ended);
+    let port = ports[cluster.leader()];
+    let found = Http2::open(port, WIDE).ask("KV/Range", &field(1, "last"));
+    assert!(!found.windows(4).any(|bytes| bytes == b"last"));
+}

@@ -1,0 +1,144 @@
+//! A gRPC client that writes its frames by hand, so that it can misbehave.
+
+use std::collections::BTreeMap;
+use std::io::{BufReader, Read, Write};
+use std::net::TcpStream;
+
+use super::TIMEOUT;
+
+/// Kinds of frames.
+pub const DATA: u8 = 0;
+pub const HEADERS: u8 = 1;
+pub const RST_STREAM: u8 = 3;
+pub const SETTINGS: u8 = 4;
+pub const PING: u8 = 6;
+pub const GOAWAY: u8 = 7;
+const WINDOW_UPDATE: u8 = 8;
+
+/// A connection. It ignores the server's windows, and sends nothing before [`Self::flush`].
+pub struct Http2 {
+    input: BufReader<TcpStream>,
+    output: Vec<u8>,
+    next_stream: u32,
+}
+
+#[derive(Debug)]
+pub struct Frame {
+    pub kind: u8,
+    pub flags: u8,
+    pub stream: u32,
+    pub payload: Vec<u8>,
+}
+
+/// Encodes a protobuf field with bytes.
+pub fn field(number: u8, bytes: impl AsRef<[u8]>) -> Vec<u8> {
+    let (mut encoded, mut length) = (vec![number << 3 | 2], bytes.as_ref().len());
+    while length >= 0x80 {
+        encoded.push(length as u8 | 0x80);
+        length >>= 7;
+    }
+    [&encoded, &[length as u8][..], bytes.as_ref()].concat()
+}
+
+impl Http2 {
+    /// Connects, and lets the server send this many bytes in each call.
+    pub fn open(port: u16, window: u32) -> Self {
+        let stream = TcpStream::connect(("127.0.0.1", port)).expect("an open port");
+        stream.set_read_timeout(Some(TIMEOUT)).and(stream.set_nodelay(true)).expect("options");
+        let output = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+        let mut client = Self { input: BufReader::new(stream), output, next_stream: 1 };
+        client.frame(SETTINGS, 0, 0, &[&[0, 4][..], &window.to_be_bytes()].concat());
+        client.frame(WINDOW_UPDATE, 0, 0, &(1_u32 << 30).to_be_bytes());
+        client
+    }
+
+    pub fn frame(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
+        self.output.extend(&(payload.len() as u32).to_be_bytes()[1..]);
+        self.output.extend([kind, flags].iter().chain(&stream.to_be_bytes()).chain(payload));
+    }
+
+    /// Begins a call such as `KV/Put`, and returns its stream.
+    pub fn begin(&mut self, call: &str) -> u32 {
+        let mut headers = vec![0x83, 0x86];
+        let path = format!("/etcdserverpb.{call}");
+        for (name, value) in
+            [(":path", &*path), (":authority", "a"), ("content-type", "application/grpc")]
+        {
+            headers.push(0);
+            for text in [name, value] {
+                headers.extend([text.len() as u8].iter().chain(text.as_bytes()));
+            }
+        }
+        self.next_stream += 2;
+        self.frame(HEADERS, 4, self.next_stream - 2, &headers);
+        self.next_stream - 2
+    }
+
+    /// Adds a message to a call.
+    pub fn send(&mut self, stream: u32, message: &[u8], is_last: bool) {
+        let framed = [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat();
+        let mut pieces = framed.chunks(16_384).peekable();
+        while let Some(piece) = pieces.next() {
+            self.frame(DATA, u8::from(is_last && pieces.peek().is_none()), stream, piece);
+        }
+    }
+
+    /// Adds a whole call.
+    pub fn call(&mut self, call: &str, message: &[u8]) -> u32 {
+        let stream = self.begin(call);
+        self.send(stream, message, true);
+        stream
+    }
+
+    /// Sends everything in one write. The server may have closed the connection.
+    pub fn flush(&mut self) {
+        drop(self.input.get_mut().write_all(&std::mem::take(&mut self.output)));
+    }
+
+    /// Returns the next frame, or `None` at the end of the connection.
+    pub fn read(&mut self) -> Option<Frame> {
+        self.flush();
+        let mut head = [0; 9];
+        if let Err(error) = self.input.read_exact(&mut head) {
+            assert_ne!(error.kind(), std::io::ErrorKind::WouldBlock, "the server is silent");
+            return None;
+        }
+        let [high, middle, low, kind, flags, stream @ ..] = head;
+        let mut payload = vec![0; u32::from_be_bytes([0, high, middle, low]) as usize];
+        self.input.read_exact(&mut payload).ok()?;
+        if kind == SETTINGS && flags == 0 {
+            self.frame(SETTINGS, 1, 0, &[]);
+        }
+        Some(Frame { kind, flags, stream: u32::from_be_bytes(stream), payload })
+    }
+
+    /// Returns the next frame of a kind.
+    pub fn wait_for(&mut self, kind: u8) -> Frame {
+        std::iter::from_fn(|| self.read()).find(|frame| frame.kind == kind).expect("such a frame")
+    }
+
+    /// Waits for the end of some calls, and returns their responses. That of a call which failed is empty.
+    pub fn finish(&mut self, count: usize) -> Vec<Vec<u8>> {
+        let (mut open, mut ended) = (BTreeMap::<u32, Vec<u8>>::new(), Vec::new());
+        while ended.len() < count {
+            match self.read().expect("an open connection") {
+                Frame { kind: DATA, stream, payload, .. } => {
+                    open.entry(stream).or_default().extend(payload)
+                }
+                Frame { kind: HEADERS, flags, stream, .. } if flags & 1 == 1 => {
+                    ended.push(open.remove(&stream).unwrap_or_default());
+                }
+                _ => {}
+            }
+        }
+        ended
+    }
+
+    /// Makes a call that must succeed, and returns its response.
+    pub fn ask(&mut self, call: &str, message: &[u8]) -> Vec<u8> {
+        self.call(call, message);
+        let response = self.finish(1).remove(0);
+        assert!(!response.is_empty(), "{call} has failed");
+        response
+    }
+}
