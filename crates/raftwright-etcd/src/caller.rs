@@ -56,8 +56,16 @@ impl Caller {
     pub(crate) fn new(account: Arc<Account>) -> Self {
         let meter = || Meter(Mutex::new((Instant::now(), 0)));
         let renewals = Semaphore::new(RENEWALS_MAX);
-        let (watcher_account, renewal_account) = (account.budget().account(), account.budget().account());
-        Self { account, watcher_account, renewal_account, work: meter(), renewal_work: meter(), renewals }
+        let (watcher_account, renewal_account) =
+            (account.budget().account(), account.budget().account());
+        Self {
+            account,
+            watcher_account,
+            renewal_account,
+            work: meter(),
+            renewal_work: meter(),
+            renewals,
+        }
     }
 }
 

@@ -175,7 +175,8 @@ impl Message {
     }
 
     fn count(&mut self, len: usize, items: usize, largest: usize) {
-        (self.len, self.items, self.largest) = (self.len + len, self.items + items, self.largest.max(largest));
+        (self.len, self.items, self.largest) =
+            (self.len + len, self.items + items, self.largest.max(largest));
     }
 
     /// Adds records as a repeated field.

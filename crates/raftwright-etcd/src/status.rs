@@ -180,7 +180,10 @@ impl From<OverBudget> for Status {
     fn from(error: OverBudget) -> Self {
         // etcd's Go client logs in for each stream that it opens, and repeats that only after this code.
         if error.is_for_stranger() {
-            return Self::refusal(Code::Unavailable, format_args!("not applied: {error}; log in first"));
+            return Self::refusal(
+                Code::Unavailable,
+                format_args!("not applied: {error}; log in first"),
+            );
         }
         Self::too_many_requests(format_args!("not applied: {error} (--client-memory)"))
     }

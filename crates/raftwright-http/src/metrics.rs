@@ -338,7 +338,8 @@ mod tests {
 
     #[test]
     fn documents_alerts_and_the_dashboard_name_only_existing_metrics() {
-        let metrics = render_metrics(&example_status()) + &render_backup_age(None);
+        let budget = render_budget(&Budget::new(1 << 20, 1024));
+        let metrics = render_metrics(&example_status()) + &render_backup_age(None) + &budget;
         let samples = parse_metrics(&metrics);
         for (file, text, least) in [
             ("docs/operations.md", include_str!("../../../docs/operations.md"), 3),

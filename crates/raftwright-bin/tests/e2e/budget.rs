@@ -31,6 +31,8 @@ fn put(key: &str, bytes: usize) -> Vec<u8> {
 /// Returns a request for all keys that begin with `big/`, and puts eight of 500 kB.
 fn fill(port: u16) -> Vec<u8> {
     let mut client = Http2::open(port, WIDE);
+    // The server's windows apply after its settings have been acknowledged.
+    synchronise(&mut client);
     (0..8).for_each(|number| drop(client.ask("KV/Put", &put(&format!("big/{number}"), 500_000))));
     [field(1, "big/"), field(2, "big0")].concat()
 }
@@ -137,6 +139,7 @@ fn a_client_without_a_login_gets_very_little() {
     let (_cluster, port) = start(1);
     require_logins(port);
     let mut stranger = Http2::open(port, WIDE);
+    synchronise(&mut stranger);
     for _ in 0..30 {
         let stream = stranger.begin("Auth/Authenticate");
         stranger.frame(DATA, 0, stream, &[0, 0, 0x1e, 0x84, 0x80]);

@@ -83,8 +83,10 @@ fn the_example_for_nginx_works() {
     for (example, port) in
         [12379, 12380, 2379, 2381, 2383].into_iter().zip([json, grpc].iter().chain(&members))
     {
-        text = text.replace(&format!(":{example}"), &format!(":{port}"));
+        // A new port may begin with the digits of an example.
+        text = text.replace(&format!(":{example}"), &format!(":@{port}"));
     }
+    text = text.replace(":@", ":");
     let scene = &cluster.scene;
     fs::write(scene.join("nginx.conf"), text).expect("written");
     let mut nginx = clean("nginx");

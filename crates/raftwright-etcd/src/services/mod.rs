@@ -31,7 +31,7 @@ use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::sleep;
 
 use crate::caller::Caller;
-use crate::message::Message;
+use crate::message::{Kind, Message};
 use crate::messages::{DefragmentRequest, DefragmentResponse, ResponseHeader};
 use crate::services::auth::login::UsedTokens;
 use crate::services::auth::password::PasswordHashes;
@@ -64,6 +64,9 @@ const QUESTIONS_MAX: usize = 8;
 
 /// Memory and work for an operation of a transaction once it is decoded, with its response.
 const OPERATION_BYTES: usize = 768;
+
+/// Ends of the names of the other calls that change nothing, and whose responses may be long.
+const LONG_READS: [&str; 5] = ["TimeToLive", "Leases", "List", "Get", "/Leader"];
 
 /// Bit that gives the id of a cluster all 16 hexadecimal digits. `etcdctl` prints a shorter one with spaces before it,
 /// which scripts do not expect.
@@ -357,7 +360,13 @@ impl Etcd {
             "KV/Txn" => self.txn(decode(request)?).await,
             // The state of these calls is large, and would be copied for each of the frequent ones.
             "KV/DeleteRange" => Box::pin(self.delete_range(decode(request)?)).await,
-            _ => Box::pin(self.call_rare(method, request)).await,
+            _ => {
+                let mut message = Box::pin(self.call_rare(method, request)).await?;
+                if LONG_READS.iter().any(|name| method.ends_with(name)) {
+                    message.kind = Kind::Read;
+                }
+                Ok(message)
+            }
         }
     }
 

@@ -57,7 +57,8 @@ pub(super) async fn answer(
         None => answer.await?,
     };
     if message.len() > i32::MAX as usize {
-        let text = "the response has more than 2 GiB, which gRPC cannot carry; read the keys in pages";
+        let text =
+            "the response has more than 2 GiB, which gRPC cannot carry; read the keys in pages";
         return Err(Status::refusal(Code::OutOfRange, text));
     }
     let mut message = message.into_frame();
@@ -133,7 +134,8 @@ fn keep_leases_alive(etcd: Arc<Etcd>, reader: BodyReader) -> impl Stream<Item = 
     let renew = move |requests: Vec<Result<_, Status>>| {
         let etcd = Arc::clone(&etcd);
         async move {
-            let _charge = etcd.caller.renewal_account.charge(RENEWAL_BYTES + requests.len() * LEASE_BYTES)?;
+            let _charge =
+                etcd.caller.renewal_account.charge(RENEWAL_BYTES + requests.len() * LEASE_BYTES)?;
             let requests = requests.into_iter().collect::<Result<Vec<_>, _>>()?;
             Ok(etcd.renew_leases(&requests).await?.iter().map(encode).collect())
         }

@@ -47,6 +47,7 @@ const VARIABLES: &str = "\
 | `RAFT_DATA_DIR`, `RAFT_BIND` | `--data-dir`, `--bind` |
 | `RAFT_HTTP`, `RAFT_HEALTH` | `--http`, `--health` |
 | `RAFT_HTTP_ALLOW_PLAINTEXT` | `--http-allow-plaintext` of a server: `true` or `false` |
+| `RAFT_HTTP_THREADS`, `RAFT_CLIENT_MEMORY` | `--http-threads` and `--client-memory` of a server |
 | `RAFT_NAME`, `RAFT_CLIENT_URL` | `--name`, `--client-url` of a server |
 | `RAFT_CERT`, `RAFT_KEY`, `RAFT_CLIENT_CA` | `--cert`, `--key`, `--client-ca` of a server |
 | `RAFT_CLIENT_CRL` | `--client-crl` of a server |

@@ -198,7 +198,10 @@ impl Etcd {
         }
         let user = match (self.requires_logins(), token_of(headers)) {
             (true, token) if BEFORE_LOGIN.contains(&call) => {
-                return Ok((UserId::ROOT, token.and_then(|token| self.user_of_token(token)).is_some()));
+                return Ok((
+                    UserId::ROOT,
+                    token.and_then(|token| self.user_of_token(token)).is_some(),
+                ));
             }
             (true, Some(token)) => self.log_in_with_token(token).await?,
             _ => self.user_of(client)?,

@@ -2,6 +2,7 @@
 
 pub(crate) mod renewals;
 
+use raftwright::budget::Charge;
 use raftwright::users::{Access, Permissions, Scope};
 use raftwright_protocol::Consistency;
 use raftwright_store::{Answer, Command, Refusal, Store};
@@ -24,8 +25,8 @@ const TTL_MAX: i64 = 9_000_000_000;
 const REQUEST_WORK: usize = 256;
 const LEASE_WORK: usize = 32;
 
-/// Work for a key or a lease in a list.
-const LISTED_WORK: usize = 128;
+/// Work and memory for a key or a lease in a list.
+const LISTED_BYTES: usize = 128;
 
 /// Converts milliseconds to whole seconds.
 const fn seconds(milliseconds: u64) -> i64 {
@@ -96,6 +97,12 @@ impl Etcd {
         Ok(requests.iter().zip(ttls_ms).map(response).collect())
     }
 
+    /// Waits for the turns to build a list of keys or leases, and charges its memory.
+    async fn begin_list(&self, items: usize) -> Result<Charge, Status> {
+        self.spend(items * LISTED_BYTES).await;
+        self.charge(items * LISTED_BYTES)
+    }
+
     pub(crate) async fn lease_time(
         &self,
         request: LeaseTimeToLiveRequest,
@@ -106,7 +113,7 @@ impl Etcd {
         let count =
             |store: &Store| store.lease(id.cast_unsigned()).map_or(0, |lease| lease.keys.len());
         let keys = if request.keys { self.own.read(Consistency::Local, count).await? } else { 0 };
-        self.spend(keys * LISTED_WORK).await;
+        let _list = self.begin_list(keys).await?;
         let read = |store: &Store| {
             let mut response = LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
             if let Some(lease) = store.lease(id.cast_unsigned()) {
@@ -131,8 +138,8 @@ impl Etcd {
     ) -> Result<LeaseLeasesResponse, Status> {
         // As in etcd, the user must be allowed to read the keys of all leases.
         let user = self.node.user();
-        self.spend(self.own.read(Consistency::Local, Store::lease_count).await? * LISTED_WORK)
-            .await;
+        let count = self.own.read(Consistency::Local, Store::lease_count).await?;
+        let _list = self.begin_list(count).await?;
         let read = |store: &Store| {
             let ids = store.lease_ids();
             let mut keys =
