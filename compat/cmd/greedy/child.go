@@ -41,7 +41,7 @@ func startChild(s scenario, m *cluster.Member) (*child, error) {
 	if err != nil {
 		return nil, err
 	}
-	command := exec.Command("nice", "-n", "19", self, s.name, m.ClientAddress())
+	command := exec.Command("chrt", "--idle", "0", self, s.name, m.ClientAddress())
 	command.Env, command.Stderr = append(os.Environ(), childMark+"=1"), os.Stderr
 	input, inputError := command.StdinPipe()
 	output, outputError := command.StdoutPipe()

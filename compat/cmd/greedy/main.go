@@ -20,7 +20,7 @@ check (default target/debug/raft); the limits are meant for a release build on a
 
 `
 
-const legend = `The greedy client is a process of its own with the lowest priority (nice 19), because it shares the
+const legend = `The greedy client is a process of its own with the lowest priority (SCHED_IDLE), because it shares the
 cores with the servers. Both clients call the leader. "done" and "failed" count the greedy client's
 work. "RSS" is the largest growth of a member's resident memory, and "store" that of the stored data.
 
@@ -121,7 +121,7 @@ func (r result) print(name string) {
 	fmt.Printf(columns, name, r.done, r.failed, int(r.alone.rate), fmt.Sprintf("%.0f%%", 100*r.share()),
 		milliseconds(r.beside.p99), milliseconds(r.livez), mebibytes(r.growth), mebibytes(r.storeGrowth), budget)
 	if r.firstError != "" {
-		fmt.Printf("  the greedy client's first error: %.150s\n", r.firstError)
+		fmt.Printf("  the greedy client's first error: %.300s\n", r.firstError)
 	}
 	if r.deadLease > 0 {
 		fmt.Printf("  the lease of a dead holder, with a TTL of %v, ended after %.1f s\n", leaseTTL, r.deadLease.Seconds())

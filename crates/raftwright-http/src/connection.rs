@@ -3,6 +3,7 @@
 mod http2;
 mod server_name;
 mod socket;
+mod throttle;
 mod tls;
 
 use std::convert::Infallible;

@@ -188,3 +188,14 @@ fn writes_that_wait_for_their_turn_are_dropped_with_their_calls() {
     let found = Http2::open(port, WIDE).ask("KV/Range", &field(1, "last"));
     assert!(!found.windows(4).any(|bytes| bytes == b"last"));
 }
+
+#[test]
+fn a_flood_of_renewals_does_not_end_its_connection() {
+    let (_cluster, port) = start(1);
+    let mut client = Http2::open(port, WIDE);
+    synchronise(&mut client);
+    let stream = client.begin("Lease/LeaseKeepAlive");
+    (0..30_000).for_each(|_| client.send(stream, &[1 << 3, 1], false));
+    client.frame(PING, 0, 0, &[0; 8]);
+    client.wait_for(PING);
+}

@@ -8,8 +8,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
-use axum::http::Request;
 use axum::http::request::Parts;
+use axum::http::{Request, StatusCode};
 use bytes::Buf;
 use futures_util::stream::{self, FuturesUnordered};
 use futures_util::{FutureExt, StreamExt};
@@ -23,6 +23,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use super::socket::Socket;
+use super::throttle::{self, Throttle};
 use super::{Connection, HANDSHAKE_TIMEOUT, HEADER_BYTES_MAX, Stream};
 
 /// Memory of a call, besides its headers and its messages.
@@ -44,11 +45,18 @@ const SEND_BUFFER_BYTES: usize = 64 * 1024;
 /// Number of calls that may be reset before a round accepts them: more than it can read.
 const RESETS_MAX: usize = 16 * 1024;
 
+/// What `h2` may count for small frames, at 256 bytes each: more than a round can read. A client with thousands of
+/// leases renews them at once.
+const SMALL_FRAME_BUDGET: usize = 16 << 20;
+
 /// Time after a GOAWAY for the calls in progress.
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Time for a client without calls to answer a GOAWAY, and to close its end.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The gRPC status of a call for which there was no room.
+const RESOURCE_EXHAUSTED: &str = "8";
 
 /// The connection with its calls. `begin` makes the future of a call.
 struct Session<'a, B, F> {
@@ -57,6 +65,7 @@ struct Session<'a, B, F> {
     socket: Socket,
     begin: B,
     calls: FuturesUnordered<F>,
+    throttle: Throttle,
 }
 
 /// Serves a connection until it ends. When `closing` completes, the client is sent away.
@@ -73,6 +82,7 @@ pub(super) async fn serve(
         .max_header_list_size(HEADER_BYTES_MAX as u32)
         .max_send_buffer_size(SEND_BUFFER_BYTES)
         .max_pending_accept_reset_streams(RESETS_MAX)
+        .data_frame_budget(SMALL_FRAME_BUDGET)
         // A long connection adds up late frames for calls that have ended.
         .max_local_error_reset_streams(None);
     let handshake = tokio::select! {
@@ -81,7 +91,8 @@ pub(super) async fn serve(
     };
     let Ok(Ok(h2)) = handshake else { return };
     let begin = |head, body, respond, charge| run_call(connection, head, body, respond, charge);
-    let mut session = Session { connection, h2, socket, begin, calls: FuturesUnordered::new() };
+    let (calls, throttle) = (FuturesUnordered::new(), Throttle::default());
+    let mut session = Session { connection, h2, socket, begin, calls, throttle };
     let is_displaced = tokio::select! {
         biased;
         () = session.serve(closing) => false,
@@ -93,7 +104,7 @@ pub(super) async fn serve(
 impl<B, F> Session<'_, B, F>
 where
     B: Fn(Parts, RecvStream, SendResponse<Chunk>, Charge) -> F,
-    F: Future<Output = ()>,
+    F: Future<Output = Duration>,
 {
     async fn serve(&mut self, closing: impl Future<Output = ()>) {
         let mut closing = pin!(closing);
@@ -136,6 +147,9 @@ where
     fn poll_round(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let mut has_run = false;
         loop {
+            if self.throttle.is_paused(context) {
+                self.socket.skip_reading();
+            }
             // This also passes the frames of the calls to the socket.
             match self.h2.poll_accept(context) {
                 Poll::Ready(Some(Ok((request, respond)))) => self.accept(request, respond),
@@ -144,7 +158,9 @@ where
                 Poll::Pending => has_run = true,
             }
             // The first call may authenticate the connection, which has room for more then.
-            while self.calls.poll_next_unpin(context) == Poll::Ready(Some(())) {}
+            while let Poll::Ready(Some(pause)) = self.calls.poll_next_unpin(context) {
+                self.throttle.add(pause);
+            }
         }
         match ready!(self.socket.end_round(context)) {
             Ok(()) => Poll::Pending,
@@ -164,25 +180,26 @@ where
                 let refusal =
                     self.connection.site.refuse_at_once(self.connection, &head, error.into());
                 let _sent = respond.send_response(refusal.map(drop), true);
+                self.throttle.add(throttle::REFUSED);
             }
         }
     }
 }
 
-/// Answers a call. If its client resets it, all its work is dropped.
+/// Answers a call. If its client resets it, all its work is dropped. Returns the pause for its connection.
 async fn run_call(
     connection: &Connection,
     head: Parts,
     mut stream: RecvStream,
     mut respond: SendResponse<Chunk>,
     _charge: Charge,
-) {
+) -> Duration {
     let account = connection.place.account();
     let first = poll_fn(|context| Poll::Ready(poll_piece(&mut stream, context))).await;
     let (body, rest) = match first {
         Poll::Ready(None) => (Body::empty(), None),
         Poll::Ready(Some(Ok(whole))) if stream.is_end_stream() => (Body::from(whole), None),
-        Poll::Ready(Some(Err(_))) => return,
+        Poll::Ready(Some(Err(_))) => return throttle::CANCELLED,
         Poll::Ready(Some(Ok(first))) => receive(stream, first, account),
         Poll::Pending => receive(stream, Bytes::new(), account),
     };
@@ -190,15 +207,20 @@ async fn run_call(
         let response = tokio::select! {
             biased;
             response = connection.site.answer(connection, head, body) => response,
-            _ = poll_fn(|context| respond.poll_reset(context)) => return,
+            _ = poll_fn(|context| respond.poll_reset(context)) => return throttle::CANCELLED,
         };
-        // The client may have gone.
-        let _sent = send_response(response, &mut respond, account).await;
+        let is_refused = response.status() == StatusCode::TOO_MANY_REQUESTS
+            || response.headers().get("grpc-status").is_some_and(|code| code == RESOURCE_EXHAUSTED);
+        match send_response(response, &mut respond, account).await {
+            Err(_) => throttle::CANCELLED,
+            Ok(()) if is_refused => throttle::REFUSED,
+            Ok(()) => Duration::ZERO,
+        }
     };
     tokio::select! {
         biased;
-        () = answer => {}
-        Some(()) = futures_util::future::OptionFuture::from(rest) => {}
+        pause = answer => pause,
+        Some(()) = futures_util::future::OptionFuture::from(rest) => Duration::ZERO,
     }
 }
 
@@ -270,7 +292,7 @@ async fn send_body(
         let frame = tokio::select! {
             biased;
             frame = body.frame() => frame,
-            _ = poll_fn(|context| stream.poll_reset(context)) => return Ok(()),
+            reset = poll_fn(|context| stream.poll_reset(context)) => return Err(reset?.into()),
         };
         let mut chunk = match frame.map(|frame| frame.map(|frame| frame.into_data())) {
             Some(Ok(Ok(chunk))) => chunk,

@@ -1,7 +1,7 @@
 //! The socket of an HTTP/2 connection, which works in rounds.
 //!
 //! `h2` flushes after nearly every response. Here all output of a round is collected, and leaves in one write. A round
-//! reads only so much, and nothing while the client does not read.
+//! reads only so much, and nothing while the client does not read, or is held back.
 
 use std::cell::Cell;
 use std::io;
@@ -36,6 +36,7 @@ struct State {
     names: NameCorrection,
     /// Bytes that this round may still read.
     quota: usize,
+    may_read: bool,
     output: Vec<u8>,
     /// Bytes of `output` that the stream has taken.
     written: usize,
@@ -51,6 +52,7 @@ impl Socket {
             stream,
             names,
             quota: ROUND_BYTES,
+            may_read: true,
             output,
             written: 0,
             is_blocked: false,
@@ -63,11 +65,16 @@ impl Socket {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Keeps this round from reading.
+    pub(super) fn skip_reading(&self) {
+        self.state().may_read = false;
+    }
+
     /// Writes the output of this round, and begins the next.
     pub(super) fn end_round(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.state();
         let was_held_back = state.quota == 0 || state.is_blocked;
-        state.quota = ROUND_BYTES;
+        (state.quota, state.may_read) = (ROUND_BYTES, true);
         ready!(state.poll_send(context))?;
         if was_held_back {
             context.waker().wake_by_ref();
@@ -116,6 +123,9 @@ impl AsyncRead for Socket {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let state = &mut *self.state();
+        if !state.may_read {
+            return Poll::Pending;
+        }
         // The end of the round wakes the task in both cases.
         if state.quota == 0 || state.is_blocked {
             state.quota = 0;

@@ -35,8 +35,8 @@ const FRAGMENT_BYTES: usize = if cfg!(test) { 1024 } else { 1024 * 1024 };
 /// Work for a response, for an event in it, and for a revision that is searched for events. The bytes of events do
 /// not count: their writers have taken turns.
 const RESPONSE_WORK: usize = 512;
-const EVENT_WORK: usize = 128;
-const REVISION_WORK: usize = 32;
+const EVENT_WORK: usize = 512;
+const REVISION_WORK: usize = 64;
 
 /// Work of a stream after which it lets other calls run.
 const SLICE_WORK: usize = 64 * 1024;

@@ -36,8 +36,8 @@ const LIGHT_FOR: u64 = 100;
 
 /// Length of the pause after a round, as a multiple of the round's duration. By measurement: a
 /// client that waits for each of its writes keeps half of its speed beside one that has 128 writes
-/// of 1 MB under way.
-const RESTS: u64 = 3;
+/// of 1 MB under way, or 1,000 small gRPC calls, whose decoding takes time outside of the round.
+const RESTS: u64 = 5;
 
 /// Longest duration of a round in milliseconds. Some requests take long, such as a change of
 /// members.
