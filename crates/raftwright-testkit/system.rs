@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use crate::target_dir;
 
 /// Programs and files, with their Debian packages. `.ci/run` installs the same packages.
-const PACKAGES: [(&str, &str); 19] = [
+const PACKAGES: &[(&str, &str)] = &[
     ("/usr/bin/etcdctl", "etcd-client"),
     ("/usr/lib/python3/dist-packages/etcd3", "python3-etcd3"),
     ("chromedriver", "chromium-driver"),
@@ -16,6 +16,7 @@ const PACKAGES: [(&str, &str); 19] = [
     ("mkfs.ext4", "e2fsprogs"),
     ("mmdebstrap", "mmdebstrap"),
     ("mount", "mount"),
+    ("nginx", "nginx-light"),
     ("nsenter", "util-linux"),
     ("openssl", "openssl"),
     ("patroni", "patroni"),

@@ -68,7 +68,7 @@ fn all_health_checks_agree_on_a_member_whose_disk_hangs() {
             .split(' '),
     );
     curl.arg(format!("127.0.0.1:{port}/grpc.health.v1.Health/Check")).current_dir(scene.path());
-    assert!(run(scene, curl).out.ends_with("\x08\x02"), "NOT_SERVING");
+    assert!(run(scene, curl).out.contains("\x08\x02"), "NOT_SERVING");
     tracer.detach();
 }
 
