@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use raftwright_testkit::e2e::health::get;
-use raftwright_testkit::e2e::{Cluster, append, binary, clean, free_ports, raft, run};
+use raftwright_testkit::e2e::{Cluster, append, clean, free_ports, raft, run};
 
 /// The backups in the folder, the oldest first.
 fn list(folder: &Path) -> Vec<PathBuf> {

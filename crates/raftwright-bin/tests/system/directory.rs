@@ -1,13 +1,8 @@
 //! Tests of data directories: their default location, permissions, and errors at the start.
 
-use std::fs;
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use raftwright_testkit::e2e::{
-    Cluster, Ended, Image, Load, Process, Scene, Server, TIMEOUT, agree, append, free_ports, raft,
-    refused, run,
-};
+use raftwright_testkit::e2e::{Cluster, Load, Scene, agree, append, refused};
 
 fn text(path: &Path) -> String {
     path.display().to_string()

@@ -1,20 +1,9 @@
 //! Tests of etcd's API. `compat/cmd/matrix` compares its answers with those of a real etcd.
 
-use std::io::{BufReader, Read, Write};
-use std::net::TcpStream;
-use std::process::Command;
 use std::time::Instant;
 
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
-use serde_json::Value;
-
-use raftwright_testkit::e2e::etcd::{
-    BYTES, ask, encode_bytes, etcdctl, normalize, open, start_raft,
-};
-use raftwright_testkit::e2e::{
-    Cluster, Process, Scene, Server, TIMEOUT, clean, free_ports, require, run,
-};
+use raftwright_testkit::e2e::etcd::{etcdctl, start_raft};
+use raftwright_testkit::e2e::{Cluster, Process, Scene, TIMEOUT, clean, require, run};
 
 /// Version 3.4 of `etcdctl`, in Debian 12.
 const OLD_ETCDCTL: &str = "/usr/bin/etcdctl";

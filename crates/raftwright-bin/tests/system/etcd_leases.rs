@@ -1,19 +1,12 @@
 //! Tests of leases and alarms while the cluster cannot take writes: holders that keep trying keep their
 //! leases, the others lose them, and every member reports why writes fail.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use serde_json::{Value, json};
-
-use raftwright_testkit::e2e::etcd::ask;
 use raftwright_testkit::e2e::leases::{
-    NO_SPACE, TTL, expect_alarm, health, hold_leases_through, lease_count, put, start, wait_until,
+    NO_SPACE, TTL, expect_alarm, hold_leases_through, put, start, wait_until,
 };
-use raftwright_testkit::e2e::{Cluster, Image, Scene, Server, TIMEOUT, Tracer, require};
+use raftwright_testkit::e2e::{Cluster, Scene, Tracer, require};
 
 #[test]
 fn leases_outlast_full_disks_and_every_member_has_the_alarm() {

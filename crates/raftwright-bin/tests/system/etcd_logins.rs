@@ -1,14 +1,11 @@
 //! Tests of users, passwords and roles in etcd's API.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
+use std::io::{BufRead, Write};
 use std::process::{Command, Stdio};
 
-use serde_json::{Value, json};
-
-use raftwright_testkit::e2e::etcd::{BYTES, encode_bytes, normalize, start_raft};
+use raftwright_testkit::e2e::etcd::start_raft;
 use raftwright_testkit::e2e::logins::{ask, log_in, post};
-use raftwright_testkit::e2e::{Cluster, Ended, Scene, TIMEOUT, clean, raft, require, run};
+use raftwright_testkit::e2e::{Ended, Scene, clean, raft, require, run};
 
 #[test]
 fn a_user_with_a_password_reads_only_what_the_roles_allow() {

@@ -1,12 +1,8 @@
 //! Tests of etcd's API for members, locks and elections.
 
-use std::io::{BufRead, BufReader};
-use std::net::TcpStream;
 use std::time::Instant;
 
-use serde_json::{Value, json};
-
-use raftwright_testkit::e2e::etcd::{ask, etcdctl, open, start_raft};
+use raftwright_testkit::e2e::etcd::etcdctl;
 use raftwright_testkit::e2e::{Cluster, TIMEOUT, clean, raft, require, run};
 
 #[test]

@@ -1,16 +1,12 @@
 //! Tests of full disks: refused writes are never applied, a minority with full disks does not stop
 //! the cluster, and the cluster continues by itself when there is space again.
 
-use std::fs::{self, File};
-use std::path::PathBuf;
 use std::time::Instant;
 
-use rustix::fs::{FallocateFlags, fallocate};
 use serde_json::Value;
 
 use raftwright_testkit::e2e::{
-    Cluster, Ended, Image, Load, Report, Scene, TIMEOUT, address_list, agree, append, raft, remove,
-    run,
+    Cluster, Ended, Load, Report, Scene, TIMEOUT, address_list, agree, append, raft, remove, run,
 };
 
 /// Exit code of a command whose outcome is unknown.

@@ -1,15 +1,8 @@
 //! Tests of health reports: `raft status`, `raft why`, `/readyz` and `/metrics` report the same
 //! problems.
 
-use std::collections::BTreeSet;
-use std::io::{Read, Write};
-use std::net::TcpStream;
-use std::time::Instant;
-
-use serde_json::Value;
-
-use raftwright_testkit::e2e::health::{Watched, get, name, names};
-use raftwright_testkit::e2e::{Cluster, TIMEOUT, Tracer, append, free_ports, raft, require, run};
+use raftwright_testkit::e2e::health::{Watched, names};
+use raftwright_testkit::e2e::{Tracer, append, require};
 
 /// Longer than any test.
 const FOR_EVER: &str = "fdatasync:delay_enter=600s";

@@ -8,7 +8,7 @@ use std::time::Instant;
 use serde_json::Value;
 
 use raftwright_testkit::e2e::{
-    ELECTION_TIMEOUT, Ended, Machines, Process, Scene, TIMEOUT, binary, require, require_root, run,
+    ELECTION_TIMEOUT, Ended, Machines, Process, Scene, TIMEOUT, binary, require, run,
 };
 
 const FIRST: &str = "10.99.0.1:9990";

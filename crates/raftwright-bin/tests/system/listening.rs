@@ -1,15 +1,12 @@
 //! Tests of listening: `--bind`, `--listen`, host names, and the errors of each.
 
-use std::env;
 use std::fs::{self, File};
 use std::io::Write;
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 
-use raftwright_testkit::e2e::health::get;
 use raftwright_testkit::e2e::{
-    Ended, Process, Scene, Signal, append, free_ports, raft, require, run, shell,
+    Process, Scene, Signal, append, free_ports, raft, require, run, shell,
 };
 
 /// An address that no machine has (RFC 5737).

@@ -5,7 +5,6 @@
 //! The disks are real file systems on devices that lose unflushed data. Other tests here check that
 //! they do.
 
-use std::env;
 use std::fs::{self, File};
 use std::io::Write;
 use std::time::Instant;

@@ -9,14 +9,8 @@
 //! tables of `raft status` and `raft member list`, only the columns are compared, because the
 //! leader and the measurements differ.
 
-use std::collections::BTreeMap;
-use std::fs;
-use std::path::Path;
-
 use raftwright_testkit::e2e::documents::follow;
-use raftwright_testkit::e2e::{
-    Ended, Process, Scene, TIMEOUT, binary, free_ports, require, run, search_path, shell, unstamped,
-};
+use raftwright_testkit::e2e::require;
 
 #[test]
 fn the_commands_of_the_etcd_guide_work_as_shown() {

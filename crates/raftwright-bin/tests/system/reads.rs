@@ -1,11 +1,7 @@
 //! Tests of reads: complete answers although a member hangs, values with any bytes, and helpful
 //! errors.
 
-use std::fs;
-
-use serde_json::Value;
-
-use raftwright_testkit::e2e::{Cluster, Ended, Process, Tracer, raft, require, run, shell};
+use raftwright_testkit::e2e::{Cluster, Ended, Process, Tracer, raft, require, run};
 
 /// Longer than any test.
 const FOR_EVER: &str = "fdatasync:delay_enter=600s";

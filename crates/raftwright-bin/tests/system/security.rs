@@ -2,20 +2,17 @@
 //! pretend to be a member.
 
 use std::fs;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use raftwright_protocol::hello::{PeerIdentity, Role};
 use tempfile::TempDir;
 
 use raftwright_testkit::e2e::etcd::etcdctl;
 use raftwright_testkit::e2e::{
-    Cluster, Machines, Process, Scene, Server, TIMEOUT, Wire, append, binary, clean, etcd_folder,
-    free_ports, raft, require, require_root, run,
+    Machines, Process, Scene, Server, append, binary, clean, etcd_folder, free_ports, raft,
+    require, require_root, run,
 };
 
 /// The secret of the cluster.

@@ -2,16 +2,9 @@
 //! hangs.
 
 use std::fs;
-use std::io::{self, PipeReader, PipeWriter, Write};
-use std::net::TcpListener;
-use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-
-use raftwright_testkit::e2e::{
-    Cluster, Pidfd, Process, Signal, TIMEOUT, Tracer, append, raft, require,
-};
+use raftwright_testkit::e2e::{Cluster, Process, Signal, TIMEOUT, Tracer, raft, require};
 
 /// Returns true if the main thread of a process has ended.
 fn has_exited(pid: u32) -> bool {

@@ -1,16 +1,12 @@
 //! Tests of users with few rights, who log in with a join token or a certificate.
 
-use std::ffi::OsStr;
-use std::fs;
 use std::path::PathBuf;
-use std::process::Command;
 use std::time::Instant;
 
 use serde_json::Value;
 
 use raftwright_testkit::e2e::{
-    Cluster, Company, Ended, Machines, Process, Scene, TIMEOUT, binary, raft, require,
-    require_root, run,
+    Company, Ended, Machines, Process, Scene, TIMEOUT, binary, require, require_root, run,
 };
 
 #[test]
