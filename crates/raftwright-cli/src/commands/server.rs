@@ -4,6 +4,7 @@ pub mod api;
 pub(crate) mod args;
 mod invitation;
 mod joining;
+pub(crate) mod log;
 mod notices;
 mod show;
 mod stdin;
@@ -36,6 +37,7 @@ use crate::host::signals;
 use crate::output::Printer;
 use crate::secret;
 use args::{ServerArgs, Tuning};
+use log::Log;
 use notices::Notices;
 use systemd::Systemd;
 
@@ -57,19 +59,20 @@ impl ServerArgs {
     pub(crate) fn run(mut self, context: &Context) -> Result<(), Problem> {
         self.tuning = self.tuning.or_variables()?;
         self.cluster = self.cluster.filter(|cluster| !cluster.is_empty());
-        let notices = Notices::start(context.output, self.until_stdin_closes)?;
+        let log = Log::new(&self, context.output);
+        let notices = Notices::start(log)?;
         let served = run_node(&self, context, &notices);
         notices.flush();
-        served.or_else(|problem| exit_with_problem(problem, &context.output))
+        served.or_else(|problem| exit_with_problem(problem, log))
     }
 }
 
 /// Reports the server's error and ends the process, even if standard error is blocked.
-fn exit_with_problem(problem: Problem, output: &Printer) -> Result<(), Problem> {
+fn exit_with_problem(problem: Problem, log: Log) -> Result<(), Problem> {
     let (reported, wait) = mpsc::channel::<()>();
-    let (output, error) = (*output, problem.clone());
+    let error = problem.clone();
     let report = move || {
-        output.write_problem(&error);
+        log.write_problem(&error);
         drop(reported);
     };
     if thread::Builder::new().name("last-error".into()).spawn(report).is_err() {

@@ -46,6 +46,7 @@ const VARIABLES: &str = "\
 | `RAFT_CLUSTER`, `RAFT_LISTEN`, `RAFT_JOIN` | `--cluster`, `--listen`, `--join` of `raft server` |
 | `RAFT_DATA_DIR`, `RAFT_BIND` | `--data-dir`, `--bind` |
 | `RAFT_HTTP`, `RAFT_HEALTH` | `--http`, `--health` |
+| `RAFT_LOG_LEVEL`, `RAFT_LOG_FORMAT` | `--log-level`, `--log-format` of a server |
 | `RAFT_HTTP_ALLOW_PLAINTEXT` | `--http-allow-plaintext` of a server: `true` or `false` |
 | `RAFT_HTTP_THREADS`, `RAFT_CLIENT_MEMORY` | `--http-threads` and `--client-memory` of a server |
 | `RAFT_NAME`, `RAFT_CLIENT_URL` | `--name`, `--client-url` of a server |

@@ -7,7 +7,7 @@ use std::thread::{self, JoinHandle};
 use raftwright_protocol::refused::{HelloReason, HelloRefused};
 use raftwright_server::notice::{Notice, Remedy, escaped};
 use tracing::subscriber::NoSubscriber;
-use tracing::{Dispatch, dispatcher, error, info, warn};
+use tracing::{Dispatch, debug, dispatcher, error, info, warn};
 
 /// Maximum number of different refusals that are reported. More would not help the reader.
 const REFUSALS_MAX: usize = 256;
@@ -42,6 +42,11 @@ pub(crate) fn emit(notice: &Notice) {
         }
         Notice::NoSpace { .. } => error!(target: "raft", "{text}"),
     }
+}
+
+/// Emits one of the recent events of the status, such as a vote or a lost connection.
+pub(crate) fn emit_event(kind: &str, text: &str) {
+    debug!(target: "raft", kind, "{}", escaped(text));
 }
 
 /// Starts a thread whose `tracing` events go to the subscriber of the current thread.

@@ -473,8 +473,12 @@ impl<'a> Reactor<'a> {
             }
             Action::TellRefused(refused) => self.context.tell_refused(&refused),
             Action::WarnProtocolError(text) => self.context.warn_protocol_error(text),
-            Action::RecordEvent(kind, text) => self.context.observed.event(kind, text),
+            Action::RecordEvent(kind, text) => {
+                notice::emit_event(kind, &text);
+                self.context.observed.event(kind, text);
+            }
             Action::RecordVote { candidate, term, text } => {
+                notice::emit_event("vote", &text);
                 self.context.observed.vote(candidate, term, text);
             }
         }

@@ -5,12 +5,13 @@ use std::num::NonZero;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use raftwright::LocalUsers;
 use raftwright_http::HttpAddress;
 use raftwright_protocol::Address;
 
 use crate::commands::join_token::JoinToken;
+use crate::commands::server::log::{LogFormat, LogLevel};
 use crate::errors::Problem;
 use crate::host::environment::{is_on, or_variable};
 use crate::host::select::{FlagNames, MODERN};
@@ -59,6 +60,12 @@ type HttpAddresses = Vec<HttpAddress>;
 
 fn http_addresses(text: &str) -> Result<HttpAddresses, String> {
     text.split(',').map(|address| address.trim().parse()).collect()
+}
+
+fn choice<T: ValueEnum>(text: &str) -> Result<T, String> {
+    let values = T::value_variants().iter().filter_map(T::to_possible_value);
+    let names: Vec<_> = values.map(|value| value.get_name().to_owned()).collect();
+    T::from_str(text, false).map_err(|_| format!("expected one of {}", names.join(", ")))
 }
 
 fn thread_count(text: &str) -> Result<NonZero<usize>, String> {
@@ -112,6 +119,12 @@ pub(crate) struct Tuning {
     /// without --insecure [env: RAFT_HEALTH=]
     #[arg(long, value_name = "ADDRESS", value_parser = address)]
     pub(crate) health: Option<Address>,
+    /// Lowest level of the messages on standard error [default: info] [env: RAFT_LOG_LEVEL=]
+    #[arg(long, value_name = "LEVEL")]
+    pub(crate) log_level: Option<LogLevel>,
+    /// Format of the messages on standard error [default: text, or json with -o json] [env: RAFT_LOG_FORMAT=]
+    #[arg(long, value_name = "FORMAT")]
+    pub(crate) log_format: Option<LogFormat>,
     /// Directory of the backups (*.snap); the metrics contain the age of the newest one
     /// [env: RAFT_BACKUP_DIR=]
     #[arg(long, value_name = "DIR")]
@@ -197,6 +210,8 @@ impl Tuning {
             client_url: or_variable(self.client_url, "RAFT_CLIENT_URL", parse_client_url)?,
             name: or_variable(self.name, "RAFT_NAME", parse_member_name)?,
             health: or_variable(self.health, "RAFT_HEALTH", address)?,
+            log_level: or_variable(self.log_level, "RAFT_LOG_LEVEL", choice)?,
+            log_format: or_variable(self.log_format, "RAFT_LOG_FORMAT", choice)?,
             local_users: or_variable(self.local_users, "RAFT_LOCAL_USERS", LocalUsers::parse)?,
             common_name_users: self.common_name_users || is_on("RAFT_COMMON_NAME_USERS")?,
             http_allow_plaintext: self.http_allow_plaintext || is_on("RAFT_HTTP_ALLOW_PLAINTEXT")?,

@@ -9,13 +9,13 @@ use std::sync::mpsc::{self, Receiver, Sender, SyncSender};
 use std::thread;
 use std::time::Duration;
 
+use serde_json::Value;
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
-use tracing::{Event, Metadata, Subscriber};
+use tracing::{Event, Level, Metadata, Subscriber};
 
-use crate::errors::{HOW_TO_JOIN, Problem, add_command, init_or_join, replace_command};
-use crate::local_cluster::LeaderNotice;
-use crate::output::Printer;
+use crate::commands::server::log::{Log, LogLevel, LogLine};
+use crate::errors::Problem;
 
 /// Notices that may wait to be written. Further ones are counted, but not kept.
 const WAITING_MAX: usize = 1024;
@@ -29,34 +29,41 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct Notices {
     queue: SyncSender<QueuedNotice>,
     dropped: Arc<AtomicU64>,
-    /// A program reads the notices, and gets those about the leader as data.
-    has_parent: bool,
+    level: LogLevel,
 }
 
 /// Notice to write, or a request to report that all earlier ones are written.
 #[derive(Debug)]
 enum QueuedNotice {
-    Notice(String),
+    Notice(LogLine),
     /// Dropped once all notices before it are written.
     Flush(Sender<()>),
 }
 
 impl Notices {
     /// Starts the thread that writes the server's notices to standard error.
-    pub(super) fn start(output: Printer, has_parent: bool) -> Result<Self, Problem> {
+    pub(super) fn start(log: Log) -> Result<Self, Problem> {
         let (queue, items) = mpsc::sync_channel(WAITING_MAX);
         let dropped = Arc::<AtomicU64>::default();
-        let notices = Self { queue, dropped: Arc::clone(&dropped), has_parent };
-        let write = move || write_notices(&items, &dropped, |text| output.write_note(text));
+        let notices = Self { queue, dropped: Arc::clone(&dropped), level: log.level };
+        let write = move || write_notices(&items, &dropped, |line| log.write(line));
         let spawned = thread::Builder::new().name("notices".into()).spawn(write);
         spawned.map_err(|error| Problem::of_thread(&error))?;
         Ok(notices)
     }
 
-    /// Queues a notice for standard error. Never waits: if too many are queued, this one is
-    /// dropped.
-    pub(super) fn note(&self, text: impl Into<String>) {
-        if self.queue.try_send(QueuedNotice::Notice(text.into())).is_err() {
+    /// Queues a notice for standard error. Its level is `info`, unless it begins with `warning: `.
+    pub(super) fn note(&self, text: impl AsRef<str>) {
+        let warning = text.as_ref().strip_prefix("warning: ");
+        let level = warning.map_or(LogLevel::Info, |_| LogLevel::Warn);
+        if level >= self.level {
+            self.enqueue(LogLine::new(level, warning.unwrap_or(text.as_ref())));
+        }
+    }
+
+    /// Never waits: if too many lines are queued, this one is dropped.
+    fn enqueue(&self, line: LogLine) {
+        if self.queue.try_send(QueuedNotice::Notice(line)).is_err() {
             self.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -73,11 +80,12 @@ impl Notices {
 
 /// Passes the queued notices to `write`, and, once the queue is empty, the number of dropped ones.
 /// Returns when the last [`Notices`] is gone.
-fn write_notices(items: &Receiver<QueuedNotice>, dropped: &AtomicU64, write: impl Fn(&str)) {
+fn write_notices(items: &Receiver<QueuedNotice>, dropped: &AtomicU64, write: impl Fn(LogLine)) {
     let report_dropped = || {
         let count = dropped.swap(0, Ordering::Relaxed);
         if count > 0 {
-            write(&format!("{count} notices were dropped: standard error was blocked"));
+            let text = format!("{count} notices were dropped: standard error was blocked");
+            write(LogLine::new(LogLevel::Error, &text));
         }
     };
     loop {
@@ -86,7 +94,7 @@ fn write_notices(items: &Receiver<QueuedNotice>, dropped: &AtomicU64, write: imp
             items.recv()
         });
         match item {
-            Ok(QueuedNotice::Notice(text)) => write(&text),
+            Ok(QueuedNotice::Notice(line)) => write(line),
             Ok(QueuedNotice::Flush(written)) => {
                 report_dropped();
                 drop(written);
@@ -96,16 +104,28 @@ fn write_notices(items: &Receiver<QueuedNotice>, dropped: &AtomicU64, write: imp
     }
 }
 
+fn level_of(metadata: &Metadata<'_>) -> LogLevel {
+    match *metadata.level() {
+        Level::ERROR => LogLevel::Error,
+        Level::WARN => LogLevel::Warn,
+        Level::INFO => LogLevel::Info,
+        _ => LogLevel::Debug,
+    }
+}
+
 impl Subscriber for Notices {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        metadata.is_event() && metadata.target() == "raft"
+        metadata.is_event() && metadata.target() == "raft" && level_of(metadata) >= self.level
     }
 
     fn event(&self, event: &Event<'_>) {
         let mut fields = EventFields::default();
         event.record(&mut fields);
-        let data = self.has_parent.then(|| serde_json::to_string(&fields.leader_notice()?).ok());
-        self.note(data.flatten().unwrap_or_else(|| fields.text()));
+        let message = fields.0.remove("message").unwrap_or_default();
+        let mut line =
+            LogLine::new(level_of(event.metadata()), message.as_str().unwrap_or_default());
+        line.fields = fields.0;
+        self.enqueue(line);
     }
 
     // No span is enabled.
@@ -120,45 +140,19 @@ impl Subscriber for Notices {
 
 /// Fields of a `tracing` event, by name.
 #[derive(Default)]
-struct EventFields(BTreeMap<&'static str, String>);
+struct EventFields(BTreeMap<&'static str, Value>);
 
 impl Visit for EventFields {
     fn record_str(&mut self, field: &Field, value: &str) {
-        self.0.insert(field.name(), value.to_owned());
+        self.0.insert(field.name(), value.into());
+    }
+
+    fn record_u64(&mut self, field: &Field, value: u64) {
+        self.0.insert(field.name(), value.into());
     }
 
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
-        self.0.insert(field.name(), format!("{value:?}"));
-    }
-}
-
-impl EventFields {
-    fn leader_notice(&self) -> Option<LeaderNotice> {
-        let term = self.0.get("term")?.parse().ok()?;
-        Some(LeaderNotice { leader: self.0.get("leader").cloned(), term, text: self.text() })
-    }
-
-    /// Returns the text of an event: its message, followed by the command or the flag that solves
-    /// the problem.
-    fn text(&self) -> String {
-        let get = |name| self.0.get(name).map(String::as_str);
-        let message = get("message").unwrap_or_default();
-        if let Some(bind) = get("bind") {
-            return format!("warning: {message}: --bind {bind}");
-        }
-        if let Some(address) = get("init") {
-            return format!("{message}: {}", init_or_join(address));
-        }
-        if get("needs_secret").is_some() {
-            return format!("{message}: {HOW_TO_JOIN}");
-        }
-        let Some(address) = get("address") else { return message.to_owned() };
-        let member = get("member").unwrap_or("ADDRESS");
-        let command = match get("replaces") {
-            Some(old) => replace_command(old, address, member),
-            None => add_command(address, member),
-        };
-        format!("{message}: {command}")
+        self.0.insert(field.name(), format!("{value:?}").into());
     }
 }
 
@@ -167,56 +161,54 @@ mod tests {
     use std::cell::RefCell;
 
     use tracing::subscriber::with_default;
-    use tracing::{info, warn};
+    use tracing::{debug, info, warn};
 
     use super::*;
+    use crate::commands::server::log::LogFormat;
 
-    fn queue_without_writer(length: usize) -> (Notices, Receiver<QueuedNotice>) {
+    /// Returns the lines, without their time, that a queue of this length has after `act`.
+    fn lines_after(length: usize, act: impl FnOnce(Notices)) -> Vec<String> {
+        let log = Log { level: LogLevel::Info, format: Some(LogFormat::Text) };
         let (queue, items) = mpsc::sync_channel(length);
-        (Notices { queue, dropped: Arc::default(), has_parent: false }, items)
+        let (dropped, lines) = (Arc::<AtomicU64>::default(), RefCell::new(Vec::new()));
+        act(Notices { queue, dropped: Arc::clone(&dropped), level: log.level });
+        write_notices(&items, &dropped, |line| {
+            lines.borrow_mut().push(log.render(line).split_once(' ').expect("a time").1.to_owned());
+        });
+        lines.into_inner()
     }
 
     #[test]
     fn notices_name_the_command_that_helps() {
-        let (notices, items) = queue_without_writer(8);
-        with_default(notices, || {
-            info!(target: "raft", "listening at {}", ":9990");
+        let emit = || {
+            info!(target: "raft", term = 2_u64, "listening at {}", ":9990\n");
             info!(target: "another", "not for the operator");
+            debug!(target: "raft", "below the level");
             warn!(target: "raft", bind = "0.0.0.0:9990", "b:9990 cannot reach this server");
             let (address, member) = (":9993", Some(":9990"));
             warn!(target: "raft", replaces = None::<&str>, address, member, "waiting to be added");
             warn!(target: "raft", replaces = Some("n3"), address, member, "it has no data");
             warn!(target: "raft", address, "removed");
-        });
-        let texts: Vec<String> = items
-            .iter()
-            .map(|item| match item {
-                QueuedNotice::Notice(text) => text,
-                QueuedNotice::Flush(_) => "flush".into(),
-            })
-            .collect();
+        };
         assert_eq!(
-            texts,
+            lines_after(8, |notices| with_default(notices, emit)),
             [
-                "listening at :9990",
+                "info: listening at :9990\\n term=2",
                 "warning: b:9990 cannot reach this server: --bind 0.0.0.0:9990",
-                "waiting to be added: raft -C addserver -m ':9993' -S ':9990'",
-                "it has no data: raft member replace 'n3' ':9993' --endpoints ':9990'",
-                "removed: raft -C addserver -m ':9993' -S 'ADDRESS'",
+                "warning: waiting to be added: raft -C addserver -m ':9993' -S ':9990'",
+                "warning: it has no data: raft member replace 'n3' ':9993' --endpoints ':9990'",
+                "warning: removed: raft -C addserver -m ':9993' -S 'ADDRESS'",
             ]
         );
     }
 
     #[test]
     fn a_full_queue_drops_notices_and_reports_their_number() {
-        let (notices, items) = queue_without_writer(1);
-        ["one", "two", "three"].into_iter().for_each(|text| notices.note(text));
-        notices.flush();
-        let dropped = Arc::clone(&notices.dropped);
-        drop(notices);
-        let written = RefCell::new(Vec::new());
-        write_notices(&items, &dropped, |text| written.borrow_mut().push(text.to_owned()));
-        let report = "2 notices were dropped: standard error was blocked";
-        assert_eq!(written.into_inner(), ["one", report]);
+        let lines = lines_after(1, |notices| {
+            ["warning: one", "two", "three"].into_iter().for_each(|text| notices.note(text));
+            notices.flush();
+        });
+        let report = "error: 2 notices were dropped: standard error was blocked";
+        assert_eq!(lines, ["warning: one", report]);
     }
 }
