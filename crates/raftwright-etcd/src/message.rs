@@ -145,6 +145,11 @@ impl Records {
         self.list.push(record.clone());
     }
 
+    /// Returns the length of their encoding.
+    pub(crate) const fn bytes(&self) -> usize {
+        self.len
+    }
+
     pub(crate) fn list(&self) -> &[Record] {
         &self.list
     }

@@ -65,7 +65,7 @@ fn etcdctl_works_with_every_member() {
     watcher.kill();
     assert_eq!(done(0, "member list").lines().count(), 3);
     assert!(done(1, "endpoint health").contains("is healthy"));
-    assert!(done(0, "endpoint status").contains(", 3.6.0, "));
+    assert!(done(0, "endpoint status").contains(", 3.7.0, "));
     assert!(done(1, "defrag").starts_with("Finished"));
     assert_eq!(done(2, "lock work echo done"), "done\n");
 }

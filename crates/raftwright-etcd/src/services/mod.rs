@@ -37,6 +37,7 @@ use crate::services::auth::login::UsedTokens;
 use crate::services::auth::password::PasswordHashes;
 use crate::services::cluster::Description;
 use crate::services::health::{HEALTH_CHECK, Phase};
+use crate::services::kv::range_stream::RANGE_STREAM;
 use crate::services::lease::renewals::Renewals;
 use crate::services::maintenance::snapshot::SNAPSHOTS_MAX;
 use crate::services::request_limits::check_request;
@@ -359,6 +360,7 @@ impl Etcd {
             "KV/Put" => self.put(decode(request)?).await,
             "KV/Txn" => self.txn(decode(request)?).await,
             // The state of these calls is large, and would be copied for each of the frequent ones.
+            RANGE_STREAM => Box::pin(self.range_stream(decode(request)?)).await,
             "KV/DeleteRange" => Box::pin(self.delete_range(decode(request)?)).await,
             _ => {
                 let mut message = Box::pin(self.call_rare(method, request)).await?;

@@ -23,7 +23,7 @@ const INNER_TXN: u32 = 4;
 pub(crate) fn check_request(call: &str, request: &[u8]) -> Result<usize, Status> {
     let mut count = 0;
     let bytes_max = match call.split_once('/').unwrap_or_default() {
-        ("KV", "Range") => return Ok(0),
+        ("KV", "Range" | "RangeStream") => return Ok(0),
         ("Auth" | "Cluster", _) => ADMIN_BYTES_MAX,
         _ => WRITE_BYTES_MAX,
     };

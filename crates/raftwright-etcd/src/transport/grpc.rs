@@ -15,6 +15,7 @@ use crate::log_refusal;
 use crate::message::{CHUNK_BYTES, Chunk, Kind, Message};
 use crate::services::auth::login::needs_leader;
 use crate::services::health::HEALTH_CHECK;
+use crate::services::kv::range_stream::RANGE_STREAM;
 use crate::services::lease::renewals::REQUEST_IDS_MAX;
 use crate::services::watch;
 use crate::services::{Etcd, REQUEST_TIMEOUT, decode, encode};
@@ -56,12 +57,13 @@ pub(super) async fn answer(
         Some(limit) => timeout(limit, answer).await.map_err(|_| Status::timed_out())??,
         None => answer.await?,
     };
-    if message.len() > i32::MAX as usize {
+    let is_framed = call == RANGE_STREAM;
+    if !is_framed && message.len() > i32::MAX as usize {
         let text =
             "the response has more than 2 GiB, which gRPC cannot carry; read the keys in pages";
         return Err(Status::refusal(Code::OutOfRange, text));
     }
-    let mut message = message.into_frame();
+    let mut message = if is_framed { message } else { message.into_frame() };
     let end = Ok(Frame::trailers(status_headers(None)));
     if message.len() > CHUNK_BYTES / 2 {
         let data = chunks(Arc::clone(etcd), message)?.map_ok(Frame::data);
@@ -155,7 +157,7 @@ pub(super) fn is_call(headers: &HeaderMap) -> bool {
 pub(super) fn call_of(path: &str) -> Result<&'static str, Status> {
     let packages = ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb.", "/grpc.health.v1."];
     let call = packages.iter().find_map(|package| path.strip_prefix(package)).unwrap_or_default();
-    let known = || json::calls().map(|(_, call)| call).chain([HEALTH_CHECK]);
+    let known = || json::calls().map(|(_, call)| call).chain([HEALTH_CHECK, RANGE_STREAM]);
     if let Some(call) = known().find(|known| *known == call) {
         return Ok(call);
     }

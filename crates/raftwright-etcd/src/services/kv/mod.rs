@@ -1,6 +1,7 @@
 //! The service KV: reads, writes and compaction.
 
 pub(crate) mod range;
+pub(crate) mod range_stream;
 mod read_only_txn;
 pub(crate) mod txn;
 

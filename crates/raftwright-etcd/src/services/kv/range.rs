@@ -18,7 +18,7 @@ use crate::status::{Code, Status};
 const KVS: u32 = 2;
 
 /// Memory for a record that was found: its pointer, in a list that grows by doubling.
-const FOUND_BYTES: usize = 2 * size_of::<Record>();
+pub(super) const FOUND_BYTES: usize = 2 * size_of::<Record>();
 
 /// Number of records above which they are sorted on another thread, and the work for each.
 const SORTED_HERE_MAX: usize = 512;
@@ -29,21 +29,25 @@ const SORT_WORK: usize = 512;
 pub(crate) struct Selected {
     pub(crate) records: Records,
     /// Number of keys in the range, whatever the limit and the filters.
-    count: u64,
-    more: bool,
+    pub(super) count: u64,
+    pub(super) more: bool,
 }
 
-/// Returns `true` if the records have to be sorted or filtered after they were read.
-fn needs_selection(request: &RangeRequest) -> bool {
+pub(super) fn has_filters(request: &RangeRequest) -> bool {
     let filters = [
         request.min_mod_revision,
         request.max_mod_revision,
         request.min_create_revision,
         request.max_create_revision,
     ];
+    filters != [0; 4]
+}
+
+/// Returns `true` if the records have to be sorted or filtered after they were read.
+fn needs_selection(request: &RangeRequest) -> bool {
     let is_sorted =
         request.sort_target() == SortTarget::Key && request.sort_order() != SortOrder::Descend;
-    !is_sorted || filters.iter().any(|revision| *revision != 0)
+    !is_sorted || has_filters(request)
 }
 
 /// Returns the read that finds the records for a request.

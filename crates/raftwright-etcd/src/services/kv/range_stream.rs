@@ -1,0 +1,80 @@
+//! `RangeStream`: the answer to a range in several gRPC messages. Only the last has the header, `more` and `count`.
+//!
+//! The records are found as for `Range`, and the messages are sent like one long response. So both calls have the
+//! same permissions, charges and turns.
+
+use crate::message::{Kind, Message, Records};
+use crate::messages::RangeRequest;
+use crate::messages::range_request::{SortOrder, SortTarget};
+use crate::services::Etcd;
+use crate::services::kv::range::{FOUND_BYTES, Selected, has_filters, range_of};
+use crate::status::{Code, Status};
+
+pub(crate) const RANGE_STREAM: &str = "KV/RangeStream";
+
+/// Number of the only field of a `RangeStreamResponse`.
+const RANGE_RESPONSE: u32 = 1;
+
+/// Number of records in the first message, and the bytes that later ones aim at, as in etcd.
+const FIRST_RECORDS: usize = 10;
+const TARGET_BYTES: usize = 1536 * 1024;
+
+/// Bytes after which a message gets no further record, because gRPC cannot carry 2 GiB.
+const MESSAGE_BYTES_MAX: usize = 1 << 30;
+
+/// Work for moving a record into its message.
+const RECORD_WORK: usize = 64;
+
+fn check_options(request: &RangeRequest) -> Result<(), Status> {
+    range_of(request)?;
+    let what = match (request.sort_order(), request.sort_target()) {
+        (SortOrder::None, _) | (SortOrder::Ascend, SortTarget::Key) if !has_filters(request) => {
+            return Ok(());
+        }
+        (SortOrder::None, _) | (SortOrder::Ascend, SortTarget::Key) => "revision filters",
+        _ => "custom sort orders",
+    };
+    Err(Status::with_text(Code::Unimplemented, format!("RangeStream does not support {what}")))
+}
+
+/// Returns the number of records for the message after one with this many records and bytes.
+fn next_count(count: usize, bytes: usize) -> usize {
+    if bytes < TARGET_BYTES / 2 {
+        count * 2
+    } else if bytes > TARGET_BYTES * 2 {
+        (count / 2).max(1)
+    } else {
+        count
+    }
+}
+
+impl Etcd {
+    /// Returns all messages of the stream, with their gRPC frames.
+    pub(crate) async fn range_stream(&self, request: RangeRequest) -> Result<Message, Status> {
+        check_options(&request)?;
+        let (revision, Selected { records, count, more }) = self.find(&request).await?;
+        let _moved = self.charge(records.list().len() * FOUND_BYTES)?;
+        let mut rest = records.into_list().into_iter();
+        let (mut all, mut wanted) = (Message::default(), FIRST_RECORDS);
+        (all.shared_at, all.kind) = (Some(revision), Kind::Read);
+        loop {
+            let mut records = Records::new(Vec::new(), !request.keys_only);
+            while records.list().len() < wanted
+                && records.bytes() < MESSAGE_BYTES_MAX
+                && let Some(record) = rest.next()
+            {
+                records.push(&record);
+            }
+            if rest.as_slice().is_empty() {
+                let last =
+                    Selected { records, count, more }.into_message(self.header(revision).await?);
+                all.append(last.into_field(RANGE_RESPONSE).into_frame());
+                return Ok(all);
+            }
+            self.spend(wanted * RECORD_WORK).await;
+            wanted = next_count(wanted, records.bytes());
+            let message = Selected { records, count: 0, more: false }.into_message(None);
+            all.append(message.into_field(RANGE_RESPONSE).into_frame());
+        }
+    }
+}
