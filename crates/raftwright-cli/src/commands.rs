@@ -1,6 +1,7 @@
 //! The subcommands, in the order of the help. Each has a module with its arguments and its `run`.
 
 pub(crate) mod append;
+pub(crate) mod etcd;
 mod init;
 mod join_token;
 mod log;
@@ -28,6 +29,8 @@ use crate::errors::Problem;
 pub(crate) enum Command<More: MoreCommands> {
     /// Run a server
     Server(Box<server::args::ServerArgs>),
+    /// Run a server with the flags of etcd; a link named etcd to this program does the same
+    Etcd(etcd::EtcdArgs),
     /// Create a new cluster at a server that waits for one, and print the line with which others join it
     ///
     /// Run it once, on the machine of the first server, as root or as the user of the server. A server on
@@ -103,6 +106,7 @@ impl<More: MoreCommands> Command<More> {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
         match self {
             Self::Server(args) => args.run(context),
+            Self::Etcd(args) => args.run(context),
             Self::Init(client) => init::run(client, context),
             Self::Append(args) => args.run(context),
             Self::Count(client) => append::run_word(raftwright_store::COUNT, client, context),

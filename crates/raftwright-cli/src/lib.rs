@@ -21,6 +21,7 @@ pub mod secret;
 mod usage;
 pub mod values;
 
+pub use commands::etcd::table as etcd_flags;
 pub use commands::server::{PRINT_BYTES_ON_TERMINAL, api};
 pub use commands::{MoreCommands, NoMoreCommands, why};
 pub use context::Context;

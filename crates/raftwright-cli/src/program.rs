@@ -4,7 +4,7 @@
 //! letters with another meaning.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::{env, mem};
 
@@ -99,7 +99,11 @@ impl<More: MoreCommands> Cli<More> {
 
 /// Runs the command line of this process, and returns its exit code.
 pub fn main<More: MoreCommands>() -> ExitCode {
-    let cli = match Cli::<More>::try_parse() {
+    let mut args: Vec<OsString> = env::args_os().collect();
+    if args.first().is_some_and(|program| Path::new(program).ends_with("etcd")) {
+        args.insert(1, "etcd".into());
+    }
+    let cli = match Cli::<More>::try_parse_from(args) {
         Ok(cli) => cli,
         Err(error) => return report_parse_error(&error, &Cli::<More>::command()),
     };

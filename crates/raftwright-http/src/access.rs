@@ -9,6 +9,7 @@ use axum::body::{Body, HttpBody};
 use axum::response::Response;
 use futures_util::StreamExt;
 use http_body_util::{BodyStream, StreamBody};
+use raftwright::users::CERTIFICATE_PREFIX;
 use raftwright::{LocalUsers, UserId};
 use raftwright_etcd::{Client, Code, Etcd, Phase, Status};
 use raftwright_protocol::Address;
@@ -50,6 +51,8 @@ pub(crate) enum Gate {
     Password { needs_tls: bool },
     /// Everybody needs a client certificate.
     Certificate,
+    /// etcd's rules: until logins are required, everybody gets in who completes the handshake that the URL asks for.
+    Etcd { needs_tls: bool },
 }
 
 /// What the beginning of a connection has shown about its client.
@@ -83,7 +86,10 @@ impl Gate {
     }
 
     pub(crate) const fn needs_tls(&self) -> bool {
-        matches!(self, Self::Certificate | Self::Password { needs_tls: true })
+        matches!(
+            self,
+            Self::Certificate | Self::Password { needs_tls: true } | Self::Etcd { needs_tls: true }
+        )
     }
 
     /// Returns what a connection proves about its client, or refuses all its requests.
@@ -106,6 +112,7 @@ impl Gate {
                 Self::Certificate => {
                     "this address needs https and a client certificate (--client-ca)"
                 }
+                Self::Etcd { .. } => "this address needs https",
                 _ => {
                     "other machines need https; for plain HTTP, start the server with --http-allow-plaintext"
                 }
@@ -126,6 +133,13 @@ impl Gate {
                 Ok(Client::Untrusted(why.into()))
             }
             Self::Certificate => proof.tls.clone().ok_or_else(not_ready),
+            Self::Etcd { .. } => Ok(match &proof.tls {
+                // Only a common name stands for a user, and other names have the prefix.
+                Some(Client::Certificate(name)) if !name.starts_with(CERTIFICATE_PREFIX) => {
+                    Client::TrustedAs(name.clone())
+                }
+                _ => Client::Trusted,
+            }),
         }
     }
 }

@@ -21,7 +21,9 @@ mod source;
 pub use access::{AccessError, AccessOptions};
 pub use connection::Tls;
 pub use host_check::{check_host, cross_site_refusal};
-pub use listen::{BindError, HttpAddress, HttpListeners, bind, bind_health};
+pub use listen::{
+    BindError, Content, EtcdUrl, HttpAddress, HttpListeners, bind, bind_etcd_url, bind_health,
+};
 pub use page::page_file;
 pub use raftwright_etcd::answer_within;
 pub use server::{HttpServer, serve};

@@ -33,6 +33,15 @@ pub enum HttpAddress {
     Unix(PathBuf),
 }
 
+/// An address for HTTP at which etcd's rules of access apply.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EtcdUrl {
+    /// Where to listen.
+    pub address: HttpAddress,
+    /// The scheme is `https` or `unixs`.
+    pub needs_tls: bool,
+}
+
 /// Listening sockets for HTTP.
 #[derive(Debug)]
 pub struct HttpListeners {
@@ -58,7 +67,8 @@ pub(crate) enum Accepted {
 
 /// Paths that an HTTP address serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Content {
+pub enum Content {
+    /// etcd's API, the live page, and the paths below.
     Everything,
     /// `/livez`, `/readyz`, `/health` and `/metrics`, which change nothing and show no data.
     Health,
@@ -122,7 +132,19 @@ pub fn bind(
 ) -> Result<HttpListeners, BindError> {
     let address = address.into();
     let gate = Gate::choose(address.tcp(), options)?;
-    Ok(HttpListeners { gate, ..listen_for(Content::Everything, address)? })
+    let listeners = listen_for(Content::Everything, address)?;
+    if let HttpAddress::Unix(path) = &listeners.address {
+        // The gate checks the user, as at a port of this machine.
+        let opened = fs::set_permissions(path, fs::Permissions::from_mode(0o666));
+        opened.map_err(|error| BindError::Listen(listeners.address.clone(), error))?;
+    }
+    Ok(HttpListeners { gate, ..listeners })
+}
+
+/// Listens as etcd does. Users of this machine count like all others; the umask decides who can use a unix socket.
+pub fn bind_etcd_url(url: &EtcdUrl, content: Content) -> Result<HttpListeners, BindError> {
+    let gate = Gate::Etcd { needs_tls: url.needs_tls };
+    Ok(HttpListeners { gate, ..listen_for(content, url.address.clone())? })
 }
 
 /// Listens for health checks and requests for metrics. Other machines may reach the address.
@@ -148,8 +170,6 @@ fn listen_at_path(path: &Path) -> io::Result<UnixListener> {
         fs::remove_file(path)?;
     }
     let listener = UnixListener::bind(path)?;
-    // The gate checks the user, as at a port of this machine.
-    fs::set_permissions(path, fs::Permissions::from_mode(0o666))?;
     listener.set_nonblocking(true).map(|()| listener)
 }
 
@@ -219,7 +239,8 @@ impl HttpListeners {
         &self.gate
     }
 
-    pub(crate) const fn content(&self) -> Content {
+    /// Returns the paths that the address serves.
+    pub const fn content(&self) -> Content {
         self.content
     }
 

@@ -2,6 +2,7 @@
 //! checks.
 
 mod agreement;
+pub mod as_etcd;
 mod client;
 mod cluster;
 mod company;

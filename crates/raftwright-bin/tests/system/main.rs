@@ -12,6 +12,7 @@ mod client_port;
 mod directory;
 mod disk;
 mod etcd;
+mod etcd_flags;
 mod etcd_leases;
 mod etcd_logins;
 mod etcd_members;

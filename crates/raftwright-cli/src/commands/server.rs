@@ -2,6 +2,7 @@
 
 pub mod api;
 pub(crate) mod args;
+mod as_etcd;
 mod invitation;
 mod joining;
 pub(crate) mod log;
@@ -92,6 +93,11 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
         }
     };
     let dir = server_data_dir(args)?;
+    datadir::refuse_etcd_data(&dir, selection.address())?;
+    if let Some(etcd) = &args.tuning.etcd {
+        etcd.notes.iter().for_each(|note| notices.note(note));
+        as_etcd::make_private(&dir);
+    }
     let faults = args.until_stdin_closes.then(stdin::follow_parent).transpose()?;
     if !args.until_stdin_closes && datadir::is_in_memory(&dir) {
         notices.note(format!(
@@ -123,7 +129,7 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
         builder = builder.certificates(Arc::clone(certificates));
     }
     // Other machines need an address that they can reach.
-    let of_http = listeners.iter().take(args.tuning.http.as_ref().map_or(0, Vec::len));
+    let of_http = listeners.iter().filter(|http| http.content() == http::Content::Everything);
     if let Some(http) =
         of_http.min_by_key(|http| http.address().tcp().map_or(2, |tcp| u8::from(tcp.is_loopback())))
     {
@@ -149,6 +155,9 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
             own.clone(),
             notices.clone(),
         )?;
+    }
+    if args.tuning.etcd.is_some() {
+        as_etcd::note_when_ready(node.clone(), notices.clone())?;
     }
     if let Some(systemd) = systemd {
         systemd.report_role(node.clone()).map_err(|error| Problem::of_thread(&error))?;
@@ -188,7 +197,9 @@ fn load_certificates(tuning: &Tuning) -> Result<Option<Arc<ServerCertificates>>,
     let files = match (tuning.cert.clone(), tuning.key.clone(), tuning.client_ca.clone()) {
         (None, None, None) => return Ok(None),
         (Some(certificate), Some(key), client_ca) => {
-            CertificateFiles { certificate, key, client_ca, client_crl: tuning.client_crl.clone() }
+            let client_crl = tuning.client_crl.clone();
+            let tls12_suites = tuning.etcd.as_ref().and_then(|etcd| etcd.tls12_suites.clone());
+            CertificateFiles { certificate, key, client_ca, client_crl, tls12_suites }
         }
         _ => {
             return Err(Problem::usage("--cert and --key belong together")
@@ -202,7 +213,8 @@ fn load_certificates(tuning: &Tuning) -> Result<Option<Arc<ServerCertificates>>,
 
 /// Listens at the HTTP addresses of `--http` and `--health`, and notes their URLs.
 fn listen_for_http(tuning: &Tuning, notices: &Notices) -> Result<Vec<HttpListeners>, Problem> {
-    let mut all = Vec::new();
+    let of_etcd = tuning.etcd.as_ref().map(|etcd| as_etcd::listen(etcd, notices));
+    let mut all = of_etcd.transpose()?.unwrap_or_default();
     for address in tuning.http.iter().flatten() {
         let access = http::AccessOptions {
             has_certificate: tuning.cert.is_some(),

@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use raftwright_protocol::Address;
+
 use crate::errors::Problem;
 use crate::exit::Exit;
 
@@ -45,6 +47,20 @@ pub(crate) fn choose_data_dir(
             ours.display()
         ))),
     }
+}
+
+/// Refuses a data directory of etcd, and says how its data gets to the server at the address `own`.
+pub(crate) fn refuse_etcd_data(dir: &Path, own: &Address) -> Result<(), Problem> {
+    let database = dir.join("member/snap/db");
+    if !database.exists() {
+        return Ok(());
+    }
+    let what = format!("{} is a data directory of etcd; nothing was changed", dir.display());
+    Err(Problem::new(Exit::Identity, what).hint(format!(
+        "stop all members of etcd, import the data, and start with the new directory: raft snapshot \
+         restore '{}' --data-dir NEW --listen '{own}'; for several members, add --cluster and --token",
+        database.display()
+    )))
 }
 
 /// Returns `true` if the data directory, or the place where it will be created, is in memory and is

@@ -1,4 +1,5 @@
-//! Golden tests of texts for people: the errors with their hints, and the findings of `raft why`.
+//! Golden tests of texts for people: the errors with their hints, etcd's flags, and the findings of `raft why`.
 
 mod errors;
+mod etcd_flags;
 mod why;

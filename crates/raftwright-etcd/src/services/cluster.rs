@@ -103,7 +103,11 @@ impl Etcd {
             // Clients take a member without a name for one that has never started.
             name: if name.is_empty() { member.address.clone() } else { name },
             peer_ur_ls: vec![peer_url(&member.address)],
-            client_ur_ls: client_url.into_iter().collect(),
+            client_ur_ls: client_url
+                .iter()
+                .flat_map(|urls| urls.split(','))
+                .map(Into::into)
+                .collect(),
             is_learner: !member.voter,
         }
     }

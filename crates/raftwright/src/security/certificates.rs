@@ -63,6 +63,8 @@ pub struct CertificateFiles {
     pub client_ca: Option<PathBuf>,
     /// Lists of the client certificates that these issuers have revoked. One list may also be in the format DER.
     pub client_crl: Option<PathBuf>,
+    /// IANA names of the cipher suites that clients may use with TLS 1.2. `None` allows all that exist here.
+    pub tls12_suites: Option<Vec<String>>,
 }
 
 /// Certificates of a server for its clients. A running node reads them again when their files change.
@@ -140,6 +142,14 @@ impl CertificateFiles {
         // Many clients that lack TLS 1.3 also lack X25519.
         let mut for_http = provider();
         for_http.kx_groups.extend([SECP256R1, SECP384R1]);
+        if let Some(names) = &self.tls12_suites {
+            for_http.cipher_suites.retain(|suite| {
+                let known = suite.suite().as_str().unwrap_or_default();
+                // Go also knows the suites with ChaCha20 without the hash.
+                let is_named = |name: &String| known == name || known == format!("{name}_SHA256");
+                suite.tls13().is_some() || names.iter().any(is_named)
+            });
+        }
         let http = configure(for_http, &[&TLS13, &TLS12])?;
         Ok(Loaded { own_port: configure(provider(), &[&TLS13])?, http, expires })
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use raftwright::LocalUsers;
-use raftwright_http::HttpAddress;
+use raftwright_http::{EtcdUrl, HttpAddress};
 use raftwright_protocol::Address;
 
 use crate::commands::join_token::JoinToken;
@@ -178,6 +178,19 @@ pub(crate) struct Tuning {
     /// `raft member update`
     #[arg(long)]
     pub(crate) moved: bool,
+    #[arg(skip)]
+    pub(crate) etcd: Option<EtcdOptions>,
+}
+
+/// Options that only etcd's command line sets.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct EtcdOptions {
+    /// Like `--http` and `--health`, but with etcd's rules of access.
+    pub(crate) client_urls: Vec<EtcdUrl>,
+    pub(crate) metrics_urls: Vec<EtcdUrl>,
+    pub(crate) tls12_suites: Option<Vec<String>>,
+    /// Lines for the log about flags that are ignored.
+    pub(crate) notes: Vec<String>,
 }
 
 impl Tuning {

@@ -71,6 +71,8 @@ pub enum Client {
     Trusted,
     /// The client has a valid certificate for the user with this name.
     Certificate(String),
+    /// The client is trusted until logins are required, and is then the user with this name.
+    TrustedAs(String),
     /// The client needs a password. The text says why it has no access without one, and what helps.
     Untrusted(String),
 }
@@ -225,13 +227,18 @@ impl Etcd {
                 Err(no_user("the cluster requires logins; give the client a name and a password"))
             }
             Client::Trusted => Ok(UserId::ANONYMOUS),
+            Client::TrustedAs(_) if !requires_logins => Ok(UserId::ANONYMOUS),
             Client::Untrusted(why) if requires_logins => Err(no_user(why)),
             Client::Untrusted(why) => Err(Status::refusal(Code::PermissionDenied, why)),
-            Client::Certificate(name) if name == ROOT_ROLE => Ok(UserId::ROOT),
-            Client::Certificate(name) => match users.whole_view().users.get(name) {
-                Some(user) => Ok(user.id(name)),
-                None => Err(unknown_certificate(name, requires_logins)),
-            },
+            Client::Certificate(name) | Client::TrustedAs(name) if name == ROOT_ROLE => {
+                Ok(UserId::ROOT)
+            }
+            Client::Certificate(name) | Client::TrustedAs(name) => {
+                match users.whole_view().users.get(name) {
+                    Some(user) => Ok(user.id(name)),
+                    None => Err(unknown_certificate(name, requires_logins)),
+                }
+            }
         }
     }
 

@@ -24,7 +24,7 @@ use crate::services::{Etcd, REQUEST_TIMEOUT};
 use crate::status::{Code, Status, precondition};
 
 /// Version of etcd that clients are told. Some of them need the features of at least this one.
-pub(crate) const ETCD_VERSION: &str = "3.7.0";
+pub const ETCD_VERSION: &str = "3.7.0";
 
 /// Time for the leader to tell its alarms, in a call that must also work without a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);

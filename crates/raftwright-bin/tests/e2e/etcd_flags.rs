@@ -1,0 +1,160 @@
+//! Tests of etcd's command line.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+
+use serde_json::{Value, json};
+
+use raftwright_testkit::e2e::as_etcd::{READY, command, start};
+use raftwright_testkit::e2e::etcd::ask;
+use raftwright_testkit::e2e::{Process, Scene, free_ports, http, raft, run};
+
+/// Flags for the URLs of a server, with a peer port that the server chooses.
+fn urls(client: u16) -> String {
+    format!(
+        "--listen-peer-urls=http://localhost:0 --listen-client-urls=http://127.0.0.1:{client} \
+         --advertise-client-urls=http://127.0.0.1:{client}"
+    )
+}
+
+fn put(port: u16) -> Value {
+    ask(port, "kv/put", r#"{"key":"beer","value":"cold"}"#)["header"]["revision"].clone()
+}
+
+#[test]
+fn tools_can_read_the_version_and_the_help() {
+    let scene = Scene::new();
+    let version = run(&scene, command(&scene, "-version")).exits(0).out;
+    assert!(version.starts_with("etcd Version: 3."), "{version}");
+    assert_eq!(run(&scene, raft(["etcd", "--version"])).exits(0).out, version);
+    for flag in ["-h", "--help"] {
+        let help = run(&scene, command(&scene, flag)).exits(0).out;
+        assert!(help.contains("\n  --unsafe-no-fsync "), "{help}");
+    }
+}
+
+#[test]
+fn the_flags_of_envtest_work_in_a_directory_that_was_made_for_etcd() {
+    let (scene, [client, metrics]) = (Scene::new(), free_ports());
+    let dir = scene.join("default.etcd");
+    fs::create_dir_all(dir.join("lost+found")).expect("created");
+    let flags = format!(
+        "{} --unsafe-no-fsync=true -listen-metrics-urls http://localhost:{metrics}",
+        urls(client)
+    );
+    for (revision, loose) in [("2", &["."][..]), ("3", &[".", "NODE", "wal"])] {
+        for name in loose {
+            fs::set_permissions(dir.join(name), Permissions::from_mode(0o775)).expect("allowed");
+        }
+        let server = start(&scene, &flags);
+        assert_eq!(put(client), revision);
+        for path in ["/health", "/livez", "/readyz", "/metrics"] {
+            assert_eq!(http::get(metrics, path).status, 200, "{path}");
+        }
+        assert_eq!(http::get(metrics, "/v1/members").status, 404);
+        let status = ask(client, "maintenance/status", "{}");
+        assert_eq!(status["dbSizeQuota"], (2_u64 << 30).to_string());
+        assert_eq!(fs::metadata(&dir).expect("it exists").permissions().mode() & 0o777, 0o700);
+        let log = server.kill().err;
+        let log: Vec<Value> = log.iter().map(|line| line.parse().expect("JSON")).collect();
+        let is_ignored = |line: &&Value| line["msg"].to_string().contains("is ignored");
+        let ignored: Vec<_> = log.iter().filter(is_ignored).map(|line| &line["msg"]).collect();
+        assert_eq!(ignored, ["--unsafe-no-fsync is ignored: the log is always synced"]);
+    }
+}
+
+#[test]
+fn members_with_flags_variables_and_a_file_form_a_cluster() {
+    let (scene, [a, b, c], clients) = (Scene::new(), free_ports(), free_ports::<3>());
+    let url = |port: u16| format!("http://localhost:{port}");
+    let cluster = format!("a={},b={},c={}", url(a), url(b), url(c));
+    let settings = |name: &str, peer, client| {
+        [
+            ("name", name.to_owned()),
+            ("listen-peer-urls", url(peer)),
+            ("initial-advertise-peer-urls", url(peer)),
+            ("listen-client-urls", url(client)),
+            ("advertise-client-urls", format!("{},http://{name}:1", url(client))),
+            ("initial-cluster", cluster.clone()),
+            ("initial-cluster-state", "new".into()),
+        ]
+    };
+    let flags = settings("a", a, clients[0]).map(|(name, value)| format!("--{name} {value}"));
+    let mut by_variables = command(&scene, "");
+    let variable = |name: &str| format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
+    by_variables.envs(settings("b", b, clients[1]).map(|(name, value)| (variable(name), value)));
+    by_variables.env("ETCD_NAEM", "x").env("ETCD_VERSION", "3.5.0").env("ETCD_WAL_DIR", "");
+    let lines = settings("c", c, clients[2]).map(|(name, value)| format!("{name}: '{value}'\n"));
+    let more = "wal-dir:\nproxy: 'off'\nlog-outputs: [stderr]\nforce-new-cluster: false\n\
+                watch-progress-notify-interval: 5000000000\nauto-compaction-retention: \"1\"\n\
+                peer-transport-security:\n  cert-file:\n  client-cert-auth: false\n  allowed-cn: []\n";
+    fs::write(scene.join("c.yml"), lines.concat() + more).expect("written");
+    let by_file = command(&scene, "--config-file c.yml --name other");
+    let servers = [command(&scene, &flags.join(" ")), by_variables, by_file]
+        .map(|command| Process::spawn(command, "etcd", &scene.record("etcd")));
+    servers.iter().for_each(|server| _ = server.wait_err(READY));
+    servers[1].wait_err("ETCD_NAEM is ignored");
+    servers[2].wait_err("--name is ignored");
+    for (name, client) in ["a", "b", "c"].into_iter().zip(clients) {
+        assert!(scene.join(format!("{name}.etcd/NODE")).exists());
+        // Without a quorum, too, a member lists itself.
+        let list = ask(client, "cluster/member/list", "{}");
+        let members = list["members"].as_array().expect("members");
+        let own = members.iter().find(|member| member["name"] == name).expect("its name");
+        assert_eq!(own["clientURLs"], json!([url(client), format!("http://{name}:1")]));
+        assert_eq!(members.len(), 3);
+    }
+}
+
+#[test]
+fn a_flag_that_cannot_have_its_effect_is_refused() {
+    let scene = Scene::new();
+    fs::write(scene.join("empty.yml"), "").expect("written");
+    fs::write(scene.join("crl.yml"), "client-transport-security:\n  crl: x\n").expect("written");
+    let https = "--listen-client-urls=https://localhost:1 --cert-file=c --key-file=k";
+    let peers = "--initial-advertise-peer-urls=https://localhost:1";
+    for (flags, text) in [
+        ("--force-new-cluster", "raft recover"),
+        ("--auth-token=jwt,priv-key=k", "--auth-token is refused"),
+        ("--discovery-password=secret", "--discovery-password is refused"),
+        ("--enable-grpc-gateway=0", "set it to true"),
+        ("--listen", "no such flag"),
+        ("--name", "needs a value"),
+        ("--pre-vote false", "'false' is not a flag"),
+        ("--client-cert-auth=maybe", "true or false"),
+        ("--client-cert-auth", "no client URL has https"),
+        ("--peer-client-cert-auth", "peer URL has no https"),
+        (peers, "--peer-cert-file"),
+        (&format!("{peers} --peer-auto-tls --peer-cert-allowed-cn=a"), "--peer-cert-allowed-cn"),
+        ("--listen-client-urls=https://localhost:1", "--key-file"),
+        (&format!("{https} --client-cert-auth"), "--trusted-ca-file"),
+        ("--listen-client-urls=localhost:1", "not a URL"),
+        ("--initial-cluster=a=http://localhost:2380", "default=URL"),
+        ("--auto-compaction-retention=soon", "--auto-compaction-retention"),
+        ("--log-level=info", "ETCD_LOG_LEVEL is set too"),
+        ("--config-file=empty.yml --client-cert-auth", "move the setting there"),
+        ("--config-file=crl.yml", "crl.yml"),
+    ] {
+        let mut command = command(&scene, flags);
+        command.env("ETCD_LOG_LEVEL", "info");
+        let ended = run(&scene, command).exits(2).says([text]);
+        assert!(!ended.err.contains("secret"), "{ended:?}");
+    }
+    assert!(!scene.join("default.etcd").exists());
+}
+
+#[test]
+fn a_data_directory_of_etcd_is_left_as_it_is() {
+    let (scene, [port]) = (Scene::new(), free_ports());
+    let dir = scene.join("old");
+    fs::create_dir_all(dir.join("member/snap")).expect("created");
+    fs::write(dir.join("member/snap/db"), "data").expect("written");
+    fs::set_permissions(&dir, Permissions::from_mode(0o755)).expect("allowed");
+    let mut plain = raft(["server", "--data-dir", "old", "--listen", &format!(":{port}")]);
+    plain.current_dir(scene.path());
+    for command in [command(&scene, &format!("--data-dir old {}", urls(port))), plain] {
+        run(&scene, command).exits(10).says(["raft snapshot restore 'old/member/snap/db'"]);
+        assert_eq!(fs::read_dir(&dir).expect("it exists").count(), 1);
+        assert_eq!(fs::metadata(&dir).expect("it exists").permissions().mode() & 0o777, 0o755);
+    }
+}

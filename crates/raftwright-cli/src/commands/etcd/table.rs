@@ -1,0 +1,138 @@
+//! All flags of etcd 3.5 to 3.7, and what happens to each. The help and docs/etcd-flags.md follow from it.
+
+use Treatment::{Honoured, Ignored, Refused};
+
+/// What the server does with a flag.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Treatment {
+    /// It has its effect.
+    Honoured,
+    /// It has no meaning here, which the log says.
+    Ignored,
+    /// The server does not start, unless the value is empty or one of those in the table.
+    Refused,
+}
+
+/// Flags with the same treatment and reason.
+#[derive(Debug)]
+pub struct Row {
+    /// What the server does with them.
+    pub treatment: Treatment,
+    /// `NAME` or `NAME=VALUES`, separated by spaces. The values are the default of a flag that is honoured, or
+    /// the harmless ones of a flag that is refused. A flag with `true` or `false` needs no value.
+    flags: &'static str,
+    /// The effect, or the reason.
+    pub text: &'static str,
+}
+
+impl Row {
+    /// Returns the names of the flags, each with its values, which `|` separates.
+    pub fn flags(&self) -> impl Iterator<Item = (&'static str, &'static str)> + use<> {
+        self.flags.split_whitespace().map(|flag| flag.split_once('=').unwrap_or((flag, "")))
+    }
+}
+
+const fn row(treatment: Treatment, flags: &'static str, text: &'static str) -> Row {
+    Row { treatment, flags, text }
+}
+
+/// Flags about security. None of them is ever ignored.
+#[rustfmt::skip]
+pub const SECURITY: &[Row] = &[
+    row(Honoured, "cert-file key-file", "the certificate for https URLs of clients and metrics"),
+    row(Honoured, "trusted-ca-file", "every client of an https URL needs a certificate of these issuers"),
+    row(Honoured, "client-cert-auth=false", "after auth enable, a client is the user with the common name in its certificate"),
+    row(Honoured, "client-crl-file", "the client certificates that are revoked"),
+    row(Honoured, "auto-tls=false self-signed-cert-validity=1",
+        "without --cert-file, each start creates a self-signed certificate for this many years, which is not stored"),
+    row(Honoured, "cipher-suites",
+        "limits the cipher suites of TLS 1.2; only those with ECDHE, and AES-GCM or ChaCha20, exist here"),
+    row(Honoured, "tls-min-version=TLS1.2", "TLS1.2 or TLS1.3; members always use TLS 1.3 with each other"),
+    row(Honoured, "peer-cert-file peer-key-file peer-trusted-ca-file peer-client-cert-auth=false",
+        "with https peer URLs, both ends of a connection between members need a certificate of these issuers"),
+    row(Honoured, "peer-cert-allowed-cn peer-cert-allowed-hostname", "the certificate of a member must have one of these names"),
+    row(Honoured, "peer-auto-tls=false", "without --peer-cert-file, members encrypt their traffic, and everybody can act as one"),
+    row(Refused, "tls-max-version=TLS1.3", "TLS 1.3 cannot be turned off"),
+    row(Refused, "client-cert-file client-key-file", "the server never connects to its own client URLs"),
+    row(Refused, "client-cert-allowed-hostname", "names of clients are not checked; use users and roles, or an issuer for these clients alone"),
+    row(Refused, "peer-client-cert-file peer-client-key-file", "a member has one certificate for both directions: --peer-cert-file"),
+    row(Refused, "peer-crl-file", "certificates of members cannot be revoked; use --peer-cert-allowed-cn"),
+    row(Refused, "peer-skip-client-san-verification=false|true", "PEERSAN"),
+    row(Refused, "auth-token=simple", "there is no JWT; the server's own tokens are signed too, and valid at all members"),
+    row(Refused, "auth-token-ttl=600", "a token is valid for 600 seconds after its last use"),
+    row(Refused, "bcrypt-cost=10", "new passwords are hashed with Argon2, at a fixed cost"),
+    row(Refused, "cors=*", "pages of other sites can never read a response"),
+    row(Refused, "host-whitelist=*", "host names are checked only at loopback addresses; use https"),
+    row(Refused, "enable-grpc-gateway=true", "the JSON API cannot be turned off; it has the same access rules as gRPC"),
+    row(Refused, "discovery-cacert discovery-cert discovery-key discovery-user discovery-password \
+        discovery-insecure-transport=true|false discovery-insecure-skip-tls-verify=false", NO_DISCOVERY),
+];
+
+const NO_DISCOVERY: &str = "there is no discovery; list the members in --initial-cluster";
+
+/// All other flags.
+#[rustfmt::skip]
+pub const OTHERS: &[Row] = &[
+    row(Honoured, "help=false h=false version=false", "prints the flags, or the version of etcd's API"),
+    row(Honoured, "config-file", "a YAML file that takes the place of all flags and variables"),
+    row(Honoured, "name=default", "the name of this member in --initial-cluster and in the list of members"),
+    row(Honoured, "data-dir", "the data directory, by default NAME.etcd; one with etcd's data is refused and left unchanged"),
+    row(Honoured, "listen-client-urls=http://localhost:2379 listen-client-http-urls", "each of these URLs serves gRPC and HTTP"),
+    row(Honoured, "advertise-client-urls", "the client URLs in the list of members; by default one at which the server listens"),
+    row(Honoured, "listen-metrics-urls", "these URLs serve only /metrics, /health, /livez and /readyz"),
+    row(Honoured, "listen-peer-urls=http://localhost:2380 initial-advertise-peer-urls=http://localhost:2380",
+        "a member has one peer URL: the first; of several to listen at, the first that is not loopback"),
+    row(Honoured, "initial-cluster initial-cluster-state=new", "the members of a new cluster, or of the existing one that this server joins"),
+    row(Honoured, "election-timeout=1000", "in milliseconds"),
+    row(Honoured, "quota-backend-bytes=0", "the maximum size of keys and values with their history, all in memory; 0 means 2 GiB"),
+    row(Honoured, "auto-compaction-mode=periodic auto-compaction-retention=0", "the history that is kept; with 0, until a client compacts it"),
+    row(Honoured, "watch-progress-notify-interval", "the interval of progress notifications for watchers"),
+    row(Honoured, "log-level=info log-format=json", "panic and fatal mean error; the format console is text"),
+    row(Ignored, "initial-cluster-token", "each cluster gets an id of its own"),
+    row(Ignored, "heartbeat-interval", "heartbeats are sent ten times in each election timeout"),
+    row(Ignored, "pre-vote=true initial-election-tick-advance=true", "elections always begin with a pre-vote, and have no ticks"),
+    row(Ignored, "strict-reconfig-check=true", "a change of members that would lose the quorum is always refused"),
+    row(Ignored, "max-learners", "the number of learners has no limit of its own"),
+    row(Ignored, "snapshot-count snapshot-catchup-entries max-snapshots max-wals",
+        "a snapshot contains all data, so the size of the log decides when one is taken, and what is kept"),
+    row(Ignored, "unsafe-no-fsync=false", "the log is always synced"),
+    row(Ignored, "backend-batch-interval backend-batch-limit backend-bbolt-freelist-type memory-mlock=false \
+        bootstrap-defrag-threshold-megabytes experimental-stop-grpc-service-on-defrag=false \
+        experimental-txn-mode-write-with-shared-buffer=true", "there is no bbolt database"),
+    row(Ignored, "compaction-batch-limit compaction-sleep-interval", "a compaction frees memory in small steps by itself"),
+    row(Ignored, "corrupt-check-time compact-hash-check-time experimental-compact-hash-check-enabled=false \
+        experimental-initial-corrupt-check=false", "the checksums of the log and of snapshots are always checked"),
+    row(Ignored, "experimental-enable-lease-checkpoint=false experimental-enable-lease-checkpoint-persist=false",
+        "the time of a lease always continues under a new leader"),
+    row(Ignored, "feature-gates", "they switch parts of etcd that do not exist here, or are always on"),
+    row(Ignored, "max-concurrent-streams grpc-keepalive-min-time", "a connection is limited by its share of memory and time"),
+    row(Ignored, "grpc-keepalive-interval grpc-keepalive-timeout raft-read-timeout raft-write-timeout \
+        experimental-wait-cluster-ready-timeout", "the timeouts of connections are fixed"),
+    row(Ignored, "socket-reuse-address=false socket-reuse-port=false experimental-set-member-localaddr=false", "the options of sockets are fixed"),
+    row(Ignored, "logger log-outputs enable-log-rotation=false log-rotation-config-json", "the log goes to standard error"),
+    row(Ignored, "warning-apply-duration warning-unary-request-duration", "slow requests show in the metrics, not in the log"),
+    row(Ignored, "metrics", "all metrics are always served"),
+    row(Ignored, "enable-pprof=false enable-distributed-tracing=false distributed-tracing-address distributed-tracing-instance-id \
+        distributed-tracing-sampling-rate distributed-tracing-service-name", "there are no profiles and no traces"),
+    row(Ignored, "downgrade-check-time next-cluster-version-compatible=false", "there is no downgrade to another version of etcd"),
+    row(Ignored, "v2-deprecation proxy-dial-timeout proxy-failure-wait proxy-read-timeout proxy-refresh-interval proxy-write-timeout", NO_V2),
+    row(Ignored, "discovery-fallback discovery-proxy discovery-srv-name discovery-dial-timeout discovery-request-timeout \
+        discovery-keepalive-time discovery-keepalive-timeout", "there is no discovery"),
+    row(Refused, "discovery discovery-srv discovery-endpoints discovery-token", NO_DISCOVERY),
+    row(Refused, "enable-v2=false experimental-enable-v2v3 proxy=off", NO_V2),
+    row(Refused, "force-new-cluster=false",
+        "each restart with it would drop the other members; stop the server, and run raft recover once"),
+    row(Refused, "wal-dir", "the log is part of the data directory; put --data-dir on the fast disk"),
+    row(Refused, "max-request-bytes=1572864 max-txn-ops=128", "all members have the same limits, which are etcd's defaults"),
+];
+
+const NO_V2: &str = "there is no v2 API, and no proxy for it";
+
+/// Returns the name, the values and the row of a flag. Each flag also has its name with `experimental-`.
+pub(super) fn find(name: &str) -> Option<(&'static str, &'static str, &'static Row)> {
+    let stable = name.strip_prefix("experimental-");
+    SECURITY.iter().chain(OTHERS).find_map(|row| {
+        let (known, values) = row.flags().find(|flag| flag.0 == name || Some(flag.0) == stable)?;
+        Some((known, values, row))
+    })
+}

@@ -1,0 +1,250 @@
+//! Builds the arguments of `raft server` from etcd's flags.
+
+use std::net::{TcpListener, ToSocketAddrs};
+use std::os::fd::IntoRawFd;
+use std::path::PathBuf;
+use std::{fs, io};
+
+use clap::ValueEnum;
+use raftwright_http::{EtcdUrl, HttpAddress};
+use raftwright_protocol::Address;
+use rustix::fs::{MemfdFlags, memfd_create};
+
+use super::settings::{Settings, invalid};
+use crate::commands::server::args::{EtcdOptions, ServerArgs, Tuning};
+use crate::commands::server::log::{LogFormat, LogLevel};
+use crate::errors::Problem;
+use crate::host::machine::is_wildcard;
+use crate::host::select::FlagNames;
+use crate::values::{address, election_timeout, parse_member_name};
+
+const QUOTA: u64 = 2 << 30;
+
+const FLAGS: FlagNames =
+    FlagNames { cluster: "--initial-cluster", listen: "--initial-advertise-peer-urls" };
+
+/// The URL of a member.
+#[derive(Clone)]
+struct PeerUrl {
+    address: Address,
+    is_tls: bool,
+}
+
+pub(super) fn server_args(settings: Settings) -> Result<ServerArgs, Problem> {
+    let name = settings.parse("name", parse_member_name)?.unwrap_or_default();
+    let dir = settings.text("data-dir").map_or_else(|| format!("{name}.etcd"), Into::into);
+    let is_new = !PathBuf::from(&dir).join("NODE").exists();
+    let (own, cluster) = members(&settings, &name, is_new)?;
+    let quota = settings.parse("quota-backend-bytes", number::<i64>)?.unwrap_or_default();
+    let milliseconds = |text: &str| election_timeout(&format!("{text}ms"));
+    let mut tuning = Tuning {
+        name: Some(name),
+        data_dir: Some(dir.into()),
+        bind: peer_bind(&settings, &own)?,
+        election_timeout: settings.parse("election-timeout", milliseconds)?,
+        // Below zero etcd has no quota, so the memory is the limit.
+        quota: if quota == 0 { Some(QUOTA) } else { quota.try_into().ok() },
+        client_url: settings.text("advertise-client-urls").map(|urls| urls.replace(' ', "")),
+        log_level: settings.parse("log-level", log_level)?,
+        log_format: settings.parse("log-format", log_format)?,
+        ..Tuning::default()
+    };
+    let mut options = client_options(&settings)?;
+    client_tls(&settings, &mut tuning)?;
+    options.notes = settings.notes;
+    tuning.etcd = Some(options);
+    let (listen, cluster) = (own.address, Some(cluster));
+    Ok(ServerArgs { cluster, listen, join: None, tuning, until_stdin_closes: false, flags: FLAGS })
+}
+
+fn number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
+    text.parse().map_err(|_| format!("'{text}' is not a number in the allowed range"))
+}
+
+fn owned(text: &str) -> Result<String, String> {
+    Ok(text.to_owned())
+}
+
+fn log_level(text: &str) -> Result<LogLevel, String> {
+    let text = if matches!(text, "panic" | "fatal") { "error" } else { text };
+    LogLevel::from_str(text, true).map_err(|_| "must be debug, info, warn or error".into())
+}
+
+fn log_format(text: &str) -> Result<LogFormat, String> {
+    match text {
+        "json" => Ok(LogFormat::Json),
+        "console" => Ok(LogFormat::Text),
+        _ => Err("must be json or console".into()),
+    }
+}
+
+/// Parses a URL to listen at.
+fn listen_url(text: &str) -> Result<EtcdUrl, String> {
+    let (scheme, rest) = text.split_once(':').unwrap_or_default();
+    let rest = rest.strip_prefix("//").unwrap_or(rest).trim_end_matches('/');
+    let address = match (scheme, rest.rsplit_once(':')) {
+        ("unix" | "unixs", _) if !rest.is_empty() => HttpAddress::Unix(rest.into()),
+        ("http" | "https", Some((host, port))) => {
+            let free = || TcpListener::bind("127.0.0.1:0")?.local_addr();
+            let port = match port {
+                "0" => free().map_err(|error| error.to_string())?.port(),
+                port => number(port)?,
+            };
+            // Here an address without a host is localhost, with IPv6 where it exists.
+            let host = match host {
+                "" => "0.0.0.0",
+                "localhost" => "",
+                host => host,
+            };
+            address(&format!("{host}:{port}"))?.into()
+        }
+        _ => return Err(format!("'{text}' is not a URL such as https://10.0.0.1:2379")),
+    };
+    Ok(EtcdUrl { address, needs_tls: scheme.ends_with('s') })
+}
+
+fn peer_url(text: &str) -> Result<PeerUrl, String> {
+    let url = listen_url(text)?;
+    let tcp = url.address.tcp().ok_or("members cannot use unix sockets; use http or https")?;
+    Ok(PeerUrl { address: tcp.clone(), is_tls: url.needs_tls })
+}
+
+/// Parses a URL that members dial. To dial a wildcard means to dial this machine.
+fn member_url(text: &str) -> Result<PeerUrl, String> {
+    let mut url = peer_url(text)?;
+    if url.address.host().is_none_or(is_wildcard) {
+        url.address = address(&format!("localhost:{}", url.address.port()))?;
+    }
+    Ok(url)
+}
+
+fn named_url(text: &str) -> Result<(String, PeerUrl), String> {
+    let (name, url) = text.split_once('=').ok_or(format!("'{text}' is not NAME=URL"))?;
+    Ok((name.to_owned(), member_url(url)?))
+}
+
+fn is_same_place(a: &Address, b: &Address) -> bool {
+    let resolve = |at: &Address| at.to_string().to_socket_addrs().into_iter().flatten();
+    a == b || resolve(a).any(|found| resolve(b).any(|other| other == found))
+}
+
+/// Returns the URL of this member, and the addresses of the initial members. As in etcd, their list does not have
+/// to be right once there is data.
+fn members(
+    settings: &Settings,
+    name: &str,
+    is_new: bool,
+) -> Result<(PeerUrl, Vec<Address>), Problem> {
+    let advertised = settings.list("initial-advertise-peer-urls", member_url)?;
+    let mut listed = settings.list("initial-cluster", named_url)?;
+    if listed.is_empty() {
+        listed.extend(advertised.iter().map(|url| (name.to_owned(), url.clone())));
+    }
+    // Members that have not started yet have no name.
+    let mut names = std::collections::BTreeSet::new();
+    listed.retain(|(name, _)| name.is_empty() || names.insert(name.clone()));
+    let is_advertised = |url: &PeerUrl| {
+        !settings.is_given("initial-advertise-peer-urls")
+            || advertised.iter().any(|own| is_same_place(&own.address, &url.address))
+    };
+    let entry = listed.iter().find(|(other, url)| other == name && is_advertised(url));
+    let own = entry.map(|(_, url)| url).or(advertised.first().filter(|_| !is_new));
+    let missing = format!("it needs {name}=URL, with the URL of --initial-advertise-peer-urls");
+    let own = own.ok_or_else(|| invalid("initial-cluster", missing))?.clone();
+    if entry.is_none() {
+        return Ok((own.clone(), vec![own.address]));
+    }
+    if is_new && listed.iter().any(|(_, url)| url.is_tls != own.is_tls) {
+        return Err(invalid("initial-cluster", "all members need http, or all need https"));
+    }
+    Ok((own, listed.into_iter().map(|(_, url)| url.address).collect()))
+}
+
+/// Returns the address at which to listen for members, unless it is the one that they dial.
+fn peer_bind(settings: &Settings, own: &PeerUrl) -> Result<Option<Address>, Problem> {
+    let urls = settings.list("listen-peer-urls", peer_url)?;
+    if settings.is_given("listen-peer-urls") && urls.iter().any(|url| url.is_tls != own.is_tls) {
+        return Err(invalid("listen-peer-urls", "it needs the scheme of the advertised peer URL"));
+    }
+    let addresses = urls.into_iter().map(|url| url.address);
+    let chosen = addresses.min_by_key(|at| (*at != own.address, at.is_loopback()));
+    Ok(chosen.filter(|at| *at != own.address))
+}
+
+fn client_options(settings: &Settings) -> Result<EtcdOptions, Problem> {
+    let mut urls = settings.list("listen-client-urls", listen_url)?;
+    urls.extend(settings.list("listen-client-http-urls", listen_url)?);
+    // One port can be listed with http and with https. It then accepts both.
+    let mut client_urls: Vec<EtcdUrl> = Vec::new();
+    for url in urls {
+        match client_urls.iter_mut().find(|known| known.address == url.address) {
+            Some(known) => known.needs_tls &= url.needs_tls,
+            None => client_urls.push(url),
+        }
+    }
+    let suites = Some(settings.list("cipher-suites", owned)?).filter(|names| !names.is_empty());
+    let tls12_suites = match settings.text("tls-min-version") {
+        Some("TLS1.2") => suites,
+        Some("TLS1.3") => Some(Vec::new()),
+        _ => return Err(invalid("tls-min-version", "must be TLS1.2 or TLS1.3")),
+    };
+    let metrics_urls = settings.list("listen-metrics-urls", listen_url)?;
+    Ok(EtcdOptions { client_urls, metrics_urls, tls12_suites, notes: Vec::new() })
+}
+
+/// Refuses the first of these flags that is given.
+fn refuse_any(settings: &Settings, names: &[&str], why: &str) -> Result<(), Problem> {
+    names.iter().find(|name| settings.is_given(name)).map_or(Ok(()), |name| Err(invalid(name, why)))
+}
+
+fn client_tls(settings: &Settings, tuning: &mut Tuning) -> Result<(), Problem> {
+    let mut has_tls = false;
+    for name in ["listen-client-urls", "listen-client-http-urls", "listen-metrics-urls"] {
+        has_tls |= settings.list(name, listen_url)?.iter().any(|url| url.needs_tls);
+    }
+    if !has_tls {
+        let names = [
+            "cert-file",
+            "key-file",
+            "trusted-ca-file",
+            "client-cert-auth",
+            "client-crl-file",
+            "auto-tls",
+        ];
+        return refuse_any(settings, &names, "it would protect nothing: no client URL has https");
+    }
+    if !settings.is_given("trusted-ca-file") {
+        let names = ["client-cert-auth", "client-crl-file"];
+        refuse_any(settings, &names, "it needs the issuers of clients in --trusted-ca-file")?;
+    }
+    let path = |name| settings.text(name).map(PathBuf::from);
+    let (cert, key) = match (path("cert-file"), path("key-file")) {
+        (Some(cert), Some(key)) => (cert, key),
+        (None, None) if settings.is_on("auto-tls") => {
+            let years = settings.parse("self-signed-cert-validity", number::<u8>)?;
+            let file = self_signed(years.unwrap_or_default().max(1));
+            file.map(|file| (file.clone(), file)).map_err(|error| invalid("auto-tls", error))?
+        }
+        _ => return Err(invalid("cert-file", "https URLs need it, together with --key-file")),
+    };
+    (tuning.cert, tuning.key) = (Some(cert), Some(key));
+    (tuning.client_ca, tuning.client_crl) = (path("trusted-ca-file"), path("client-crl-file"));
+    tuning.common_name_users = settings.is_on("client-cert-auth");
+    Ok(())
+}
+
+/// Creates a certificate with its key. Returns the path of a file in memory, which lasts as long as the process.
+fn self_signed(years: u8) -> io::Result<PathBuf> {
+    let create = || {
+        let today = jiff::Zoned::now().date();
+        let mut params = rcgen::CertificateParams::new(["localhost".to_owned()])?;
+        let year = i32::from(today.year()) + i32::from(years);
+        let (month, day) = (today.month().unsigned_abs(), today.day().unsigned_abs());
+        params.not_after = rcgen::date_time_ymd(year, month, day.min(28));
+        let key = rcgen::KeyPair::generate()?;
+        Ok::<_, rcgen::Error>(params.self_signed(&key)?.pem() + &key.serialize_pem())
+    };
+    let file = memfd_create("certificate", MemfdFlags::CLOEXEC)?.into_raw_fd();
+    let path = PathBuf::from(format!("/proc/self/fd/{file}"));
+    fs::write(&path, create().map_err(io::Error::other)?).map(|()| path)
+}
