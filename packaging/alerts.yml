@@ -61,7 +61,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: 1 of 100 syncs takes longer than {{ $value }} s"
       - alert: RaftStateNearlyFull
-        expr: raft_state_bytes / raft_state_max_bytes > 0.8
+        expr: raft_state_bytes{what!="history"} / raft_state_max_bytes > 0.8
         for: 1m
         labels: {severity: warning}
         annotations:

@@ -26,6 +26,7 @@ pub use refusal_log::log_refusal;
 pub use services::auth::login::Client;
 pub use services::auth::password::hash_password;
 pub use services::health::{Phase, answer_within};
+pub use services::watch::PROGRESS_INTERVAL;
 pub use services::{Counts, Etcd};
 pub use status::{Code, Status};
 pub use transport::{Api, Call, Protocol, Response, ResponseBody, error_response, refuse};

@@ -105,7 +105,11 @@ fn start_workers(source: &HttpSource<'_>) -> io::Result<(Vec<Worker>, Option<Arc
         let runtime = new_runtime()?;
         let etcd = etcd.get_or_insert_with(|| {
             let _entered = runtime.enter();
-            Etcd::start(node.clone(), connect)
+            Etcd::start(
+                node.clone(),
+                source.progress_interval.unwrap_or(raftwright_etcd::PROGRESS_INTERVAL),
+                connect,
+            )
         });
         workers.push(Worker::new(runtime.handle().clone(), Some(etcd)));
         let node = node.clone();

@@ -28,6 +28,8 @@ pub struct HttpSource<'a> {
     pub tls: Option<Tls>,
     /// Number of threads for the connections of clients; by default one for every two cores, up to eight.
     pub threads: Option<NonZero<usize>>,
+    /// Interval at which idle watchers are told the revision, if they ask for it; by default ten minutes.
+    pub progress_interval: Option<Duration>,
     /// Options, such as the secret, for requests to the members.
     pub client_options: fn() -> ClientOptions,
     /// More routes, which only administrators may use. Their requests have the extension
@@ -52,6 +54,7 @@ impl Default for HttpSource<'_> {
             backup_dir: None,
             tls: None,
             threads: None,
+            progress_interval: None,
             client_options: ClientOptions::default,
             routes: Router::new(),
         }

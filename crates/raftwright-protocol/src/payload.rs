@@ -41,7 +41,7 @@ pub enum Payload {
     Membership(Box<Membership>),
     /// Command for the state machine.
     Command {
-        /// The client's session.
+        /// The client's session; zero for a command of the leader.
         session: u64,
         /// Sequence of the request in the session.
         sequence: u64,

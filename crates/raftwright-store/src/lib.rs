@@ -34,6 +34,7 @@ mod command;
 mod flags;
 mod map;
 mod permissions;
+mod retention;
 mod snapshot;
 mod text_log;
 mod watch;
@@ -52,6 +53,7 @@ use command::parse_single_put;
 use flags::Flags;
 use map::VersionedMap;
 use map::cost::{scanning_txn, txn_in};
+use retention::RevisionTimes;
 use snapshot::StoreSnapshot;
 
 pub use command::answer::{ANSWER_BYTES_MAX, Answer, Done, FORMAT, Found, Query};
@@ -65,8 +67,9 @@ pub use command::txn::{
 pub use command::{
     COMMANDS_VERSION, Command, LEASE_FORMAT, MESSAGE_FORMAT, RENEWED_MAX, TXN_FORMAT, message,
 };
-pub use map::{HistoryLimits, KeyChange, Lease, MapView, RECORD_BYTES, ReadView, Record};
+pub use map::{KeyChange, Lease, MapView, RECORD_BYTES, ReadView, Record};
 pub use permissions::permits_txn;
+pub use retention::Retention;
 pub use text_log::{Messages, View};
 pub use watch::{Watch, watcher};
 
@@ -100,10 +103,13 @@ pub struct Store {
     time_ms: u64,
     /// Bytes that the last command to grow the map wanted to add, if this member refused it; else 0.
     refused_bytes: AtomicU64,
+    /// Bytes of the largest command that waits for a compaction to make room.
+    awaited_bytes: AtomicU64,
+    revision_times: RevisionTimes,
 }
 
 /// Size limits of a store. Members may differ in them: those of the leader decide which commands
-/// are admitted.
+/// are admitted, and when the history is compacted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum bytes of all messages together, with [`MESSAGE_BYTES`] for each.
@@ -115,6 +121,8 @@ pub struct Limits {
     pub print_bytes_max: u64,
     /// Maximum bytes of text log and map together, if the memory of the process is known.
     pub memory_bytes_max: Option<u64>,
+    /// History that is kept.
+    pub history: Retention,
 }
 
 impl Default for Limits {
@@ -124,6 +132,7 @@ impl Default for Limits {
             map_bytes_max: 4 << 30,
             print_bytes_max: u64::MAX,
             memory_bytes_max: None,
+            history: Retention::DEFAULT,
         }
     }
 }
@@ -132,10 +141,10 @@ impl Store {
     /// Name of the map in the [`Usage`] that the store reports.
     pub const MAP: &str = "map";
 
-    /// Creates an empty store. The limits of the history must be the same on all members.
+    /// Creates an empty store.
     #[must_use]
-    pub fn new(limits: Limits, history: HistoryLimits) -> Self {
-        Self { limits, map: VersionedMap::new(history), ..Self::default() }
+    pub fn new(limits: Limits) -> Self {
+        Self { limits, ..Self::default() }
     }
 
     /// Replaces the limits from now on.
@@ -184,7 +193,7 @@ impl Store {
     /// thousand revisions.
     ///
     /// # Errors
-    /// [`Refusal::Compacted`] if the history begins later.
+    /// [`Refusal::Compacted`] if the history begins later, and this member does not [hold](Self::hold_changes) them.
     pub fn changes(
         &self,
         keys: &Keys,
@@ -192,6 +201,17 @@ impl Store {
         bytes_max: u64,
     ) -> Result<(Vec<KeyChange>, u64), Refusal> {
         self.map.changes(keys, after, bytes_max)
+    }
+
+    /// Keeps the changes after a revision for [`Self::changes`], even if they are compacted. A member may apply
+    /// a change and its compaction at once, and its watchers must not miss it.
+    pub fn hold_changes(&self, after: u64) {
+        self.map.held.fetch_min(after, Ordering::Relaxed);
+    }
+
+    /// Stops holding the changes up to a revision.
+    pub fn release_changes(&self, through: u64) {
+        self.map.held.fetch_max(through, Ordering::Relaxed);
     }
 
     /// Returns a lease.
@@ -233,22 +253,37 @@ impl Store {
         ("text log", bytes, self.limits.text_bytes_max)
     }
 
-    /// Returns the size of the key-value map and its limit.
-    fn map_usage(&self) -> StoreUsage {
+    /// Returns the size of the key-value map with a history of `history` bytes, and its limit.
+    fn map_usage(&self, history: u64) -> StoreUsage {
         let leases = self.map.leases().iter().len() as u64;
-        (Self::MAP, self.map.bytes() + leases * LEASE_BYTES, self.limits.map_bytes_max)
+        (Self::MAP, self.map.bytes() + history + leases * LEASE_BYTES, self.limits.map_bytes_max)
     }
 
     /// Returns the size of text log and map together and its limit, if there is one.
-    fn memory_usage(&self) -> Option<StoreUsage> {
+    fn memory_usage(&self, history: u64) -> Option<StoreUsage> {
         let bytes_max = self.limits.memory_bytes_max?;
-        Some(("memory", self.text_log_usage().1 + self.map_usage().1, bytes_max))
+        Some(("memory", self.text_log_usage().1 + self.map_usage(history).1, bytes_max))
     }
 
-    /// Returns the usage of a part of the store, or that of the memory if its limit is nearer.
-    fn nearer_limit(&self, usage: StoreUsage) -> StoreUsage {
-        let left = |(_, bytes, bytes_max): StoreUsage| bytes_max.saturating_sub(bytes);
-        self.memory_usage().filter(|memory| left(*memory) < left(usage)).unwrap_or(usage)
+    /// Returns the usage of the text log or of the map, or that of the memory if its limit is nearer.
+    fn nearer_limit(&self, is_text: bool, history: u64) -> StoreUsage {
+        let usage = if is_text { self.text_log_usage() } else { self.map_usage(history) };
+        self.memory_usage(history).filter(|memory| room(*memory) < room(usage)).unwrap_or(usage)
+    }
+
+    /// Returns the size of the history, and the size above which the leader compacts it.
+    fn history_usage(&self) -> StoreUsage {
+        let room = room(self.nearer_limit(false, 0));
+        let unawaited = room.saturating_sub(self.awaited_bytes.load(Ordering::Relaxed));
+        (
+            Usage::HISTORY,
+            self.map.history_bytes(),
+            self.limits.history.bytes_max(room).min(unawaited),
+        )
+    }
+
+    fn record_time(&mut self, time_ms: u64) {
+        self.revision_times.record(self.limits.history, time_ms, self.map.revision());
     }
 
     /// Appends a message to the text log. The response to `count` is the number as decimal text;
@@ -266,6 +301,11 @@ impl Store {
         }
         Bytes::new()
     }
+}
+
+/// Returns the bytes that a part of the store can still take.
+const fn room((_, bytes, bytes_max): StoreUsage) -> u64 {
+    bytes_max.saturating_sub(bytes)
 }
 
 /// Returns the maximum number of bytes that a command adds to the map.
@@ -297,7 +337,9 @@ impl StateMachine for Store {
         self.time_ms = entry.time_ms;
         if let Some((key, value)) = parse_single_put(&entry.command) {
             *self.refused_bytes.get_mut() = 0;
-            return Ok(encode_txn(self.map.apply_put(key, value), true, &[Done::Put]));
+            let revision = self.map.apply_put(key, value);
+            self.record_time(entry.time_ms);
+            return Ok(encode_txn(revision, true, &[Done::Put]));
         }
         let command = Command::decode(&entry.command);
         if *self.refused_bytes.get_mut() > 0 && command.as_ref().is_ok_and(ends_refusal) {
@@ -311,7 +353,10 @@ impl StateMachine for Store {
             }
             Ok(Command::RenewLeases(ids)) => self.map.renew_leases(&ids, entry.time_ms),
             Ok(Command::RevokeLease(id)) => self.map.revoke_lease(id),
-            Ok(Command::Compact(revision)) => self.map.compact(revision),
+            Ok(Command::Compact(revision)) => {
+                *self.awaited_bytes.get_mut() = 0;
+                self.map.compact(revision)
+            }
             Ok(Command::MarkCompacted(revision)) => {
                 self.flags.compacted = self.flags.compacted.max(revision);
                 Answer::Changed { revision: self.revision() }
@@ -326,7 +371,19 @@ impl StateMachine for Store {
             }
             Err(refusal) => Answer::Refused(refusal),
         };
+        self.record_time(entry.time_ms);
         Ok(answer.encode())
+    }
+
+    /// Returns the compaction that is due.
+    fn own_command(&self, time_ms: u64) -> Option<Bytes> {
+        let (times, bytes_max) = (&self.revision_times, self.history_usage().2);
+        let oldest = self.limits.history.oldest_kept(&self.map, times, time_ms, bytes_max);
+        (oldest > self.map.oldest()).then(|| Command::Compact(oldest).encode())
+    }
+
+    fn tidy(&mut self) -> bool {
+        self.map.free_slice()
     }
 
     fn next_wake(&self) -> Option<u64> {
@@ -336,6 +393,7 @@ impl StateMachine for Store {
     /// Deletes the keys of leases that have ended.
     fn wake(&mut self, entry: Entry<'_, ()>) -> io::Result<()> {
         self.map.end_leases(entry.time_ms);
+        self.record_time(entry.time_ms);
         Ok(())
     }
 
@@ -403,28 +461,32 @@ impl StateMachine for Store {
             return Err(NotAdmitted::Full(why.into()));
         }
         let length = command.len() as u64 + MESSAGE_BYTES;
-        let (usage, growth) = match command.first() {
-            Some(&MESSAGE_FORMAT) => (self.text_log_usage(), 1),
-            Some(&(TXN_FORMAT | LEASE_FORMAT)) => (self.map_usage(), GROWTH),
+        let (is_text, growth) = match command.first() {
+            Some(&MESSAGE_FORMAT) => (true, 1),
+            Some(&(TXN_FORMAT | LEASE_FORMAT)) => (false, GROWTH),
             first => {
                 let format = first.copied().unwrap_or_default();
                 return Err(NotAdmitted::Invalid(Refusal::UnknownFormat { format }.to_string()));
             }
         };
-        let (what, bytes, bytes_max) = self.nearer_limit(usage);
+        let usage = self.nearer_limit(is_text, self.map.history_bytes());
         let ahead = ahead.saturating_mul(growth);
-        let fits = |more: u64| bytes.saturating_add(more) <= bytes_max;
+        let fits = |more: u64| more <= room(usage);
         let has_refused = self.refused_bytes.load(Ordering::Relaxed) > 0;
         if !has_refused && fits(ahead.saturating_add(growth * length)) {
             return Ok(());
         }
         let invalid = |refusal: Refusal| NotAdmitted::Invalid(refusal.to_string());
+        // The history makes way, so it is no reason for a refusal.
+        let compacted = self.nearer_limit(is_text, 0);
+        let can_fit = |more: u64| more <= room(compacted);
         let more = match Command::decode(command).map_err(invalid)? {
             Command::Message(text) => text.len() as u64 + MESSAGE_BYTES,
             command => {
                 let more = added_map_bytes(&command);
                 if more > 0 {
-                    self.refused_bytes.store(if fits(more) { 0 } else { more }, Ordering::Relaxed);
+                    self.refused_bytes
+                        .store(if can_fit(more) { 0 } else { more }, Ordering::Relaxed);
                 }
                 more
             }
@@ -432,19 +494,23 @@ impl StateMachine for Store {
         if more == 0 || fits(ahead.saturating_add(more)) {
             return Ok(());
         }
+        let (what, bytes, bytes_max) = if can_fit(more) { usage } else { compacted };
         let has = format!("it has {bytes} bytes of at most {bytes_max}");
-        Err(if fits(more) {
-            NotAdmitted::Undecided(format!("the {what} may be full soon: {has}"))
-        } else {
-            NotAdmitted::Full(format!("the {what} is full: {has}, and this takes {more}"))
-        })
+        if !can_fit(more) {
+            let why = format!("the {what} is full: {has}, and this takes {more}");
+            return Err(NotAdmitted::Full(why));
+        }
+        if !fits(more) {
+            self.awaited_bytes.fetch_max(more, Ordering::Relaxed);
+        }
+        Err(NotAdmitted::Undecided(format!("the {what} may be full soon: {has}")))
     }
 
-    /// Returns `true` if the map has no room for the last command that was to grow it, or for any put.
+    /// Returns `true` if the map has no room for the last command that was to grow it, or for any put, even
+    /// without its history.
     fn is_full(&self) -> bool {
-        let (_, bytes, bytes_max) = self.nearer_limit(self.map_usage());
         let more = self.refused_bytes.load(Ordering::Relaxed).max(RECORD_BYTES as u64 + 1);
-        bytes.saturating_add(more) > bytes_max
+        more > room(self.nearer_limit(false, 0))
     }
 
     fn usage(&self) -> Vec<Usage> {
@@ -453,9 +519,10 @@ impl StateMachine for Store {
             bytes,
             bytes_max,
         };
-        [self.text_log_usage(), self.map_usage()]
+        let history = self.map.history_bytes();
+        [self.text_log_usage(), self.map_usage(history), self.history_usage()]
             .into_iter()
-            .chain(self.memory_usage())
+            .chain(self.memory_usage(history))
             .map(fill)
             .collect()
     }
@@ -466,7 +533,8 @@ impl StateMachine for Store {
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        (self.messages, self.map, self.flags) = snapshot::read_snapshot(self.map.limits(), from)?;
+        (self.messages, self.map, self.flags) = snapshot::read_snapshot(from)?;
+        self.revision_times = RevisionTimes::default();
         Ok(())
     }
 }

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use raftwright_server::{Part, Snapshot};
 
 use crate::flags::Flags;
-use crate::map::{HistoryLimits, MapView, VersionedMap};
+use crate::map::{MapView, VersionedMap};
 use crate::text_log::{Messages, Segment};
 
 /// Format version of both kinds of parts.
@@ -66,11 +66,8 @@ fn write_messages(
 }
 
 /// Reads text log, map and flags from a snapshot of the store.
-pub(crate) fn read_snapshot(
-    limits: HistoryLimits,
-    from: &mut dyn Read,
-) -> io::Result<(Messages, VersionedMap, Flags)> {
-    let from = &mut SnapshotReader(BufReader::with_capacity(BUFFER_BYTES, from));
+pub(crate) fn read_snapshot(from: &mut dyn Read) -> io::Result<(Messages, VersionedMap, Flags)> {
+    let from = &mut SnapshotReader(BufReader::with_capacity(BUFFER_BYTES, from), Vec::new());
     let mut messages = Messages::default();
     loop {
         let [kind, format] = from.array()?;
@@ -84,7 +81,7 @@ pub(crate) fn read_snapshot(
             return Err(damage_error("a part is missing or at a wrong place"));
         }
         for _ in 0..from.u64()? {
-            messages.push(&from.piece()?);
+            messages.push(&Bytes::copy_from_slice(from.piece()?));
         }
         let (now, open) = messages.segments();
         if kind == SEGMENT {
@@ -97,7 +94,7 @@ pub(crate) fn read_snapshot(
             break;
         }
     }
-    let (map, flags) = (VersionedMap::read(limits, from)?, Flags::read(from)?);
+    let (map, flags) = (VersionedMap::read(from)?, Flags::read(from)?);
     from.end()?;
     Ok((messages, map, flags))
 }
@@ -114,8 +111,8 @@ pub(crate) fn damage_error(what: &str) -> io::Error {
 }
 
 /// Reader for a snapshot of the store. It allocates memory for bytes that arrive, not for a claimed
-/// length.
-pub(crate) struct SnapshotReader<R>(R);
+/// length, and uses one buffer for all byte strings.
+pub(crate) struct SnapshotReader<R>(R, Vec<u8>);
 
 impl<R: Read> SnapshotReader<R> {
     fn array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
@@ -128,14 +125,14 @@ impl<R: Read> SnapshotReader<R> {
         self.array().map(u64::from_le_bytes)
     }
 
-    pub(crate) fn piece(&mut self) -> io::Result<Bytes> {
+    pub(crate) fn piece(&mut self) -> io::Result<&[u8]> {
         let length = u32::from_le_bytes(self.array()?);
-        let mut piece = Vec::new();
-        self.0.by_ref().take(length.into()).read_to_end(&mut piece)?;
-        if piece.len() as u64 != u64::from(length) {
+        self.1.clear();
+        self.0.by_ref().take(length.into()).read_to_end(&mut self.1)?;
+        if self.1.len() as u64 != u64::from(length) {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        Ok(piece.into())
+        Ok(&self.1)
     }
 
     fn end(&mut self) -> io::Result<()> {

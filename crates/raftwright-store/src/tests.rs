@@ -48,7 +48,7 @@ fn the_example_of_the_tutorial() {
 #[test]
 fn the_limit_on_memory_is_kept() {
     let limits = Limits { memory_bytes_max: Some(100), ..Limits::default() };
-    let mut store = Store::new(limits, HistoryLimits::DEFAULT);
+    let mut store = Store::new(limits);
     apply(&mut store, &[b'x'; 60], false);
     let put = Command::from(Txn::put("beer", "cold")).encode();
     for command in [message(&[b'x'; 50]), put] {
@@ -59,7 +59,7 @@ fn the_limit_on_memory_is_kept() {
     let delete = Command::from(Txn::delete(Keys::One("beer".into()))).encode();
     assert_eq!(store.admits(&delete, 1000), Ok(()));
     let names: Vec<String> = store.usage().into_iter().map(|fill| fill.what).collect();
-    assert_eq!(names, ["text log", "map", "memory"]);
+    assert_eq!(names, ["text log", "map", "history", "memory"]);
 }
 
 #[test]
@@ -87,8 +87,6 @@ fn unwanted_lines_are_not_rendered_and_the_answer_is_the_same() {
 /// entry, from which on the new one applies on all members.
 #[test]
 fn limits_that_are_equal_on_all_members() {
-    let history = HistoryLimits { revisions_max: 100_000, bytes_max: 256 << 20 };
-    assert_eq!(HistoryLimits::DEFAULT, history);
     assert_eq!((OPS_MAX, KEY_BYTES_MAX), (128, 4096));
     assert_eq!((COMMAND_OPS_MAX, CHANGE_BYTES_MAX), (256, 16 << 20));
     assert_eq!((RECORD_BYTES, ANSWER_BYTES_MAX), (36, 16 << 20));
@@ -98,7 +96,7 @@ fn limits_that_are_equal_on_all_members() {
 #[test]
 fn a_long_print_is_shortened_if_that_is_wanted() {
     let limits = Limits { print_bytes_max: 24, ..Limits::default() };
-    let mut store = Store::new(limits, HistoryLimits::DEFAULT);
+    let mut store = Store::new(limits);
     for message in [&b"one"[..], b"two", b"three"] {
         apply(&mut store, message, true);
     }
@@ -133,7 +131,7 @@ fn an_alarm_stops_puts_and_is_part_of_a_snapshot() {
 #[test]
 fn the_store_is_full_while_it_refuses_puts() {
     let limits = Limits { map_bytes_max: 1000, ..Limits::default() };
-    let mut store = Store::new(limits, HistoryLimits::DEFAULT);
+    let mut store = Store::new(limits);
     let put = |bytes| Command::from(Txn::put("beer", vec![0; bytes])).encode();
     assert!(!store.is_full());
     assert!(store.admits(&put(1000), 0).is_err() && store.is_full());

@@ -7,13 +7,13 @@ mod support;
 use bytes::Bytes;
 use raftwright_server::{Index, StateMachine};
 use raftwright_store::{
-    Answer, COMMAND_OPS_MAX, Command, Compare, Done, HistoryLimits, Is, KEY_BYTES_MAX, Keys,
-    Limits, OPS_MAX, Only, Op, Query, Range, Record, Refusal, Store, Test, Txn, Watch,
+    Answer, COMMAND_OPS_MAX, Command, Compare, Done, Is, KEY_BYTES_MAX, Keys, OPS_MAX, Only, Op,
+    Query, Range, Record, Refusal, Store, Test, Txn, Watch,
 };
 
 use support::chance::Chance;
 use support::reference_model::{Outcome, ReferenceModel};
-use support::{Row, apply, row, rows, run};
+use support::{Row, apply, keeping, row, rows, run};
 
 fn seeds(count: u64) -> std::ops::Range<u64> {
     let alone = std::env::var("RAFT_STORE_SEED").ok();
@@ -42,6 +42,7 @@ fn results(done: &Done) -> Vec<(u64, Vec<Row>)> {
 
 fn compare_reads(store: &Store, reference_model: &ReferenceModel, chance: &mut Chance, how: &str) {
     assert_eq!(store.revision(), reference_model.revision, "{how}");
+    assert_eq!(store.usage()[2].bytes, reference_model.kept_bytes(), "the history\n{how}");
     for revision in (reference_model.oldest - 1..=reference_model.revision + 1).chain([0]) {
         let range = chance.range(revision);
         let expected = reference_model.range(&range);
@@ -73,14 +74,14 @@ fn compare_reads(store: &Store, reference_model: &ReferenceModel, chance: &mut C
 fn agree_with_the_reference_model(
     seed: u64,
     keys: u64,
-    limits: HistoryLimits,
+    kept: u64,
     steps: u64,
     every: u64,
     how: &str,
 ) {
     let mut chance = Chance::new(seed, keys);
-    let mut store = Store::new(Limits::default(), limits);
-    let mut reference_model = ReferenceModel::new(limits);
+    let mut store = keeping(kept);
+    let mut reference_model = ReferenceModel::new(kept);
     for step in 0..steps {
         let txn = chance.txn(reference_model.revision);
         let expected = reference_model.apply(&txn);
@@ -94,32 +95,19 @@ fn agree_with_the_reference_model(
 #[test]
 fn few_keys_and_a_short_history() {
     for seed in seeds(60) {
-        let revisions_max = [1, 5, 30][seed as usize % 3];
-        let limits = HistoryLimits { revisions_max, ..HistoryLimits::DEFAULT };
+        let kept = [1, 5, 30][seed as usize % 3];
         let how = again(seed, "few_keys_and_a_short_history");
-        agree_with_the_reference_model(seed, 20, limits, 150, 5, &how);
-    }
-}
-
-#[test]
-fn a_history_of_few_bytes() {
-    for seed in seeds(40) {
-        let bytes_max = [0, 300, 3000][seed as usize % 3];
-        let limits = HistoryLimits { revisions_max: 25, bytes_max };
-        let how = again(seed, "a_history_of_few_bytes");
-        agree_with_the_reference_model(seed, 12, limits, 120, 5, &how);
+        agree_with_the_reference_model(seed, 20, kept, 150, 5, &how);
     }
 }
 
 #[test]
 fn full_transactions() {
     for seed in seeds(60) {
-        let revisions_max = [3, 30, 200][seed as usize % 3];
-        let limits = HistoryLimits { revisions_max, ..HistoryLimits::DEFAULT };
+        let kept = [3, 30, 200][seed as usize % 3];
         let how = again(seed, "full_transactions");
         let mut chance = Chance::new(seed, 20);
-        let (mut store, mut reference_model) =
-            (Store::new(Limits::default(), limits), ReferenceModel::new(limits));
+        let (mut store, mut reference_model) = (keeping(kept), ReferenceModel::new(kept));
         for step in 0..150 {
             let txn = chance.full_txn(reference_model.oldest, reference_model.revision);
             let expected = reference_model.apply(&txn);
@@ -130,10 +118,11 @@ fn full_transactions() {
                 compare_reads(&store, &reference_model, &mut chance, &how);
             }
         }
-        let mut restored = Store::new(Limits::default(), limits);
+        let mut restored = keeping(kept);
         let saved = support::saved(&store);
         restored.restore(&mut &*saved).expect("a snapshot");
         assert!(support::saved(&restored) == saved, "{how}");
+        compare_reads(&restored, &reference_model, &mut chance, &how);
     }
 }
 
@@ -142,12 +131,11 @@ fn full_transactions() {
 #[test]
 fn a_history_of_several_chunks() {
     for seed in seeds(3) {
-        let revisions_max = [600, 700, 40][seed as usize % 3];
-        let limits = HistoryLimits { revisions_max, ..HistoryLimits::DEFAULT };
+        let kept = [600, 700, 40][seed as usize % 3];
         let how = again(seed, "a_history_of_several_chunks");
         let mut chance = Chance::new(seed, 40);
-        let mut store = Store::new(Limits::default(), limits);
-        let mut reference_model = ReferenceModel::new(limits);
+        let mut store = keeping(kept);
+        let mut reference_model = ReferenceModel::new(kept);
         let mut held = None;
         for step in 0..1500 {
             let txn = if chance.below(20) == 0 {
@@ -176,11 +164,11 @@ fn a_tree_of_several_levels() {
 }
 
 fn grow_and_shrink_a_tree(seed: u64) {
-    let limits = HistoryLimits { revisions_max: 8, ..HistoryLimits::DEFAULT };
+    let kept = 8;
     let how = again(seed, "a_tree_of_several_levels");
     let mut chance = Chance::new(seed, 12_000);
-    let mut store = Store::new(Limits::default(), limits);
-    let mut reference_model = ReferenceModel::new(limits);
+    let mut store = keeping(kept);
+    let mut reference_model = ReferenceModel::new(kept);
     // The map grows at both ends and in the middle, and then shrinks until it is empty.
     for step in 0..260 {
         let ops = |chance: &mut Chance| match step {
@@ -223,7 +211,7 @@ fn a_damaged_put_is_refused_or_applied_as_encoded() {
             Ok(Command::Message(text)) => panic!("one changed bit made a message: {text:?}"),
             Ok(Command::Txn(txn)) => {
                 let answer = Answer::decode(&response).expect("an answer");
-                let mut reference_model = ReferenceModel::new(HistoryLimits::DEFAULT);
+                let mut reference_model = ReferenceModel::new(u64::MAX);
                 assert_eq!(outcome(answer), reference_model.apply(&txn), "{txn}");
                 compare_reads(&store, &reference_model, &mut Chance::new(1, 1), &txn.to_string());
             }
@@ -519,8 +507,7 @@ fn all_of(
 
 #[test]
 fn a_long_range_is_continued_at_the_same_revision() {
-    let mut store =
-        Store::new(Limits::default(), HistoryLimits { revisions_max: 9, ..HistoryLimits::DEFAULT });
+    let mut store = keeping(9);
     let value = Bytes::from(vec![7; 6 << 20]);
     // One key has the maximum length, and no other key can come after the last one.
     let longest = [vec![b'a'; KEY_BYTES_MAX], vec![0xff; KEY_BYTES_MAX]].map(Bytes::from);

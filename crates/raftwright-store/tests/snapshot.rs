@@ -9,17 +9,13 @@ use std::io::ErrorKind;
 
 use bytes::Bytes;
 use raftwright_server::{Index, NotAdmitted, Part, StateMachine, Usage};
-use raftwright_store::{
-    Answer, Command, HistoryLimits, Keys, Limits, Op, Query, Range, Store, Txn, message,
-};
+use raftwright_store::{Answer, Command, Keys, Limits, Op, Query, Range, Store, Txn, message};
 
 use support::chance::Chance;
-use support::{apply, saved, written};
-
-const LIMITS: HistoryLimits = HistoryLimits { revisions_max: 20, bytes_max: 4000 };
+use support::{apply, keeping, saved, written};
 
 fn store() -> Store {
-    Store::new(Limits::default(), LIMITS)
+    keeping(20)
 }
 
 fn command(chance: &mut Chance, revision: u64) -> Bytes {
@@ -78,8 +74,7 @@ fn equal_commands_lead_to_equal_snapshots_also_after_a_restore() {
 /// Some changes of the first chunk of the history were removed, and the last chunk is not full.
 #[test]
 fn later_commands_do_not_change_a_snapshot() {
-    let limits = HistoryLimits { revisions_max: 700, ..HistoryLimits::DEFAULT };
-    let new = || Store::new(Limits::default(), limits);
+    let new = || keeping(700);
     let mut chance = Chance::new(1, 200);
     let mut one = new();
     let mut held = Vec::new();
@@ -240,7 +235,7 @@ fn inconsistent_histories_are_refused() {
 #[test]
 fn commands_without_space_are_refused() {
     let mut store =
-        Store::new(Limits { text_bytes_max: 20, map_bytes_max: 100, ..Limits::default() }, LIMITS);
+        Store::new(Limits { text_bytes_max: 20, map_bytes_max: 100, ..Limits::default() });
     let full = |store: &Store, command: Bytes| match store.admits(&command, 0) {
         Ok(()) => String::new(),
         Err(NotAdmitted::Full(what)) => what,
@@ -260,15 +255,17 @@ fn commands_without_space_are_refused() {
     assert!(full(&store, put(0)).contains("it has 100 bytes of at most 100"));
     assert_eq!(full(&store, Command::from(Txn::delete(Keys::prefix(""))).encode()), "");
     let fill = |what: &str, bytes, bytes_max| Usage { what: what.into(), bytes, bytes_max };
-    assert_eq!(store.usage(), [fill("text log", 12, 20), fill("map", 100, 100)]);
+    assert_eq!(
+        store.usage(),
+        [fill("text log", 12, 20), fill("map", 100, 100), fill("history", 0, 0)]
+    );
     store.set_limits(Limits::default());
     assert_eq!(full(&store, put(1000)), "");
 }
 
 #[test]
 fn commands_in_progress_count_until_they_are_applied() {
-    let store =
-        Store::new(Limits { text_bytes_max: 20, map_bytes_max: 1000, ..Limits::default() }, LIMITS);
+    let store = Store::new(Limits { text_bytes_max: 20, map_bytes_max: 1000, ..Limits::default() });
     let put = Command::from(Txn::put("k", "v")).encode();
     assert_eq!(store.admits(&message(b"0123456789"), 6), Ok(()));
     let soon = |what: &str, max| {
@@ -295,7 +292,7 @@ fn a_put_takes_less_than_four_times_the_size_of_its_command() {
         else {
             panic!("a successful transaction")
         };
-        let [_, map] = &store.usage()[..] else { panic!("two limits") };
+        let [_, map, _] = &store.usage()[..] else { panic!("three limits") };
         assert_eq!(map.bytes, u64::from(ops) * 37);
         assert!(map.bytes <= 4 * command.len() as u64);
     }

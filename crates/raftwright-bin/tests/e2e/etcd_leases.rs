@@ -39,7 +39,7 @@ fn leases_are_renewed_while_a_client_has_set_the_alarm() {
 fn leases_are_renewed_while_the_store_is_full_and_every_member_has_the_alarm() {
     let mut cluster = Cluster::new(3);
     for server in &mut cluster.servers {
-        server.add_arguments(&["--quota", "1MiB"]);
+        server.add_arguments(&["--quota", "150KiB"]);
         // A new leader would not know of the refused put.
         server.set_election_timeout("5s");
     }
@@ -51,10 +51,8 @@ fn leases_are_renewed_while_the_store_is_full_and_every_member_has_the_alarm() {
             put(ports[0], 100_000) == NO_SPACE && Instant::now() > end
         });
         ports.iter().for_each(|&port| expect_alarm(port, true));
-        wait_until("the history is removed", || {
-            let revision =
-                &ask(ports[0], "kv/deleterange", r#"{"key":"beer"}"#)["header"]["revision"];
-            ask(ports[0], "kv/compaction", &json!({ "revision": revision }).to_string());
+        wait_until("the key is deleted", || {
+            ask(ports[0], "kv/deleterange", r#"{"key":"beer"}"#);
             put(ports[0], 100_000).is_null()
         });
         ports.iter().for_each(|&port| expect_alarm(port, false));
@@ -72,10 +70,9 @@ fn the_remedies_of_etcd_for_a_full_store_work() {
     ask(port, "maintenance/alarm", r#"{"action":"DEACTIVATE","alarm":"NOSPACE","memberID":1}"#);
     expect_alarm(port, false);
 
-    // The deleted value is all that fills the store.
-    let revision = &ask(port, "kv/deleterange", r#"{"key":"beer"}"#)["header"]["revision"];
+    // The deleted value is all that fills the store, and goes without a client's compaction.
     assert_eq!(put(port, 700_000), NO_SPACE);
-    ask(port, "kv/compaction", &json!({ "revision": revision }).to_string());
+    ask(port, "kv/deleterange", r#"{"key":"beer"}"#);
     expect_alarm(port, false);
     assert_eq!(put(port, 700_000), Value::Null);
 }

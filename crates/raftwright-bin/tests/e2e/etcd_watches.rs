@@ -5,8 +5,9 @@ use std::net::TcpStream;
 
 use serde_json::{Value, json};
 
-use raftwright_testkit::e2e::Scene;
 use raftwright_testkit::e2e::etcd::{ask, open, start_raft};
+use raftwright_testkit::e2e::leases::{put, start, wait_until};
+use raftwright_testkit::e2e::{Cluster, Scene, raft, run};
 
 /// Opens a stream, and reads the head of the response.
 fn open_stream(port: u16, requests: &str) -> BufReader<TcpStream> {
@@ -49,4 +50,41 @@ fn each_response_has_chunks_of_its_own() {
     for is_fragment in [json!(true), Value::Null] {
         assert_eq!(receive(&mut stream)["result"]["fragment"], is_fragment);
     }
+}
+
+#[test]
+fn near_the_quota_the_history_goes_and_a_watcher_that_keeps_up_stays() {
+    let mut cluster = Cluster::new(3);
+    for server in &mut cluster.servers {
+        server.add_arguments(&["--quota", "1MiB", "--history", "manual"]);
+        // An election would end the stream, or the put that is under way.
+        server.set_election_timeout("5s");
+    }
+    let ports = start(&mut cluster);
+    let port = ports[cluster.follower()];
+    let mut stream = open_stream(port, r#"{"create_request":{"key":"beer"}}"#);
+    assert_eq!(receive(&mut stream)["result"]["created"], true);
+    // The first values leave room for no history at all.
+    let sizes = [500_000, 500_000, 500_000].into_iter().chain([30_000; 40]);
+    for (bytes, revision) in sizes.zip(2..) {
+        assert_eq!(put(port, bytes), Value::Null);
+        let event = &receive(&mut stream)["result"]["events"][0];
+        assert_eq!(event["kv"]["mod_revision"], format!("{revision}"), "{bytes} bytes");
+    }
+    let old = ask(port, "kv/range", r#"{"key":"beer","revision":2}"#);
+    assert_eq!(old["error"], "etcdserver: mvcc: required revision has been compacted");
+    wait_until("`raft why` tells of it", || {
+        let why = run(&cluster.scene, raft(["why", "--endpoints", &cluster.list]));
+        why.out.contains("history shortened") && why.out.contains("raise --quota")
+    });
+}
+
+#[test]
+fn the_interval_of_progress_notifications_is_an_option() {
+    let mut cluster = Cluster::new(1);
+    cluster.servers[0].add_arguments(&["--watch-progress-interval", "100ms"]);
+    let port = start(&mut cluster)[0];
+    let mut stream = open_stream(port, r#"{"create_request":{"key":"a","progress_notify":true}}"#);
+    assert_eq!(receive(&mut stream)["result"]["created"], true);
+    assert_eq!(receive(&mut stream)["result"]["header"]["revision"], "1");
 }

@@ -23,7 +23,7 @@ use raftwright_http::{
 };
 use raftwright_protocol::Address;
 use raftwright_server::replica::SnapshotLimits;
-use raftwright_store::{COMMANDS_VERSION, HistoryLimits, Limits, Store};
+use raftwright_store::{COMMANDS_VERSION, Limits, Store};
 use tracing::subscriber::with_default;
 
 use crate::context::Context;
@@ -42,8 +42,8 @@ use systemd::Systemd;
 /// Default number of bytes that `print` shows on a terminal.
 pub const PRINT_BYTES_ON_TERMINAL: u64 = 4096;
 
-/// Divisor of the memory that messages and keys may use. It is a third, because small ones take
-/// twice their size, and a member that receives a snapshot holds its state twice for a while.
+/// Divisor of the memory that messages and keys may use without `--quota`. It is a third, because small ones
+/// take twice their size, and a member that receives a snapshot holds its state twice for a while.
 const STATE_SHARE: u64 = 3;
 
 /// Maximum time to write the last error, in case standard error is blocked.
@@ -114,7 +114,7 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
         known.iter().filter(|address| *address != selection.address()).cloned().collect();
     let problem = |failure| Problem::of_server(&failure, selection.address(), &others);
     let limits = store_limits(&args.tuning, notices, output);
-    let store = move || Store::new(limits, HistoryLimits::DEFAULT);
+    let store = move || Store::new(limits);
     let mut builder = node_builder(args, &selection, &dir, context);
     if let Some(certificates) = &certificates {
         builder = builder.certificates(Arc::clone(certificates));
@@ -171,6 +171,7 @@ fn serve_http(
         backup_dir: tuning.backup_dir.clone(),
         tls: certificates.map(|certificates| http::Tls { certificates, common_name_users }),
         threads: tuning.http_threads,
+        progress_interval: tuning.watch_progress_interval,
         client_options: secret::client_options,
         ..http::HttpSource::default()
     };
@@ -289,17 +290,26 @@ fn node_builder(
 /// Returns the limits of the state machine, which depend on this machine's memory.
 fn store_limits(tuning: &Tuning, notices: &Notices, output: &Printer) -> Limits {
     let mut limits = Limits::default();
-    let room = available_memory() / STATE_SHARE;
-    limits.memory_bytes_max = Some(room);
+    let memory = available_memory();
+    let room = memory / STATE_SHARE;
+    limits.memory_bytes_max = tuning.quota.is_none().then_some(room);
     limits.text_bytes_max = tuning.text_log_max.unwrap_or(limits.text_bytes_max.min(room));
     limits.map_bytes_max = tuning.quota.unwrap_or(limits.map_bytes_max.min(room));
-    let sizes = [("--text-log-max", limits.text_bytes_max), ("--quota", limits.map_bytes_max)];
-    for (flag, bytes) in sizes.into_iter().filter(|(_, bytes)| *bytes > room) {
-        notices.note(format!(
-            "warning: {flag} is {bytes}, but messages and keys may take {} MiB, a third of the \
+    limits.history = tuning.history.unwrap_or(limits.history);
+    match tuning.quota {
+        Some(quota) if quota > memory / 4 * 3 => notices.note(format!(
+            "warning: the quota is {} MiB, and this process has {} MiB of memory, which may run \
+             out before a write is refused: a full store needs about 1.3 times the quota",
+            quota >> 20,
+            memory >> 20
+        )),
+        None if limits.text_bytes_max > room => notices.note(format!(
+            "warning: --text-log-max is {}, but messages and keys may take {} MiB, a third of the \
              memory of this process: beyond, writes are refused",
+            limits.text_bytes_max,
             room >> 20
-        ));
+        )),
+        _ => {}
     }
     let is_read_by_people = io::stdout().is_terminal() && !output.format.is_json();
     let print_max = is_read_by_people.then_some(PRINT_BYTES_ON_TERMINAL);

@@ -64,9 +64,7 @@ pub(super) fn hint_after_refusal(reason: &Reason, action: &str, endpoints: &str)
             "messages are kept for good: start the servers with a larger --text-log-max, or with \
              more memory if that is full"
         }
-        Reason::Full { .. } => {
-            "delete keys, then run etcdctl compact; or raise --quota, or the memory"
-        }
+        Reason::Full { .. } => "delete keys, or start the servers with a larger --quota",
         Reason::TooLarge { .. } => "split it",
         Reason::AnswerForgotten { .. } => "read the state to see what it did",
         Reason::Withdrawn { .. } => "send it again as a new request",

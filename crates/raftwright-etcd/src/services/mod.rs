@@ -99,6 +99,8 @@ pub struct Shared {
     pub(crate) is_serving: Sender<bool>,
     pub(crate) phase: Sender<Phase>,
     feed: Mutex<Feed>,
+    /// Interval at which idle watchers are told the revision, if they ask for it.
+    pub(crate) progress_interval: Duration,
     /// Revision up to which the feed has all changes.
     through: Sender<u64>,
     pub(crate) renewals: Renewals,
@@ -144,6 +146,7 @@ impl Etcd {
     /// the node. `connect` creates clients for other members.
     pub fn start(
         node: Node<Store>,
+        progress_interval: Duration,
         connect: impl Fn(Address) -> io::Result<Client> + Send + Sync + 'static,
     ) -> Arc<Self> {
         let node = node.with_timeout(REQUEST_TIMEOUT);
@@ -156,6 +159,7 @@ impl Etcd {
             is_serving: Sender::new(false),
             phase: Sender::new(Phase::Open),
             feed: Mutex::new(Feed::new(node.budget().bytes_max())),
+            progress_interval,
             through: Sender::new(0),
             renewals: Renewals::start(node.clone()),
             passwords: PasswordHashes::default(),
@@ -222,6 +226,7 @@ impl Etcd {
                 (feed.through(), feed.has_watchers())
             };
             let read = |store: &Store| {
+                store.hold_changes(after);
                 // Without watchers, only the revision is needed.
                 let changes =
                     has_watchers.then(|| store.changes(&everything, after, ANSWER_BYTES_MAX));
@@ -274,15 +279,21 @@ impl Etcd {
     }
 
     /// Copies the counts to the status of the node, from which the live page gets them. Ends the responses
-    /// that have expired.
+    /// that have expired, and releases the changes that the watchers have had time to read.
     async fn report_counts(self: Arc<Self>) {
+        let mut announced = 0;
         while !self.node.has_ended() {
             if let Some(Counts { keys, leases, watchers }) = self.counts().await {
                 self.node.set_gauge("keys", keys);
                 self.node.set_gauge("leases", leases as u64);
                 self.node.set_gauge("watchers", watchers as u64);
             }
-            if let Ok(oldest) = self.own.read(Consistency::Local, Store::oldest_revision).await {
+            let read_by_now = std::mem::replace(&mut announced, self.feed().through());
+            let release = |store: &Store| {
+                store.release_changes(read_by_now);
+                store.oldest_revision()
+            };
+            if let Ok(oldest) = self.own.read(Consistency::Local, release).await {
                 self.long_responses.expire(oldest);
             }
             sleep(COUNTS_INTERVAL).await;

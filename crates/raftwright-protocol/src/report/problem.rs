@@ -44,6 +44,8 @@ pub enum ProblemKind {
     DiskNearlyFull,
     /// A part of the state machine is near its limit.
     StateNearlyFull,
+    /// The history is compacted early, for lack of room.
+    HistoryShortened,
     /// The certificate for clients has expired, or will soon.
     Certificate,
     /// Many committed entries are not applied.
@@ -107,7 +109,13 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
     }
     for Usage { what, bytes, bytes_max } in stats.usage.iter().filter(|usage| usage.is_high()) {
         let details = format!("it has {bytes} bytes of at most {bytes_max}");
-        add(ProblemKind::StateNearlyFull, &format!("{what} nearly full"), &details);
+        if what != Usage::HISTORY {
+            add(ProblemKind::StateNearlyFull, &format!("{what} nearly full"), &details);
+        } else if *bytes > 0 {
+            let cause = "the quota leaves it no more room, so the oldest revisions are removed";
+            let details = format!("{details}: {cause}; to keep them, raise --quota");
+            add(ProblemKind::HistoryShortened, "history shortened", &details);
+        }
     }
     match stats.certificate_seconds {
         Some(left) if left < 0 => {

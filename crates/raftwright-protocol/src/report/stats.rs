@@ -144,6 +144,9 @@ pub struct Usage {
 }
 
 impl Usage {
+    /// Name of a part that is never full: its oldest contents make way.
+    pub const HISTORY: &str = "history";
+
     /// Returns `true` if a part of the state machine uses at least nine tenths of its limit.
     #[must_use]
     pub const fn is_high(&self) -> bool {

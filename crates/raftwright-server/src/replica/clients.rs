@@ -271,6 +271,18 @@ impl Replica {
         }
     }
 
+    /// Proposes the command that the state machine wants, if any. It decides from a state that has all entries of
+    /// earlier leaders, and its own last command.
+    pub(super) fn propose_own_command(&mut self, now: Time) {
+        let is_ready = self.machine.applied() >= self.own_command_at;
+        let machine = self.idle_machine().filter(|_| is_ready && self.accepts_entries());
+        if let Some(command) = machine.and_then(|machine| machine.own_command(self.clock.time())) {
+            self.queue_command(Origin::NOBODY, [0; 3], command);
+            self.propose_queued_requests(now);
+            self.own_command_at = self.raft.last_log_id().index;
+        }
+    }
+
     /// Queues a client's request for the log, or refuses it. A refusal here is definite, because
     /// nothing has been appended.
     pub(super) fn queue_request(&mut self, queued: QueuedRequest) {

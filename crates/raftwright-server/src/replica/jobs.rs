@@ -223,7 +223,7 @@ impl Replica {
         let applied = entries.last().map_or(self.machine.applied(), |entry| entry.index);
         let answer_bytes_max = self.limits.answer_bytes_max;
         let reads = self.queries.take_ready(applied, answer_bytes_max);
-        if entries.is_empty() && reads.is_empty() && snapshot.is_none() {
+        if entries.is_empty() && reads.is_empty() && snapshot.is_none() && !self.machine.is_untidy {
             return;
         }
         self.jobs.last_number += 1;

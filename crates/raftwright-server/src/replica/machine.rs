@@ -35,6 +35,8 @@ pub struct Machine {
     final_membership: (Index, Arc<Membership>),
     /// Snapshot that this state was restored from.
     base: Option<Snapshot>,
+    /// Bytes of its file.
+    pub(crate) base_bytes: u64,
     /// The cluster's format version.
     format: u32,
     /// Newest format version that this program understands.
@@ -54,6 +56,8 @@ pub struct Machine {
     next_wake: Option<u64>,
     /// The state machine was full after its last work or refusal.
     pub(super) was_full: bool,
+    /// The state machine has local work left.
+    pub(super) is_untidy: bool,
 }
 
 impl std::fmt::Debug for Machine {
@@ -75,6 +79,7 @@ impl Machine {
             last_change: None,
             final_membership: (Index(0), Arc::new(initial_members)),
             base: None,
+            base_bytes: 0,
             format: FORMAT_OLDEST,
             newest_format: FORMAT_NEWEST,
             digest: 0,
@@ -84,6 +89,7 @@ impl Machine {
             version: 0,
             next_wake: None,
             was_full: false,
+            is_untidy: false,
         }
     }
 
@@ -146,9 +152,10 @@ impl Machine {
         self.version
     }
 
-    /// Asks the state machine for its version and its next time to be woken. Must be called after its
+    /// Lets the state machine tidy up, and asks for its version and its next time to be woken. Must be called after its
     /// work, on the thread that did it: the program may be reading the state.
     pub(super) fn refresh(&mut self) {
+        self.is_untidy = self.apply.tidy();
         self.version = self.apply.version(self.applied);
         self.next_wake = self.apply.next_wake();
         self.was_full = self.is_full();
@@ -168,6 +175,10 @@ impl Machine {
             NotAdmitted::Undecided(what) => Reason::Busy { what },
             NotAdmitted::Invalid(what) => Reason::Invalid(what),
         })
+    }
+
+    pub(super) fn own_command(&self, time_ms: u64) -> Option<Bytes> {
+        self.apply.own_command(time_ms, commands_version(self.format))
     }
 
     /// Returns the cluster time at which the state machine wants to be woken.
@@ -231,6 +242,7 @@ impl Machine {
             last_change: None,
             final_membership: self.final_membership.clone(),
             base: None,
+            base_bytes: 0,
             format: FORMAT_OLDEST,
             newest_format: self.newest_format,
             digest: 0,
@@ -240,6 +252,7 @@ impl Machine {
             version: 0,
             next_wake: None,
             was_full: false,
+            is_untidy: false,
         }
     }
 
@@ -397,7 +410,7 @@ impl Machine {
                 self.time = self.time.max(cluster_ms);
                 let time_ms = self.time;
                 let request = RequestName { session, sequence };
-                Some(self.apply_once(at, request, lowest_unacknowledged, |machine| {
+                let apply = |machine: &mut Self| {
                     if let Err(why) = machine.permits_now(user, &bytes) {
                         return Ok(Err(why));
                     }
@@ -407,7 +420,12 @@ impl Machine {
                         NotApplied::Unknown => Halt::for_unknown_entry(at, "a command"),
                         NotApplied::Failed(error) => Halt::for_error(at, &error),
                     })
-                })?)
+                };
+                match session {
+                    // Nobody waits for the leader's own command, or sends it again.
+                    0 => apply(self).map(|_| None)?,
+                    _ => Some(self.apply_once(at, request, lowest_unacknowledged, apply)?),
+                }
             }
             Payload::Admin { session, sequence, lowest_unacknowledged, time, user, command } => {
                 let request = RequestName { session, sequence };

@@ -84,6 +84,8 @@ pub struct Replica {
     limits: Limits,
     /// Index of the no-op entry of this member's last leadership.
     leads_from: Index,
+    /// Index of that entry, or of the last command that the state machine has wanted since.
+    own_command_at: Index,
     /// This member is about to stop, and admits no new requests.
     stopping: bool,
     /// Number of the last forwarded request or identity request.
@@ -128,7 +130,7 @@ impl Replica {
         recovered.snapshot_index = recovered.snapshot_index.max(applied);
         let members = MemberRequests::new(config.election_timeout);
         let newest = machine.restored_snapshot().map(|base| base.at);
-        let snapshots = ReplicaSnapshots::new(newest, &limits.snapshots);
+        let snapshots = ReplicaSnapshots::new(newest, machine.base_bytes, &limits.snapshots);
         let raft = Raft::restore(config, recovered, seed, now);
         Self {
             core_due: raft.next_deadline(),
@@ -147,6 +149,7 @@ impl Replica {
             snapshots,
             limits,
             leads_from: Index(0),
+            own_command_at: Index(0),
             stopping: false,
             last_number: 0,
             refusals: Refusals::default(),
@@ -168,6 +171,7 @@ impl Replica {
         self.continue_postponed_requests(now);
         self.wake_state_machine();
         self.propose_queued_requests(now);
+        self.propose_own_command(now);
         self.note_refusals(now, Asked::Write);
         let requests = self.queries.take_batch();
         if !requests.is_empty() {
@@ -527,7 +531,7 @@ impl Replica {
                 self.log.append(at.term, Kind::MEMBERSHIP, &[&payload]);
             }
             EntryKind::Noop | EntryKind::Command => {
-                self.leads_from = at.index;
+                (self.leads_from, self.own_command_at) = (at.index, at.index);
                 if self.machine.awaits_bump {
                     return self.append_bump_entry(at);
                 }

@@ -22,6 +22,9 @@ const RETRY: u64 = 10_000;
 const LOG_PER_SNAPSHOT: u64 = 4;
 /// Upper bound of that growth, as a multiple of [`SnapshotLimits::bytes`].
 const STRETCH_MAX: u64 = 4;
+/// Bytes of a snapshot above which that bound grows with it. Otherwise a state of 10 GB would be written ten times
+/// as fast as its log.
+const LARGE: u64 = 1024 * 1024 * 1024;
 /// Lower bound of that growth on a full disk, as a divisor of [`SnapshotLimits::bytes`].
 const SCARCE_SHARE: u64 = 16;
 
@@ -29,14 +32,14 @@ const SCARCE_SHARE: u64 = 16;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotLimits {
     /// Bytes of new log after which a snapshot is taken. Up to four times as many if the last
-    /// snapshot was large, so that snapshots do not use the disk space of the log; fewer if the
-    /// disk is nearly full.
+    /// snapshot was large, and half of what it had above 1 GiB; fewer if the disk is nearly full.
     pub bytes: u64,
     /// Number of new entries after which a snapshot is taken in any case.
     pub entries: u64,
     /// Bytes of log kept below a snapshot, for members that lag a little.
     pub keep_bytes: u64,
-    /// Size of the log in bytes above which entries are removed even if a peer still needs them.
+    /// Size of the log in bytes above which entries are removed even if a peer still needs them. What the last
+    /// snapshot has above 1 GiB is added.
     pub log_bytes_max: u64,
     /// Approximate limit for sending snapshots, in bytes per second.
     pub rate: u64,
@@ -62,7 +65,8 @@ impl SnapshotLimits {
     /// taken earlier, while there is still room for one as large as the last; without it, the disk
     /// would soon be full.
     fn bytes_after(&self, last: u64, free: u64) -> u64 {
-        let most = self.bytes.saturating_mul(STRETCH_MAX);
+        let most =
+            self.bytes.saturating_mul(STRETCH_MAX).saturating_add(last.saturating_sub(LARGE) / 2);
         let usual = last.saturating_mul(LOG_PER_SNAPSHOT).clamp(self.bytes, most);
         usual.min(free.saturating_sub(last).max(self.bytes / SCARCE_SHARE))
     }
@@ -94,7 +98,7 @@ pub struct Compaction {
 pub(super) struct ReplicaSnapshots {
     /// Last entry of the newest durable snapshot.
     newest: LogId,
-    /// Bytes of the last snapshot written here, without the files that it shares with others.
+    /// Bytes of the newest snapshot, without the files that it shares with others.
     size: u64,
     writing: Option<LogId>,
     /// Bytes that the log occupies.
@@ -144,11 +148,11 @@ impl Compaction {
 }
 
 impl ReplicaSnapshots {
-    /// Creates the state for a member whose newest snapshot is `newest`. Log that is kept below
+    /// Creates the state for a member whose newest snapshot is `newest`, of `size` bytes. Log that is kept below
     /// that snapshot does not count as new.
-    pub(super) fn new(newest: Option<LogId>, limits: &SnapshotLimits) -> Self {
+    pub(super) fn new(newest: Option<LogId>, size: u64, limits: &SnapshotLimits) -> Self {
         let log_bytes_then = if newest.is_some() { limits.keep_bytes } else { 0 };
-        Self { newest: newest.unwrap_or_default(), log_bytes_then, ..Self::default() }
+        Self { newest: newest.unwrap_or_default(), size, log_bytes_then, ..Self::default() }
     }
 
     /// Records the disk space that the log occupies. This is what a snapshot can free; the sum of
@@ -297,6 +301,7 @@ impl Replica {
         let unneeded =
             term.map_or_else(|_| self.raft.log_start(), |term| LogId { term, index: unneeded });
         let SnapshotLimits { keep_bytes, log_bytes_max, .. } = self.limits.snapshots;
+        let log_bytes_max = log_bytes_max.saturating_add(self.snapshots.size.saturating_sub(LARGE));
         let compaction = Compaction { through, unneeded, keep_bytes, log_bytes_max };
         self.ready.compaction = Some(compaction);
     }
@@ -377,7 +382,7 @@ impl Replica {
         self.clock.observe(self.machine.time());
         self.log.skip_to(at.index, kept);
         self.snapshots.log_bytes_then = self.snapshots.log_bytes;
-        self.snapshots.newest = at;
+        (self.snapshots.newest, self.snapshots.size) = (at, self.machine.base_bytes);
         self.ready.installed = Some(InstalledSnapshot { at, skipped });
         if kept {
             self.report_installed(from, at);

@@ -45,6 +45,12 @@ pub trait DynStateMachine: Send {
     /// Any error of the state machine.
     fn wake(&mut self, entry: Entry<'_, ()>) -> io::Result<()>;
 
+    /// Returns the command that the leader proposes by itself, if `version` of the commands has it.
+    fn own_command(&self, time_ms: u64, version: u32) -> Option<Bytes>;
+
+    /// Does a slice of local work. Returns `true` if more is left.
+    fn tidy(&mut self) -> bool;
+
     /// Bumps the revision of a restored state. From then on, the program may read it.
     fn bump_revision(&mut self, date_ms: u64);
 
@@ -275,6 +281,15 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
             .map_err(NotApplied::Failed)?;
         drop(state);
         Ok(response.encode())
+    }
+
+    fn own_command(&self, time_ms: u64, version: u32) -> Option<Bytes> {
+        let command = self.try_lock()?.own_command(time_ms)?;
+        (M::needed_version(&command) <= version).then(|| command.encode())
+    }
+
+    fn tidy(&mut self) -> bool {
+        lock(&self.state).tidy()
     }
 
     fn bump_revision(&mut self, date_ms: u64) {

@@ -188,6 +188,20 @@ pub trait StateMachine: Send + 'static {
         Ok(())
     }
 
+    /// Returns a command that the leader proposes by itself at this cluster time, such as a compaction. The
+    /// decision may depend on the settings of one member. The leader asks again when the command is applied, and
+    /// otherwise in each of its steps. Must be fast.
+    fn own_command(&self, time_ms: u64) -> Option<Self::Command> {
+        let _ = time_ms;
+        None
+    }
+
+    /// Does a short slice of work that leaves the replicated state as it is, such as freeing memory. It is
+    /// called after other work, and several times a second while it returns `true`.
+    fn tidy(&mut self) -> bool {
+        false
+    }
+
     /// Moves the numbers that clients keep, such as revisions and fencing tokens, above all that they may have
     /// seen. This state comes from a backup or a recovery, and may lack acknowledged writes.
     ///

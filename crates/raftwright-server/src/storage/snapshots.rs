@@ -311,6 +311,7 @@ pub fn restore_from_reader(
     let own = contents.take_server_bytes();
     let name = decode_state_machine_name(&own).map_err(|error| reader.unusable(error))?;
     OtherStateMachine::check(reader.path(), name.as_deref(), machine.name())?;
+    machine.base_bytes = reader.info().file_bytes;
     let restored = machine.restore(reader.info().id, &own, &mut contents);
     restored.map_err(|error| reader.unusable(error))
 }

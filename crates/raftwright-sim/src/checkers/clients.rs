@@ -223,10 +223,9 @@ impl Checkers {
         self.applied.map.revision()
     }
 
-    /// Sets the number of old revisions of the key-value map that stay readable.
-    pub fn set_history_limit(&mut self, revisions: u64) {
-        self.applied.map.history = revisions;
-        self.snapshots.store_limits = StoreLimits::default().with_history(revisions);
+    /// Sets the history that the leaders must keep.
+    pub fn set_retention(&mut self, retention: raftwright_store::Retention) {
+        self.applied.map.retention = Some(retention).filter(|kept| kept.age_ms < u64::MAX);
     }
 }
 

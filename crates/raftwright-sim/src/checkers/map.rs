@@ -5,7 +5,8 @@
 //! - A transaction takes effect as a whole: its conditions are judged on the state right before it,
 //!   and all its changes make one revision, the next one.
 //! - A range is the state after one entry of the log.
-//! - An older revision is read as it was, or reported as compacted: by a client, or by the limit.
+//! - An older revision is read as it was, or reported as compacted: by a client, or by the leader.
+//! - A leader compacts no revision that its policy keeps, and none twice.
 //! - A lease ends at the first entry whose cluster time has reached its end, with all its keys.
 //! - A client that asks for changes gets each one, once and in order.
 
@@ -14,8 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use raftwright_core::Index;
 use raftwright_store::{
-    Answer, Command, Compare, Done, Found, Is, Keys, Only, Op, Query, Range, Record, Refusal, Test,
-    Txn,
+    Answer, Command, Compare, Done, Found, Is, Keys, Only, Op, Query, Range, Record, Refusal,
+    Retention, Test, Txn,
 };
 
 use super::CheckResult;
@@ -29,8 +30,10 @@ const EMPTY: u64 = 1;
 /// the store.
 #[derive(Debug, Default)]
 pub(super) struct MapModel {
-    /// Number of revisions before the newest one that can be read.
-    pub(super) history: u64,
+    /// Policy by which the leaders compact; `None` if the clients do.
+    pub(super) retention: Option<Retention>,
+    /// Cluster time of each revision after the first one.
+    times: Vec<u64>,
     /// Place in the log of each revision after the first one.
     made: Vec<Index>,
     /// All states of each key, by revision. A deletion is a state with version 0.
@@ -61,8 +64,7 @@ impl MapModel {
     /// Returns the oldest revision that can be read after a log entry.
     pub(super) fn oldest_revision(&self, applied: Index) -> u64 {
         let compacted = self.compactions.range(..=applied).next_back();
-        let compacted = compacted.map_or(EMPTY, |(_, revision)| *revision);
-        self.revision_at(applied).saturating_sub(self.history).max(compacted)
+        compacted.map_or(EMPTY, |(_, revision)| *revision)
     }
 
     /// Returns `true` if the command at this index removed history.
@@ -117,6 +119,9 @@ impl MapModel {
                 }
                 None => Answer::Refused(Refusal::LeaseNotFound),
             },
+            Ok(Command::Compact(revision)) if !self.may_compact(at, revision) => {
+                return Err(format!("{seen:?} is not due by {:?}", self.retention));
+            }
             Ok(Command::Compact(revision)) => self.compact(at, revision),
             Ok(Command::MarkCompacted(_) | Command::SetAlarm { .. }) => {
                 Answer::Changed { revision: self.revision() }
@@ -127,6 +132,20 @@ impl MapModel {
             Ok(answer) if answer == due => Ok(()),
             answer => Err(format!("{seen:?} is answered {answer:?}, and not {due:?}")),
         }
+    }
+
+    /// Returns `true` if the policy of the leaders, if there is one, allows a compaction now.
+    fn may_compact(&self, at: Index, revision: u64) -> bool {
+        self.retention.is_none_or(|kept| {
+            revision > self.oldest_revision(at)
+                && revision + kept.revisions <= self.revision()
+                && self.times[(revision - EMPTY - 1) as usize] + kept.age_ms <= self.time_ms
+        })
+    }
+
+    fn add_revision(&mut self, at: Index) {
+        self.made.push(at);
+        self.times.push(self.time_ms);
     }
 
     /// Removes the history before a revision. Returns the expected answer.
@@ -169,7 +188,7 @@ impl MapModel {
             self.add_record(encode_record(old.key(), b"", [0, next, 0, 0]));
         }
         if !gone.is_empty() {
-            self.made.push(at);
+            self.add_revision(at);
             self.lease_revisions.insert(next);
         }
     }
@@ -216,7 +235,7 @@ impl MapModel {
             });
         }
         if is_changed {
-            self.made.push(at);
+            self.add_revision(at);
         }
         Answer::Txn { revision: self.revision(), succeeded, done }
     }

@@ -30,7 +30,6 @@ use crate::host::observed_store::{
 #[derive(Debug, Default)]
 pub(super) struct SnapshotChecker {
     /// Limits for the store of the reference machine. The answer to a compaction depends on them.
-    pub(super) store_limits: StoreLimits,
     initial_members: Membership,
     sessions: Sessions,
     /// Every entry that was ever given to a log.
@@ -156,7 +155,7 @@ impl SnapshotChecker {
         let reference = self.reference.take();
         let usable = reference.filter(|(machine, _)| machine.applied() <= at.index);
         let (mut machine, observer) = usable.unwrap_or_else(|| {
-            let (store, observer) = ObservedStore::hosted(self.store_limits.clone());
+            let (store, observer) = ObservedStore::hosted(StoreLimits::default());
             // Its lines are not needed.
             let shown = Index(u64::MAX);
             let machine = Machine::new(Box::new(store), shown, self.initial_members.clone())

@@ -7,7 +7,7 @@
 //! - resumable: a watch begins exactly at its start revision, unless that is compacted.
 //! - bookmarkable: after a progress notification, the client has all events up to its revision.
 //! - filter: all events have the keys and the kind that the client asked for.
-//! - prev_kv: an event has the replaced record if the client asked for it, and otherwise none.
+//! - prev_kv: an event has the replaced record if the client asked for it and it is not compacted.
 //! - is_create: the revisions of an event show a creation exactly if the key did not exist.
 
 use std::collections::BTreeSet;
@@ -101,6 +101,7 @@ impl WatchHistory {
         let WatchEvent { record, previous } = event;
         let (revision, key) = (record.mod_revision(), Bytes::copy_from_slice(record.key()));
         let before = map.record_before(&key, revision);
+        let has_previous = self.selection.has_previous && revision > self.selection.compacted;
         let (checker, what) = if !self.wants(record) {
             ("watch filter", "which it did not ask for")
         } else if revision < self.start {
@@ -113,7 +114,7 @@ impl WatchHistory {
             ("watch ordered", "after a newer event")
         } else if (record.create_revision() == revision) != before.is_none() {
             ("watch is_create", "with the wrong create revision")
-        } else if previous.as_ref() != before.as_ref().filter(|_| self.selection.has_previous) {
+        } else if previous.as_ref() != before.as_ref().filter(|_| has_previous) {
             ("watch prev_kv", "with the wrong previous record")
         } else {
             return Ok(());
@@ -165,6 +166,14 @@ impl Checkers {
         if watch.known >= oldest || compacted != oldest + 1 {
             let what = format!("is compacted at {compacted}; the history begins after {oldest}");
             self.fail_watch("watch resumable", watch, &what);
+        }
+    }
+
+    /// Checks a feed that finds the changes after a revision compacted. Only a state from a snapshot may lack them.
+    pub fn check_missed_changes(&mut self, after: u64, restored_revision: u64) {
+        self.observer.count_probe(Probe::FeedCompacted);
+        if restored_revision == 0 {
+            self.fail("watch reliable", format!("a feed misses the changes after {after}"));
         }
     }
 

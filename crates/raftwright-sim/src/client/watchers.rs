@@ -169,6 +169,9 @@ impl Watchers {
             feed.restart(store.revision());
             feed
         });
+        // The watchers have had their turn for the changes that the feed read before.
+        store.release_changes(feed.through());
+        store.hold_changes(feed.through());
         while feed.through() < store.revision() {
             let after = feed.through();
             if after < restored_revision {
@@ -190,7 +193,7 @@ impl Watchers {
             match changes {
                 Ok((changes, through)) => feed.push(changes, through),
                 Err(_) => {
-                    checkers.observer().count_probe(Probe::FeedCompacted);
+                    checkers.check_missed_changes(after, restored_revision);
                     feed.restart(store.oldest_revision());
                 }
             }
@@ -208,7 +211,7 @@ impl Watchers {
         let (Some(feed), watcher) = (self.feeds.get(&member), &mut self.watchers[index]) else {
             return;
         };
-        let (selection, random) = (&watcher.selection, &mut self.random);
+        let (selection, random) = (&mut watcher.selection, &mut self.random);
         watcher.state = match &mut watcher.state {
             WatcherState::Listing(page) => read_page(page, &selection.keys, checkers, state),
             WatcherState::Starting(start) => {
@@ -216,6 +219,7 @@ impl Watchers {
                 if *start > newest + 1 {
                     checkers.observer().count_probe(Probe::WatchFromFuture);
                 }
+                selection.compacted = compacted_revision(state.store).min(newest);
                 let cursor = Cursor::new(*start, newest);
                 let history = WatchHistory::new(selection.clone(), *start, newest);
                 WatcherState::Watching(Watch { cursor, mark: Some(cursor.after()), history })
@@ -246,7 +250,7 @@ impl Watcher {
         let (has_puts, has_deletions) =
             pick(random, [(true, true), (true, true), (true, false), (false, true)]);
         let has_previous = random.below(2) == 0;
-        let selection = Selection { keys, has_puts, has_deletions, has_previous };
+        let selection = Selection { keys, has_puts, has_deletions, has_previous, compacted: 0 };
         Self { selection, acts_one_in: pick(random, [1, 2, 12]), member: None, state }
     }
 

@@ -14,7 +14,7 @@ use raftwright_server::{
     Entry, Hosted, Index, NotAdmitted, Part, Snapshot, StateMachine, StateView,
 };
 use raftwright_store::{
-    Answer, HistoryLimits, Keys, LEASE_FORMAT, Limits, Messages, Query, Range, Store,
+    Answer, Keys, LEASE_FORMAT, Limits, Messages, Query, Range, Retention, Store,
 };
 
 /// A command that a state machine applied, with its place in the log and its response.
@@ -89,7 +89,7 @@ pub struct StoreLimits {
     pub(crate) is_older_program: bool,
     size_limits: Arc<Mutex<Limits>>,
     sealed: usize,
-    history: HistoryLimits,
+    history: Retention,
 }
 
 impl Default for StoreLimits {
@@ -98,7 +98,7 @@ impl Default for StoreLimits {
             is_older_program: false,
             size_limits: Arc::default(),
             sealed: SEALED,
-            history: HistoryLimits::DEFAULT,
+            history: Retention::DEFAULT,
         }
     }
 }
@@ -117,11 +117,10 @@ impl StoreLimits {
         Self { sealed: SEALED / 8, ..self }
     }
 
-    /// Sets the number of revisions that the stores keep. It must be the same on all members.
+    /// Sets the history that a leader keeps.
     #[must_use]
-    pub fn with_history(mut self, revisions_max: u64) -> Self {
-        self.history.revisions_max = revisions_max;
-        self
+    pub fn with_history(self, history: Retention) -> Self {
+        Self { history, ..self }
     }
 
     /// Restores the default size limits, also for stores that are in use.
@@ -226,7 +225,7 @@ impl ObservedStore {
 
     fn new(limits: StoreLimits) -> Self {
         let state = ObservedState {
-            store: Store::new(Limits::default(), limits.history),
+            store: Store::new(Limits { history: limits.history, ..Limits::default() }),
             trail: Arc::default(),
             alarm: 0,
             wakes: 0,
@@ -295,6 +294,14 @@ impl StateMachine for ObservedStore {
         Ok(())
     }
 
+    fn own_command(&self, time_ms: u64) -> Option<Bytes> {
+        self.state.borrow().store.own_command(time_ms)
+    }
+
+    fn tidy(&mut self) -> bool {
+        self.state.get_mut().store.tidy()
+    }
+
     fn needed_version(command: &Bytes) -> u32 {
         if command.first() == Some(&LEASE_FORMAT) { COMMANDS_VERSION } else { 0 }
     }
@@ -313,7 +320,9 @@ impl StateMachine for ObservedStore {
 
     fn admits(&self, command: &Bytes, ahead: u64) -> Result<(), NotAdmitted> {
         let mut state = self.state.borrow_mut();
-        state.store.set_limits(*lock(&self.limits.size_limits));
+        state
+            .store
+            .set_limits(Limits { history: self.limits.history, ..*lock(&self.limits.size_limits) });
         state.store.admits(command, ahead)
     }
 

@@ -10,7 +10,7 @@ use std::fmt;
 use raftwright_core::{Random, Time};
 use raftwright_protocol::client_core::{Op, OpId};
 use raftwright_protocol::wire::{EncodedFrame, Frame};
-use raftwright_store::HistoryLimits;
+use raftwright_store::Retention;
 
 use crate::checkers::Checkers;
 use crate::disk::DamagePlan;
@@ -55,8 +55,8 @@ pub struct World {
     /// Operations of clients that run inside a server, on their way there, and results on their way back.
     pub(crate) local_calls: Vec<(LocalCaller, OpId, Op)>,
     pub(crate) local_results: Vec<LocalResult>,
-    /// Number of older revisions that every member keeps.
-    history: u64,
+    /// History that every leader keeps.
+    history: Retention,
     /// Server, client or unknown peer that acts at the moment.
     actor: Option<Participant>,
     /// Places whose next wake time may have changed.
@@ -105,11 +105,12 @@ impl World {
         checkers.set_initial_sessions(settings.empty_session_table());
         checkers.set_election_timeout(settings.t);
         checkers.set_clock_skew(settings.skew);
-        let history = pick(
-            &mut random_stream(plan.seed, "history", 0),
-            [3, 20, HistoryLimits::DEFAULT.revisions_max],
-        );
-        checkers.set_history_limit(history);
+        let short = |revisions, age_ms| Retention { revisions, age_ms, ..Retention::DEFAULT };
+        let policies = [short(3, 0), short(20, settings.t), Retention::DEFAULT];
+        let history = pick(&mut random_stream(plan.seed, "history", 0), policies);
+        // The checkers tell commands apart by their bytes, so either the clients compact or the leader does.
+        let history = if settings.has_compactions { Retention::MANUAL } else { history };
+        checkers.set_retention(history);
         let store_limits =
             settings.text_bytes_max.map(StoreLimits::with_text_bytes_max).unwrap_or_default();
         if let Some(host) = settings.byzantine {

@@ -5,11 +5,10 @@
 //! not in the tree any more: a second tree has them until their deletion is removed from the history.
 //!
 //! Changes are kept in chunks that copies share. A copy of the history costs a pointer for each
-//! chunk, and the first change after it a copy of the last chunk. Some changes of the first chunk
-//! may already be removed.
+//! chunk, and the first change after it a copy of the last chunk. A compaction frees nothing by itself:
+//! its chunks are freed later, a few at a time.
 
 use std::collections::VecDeque;
-use std::hint::black_box;
 use std::sync::Arc;
 
 use crate::command::txn::Keys;
@@ -21,8 +20,8 @@ use super::tree::{LeafRecord, Tree};
 const CHUNK_CHANGES: usize = 256;
 const CHUNK_BYTES: u64 = 256 * 1024;
 
-/// Number of changes whose replaced records are freed together.
-const FREED_AT_ONCE: usize = 4;
+/// Number of chunks that are freed at once, in addition to as many as were added. They take about a millisecond.
+const FREED_AT_ONCE: usize = 16;
 
 /// A put or deletion of a key: the new record, and the one that it replaces.
 #[derive(Clone, Debug)]
@@ -44,48 +43,49 @@ struct ChangeSummary {
     is_deletion: bool,
 }
 
-/// Identifies a change in the history. Later changes have greater ids. No change has the default, which
+/// Identifies a change in the history. They are counted from 1. No change has the default, which
 /// stands for one before the history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct ChangeId(u64);
-
-impl ChangeId {
-    const fn new(chunk: u64, place: usize) -> Self {
-        Self(chunk * CHUNK_CHANGES as u64 + place as u64)
-    }
-}
+pub(crate) struct ChangeId(pub(super) u64);
 
 #[derive(Clone, Debug, Default)]
 struct HistoryChunk {
+    /// Id of the first change.
+    first: u64,
     notes: Vec<ChangeSummary>,
     /// The changes, one for each note.
     changes: Vec<KeyChange>,
+    /// Bytes that all earlier chunks have kept, and those that this one keeps.
+    bytes_before: u64,
     bytes: u64,
 }
 
 /// Changes in order of their revision.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub(crate) struct ChangeHistory {
     chunks: VecDeque<Arc<HistoryChunk>>,
-    /// Number of chunks already removed.
-    gone_chunks: u64,
-    /// Number of changes already removed from the first chunk.
-    gone: usize,
+    /// Number of all changes that were ever added, and the bytes of the records that only they have kept: replaced
+    /// ones and deletions.
+    count: u64,
     bytes: u64,
+    /// The part of these bytes that is compacted.
+    compacted_bytes: u64,
+    /// Number of chunks that were added since some were last freed.
+    new_chunks: usize,
     /// Keys that do not exist any more, with their deletions.
     deleted: Tree,
 }
 
 impl ChangeHistory {
-    /// Returns the number of changes.
-    pub(crate) fn len(&self) -> usize {
-        self.chunks.iter().map(|chunk| chunk.notes.len()).sum::<usize>() - self.gone
+    /// Returns the bytes of records that are kept only for the history, without the compacted ones.
+    pub(crate) const fn bytes(&self) -> u64 {
+        self.bytes - self.compacted_bytes
     }
 
-    /// Returns the bytes of records that are kept only for the history: replaced ones and
-    /// deletions.
-    pub(crate) const fn bytes(&self) -> u64 {
-        self.bytes
+    /// Returns a copy that has at least the changes after a revision.
+    pub(crate) fn copy_after(&self, revision: u64) -> Self {
+        let chunks = self.chunks.range(self.chunk_after(revision)..).cloned().collect();
+        Self { chunks, deleted: self.deleted.clone(), ..*self }
     }
 
     /// Returns the revision of the last change; 0 if there is none.
@@ -94,12 +94,8 @@ impl ChangeHistory {
     }
 
     /// Returns the id of the next change.
-    pub(crate) fn next_id(&self) -> ChangeId {
-        let last = self.gone_chunks + self.chunks.len() as u64;
-        match self.chunks.back() {
-            Some(chunk) if !chunk.is_full() => ChangeId::new(last, chunk.notes.len()),
-            _ => ChangeId::new(last + 1, 0),
-        }
+    pub(crate) const fn next_id(&self) -> ChangeId {
+        ChangeId(self.count + 1)
     }
 
     /// Adds a change, which must follow all others in order. `replaced` is what the tree had for the key.
@@ -114,39 +110,68 @@ impl ChangeHistory {
         if record.is_deleted() {
             self.deleted.put(record.key(), |_| LeafRecord::new(record.clone(), id));
         }
+        self.append(KeyChange { record, before: replaced.map(|held| held.record) }, previous);
+    }
+
+    /// Creates a history from its changes, each with the previous one of its key, and from its deleted keys.
+    pub(super) fn of_changes(
+        changes: impl Iterator<Item = (KeyChange, ChangeId)>,
+        deleted: Tree,
+    ) -> Self {
+        let mut history = Self { deleted, ..Self::default() };
+        changes.for_each(|(change, previous)| history.append(change, previous));
+        Self { new_chunks: 0, ..history }
+    }
+
+    fn append(&mut self, change: KeyChange, previous: ChangeId) {
+        self.count += 1;
         if self.chunks.back().is_none_or(|chunk| chunk.is_full()) {
-            self.chunks.push_back(Arc::default());
+            let (first, bytes_before) = (self.count, self.bytes);
+            self.chunks
+                .push_back(HistoryChunk { first, bytes_before, ..Default::default() }.into());
+            self.new_chunks += 1;
         }
         if let Some(chunk) = self.chunks.back_mut() {
-            let change = KeyChange { record, before: replaced.map(|replaced| replaced.record) };
             self.bytes += Arc::make_mut(chunk).push(change, previous);
         }
     }
 
-    /// Removes the changes of the oldest revision from the map's history, if it is `revision`.
-    pub(crate) fn remove_revision(&mut self, revision: u64) {
-        while let Some(chunk) = self.chunks.front_mut() {
-            let Some(bytes) = chunk.kept(self.gone, revision) else { return };
-            self.bytes -= bytes;
-            if let Some(key) = chunk.deleted_key(self.gone) {
-                let id = ChangeId::new(self.gone_chunks + 1, self.gone);
-                if self.deleted.get_held(key).is_some_and(|held| held.change == id) {
-                    self.deleted.remove(key);
+    /// Stops counting the bytes of the changes up to a revision.
+    pub(crate) fn compact(&mut self, revision: u64) {
+        let chunk = self.chunks.get(self.chunk_after(revision));
+        self.compacted_bytes = chunk.map_or(self.bytes, |chunk| {
+            let compacted = chunk.running_bytes().take_while(|(at, _)| *at <= revision);
+            compacted.last().map_or(chunk.bytes_before, |(_, bytes)| bytes)
+        });
+    }
+
+    /// Returns the first revision after which the changes keep at most `bytes_max` bytes, which is less than now.
+    pub(crate) fn oldest_within(&self, bytes_max: u64) -> Option<u64> {
+        let excess = self.bytes.saturating_sub(bytes_max);
+        let chunk = self.chunks.partition_point(|chunk| chunk.bytes_before + chunk.bytes < excess);
+        let last = self.chunks.get(chunk)?.running_bytes().find(|(_, bytes)| *bytes >= excess);
+        last.map(|(revision, _)| revision)
+    }
+
+    /// Frees some of the chunks that have no change after a revision.
+    pub(crate) fn free_slice(&mut self, revision: u64) {
+        for _ in 0..FREED_AT_ONCE + std::mem::take(&mut self.new_chunks) {
+            let chunk = self.chunks.pop_front_if(|chunk| chunk.last_revision() <= revision);
+            let Some(chunk) = chunk else { return };
+            for (id, (note, change)) in (chunk.first..).zip(chunk.noted()) {
+                let is_last = |held: &LeafRecord| held.change == ChangeId(id);
+                if note.is_deletion
+                    && self.deleted.get_held(change.record.key()).is_some_and(is_last)
+                {
+                    self.deleted.remove(change.record.key());
                 }
             }
-            self.gone += 1;
-            if self.gone == chunk.notes.len() {
-                chunk.load_into_cache();
-                self.chunks.pop_front();
-                self.gone_chunks += 1;
-                self.gone = 0;
-            } else if self.gone.is_multiple_of(FREED_AT_ONCE)
-                && let Some(chunk) = Arc::get_mut(chunk)
-            {
-                // Free only a few at a time: the next changes reuse their memory.
-                chunk.free_replaced(self.gone - FREED_AT_ONCE);
-            }
         }
+    }
+
+    /// Returns the number of chunks that have no change after a revision, and so the place of the first that has.
+    pub(crate) fn chunk_after(&self, revision: u64) -> usize {
+        self.chunks.partition_point(|chunk| chunk.last_revision() <= revision)
     }
 
     /// Returns the changes of some keys after a revision, which must be within the history, up to another one. Takes
@@ -159,9 +184,7 @@ impl ChangeHistory {
         until: u64,
     ) -> impl Iterator<Item = &'a KeyChange> + 'a {
         let only = if let Keys::One(key) = keys { Some(hash_key(key)) } else { None };
-        let skip = self.chunks.partition_point(|chunk| chunk.last_revision() <= after);
-        let noted =
-            self.chunks.range(skip..).flat_map(|chunk| chunk.notes.iter().zip(&chunk.changes));
+        let noted = self.chunks.range(self.chunk_after(after)..).flat_map(|chunk| chunk.noted());
         let likely =
             noted.take_while(move |(note, _)| note.revision <= until).filter(move |(note, _)| {
                 note.revision > after && only.is_none_or(|hash| hash == note.hash)
@@ -176,13 +199,13 @@ impl ChangeHistory {
 
     /// Returns the id of the first change after a revision, which must be within the history.
     pub(crate) fn first_after(&self, revision: u64) -> ChangeId {
-        let chunk = self.chunks.partition_point(|chunk| chunk.last_revision() <= revision);
-        let Some(first) = self.chunks.get(chunk) else { return self.next_id() };
-        let place = first.notes.partition_point(|note| note.revision <= revision);
-        ChangeId::new(self.gone_chunks + 1 + chunk as u64, place)
+        let Some(chunk) = self.chunks.get(self.chunk_after(revision)) else {
+            return self.next_id();
+        };
+        ChangeId(chunk.first + chunk.notes.partition_point(|note| note.revision <= revision) as u64)
     }
 
-    /// Returns an upper bound for the number of changes after a revision, which must be within the history.
+    /// Returns the number of changes after a revision, which must be within the history.
     pub(crate) fn count_after(&self, revision: u64) -> u64 {
         self.next_id().0.saturating_sub(self.first_after(revision).0)
     }
@@ -204,9 +227,9 @@ impl ChangeHistory {
     }
 
     fn get(&self, ChangeId(id): ChangeId) -> Option<(&ChangeSummary, &KeyChange)> {
-        let chunk = (id / CHUNK_CHANGES as u64).checked_sub(self.gone_chunks + 1)?;
-        let chunk = self.chunks.get(chunk as usize)?;
-        let place = id as usize % CHUNK_CHANGES;
+        let behind = self.chunks.partition_point(|chunk| chunk.first <= id);
+        let chunk = self.chunks.get(behind.checked_sub(1)?)?;
+        let place = (id - chunk.first) as usize;
         Some((chunk.notes.get(place)?, chunk.changes.get(place)?))
     }
 }
@@ -233,36 +256,17 @@ impl HistoryChunk {
         bytes
     }
 
-    /// Returns the bytes of records that the change at `place` keeps, if it belongs to `revision`.
-    fn kept(&self, place: usize, revision: u64) -> Option<u64> {
-        let note = self.notes.get(place).filter(|note| note.revision == revision)?;
-        self.changes.get(place).map(|change| change.kept(*note))
+    fn noted(&self) -> impl Iterator<Item = (&ChangeSummary, &KeyChange)> {
+        self.notes.iter().zip(&self.changes)
     }
 
-    /// Returns the key that the change at `place` deletes, if it is a deletion.
-    fn deleted_key(&self, place: usize) -> Option<&[u8]> {
-        self.notes.get(place).filter(|note| note.is_deletion)?;
-        self.changes.get(place).map(|change| change.record.key())
+    /// Returns the revision of each change, with the bytes that it and all earlier ones have kept.
+    fn running_bytes(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.noted().scan(self.bytes_before, |bytes, (note, change)| {
+            *bytes += change.kept(*note);
+            Some((note.revision, *bytes))
+        })
     }
-
-    /// Frees the records that [`FREED_AT_ONCE`] changes replaced, beginning with this one.
-    fn free_replaced(&mut self, from: usize) {
-        let changes = self.changes.get_mut(from..from + FREED_AT_ONCE).unwrap_or_default();
-        load_records(changes.iter().filter_map(|change| change.before.as_ref()));
-        changes.iter_mut().for_each(|change| change.before = None);
-    }
-
-    /// Loads the records of a chunk into the processor's cache before the chunk is freed.
-    fn load_into_cache(&self) {
-        load_records(self.changes.iter().map(|change| &change.record));
-    }
-}
-
-/// Reads from records that are about to be freed and are probably not in the processor's cache. The
-/// reads overlap, so they wait for memory together. Without them, freeing would wait for each
-/// record in turn.
-fn load_records<'a>(records: impl Iterator<Item = &'a Record>) {
-    records.for_each(|record| _ = black_box(record.create_revision()));
 }
 
 impl KeyChange {

@@ -9,6 +9,9 @@ use std::cmp::Ordering;
 /// Maximum number of items in a list.
 pub(super) const LIST_MAX: usize = 64;
 
+/// Number of items by which a list grows. Doubling would leave up to half of its memory unused.
+const GROWTH: usize = 4;
+
 /// An item with a key.
 pub(super) trait Keyed {
     /// Number of items at the beginning of a list whose keys are ignored: they precede all others.
@@ -118,7 +121,10 @@ impl<T: Keyed> SortedList<T> {
             return Some(Self::of(vec![item]));
         }
         let mut right = Self::of(self.items.split_off(HALF));
-        *self = Self::of(std::mem::take(&mut self.items));
+        // A new allocation: the allocator would keep the whole old one, and the half may never grow.
+        let mut left = Vec::with_capacity(HALF);
+        left.append(&mut self.items);
+        *self = Self::of(left);
         if at <= HALF {
             self.insert_without_split(at, item);
         } else {
@@ -134,6 +140,9 @@ impl<T: Keyed> SortedList<T> {
         if begins_alike && let Some(heads) = self.heads.get_mut(at..=self.items.len()) {
             heads.rotate_right(1);
             heads.iter_mut().take(1).for_each(|first| *first = key_head(key, self.shared.len()));
+        }
+        if self.items.len() == self.items.capacity() {
+            self.items.reserve_exact(GROWTH.min(LIST_MAX - self.items.len()));
         }
         self.items.insert(at, item);
         if !begins_alike {

@@ -6,9 +6,8 @@
 //! takes one search in the tree and one push. A read at an older revision goes back through the changes of
 //! the keys that it reads.
 //!
-//! The history is cut revision by revision, by rules that depend only on the commands, so it is the
-//! same on every member. When a revision becomes too old to be read, the records that it replaced
-//! are freed.
+//! Only a command compacts the history, so it is the same on every member. Each member frees the memory later, in
+//! slices, and not before its watchers have had the changes.
 
 mod bump;
 pub(crate) mod cost;
@@ -22,6 +21,8 @@ mod transaction;
 mod tree;
 mod view;
 
+use std::sync::atomic::AtomicU64;
+
 use crate::command::answer::Answer;
 use crate::command::refusal::Refusal;
 use crate::command::txn::Keys;
@@ -34,34 +35,16 @@ pub use record::{RECORD_BYTES, Record};
 use tree::Tree;
 pub use view::ReadView;
 
-/// Limits of the history. They are part of the replicated behaviour, so they change only with the
-/// version of the log's format.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HistoryLimits {
-    /// Maximum number of revisions.
-    pub revisions_max: u64,
-    /// Maximum bytes of records that are kept only for the history.
-    pub bytes_max: u64,
-}
-
-impl HistoryLimits {
-    /// Limits of every real cluster; others are for tests.
-    pub const DEFAULT: Self = Self { revisions_max: 100_000, bytes_max: 256 * 1024 * 1024 };
-}
-
-impl Default for HistoryLimits {
-    fn default() -> Self {
-        Self::DEFAULT
-    }
-}
-
 /// The map with its recent changes, so that it can also be read as it was at an earlier revision.
 #[derive(Debug)]
 pub(crate) struct VersionedMap {
-    limits: HistoryLimits,
     revision: u64,
     /// Oldest revision that can be read.
     oldest: u64,
+    /// Revision up to which the changes may be freed. It follows `oldest`, but not beyond `held`.
+    released: u64,
+    /// Revision after which the watchers of this member still need the changes.
+    pub(crate) held: AtomicU64,
     current: Tree,
     /// Bytes of the records in `current`.
     bytes: u64,
@@ -102,16 +85,11 @@ impl MapView {
 
 impl Default for VersionedMap {
     fn default() -> Self {
-        Self::new(HistoryLimits::DEFAULT)
-    }
-}
-
-impl VersionedMap {
-    pub(crate) fn new(limits: HistoryLimits) -> Self {
         Self {
-            limits,
             revision: 1,
             oldest: 1,
+            released: 1,
+            held: AtomicU64::new(u64::MAX),
             current: Tree::default(),
             bytes: 0,
             history: ChangeHistory::default(),
@@ -119,18 +97,26 @@ impl VersionedMap {
             scratch: Vec::new(),
         }
     }
+}
 
+impl VersionedMap {
     pub(crate) const fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Returns the bytes of all records, including the history.
+    /// Returns the bytes of the present records.
     pub(crate) const fn bytes(&self) -> u64 {
-        self.bytes + self.history.bytes()
+        self.bytes
     }
 
-    pub(crate) const fn limits(&self) -> HistoryLimits {
-        self.limits
+    /// Returns the bytes of the records that only the history has.
+    pub(crate) const fn history_bytes(&self) -> u64 {
+        self.history.bytes()
+    }
+
+    /// Returns the revision at which a compaction leaves at most `bytes_max` bytes of a larger history.
+    pub(crate) fn oldest_within(&self, bytes_max: u64) -> u64 {
+        self.history.oldest_within(bytes_max).unwrap_or(self.revision)
     }
 
     pub(crate) const fn leases(&self) -> &Leases {
@@ -147,7 +133,7 @@ impl VersionedMap {
             revision: self.revision,
             oldest: self.oldest,
             current: self.current.clone(),
-            history: self.history.clone(),
+            history: self.history.copy_after(self.oldest),
             leases: self
                 .leases
                 .iter()
@@ -165,7 +151,6 @@ impl VersionedMap {
     fn commit_changes(&mut self) {
         if self.has_changed() {
             self.revision += 1;
-            self.trim_history();
         }
     }
 
@@ -209,25 +194,16 @@ impl VersionedMap {
         if revision <= self.oldest {
             return Answer::Refused(Refusal::Compacted { oldest: self.oldest });
         }
-        while self.oldest < revision {
-            self.remove_oldest();
-        }
+        self.oldest = revision;
+        self.history.compact(revision);
         Answer::Changed { revision: self.revision }
     }
 
-    /// Removes the oldest revisions from the map's history until it is within its limits.
-    fn trim_history(&mut self) {
-        let HistoryLimits { revisions_max, bytes_max } = self.limits;
-        while self.oldest < self.revision
-            && (self.revision - self.oldest > revisions_max || self.history.bytes() > bytes_max)
-        {
-            self.remove_oldest();
-        }
-    }
-
-    fn remove_oldest(&mut self) {
-        self.oldest += 1;
-        self.history.remove_revision(self.oldest);
+    /// Frees a slice of the compacted changes. Returns `true` if some are left.
+    pub(crate) fn free_slice(&mut self) -> bool {
+        self.released = self.released.max(self.oldest.min(*self.held.get_mut()));
+        self.history.free_slice(self.released);
+        self.history.chunk_after(self.oldest) > 0
     }
 
     /// Returns the current records of some keys.

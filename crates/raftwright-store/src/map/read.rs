@@ -175,7 +175,7 @@ impl VersionedMap {
         after: u64,
         bytes_max: u64,
     ) -> Result<(Vec<KeyChange>, u64), Refusal> {
-        if after < self.oldest {
+        if after < self.released {
             return Err(Refusal::Compacted { oldest: self.oldest });
         }
         let mut budget = Budget::new(bytes_max);
@@ -203,8 +203,8 @@ impl VersionedMap {
     /// Answers a query for the changes of some keys after a revision, without the first `skip` of them.
     pub(crate) fn events(&self, keys: &Keys, after: u64, skip: u64) -> Answer {
         let (changes, through) = match self.changes(keys, after, ANSWER_BYTES_MAX) {
-            Ok(changes) => changes,
-            Err(refusal) => return Answer::Refused(refusal),
+            Ok(changes) if after >= self.oldest => changes,
+            _ => return Answer::Refused(Refusal::Compacted { oldest: self.oldest }),
         };
         let skip = usize::try_from(skip).unwrap_or(usize::MAX);
         let mut events: Vec<Record> =

@@ -7,7 +7,7 @@
 //! them id, duration and end, u64.
 //!
 //! The new record of a change is not written: it is the one that the key's next change replaced, or
-//! the present one. So the changes are undone from the newest to the oldest to find it.
+//! the present one. So a change gets the present one when it is read, and the next change of its key corrects that.
 
 use std::io::{self, Read, Write};
 
@@ -17,9 +17,9 @@ use crate::command::txn::{KEY_BYTES_MAX, Keys};
 use crate::snapshot::{SnapshotReader, damage_error, write_piece};
 
 use super::bump::BUMP_MIN;
-use super::history::{ChangeId, KeyChange};
+use super::history::{ChangeHistory, ChangeId, KeyChange};
 use super::tree::{LeafRecord, Tree};
-use super::{HistoryLimits, MapView, Record, VersionedMap};
+use super::{MapView, Record, VersionedMap};
 
 /// Upper limit of revisions, which no real map reaches.
 const REVISION_MAX: u64 = 1 << 62;
@@ -30,7 +30,7 @@ impl MapView {
         to.write_all(&self.oldest.to_le_bytes())?;
         to.write_all(&(self.current.len() as u64).to_le_bytes())?;
         self.records().try_for_each(|record| write_piece(to, record.as_bytes()))?;
-        to.write_all(&(self.history.len() as u64).to_le_bytes())?;
+        to.write_all(&self.history.count_after(self.oldest).to_le_bytes())?;
         let all = Keys::From(Bytes::new());
         self.history.of(&all, self.oldest, u64::MAX).try_for_each(
             |KeyChange { record, before }| {
@@ -47,17 +47,15 @@ impl MapView {
     }
 }
 
-/// A change as it is written: its revision and the replaced record.
-type Replaced = (u64, Record);
+/// A change that was read, with its revision and the previous change of its key.
+type ReadChange = (u64, KeyChange, ChangeId);
 
 impl VersionedMap {
-    pub(crate) fn read(
-        limits: HistoryLimits,
-        from: &mut SnapshotReader<impl Read>,
-    ) -> io::Result<Self> {
-        let mut map = Self::new(limits);
+    pub(crate) fn read(from: &mut SnapshotReader<impl Read>) -> io::Result<Self> {
+        let mut map = Self::default();
         map.revision = from.u64()?;
         map.oldest = from.u64()?;
+        map.released = map.oldest;
         if !(1..=map.revision).contains(&map.oldest) || map.revision > REVISION_MAX {
             return Err(damage_error("the map's revisions cannot be"));
         }
@@ -71,8 +69,7 @@ impl VersionedMap {
             map.current.put(record.key(), |_| LeafRecord::new(record.clone(), ChangeId::default()));
             last = Some(record);
         }
-        let changes = map.read_changes(from)?;
-        map.rebuild_history(changes)?;
+        map.read_history(from)?;
         map.read_leases(from)?;
         Ok(map)
     }
@@ -95,14 +92,14 @@ impl VersionedMap {
     }
 
     fn read_record(&self, from: &mut SnapshotReader<impl Read>) -> io::Result<Record> {
-        Record::from_bytes(&from.piece()?)
+        Record::from_bytes(from.piece()?)
             .filter(|record| record.mod_revision() <= self.revision)
             .filter(|record| record.key().len() <= KEY_BYTES_MAX)
             .ok_or_else(|| damage_error("a record of the map is none"))
     }
 
-    fn read_changes(&self, from: &mut SnapshotReader<impl Read>) -> io::Result<Vec<Replaced>> {
-        let mut changes: Vec<Replaced> = Vec::new();
+    fn read_history(&mut self, from: &mut SnapshotReader<impl Read>) -> io::Result<()> {
+        let (mut changes, mut deleted) = (Vec::<ReadChange>::new(), Tree::default());
         let mut newest = self.oldest;
         // Every revision has changes, except the one at which a restored map continues.
         let may_be_empty = if self.oldest >= BUMP_MIN { self.oldest + 1 } else { 0 };
@@ -112,7 +109,7 @@ impl VersionedMap {
                 return Err(damage_error("a record of the map is none"));
             }
             let in_order = match changes.last() {
-                Some((same, last)) if *same == revision => last.key() != before.key(),
+                Some((same, last, _)) if *same == revision => last.record.key() != before.key(),
                 _ => newest < revision,
             };
             if !in_order {
@@ -122,42 +119,52 @@ impl VersionedMap {
                 return Err(damage_error("a revision of the map is missing"));
             }
             newest = revision;
-            changes.push((revision, before));
+            self.link_change(revision, before, &mut changes, &mut deleted);
         }
         if !(newest..=newest.max(may_be_empty)).contains(&self.revision) {
             return Err(damage_error("a revision of the map is missing"));
         }
-        Ok(changes)
+        self.check_changes(&changes)?;
+        let changes = changes.into_iter().map(|(_, change, previous)| (change, previous));
+        self.history = ChangeHistory::of_changes(changes, deleted);
+        Ok(())
     }
 
-    /// Reconstructs the new record of each change in a snapshot: undoes the changes, from the newest to the
-    /// oldest, and makes them again.
-    fn rebuild_history(&mut self, replaced: Vec<Replaced>) -> io::Result<()> {
-        let set = |tree: &mut Tree, record: &Record, change| {
-            if record.is_deleted() {
-                tree.remove(record.key())
-            } else {
-                tree.put(record.key(), |_| LeafRecord::new(record.clone(), change))
-            }
+    /// Adds a change as the last one of its key. The record that it replaced is the new one of the previous change.
+    fn link_change(
+        &mut self,
+        revision: u64,
+        before: Record,
+        changes: &mut Vec<ReadChange>,
+        deleted: &mut Tree,
+    ) {
+        let (key, id) = (before.key(), ChangeId(changes.len() as u64 + 1));
+        let (record, tree) = match self.current.get(key).cloned() {
+            Some(record) => (record, &mut self.current),
+            None => (Record::deleted(key, revision), deleted),
         };
-        let mut changes = Vec::new();
-        for (revision, before) in replaced.into_iter().rev() {
-            let was_there = !before.is_deleted();
-            let after = set(&mut self.current, &before, ChangeId::default());
-            let record =
-                after.map_or_else(|| Record::deleted(before.key(), revision), |held| held.record);
-            let change = KeyChange { record, before: was_there.then_some(before) };
-            if !is_possible_change(revision, &change) {
-                return Err(damage_error("a change of the map cannot be"));
-            }
-            changes.push(change);
+        let held = tree.put(key, |_| LeafRecord::new(record.clone(), id));
+        let previous = held.map_or_else(ChangeId::default, |held| held.change);
+        let before = (!before.is_deleted()).then_some(before);
+        let place = (previous.0 as usize).checked_sub(1);
+        if let Some((revision, earlier, _)) = place.and_then(|place| changes.get_mut(place)) {
+            let deletion = || Record::deleted(record.key(), *revision);
+            earlier.record = before.clone().unwrap_or_else(deletion);
         }
-        if self.current.from(b"").any(|held| held.record.mod_revision() > self.oldest) {
+        changes.push((revision, KeyChange { record, before }, previous));
+    }
+
+    /// Checks that the changes lead from a state at the oldest revision to the present one.
+    fn check_changes(&self, changes: &[ReadChange]) -> io::Result<()> {
+        if !changes.iter().all(|(revision, change, _)| is_possible_change(*revision, change)) {
+            return Err(damage_error("a change of the map cannot be"));
+        }
+        let unchanged = self.current.from(b"").filter(|held| held.change == ChangeId::default());
+        let first = changes.iter().filter(|(_, _, previous)| *previous == ChangeId::default());
+        let replaced = first.filter_map(|(_, change, _)| change.before.as_ref());
+        let mut oldest = unchanged.map(|held| &held.record).chain(replaced);
+        if oldest.any(|record| record.mod_revision() > self.oldest) {
             return Err(damage_error("a change of the map is missing"));
-        }
-        for change in changes.into_iter().rev() {
-            let replaced = set(&mut self.current, &change.record, self.history.next_id());
-            self.history.push(change.record, replaced);
         }
         Ok(())
     }

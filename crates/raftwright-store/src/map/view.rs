@@ -16,14 +16,14 @@ pub struct ReadView {
     /// Oldest revision that can be read.
     oldest: u64,
     current: Tree,
-    /// Only a view for older revisions has the history, which costs a pointer for each chunk.
+    /// Only a view for older revisions has the history, which costs a pointer for each chunk since then.
     history: Option<ChangeHistory>,
 }
 
 impl VersionedMap {
     pub(crate) fn read_view(&self, oldest_wanted: u64) -> ReadView {
-        let history = (oldest_wanted < self.revision).then(|| self.history.clone());
-        let oldest = if history.is_some() { self.oldest } else { self.revision };
+        let oldest = oldest_wanted.clamp(self.oldest, self.revision);
+        let history = (oldest < self.revision).then(|| self.history.copy_after(oldest));
         ReadView { revision: self.revision, oldest, current: self.current.clone(), history }
     }
 }

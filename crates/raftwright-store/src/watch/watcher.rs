@@ -27,6 +27,9 @@ pub struct Selection {
     pub has_deletions: bool,
     /// The events contain the replaced record.
     pub has_previous: bool,
+    /// Revision that was the compacted one when the watch began. As in etcd, its events have no replaced records,
+    /// which belong to earlier revisions.
+    pub compacted: u64,
 }
 
 /// Position of a watcher: the revision up to which all changes were sent, or none are wanted.
@@ -108,6 +111,7 @@ impl Selection {
             last = change.revision();
             if self.contains(&change.record) {
                 let before = change.before.as_ref().filter(|_| self.has_previous).cloned();
+                let before = before.filter(|_| last > self.compacted);
                 let event = KeyChange { record: change.record.clone(), before };
                 bytes += event.bytes();
                 events.push(event);

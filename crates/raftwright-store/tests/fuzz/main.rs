@@ -10,9 +10,7 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use raftwright_server::{Index, StateMachine};
-use raftwright_store::{
-    Answer, Command, HistoryLimits, Keys, Limits, Query, Range, Refusal, Store, message,
-};
+use raftwright_store::{Answer, Command, Keys, Query, Range, Refusal, Store, message};
 
 use raftwright_testkit::fuzz::{Cap, Named, Target, Verdict, fuzz, within};
 use support::chance::Chance;
@@ -25,8 +23,7 @@ fn name(debug: &str) -> String {
 
 /// A store after random commands, and these commands.
 fn lived(seed: u64, steps: u64) -> (Store, Vec<Bytes>) {
-    let limits = HistoryLimits { revisions_max: 6, ..HistoryLimits::DEFAULT };
-    let mut store = Store::new(Limits::default(), limits);
+    let mut store = support::keeping(6);
     let mut chance = Chance::new(seed, 8);
     let mut commands = vec![message(b"count"), message(b"")];
     for _ in 0..steps {
@@ -41,8 +38,7 @@ static OLD: LazyLock<Vec<u8>> = LazyLock::new(|| saved(&lived(2, 30).0));
 
 /// A store with some contents.
 fn old() -> Store {
-    let limits = HistoryLimits { revisions_max: 6, ..HistoryLimits::DEFAULT };
-    let mut store = Store::new(Limits::default(), limits);
+    let mut store = support::keeping(6);
     store.restore(&mut &OLD[..]).expect("a snapshot");
     store
 }
@@ -170,8 +166,7 @@ fn snapshot() {
 }
 
 fn check_snapshot(input: &[u8]) -> Verdict {
-    let limits = HistoryLimits { revisions_max: 6, ..HistoryLimits::DEFAULT };
-    let mut store = Store::new(Limits::default(), limits);
+    let mut store = support::keeping(6);
     // Two buffers, and the memory of the records and the tree.
     let cap = Cap { base: 1 << 18, each: 60 };
     let before = saved(&store);
@@ -192,7 +187,7 @@ fn check_snapshot(input: &[u8]) -> Verdict {
         for _ in 0..8 {
             apply(&mut store, &Command::from(chance.txn(8)).encode());
         }
-        let mut again = Store::new(Limits::default(), limits);
+        let mut again = support::keeping(6);
         again.restore(&mut &saved(&store)[..]).expect("a valid snapshot");
     }
     Ok("a store".into())

@@ -10,7 +10,7 @@ use std::io;
 use bytes::Bytes;
 use raftwright_core::LogId;
 use raftwright_server::{Entry, Output, Snapshot, StateMachine};
-use raftwright_store::{Answer, Command, Found, Record, Store, Txn};
+use raftwright_store::{Answer, Command, Found, Limits, Record, Retention, Store, Txn};
 
 /// The fields of a record: key, value, `create_revision`, `mod_revision`, version.
 pub type Row = (Bytes, Bytes, u64, u64, u64);
@@ -31,8 +31,20 @@ pub fn try_apply(store: &mut Store, command: &Bytes) -> io::Result<Bytes> {
     store.apply(Entry::new(id, command, &mut Output::default()))
 }
 
+/// Applies a command, and then the compaction that a leader would propose.
 pub fn apply(store: &mut Store, command: &Bytes) -> Bytes {
-    try_apply(store, command).expect("no error")
+    let answer = try_apply(store, command).expect("no error");
+    if let Some(compaction) = store.own_command(0) {
+        try_apply(store, &compaction).expect("no error");
+        store.tidy();
+    }
+    answer
+}
+
+/// Returns a store that keeps about this many revisions.
+pub fn keeping(revisions: u64) -> Store {
+    let history = Retention { revisions, ..Retention::of_age(0) };
+    Store::new(Limits { history, ..Limits::default() })
 }
 
 /// Encodes and runs a transaction, and decodes the answer.

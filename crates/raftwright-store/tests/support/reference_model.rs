@@ -3,9 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use raftwright_store::{
-    Compare, HistoryLimits, Is, Keys, Only, Op, RECORD_BYTES, Range, Refusal, Test, Txn,
-};
+use raftwright_store::{Compare, Is, Keys, Only, Op, RECORD_BYTES, Range, Refusal, Test, Txn};
 
 use super::Row;
 
@@ -14,7 +12,8 @@ use super::Row;
 pub type Outcome = (u64, bool, Vec<(u64, Vec<Row>)>);
 
 pub struct ReferenceModel {
-    pub limits: HistoryLimits,
+    /// Number of revisions that are kept.
+    kept: u64,
     pub revision: u64,
     pub oldest: u64,
     /// All states of each key since its first put.
@@ -22,8 +21,8 @@ pub struct ReferenceModel {
 }
 
 impl ReferenceModel {
-    pub fn new(limits: HistoryLimits) -> Self {
-        Self { limits, revision: 1, oldest: 1, keys: BTreeMap::new() }
+    pub fn new(kept: u64) -> Self {
+        Self { kept, revision: 1, oldest: 1, keys: BTreeMap::new() }
     }
 
     fn state(&self, key: &Bytes, revision: u64) -> Option<&Row> {
@@ -88,22 +87,14 @@ impl ReferenceModel {
         succeeded
     }
 
+    /// The history is compacted in steps of a tenth.
     fn forget(&mut self) {
-        while self.oldest < self.revision
-            && (self.revision - self.oldest > self.limits.revisions_max
-                || (self.limits != self.unbounded() && self.kept_bytes() > self.limits.bytes_max))
-        {
-            self.oldest += 1;
-        }
-    }
-
-    /// No test reaches the usual limit on bytes, and counting them takes time.
-    fn unbounded(&self) -> HistoryLimits {
-        HistoryLimits { revisions_max: self.limits.revisions_max, ..HistoryLimits::DEFAULT }
+        let step = (self.kept / 10).max(1);
+        self.oldest = (self.revision.saturating_sub(self.kept) / step * step).max(1);
     }
 
     /// Bytes of the former states that the history must keep.
-    fn kept_bytes(&self) -> u64 {
+    pub fn kept_bytes(&self) -> u64 {
         let mut bytes = 0;
         for states in self.keys.values() {
             for (place, row) in states.iter().enumerate() {

@@ -9,14 +9,15 @@ use clap::Args;
 use raftwright::LocalUsers;
 use raftwright_http::HttpAddress;
 use raftwright_protocol::Address;
+use raftwright_store::Retention;
 
 use crate::commands::join_token::JoinToken;
 use crate::errors::Problem;
 use crate::host::environment::{is_on, or_variable};
 use crate::host::select::{FlagNames, MODERN};
 use crate::values::{
-    Addresses, address, addresses, election_timeout, named, parse_byte_size, parse_client_url,
-    parse_member_name,
+    Addresses, address, addresses, duration, election_timeout, named, parse_byte_size,
+    parse_client_url, parse_interval, parse_member_name,
 };
 
 #[derive(Debug, PartialEq, Args)]
@@ -69,6 +70,19 @@ fn thread_count(text: &str) -> Result<NonZero<usize>, String> {
 fn client_memory(text: &str) -> Result<usize, String> {
     let bytes = usize::try_from(parse_byte_size(text)?).ok().filter(|bytes| *bytes >= 16 << 20);
     bytes.ok_or_else(|| "the largest requests need at least 16MiB".into())
+}
+
+/// Parses the history to keep: a word, a number of revisions, or a duration.
+pub(crate) fn retention(text: &str) -> Result<Retention, String> {
+    match (text, text.parse::<NonZero<u64>>(), duration(text)) {
+        ("default", ..) => Ok(Retention::DEFAULT),
+        ("manual", ..) => Ok(Retention::MANUAL),
+        (_, Ok(revisions), _) => Ok(Retention::of_revisions(revisions.get())),
+        (.., Ok(age)) => Ok(Retention::of_age(age.as_millis() as u64)),
+        _ => {
+            Err("must be default, manual, a duration such as 30m, or a number of revisions".into())
+        }
+    }
 }
 
 /// Server options that both syntaxes have.
@@ -127,10 +141,18 @@ pub(crate) struct Tuning {
     /// [env: RAFT_TEXT_LOG_MAX=]
     #[arg(long, value_name = "BYTES", value_parser = parse_byte_size)]
     pub(crate) text_log_max: Option<u64>,
-    /// Maximum size of keys and values with their history; the server refuses puts beyond it
-    /// [default: 4GiB] [env: RAFT_QUOTA=]
+    /// Maximum size of keys and values with their history; near it the oldest history goes, and then puts are
+    /// refused [default: a third of the memory, at most 4GiB] [env: RAFT_QUOTA=]
     #[arg(long, value_name = "BYTES", value_parser = parse_byte_size)]
     pub(crate) quota: Option<u64>,
+    /// History of keys to keep: a duration such as 30m, a number of revisions, or manual for all until a client
+    /// compacts it [default: an hour, and the last 100000 revisions] [env: RAFT_HISTORY=]
+    #[arg(long, value_name = "POLICY", value_parser = retention)]
+    pub(crate) history: Option<Retention>,
+    /// Interval at which idle watchers of etcd's API are told the revision, if they ask for it [default: 10m]
+    /// [env: RAFT_WATCH_PROGRESS_INTERVAL=]
+    #[arg(long, value_name = "TIME", value_parser = parse_interval)]
+    pub(crate) watch_progress_interval: Option<Duration>,
     /// Maximum size of the output of `print`; a longer one has only the first and last messages
     /// [default: 4KiB on a terminal, otherwise unlimited]
     #[arg(long, value_name = "BYTES", value_parser = parse_byte_size)]
@@ -190,6 +212,12 @@ impl Tuning {
             )?,
             text_log_max: or_variable(self.text_log_max, "RAFT_TEXT_LOG_MAX", parse_byte_size)?,
             quota: or_variable(self.quota, "RAFT_QUOTA", parse_byte_size)?,
+            history: or_variable(self.history, "RAFT_HISTORY", retention)?,
+            watch_progress_interval: or_variable(
+                self.watch_progress_interval,
+                "RAFT_WATCH_PROGRESS_INTERVAL",
+                parse_interval,
+            )?,
             bind: or_variable(self.bind, "RAFT_BIND", address)?,
             http: or_variable(self.http, "RAFT_HTTP", http_addresses)?,
             http_threads: or_variable(self.http_threads, "RAFT_HTTP_THREADS", thread_count)?,

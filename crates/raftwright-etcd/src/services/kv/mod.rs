@@ -114,10 +114,7 @@ impl Etcd {
             return Err(Refusal::Future { revision: newest }.into());
         }
         // A watch from `wanted` needs the values before it, so the store keeps one more revision than etcd names.
-        let command = if wanted == newest && self.is_out_of_space().await? {
-            // Those values may be all that fills the store, and no later write could move the revision on.
-            Command::Compact(wanted)
-        } else if wanted <= compacted {
+        let command = if wanted <= compacted {
             return Err(Refusal::Compacted { oldest: compacted }.into());
         } else if wanted > 2 {
             Command::Compact(wanted - 1)

@@ -77,11 +77,6 @@ impl Etcd {
         Ok(members)
     }
 
-    /// Returns `true` if the leader refuses writes for lack of space.
-    pub(crate) async fn is_out_of_space(&self) -> Result<bool, Status> {
-        Ok(!self.members_out_of_space(REQUEST_TIMEOUT).await?.is_empty())
-    }
-
     /// Asks the leader because of which members it refuses writes.
     async fn members_out_of_space(&self, time_limit: Duration) -> Result<Vec<u64>, Status> {
         // `/health` needs no login.

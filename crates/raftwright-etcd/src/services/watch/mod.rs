@@ -18,7 +18,7 @@ use raftwright_store::watcher::{
     Cursor, EventBatch, Selection, allows_progress, compacted_revision,
 };
 use raftwright_store::{KeyChange, Keys, Refusal, Store};
-use tokio::time::{Interval, interval, timeout};
+use tokio::time::{Interval, MissedTickBehavior, interval, timeout};
 
 use crate::log_refusal;
 use crate::message::Message;
@@ -44,8 +44,8 @@ const SLICE_WORK: usize = 64 * 1024;
 /// Maximum time until this member knows a leader and has applied what was committed before its start.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Interval at which idle watchers are told the revision, if they ask for it.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
+/// Default interval at which idle watchers are told the revision, if they ask for it.
+pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Id in responses that concern no watcher, or one that could not be created.
 const NO_WATCHER: i64 = -1;
@@ -59,7 +59,7 @@ struct Watcher {
     cursor: Cursor,
     has_progress: bool,
     accepts_fragments: bool,
-    /// Nothing was sent since the last [`PROGRESS_INTERVAL`].
+    /// Nothing was sent since the last progress notification was due.
     is_idle: bool,
 }
 
@@ -105,7 +105,8 @@ impl WatchStream {
         etcd: Arc<Etcd>,
         requests: impl Stream<Item = Result<WatchRequest, Status>> + Send + 'static,
     ) -> Self {
-        let mut progress = interval(PROGRESS_INTERVAL);
+        let mut progress = interval(etcd.progress_interval);
+        progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
         progress.reset();
         let number = etcd.feed().number_stream();
         Self {
@@ -205,7 +206,8 @@ impl WatchStream {
             0 => (self.next_id..).find(|id| !self.watchers.contains_key(id)).unwrap_or_default(),
             id => id,
         };
-        if let Err(reason) = self.add(watch_id, &request, cursor) {
+        let selection = Selection { compacted: compacted.min(revision), ..(&request).into() };
+        if let Err(reason) = self.add(watch_id, &request, selection, cursor) {
             let response = WatchResponse {
                 watch_id: NO_WATCHER,
                 created: true,
@@ -233,9 +235,9 @@ impl WatchStream {
         &mut self,
         watch_id: i64,
         request: &WatchCreateRequest,
+        selection: Selection,
         cursor: Cursor,
     ) -> Result<(), &'static str> {
-        let selection = Selection::from(request);
         if request.start_revision < 0 {
             return Err("etcdserver: mvcc: required revision has been compacted");
         }
@@ -402,7 +404,7 @@ impl From<&WatchCreateRequest> for Selection {
         };
         let has = |unwanted| request.filters().all(|filter| filter != unwanted);
         let (has_puts, has_deletions) = (has(FilterType::Noput), has(FilterType::Nodelete));
-        Self { keys, has_puts, has_deletions, has_previous: request.prev_kv }
+        Self { keys, has_puts, has_deletions, has_previous: request.prev_kv, compacted: 0 }
     }
 }
 

@@ -115,7 +115,7 @@ async fn start() -> (TempDir, Arc<Etcd>) {
         .commands_version(raftwright_store::COMMANDS_VERSION)
         .start(Store::default)
         .expect("it starts");
-    (dir, Etcd::start(node, |_| Err(std::io::ErrorKind::Unsupported.into())))
+    (dir, Etcd::start(node, PROGRESS_INTERVAL, |_| Err(std::io::ErrorKind::Unsupported.into())))
 }
 
 /// Changes some of the keys `a` to `h` at one revision, which is returned.
@@ -228,6 +228,7 @@ async fn a_watcher_that_misses_changes_is_cancelled() {
     client.create(all_keys(revision)).await;
     let events = client.read(end).await;
     assert_eq!(events.first().map(changed_at), Some(revision));
+    assert!(events.iter().all(|event| changed_at(event) > revision || event.prev_kv.is_none()));
 }
 
 #[tokio::test]
@@ -272,4 +273,24 @@ async fn an_idle_watcher_gets_progress_after_the_first_interval() {
     let responses = stream.responses.drain(..).flat_map(decode);
     let progress = responses.map(|response| (response.watch_id, revision(&response)));
     assert_eq!(progress.collect::<Vec<_>>(), [(1, 1)]);
+}
+
+/// The feed cannot read between the changes and their compaction: the test blocks its thread.
+#[tokio::test]
+async fn a_compaction_does_not_overtake_the_feed() {
+    let (_dir, etcd) = start().await;
+    let mut client = Client::new(&etcd);
+    client.create(all_keys(0)).await;
+    let put = || raftwright_store::Txn::put("k", "v").into();
+    let commands = [put(), put(), raftwright_store::Command::Compact(3), put()];
+    let node = etcd.own.clone();
+    let write = move || {
+        for command in commands {
+            raftwright::block_on(node.write(command.encode())).expect("it is written");
+        }
+    };
+    std::thread::spawn(write).join().expect("no panic");
+    let events = client.read(4).await;
+    assert_eq!(events.iter().map(changed_at).collect::<Vec<_>>(), [2, 3, 4]);
+    check_history(&events);
 }

@@ -66,7 +66,7 @@ struct OutgoingSnapshot {
     sent: u64,
     /// A piece is being read from the disk.
     reading: bool,
-    /// Time of the last message from the other end, or of the start of the transfer.
+    /// Time of the last message from the other end, of the last piece for it, or of the start of the transfer.
     heard: Time,
 }
 
@@ -97,10 +97,18 @@ struct SnapshotWork {
     tell_at: Time,
 }
 
+impl OutgoingSnapshot {
+    /// Returns the time at which the transfer is given up, unless the other end waits for this one: a piece is read
+    /// only after a snapshot that is being written, which may take minutes.
+    fn silent_at(&self) -> Option<Time> {
+        (!self.reading).then_some(self.heard + SILENCE_MAX)
+    }
+}
+
 impl SnapshotTransfers {
     /// Returns the time at which [`Member::check_snapshot_transfers`] must be called.
     pub(super) fn next_deadline(&self) -> Option<Time> {
-        let silent = self.to.values().map(|outgoing| outgoing.heard + SILENCE_MAX);
+        let silent = self.to.values().filter_map(OutgoingSnapshot::silent_at);
         let work = self.from.as_ref().and_then(|incoming| incoming.work).map(|work| work.tell_at);
         self.next_at.into_iter().chain(silent).chain(work).min()
     }
@@ -210,7 +218,8 @@ impl Member {
 
     /// Gives up transfers that are silent for too long, and continues the others.
     pub(super) fn check_snapshot_transfers(&mut self, now: Time) {
-        let is_silent = |outgoing: &OutgoingSnapshot| outgoing.heard + SILENCE_MAX <= now;
+        let is_silent =
+            |outgoing: &OutgoingSnapshot| outgoing.silent_at().is_some_and(|at| at <= now);
         while let Some((peer, _)) =
             self.transfers.to.iter().find(|(_, outgoing)| is_silent(outgoing))
         {
@@ -253,7 +262,7 @@ impl Member {
     /// Sends a piece of the snapshot to a peer after it was read from disk.
     fn send_snapshot_piece(&mut self, now: Time, peer: NodeId, offset: u64, bytes: Bytes) {
         let Some(outgoing) = self.transfers.to.get_mut(&peer) else { return };
-        outgoing.reading = false;
+        (outgoing.reading, outgoing.heard) = (false, now);
         let Some(connection) = outgoing.connection else { return };
         if bytes.is_empty() {
             return self.handle_unreadable_snapshot(now, peer);

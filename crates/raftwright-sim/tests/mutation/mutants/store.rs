@@ -4,7 +4,6 @@
 use super::{Edit, Mutant};
 
 const CHANGE: &str = "raftwright-core/src/rules/change.rs";
-const MAP: &str = "raftwright-store/src/map/mod.rs";
 const READ: &str = "raftwright-store/src/map/read.rs";
 const WATCHER: &str = "raftwright-store/src/watch/watcher.rs";
 const CLUSTER_TIME: &str = "raftwright-server/src/replica/cluster_time.rs";
@@ -50,15 +49,14 @@ pub(super) const ALL: &[Mutant] = &[
         }],
     },
     Mutant {
-        name: "longer-history",
-        what: "a new version keeps a longer history than the old one, so members differ \
-               during an upgrade",
+        name: "shorter-history",
+        what: "the leader compacts a revision that its policy keeps",
         escaped: "invented for this project",
-        caught_by: "reads",
+        caught_by: "transactions",
         edits: &[Edit {
-            file: MAP,
-            find: "self.revision - self.oldest > revisions_max ||",
-            replace: "self.revision - self.oldest > revisions_max + u64::from(MUTATED) ||",
+            file: "raftwright-store/src/retention.rs",
+            find: "saturating_sub(self.revisions)",
+            replace: "saturating_sub(self.revisions.saturating_sub(u64::from(MUTATED)))",
         }],
     },
     Mutant {

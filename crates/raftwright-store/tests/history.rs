@@ -1,0 +1,180 @@
+//! Tests of the history: when a leader compacts it, how it makes way for writes, and when its memory is freed.
+#![allow(missing_docs)]
+
+mod support;
+
+use bytes::Bytes;
+use raftwright_core::LogId;
+use raftwright_server::{Entry, NotAdmitted, Output, StateMachine};
+use raftwright_store::watcher::{Selection, compacted_revision};
+use raftwright_store::{Answer, Command, Keys, Limits, Query, Retention, Store, Txn, message};
+
+use support::saved;
+
+const MINUTE: u64 = 60_000;
+
+fn store(history: Retention, map_bytes_max: u64) -> Store {
+    Store::new(Limits { history, map_bytes_max, ..Limits::default() })
+}
+
+fn apply(store: &mut Store, time_ms: u64, command: Bytes) {
+    let mut output = Output::default();
+    let entry = Entry { time_ms, ..Entry::new(LogId::new(1, 1), command, &mut output) };
+    store.apply(entry).expect("no error");
+}
+
+/// Returns a put whose record has this size.
+fn put(key: &'static str, bytes: usize) -> Bytes {
+    Command::from(Txn::put(key, vec![0; bytes - 36 - key.len()])).encode()
+}
+
+/// Applies the compaction that is due. Returns `true` if there was one.
+fn lead(store: &mut Store, time_ms: u64) -> bool {
+    let Some(compaction) = store.own_command(time_ms) else { return false };
+    apply(store, time_ms, compaction);
+    assert_eq!(store.own_command(time_ms), None, "one is enough");
+    true
+}
+
+fn history_bytes(store: &Store) -> u64 {
+    store.usage()[2].bytes
+}
+
+fn all() -> Keys {
+    Keys::prefix("")
+}
+
+#[test]
+fn the_default_keeps_an_hour_and_the_last_revisions() {
+    let mut store = Store::default();
+    (0..150_000).for_each(|_| apply(&mut store, 5, put("k", 40)));
+    assert!(!lead(&mut store, 60 * MINUTE));
+    assert!(lead(&mut store, 61 * MINUTE), "also if nobody writes any more");
+    assert_eq!(store.oldest_revision(), 50_000);
+    assert!(!lead(&mut store, u64::MAX));
+}
+
+#[test]
+fn a_duration_is_kept_with_ten_compactions_in_that_time() {
+    let mut store = store(Retention::of_age(10 * MINUTE), u64::MAX);
+    let mut compactions = 0;
+    for second in 0..30 * 60 {
+        apply(&mut store, second * 1000, put("k", 40));
+        compactions += u32::from(lead(&mut store, second * 1000));
+        let kept = store.revision() - store.oldest_revision();
+        assert!((second.min(600)..=660).contains(&kept), "{kept} after {second} s");
+    }
+    assert_eq!(compactions, 20);
+}
+
+#[test]
+fn a_number_of_revisions_is_kept_and_ten_seconds() {
+    let mut store = store(Retention::of_revisions(100), u64::MAX);
+    (0..999).for_each(|_| apply(&mut store, 0, put("k", 40)));
+    assert!(!lead(&mut store, 9999) && lead(&mut store, 10_000));
+    assert_eq!(store.oldest_revision(), 900);
+}
+
+#[test]
+fn the_history_of_a_snapshot_counts_as_new() {
+    let new = || store(Retention::of_age(MINUTE), u64::MAX);
+    let (mut first, mut restored) = (new(), new());
+    apply(&mut first, 0, put("k", 40));
+    restored.restore(&mut &*saved(&first)).expect("a snapshot");
+    apply(&mut restored, 5 * MINUTE, message(b"beer"));
+    assert!(!lead(&mut restored, 5 * MINUTE) && lead(&mut restored, 6 * MINUTE));
+}
+
+#[test]
+fn the_history_takes_only_its_share_of_the_free_quota() {
+    for (history, bytes_max) in [(Retention::DEFAULT, 40_000), (Retention::MANUAL, 72_000)] {
+        let mut store = store(history, 100_000);
+        apply(&mut store, 0, put("fixed", 19_900));
+        for count in 0..2000 {
+            assert_eq!(store.admits(&put("k", 100), 0), Ok(()));
+            apply(&mut store, 0, put("k", 100));
+            lead(&mut store, 0);
+            let least = (count * 100).min(bytes_max * 94 / 100);
+            assert!((least..=bytes_max).contains(&history_bytes(&store)), "put {count}");
+        }
+        assert!(store.usage()[2].is_high(), "which `raft why` reports");
+    }
+}
+
+#[test]
+fn the_oldest_history_goes_before_a_write_is_refused() {
+    let mut store = store(Retention::MANUAL, 10_000);
+    (0..8).for_each(|_| apply(&mut store, 0, put("k", 1000)));
+    assert!(!lead(&mut store, u64::MAX / 2));
+    assert!(matches!(store.admits(&put("large", 9001), 0), Err(NotAdmitted::Full(_))));
+    assert!(store.is_full() && !lead(&mut store, 0), "a compaction would not help");
+    for (bytes, kept) in [(5000, 3000), (9000, 0)] {
+        assert!(matches!(store.admits(&put("large", bytes), 0), Err(NotAdmitted::Undecided(_))));
+        assert!(!store.is_full() && lead(&mut store, 0));
+        assert_eq!(store.admits(&put("large", bytes), 0), Ok(()));
+        assert_eq!(history_bytes(&store), kept);
+    }
+}
+
+#[test]
+fn the_history_makes_way_for_a_message() {
+    let mut store = Store::new(Limits { memory_bytes_max: Some(10_000), ..Limits::default() });
+    (0..5).for_each(|_| apply(&mut store, 0, put("k", 1000)));
+    let long = message(&[0; 8000]);
+    assert!(matches!(store.admits(&long, 0), Err(NotAdmitted::Undecided(_))));
+    assert!(lead(&mut store, 0));
+    assert_eq!(store.admits(&long, 0), Ok(()));
+}
+
+#[test]
+fn a_compaction_takes_effect_at_once_and_its_memory_is_freed_in_slices() {
+    let mut store = Store::default();
+    for _ in 0..10_000 {
+        apply(&mut store, 0, put("k", 100));
+        apply(&mut store, 0, Command::from(Txn::delete(all())).encode());
+        assert!(!store.tidy());
+    }
+    let (compaction, mut slices) = (Command::Compact(store.revision()).encode(), Vec::new());
+    let freed = |work: &mut dyn FnMut()| -allocation_counter::measure(work).bytes_current;
+    assert!(freed(&mut || apply(&mut store, 0, compaction.clone())) < 1000);
+    assert_eq!(history_bytes(&store), 0);
+    let (before, mut is_left) = (saved(&store), true);
+    while is_left {
+        slices.push(freed(&mut || is_left = store.tidy()));
+    }
+    let total: i64 = slices.iter().sum();
+    assert!(total > 2_000_000 && slices.iter().all(|slice| *slice < total / 4), "{slices:?}");
+    assert!(saved(&store) == before, "the state is the same");
+}
+
+#[test]
+fn held_changes_outlast_their_compaction_only_for_the_watchers() {
+    let mut store = Store::default();
+    store.hold_changes(1);
+    (0..1000).for_each(|_| apply(&mut store, 0, put("k", 100)));
+    apply(&mut store, 0, Command::Compact(1001).encode());
+    let count = |store: &Store, after| Some(store.changes(&all(), after, u64::MAX).ok()?.0.len());
+    assert!(store.tidy());
+    assert_eq!(count(&store, 1), Some(1000));
+    let query = Query::Events { keys: all(), after: 1, skip: 0 };
+    assert!(matches!(store.ask(&query), Answer::Refused(_)), "as on all other members");
+    store.release_changes(600);
+    assert!(store.tidy());
+    assert_eq!((count(&store, 599), count(&store, 600)), (None, Some(401)));
+    store.release_changes(1001);
+    assert!(!store.tidy());
+}
+
+#[test]
+fn an_event_of_the_compacted_revision_has_no_previous_record() {
+    let mut store = Store::default();
+    (0..3).for_each(|_| apply(&mut store, 0, put("k", 40)));
+    apply(&mut store, 0, Command::Compact(2).encode());
+    let (has_puts, has_deletions, has_previous) = (true, true, true);
+    let compacted = compacted_revision(&store);
+    let selection = Selection { keys: all(), has_puts, has_deletions, has_previous, compacted };
+    let (changes, through) = store.changes(&all(), 2, u64::MAX).expect("changes");
+    let (events, _) = selection.events(&changes, through, usize::MAX);
+    let previous = events.iter().map(|event| (event.record.mod_revision(), event.before.is_some()));
+    assert_eq!(previous.collect::<Vec<_>>(), [(3, false), (4, true)]);
+}
