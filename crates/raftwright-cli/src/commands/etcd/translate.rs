@@ -3,20 +3,24 @@
 use std::net::{TcpListener, ToSocketAddrs};
 use std::os::fd::IntoRawFd;
 use std::path::PathBuf;
+use std::time::Duration;
 use std::{fs, io};
 
 use clap::ValueEnum;
+use raftwright::ClusterState;
 use raftwright_http::{EtcdUrl, HttpAddress};
 use raftwright_protocol::Address;
+use raftwright_store::Retention;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::settings::{Settings, invalid};
-use crate::commands::server::args::{EtcdOptions, ServerArgs, Tuning};
+use crate::commands::server::args::{EtcdOptions, ServerArgs, Tuning, retention};
 use crate::commands::server::log::{LogFormat, LogLevel};
+use crate::commands::server::peers::{PeerArgs, cluster_state};
 use crate::errors::Problem;
 use crate::host::machine::is_wildcard;
 use crate::host::select::FlagNames;
-use crate::values::{address, election_timeout, parse_member_name};
+use crate::values::{address, duration, election_timeout, parse_interval, parse_member_name};
 
 const QUOTA: u64 = 2 << 30;
 
@@ -45,6 +49,11 @@ pub(super) fn server_args(settings: Settings) -> Result<ServerArgs, Problem> {
         // Below zero etcd has no quota, so the memory is the limit.
         quota: if quota == 0 { Some(QUOTA) } else { quota.try_into().ok() },
         client_url: settings.text("advertise-client-urls").map(|urls| urls.replace(' ', "")),
+        history: Some(history(&settings)?),
+        watch_progress_interval: settings
+            .parse("watch-progress-notify-interval", interval)?
+            .flatten(),
+        peers: peer_args(&settings, &own, cluster.is_some())?,
         log_level: settings.parse("log-level", log_level)?,
         log_format: settings.parse("log-format", log_format)?,
         ..Tuning::default()
@@ -53,7 +62,7 @@ pub(super) fn server_args(settings: Settings) -> Result<ServerArgs, Problem> {
     client_tls(&settings, &mut tuning)?;
     options.notes = settings.notes;
     tuning.etcd = Some(options);
-    let (listen, cluster) = (own.address, Some(cluster));
+    let (cluster, listen) = (cluster.or(Some(vec![own.address.clone()])), own.address);
     Ok(ServerArgs { cluster, listen, join: None, tuning, until_stdin_closes: false, flags: FLAGS })
 }
 
@@ -63,6 +72,31 @@ fn number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
 
 fn owned(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
+}
+
+/// Parses a duration, which is in nanoseconds if it has no unit, as in the file. Zero stands for the default.
+fn interval(text: &str) -> Result<Option<Duration>, String> {
+    let unit = if number::<u64>(text).is_ok() { "ns" } else { "" };
+    (!is_zero(text)).then(|| parse_interval(&format!("{text}{unit}"))).transpose()
+}
+
+fn is_zero(text: &str) -> bool {
+    text.starts_with('0') && !text.contains(|c| matches!(c, '1'..='9'))
+}
+
+fn history(settings: &Settings) -> Result<Retention, Problem> {
+    let is_periodic = match settings.text("auto-compaction-mode") {
+        Some("periodic") => true,
+        Some("revision") => false,
+        _ => return Err(invalid("auto-compaction-mode", "must be periodic or revision")),
+    };
+    let parse = |text: &str| match (is_periodic, number::<u64>(text)) {
+        _ if is_zero(text) => Ok(Retention::MANUAL),
+        (true, Ok(hours)) => retention(&format!("{hours}h")),
+        (true, Err(_)) => duration(text).and_then(|_| retention(text)),
+        (false, revisions) => revisions.map(Retention::of_revisions),
+    };
+    Ok(settings.parse("auto-compaction-retention", parse)?.unwrap_or(Retention::MANUAL))
 }
 
 fn log_level(text: &str) -> Result<LogLevel, String> {
@@ -128,13 +162,13 @@ fn is_same_place(a: &Address, b: &Address) -> bool {
     a == b || resolve(a).any(|found| resolve(b).any(|other| other == found))
 }
 
-/// Returns the URL of this member, and the addresses of the initial members. As in etcd, their list does not have
-/// to be right once there is data.
+/// Returns the URL of this member, and the addresses of the initial members if it is one of them. As in etcd, it need
+/// not be once it has data.
 fn members(
     settings: &Settings,
     name: &str,
     is_new: bool,
-) -> Result<(PeerUrl, Vec<Address>), Problem> {
+) -> Result<(PeerUrl, Option<Vec<Address>>), Problem> {
     let advertised = settings.list("initial-advertise-peer-urls", member_url)?;
     let mut listed = settings.list("initial-cluster", named_url)?;
     if listed.is_empty() {
@@ -151,13 +185,10 @@ fn members(
     let own = entry.map(|(_, url)| url).or(advertised.first().filter(|_| !is_new));
     let missing = format!("it needs {name}=URL, with the URL of --initial-advertise-peer-urls");
     let own = own.ok_or_else(|| invalid("initial-cluster", missing))?.clone();
-    if entry.is_none() {
-        return Ok((own.clone(), vec![own.address]));
-    }
     if is_new && listed.iter().any(|(_, url)| url.is_tls != own.is_tls) {
         return Err(invalid("initial-cluster", "all members need http, or all need https"));
     }
-    Ok((own, listed.into_iter().map(|(_, url)| url.address).collect()))
+    Ok((own, entry.map(|_| listed.iter().map(|(_, url)| url.address.clone()).collect())))
 }
 
 /// Returns the address at which to listen for members, unless it is the one that they dial.
@@ -169,6 +200,38 @@ fn peer_bind(settings: &Settings, own: &PeerUrl) -> Result<Option<Address>, Prob
     let addresses = urls.into_iter().map(|url| url.address);
     let chosen = addresses.min_by_key(|at| (*at != own.address, at.is_loopback()));
     Ok(chosen.filter(|at| *at != own.address))
+}
+
+fn peer_args(settings: &Settings, own: &PeerUrl, is_listed: bool) -> Result<PeerArgs, Problem> {
+    const WITH_CERTIFICATES: [&str; 6] = [
+        "peer-cert-file",
+        "peer-key-file",
+        "peer-trusted-ca-file",
+        "peer-client-cert-auth",
+        "peer-cert-allowed-cn",
+        "peer-cert-allowed-hostname",
+    ];
+    let state = settings.parse("initial-cluster-state", cluster_state)?;
+    let cluster_state = if is_listed { state } else { Some(ClusterState::Existing) };
+    let path = |name| settings.text(name).map(PathBuf::from);
+    let (peer_cert, peer_key) = (path("peer-cert-file"), path("peer-key-file"));
+    let peer_ca = path("peer-trusted-ca-file");
+    let peer_plaintext = !own.is_tls || settings.is_on("peer-auto-tls") && peer_cert.is_none();
+    if !own.is_tls {
+        let names = [&WITH_CERTIFICATES[..], &["peer-auto-tls"]].concat();
+        refuse_any(settings, &names, "it would protect nothing: the peer URL has no https")?;
+    } else if peer_plaintext {
+        refuse_any(settings, &WITH_CERTIFICATES, "--peer-auto-tls checks no certificates")?;
+    } else if peer_cert.is_none() || peer_key.is_none() || peer_ca.is_none() {
+        let why = "an https peer URL needs it, --peer-key-file and --peer-trusted-ca-file";
+        return Err(invalid("peer-cert-file", why));
+    }
+    let mut peer_allowed_name = settings.list("peer-cert-allowed-cn", owned)?;
+    if !peer_allowed_name.is_empty() {
+        refuse_any(settings, &["peer-cert-allowed-hostname"], "give it or --peer-cert-allowed-cn")?;
+    }
+    peer_allowed_name.extend(settings.list("peer-cert-allowed-hostname", owned)?);
+    Ok(PeerArgs { peer_cert, peer_key, peer_ca, peer_allowed_name, peer_plaintext, cluster_state })
 }
 
 fn client_options(settings: &Settings) -> Result<EtcdOptions, Problem> {

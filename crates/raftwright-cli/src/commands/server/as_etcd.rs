@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::time::Duration;
 use std::{fs, thread};
 
 use raftwright::{Node, block_on};
@@ -9,10 +10,12 @@ use raftwright_http::{Content, HttpListeners, bind_etcd_url};
 use raftwright_store::Store;
 
 use super::args::EtcdOptions;
-use super::joining::RETRY;
 use super::notices::Notices;
 use crate::errors::Problem;
 use crate::exit::Exit;
+
+/// Pause before the next attempt of a server that is not a member yet.
+const READY_RETRY: Duration = Duration::from_millis(50);
 
 /// Listens at the URLs for clients and for metrics.
 pub(super) fn listen(etcd: &EtcdOptions, notices: &Notices) -> Result<Vec<HttpListeners>, Problem> {
@@ -61,7 +64,7 @@ pub(super) fn note_when_ready(node: Node<Store>, notices: Notices) -> Result<(),
             if block_on(node.ready()).is_ok() {
                 return notices.note("ready to serve client requests");
             }
-            thread::sleep(RETRY / 20);
+            thread::sleep(READY_RETRY);
         }
     };
     let spawned = thread::Builder::new().name("ready".into()).spawn(wait);
