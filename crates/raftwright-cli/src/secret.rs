@@ -8,9 +8,8 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::{env, process};
 
-use raftwright::Secret;
-use raftwright::StateMachine;
 use raftwright::client::{ClientCertificate, ClientOptions};
+use raftwright::{PeerTrust, Secret, StateMachine};
 use raftwright_protocol::Address;
 use raftwright_store::Store;
 
@@ -24,6 +23,9 @@ const DEFAULT_FILE: &str = ".goraft/secret";
 
 /// Login of this process to servers on other machines.
 static LOGIN: OnceLock<ClientLogin> = OnceLock::new();
+
+/// How the server of this process is recognised by the other members.
+pub(crate) static PEERS: OnceLock<PeerTrust> = OnceLock::new();
 
 #[derive(Debug, Default)]
 struct ClientLogin {
@@ -186,7 +188,8 @@ pub(crate) fn client_options() -> ClientOptions {
     let insecure = LOGIN.get().is_some_and(|login| login.insecure);
     let certificate = LOGIN.get().and_then(|login| login.certificate.clone());
     let cluster_secret = cluster_secret();
-    ClientOptions { cluster_secret, certificate, insecure, ..ClientOptions::default() }
+    let peers = PEERS.get().cloned().unwrap_or_default();
+    ClientOptions { cluster_secret, certificate, insecure, peers, ..ClientOptions::default() }
 }
 
 /// Returns the options of a client that sends commands or queries of the built-in store.

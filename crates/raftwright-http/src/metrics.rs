@@ -48,7 +48,7 @@ pub(crate) fn render_metrics(status: &NodeStatus) -> String {
     if let Some(left) = stats.certificate_seconds {
         page.gauge(
             "certificate_valid_seconds",
-            "Time until the certificate for clients expires; negative afterwards.",
+            "Time until the first certificate of this server expires; negative afterwards.",
             left,
         );
     }

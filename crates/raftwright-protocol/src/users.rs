@@ -40,6 +40,9 @@ impl UserId {
     /// A client of etcd's API without a login. It may do everything until logins are required, and then nothing.
     pub const ANONYMOUS: Self = Self(1 << 64);
 
+    /// A server that may act as a member, but not as a client: it may only ask for the status.
+    pub const PEER: Self = Self(2 << 64);
+
     /// Returns the id of a user with this number.
     #[must_use]
     pub fn of_number(number: u64) -> Self {
@@ -189,15 +192,6 @@ pub enum AdminCommand {
         /// the list of audit records.
         token_key: Option<Bytes>,
     },
-    /// Invites a server, which then asks to be added when it starts.
-    Invite {
-        /// Address of the server.
-        address: String,
-        /// The server is to be a learner.
-        is_learner: bool,
-    },
-    /// Ends the invitation of the server at this address, if there is one.
-    EndInvitation(String),
     /// Ends all tokens by deleting their key. The cluster does this itself when a member leaves.
     RevokeTokens,
     /// Sets a new random key for tokens, if logins are required. Empty in the list of audit records.
@@ -240,8 +234,6 @@ pub struct UsersView {
     /// Key for the tokens of clients that have logged in, which clients never get. `None` if etcd's API needs no
     /// login, and empty from [`AdminCommand::RevokeTokens`] until the next login.
     pub token_key: Option<Bytes>,
-    /// Addresses of the invited servers, with `true` for those that are to be learners.
-    pub invitations: BTreeMap<String, bool>,
 }
 
 impl User {
@@ -394,9 +386,6 @@ impl fmt::Display for AdminCommand {
             }
             Self::RevokeTokens => f.write_str("end all tokens, because a member has left"),
             Self::SetTokenKey(_) => f.write_str("create a new key for tokens"),
-            Self::Invite { address, is_learner: false } => write!(f, "invite {address}"),
-            Self::Invite { address, .. } => write!(f, "invite {address} as a learner"),
-            Self::EndInvitation(address) => write!(f, "end the invitation of {address}"),
         }
     }
 }

@@ -25,9 +25,6 @@ const USERS_MAX: usize = 10_000;
 /// Maximum number of permissions of a role, and of roles of a user.
 const PERMISSIONS_MAX: usize = 1000;
 
-/// Maximum number of invited servers.
-const INVITATIONS_MAX: usize = 16;
-
 /// The users and roles of a cluster, and the last audit records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Users {
@@ -68,7 +65,7 @@ impl Users {
     /// There are fewer records if they are very large.
     #[must_use]
     pub fn view(&self, audit_records: usize) -> UsersView {
-        let UsersView { users, roles, audit_records: all, token_key: _, invitations } = &self.view;
+        let UsersView { users, roles, audit_records: all, token_key: _ } = &self.view;
         let mut bytes = 0;
         let fitting = all.iter().rev().take(audit_records).take_while(|record| {
             bytes += record.user.len() + encode_admin_command(&record.command).len();
@@ -77,13 +74,7 @@ impl Users {
         let audit_records = all[all.len() - fitting.count()..].to_vec();
         let mut users = users.clone();
         users.values_mut().for_each(|user| user.password_hash.clear());
-        UsersView {
-            users,
-            roles: roles.clone(),
-            audit_records,
-            token_key: None,
-            invitations: invitations.clone(),
-        }
+        UsersView { users, roles: roles.clone(), audit_records, token_key: None }
     }
 
     /// Returns the audit records after the entry with this index.
@@ -232,24 +223,11 @@ impl Users {
             AdminCommand::SetTokenKey(key) => {
                 *self.view.token_key.as_mut().ok_or("no logins are required")? = mem::take(key);
             }
-            AdminCommand::Invite { address, is_learner } => self.invite(address, *is_learner)?,
-            AdminCommand::EndInvitation(address) => _ = self.view.invitations.remove(address),
             AdminCommand::IfUnchanged { .. } => return Err("a condition inside another".into()),
         }
         let audit_records = &mut self.view.audit_records;
         audit_records.push(AuditRecord { at, date_ms, user: name, command });
         audit_records.drain(..audit_records.len().saturating_sub(AUDIT_RECORDS_MAX));
-        Ok(())
-    }
-
-    fn invite(&mut self, address: &str, is_learner: bool) -> Result<(), String> {
-        if self.view.invitations.contains_key(address) {
-            return Err(format!("{address} is invited already"));
-        }
-        if self.view.invitations.len() >= INVITATIONS_MAX {
-            return Err(format!("{INVITATIONS_MAX} servers are invited already"));
-        }
-        self.view.invitations.insert(address.to_owned(), is_learner);
         Ok(())
     }
 

@@ -17,6 +17,7 @@ mod load;
 pub mod logins;
 mod machines;
 pub mod pages;
+pub mod peers;
 mod ports;
 mod process;
 mod scene;

@@ -15,7 +15,7 @@ use raftwright_protocol::format::newest_format;
 use raftwright_protocol::wire::FRAME_BYTES_MAX;
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::{ClientLimits, Limits, SnapshotLimits, Unusable};
-use raftwright_server::server::Settings;
+use raftwright_server::server::{ClusterState, Settings};
 use raftwright_server::{Hosted, StateMachine};
 
 use crate::budget::Budget;
@@ -28,6 +28,7 @@ use crate::runtime::observe::{Labels, Observed};
 use crate::runtime::runs::{self, NodeResources};
 use crate::security::certificates::ServerCertificates;
 use crate::security::local_users::LocalUsers;
+use crate::security::peers::PeerTrust;
 use crate::security::policy::Security;
 use crate::security::secret::Secret;
 use crate::security::tls;
@@ -44,6 +45,7 @@ pub struct Builder {
     listen: Option<Address>,
     bind: Option<Address>,
     cluster: Vec<Address>,
+    cluster_state: Option<ClusterState>,
     election_timeout: Duration,
     snapshots: SnapshotLimits,
     security: Security,
@@ -67,6 +69,7 @@ pub fn node(dir: impl Into<PathBuf>) -> Builder {
         listen: None,
         bind: None,
         cluster: Vec::new(),
+        cluster_state: None,
         election_timeout: ELECTION_TIMEOUT,
         snapshots: SnapshotLimits::default(),
         security: Security::default(),
@@ -104,6 +107,21 @@ impl Builder {
     #[must_use]
     pub fn cluster(mut self, initial_members: impl IntoIterator<Item = Address>) -> Self {
         self.cluster = initial_members.into_iter().collect();
+        self
+    }
+
+    /// Says if the cluster of [`Self::cluster`] is new or exists. Only [`ClusterState::New`] lets a single node that
+    /// other machines can reach create one without [`Admin::init`](crate::Admin::init).
+    #[must_use]
+    pub const fn cluster_state(mut self, state: Option<ClusterState>) -> Self {
+        self.cluster_state = state;
+        self
+    }
+
+    /// Sets how this node recognises the other members. All of them need the same way.
+    #[must_use]
+    pub fn peers(mut self, peers: PeerTrust) -> Self {
+        self.security.peers = peers;
         self
     }
 
@@ -244,11 +262,18 @@ impl Builder {
             let what = "everybody who reaches this server can read and change all data (insecure)";
             notice::emit(&Notice::Warning(what.into()));
         }
+        if matches!(self.security.peers, PeerTrust::Everybody) {
+            let what = format!(
+                "everybody who reaches {address} can act as a member, and so read and change all data (insecure)"
+            );
+            notice::emit(&Notice::Warning(what));
+        }
         let timeout = u64::try_from(self.election_timeout.as_millis()).unwrap_or(u64::MAX);
         let settings = Settings {
             address,
             bind: self.bind,
             cluster: self.cluster,
+            cluster_state: self.cluster_state,
             election_timeout: timeout,
             moved: self.moved,
             state_machine: M::NAME,
@@ -292,13 +317,15 @@ impl Builder {
             .clone()
             .ok_or_else(|| usage("a node needs an address to listen at".into()))?;
         let open = self.bind.as_ref().unwrap_or(&address);
-        if !open.is_loopback() && !self.security.insecure && self.security.secret.is_empty() {
+        let lacks_secret =
+            matches!(self.security.peers, PeerTrust::Secret) && self.security.secret.is_empty();
+        if !open.is_loopback() && !self.security.insecure && lacks_secret {
             return Err(Failure {
                 class: FailureClass::Exposed,
                 what: format!("{open} can be reached from other machines, and no secret is set"),
             });
         }
-        if self.security.local_users.is_nobody() && self.security.secret.is_empty() {
+        if self.security.local_users.is_nobody() && lacks_secret {
             let what =
                 "no user of this machine may connect without the secret, and no secret is set";
             return Err(Failure { class: FailureClass::Exposed, what: what.into() });

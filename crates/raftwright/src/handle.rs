@@ -26,7 +26,7 @@ use crate::runtime::incoming::{NodeRequest, ReactorEvent};
 use crate::runtime::node_threads::End;
 use crate::runtime::observe::Observed;
 use crate::security::policy::Security;
-use crate::{Failure, Faults};
+use crate::{Failure, Faults, PeerTrust};
 
 /// A running member of a cluster. Clones are cheap and refer to the same node.
 ///
@@ -169,6 +169,12 @@ impl<M: StateMachine> Node<M> {
     #[must_use]
     pub fn budget(&self) -> &Arc<Budget> {
         &self.shared.budget
+    }
+
+    /// Returns how this node recognises the other members.
+    #[must_use]
+    pub fn peers(&self) -> &PeerTrust {
+        &self.shared.security.peers
     }
 
     /// Returns the user for whom this handle acts.

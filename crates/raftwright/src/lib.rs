@@ -73,12 +73,14 @@ pub use raftwright_protocol::{
 #[cfg(feature = "serde")]
 pub use raftwright_server::json_codec;
 pub use raftwright_server::replica::SnapshotLimits;
+pub use raftwright_server::server::ClusterState;
 pub use raftwright_server::{Codec, Entry, Snapshot, StateMachine};
 pub use runtime::faults::Faults;
 pub use security::certificates::{
     CertificateFiles, ServerCertificates, common_name_in_certificate, name_in_certificate,
 };
 pub use security::local_users::LocalUsers;
+pub use security::peers::{PeerCertificates, PeerTrust};
 pub use security::secret::{Secret, new_secret_advice};
 
 /// Clients in other processes, which connect to the members of a cluster.

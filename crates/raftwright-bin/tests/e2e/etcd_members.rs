@@ -7,7 +7,8 @@ use std::time::Instant;
 use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::etcd::{ask, open, start_raft};
-use raftwright_testkit::e2e::{Cluster, TIMEOUT, raft, run};
+use raftwright_testkit::e2e::peers::Peer;
+use raftwright_testkit::e2e::{Cluster, TIMEOUT};
 
 #[test]
 fn a_server_that_was_added_before_its_start_joins_by_itself() {
@@ -36,33 +37,26 @@ fn a_server_that_was_added_before_its_start_joins_by_itself() {
     let id = add(8, false)["member"]["ID"].clone();
     assert_eq!(add(8, true)["error"], "etcdserver: Peer URLs already exists");
     call("update", json!({ "ID": id, "peerURLs": urls(9) }));
-    assert!(listed(8).is_null() && listed(9).is_object());
+    assert!(listed(8).is_null() && listed(9)["ID"] == id);
     call("remove", json!({ "ID": listed(9)["ID"] }));
     assert!(listed(9).is_null());
 
     // Invited servers do not count for the majority, and stay invited after a restart.
     let (voter_port, learner_port) = (cluster.port(voter), cluster.port(learner));
-    add(voter_port, false);
-    let promotion = json!({ "ID": add(learner_port, true)["member"]["ID"] });
+    let voter_id = add(voter_port, false)["member"]["ID"].clone();
+    let learner_id = add(learner_port, true)["member"]["ID"].clone();
     cluster.servers[0].kill();
     cluster.servers[0].start(&cluster.scene).wait_err("this server leads");
     assert!(listed(voter_port).is_object() && listed(voter_port)["name"].is_null());
     let behind = "etcdserver: can only promote a learner member which is in sync with leader";
-    assert_eq!(call("promote", promotion.clone())["error"], behind);
+    assert_eq!(call("promote", json!({ "ID": learner_id }))["error"], behind);
 
     cluster.start_all();
-    let until = Instant::now() + TIMEOUT;
-    let audit = || run(&cluster.scene, raft(["audit", "--endpoints", &cluster.list])).out;
-    while audit().matches("end the invitation").count() < 4 {
-        assert!(Instant::now() < until, "the servers did not join: {}", audit());
-    }
-    assert!(listed(voter_port)["name"].is_string() && listed(voter_port)["isLearner"].is_null());
-    assert_eq!(listed(learner_port)["isLearner"], true);
-    assert!(call("promote", promotion)["error"].is_null());
-    let until = Instant::now() + TIMEOUT;
-    while listed(learner_port)["isLearner"] == true {
-        assert!(Instant::now() < until, "the learner has no vote");
-    }
+    let first = Peer { port: cluster.port(0), http: port };
+    let has_started = |member: &Value| member["name"].is_string();
+    assert!(first.wait_listed(&voter_id, has_started)["isLearner"].is_null());
+    assert_eq!(first.wait_listed(&learner_id, has_started)["isLearner"], true);
+    first.promote(&learner_id);
 }
 
 /// Waits until a queue has this many keys.

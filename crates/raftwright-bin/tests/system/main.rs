@@ -24,6 +24,7 @@ mod listening;
 mod package;
 mod page;
 mod patroni;
+mod peers;
 mod power;
 mod readme;
 mod reads;

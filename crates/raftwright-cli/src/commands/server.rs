@@ -2,9 +2,9 @@
 
 pub mod api;
 pub(crate) mod args;
-mod invitation;
 mod joining;
 mod notices;
+pub(crate) mod peers;
 mod show;
 mod stdin;
 mod systemd;
@@ -97,6 +97,8 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
         ));
     }
     let is_new = !dir.join("NODE").exists();
+    let peers = args.tuning.peers.trust(selection.address())?;
+    let peers = secret::PEERS.get_or_init(|| peers).clone();
     let unused_secret =
         joining::prepare_secret(args, context.secret_file.as_deref(), is_new, notices)?;
     if is_new && joining::is_alone(args) && !joining::is_reachable(args) {
@@ -115,7 +117,7 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
     let problem = |failure| Problem::of_server(&failure, selection.address(), &others);
     let limits = store_limits(&args.tuning, notices, output);
     let store = move || Store::new(limits, HistoryLimits::DEFAULT);
-    let mut builder = node_builder(args, &selection, &dir, context);
+    let mut builder = node_builder(args, &selection, &dir, context).peers(peers);
     if let Some(certificates) = &certificates {
         builder = builder.certificates(Arc::clone(certificates));
     }
@@ -139,13 +141,6 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
     if let Some(join_token) = args.join.clone() {
         let own = selection.address().clone();
         joining::ask_to_be_added(node.clone(), join_token.server, own, notices.clone())?;
-    } else if let Selection::Joiner(own) = &selection {
-        invitation::accept_when_invited(
-            node.clone(),
-            others.clone(),
-            own.clone(),
-            notices.clone(),
-        )?;
     }
     if let Some(systemd) = systemd {
         systemd.report_role(node.clone()).map_err(|error| Problem::of_thread(&error))?;
@@ -260,6 +255,7 @@ fn node_builder(
     let mut builder = raftwright::node(dir)
         .listen(address.clone())
         .cluster(initial_members)
+        .cluster_state(args.tuning.peers.cluster_state)
         .secret(secret::cluster_secret())
         .local_users(args.tuning.local_users.clone().unwrap_or_default())
         .insecure(args.tuning.insecure)

@@ -302,6 +302,7 @@ impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Add(member) => write!(f, "add {}", member.address),
+            Self::Invite(member) => write!(f, "invite {}", member.address),
             Self::Remove(id) => write!(f, "remove {id}"),
             Self::Demote(id) => write!(f, "demote {id}"),
             Self::Replace { old, new } => write!(f, "replace {old} by {}", new.address),

@@ -37,6 +37,24 @@ pub struct Member {
     pub incarnation: u128,
 }
 
+/// Incarnations of invited servers, whose data directories are not known yet.
+const INVITED_LEARNER: u128 = u128::MAX;
+const INVITED_VOTER: u128 = u128::MAX - 1;
+
+impl Member {
+    /// Returns an invited server: it has an id before it has started. Nobody connects to it.
+    #[must_use]
+    pub const fn invited(address: String, is_learner: bool) -> Self {
+        Self { address, incarnation: if is_learner { INVITED_LEARNER } else { INVITED_VOTER } }
+    }
+
+    /// Returns `true` if the data directory of this member is not known yet.
+    #[must_use]
+    pub const fn is_invited(&self) -> bool {
+        matches!(self.incarnation, INVITED_LEARNER | INVITED_VOTER)
+    }
+}
+
 /// A membership change in progress, which needs more than one log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct PendingChange {
@@ -121,6 +139,8 @@ pub enum ChangeOutcome {
 pub enum Change {
     /// Add a learner, replicate the log to it, then make it a voter.
     Add(Member),
+    /// Add a [`Member::invited`] as a learner. `Add` or `Update` later give it its incarnation, once.
+    Invite(Member),
     /// Remove a member from the cluster.
     Remove(NodeId),
     /// Take a member's vote. It remains as a learner, which `Add` makes a voter again.
@@ -138,7 +158,7 @@ pub enum Change {
     Update {
         /// Id of the member.
         id: NodeId,
-        /// Its unchanged incarnation and its new address.
+        /// Its new address, and its incarnation, which changes only if it is invited.
         member: Member,
     },
 }
@@ -219,6 +239,16 @@ impl Membership {
             && !self.is_joint()
             && !self.members.contains_key(&id)
             && at >= self.added_at(id)
+    }
+
+    /// Returns `true` if this member has no vote, and gets none without a further request.
+    #[must_use]
+    pub fn stays_learner(&self, id: NodeId) -> bool {
+        let gets_vote = self.pending_change.as_ref().is_some_and(|change| {
+            matches!(change.kind, ChangeKind::Promote(new) | ChangeKind::Replace { new, .. } if new == id)
+        });
+        let may_stay = self.members.get(&id).is_some_and(|it| it.incarnation != INVITED_VOTER);
+        may_stay && !gets_vote && !self.is_voter(id)
     }
 
     /// Returns the id that a new member gets if the log entry at `index` adds it.

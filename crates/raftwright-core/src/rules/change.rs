@@ -74,6 +74,7 @@ impl Raft {
         }
         match change {
             Change::Add(member) => self.decide_add(request, member, &membership),
+            Change::Invite(member) => self.decide_invitation(request, member, &membership),
             Change::Remove(id) => {
                 self.decide_removal_or_demotion(request, ChangeKind::Remove(*id), *id, &membership)
             }
@@ -97,6 +98,21 @@ impl Raft {
         self.decide_new_voter(member, None, current, promotion)
     }
 
+    fn decide_invitation(
+        &self,
+        request: RequestId,
+        member: &Member,
+        current: &Membership,
+    ) -> ChangeDecision {
+        if let Some(id) = current.member_at_address(&member.address, None) {
+            return ChangeDecision::Ended(Err(ChangeRefused::AddressTaken { id }));
+        }
+        let (id, mut next) = (current.id_added_at(self.log.last_index().next()), current.clone());
+        next.members.insert(id, member.clone());
+        let outcome = ChangeOutcome::Demoted { id, address: member.address.clone() };
+        self.accept_if_quorum_answers(next.with_change_ended(request, outcome))
+    }
+
     fn decide_replace(
         &self,
         request: RequestId,
@@ -117,8 +133,8 @@ impl Raft {
     }
 
     /// Decides about a server that is to become a voter. It first catches up as a learner: an
-    /// existing one, or a new one. The address of a new one must be free, or that of the member
-    /// that it replaces.
+    /// existing one, or a new one. The address of a new one must be free, that of an invited
+    /// server, or that of the member that it replaces.
     fn decide_new_voter(
         &self,
         member: &Member,
@@ -126,6 +142,9 @@ impl Raft {
         current: &Membership,
         pending: impl Fn(NodeId) -> PendingChange,
     ) -> ChangeDecision {
+        if member.is_invited() {
+            return ChangeDecision::Ended(Err(ChangeRefused::NotMember));
+        }
         let same = current.members.iter().find(|(_, m)| m.incarnation == member.incarnation);
         if let Some((&id, _)) = same {
             return if current.is_voter(id) {
@@ -137,10 +156,11 @@ impl Raft {
                 })
             };
         }
-        if let Some(id) = current.member_at_address(&member.address, replaced) {
-            return ChangeDecision::Ended(Err(ChangeRefused::AddressTaken { id }));
-        }
-        let id = current.id_added_at(self.log.last_index().next());
+        let id = match current.member_at_address(&member.address, replaced) {
+            Some(id) if current.members.get(&id).is_some_and(Member::is_invited) => id,
+            Some(id) => return ChangeDecision::Ended(Err(ChangeRefused::AddressTaken { id })),
+            None => current.id_added_at(self.log.last_index().next()),
+        };
         self.accept_if_quorum_answers(current.with_learner(id, member.clone(), pending(id)))
     }
 
@@ -153,7 +173,7 @@ impl Raft {
     ) -> ChangeDecision {
         let refused = match current.members.get(&id) {
             None => Some(ChangeRefused::NotMember),
-            Some(known) if known.incarnation != member.incarnation => {
+            Some(known) if known.incarnation != member.incarnation && !known.is_invited() => {
                 Some(ChangeRefused::OtherIncarnation { id })
             }
             Some(known) if known == member => Some(ChangeRefused::AlreadyMember { id }),

@@ -1,12 +1,12 @@
 //! The service Cluster: the list of members, and its changes.
 
 use std::sync::PoisonError;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raftwright::users::AdminCommand;
-use raftwright::{ClientError, new_secret_advice};
+use raftwright::{ClientError, PeerTrust, new_secret_advice};
 use raftwright_protocol::{
-    Address, Changed, KnownMember, MemberChange, MemberName, NodeStatus, Outcome, Reason,
+    Address, Changed, KnownMember, MemberChange, MemberName, MemberRow, NodeStatus, Outcome, Reason,
 };
 use tokio::time::timeout;
 
@@ -22,6 +22,9 @@ use crate::status::{Code, Status, precondition};
 /// and continues without the call.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Share of the committed entries, in tenths, that a learner needs for its promotion, as in etcd.
+const IN_SYNC_TENTHS: u64 = 9;
+
 /// Time for another member to tell its HTTP address.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -32,17 +35,10 @@ pub(crate) struct Description {
     client_url: Option<String>,
 }
 
-/// A member, an invited server, or a member whose invitation has not ended yet.
-struct Server {
-    address: String,
-    member: Option<KnownMember>,
-    /// `None` without an invitation.
-    invited_as_learner: Option<bool>,
-}
-
 fn invalid_urls() -> Status {
-    Status::new(Code::InvalidArgument, "given member URLs are invalid")
-        .because("a member has one peer URL, http://HOST:PORT, which the other members can reach")
+    Status::new(Code::InvalidArgument, "given member URLs are invalid").because(
+        "a member has one peer URL, http[s]://HOST:PORT, which the other members can reach",
+    )
 }
 
 fn not_found() -> Status {
@@ -78,7 +74,28 @@ fn name_of(member: &KnownMember) -> MemberName {
     member.id.map_or_else(|| MemberName::Address(member.address.clone()), MemberName::Id)
 }
 
+/// Returns `true` if this server is a learner, and not just on its way to a vote.
+pub(crate) fn is_learner(status: &NodeStatus) -> bool {
+    status.members.iter().any(|member| member.id == status.id && member.stays_learner)
+}
+
 impl Etcd {
+    /// Refuses a call if this member is a learner. etcd's Go client then tries another endpoint.
+    pub(crate) async fn check_not_learner(&self) -> Result<(), Status> {
+        if self.has_vote.load(Ordering::Relaxed) || !is_learner(&Box::pin(self.own.status()).await?)
+        {
+            return Ok(());
+        }
+        Err(precondition("rpc not supported for learner"))
+    }
+
+    /// Returns the URL for the address of a member. A URL needs a host.
+    fn peer_url(&self, address: &str) -> String {
+        let is_https = matches!(self.node.peers(), PeerTrust::Certificates(_));
+        let host = if address.starts_with(':') { "127.0.0.1" } else { "" };
+        format!("{}://{host}{address}", if is_https { "https" } else { "http" })
+    }
+
     /// Returns the status of the server at an address, if it answers.
     async fn status_at(&self, address: &str) -> Option<NodeStatus> {
         let client = (self.connect)(address.parse().ok()?).ok()?;
@@ -87,11 +104,16 @@ impl Etcd {
 
     /// Asks a member for its name and client URL. If it does not answer, its last answer counts.
     async fn describe(&self, own: &NodeStatus, member: &KnownMember) -> Member {
+        let (id, is_learner) = (member.id.map_or(0, |id| id.0), member.stays_learner);
+        let peer_ur_ls = vec![self.peer_url(&member.address)];
+        if member.invited {
+            // As in etcd, it has no name and no client URL before it starts.
+            return Member { id, peer_ur_ls, is_learner, ..Member::default() };
+        }
         let status = match own.address == member.address {
             true => Some(own.clone()),
             false => self.status_at(&member.address).await,
         };
-        let id = member.id.map_or(0, |id| id.0);
         let mut known = self.descriptions.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(status) = status {
             let client_url = Some(status.stats.client_url).filter(|url| !url.is_empty());
@@ -102,9 +124,9 @@ impl Etcd {
             id,
             // Clients take a member without a name for one that has never started.
             name: if name.is_empty() { member.address.clone() } else { name },
-            peer_ur_ls: vec![peer_url(&member.address)],
+            peer_ur_ls,
             client_ur_ls: client_url.into_iter().collect(),
-            is_learner: !member.voter,
+            is_learner,
         }
     }
 
@@ -118,23 +140,13 @@ impl Etcd {
         Ok(MemberListResponse { header: self.header(0).await?, members: self.members().await? })
     }
 
-    /// Returns the members that this one knows, and the invited servers.
+    /// Returns the members that this one knows.
     async fn members(&self) -> Result<Vec<Member>, Status> {
         // Each question needs a thread.
         let _turn = self.member_questions.acquire().await.map_err(|_| Status::timed_out())?;
-        // An invitation ends after its server is a member. In this order, the server is in one of the two.
-        let users = self.node.users();
         let own = self.node.status().await?;
         let asked = own.members.iter().map(|member| self.describe(&own, member));
-        let mut members = futures_util::future::join_all(asked).await;
-        for (address, is_learner) in &users.whole_view().invitations {
-            let invited = invited_member(address, *is_learner);
-            match members.iter_mut().find(|member| member.peer_ur_ls == invited.peer_ur_ls) {
-                Some(member) => member.is_learner |= is_learner,
-                None => members.push(invited),
-            }
-        }
-        Ok(members)
+        Ok(futures_util::future::join_all(asked).await)
     }
 
     /// Returns the members after a change. An error must not say that the change was not applied.
@@ -143,37 +155,19 @@ impl Etcd {
         self.members().await.map_err(|_| Status::timed_out())
     }
 
-    /// Finds a member or an invited server by its id. The id of an invitation also names the member that has
-    /// accepted it, because clients keep the id that they got when they added it.
-    async fn find_server(&self, id: u64) -> Result<Server, Status> {
+    async fn find_member(&self, id: u64) -> Result<KnownMember, Status> {
         self.node.ready().await?;
-        let users = self.node.users();
-        let invitations = &users.whole_view().invitations;
-        let has_id = |member: &KnownMember| {
-            member.id.is_some_and(|known| known.0 == id) || invitation_id(&member.address) == id
-        };
-        let member = self.node.status().await?.members.into_iter().find(has_id);
-        let invited = || invitations.keys().find(|address| invitation_id(address) == id);
-        let address = member.as_ref().map(|member| &member.address).or_else(invited).cloned();
-        let address = address.ok_or_else(not_found)?;
-        Ok(Server { invited_as_learner: invitations.get(&address).copied(), address, member })
+        let mut members = self.node.status().await?.members.into_iter();
+        members.find(|member| member.id.is_some_and(|known| known.0 == id)).ok_or_else(not_found)
     }
 
-    /// Refuses the address of a member or of an invited server.
+    /// Refuses the address of a member.
     async fn check_free(&self, address: &str) -> Result<(), Status> {
         self.node.ready().await?;
-        let is_invited = self.node.users().whole_view().invitations.contains_key(address);
-        let members = self.node.status().await?.members;
-        match is_invited || members.iter().any(|member| member.address == address) {
+        match self.node.status().await?.members.iter().any(|member| member.address == address) {
             true => Err(precondition("Peer URLs already exists")),
             false => Ok(()),
         }
-    }
-
-    /// Begins or ends an invitation.
-    async fn change_invitations(&self, command: AdminCommand) -> Result<(), Status> {
-        let (changed, _) = self.node.administer(command).await?;
-        changed.map_err(|text| Status::refusal(Code::FailedPrecondition, text))
     }
 
     /// Returns the address in a peer URL, written like the addresses of the members.
@@ -208,16 +202,16 @@ impl Etcd {
         }
     }
 
-    /// Adds a server that runs. Any other one is invited, and so is a learner: such a server adds itself.
+    /// Adds a server that runs. Any other one is invited, and so is a learner.
     pub(crate) async fn add_member(
         &self,
         request: MemberAddRequest,
     ) -> Result<MemberAddResponse, Status> {
         let address = self.peer_address(&request.peer_ur_ls).await?.to_string();
         self.check_free(&address).await?;
-        let (urls, is_learner) = ([peer_url(&address)], request.is_learner);
+        let (urls, is_learner) = ([self.peer_url(&address)], request.is_learner);
         if is_learner || self.status_at(&address).await.is_none() {
-            self.change_invitations(AdminCommand::Invite { address, is_learner }).await?;
+            self.change_members(MemberChange::Invite { address, is_learner }).await?;
         } else {
             self.give_vote(&address).await?;
         }
@@ -233,16 +227,12 @@ impl Etcd {
         &self,
         request: MemberRemoveRequest,
     ) -> Result<MemberRemoveResponse, Status> {
-        let server = self.find_server(request.id).await?;
-        let id = server.member.as_ref().and_then(|member| member.id).map_or(request.id, |id| id.0);
+        let member = self.find_member(request.id).await?;
         // Afterwards, this member may be the removed one.
         let mut members = self.members().await?;
-        members.retain(|member| member.id != id);
-        if server.invited_as_learner.is_some() {
-            self.change_invitations(AdminCommand::EndInvitation(server.address)).await?;
-        }
-        if let Some(member) = &server.member {
-            self.change_members(MemberChange::Remove(name_of(member))).await?;
+        members.retain(|member| member.id != request.id);
+        self.change_members(MemberChange::Remove(name_of(&member))).await?;
+        if !member.invited && matches!(self.node.peers(), PeerTrust::Secret) {
             // The response has no place for advice.
             tracing::warn!(target: "raft", "{}", new_secret_advice(&member.address));
         }
@@ -253,18 +243,11 @@ impl Etcd {
         &self,
         request: MemberUpdateRequest,
     ) -> Result<MemberUpdateResponse, Status> {
-        let server = self.find_server(request.id).await?;
+        let member = self.find_member(request.id).await?;
         let address = self.peer_address(&request.peer_ur_ls).await?.to_string();
-        if address != server.address {
+        if address != member.address {
             self.check_free(&address).await?;
-            if let Some(member) = server.member.as_ref().map(name_of) {
-                let address = address.clone();
-                self.change_members(MemberChange::Update { member, address }).await?;
-            }
-            if let Some(is_learner) = server.invited_as_learner {
-                self.change_invitations(AdminCommand::Invite { address, is_learner }).await?;
-                self.change_invitations(AdminCommand::EndInvitation(server.address)).await?;
-            }
+            self.change_members(MemberChange::Update { member: name_of(&member), address }).await?;
         }
         let members = self.changed_members().await?;
         Ok(MemberUpdateResponse { header: self.header(0).await?, members })
@@ -274,34 +257,23 @@ impl Etcd {
         &self,
         request: MemberPromoteRequest,
     ) -> Result<MemberPromoteResponse, Status> {
-        let server = self.find_server(request.id).await?;
-        let is_learner = server.member.is_some_and(|member| !member.voter);
-        if !server.invited_as_learner.unwrap_or(is_learner) {
+        let member = self.find_member(request.id).await?;
+        if !member.stays_learner {
             return Err(precondition("can only promote a learner member"));
         }
-        // An invitation ends when its server has caught up.
-        if server.invited_as_learner.is_some() || !self.give_vote(&server.address).await? {
+        let view = self.node.members().await?;
+        let is_in_sync = |row: &MemberRow| {
+            let enough = view.index.0 / 10 * IN_SYNC_TENTHS;
+            row.id.0 == request.id && row.match_index.is_some_and(|at| at.0 > enough)
+        };
+        if !view.members.iter().any(is_in_sync) {
             let text = "can only promote a learner member which is in sync with leader";
             return Err(precondition(text));
+        }
+        if !self.give_vote(&member.address).await? {
+            return Err(Status::timed_out());
         }
         let members = self.changed_members().await?;
         Ok(MemberPromoteResponse { header: self.header(0).await?, members })
     }
-}
-
-/// Returns the id that an invited server has until it is a member. The ids of members are much lower.
-fn invitation_id(address: &str) -> u64 {
-    (1 << 62) | u64::from(crc32c::crc32c(address.as_bytes()))
-}
-
-/// Returns an invited server as a member. As in etcd, it has no name and no client URL before it starts.
-fn invited_member(address: &str, is_learner: bool) -> Member {
-    let (id, peer_ur_ls) = (invitation_id(address), vec![peer_url(address)]);
-    Member { id, peer_ur_ls, is_learner, ..Member::default() }
-}
-
-/// Returns the URL for the address of a member. A URL needs a host.
-fn peer_url(address: &str) -> String {
-    let host = if address.starts_with(':') { "127.0.0.1" } else { "" };
-    format!("http://{host}{address}")
 }

@@ -13,6 +13,7 @@ use tokio::time::{sleep, timeout};
 use crate::messages::health_check_response::ServingStatus;
 use crate::messages::{HealthCheckRequest, HealthCheckResponse};
 use crate::services::Etcd;
+use crate::services::cluster::is_learner;
 use crate::status::{Code, Status};
 
 /// The only call that JSON does not have.
@@ -118,6 +119,8 @@ impl Etcd {
                 }
                 status = look => if let Ok(status) = status {
                     has_obstacle = own_obstacle(&status).is_some();
+                    let has_vote = status.members.iter().any(|it| it.id == status.id && it.voter);
+                    self.has_vote.store(has_vote, Ordering::Relaxed);
                     self.set_removed(matches!(status.membership_state, MembershipState::Removed { .. }));
                 }
             }
@@ -191,12 +194,22 @@ impl Etcd {
         status.map_err(|error| format!("this server does not answer: {error}"))
     }
 
-    /// Checks that a server with this status can serve: it is a member whose disk works, and a linearizable read
+    /// Checks that a server with this status can serve: it is no learner, its disk works, and a linearizable read
     /// succeeds within a second. A server that was away is therefore not ready before it has caught up.
     ///
     /// # Errors
     /// The reason, for people.
     pub async fn readiness(&self, status: &NodeStatus) -> Result<(), String> {
+        if is_learner(status) {
+            return Err(
+                "this server is a learner, which serves few calls until it is promoted".into()
+            );
+        }
+        self.check_reads(status).await
+    }
+
+    /// The same, except that a learner passes.
+    async fn check_reads(&self, status: &NodeStatus) -> Result<(), String> {
         // Reads that wait for a quorum must not take the places of questions for the status.
         static UNANSWERED: Semaphore = Semaphore::const_new(UNANSWERED_MAX);
         if self.phase() == Phase::Stopping {
@@ -240,7 +253,7 @@ impl Etcd {
             // A restored member answers no read before the first leader, and must not be restarted for that.
             _ if has("serializable=true") => Ok(()),
             None => Err("RAFT NO LEADER".into()),
-            Some(_) => self.readiness(&status).await.map_err(|why| unreadable(&why)),
+            Some(_) => self.check_reads(&status).await.map_err(|why| unreadable(&why)),
         }
     }
 }

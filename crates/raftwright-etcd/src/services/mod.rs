@@ -32,7 +32,7 @@ use tokio::time::sleep;
 
 use crate::caller::Caller;
 use crate::message::{Kind, Message};
-use crate::messages::{DefragmentRequest, DefragmentResponse, ResponseHeader};
+use crate::messages::{DefragmentRequest, DefragmentResponse, RangeRequest, ResponseHeader};
 use crate::services::auth::login::UsedTokens;
 use crate::services::auth::password::PasswordHashes;
 use crate::services::cluster::Description;
@@ -106,6 +106,8 @@ pub struct Shared {
     pub(crate) used_tokens: Mutex<UsedTokens>,
     /// This node has applied everything that was committed before its start.
     pub(crate) is_current: AtomicBool,
+    /// This member had a vote at the last look, so calls need not ask if it is a learner.
+    has_vote: AtomicBool,
     /// Limits how many calls ask the other members for their addresses.
     pub(crate) member_questions: Semaphore,
     /// Last answer of each member, by its id.
@@ -161,6 +163,7 @@ impl Etcd {
             passwords: PasswordHashes::default(),
             used_tokens: Mutex::default(),
             is_current: AtomicBool::new(false),
+            has_vote: AtomicBool::new(false),
             member_questions: Semaphore::new(QUESTIONS_MAX),
             descriptions: Mutex::default(),
             snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
@@ -355,7 +358,13 @@ impl Etcd {
         // A write that was applied must not fail for the lack of a header.
         self.ids().await?;
         match method {
-            "KV/Range" => self.range(decode(request)?).await,
+            "KV/Range" => {
+                let request: RangeRequest = decode(request)?;
+                if !request.serializable {
+                    self.check_not_learner().await?;
+                }
+                self.range(request).await
+            }
             "KV/Put" => self.put(decode(request)?).await,
             "KV/Txn" => self.txn(decode(request)?).await,
             // The state of these calls is large, and would be copied for each of the frequent ones.

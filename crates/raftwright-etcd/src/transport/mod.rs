@@ -32,6 +32,10 @@ const GO_CLIENT: &str = "client-api-version";
 /// Writes that this client sends again after a timeout, although a second one has an effect or another answer.
 const REPEATED_WRITES: [&str; 2] = ["Lease/LeaseGrant", "Lease/LeaseRevoke"];
 
+/// Calls that a learner answers, as in etcd. A range must also be serializable.
+const LEARNER_CALLS: [&str; 5] =
+    ["", HEALTH_CHECK, "KV/Range", "Maintenance/Status", "Maintenance/Snapshot"];
+
 /// Body of a response. It ends with its first trailers. After an error, the stream or connection must be reset.
 pub type ResponseBody = UnsyncBoxBody<Chunk, io::Error>;
 
@@ -165,6 +169,11 @@ impl Api {
     /// Answers a request, with the rights of its user.
     pub async fn answer(&self, call: Call, head: &Parts, body: Body) -> Response {
         let (etcd, name) = (self.service(Some(call.user)), call.name.unwrap_or_default());
+        if !LEARNER_CALLS.contains(&name)
+            && let Err(status) = etcd.check_not_learner().await
+        {
+            return Box::pin(refuse(head, body, status)).await;
+        }
         let answered = match call.protocol {
             Protocol::Grpc => grpc::answer(&etcd, name, &head.headers, body).await,
             _ => Box::pin(json::answer(etcd, call.name, head, body)).await,

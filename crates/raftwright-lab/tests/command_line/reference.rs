@@ -59,6 +59,7 @@ const VARIABLES: &str = "\
 | `RAFT_SECRET_FILE`, `RAFT_SECRET` | `--secret-file`, or the secret itself |
 | `RAFT_LOCAL_USERS` | `--local-users` of a server |
 | `RAFT_INSECURE` | `--insecure` of a server; for a client, that the servers have it: `true` or `false` |
+| `RAFT_PEER_CERT`, `RAFT_PEER_KEY`, `RAFT_PEER_CA`, `RAFT_PEER_PLAINTEXT` | `--peer-cert`, `--peer-key`, `--peer-ca`, `--peer-plaintext` of a server |
 | `RAFT_ENDPOINTS`, `RAFT_TIMEOUT` | `--endpoints`, `--timeout` of a client |
 | `RAFT_OUTPUT` | `--output` |
 ";

@@ -18,7 +18,7 @@ const KEY_TAG: u32 = 0x6b65_7931;
 pub struct Credential {
     /// Incarnation that belongs to the key that the other end has; `None` if it was not asked for one.
     pub key: Option<u128>,
-    /// User of the connection. Only [`UserId::ROOT`] may be a server.
+    /// User of the connection. Only [`UserId::ROOT`] and [`UserId::PEER`] may be a server.
     pub user: UserId,
 }
 
@@ -33,7 +33,8 @@ impl Credential {
     /// it, or there is no key for it.
     #[must_use]
     pub fn allows(self, incarnation: u128) -> bool {
-        self.user.is_root() && (!has_key(incarnation) || self.key == Some(incarnation))
+        matches!(self.user, UserId::ROOT | UserId::PEER)
+            && (!has_key(incarnation) || self.key == Some(incarnation))
     }
 }
 

@@ -348,7 +348,8 @@ fn check_member(
     let expected = if Some(id) == known.own.id {
         Some(known.own.incarnation)
     } else {
-        member.map(|member| member.incarnation)
+        // This member may lag, and know only the invitation of the other one.
+        member.filter(|member| !member.is_invited()).map(|member| member.incarnation)
     };
     match expected {
         Some(expected) if expected != other.incarnation => {

@@ -44,7 +44,7 @@ pub enum ProblemKind {
     DiskNearlyFull,
     /// A part of the state machine is near its limit.
     StateNearlyFull,
-    /// The certificate for clients has expired, or will soon.
+    /// A certificate of the server has expired, or will soon.
     Certificate,
     /// Many committed entries are not applied.
     NotApplied,
@@ -111,7 +111,7 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
     }
     match stats.certificate_seconds {
         Some(left) if left < 0 => {
-            let details = "clients with certificates cannot connect";
+            let details = "clients or members that check it cannot connect";
             add(ProblemKind::Certificate, "certificate expired", details);
         }
         Some(left) if left < CERTIFICATE_SECONDS_LOW => {

@@ -104,7 +104,7 @@ pub struct Stats {
     pub client_url: String,
     /// `true` if everybody who reaches the server may use it, without encryption.
     pub insecure: bool,
-    /// Seconds until the certificate for clients expires, negative afterwards; `None` without one.
+    /// Seconds until the first certificate of the server expires, negative afterwards; `None` without one.
     pub certificate_seconds: Option<i64>,
     /// Numbers that the program reports by name, such as the number of keys.
     pub gauges: BTreeMap<String, u64>,

@@ -209,7 +209,7 @@ pub struct SnapshotTransfer {
 
 /// A member of a cluster as another member knows it. A client finds the other members by this list,
 /// even if there is no leader.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownMember {
     /// Its id; `None` before the cluster is created.
     pub id: Option<NodeId>,
@@ -219,6 +219,12 @@ pub struct KnownMember {
     pub voter: bool,
     /// `true` if the member votes in the old half of a joint configuration.
     pub old_voter: bool,
+    /// `true` if the member has no vote, and gets none without a further request.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stays_learner: bool,
+    /// `true` if the server is invited, and has not started yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub invited: bool,
 }
 
 /// Membership of a server, as stored in its data directory.

@@ -9,6 +9,13 @@ use raftwright_core::NodeId;
 pub enum MemberChange {
     /// Makes the server at this address a voter. It may be a learner already.
     Add(String),
+    /// Gives an id to a server that need not run yet. It joins when it connects to the leader.
+    Invite {
+        /// Address of the server.
+        address: String,
+        /// It gets no vote when it has joined.
+        is_learner: bool,
+    },
     /// Removes a member.
     Remove(MemberName),
     /// Makes a voter a learner: it still receives entries, but does not vote.
@@ -34,6 +41,8 @@ impl fmt::Display for MemberChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Add(address) => write!(f, "add member {address}"),
+            Self::Invite { address, is_learner: false } => write!(f, "invite {address}"),
+            Self::Invite { address, .. } => write!(f, "invite {address} as a learner"),
             Self::Remove(name) => write!(f, "remove member {name}"),
             Self::Demote(name) => write!(f, "demote member {name}"),
             Self::Replace { old, new } => write!(f, "replace member {old} by {new}"),

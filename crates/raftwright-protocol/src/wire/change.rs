@@ -10,7 +10,9 @@ use crate::request::{Changed, MemberChange, MemberName, Request};
 impl pb::Change {
     pub(super) fn of(request: RequestId, change: &MemberChange) -> Self {
         let (name, to) = match change {
-            MemberChange::Add(address) => (MemberName::Address(address.clone()), ""),
+            MemberChange::Add(address) | MemberChange::Invite { address, .. } => {
+                (MemberName::Address(address.clone()), "")
+            }
             MemberChange::Remove(name) | MemberChange::Demote(name) => (name.clone(), ""),
             MemberChange::Replace { old, new } => (old.clone(), new.as_str()),
             MemberChange::Update { member, address } => (member.clone(), address.as_str()),
@@ -24,10 +26,14 @@ impl pb::Change {
 
     /// Converts the decoded body into a request to add a server, which is named by its address
     /// because it has no id yet.
-    pub(super) fn into_add_request(self, fields: Fields) -> Result<Request, WireError> {
+    pub(super) fn into_add_request(
+        self,
+        fields: Fields,
+        change: impl FnOnce(String) -> MemberChange,
+    ) -> Result<Request, WireError> {
         let request = RequestId(fields.decode_u128(&self.request)?);
         let address = fields.client_given_address(self.address)?;
-        Ok(Request::Change { request, change: MemberChange::Add(address) })
+        Ok(Request::Change { request, change: change(address) })
     }
 
     pub(super) fn into_member_request(

@@ -56,6 +56,8 @@ pub(super) fn encode_request(
             let body = pb::Change::of(*request, change);
             match change {
                 MemberChange::Add(_) => RequestVariant::AddMember(body),
+                MemberChange::Invite { is_learner: false, .. } => RequestVariant::InviteVoter(body),
+                MemberChange::Invite { .. } => RequestVariant::InviteLearner(body),
                 MemberChange::Remove(_) => RequestVariant::RemoveMember(body),
                 MemberChange::Demote(_) => RequestVariant::DemoteMember(body),
                 MemberChange::Replace { .. } => RequestVariant::ReplaceMember(body),
@@ -114,7 +116,9 @@ pub(super) fn decode_request(
         RequestVariant::EndSession(session) => Request::EndSession { session },
         RequestVariant::Read(read) => read.validate(fields, trailer)?,
         RequestVariant::Members(Empty {}) => Request::Members,
-        RequestVariant::AddMember(body) => body.into_add_request(fields)?,
+        RequestVariant::AddMember(body) => body.into_add_request(fields, MemberChange::Add)?,
+        RequestVariant::InviteVoter(body) => body.into_add_request(fields, invite(false))?,
+        RequestVariant::InviteLearner(body) => body.into_add_request(fields, invite(true))?,
         RequestVariant::RemoveMember(body) => {
             body.into_member_request(fields, |name, _| MemberChange::Remove(name))?
         }
@@ -300,4 +304,8 @@ impl pb::ReadAnswer {
         let Self { version, stale, .. } = self;
         Ok(ReadAnswer { response, applied: fields.index(self.applied)?, version, stale })
     }
+}
+
+fn invite(is_learner: bool) -> impl FnOnce(String) -> MemberChange {
+    move |address| MemberChange::Invite { address, is_learner }
 }

@@ -70,12 +70,6 @@ impl From<&AdminCommand> for pb::AdminCommand {
                 let token_key = token_key.clone();
                 AdminCommandVariant::RequireLogins(pb::RequireLogins { token_key })
             }
-            AdminCommand::Invite { address, is_learner } => {
-                AdminCommandVariant::Invite(pb::Invitation::of((address, is_learner)))
-            }
-            AdminCommand::EndInvitation(address) => {
-                AdminCommandVariant::EndInvitation(address.clone())
-            }
         };
         Self { command: Some(command) }
     }
@@ -111,17 +105,7 @@ impl pb::AdminCommand {
             AdminCommandVariant::RequireLogins(pb::RequireLogins { token_key }) => {
                 AdminCommand::RequireLogins { token_key }
             }
-            AdminCommandVariant::Invite(pb::Invitation { address, is_learner }) => {
-                AdminCommand::Invite { address, is_learner }
-            }
-            AdminCommandVariant::EndInvitation(address) => AdminCommand::EndInvitation(address),
         })
-    }
-}
-
-impl pb::Invitation {
-    fn of((address, is_learner): (&String, &bool)) -> Self {
-        Self { address: address.clone(), is_learner: *is_learner }
     }
 }
 
@@ -165,7 +149,6 @@ impl From<&UsersView> for pb::Users {
             roles: view.roles.iter().map(|(name, role)| pb::Role::of(name, &role.0)).collect(),
             audit_records: view.audit_records.iter().map(record).collect(),
             token_key: view.token_key.clone(),
-            invitations: view.invitations.iter().map(pb::Invitation::of).collect(),
         }
     }
 }
@@ -178,13 +161,11 @@ impl pb::Users {
         let record = |pb::AuditRecord { at, date_ms, user, command }| {
             Some(AuditRecord { at: Index(at), date_ms, user, command: command?.into_command()? })
         };
-        let invitation = |pb::Invitation { address, is_learner }| (address, is_learner);
         Some(UsersView {
             users: self.users.into_iter().map(user).collect(),
             roles: self.roles.into_iter().map(pb::Role::into_role).collect(),
             audit_records: self.audit_records.into_iter().map(record).collect::<Option<_>>()?,
             token_key: self.token_key,
-            invitations: self.invitations.into_iter().map(invitation).collect(),
         })
     }
 }
@@ -192,20 +173,6 @@ impl pb::Users {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn invitations_keep_their_encoding() {
-        let invite = AdminCommand::Invite { address: ":9".into(), is_learner: true };
-        let end = AdminCommand::EndInvitation(":9".into());
-        for (command, bytes) in [(invite, &b"\x4a\x06\x0a\x02:9\x10\x01"[..]), (end, b"\x52\x02:9")]
-        {
-            assert_eq!(encode_admin_command(&command), bytes);
-            assert_eq!(decode_admin_command(&Bytes::from_static(bytes)), Some(command));
-        }
-        let view = UsersView { invitations: [(":9".into(), true)].into(), ..UsersView::default() };
-        assert_eq!(&encode_users(&view)[..], b"\x2a\x06\x0a\x02:9\x10\x01");
-        assert_eq!(decode_users(&encode_users(&view)), Some(view));
-    }
 
     #[test]
     fn a_long_command_is_not_decoded() {

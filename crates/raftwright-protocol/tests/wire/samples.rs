@@ -336,7 +336,9 @@ fn requests() -> Vec<(&'static str, Frame)> {
         MemberChange::Remove(id.clone()),
         MemberChange::Demote(named.clone()),
         MemberChange::Replace { old: id, new: address.clone() },
-        MemberChange::Update { member: named, address },
+        MemberChange::Update { member: named, address: address.clone() },
+        MemberChange::Invite { address: address.clone(), is_learner: false },
+        MemberChange::Invite { address, is_learner: true },
     ];
     let changes = changes.map(|change| Request::Change { request, change });
     for request in requests.into_iter().chain(changes) {
@@ -413,6 +415,7 @@ fn status() -> NodeStatus {
             address: ":9991".into(),
             voter: true,
             old_voter: true,
+            ..KnownMember::default()
         }],
     }
 }

@@ -21,6 +21,9 @@ use super::{Machine, Origin, Ready, Replica};
 /// Maximum number of servers that are asked for their identity at the same time.
 const MEETINGS_MAX: usize = 16;
 
+/// Maximum number of invited servers.
+const INVITATIONS_MAX: usize = 16;
+
 /// Membership changes and transfers of leadership that clients wait for at this leader.
 #[derive(Debug, Default)]
 pub(super) struct MemberRequests {
@@ -144,6 +147,9 @@ impl Replica {
             // The core finds the request by its id and ignores the other fields.
             _ if known => ChangeStep::Core(Change::Remove(NodeId(0))),
             MemberChange::Add(address) => self.step_to_add(address),
+            MemberChange::Invite { address, is_learner } => {
+                self.step_to_invite(address, *is_learner)
+            }
             MemberChange::Remove(name) => self.step_for_member(name, Change::Remove),
             MemberChange::Demote(name) => self.step_for_member(name, Change::Demote),
             MemberChange::Replace { old, new } => self.step_to_replace(old, new),
@@ -186,6 +192,36 @@ impl Replica {
         }
     }
 
+    /// Returns the next step to invite the server at this address.
+    fn step_to_invite(&self, address: &str, is_learner: bool) -> ChangeStep {
+        let invited = self.membership().members.values().filter(|member| member.is_invited());
+        if invited.count() >= INVITATIONS_MAX {
+            let what =
+                format!("{INVITATIONS_MAX} servers are invited already; start or remove one");
+            return ChangeStep::Refuse(Reason::Invalid(what));
+        }
+        let invite = ChangeStep::Core(Change::Invite(Member::invited(address.into(), is_learner)));
+        self.unreachable_from_here(address).map_or(invite, ChangeStep::Refuse)
+    }
+
+    /// Lets a new server with this incarnation take the place of the invited member `id`, if this member leads.
+    /// Nobody waits for the result: the server connects again until it is a member.
+    pub(crate) fn accept_invitation(&mut self, now: Time, id: NodeId, incarnation: u128) {
+        if !self.begin_call(now) {
+            return;
+        }
+        let membership = self.membership();
+        let is_known = membership.members.values().any(|member| member.incarnation == incarnation);
+        let Some(invited) = membership.members.get(&id).filter(|_| !is_known) else { return };
+        let member = Member { address: invited.address.clone(), incarnation };
+        let change = match membership.stays_learner(id) {
+            true => Change::Update { id, member },
+            false => Change::Add(member),
+        };
+        let request = RequestId(incarnation ^ (u128::from(id.0) << 64));
+        self.step_core(now, Input::ChangeMembership { request, change });
+    }
+
     /// Returns the next step to replace a member by the server at the address `new`.
     fn step_to_replace(&self, old: &MemberName, new: &str) -> ChangeStep {
         let Some((old, _)) = self.member_named(old) else {
@@ -202,7 +238,7 @@ impl Replica {
             return ChangeStep::Core(Change::Replace { old, new: member.clone() });
         }
         match self.member_at(new) {
-            Some((id, learner)) if id != old => {
+            Some((id, learner)) if id != old && !learner.is_invited() => {
                 ChangeStep::Core(Change::Replace { old, new: learner.clone() })
             }
             _ => self.step_to_ask_identity(new),
@@ -284,8 +320,9 @@ impl Replica {
         met: Result<u128, Reason>,
     ) -> Result<Change, Reason> {
         let at = |address: &String, incarnation| Member { address: address.clone(), incarnation };
+        let started = |address| self.member_at(address).filter(|(_, member)| !member.is_invited());
         match change {
-            MemberChange::Add(address) => match (self.member_at(address), met) {
+            MemberChange::Add(address) => match (started(address), met) {
                 (Some((_, member)), Ok(incarnation)) if incarnation != member.incarnation => {
                     Err(Reason::AddressTaken { address: address.clone() })
                 }
@@ -297,7 +334,10 @@ impl Replica {
                 let (id, _) = self.member_named(old).ok_or_else(|| not_member_reason(old))?;
                 Ok(Change::Replace { old: id, new: at(new, met?) })
             }
-            // These changes do not add a server.
+            // These changes ask no server.
+            MemberChange::Invite { address, .. } => {
+                Err(Reason::NotMember { address: address.clone() })
+            }
             MemberChange::Remove(name)
             | MemberChange::Demote(name)
             | MemberChange::Update { member: name, .. } => Err(not_member_reason(name)),
@@ -528,7 +568,7 @@ fn not_member_reason(name: &MemberName) -> Reason {
 /// Returns the name of the member that a change concerns.
 fn name_of_changed_member(change: &MemberChange) -> String {
     match change {
-        MemberChange::Add(address) => address.clone(),
+        MemberChange::Add(address) | MemberChange::Invite { address, .. } => address.clone(),
         MemberChange::Remove(name)
         | MemberChange::Demote(name)
         | MemberChange::Replace { old: name, .. }

@@ -388,6 +388,11 @@ impl Replica {
         self.give_up_leadership(now);
     }
 
+    /// Returns `true` after [`Self::hand_over`].
+    pub(crate) const fn is_stopping(&self) -> bool {
+        self.stopping
+    }
+
     /// Transfers leadership to the most suitable member, if this one leads.
     pub fn give_up_leadership(&mut self, now: Time) {
         self.begin_call(now);

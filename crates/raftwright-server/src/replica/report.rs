@@ -217,6 +217,8 @@ fn known_members(membership: &Membership) -> Vec<KnownMember> {
         address: member.address.clone(),
         voter: membership.voters.contains(id),
         old_voter: membership.old_voters.as_ref().is_some_and(|old| old.contains(id)),
+        stays_learner: membership.stays_learner(*id),
+        invited: member.is_invited(),
     };
     membership.members.iter().map(known).collect()
 }

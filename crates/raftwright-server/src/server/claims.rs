@@ -5,8 +5,9 @@
 //! within seconds, and two clusters with a common address meet again and again. A claim ends when
 //! it is not repeated.
 //!
-//! A claim stops the creation of a cluster, and is reported. It never stops a member: a member
-//! cannot tell which of two clusters is the right one, and anybody can make a claim.
+//! A claim stops the creation of a cluster, and is reported. In general it stops no member: a member
+//! cannot tell which of two clusters is the right one, and anybody can make a claim. The exception is a server that
+//! has created a cluster of one by itself, and gets a hello from a trusted peer.
 
 use std::collections::BTreeMap;
 
@@ -16,6 +17,7 @@ use raftwright_protocol::hello::{Hello, PeerIdentity, Role};
 use raftwright_protocol::{Address, AddressClaim};
 
 use super::dials::redial_time_max;
+use crate::notice::Notice;
 
 /// Number of claims that are kept. A further one replaces the oldest.
 const CLAIMS_MAX: usize = 16;
@@ -30,6 +32,15 @@ pub(super) struct Claims {
     own: PeerIdentity,
 }
 
+/// Tells the operator what a server that was to create a cluster of one does instead, after a claim of `by`.
+pub(super) fn former_cluster_notice(consequence: &str, by: &str) -> Notice {
+    Notice::Warning(format!(
+        "this server {consequence}: {by} belongs to another cluster, which has a member at this address; remove that \
+         member there, add it again, and start this server with an empty data directory and the cluster state \
+         `existing`; if that cluster is obsolete, stop its members and restart this server"
+    ))
+}
+
 impl Claims {
     /// Creates an empty list for the server `own`. The election timeout is in milliseconds.
     pub(super) const fn new(own: PeerIdentity, election_timeout: u64) -> Self {
@@ -38,18 +49,20 @@ impl Claims {
     }
 
     /// Records a claim if this hello comes from a member of another cluster, which takes this
-    /// server for one of its peers.
-    pub(super) fn note_hello(&mut self, now: Time, credential: Credential, hello: &Hello) {
+    /// server for one of its peers. Returns `true` in that case.
+    pub(super) fn note_hello(&mut self, now: Time, credential: Credential, hello: &Hello) -> bool {
         let Hello { role, from, to, .. } = hello;
         let (Some(cluster), Ok(by)) = (from.cluster, from.address.parse::<Address>()) else {
-            return;
+            return false;
         };
         // A cluster also dials a new server that it has just added.
         let is_added = self.own.cluster.is_none() && to.matches(&self.own);
-        if *role == Role::Peer && credential.allows(from.incarnation) && !is_added {
+        let is_claim = *role == Role::Peer && credential.allows(from.incarnation) && !is_added;
+        if is_claim {
             let (address, by) = (self.own.address.clone(), by.to_string());
             self.record(now, AddressClaim { address, cluster, by, member: to.id });
         }
+        is_claim && Some(cluster) != self.own.cluster
     }
 
     /// Records that a member of this cluster dialled this server from the IP address `by`, with

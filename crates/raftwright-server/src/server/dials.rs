@@ -147,7 +147,8 @@ impl Dials {
         to: ExpectedIdentity,
         out: &mut Vec<Action>,
     ) {
-        if self.kept.get(&number).is_some_and(|kept| kept.to.address == to.address) {
+        let known = self.kept.get(&number).map(|kept| (&kept.to.address, kept.to.incarnation));
+        if known == Some((&to.address, to.incarnation)) {
             return;
         }
         self.stop_dialling(number, out);

@@ -18,9 +18,9 @@ use raftwright_protocol::{
 };
 
 use super::action::{Action, DialId, DialResult, WriteStatus};
-use super::claims::Claims;
+use super::claims::{Claims, former_cluster_notice};
 use super::dials::{DialOutcome, Dials, redial_time_max};
-use super::{End, REPLY_BYTES_MAX, Settings};
+use super::{End, REPLY_BYTES_MAX, Settings, limit_request_of_peer};
 use crate::notice::{Notice, Remedy};
 use crate::replica::Origin;
 use crate::server::binding::ConnectionId;
@@ -28,6 +28,9 @@ use crate::server::bootstrap::{Bootstrap, Obstacle, Output, cluster_id};
 
 /// Milliseconds before this server reports that it waits for others.
 const REPORT_DELAY: u64 = 500;
+
+/// Election timeouts for which a server listens for former peers before it creates a cluster without a request.
+const LISTENING_TIMEOUTS: u64 = 3;
 
 /// A server that is no member of a cluster yet, or was removed from one. It waits until a cluster
 /// is formed with it, or adds it.
@@ -50,6 +53,8 @@ pub struct Joining {
     claims_due: Option<Time>,
     /// A request to create a cluster, which waits for that time.
     init: Option<Origin>,
+    /// This server creates a cluster at that time, without a request.
+    creates: bool,
     pub(super) actions: Vec<Action>,
     report_at: Time,
     reported: Option<Notice>,
@@ -98,18 +103,21 @@ impl Joining {
             NodeState::New { .. } | NodeState::Member(_) => {
                 let initial_member =
                     InitialMember { address: own.address.clone(), incarnation: own.incarnation };
-                let list = if settings.needs_init() { &[] } else { &settings.cluster[..] };
-                let list: Vec<String> = list.iter().map(ToString::to_string).collect();
+                let list = settings.bootstrap_list();
                 (MembershipState::New, Some(Bootstrap::new(initial_member, &list, &mut outputs)))
             }
         };
         let formats = Protocols { min: FORMAT_OLDEST, max: settings.newest_format };
         let (own_party, timeout) = (own.clone(), settings.election_timeout);
         let dials = Dials::new(own_party, Vec::new(), formats, timeout, seed);
+        let creates =
+            bootstrap.is_some() && settings.creates_alone() && settings.is_alone_and_reachable();
+        let listening = if creates { LISTENING_TIMEOUTS * timeout } else { 0 };
         let mut joining = Self {
             other_initial_member: other_initial_member(state, &own.address),
             claims: Claims::new(own.clone(), timeout),
-            claims_due: Some(now + redial_time_max(timeout)),
+            claims_due: Some(now + redial_time_max(timeout).max(listening)),
+            creates,
             init: None,
             settings,
             own,
@@ -201,7 +209,10 @@ impl Joining {
             }
             (RemoteRole::Client(user), Frame::Request { id: request, request: body }) => {
                 let origin = Origin { connection: id.0, request, user, ..Origin::default() };
-                self.handle_request(origin, &body);
+                match limit_request_of_peer(origin, body) {
+                    Ok((origin, body)) => self.handle_request(origin, &body),
+                    Err(reply) => self.send(Action::reply(origin, *reply)),
+                }
             }
             (RemoteRole::InitialMember(_), Frame::Bootstrap(report)) => {
                 self.update_bootstrap(now, |bootstrap, out| {
@@ -322,18 +333,17 @@ impl Joining {
 
     /// Returns the initial members that this server was started with, if it is one of them.
     fn initial_members(&self) -> Vec<KnownMember> {
-        let Settings { cluster, address: own, .. } = &self.settings;
-        let is_listed = cluster.iter().any(|other| other.is_same_address(own));
-        if self.bootstrap.is_none() || !is_listed || self.settings.needs_init() {
+        let is_listed =
+            self.settings.bootstrap_list().iter().any(|it| self.settings.is_own_address(it));
+        if self.bootstrap.is_none() || !is_listed {
             return Vec::new();
         }
         let known = |address: &Address| KnownMember {
-            id: None,
             address: address.to_string(),
             voter: true,
-            old_voter: false,
+            ..KnownMember::default()
         };
-        cluster.iter().map(known).collect()
+        self.settings.cluster.iter().map(known).collect()
     }
 
     /// Handles the end of a connection.
@@ -475,6 +485,7 @@ impl Joining {
         self.claims.expire(now);
         self.claims_due.take_if(|due| *due <= now);
         self.continue_init();
+        self.continue_creation();
         if self.report_at <= now && self.end != Some(End::Member) {
             self.report_waiting();
         }
@@ -526,6 +537,9 @@ impl Joining {
     fn lone_waiting_notice(&self, bootstrap: &Bootstrap) -> Option<Notice> {
         let address = self.own.address.clone();
         match self.claims.iter().min_by_key(|claim| claim.member.is_none()) {
+            _ if self.settings.creates_alone() => self.creates.then(|| {
+                Notice::Fact("listening for former peers before a new cluster is created".into())
+            }),
             Some(AddressClaim { member: Some(id), by, .. }) => Some(Notice::ChangeNeeded {
                 text: format!(
                     "waiting to be replaced: {by} looks for its member {id} at this address, and \
@@ -597,11 +611,32 @@ impl Joining {
         }
         let is_due = self.claims_due.is_none() && self.awaits_init();
         let Some(origin) = self.init.take_if(|_| is_due) else { return };
+        let cluster = self.create_cluster_of_one();
+        self.answer(origin, Answer::Initialized { cluster });
+    }
+
+    /// Creates a cluster without a request, once no former peer has dialled in time. After a claim, this run
+    /// creates none, even if that cluster falls silent.
+    fn continue_creation(&mut self) {
+        if !self.creates || self.end.is_some() {
+            return;
+        }
+        let claim = self.claims.iter().next().map(|claim| claim.by.clone());
+        self.creates = claim.is_none() && self.claims_due.is_some();
+        if let Some(by) = claim {
+            self.actions.push(Action::Tell(former_cluster_notice("creates no cluster", &by)));
+        } else if self.claims_due.is_none() {
+            self.create_cluster_of_one();
+        }
+    }
+
+    /// Makes this server the only member of a new cluster. Returns its id.
+    fn create_cluster_of_one(&mut self) -> u128 {
         let (address, incarnation) = (self.own.address.clone(), self.own.incarnation);
         let initial_members = vec![InitialMember { address, incarnation }];
         let cluster = cluster_id(&initial_members);
         self.join_formed_cluster(Formed { cluster, initial_members });
-        self.answer(origin, Answer::Initialized { cluster });
+        cluster
     }
 
     /// Refuses the request to create a cluster, if one waits.

@@ -19,7 +19,7 @@ use raftwright_core::{Index, Snapshot, Time};
 use raftwright_log::{MemberIdentity, NodeState, RecoveredLog};
 use raftwright_protocol::credential::Credential;
 use raftwright_protocol::wire::Frame;
-use raftwright_protocol::{Address, Request};
+use raftwright_protocol::{Address, Reason, Refusal, Reply, Request, UserId};
 
 use crate::notice::Notice;
 use crate::replica::{Halt, Machine, Origin, Unusable, recovered};
@@ -48,6 +48,8 @@ pub struct Settings {
     /// Initial members as given with `-c`; empty for a server that waits to be added. See
     /// [`Self::needs_init`] for a list of one.
     pub cluster: Vec<Address>,
+    /// What the operator says about the cluster of these initial members.
+    pub cluster_state: Option<ClusterState>,
     /// Election timeout T, in milliseconds.
     pub election_timeout: u64,
     /// Name of the state machine that this server runs.
@@ -57,6 +59,16 @@ pub struct Settings {
     /// `true` if the operator says that the member of this data directory has moved to `address`.
     /// Other members may have moved too, so they are also looked for at the addresses in `cluster`.
     pub moved: bool,
+}
+
+/// What a server with an empty data directory is to do with its list of initial members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClusterState {
+    /// Create the cluster without a request, even alone and reachable. Such a server first listens for the members of
+    /// a former cluster, for three election timeouts or more. It stops serving if one of them dials it later.
+    New,
+    /// Create no cluster, but join that of the other servers in the list, when it is invited or added.
+    Existing,
 }
 
 /// Reason why one run of a server ended, such as that it became a member or was removed.
@@ -101,14 +113,36 @@ pub enum Server {
 
 impl Settings {
     /// Returns `true` if a server with an empty data directory waits for [`Request::Init`] before
-    /// it creates its cluster: it is the only initial member, and other machines can reach it.
+    /// it creates its cluster: it is the only initial member, other machines can reach it, and
+    /// there is no [`ClusterState`].
     ///
     /// Such a server cannot tell its first start from one after the loss of its disk, and no other
     /// initial member can tell it. Its cluster may have grown, and still run on other machines. A
     /// server on loopback has never had a peer there.
     #[must_use]
     pub fn needs_init(&self) -> bool {
-        let is_alone = matches!(&self.cluster[..], [only] if only.is_same_address(&self.address));
+        self.is_alone_and_reachable() && self.cluster_state.is_none()
+    }
+
+    /// Returns `true` if a server with an empty data directory is to create a cluster of one without a request.
+    fn creates_alone(&self) -> bool {
+        self.is_alone() && self.cluster_state == Some(ClusterState::New)
+    }
+
+    fn is_alone(&self) -> bool {
+        matches!(&self.cluster[..], [only] if only.is_same_address(&self.address))
+    }
+
+    /// Returns the list with which a new server begins its bootstrap. Without its own address, it forms no cluster.
+    fn bootstrap_list(&self) -> Vec<String> {
+        let joins = self.cluster_state == Some(ClusterState::Existing);
+        let waits = joins || self.is_alone_and_reachable();
+        let list = self.cluster.iter().filter(|it| !(waits && it.is_same_address(&self.address)));
+        list.map(ToString::to_string).collect()
+    }
+
+    fn is_alone_and_reachable(&self) -> bool {
+        let is_alone = self.is_alone();
         let is_local = self.address.is_loopback() && self.bind.iter().all(Address::is_loopback);
         is_alone && !is_local
     }
@@ -154,7 +188,8 @@ impl Settings {
         let initial_members: Vec<&str> = me.initial_members.iter().map(|m| &*m.address).collect();
         let is_same = self.cluster.len() == initial_members.len()
             && self.cluster.iter().all(|address| initial_members.contains(&&*address.to_string()));
-        let ignored = (!self.cluster.is_empty() && !is_same).then(|| {
+        let joins = self.cluster_state == Some(ClusterState::Existing);
+        let ignored = (!self.cluster.is_empty() && !is_same && !joins).then(|| {
             Notice::Warning(format!(
                 "the given list of initial members is ignored: this directory belongs to a cluster \
                  that was created by {}",
@@ -162,6 +197,25 @@ impl Settings {
             ))
         });
         [Some(identity), ignored].into_iter().flatten()
+    }
+}
+
+/// Lets [`UserId::PEER`] ask only for the status, which has no data of clients. Members need each other's names and
+/// client URLs. Other users' requests pass unchanged.
+fn limit_request_of_peer(
+    origin: Origin,
+    request: Request,
+) -> Result<(Origin, Request), Box<Reply>> {
+    match (origin.user, request) {
+        (UserId::PEER, Request::Report(_)) => {
+            Ok((Origin { user: UserId::ROOT, ..origin }, Request::STATUS))
+        }
+        (UserId::PEER, _) => {
+            let what = "this port is for members; clients need etcd's API, or the secret".into();
+            let answer = Refusal::not_applied(Reason::Denied { what }).into();
+            Err(Box::new(Reply { answer, forwarded_to: None }))
+        }
+        (_, request) => Ok((origin, request)),
     }
 }
 

@@ -55,8 +55,6 @@ impl AuthorityChecker {
             | AdminCommand::RequireLogins { .. }
             | AdminCommand::RevokeTokens
             | AdminCommand::SetTokenKey(_)
-            | AdminCommand::Invite { .. }
-            | AdminCommand::EndInvitation(_)
             | AdminCommand::IfUnchanged { .. } => {}
         }
         self.changes.insert(*at, self.role == Some(true) && self.user == Some(true));

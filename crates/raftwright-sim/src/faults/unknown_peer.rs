@@ -176,6 +176,7 @@ impl Cluster {
                     address: me.address.parse().ok()?,
                     bind: None,
                     cluster: Vec::new(),
+                    cluster_state: None,
                     election_timeout: self.world.settings.t,
                     newest_format: NEWEST_FORMAT,
                     moved: false,

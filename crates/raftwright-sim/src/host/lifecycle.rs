@@ -203,6 +203,7 @@ impl Process {
             address: host.address.parse().expect("an address"),
             bind: host.is_reachable.then(|| "0.0.0.0:1".parse().expect("an address")),
             cluster: host.cluster.clone(),
+            cluster_state: None,
             election_timeout: world.settings.t,
             newest_format: host.newest_format,
             moved: host.moved,

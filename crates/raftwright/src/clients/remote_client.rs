@@ -20,6 +20,7 @@ use crate::clients::admin::{Admin, Served, take, timeout_ms};
 use crate::clients::driver::{Driver, Submission};
 use crate::clients::pending::Pending;
 use crate::security::certificates::ClientCertificate;
+use crate::security::peers::PeerTrust;
 use crate::security::policy::Security;
 use crate::security::secret::Secret;
 
@@ -45,6 +46,8 @@ pub struct ClientOptions {
     /// Uses servers on other machines without encryption and without a secret. They must run with
     /// [`Builder::insecure`](crate::Builder::insecure).
     pub insecure: bool,
+    /// For a member that asks the others for their status: see [`Node::peers`](crate::Node::peers).
+    pub peers: PeerTrust,
     /// [Name](crate::StateMachine::NAME) of the state machine whose commands and queries the client sends.
     /// Servers of another one refuse the client. By default, any server is used.
     pub state_machine: Option<&'static str>,
@@ -61,6 +64,7 @@ impl Default for ClientOptions {
             cluster_secret: Secret::default(),
             certificate: None,
             insecure: false,
+            peers: PeerTrust::Secret,
             state_machine: None,
         }
     }
@@ -143,6 +147,7 @@ impl Client {
             secret: options.cluster_secret,
             login: options.certificate,
             insecure: options.insecure,
+            peers: options.peers,
             ..Security::default()
         };
         let settings = Settings {

@@ -51,7 +51,7 @@ pub(crate) async fn dial_and_handshake(
             Some(certificate) => {
                 Security::log_in_with(certificate, stream, &parse(address)?).await?
             }
-            None => security.secure_dialled(stream, !security.secret.is_empty()).await?,
+            None => security.secure_dialled(stream, address, !security.secret.is_empty()).await?,
         };
         let mut talk = HandshakeSocket::new(Transport::new(connection)?)?;
         talk.send_frame(&Frame::Hello(hello)).await?;
@@ -96,7 +96,7 @@ pub(crate) async fn resolve(address: &Address) -> io::Result<Vec<SocketAddr>> {
 pub(crate) fn no_connection(error: &io::Error) -> NoConnection {
     match (error.kind(), DeniedMember::in_error(error)) {
         (io::ErrorKind::ConnectionRefused, _) => NoConnection::Refused,
-        (_, Some(DeniedMember { cluster })) => NoConnection::Denied { cluster },
+        (_, Some(DeniedMember { cluster, .. })) => NoConnection::Denied { cluster },
         _ => NoConnection::Failed(error.to_string()),
     }
 }

@@ -41,7 +41,10 @@ impl HandshakeSocket {
 
     /// Sends a frame during the handshake.
     pub(crate) async fn send_frame(&mut self, frame: &Frame) -> io::Result<()> {
-        let mut slices: VecDeque<Bytes> = frame.encode().into_slices().collect();
+        self.send_slices(frame.encode().into_slices().collect()).await
+    }
+
+    pub(crate) async fn send_slices(&mut self, mut slices: VecDeque<Bytes>) -> io::Result<()> {
         let mut waiting: usize = slices.iter().map(Bytes::len).sum();
         while waiting > 0 {
             self.transport.writable().await?;

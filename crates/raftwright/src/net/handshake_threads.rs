@@ -18,10 +18,11 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::budget::{Budget, Place};
-use crate::net::dial;
 use crate::net::transport::NewConnection;
+use crate::net::{dial, etcd_peers};
 use crate::runtime::incoming::ReactorEvent;
 use crate::runtime::notice;
+use crate::security::peers::PeerTrust;
 use crate::security::policy::{DeniedMember, Security};
 
 /// Time for the handshake of an inbound connection, at most.
@@ -99,9 +100,9 @@ impl HandshakeThreads {
         Ok(Self { accepting, dialling, security, address: address.into() })
     }
 
-    /// Returns `true` if other machines may connect without encryption and without a secret.
+    /// Returns `true` if other machines may connect without a secret or a certificate.
     pub(crate) fn is_insecure(&self) -> bool {
-        self.security.insecure
+        self.security.insecure || matches!(self.security.peers, PeerTrust::Everybody)
     }
 
     /// Sets the cluster of which this server is a member, for the next handshakes.
@@ -109,9 +110,9 @@ impl HandshakeThreads {
         *self.security.cluster.lock().unwrap_or_else(PoisonError::into_inner) = cluster;
     }
 
-    /// Returns the seconds until the certificate for clients expires; `None` without one.
+    /// Returns the seconds until the first certificate of this server expires; `None` without one.
     pub(crate) fn certificate_seconds_left(&self) -> Option<i64> {
-        self.security.certificates.as_ref().map(|certificates| certificates.seconds_left())
+        self.security.all_certificates().map(|(certificates, _)| certificates.seconds_left()).min()
     }
 
     /// Accepts connections from these listening sockets for as long as the node runs.
@@ -122,8 +123,8 @@ impl HandshakeThreads {
         events: &UnboundedSender<ReactorEvent>,
     ) -> io::Result<()> {
         let _runtime = self.accepting.runtime.enter();
-        if let Some(certificates) = &self.security.certificates {
-            tokio::spawn(Arc::clone(certificates).reload_on_change());
+        for (certificates, users) in self.security.all_certificates() {
+            tokio::spawn(Arc::clone(certificates).reload_on_change(users));
         }
         if let Some(file) = self.security.secret_file.clone() {
             let (security, events) = (Arc::clone(&self.security), events.clone());
@@ -188,7 +189,10 @@ impl HandshakeThreads {
             });
             let result = match look_up.await {
                 Ok(Ok(found)) => match TcpStream::connect(&*found).await {
-                    Ok(stream) => security.secure_dialled(stream, with_keys).await,
+                    Ok(stream) => security
+                        .secure_dialled(stream, &place, with_keys)
+                        .await
+                        .map_err(etcd_peers::explain_answer),
                     Err(error) => Err(error),
                 },
                 Ok(Err(error)) => Err(error),
@@ -246,8 +250,8 @@ async fn accept(
     match timeout(HANDSHAKE_MAX, security.secure_accepted(stream, address)).await {
         Ok(Ok(Some(connection))) => Ok(connection),
         Ok(Err(error)) if error.kind() == ErrorKind::PermissionDenied => {
-            if let Some(DeniedMember { cluster }) = DeniedMember::in_error(&error) {
-                return Err(Some(ReactorEvent::DeniedMember { cluster, from: peer }));
+            if let Some(cause) = DeniedMember::in_error(&error) {
+                return Err(Some(ReactorEvent::DeniedMember { cause, from: peer }));
             }
             let text = format!("refused a connection from {peer}: {error}");
             Err(Some(ReactorEvent::Denied { text }))

@@ -16,6 +16,7 @@ use crate::budget::Place;
 use crate::clients::batch::{Call, Inbox};
 use crate::clients::driver::Submission;
 use crate::net::transport::NewConnection;
+use crate::security::policy::DeniedMember;
 use crate::{Failure, Faults, Leadership};
 
 /// An event for the reactor, such as received frames or the result of a disk operation.
@@ -29,8 +30,8 @@ pub(crate) enum ReactorEvent {
     Denied { text: String },
     /// A secret is no longer accepted, so clients that may have used it have to connect again.
     SecretWithdrawn,
-    /// A member of `cluster` dialled this server from the IP address `from`, with another secret.
-    DeniedMember { cluster: u128, from: IpAddr },
+    /// A member of a cluster dialled this server from the IP address `from`, and was denied.
+    DeniedMember { cause: DeniedMember, from: IpAddr },
     /// Frames from a connection, which reads no more until it is resumed.
     Frames { connection: ConnectionId, frames: Vec<Frame> },
     /// Part of a frame has arrived, and more is coming.

@@ -299,9 +299,7 @@ impl<'a> Reactor<'a> {
             ReactorEvent::Accepted { connection, place } => self.accept(now, connection, place),
             ReactorEvent::Denied { text } => self.context.tell_denied(text),
             ReactorEvent::SecretWithdrawn => self.sockets.cut_clients(&self.context.sender),
-            ReactorEvent::DeniedMember { cluster, from } => {
-                self.handle_denied_member(cluster, from)
-            }
+            ReactorEvent::DeniedMember { cause, from } => self.handle_denied_member(cause, from),
             ReactorEvent::Crowded => self.context.tell_crowded(),
             ReactorEvent::Frames { connection, frames } => {
                 self.server.handle_frames(now, connection, frames, self.context.observed.now_us());
@@ -357,10 +355,9 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    fn handle_denied_member(&mut self, cluster: u128, from: IpAddr) {
-        let cause = DeniedMember { cluster };
+    fn handle_denied_member(&mut self, cause: DeniedMember, from: IpAddr) {
         self.context.tell_denied(format!("refused a connection from {from}: {cause}"));
-        self.server.handle_denied_member(self.context.now(), cluster, from.to_string());
+        self.server.handle_denied_member(self.context.now(), cause.cluster, from.to_string());
     }
 
     fn handle_disk_space(&mut self, used: u64, free: u64) {

@@ -1,7 +1,7 @@
 //! Certificates (X.509) with which clients log in, instead of a secret.
 //!
-//! An organisation that issues certificates for its programs can use them here. Members never identify each
-//! other with them, so an expired certificate keeps out clients, but never stops a cluster.
+//! An organisation that issues certificates for its programs can use them here. An expired one keeps out
+//! clients, but never stops a cluster. Members may have [their own](super::peers), which are loaded in the same way.
 
 use std::fs;
 use std::io;
@@ -28,13 +28,14 @@ use tokio::time::sleep;
 use webpki::{EndEntityCert, KeyUsage};
 
 use crate::runtime::notice;
+use crate::security::peers::PEER_PROTOCOL;
 use crate::security::tls::{TlsStream, complete_handshake, invalid_data_error, provider};
 
 /// Name of the protocol inside TLS for clients with certificates.
 pub(crate) const PROTOCOL: &[u8] = b"raft-certificate";
 
-/// Protocols inside TLS that a server offers: this one, and those of its HTTP address.
-const PROTOCOLS: [&[u8]; 3] = [PROTOCOL, b"h2", b"http/1.1"];
+/// Protocols inside TLS that a server offers: this one, that of members, and those of its HTTP address.
+const PROTOCOLS: [&[u8]; 4] = [PROTOCOL, PEER_PROTOCOL, b"h2", b"http/1.1"];
 
 /// Interval at which the files are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
@@ -78,6 +79,8 @@ pub struct ServerCertificates {
 struct Loaded {
     own_port: Arc<ServerConfig>,
     http: Arc<ServerConfig>,
+    /// For dials to servers of the same issuers, if there are any.
+    peer: Option<Arc<ClientConfig>>,
     expires: SystemTime,
 }
 
@@ -141,7 +144,10 @@ impl CertificateFiles {
         let mut for_http = provider();
         for_http.kx_groups.extend([SECP256R1, SECP384R1]);
         let http = configure(for_http, &[&TLS13, &TLS12])?;
-        Ok(Loaded { own_port: configure(provider(), &[&TLS13])?, http, expires })
+        let own_port = configure(provider(), &[&TLS13])?;
+        let issuers = self.client_ca.as_deref().map(read_certificates).transpose()?;
+        let peer = issuers.map(|issuers| client_config(chain, key, issuers, PEER_PROTOCOL));
+        Ok(Loaded { own_port, http, peer: peer.transpose()?, expires })
     }
 }
 
@@ -160,7 +166,7 @@ impl ServerCertificates {
     }
 
     /// Reads the files again whenever they change. If they cannot be used, the old certificates stay in use.
-    pub(crate) async fn reload_on_change(self: Arc<Self>) {
+    pub(crate) async fn reload_on_change(self: Arc<Self>, users: &str) {
         let mut stamps = self.stamps.clone();
         loop {
             sleep(RELOAD_INTERVAL).await;
@@ -174,10 +180,10 @@ impl ServerCertificates {
             notice::emit(&match loaded {
                 Ok(loaded) => {
                     *self.current() = loaded;
-                    Notice::Fact("the certificates for clients were read again".into())
+                    Notice::Fact(format!("the certificates for {users} were read again"))
                 }
                 Err(why) => Notice::Warning(format!(
-                    "the new certificates for clients cannot be used: {why}"
+                    "the new certificates for {users} cannot be used: {why}"
                 )),
             });
         }
@@ -192,6 +198,11 @@ impl ServerCertificates {
     /// Returns the TLS settings for new connections to the server's own port: only TLS 1.3.
     pub(crate) fn own_port_config(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.current().own_port)
+    }
+
+    /// Returns the TLS settings for dials to other members.
+    pub(crate) fn peer_config(&self) -> Option<Arc<ClientConfig>> {
+        self.current().peer.clone()
     }
 
     /// Returns the seconds until the certificate of the server expires; negative afterwards.
@@ -225,14 +236,7 @@ impl ClientCertificate {
             issuers.ok_or("it needs the certificate of the client and that of its issuer")?;
         let key = PrivateKeyDer::from_pem_slice(text.as_bytes())
             .map_err(|error| format!("it needs the private key of the client: {error}"))?;
-        let mut config = ClientConfig::builder_with_provider(Arc::new(provider()))
-            .with_protocol_versions(&[&TLS13])
-            .map(|builder| builder.with_root_certificates(root_store(issuers.to_vec())))
-            .and_then(|builder| builder.with_client_auth_cert(chain, key))
-            .map_err(|error| error.to_string())?;
-        config.alpn_protocols = vec![PROTOCOL.to_vec()];
-        config.resumption = Resumption::disabled();
-        Ok(Self(Arc::new(config)))
+        client_config(chain.clone(), key, issuers.to_vec(), PROTOCOL).map(Self)
     }
 
     /// Does the TLS handshake on a connection to the server at this address, whose certificate must
@@ -248,6 +252,23 @@ impl ClientCertificate {
         let connection = Connection::from(connection.map_err(invalid_data_error)?);
         complete_handshake(connection, stream).await
     }
+}
+
+/// Returns the TLS settings for dials with a certificate, to servers with certificates of these issuers.
+fn client_config(
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+    issuers: Vec<CertificateDer<'static>>,
+    protocol: &[u8],
+) -> Result<Arc<ClientConfig>, String> {
+    let mut config = ClientConfig::builder_with_provider(Arc::new(provider()))
+        .with_protocol_versions(&[&TLS13])
+        .map(|builder| builder.with_root_certificates(root_store(issuers)))
+        .and_then(|builder| builder.with_client_auth_cert(chain, key))
+        .map_err(|error| error.to_string())?;
+    config.alpn_protocols = vec![protocol.to_vec()];
+    config.resumption = Resumption::disabled();
+    Ok(Arc::new(config))
 }
 
 fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {

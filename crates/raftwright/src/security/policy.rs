@@ -3,7 +3,7 @@
 //! Servers prove their keys to each other on every connection. Within a machine the connection goes
 //! on without encryption afterwards, and clients need no key, because the system tells which user
 //! connects. From and to other machines everything is encrypted, and both ends prove that they know
-//! the secret of the cluster.
+//! the secret of the cluster. [Other rules](super::peers) apply if members recognise each other as in etcd.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -22,6 +22,8 @@ use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
+use crate::net::dial;
+use crate::net::etcd_peers::{NEVER_SHARED, refuse_http};
 use crate::net::handshake_socket::HandshakeSocket;
 use crate::net::transport::{NewConnection, Transport};
 use crate::security::certificates::{
@@ -29,8 +31,9 @@ use crate::security::certificates::{
 };
 use crate::security::join_tokens::JoinTokens;
 use crate::security::local_users::{LocalAccess, LocalUsers, is_local};
+use crate::security::peers::{PEER_PROTOCOL, PeerTrust};
 use crate::security::secret::{Proof, Secret};
-use crate::security::tls::{self, KeyHash, TlsKey, TlsStream};
+use crate::security::tls::{self, KEY_PROTOCOL, KeyHash, TlsKey, TlsStream};
 
 /// First bytes of a TLS connection. As the length of a frame they would be more than the first frame
 /// of a connection may have.
@@ -40,7 +43,11 @@ const TLS_START: [u8; 3] = [0x16, 0x03, 0x01];
 const HTTP_STARTS: [&[u8; 3]; 3] = [b"PRI", b"GET", b"POS"];
 
 /// Reason to refuse an etcd client or a browser.
-const WRONG_PORT: &str = "it speaks HTTP at the port of the members; etcd clients and browsers need the address of --http";
+pub(crate) const WRONG_PORT: &str = "it speaks HTTP at the port of the members; etcd clients and browsers need the address of --http";
+
+/// Reason to refuse a server or a client where members have certificates.
+const NO_CERTIFICATE: &str =
+    "members need a peer certificate here, and clients etcd's API or the secret";
 
 /// Pause before the first bytes are looked at again, if fewer than three have arrived.
 const FIRST_BYTES_RETRY: Duration = Duration::from_millis(500);
@@ -59,6 +66,7 @@ pub(crate) struct Security {
     pub(crate) local_users: LocalUsers,
     /// Other machines may connect without encryption and without the secret.
     pub(crate) insecure: bool,
+    pub(crate) peers: PeerTrust,
     pub(crate) join_tokens: JoinTokens,
     /// Certificates with which clients can log in to this server.
     pub(crate) certificates: Option<Arc<ServerCertificates>>,
@@ -69,11 +77,12 @@ pub(crate) struct Security {
     pub(crate) cluster: Mutex<Option<u128>>,
 }
 
-/// Cause of a denied connection: the other end has another secret, and says that it is a member of
-/// this cluster. Nothing proves that.
+/// Cause of a denied connection: the other end has another secret or is etcd, and says that it is a
+/// member of this cluster. Nothing proves that.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DeniedMember {
     pub(crate) cluster: u128,
+    pub(crate) is_etcd: bool,
 }
 
 impl DeniedMember {
@@ -85,7 +94,11 @@ impl DeniedMember {
 
 impl fmt::Display for DeniedMember {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "it has another secret, and is a member of cluster {:016x}", self.cluster >> 64)
+        let id = self.cluster >> 64;
+        match self.is_etcd {
+            true => write!(f, "it is a member of the etcd cluster {id:x}; {NEVER_SHARED}"),
+            false => write!(f, "it has another secret, and is a member of cluster {id:016x}"),
+        }
     }
 }
 
@@ -157,14 +170,18 @@ impl Opening {
 }
 
 /// A connection on which the TLS handshake is done.
-struct SecuredSocket<'a> {
+pub(crate) struct SecuredSocket<'a> {
     stream: &'a TcpStream,
-    tls: TlsStream,
+    pub(crate) tls: TlsStream,
     /// Bytes that were received too early.
     received: BytesMut,
 }
 
-impl SecuredSocket<'_> {
+impl<'a> SecuredSocket<'a> {
+    pub(crate) fn new(stream: &'a TcpStream, tls: TlsStream) -> Self {
+        Self { stream, tls, received: BytesMut::new() }
+    }
+
     async fn send(&mut self, bytes: Vec<u8>) -> io::Result<()> {
         let mut slices = VecDeque::from([Bytes::from(bytes)]);
         loop {
@@ -177,12 +194,23 @@ impl SecuredSocket<'_> {
         }
     }
 
-    /// Sends an opening, followed by a text with its length.
-    async fn send_text(&mut self, mut opening: Vec<u8>, text: &str) -> io::Result<()> {
-        let length = u16::try_from(text.len()).map_err(|_| ErrorKind::InvalidData)?;
-        opening.extend(length.to_le_bytes());
-        opening.extend(text.as_bytes());
-        self.send(opening).await
+    /// Sends some bytes, followed by parts with their lengths.
+    pub(crate) async fn send_parts(
+        &mut self,
+        mut bytes: Vec<u8>,
+        parts: &[&[u8]],
+    ) -> io::Result<()> {
+        for part in parts {
+            let length = u16::try_from(part.len()).map_err(|_| ErrorKind::InvalidData)?;
+            bytes.extend(length.to_le_bytes());
+            bytes.extend_from_slice(part);
+        }
+        self.send(bytes).await
+    }
+
+    pub(crate) async fn receive_part(&mut self) -> io::Result<BytesMut> {
+        let length = self.receive(2).await?;
+        self.receive(u16::from_le_bytes([length[0], length[1]]).into()).await
     }
 
     async fn receive(&mut self, bytes: usize) -> io::Result<BytesMut> {
@@ -206,6 +234,27 @@ impl Security {
         self.key.clone().map_or_else(TlsKey::create, Ok)
     }
 
+    /// Returns the certificates of this server, each with those who are shown it.
+    pub(crate) fn all_certificates(
+        &self,
+    ) -> impl Iterator<Item = (&Arc<ServerCertificates>, &'static str)> {
+        let for_members = match &self.peers {
+            PeerTrust::Certificates(peers) => Some((&peers.files, "members")),
+            PeerTrust::Secret | PeerTrust::Everybody => None,
+        };
+        self.certificates.iter().map(|certificates| (certificates, "clients")).chain(for_members)
+    }
+
+    /// Returns `true` if the servers that this process dials need not prove anything.
+    const fn trusts_everybody(&self) -> bool {
+        self.insecure || matches!(self.peers, PeerTrust::Everybody)
+    }
+
+    /// Returns the user of those who get in without the secret.
+    const fn user_without_secret(&self) -> UserId {
+        if matches!(self.peers, PeerTrust::Secret) { UserId::ROOT } else { UserId::PEER }
+    }
+
     /// Returns the message that this process sends after the TLS handshake.
     fn opening(&self, purpose: Purpose, user: UserId, proof: Proof) -> Opening {
         let cluster = *self.cluster.lock().unwrap_or_else(PoisonError::into_inner);
@@ -221,7 +270,7 @@ impl Security {
         let _told = socket.send(Opening { cluster, is_denied: true, ..answer }.encode()).await;
         match (dialler.purpose, dialler.cluster) {
             (Purpose::RedeemJoinToken, _) => denied("it has no valid join token"),
-            (_, Some(cluster)) => DeniedMember { cluster }.into(),
+            (_, Some(cluster)) => DeniedMember { cluster, is_etcd: false }.into(),
             (_, None) => denied("it did not prove that it knows the secret"),
         }
     }
@@ -248,14 +297,15 @@ impl Security {
         purpose: Purpose,
         user: UserId,
     ) -> io::Result<(SecuredSocket<'a>, KeyHash, Purpose)> {
-        let is_trusted = self.insecure || is_local(stream.local_addr()?, stream.peer_addr()?);
+        let is_trusted =
+            self.trusts_everybody() || is_local(stream.local_addr()?, stream.peer_addr()?);
         let needs_secret = purpose == Purpose::RedeemJoinToken || !is_trusted;
         if needs_secret && self.secret.is_empty() {
             return Err(denied("it is on another machine, and no secret is set"));
         }
         let key = self.key()?;
         let (tls, peer) = key.dial(stream).await?;
-        let mut socket = SecuredSocket { stream, tls, received: BytesMut::new() };
+        let mut socket = SecuredSocket::new(stream, tls);
         let proof = self.secret.proof(&key.hash());
         socket.send(self.opening(purpose, user, proof).encode()).await?;
         let answer = socket.receive_opening().await?;
@@ -264,7 +314,7 @@ impl Security {
                 (Purpose::RedeemJoinToken, _) => {
                     denied("the join token is not valid, or not any more")
                 }
-                (_, Some(cluster)) => DeniedMember { cluster }.into(),
+                (_, Some(cluster)) => DeniedMember { cluster, is_etcd: false }.into(),
                 (_, None) => denied("it did not accept the secret"),
             });
         }
@@ -279,10 +329,14 @@ impl Security {
     pub(crate) async fn secure_dialled(
         &self,
         stream: TcpStream,
+        address: &str,
         with_keys: bool,
     ) -> io::Result<NewConnection> {
+        if let PeerTrust::Certificates(peers) = &self.peers {
+            return peers.dial(stream, &dial::parse(address)?, &self.key()?).await;
+        }
         let is_local = is_local(stream.local_addr()?, stream.peer_addr()?);
-        let is_trusted = is_local || (self.insecure && self.secret.is_empty());
+        let is_trusted = is_local || (self.trusts_everybody() && self.secret.is_empty());
         if is_trusted && !with_keys && self.secret.user().is_root() {
             return new_connection(stream, None, Credential::default());
         }
@@ -302,14 +356,17 @@ impl Security {
         user: UserId,
     ) -> io::Result<String> {
         let (mut socket, ..) = self.open(stream, purpose, user).await?;
-        let length = socket.receive(2).await?;
-        let length = u16::from_le_bytes([length[0], length[1]]);
-        let text = socket.receive(length.into()).await?;
+        let text = socket.receive_part().await?;
         String::from_utf8(text.to_vec()).map_err(|_| ErrorKind::InvalidData.into())
     }
 
     /// Returns what the other end of a connection may do if it does not prove that it knows the secret.
     async fn access_without_secret(&self, stream: &TcpStream) -> io::Result<LocalAccess> {
+        match self.peers {
+            PeerTrust::Certificates(_) => return Ok(LocalAccess::Denied(NO_CERTIFICATE.into())),
+            PeerTrust::Everybody => return Ok(LocalAccess::Allowed),
+            PeerTrust::Secret => {}
+        }
         let (own, peer) = (stream.local_addr()?, stream.peer_addr()?);
         let access = if is_local(own, peer) {
             let users = self.local_users.clone();
@@ -333,14 +390,26 @@ impl Security {
         address: &str,
     ) -> io::Result<Option<NewConnection>> {
         let access = self.access_without_secret(&stream).await?;
-        if !begins_with_tls(&stream).await? {
-            return match access {
-                LocalAccess::Denied(why) => {
-                    Err(refuse(Transport::plain(stream), address, why).await?)
-                }
-                _ => new_connection(stream, None, Credential::default()).map(Some),
-            };
+        match (first_bytes(&stream).await?, &access) {
+            (Beginning::Tls, _) => self.accept_tls(stream, &access, address).await,
+            (Beginning::Http, _) => Err(refuse_http(Transport::plain(stream)).await?),
+            (Beginning::Frame, LocalAccess::Denied(why)) => {
+                Err(refuse(Transport::plain(stream), address, why.clone()).await?)
+            }
+            (Beginning::Frame, _) => {
+                let credential = Credential { key: None, user: self.user_without_secret() };
+                new_connection(stream, None, credential).map(Some)
+            }
         }
+    }
+
+    /// Does the TLS handshake for the protocol that the dialler offers.
+    async fn accept_tls(
+        &self,
+        stream: TcpStream,
+        access: &LocalAccess,
+        address: &str,
+    ) -> io::Result<Option<NewConnection>> {
         let hello = tls::receive_hello(&stream).await?;
         let offers = |protocol: &[u8]| {
             hello.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == protocol))
@@ -351,7 +420,24 @@ impl Security {
         if offers(b"h2") || offers(b"http/1.1") {
             return Err(denied(WRONG_PORT));
         }
-        self.accept_key(stream, hello, &access, address).await
+        match &self.peers {
+            PeerTrust::Certificates(peers) if offers(PEER_PROTOCOL) => {
+                peers.accept(stream, hello, &self.key()?).await.map(Some)
+            }
+            // The dialler of the second kind gets an alert.
+            _ if offers(KEY_PROTOCOL) || offers(PEER_PROTOCOL) => {
+                self.accept_key(stream, hello, access, address).await
+            }
+            // Members of etcd name no protocol.
+            PeerTrust::Certificates(peers) => {
+                let tls = peers.answer(&stream, hello).await?;
+                let connection = new_connection(stream, Some(tls), Credential::default())?;
+                Err(refuse_http(Transport::new(connection)?).await?)
+            }
+            _ => {
+                Err(denied(&format!("it names no protocol, like a member of etcd; {NEVER_SHARED}")))
+            }
+        }
     }
 
     /// Does the rest of the handshake with a server or client that has a bare public key.
@@ -366,7 +452,7 @@ impl Security {
         let is_denied = matches!(access, LocalAccess::Denied(_));
         let key = self.key()?;
         let (tls, peer) = key.accept(&stream, hello).await?;
-        let mut socket = SecuredSocket { stream: &stream, tls, received: BytesMut::new() };
+        let mut socket = SecuredSocket::new(&stream, tls);
         let opening @ Opening { purpose, user, proof, .. } = socket.receive_opening().await?;
         let mut given = None;
         let (secret, is_allowed) = match purpose {
@@ -385,18 +471,19 @@ impl Security {
         if secret.is_none() && !is_allowed {
             return Err(self.deny(socket, opening).await);
         }
+        let gains_rights = is_denied || (secret.is_some() && !self.user_without_secret().is_root());
         let agreed = match purpose {
             // Another user of this machine could pass on the handshake of somebody who knows the secret,
             // and then send messages of its own.
             Purpose::Frames { is_plain } => {
-                Purpose::Frames { is_plain: is_plain && is_local && !is_denied }
+                Purpose::Frames { is_plain: is_plain && is_local && !gains_rights }
             }
             _ => purpose,
         };
         let proof = secret.clone().unwrap_or_default().proof(&key.hash());
         let user = match agreed {
-            // A client that needs no secret may do everything, also with the login for another cluster.
-            Purpose::Frames { .. } if secret.is_none() => UserId::ROOT,
+            // A client that needs no secret gets in, also with the login for another cluster.
+            Purpose::Frames { .. } if secret.is_none() => self.user_without_secret(),
             _ => user,
         };
         let answer = self.opening(agreed, user, proof).encode();
@@ -413,7 +500,7 @@ impl Security {
             }
             Purpose::RedeemJoinToken => given.unwrap_or_default().text(),
         };
-        socket.send_text(answer, &text).await?;
+        socket.send_parts(answer, &[text.as_bytes()]).await?;
         Ok(None)
     }
 }
@@ -436,7 +523,8 @@ impl Security {
         hello: Accepted,
         address: &str,
     ) -> io::Result<NewConnection> {
-        let certificates = self.certificates.as_ref();
+        let certificates =
+            self.certificates.as_ref().filter(|_| matches!(self.peers, PeerTrust::Secret));
         let certificates =
             certificates.ok_or_else(|| denied("this server accepts no certificates"))?;
         let connection = tls::answer_hello(&stream, hello, certificates.own_port_config())?;
@@ -451,11 +539,11 @@ impl Security {
 }
 
 /// Returns the error for a connection that is not allowed.
-fn denied(what: &str) -> io::Error {
+pub(crate) fn denied(what: &str) -> io::Error {
     io::Error::new(ErrorKind::PermissionDenied, what)
 }
 
-fn new_connection(
+pub(crate) fn new_connection(
     stream: TcpStream,
     tls: Option<TlsStream>,
     credential: Credential,
@@ -463,15 +551,21 @@ fn new_connection(
     Ok(NewConnection { stream: stream.into_std()?, tls: tls.map(Box::new), credential })
 }
 
-/// Returns `true` if the other end begins with a TLS handshake, and an error if it begins with HTTP.
-async fn begins_with_tls(stream: &TcpStream) -> io::Result<bool> {
+/// What the other end of a connection sends first.
+enum Beginning {
+    Tls,
+    Http,
+    Frame,
+}
+
+async fn first_bytes(stream: &TcpStream) -> io::Result<Beginning> {
     let mut first = [0; TLS_START.len()];
     loop {
         match stream.peek(&mut first).await? {
             0 => return Err(ErrorKind::UnexpectedEof.into()),
-            _ if HTTP_STARTS.contains(&&first) => return Err(denied(WRONG_PORT)),
-            count if first[..count] != TLS_START[..count] => return Ok(false),
-            count if count == first.len() => return Ok(true),
+            _ if HTTP_STARTS.contains(&&first) => return Ok(Beginning::Http),
+            count if first[..count] != TLS_START[..count] => return Ok(Beginning::Frame),
+            count if count == first.len() => return Ok(Beginning::Tls),
             _ => sleep(FIRST_BYTES_RETRY).await,
         }
     }

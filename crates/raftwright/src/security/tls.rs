@@ -9,7 +9,9 @@ use std::sync::Arc;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use aws_lc_rs::rand::SystemRandom;
-use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair};
+use aws_lc_rs::signature::{
+    ECDSA_P256_SHA256_ASN1, ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, UnparsedPublicKey,
+};
 use bytes::{Buf, Bytes, BytesMut};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{AlwaysResolvesClientRawPublicKeys, Resumption};
@@ -34,7 +36,7 @@ use tokio::net::TcpStream;
 pub(crate) type KeyHash = [u8; 32];
 
 /// Name of the protocol inside TLS.
-const PROTOCOL: &[u8] = b"raft";
+pub(crate) const KEY_PROTOCOL: &[u8] = b"raft";
 
 /// Plain bytes that are encrypted at once, at most. The socket takes all of them before the next.
 const ENCRYPTED_BYTES_MAX: usize = 64 * 1024;
@@ -46,6 +48,7 @@ const SLICES_MAX: usize = 64;
 #[derive(Clone)]
 pub(crate) struct TlsKey {
     hash: KeyHash,
+    pair: Arc<CertifiedKey>,
     client: Arc<ClientConfig>,
     server: Arc<ServerConfig>,
 }
@@ -110,19 +113,29 @@ impl TlsKey {
             .with_protocol_versions(&[&TLS13])?
             .dangerous()
             .with_custom_certificate_verifier(verifier)
-            .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(key)));
+            .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(
+                Arc::clone(&key),
+            )));
         // Each connection proves the keys anew.
         server.send_tls13_tickets = 0;
         client.resumption = Resumption::disabled();
         client.enable_sni = false;
-        server.alpn_protocols = vec![PROTOCOL.to_vec()];
-        client.alpn_protocols = vec![PROTOCOL.to_vec()];
-        Ok(Self { hash, client: Arc::new(client), server: Arc::new(server) })
+        server.alpn_protocols = vec![KEY_PROTOCOL.to_vec()];
+        client.alpn_protocols = vec![KEY_PROTOCOL.to_vec()];
+        Ok(Self { hash, pair: key, client: Arc::new(client), server: Arc::new(server) })
     }
 
     /// Returns the hash of the public key.
     pub(crate) const fn hash(&self) -> KeyHash {
         self.hash
+    }
+
+    /// Returns the public key, and the signature of a message.
+    pub(crate) fn sign(&self, message: &[u8]) -> io::Result<(&[u8], Vec<u8>)> {
+        let signer = self.pair.key.choose_scheme(&[SignatureScheme::ECDSA_NISTP256_SHA256]);
+        let signature = signer.ok_or(io::ErrorKind::Unsupported)?.sign(message);
+        let public_key = self.pair.end_entity_cert().map_err(invalid_data_error)?;
+        Ok((public_key.as_ref(), signature.map_err(invalid_data_error)?))
     }
 
     /// Does the TLS handshake on a connection that this process opened. Returns the hash of the other
@@ -151,6 +164,12 @@ impl TlsKey {
         let hash = hash_of_key(tls.peer_certificate()?);
         Ok((tls, hash))
     }
+}
+
+/// Returns the hash of a public key, if its owner has signed this message with [`TlsKey::sign`].
+pub(crate) fn verify(public_key: &[u8], message: &[u8], signature: &[u8]) -> Option<KeyHash> {
+    UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, public_key).verify(message, signature).ok()?;
+    Some(hash_of_key(public_key))
 }
 
 /// Waits for the first message of a TLS handshake.
@@ -217,6 +236,16 @@ impl TlsStream {
     pub(crate) fn peer_certificate(&self) -> io::Result<&CertificateDer<'static>> {
         let shown = self.connection.peer_certificates().and_then(<[_]>::first);
         shown.ok_or_else(|| io::ErrorKind::InvalidData.into())
+    }
+
+    /// Returns `true` if both ends have agreed on this protocol.
+    pub(crate) fn speaks(&self, protocol: &[u8]) -> bool {
+        self.connection.alpn_protocol() == Some(protocol)
+    }
+
+    /// Returns a value that only the two ends of this connection know (RFC 8446, 7.5).
+    pub(crate) fn unique_value(&self, label: &[u8]) -> io::Result<[u8; 32]> {
+        self.connection.export_keying_material([0; 32], label, None).map_err(invalid_data_error)
     }
 
     /// Reads once from the socket, at most about `room` bytes, and adds the decrypted bytes to

@@ -10,6 +10,7 @@ use raftwright::LocalUsers;
 use raftwright_http::HttpAddress;
 use raftwright_protocol::Address;
 
+use super::peers::PeerArgs;
 use crate::commands::join_token::JoinToken;
 use crate::errors::Problem;
 use crate::host::environment::{is_on, or_variable};
@@ -165,6 +166,8 @@ pub(crate) struct Tuning {
     /// `raft member update`
     #[arg(long)]
     pub(crate) moved: bool,
+    #[command(flatten)]
+    pub(crate) peers: PeerArgs,
 }
 
 impl Tuning {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{iter, thread};
 
 use raftwright::client::{Client, ClientOptions, redeem_join_token};
-use raftwright::{Leadership, Node, Secret, block_on};
+use raftwright::{Leadership, Node, PeerTrust, Secret, block_on};
 use raftwright_protocol::{Address, MembershipState};
 use raftwright_store::Store;
 
@@ -20,10 +20,10 @@ use crate::host::select::Selection;
 use crate::secret;
 
 /// Pause between two attempts to use a join token, or to be added.
-pub(super) const RETRY: Duration = Duration::from_secs(1);
+const RETRY: Duration = Duration::from_secs(1);
 
 /// Time limit for one attempt to be added.
-pub(super) const ADD_MAX: Duration = Duration::from_secs(30);
+const ADD_MAX: Duration = Duration::from_secs(30);
 
 /// Returns the address of a server that joins the cluster of a join token.
 pub(super) fn select_address(
@@ -60,7 +60,9 @@ pub(super) fn prepare_secret(
 ) -> Result<Option<UnusedSecret>, Problem> {
     let mut unused = UnusedSecret::find(named);
     let is_set = secret::is_set(named) && unused.is_none();
-    let may_be_first = is_alone(args) && is_reachable(args) && !args.tuning.insecure;
+    let needs_secret =
+        matches!(secret::PEERS.get(), None | Some(PeerTrust::Secret)) && !args.tuning.insecure;
+    let may_be_first = is_alone(args) && is_reachable(args) && needs_secret;
     if let Some(join_token) = args.join.as_ref().filter(|_| is_new || !is_set) {
         if let Some(text) = use_join_token(join_token, is_set, notices)? {
             unused.take().map(UnusedSecret::discard).transpose()?;

@@ -23,7 +23,7 @@ fn address(text: &str) -> Address {
 
 fn example_member(id: u64) -> KnownMember {
     let address = format!(":{}", 9989 + id);
-    KnownMember { id: Some(NodeId(id)), address, voter: true, old_voter: false }
+    KnownMember { id: Some(NodeId(id)), address, voter: true, ..KnownMember::default() }
 }
 
 /// Returns the test status of one of three members. n1 leads.

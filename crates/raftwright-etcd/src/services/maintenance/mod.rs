@@ -20,6 +20,7 @@ use crate::messages::{
     HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse,
     StatusRequest, StatusResponse,
 };
+use crate::services::cluster::is_learner;
 use crate::services::{Etcd, REQUEST_TIMEOUT};
 use crate::status::{Code, Status, precondition};
 
@@ -97,7 +98,6 @@ impl Etcd {
         let status = self.node.status().await?;
         let map = status.stats.usage.iter().find(|usage| usage.what == Store::MAP);
         let (bytes, quota) = map.map_or((0, 0), |map| (map.bytes, map.bytes_max));
-        let is_voter = |id| status.members.iter().any(|member| member.id == id && member.voter);
         let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
         let alarms = self.known_alarms().await?;
         let alarms = alarms.iter().map(|member| format!("memberID:{member} alarm:NOSPACE"));
@@ -111,7 +111,7 @@ impl Etcd {
             raft_term: status.term.0,
             raft_applied_index: status.applied_index.0,
             errors: no_leader.into_iter().chain(alarms).collect(),
-            is_learner: !is_voter(status.id),
+            is_learner: is_learner(&status),
             storage_version: ETCD_VERSION.into(),
             db_size_quota: quota.cast_signed(),
             downgrade_info: Some(DowngradeInfo {}),

@@ -6,7 +6,7 @@ use raftwright_protocol::hello::{Boot, ExpectedIdentity, HelloRefused, Role, Wel
 use raftwright_protocol::wire::{Admit, Frame};
 use raftwright_protocol::{MembershipState, Reason, hello};
 
-use super::moves::OWN;
+use super::moves::{OWN, is_same_address};
 use super::{Action, Member};
 use crate::server::action::{DialId, DialResult};
 use crate::server::dials::{DialOutcome, DialPurpose};
@@ -75,7 +75,7 @@ impl Member {
         for (id, member) in membership.members.iter() {
             // Skips this server under an earlier id too: it was replaced at its address.
             let address = self.moves.address_of(*id, &member.address);
-            if *id == me.id || address == me.address || is_superseded(*id, membership) {
+            if *id == me.id || address == me.address || !is_dialled(*id, membership) {
                 continue;
             }
             let to = self.expected_identity(*id, member);
@@ -100,8 +100,7 @@ impl Member {
         let membership = self.replica.raft().membership();
         let wanted = |number| {
             let id = NodeId(number);
-            let is_member = membership.members.contains_key(&id);
-            self.connections.outbound(id).is_some() || (is_member && !is_superseded(id, membership))
+            self.connections.outbound(id).is_some() || is_dialled(id, membership)
         };
         self.dials.retain_peers(wanted, &mut self.actions);
     }
@@ -130,17 +129,33 @@ impl Member {
         }
     }
 
+    /// Lets a new server that has connected accept its invitation. Returns `false` if it has none. Members never
+    /// dial an invited address first: another user of that machine could listen there.
+    pub(super) fn accept_invitation(&mut self, now: Time, server: &hello::PeerIdentity) -> bool {
+        let is_for_it = |(_, member): &(&NodeId, &Peer)| {
+            member.is_invited() && is_same_address(&member.address, &server.address)
+        };
+        let found = self.members().members.iter().find(is_for_it).map(|(id, _)| *id);
+        let Some(id) = found.filter(|_| server.cluster.is_none()) else { return false };
+        self.replica.accept_invitation(now, id, server.incarnation);
+        true
+    }
+
     /// Handles the refusal of a peer. If the peer is new and was added by a committed entry, the
     /// leader tells it its identity as a member. Initial members that start late are not told: they
     /// ask, and adopt the cluster.
     fn handle_refusal(&mut self, now: Time, peer: NodeId, refused: Box<HelloRefused>) {
         let raft = self.replica.raft();
         let added_at = raft.membership().added_at(peer);
+        // An invited member gets its incarnation in a later entry than its id.
+        let committed = raft.membership_at(raft.commit_index());
+        let committed = committed.and_then(|(_, membership)| membership.members.get(&peer));
         let member = raft.membership().members.get(&peer).filter(|member| {
             refused.waits_for_a_cluster()
                 && raft.is_leader()
                 && member.incarnation == refused.refuser.incarnation
-                && (Index(1)..=raft.commit_index()).contains(&added_at)
+                && committed.is_some_and(|known| known.incarnation == member.incarnation)
+                && added_at > Index(0)
         });
         let Some(member) = member else { return self.handle_peer_refusal(peer, refused) };
         let admit = Admit {
@@ -155,11 +170,12 @@ impl Member {
     }
 }
 
-/// Returns `true` if a member with a higher id has the same address, and so takes this one's place.
-fn is_superseded(id: NodeId, membership: &Membership) -> bool {
+/// Returns `true` for a member that has started, unless one with a higher id has the same address, and so takes its
+/// place.
+fn is_dialled(id: NodeId, membership: &Membership) -> bool {
     let later = |own: &Peer| {
         let mut others = membership.members.range(id..).filter(|(other, _)| **other != id);
         others.any(|(_, other)| other.address == own.address)
     };
-    membership.members.get(&id).is_some_and(later)
+    membership.members.get(&id).is_some_and(|member| !member.is_invited() && !later(member))
 }

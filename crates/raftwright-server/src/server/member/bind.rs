@@ -3,7 +3,7 @@
 use raftwright_core::{Direction, NodeId, Time};
 use raftwright_log::{MemberIdentity, PEERS_MAX, PeerBoot, Write};
 use raftwright_protocol::bootstrap::{AddressUse, Formed, Report, View};
-use raftwright_protocol::credential::Credential;
+use raftwright_protocol::credential::{Credential, has_key};
 use raftwright_protocol::hello::{
     Boot, HandshakeState, Hello, HelloReason, HelloRefused, PeerIdentity, Role, Welcome,
 };
@@ -13,13 +13,16 @@ use raftwright_protocol::{ClientId, MembershipState, hello};
 use super::moves::is_same_address;
 use super::{Action, ConnectionKind, Member};
 use crate::server::binding::{ConnectionBindings, ConnectionId, Output};
+use crate::server::claims::former_cluster_notice;
 
 impl Member {
     /// Returns the report for an initial member that starts late: the cluster exists already.
     fn bootstrap_report(&self, to: &PeerIdentity) -> Report {
         let (at, membership) = self.replica.final_membership();
         let is_taken = membership.members.values().any(|member| {
-            is_same_address(&member.address, &to.address) && member.incarnation != to.incarnation
+            !member.is_invited()
+                && is_same_address(&member.address, &to.address)
+                && member.incarnation != to.incarnation
         });
         let MemberIdentity { address, incarnation, cluster, initial_members, .. } = self.me.clone();
         let view = View::Formed(Formed { cluster, initial_members }, AddressUse { is_taken, at });
@@ -58,7 +61,9 @@ impl Member {
         let welcome = match checked {
             Ok(welcome) => welcome,
             Err(refused) => {
-                self.claims.note_hello(now, credential, hello);
+                if self.claims.note_hello(now, credential, hello) {
+                    self.yield_to_former_cluster(now, &hello.from);
+                }
                 return self.refuse_connection(now, id, refused);
             }
         };
@@ -80,6 +85,10 @@ impl Member {
                 self.send_welcome(id, ConnectionKind::SnapshotFrom(peer), welcome);
                 self.actions.push(Action::SetUserTimeout(id));
             }
+            // The connection ends, so that the server soon asks again.
+            (Role::InitialMember, _) if self.accept_invitation(now, &hello.from) => {
+                self.send_welcome(id, ConnectionKind::Leaving, welcome);
+            }
             (Role::InitialMember, _) => {
                 self.send_welcome(id, ConnectionKind::Passing, welcome);
                 self.push(id, &Frame::Bootstrap(self.bootstrap_report(&hello.from)));
@@ -87,6 +96,20 @@ impl Member {
             (Role::Admission | Role::Peer | Role::Snapshot, _) => {
                 self.send_welcome(id, ConnectionKind::Passing, welcome)
             }
+        }
+    }
+
+    /// Stops serving if this member has created a cluster without a request, and is still alone in it: `peer` shows
+    /// that its address belongs to an older one. The process goes on, because a restart would serve again.
+    fn yield_to_former_cluster(&mut self, now: Time, peer: &PeerIdentity) {
+        // A directory without a key was restored, so the operator has decided against the former cluster.
+        let is_own_creation = self.settings.creates_alone()
+            && has_key(self.me.incarnation)
+            && self.me.initial_members.len() == 1;
+        if is_own_creation && self.members().members.len() == 1 && !self.replica.is_stopping() {
+            self.replica.hand_over(now);
+            let notice = former_cluster_notice("stops serving", &peer.address);
+            self.actions.push(Action::Tell(notice));
         }
     }
 

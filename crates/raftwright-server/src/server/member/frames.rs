@@ -10,6 +10,7 @@ use super::{Action, ConnectionKind, Member};
 use crate::replica::{Chunk, Origin, entry_metadata};
 use crate::server::action::WriteStatus;
 use crate::server::binding::ConnectionId;
+use crate::server::limit_request_of_peer;
 use raftwright_protocol::credential::Credential;
 
 impl Member {
@@ -83,7 +84,10 @@ impl Member {
                 let (owner, user) =
                     self.connections.other_end(id).map(|end| end.client).unwrap_or_default();
                 let origin = Origin { request, owner, user, ..arrival };
-                self.handle_request(now, origin, body);
+                match limit_request_of_peer(origin, body) {
+                    Ok((origin, body)) => self.handle_request(now, origin, body),
+                    Err(reply) => self.push(id, &Frame::Reply { id: request, reply: *reply }),
+                }
             }
             (
                 ConnectionKind::Inbound(_),

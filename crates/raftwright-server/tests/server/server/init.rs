@@ -2,22 +2,23 @@
 //! a cluster, and two clusters with a common address.
 
 use raftwright_core::{NodeId, RequestId};
+use raftwright_protocol::credential::incarnation_of_key;
 use raftwright_protocol::{
     Answer, InitObstacle, MemberChange, MemberName, NodeStatus, Reason, Refusal, Request, UserId,
 };
 use raftwright_server::notice::{Notice, Remedy};
 use raftwright_server::replica::Origin;
-use raftwright_server::server::{LOCAL, Settings};
+use raftwright_server::server::{ClusterState, LOCAL, Settings};
 
 use super::net::{Net, T, settings, step};
 
 /// Addresses that other machines can reach.
-const A: &str = "a:1";
-const B: &str = "b:1";
-const C: &str = "c:1";
+pub(super) const A: &str = "a:1";
+pub(super) const B: &str = "b:1";
+pub(super) const C: &str = "c:1";
 
 /// Longer than a new server listens for the members of a cluster, and than a claim lasts.
-const LONG: u64 = 8 * T;
+pub(super) const LONG: u64 = 8 * T;
 
 /// Sends a request as this user, and returns its answer.
 fn ask_as(net: &mut Net, address: &str, user: UserId, request: Request) -> Answer {
@@ -36,7 +37,7 @@ fn ask_as(net: &mut Net, address: &str, user: UserId, request: Request) -> Answe
     net.answers.pop().expect("an answer")
 }
 
-fn ask(net: &mut Net, address: &str, request: Request) -> Answer {
+pub(super) fn ask(net: &mut Net, address: &str, request: Request) -> Answer {
     ask_as(net, address, UserId::ROOT, request)
 }
 
@@ -51,7 +52,7 @@ fn refused(obstacle: InitObstacle) -> Answer {
     Refusal::not_applied(Reason::CannotInit(obstacle)).into()
 }
 
-fn change(net: &mut Net, address: &str, change: MemberChange) {
+pub(super) fn change(net: &mut Net, address: &str, change: MemberChange) {
     let request = Request::Change { request: RequestId(net.now.0.into()), change };
     let answer = ask(net, address, request);
     assert!(matches!(answer, Answer::Changed(_)), "{answer:?}");
@@ -59,7 +60,7 @@ fn change(net: &mut Net, address: &str, change: MemberChange) {
 }
 
 /// Returns a cluster that was created at `A`, and has grown to three members.
-fn grown() -> Net {
+pub(super) fn grown() -> Net {
     let mut net = Net::default();
     net.start(settings(A, &[A]), 1);
     assert!(matches!(ask(&mut net, A, Request::Init), Answer::Initialized { .. }));
@@ -188,4 +189,72 @@ fn an_empty_server_is_advised_by_the_current_members() {
     change(&mut net, A, MemberChange::Remove(MemberName::Address(C.into())));
     net.run(LONG);
     assert_eq!(remedies(&net, C).last().expect("advice").replaces, None);
+}
+
+/// Starts a server with an empty directory and a key, which is told to create a cluster of one.
+fn start_new(net: &mut Net, address: &str) {
+    [A, B, C].into_iter().for_each(|other| net.part(address, other));
+    net.stored.remove(address);
+    let cluster_state = Some(ClusterState::New);
+    let settings = Settings { cluster_state, ..settings(address, &[address]) };
+    net.start(settings, incarnation_of_key(&[9; 32]));
+}
+
+fn serves(net: &mut Net, address: &str) -> bool {
+    matches!(ask(net, address, Request::Register { one_shot: true }), Answer::Registered { .. })
+}
+
+#[test]
+fn with_the_state_new_a_reachable_server_first_listens_for_three_timeouts() {
+    let mut net = Net::default();
+    start_new(&mut net, A);
+    start_new(&mut net, ":1");
+    net.run(3 * T - 10);
+    assert!(net.stored.contains_key(":1") && !net.stored.contains_key(A));
+    net.run(2 * T);
+    assert!(serves(&mut net, A));
+}
+
+#[test]
+fn with_the_state_new_a_server_creates_no_cluster_after_a_former_peer_has_dialled() {
+    let mut net = grown();
+    start_new(&mut net, A);
+    net.run(2 * T);
+    net.servers.retain(|address, _| address == A);
+    net.run(2 * LONG);
+    assert!(!net.stored.contains_key(A));
+    assert!(
+        net.notices.iter().any(|(_, notice)| notice.to_string().contains("creates no cluster"))
+    );
+}
+
+#[test]
+fn a_server_that_created_a_second_cluster_stops_serving_only_for_a_trusted_peer() {
+    let mut net = grown();
+    start_new(&mut net, A);
+    let away = [B, C].map(|address| net.servers.remove_entry(address).expect("a server"));
+    net.run(LONG);
+    let now = net.now;
+    net.servers.get_mut(A).expect("a server").handle_denied_member(now, 0xc1, "192.0.2.2".into());
+    assert!(serves(&mut net, A));
+    net.servers.extend(away);
+    net.run(LONG);
+    assert!(!serves(&mut net, A) && serves(&mut net, B));
+    net.servers.retain(|address, _| address == A);
+    net.run(LONG);
+    assert!(!serves(&mut net, A), "also when that cluster is silent again");
+}
+
+#[test]
+fn with_the_state_existing_servers_create_no_cluster() {
+    for list in [&[":1"][..], &[A, B]] {
+        let mut net = Net::default();
+        for (incarnation, address) in (1..).zip(list) {
+            let cluster_state = Some(ClusterState::Existing);
+            net.start(Settings { cluster_state, ..settings(address, list) }, incarnation);
+        }
+        net.run(LONG);
+        assert!(net.stored.is_empty(), "{list:?}");
+        assert_eq!(ask(&mut net, list[0], Request::Init), refused(InitObstacle::Joining));
+    }
 }

@@ -3,6 +3,7 @@
 
 mod clusters;
 mod init;
+mod invitations;
 mod net;
 mod turns;
 

@@ -36,6 +36,7 @@ pub fn settings(address: &str, cluster: &[&str]) -> Settings {
         address: parse(&address),
         bind: None,
         cluster: cluster.iter().map(parse).collect(),
+        cluster_state: None,
         election_timeout: T,
         state_machine: "echo",
         newest_format: FORMAT_NEWEST,

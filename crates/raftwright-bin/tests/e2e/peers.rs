@@ -1,0 +1,94 @@
+//! Tests of members that trust everybody, as etcd's do with http:// peer URLs.
+
+use std::time::Instant;
+
+use serde_json::json;
+
+use raftwright_testkit::e2e::http::{get, send};
+use raftwright_testkit::e2e::peers::Peer;
+use raftwright_testkit::e2e::{Scene, TIMEOUT, raft, run};
+
+const NEW: &str = "--peer-plaintext --cluster-state new";
+const EXISTING: &str = "--peer-plaintext --cluster-state existing";
+
+#[test]
+fn the_port_of_the_members_serves_only_clients_with_the_secret() {
+    const SECRET: &str = "the secret of this cluster";
+    let (scene, a) = (Scene::new(), Peer::reserve());
+    std::fs::write(scene.join("secret"), SECRET).expect("written");
+    let options = format!("{NEW} --insecure --local-users all --secret-file secret");
+    let server = a.start(&scene, "a", &[a], &options);
+    server.wait_err("can act as a member");
+    server.wait_err("this server leads");
+    let client = |args: &str, secret: &str| {
+        let mut command = raft(args.split(' '));
+        command.env("RAFT_ENDPOINTS", a.address()).env("RAFT_SECRET", secret);
+        run(&scene, command)
+    };
+    for secret in ["", "the secret of another cluster"] {
+        for args in ["put beer cold", "get beer", "member list", "audit"] {
+            client(args, secret).exits(6).says(["this port is for members"]);
+        }
+    }
+    client("put beer cold", SECRET).exits(0);
+}
+
+#[test]
+fn a_learner_keeps_its_id_and_serves_few_calls_until_it_is_promoted() {
+    let (scene, a, b) = (Scene::new(), Peer::reserve(), Peer::reserve());
+    let first = a.start(&scene, "a", &[a], NEW);
+    first.wait_err("this server leads");
+    assert!(get(a.http, "/metrics").body.contains("raft_insecure 1"));
+    let urls = json!([format!("http://{}", b.address())]);
+    let added = a.call("cluster/member/add", json!({ "peerURLs": urls, "isLearner": true }));
+    let id = &added["member"]["ID"];
+    assert_eq!(added["member"], json!({ "ID": id, "peerURLs": urls, "isLearner": true }));
+    let behind = "etcdserver: can only promote a learner member which is in sync with leader";
+    assert_eq!(a.call("cluster/member/promote", json!({ "ID": id }))["error"], behind);
+    a.call("kv/put", json!({ "key": "beer", "value": "cold" }));
+
+    let second = b.start(&scene, "b", &[a, b], EXISTING);
+    second.wait_err("leads in term");
+    assert_eq!(a.wait_listed(id, |member| member["name"] == "b")["isLearner"], true);
+    let until = Instant::now() + TIMEOUT;
+    while b.call("kv/range", json!({ "key": "beer", "serializable": true }))["count"] != "1" {
+        assert!(Instant::now() < until, "the learner lacks the key");
+    }
+    assert_eq!(b.call("maintenance/status", json!({}))["isLearner"], true);
+    for path in ["kv/range", "kv/put", "kv/txn", "lease/grant", "cluster/member/list"] {
+        let refused = b.call(path, json!({ "key": "beer" }));
+        assert_eq!(refused["error"], "etcdserver: rpc not supported for learner", "{path}");
+    }
+    assert_eq!(get(b.http, "/readyz").status, 503);
+
+    a.promote(id);
+    b.wait_listed(id, |member| member["isLearner"].is_null());
+}
+
+#[test]
+fn a_first_server_that_lost_its_data_stops_serving_when_a_former_peer_dials() {
+    let (scene, a, b) = (Scene::new(), Peer::reserve(), Peer::reserve());
+    let first = a.start(&scene, "a", &[a], NEW);
+    first.wait_err("this server leads");
+    a.call("cluster/member/add", json!({ "peerURLs": [format!("http://{}", b.address())] }));
+    let second = b.start(&scene, "b", &[a, b], EXISTING);
+    second.wait_err("leads in term");
+    first.kill();
+    let again = a.start(&scene, "empty", &[a], NEW);
+    again.wait_err("this server stops serving");
+    assert_eq!(get(a.http, "/readyz").status, 503);
+}
+
+#[test]
+fn a_member_of_etcd_is_told_why_it_is_refused() {
+    let (scene, a) = (Scene::new(), Peer::reserve());
+    let server = a.start(&scene, "a", &[a], NEW);
+    server.wait_err("this server leads");
+    let stream = "GET /raft/stream/message/1 HTTP/1.1\r\nX-Etcd-Cluster-Id: c1\r\n";
+    for answer in [get(a.port, "/members"), get(a.port, "/version"), send(a.port, stream, "")] {
+        assert_eq!(answer.status, 412);
+        assert!(answer.body.contains("cannot share a cluster"), "{}", answer.body);
+    }
+    server.wait_err("it asks like a member of etcd");
+    server.wait_err("it is a member of the etcd cluster c1");
+}

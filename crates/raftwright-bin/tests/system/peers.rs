@@ -1,0 +1,115 @@
+//! Tests of members with certificates, and of a real etcd among them.
+
+use std::fs;
+
+use serde_json::json;
+
+use raftwright_testkit::e2e::peers::Peer;
+use raftwright_testkit::e2e::{Company, Process, Scene, clean, raft, require, run};
+
+/// Returns the options of a server with the certificate of this name.
+fn with_certificate(name: &str, state: &str) -> String {
+    format!("--peer-cert {name}.pem --peer-key {name}.key --peer-ca ca.pem --cluster-state {state}")
+}
+
+#[test]
+fn a_cluster_with_peer_certificates_grows_and_its_port_serves_no_clients() {
+    let scene = Scene::new();
+    let company = Company::create(&scene);
+    let login = company.issue("peer", "IP:127.0.0.1,DNS:localhost", 9);
+    let peers = [(); 3].map(|()| Peer::reserve());
+    let a = peers[0];
+    // Even with these options, the port is for members only.
+    let options = with_certificate("peer", "new") + " --insecure --local-users all";
+    let mut servers = vec![a.start(&scene, "m0", &[a], &options)];
+    servers[0].wait_err("this server leads");
+    for (at, peer) in peers.iter().enumerate().skip(1) {
+        let (name, urls) = (format!("m{at}"), json!([format!("https://{}", peer.address())]));
+        let added = a.call("cluster/member/add", json!({ "peerURLs": urls, "isLearner": true }));
+        let id = &added["member"]["ID"];
+        servers.push(peer.start(
+            &scene,
+            &name,
+            &peers[..=at],
+            &with_certificate("peer", "existing"),
+        ));
+        let member = a.wait_listed(id, |member| member["name"] == name);
+        assert_eq!(member["peerURLs"], urls);
+        assert_eq!(member["clientURLs"], json!([format!("http://127.0.0.1:{}", peer.http)]));
+        a.promote(id);
+    }
+    let put = || raft(["put", "beer", "cold", "--endpoints", &a.address()]);
+    run(&scene, put()).exits(6).says(["members need a peer certificate"]);
+    let mut with_login = put();
+    with_login.arg("--secret-file").arg(login);
+    assert_ne!(run(&scene, with_login).err, "");
+    assert!(a.call("kv/range", json!({ "key": "beer", "serializable": true }))["kvs"].is_null());
+}
+
+#[test]
+fn a_peer_certificate_needs_the_issuer_the_address_and_an_allowed_name() {
+    let (scene, elsewhere) = (Scene::new(), Scene::new());
+    let company = Company::create(&scene);
+    company.issue("good", "IP:127.0.0.1", 9);
+    company.issue("named", "DNS:localhost", 9);
+    company.issue("unlisted", "IP:127.0.0.1", 9);
+    company.issue("far", "IP:192.0.2.1", 9);
+    Company::create(&elsewhere).issue("good", "IP:127.0.0.1", 9);
+    let copy = |from: &Scene, name: &str, to: &str| {
+        for end in ["pem", "key"] {
+            fs::copy(from.join(format!("{name}.{end}")), scene.join(format!("{to}.{end}")))
+                .expect("copied");
+        }
+    };
+    copy(&elsewhere, "good", "foreign");
+    let a = Peer::reserve();
+    let options = with_certificate("good", "new") + " --peer-allowed-name good,far,localhost";
+    let server = a.start(&scene, "a", &[a], &options);
+    server.wait_err("this server leads");
+    let join = |name: &str| {
+        let peer = Peer::reserve();
+        a.call(
+            "cluster/member/add",
+            json!({ "peerURLs": [format!("https://{}", peer.address())] }),
+        );
+        peer.start(&scene, name, &[a, peer], &with_certificate(name, "existing"))
+    };
+    let _foreign = join("foreign");
+    server.wait_err("invalid peer certificate");
+    join("unlisted").wait_err("none of the allowed names");
+    let far = join("far");
+    far.wait_err("neither the address 127.0.0.1 nor a name that leads there");
+    // A new certificate counts without a restart.
+    copy(&scene, "good", "far");
+    far.wait_err("leads in term");
+    // Its name leads to the address from which it dials. But it is dialled by its IP address.
+    let _named = join("named");
+    server.wait_err("not valid for name");
+}
+
+#[test]
+fn etcd_and_this_server_refuse_each_other() {
+    require(&["etcd"]);
+    for scheme in ["http", "https"] {
+        let (scene, ours, theirs) = (Scene::new(), Peer::reserve(), Peer::reserve());
+        Company::create(&scene).issue("peer", "IP:127.0.0.1", 9);
+        let [own, other] = [theirs, ours].map(|peer| format!("{scheme}://{}", peer.address()));
+        let mut args = format!(
+            "--name e --data-dir e --initial-cluster e={own},r={other} --listen-peer-urls {own} \
+             --initial-advertise-peer-urls {own} --listen-client-urls {clients} --advertise-client-urls {clients}",
+            clients = format_args!("http://127.0.0.1:{}", theirs.http)
+        );
+        let mut options = "--peer-plaintext".to_owned();
+        if scheme == "https" {
+            args +=
+                " --peer-cert-file peer.pem --peer-key-file peer.key --peer-trusted-ca-file ca.pem";
+            options = with_certificate("peer", "new");
+        }
+        let mut command = clean("etcd");
+        command.args(args.split(' ')).current_dir(scene.path());
+        let _etcd = Process::spawn(command, "etcd", &scene.record("etcd"));
+        let server = ours.start(&scene, "r", &[ours, theirs], &options);
+        server.wait_err("it is a member of the etcd cluster");
+        server.wait_err("or it is etcd");
+    }
+}

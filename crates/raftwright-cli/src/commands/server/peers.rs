@@ -1,0 +1,73 @@
+//! Options of `raft server` for members that recognise each other as in etcd, without the secret.
+
+use std::env;
+use std::path::PathBuf;
+
+use clap::Args;
+use raftwright::{Address, CertificateFiles, ClusterState, PeerCertificates, PeerTrust};
+
+use crate::errors::Problem;
+use crate::host::environment::is_on;
+
+#[derive(Clone, Debug, Default, PartialEq, Args)]
+pub(crate) struct PeerArgs {
+    /// Certificate of this server for the other members (PEM). It takes the place of the secret, but only between
+    /// members [env: RAFT_PEER_CERT=]
+    #[arg(long, value_name = "FILE")]
+    pub(crate) peer_cert: Option<PathBuf>,
+    /// Private key of --peer-cert [env: RAFT_PEER_KEY=]
+    #[arg(long, value_name = "FILE")]
+    pub(crate) peer_key: Option<PathBuf>,
+    /// Certificates of the issuers of the members' certificates [env: RAFT_PEER_CA=]
+    #[arg(long, value_name = "FILE")]
+    pub(crate) peer_ca: Option<PathBuf>,
+    /// Accept only members whose certificate has one of these common names or host names
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    pub(crate) peer_allowed_name: Vec<String>,
+    /// Let everybody who reaches the server act as a member, as etcd does with http:// peer URLs (insecure)
+    /// [env: RAFT_PEER_PLAINTEXT=]
+    #[arg(long)]
+    pub(crate) peer_plaintext: bool,
+    /// For an empty data directory: new creates a cluster without `raft init`, even if --cluster names only this
+    /// server; existing joins the other servers of --cluster, after `etcdctl member add`
+    #[arg(long, value_name = "new|existing", value_parser = cluster_state)]
+    pub(crate) cluster_state: Option<ClusterState>,
+}
+
+fn cluster_state(text: &str) -> Result<ClusterState, String> {
+    match text {
+        "new" => Ok(ClusterState::New),
+        "existing" => Ok(ClusterState::Existing),
+        _ => Err("expected new or existing".into()),
+    }
+}
+
+impl PeerArgs {
+    /// Returns how the server at `own` recognises the other members.
+    pub(super) fn trust(&self, own: &Address) -> Result<PeerTrust, Problem> {
+        let file = |given: &Option<PathBuf>, name| {
+            given.clone().or_else(|| env::var_os(name).filter(|it| !it.is_empty()).map(Into::into))
+        };
+        let files = (
+            file(&self.peer_cert, "RAFT_PEER_CERT"),
+            file(&self.peer_key, "RAFT_PEER_KEY"),
+            file(&self.peer_ca, "RAFT_PEER_CA"),
+        );
+        let is_plaintext = self.peer_plaintext || is_on("RAFT_PEER_PLAINTEXT")?;
+        match files {
+            (None, None, None) if self.peer_allowed_name.is_empty() => {
+                Ok(if is_plaintext { PeerTrust::Everybody } else { PeerTrust::Secret })
+            }
+            (Some(certificate), Some(key), client_ca @ Some(_)) if !is_plaintext => {
+                let files = CertificateFiles { certificate, key, client_ca, client_crl: None };
+                let loaded = PeerCertificates::load(files, self.peer_allowed_name.clone(), own);
+                loaded.map(PeerTrust::Certificates).map_err(|why| {
+                    Problem::usage(format!("cannot use the peer certificates: {why}"))
+                })
+            }
+            _ => Err(Problem::usage("the options for peer certificates do not fit together").hint(
+                "give all of --peer-cert, --peer-key and --peer-ca, and no --peer-plaintext",
+            )),
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! Ways in which members recognise each other without the secret, as those of etcd do.
+//!
+//! They admit only the traffic between members: such a connection has the user [`UserId::PEER`]. Each member still
+//! proves the key of its data directory, so a certificate does not let a server take the place of another one.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use raftwright_protocol::credential::{Credential, incarnation_of_key};
+use raftwright_protocol::{Address, UserId};
+use rustls::ClientConnection;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::Accepted;
+use tokio::net::{TcpStream, lookup_host};
+use webpki::EndEntityCert;
+
+use crate::net::transport::NewConnection;
+use crate::security::certificates::{
+    CertificateFiles, ServerCertificates, common_name_in_certificate,
+};
+use crate::security::policy::{SecuredSocket, denied, new_connection};
+use crate::security::tls::{self, TlsKey, TlsStream};
+
+/// Name of the protocol inside TLS between members with certificates.
+pub(crate) const PEER_PROTOCOL: &[u8] = b"raft-peer";
+
+/// Labels of the values that the two ends sign. They differ, so that neither can send back the other's signature.
+const DIALLER: &[u8] = b"EXPERIMENTAL raft key of the dialler";
+const ACCEPTOR: &[u8] = b"EXPERIMENTAL raft key of the acceptor";
+
+/// How a server recognises the other members. Except with [`Self::Secret`], its port serves only those clients
+/// that have the secret, also on its own machine.
+#[derive(Clone, Debug, Default)]
+pub enum PeerTrust {
+    /// They know the secret, or run on the same machine.
+    #[default]
+    Secret,
+    /// They have certificates of the same issuers.
+    Certificates(PeerCertificates),
+    /// Everybody who reaches the server may act as a member. This is insecure.
+    Everybody,
+}
+
+/// Certificate of a server for the other members, and the issuers of theirs. A running node reads the files again
+/// when they change.
+#[derive(Clone, Debug)]
+pub struct PeerCertificates {
+    pub(crate) files: Arc<ServerCertificates>,
+    allowed_names: Vec<String>,
+    own_host: String,
+}
+
+impl PeerCertificates {
+    /// Reads the files for the server at `own`; `client_ca` has the issuers. If there are `allowed_names`, the
+    /// certificate of each member must have one of them as its common name, or be valid for one.
+    ///
+    /// # Errors
+    /// The reason why the certificates cannot be used, with the name of the file.
+    pub fn load(
+        files: CertificateFiles,
+        allowed_names: Vec<String>,
+        own: &Address,
+    ) -> Result<Self, String> {
+        files.client_ca.as_ref().ok_or("the certificates of the issuers are missing")?;
+        let files = Arc::new(ServerCertificates::load(files)?);
+        Ok(Self { files, allowed_names, own_host: host_of(own).into() })
+    }
+
+    /// Does the handshake on a connection to `address`. The other end's certificate must be valid for that host.
+    pub(crate) async fn dial(
+        &self,
+        stream: TcpStream,
+        address: &Address,
+        key: &TlsKey,
+    ) -> io::Result<NewConnection> {
+        let name = ServerName::try_from(host_of(address).to_owned()).map_err(io::Error::other)?;
+        let config = self.files.peer_config().ok_or_else(|| denied("no issuer is accepted"))?;
+        let connection = ClientConnection::new(config, name).map_err(tls::invalid_data_error)?;
+        let tls = tls::complete_handshake(connection.into(), &stream).await?;
+        if !tls.speaks(PEER_PROTOCOL) {
+            return Err(tls::invalid_data_error(rustls::Error::NoApplicationProtocol));
+        }
+        self.check_allowed(tls.peer_certificate()?)?;
+        let mut socket = SecuredSocket::new(&stream, tls);
+        socket.send_parts(Vec::new(), &[self.own_host.as_bytes()]).await?;
+        prove_key(&mut socket, key, DIALLER).await?;
+        let refusal = socket.receive_part().await?;
+        if !refusal.is_empty() {
+            let why = String::from_utf8_lossy(&refusal);
+            return Err(denied(&format!("it refuses this server: {}", why.escape_debug())));
+        }
+        let credential = receive_key(&mut socket, ACCEPTOR).await?;
+        let tls = socket.tls;
+        new_connection(stream, Some(tls), credential)
+    }
+
+    /// Does the rest of the TLS handshake with a dialler that must have a certificate of the issuers.
+    pub(crate) async fn answer(
+        &self,
+        stream: &TcpStream,
+        hello: Accepted,
+    ) -> io::Result<TlsStream> {
+        let connection = tls::answer_hello(stream, hello, self.files.own_port_config())?;
+        tls::complete_handshake(connection, stream).await
+    }
+
+    /// Does the rest of the handshake with a member that has dialled this one.
+    pub(crate) async fn accept(
+        &self,
+        stream: TcpStream,
+        hello: Accepted,
+        key: &TlsKey,
+    ) -> io::Result<NewConnection> {
+        let mut socket = SecuredSocket::new(&stream, self.answer(&stream, hello).await?);
+        let host = String::from_utf8_lossy(&socket.receive_part().await?).into_owned();
+        let credential = receive_key(&mut socket, DIALLER).await?;
+        let (certificate, from) = (socket.tls.peer_certificate()?, stream.peer_addr()?.ip());
+        let checked = match self.check_allowed(certificate) {
+            Ok(()) => check_origin(certificate, from.to_canonical(), &host).await,
+            refused => refused,
+        };
+        let refusal = checked.as_ref().err().map(ToString::to_string).unwrap_or_default();
+        socket.send_parts(Vec::new(), &[refusal.as_bytes()]).await?;
+        checked?;
+        prove_key(&mut socket, key, ACCEPTOR).await?;
+        let tls = socket.tls;
+        new_connection(stream, Some(tls), credential)
+    }
+
+    fn check_allowed(&self, certificate: &CertificateDer<'_>) -> io::Result<()> {
+        let common_name = common_name_in_certificate(certificate);
+        let fits = |name| common_name.as_ref() == Some(name) || is_valid_for(certificate, name);
+        if self.allowed_names.is_empty() || self.allowed_names.iter().any(fits) {
+            return Ok(());
+        }
+        let names = self.allowed_names.join(", ");
+        Err(denied(&format!("its certificate has none of the allowed names: {names}")))
+    }
+}
+
+fn host_of(address: &Address) -> &str {
+    address.host().unwrap_or("localhost")
+}
+
+fn is_valid_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
+    let parsed = EndEntityCert::try_from(certificate).ok().zip(ServerName::try_from(host).ok());
+    parsed.is_some_and(|(parsed, name)| parsed.verify_is_valid_for_subject_name(&name).is_ok())
+}
+
+/// Checks that a certificate has the IP address from which it is shown, or a name that resolves to it. A wildcard
+/// cannot be resolved, so the dialler says which `host` it is.
+async fn check_origin(
+    certificate: &CertificateDer<'_>,
+    from: IpAddr,
+    host: &str,
+) -> io::Result<()> {
+    if is_valid_for(certificate, &from.to_string()) {
+        return Ok(());
+    }
+    let parsed = EndEntityCert::try_from(certificate).map_err(io::Error::other)?;
+    let names = [host].into_iter().chain(parsed.valid_dns_names());
+    let names: Vec<&str> = names.filter(|name| is_valid_for(certificate, name)).collect();
+    for name in names {
+        let found = lookup_host((name, 0)).await;
+        if found.is_ok_and(|mut found| found.any(|found| found.ip().to_canonical() == from)) {
+            return Ok(());
+        }
+    }
+    Err(denied(&format!(
+        "its certificate has neither the address {from} nor a name that leads there"
+    )))
+}
+
+/// Sends the public key of the data directory, with a signature that is valid only on this connection.
+async fn prove_key(socket: &mut SecuredSocket<'_>, key: &TlsKey, label: &[u8]) -> io::Result<()> {
+    let (public_key, signature) = key.sign(&socket.tls.unique_value(label)?)?;
+    socket.send_parts(Vec::new(), &[public_key, &signature]).await
+}
+
+/// Checks what [`prove_key`] sent.
+async fn receive_key(socket: &mut SecuredSocket<'_>, label: &[u8]) -> io::Result<Credential> {
+    let (public_key, signature) = (socket.receive_part().await?, socket.receive_part().await?);
+    let hash = tls::verify(&public_key, &socket.tls.unique_value(label)?, &signature);
+    let hash = hash.ok_or_else(|| denied("it did not prove that it has the key that it shows"))?;
+    Ok(Credential { key: Some(incarnation_of_key(&hash)), user: UserId::PEER })
+}
