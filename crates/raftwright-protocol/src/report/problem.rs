@@ -46,7 +46,7 @@ pub enum ProblemKind {
     StateNearlyFull,
     /// The history is compacted early, for lack of room.
     HistoryShortened,
-    /// The certificate for clients has expired, or will soon.
+    /// A certificate of the server has expired, or will soon.
     Certificate,
     /// Many committed entries are not applied.
     NotApplied,
@@ -119,7 +119,7 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
     }
     match stats.certificate_seconds {
         Some(left) if left < 0 => {
-            let details = "clients with certificates cannot connect";
+            let details = "clients or members that check it cannot connect";
             add(ProblemKind::Certificate, "certificate expired", details);
         }
         Some(left) if left < CERTIFICATE_SECONDS_LOW => {

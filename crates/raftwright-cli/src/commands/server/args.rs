@@ -11,6 +11,7 @@ use raftwright_http::{EtcdUrl, HttpAddress};
 use raftwright_protocol::Address;
 use raftwright_store::Retention;
 
+use super::peers::PeerArgs;
 use crate::commands::join_token::JoinToken;
 use crate::commands::server::log::{LogFormat, LogLevel};
 use crate::errors::Problem;
@@ -200,6 +201,8 @@ pub(crate) struct Tuning {
     /// `raft member update`
     #[arg(long)]
     pub(crate) moved: bool,
+    #[command(flatten)]
+    pub(crate) peers: PeerArgs,
     #[arg(skip)]
     pub(crate) etcd: Option<EtcdOptions>,
 }
