@@ -25,6 +25,7 @@ use serde_json::json;
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
+use crate::host::owner::AsOwner;
 use crate::offline::new_data_dir::{
     NewDataDir, RevisionArgs, creation_failed_problem, describe_revisions, new_unique_token,
     path_beside, sync_parent,
@@ -64,7 +65,7 @@ impl RecoverArgs {
                 format!("{}: not the data directory of a member", dir.display()),
             )
         };
-        let locked = lock_data_dir(dir)?;
+        let (locked, as_owner) = lock_data_dir(dir)?;
         let snapshots = locked.snapshots().ok_or_else(absent)?;
         let inspection = inspect_member_log(dir, locked.disk())?;
         let old = &inspection.identity;
@@ -90,6 +91,8 @@ impl RecoverArgs {
         let initial_members =
             InitialMembers::of(&old.address, &addresses, &new_unique_token(), &origin);
         let initial_members = initial_members.ok_or_else(absent)?;
+        // Only root may be allowed to write next to the directory.
+        drop(as_owner);
         let making = NewDataDir::make(dir, &initial_members, &machine, last, term)?;
         let kept = replace_dir(making, dir).map_err(|error| {
             let what = format!("cannot replace {}: {error}", dir.display());
@@ -100,12 +103,13 @@ impl RecoverArgs {
 }
 
 /// Locks the data directory that `raft recover` replaces. Fails if a server uses it, or if it belongs
-/// to another state machine.
-fn lock_data_dir(dir: &Path) -> Result<DataDir, Problem> {
+/// to another state machine. Only its owner can use it, so root acts as this user.
+fn lock_data_dir(dir: &Path) -> Result<(DataDir, Option<AsOwner>), Problem> {
     // Opening for writing changes the directory: first make sure that it is a member's.
     let found = snapshots_of(&open_dir_read_only(dir)?);
     let (identity, _) = found.map_err(|error| missing_log_problem(dir, &error))?;
-    let disk = RealDisk::open(dir).map_err(|error| {
+    let opened = RealDisk::open(dir).and_then(|disk| Ok((disk, AsOwner::of(dir, None)?)));
+    let (disk, as_owner) = opened.map_err(|error| {
         let what = format!("cannot open {}: {error}", dir.display());
         Problem::new(Exit::Io, what).hint("check its owner and permissions")
     })?;
@@ -115,7 +119,8 @@ fn lock_data_dir(dir: &Path) -> Result<DataDir, Problem> {
         private_key: None,
         state_machine: Some(Store::NAME),
     };
-    DataDir::open_with(Arc::new(disk), holder, expected).map_err(|error| match error {
+    let locked = DataDir::open_with(Arc::new(disk), holder, expected);
+    locked.map(|locked| (locked, as_owner)).map_err(|error| match error {
         OpenError::Locked { .. } => Problem::of_log(&error).hint(
             "stop its server first, but only if a majority of the members is permanently lost",
         ),

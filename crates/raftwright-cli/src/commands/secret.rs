@@ -7,12 +7,14 @@ use serde_json::json;
 
 use crate::context::Context;
 use crate::errors::Problem;
+use crate::host::owner::AsOwner;
 use crate::secret;
 
 /// Creates the file, unless it exists. It is never overwritten: the cluster may use the secret.
 pub(crate) fn run(context: &Context) -> Result<(), Problem> {
     let (file, output) = (secret::file_to_create(context.secret_file.as_deref())?, &context.output);
-    let created = match secret::create_file(&file, &Secret::create()) {
+    let create = |_as_owner| secret::create_file(&file, &Secret::create());
+    let created = match AsOwner::of(&file, None).and_then(create) {
         Ok(()) => true,
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {
             secret::read(&file)?;

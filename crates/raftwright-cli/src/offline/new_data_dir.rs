@@ -17,6 +17,7 @@ use raftwright_server::storage::recovery::{InitialMembers, RecoveryError, Revisi
 use super::open::{ItemCounts, snapshot_problem};
 use crate::errors::Problem;
 use crate::exit::Exit;
+use crate::host::owner::AsOwner;
 
 #[derive(Clone, Copy, Debug, PartialEq, Args)]
 pub(crate) struct RevisionArgs {
@@ -41,7 +42,7 @@ pub(crate) struct NewDataDir {
 
 impl NewDataDir {
     /// Creates the data directory of a member of a new cluster, under a temporary name next to
-    /// `dir`.
+    /// `dir`. If root does this, it belongs to the owner of `dir`, or else of its parent.
     pub(crate) fn make(
         dir: &Path,
         initial_members: &InitialMembers,
@@ -50,7 +51,9 @@ impl NewDataDir {
         term: Term,
     ) -> Result<Self, Problem> {
         let making = Self { path: path_beside(dir, &format!("making-{}", process::id())) };
-        let disk = RealDisk::open(&making.path).map_err(|error| {
+        let opened = RealDisk::open(&making.path)
+            .and_then(|disk| Ok((disk, AsOwner::of(dir, Some(&making.path))?)));
+        let (disk, _as_owner) = opened.map_err(|error| {
             let what = format!("cannot create {}: {error}", making.path.display());
             Problem::new(Exit::Io, what).hint("check the permissions of the parent directory")
         })?;

@@ -1,0 +1,43 @@
+//! Root repairs the directories of a service that runs as another user. The files that it creates there must
+//! belong to this user, or the service cannot start.
+
+use std::io;
+use std::os::unix::fs::{MetadataExt, fchown};
+use std::path::Path;
+
+use nix::unistd::{Gid, Uid, getegid, geteuid, setegid, seteuid};
+use rustix::fs::{Mode, OFlags, open};
+
+/// Root acts as another user until this value is dropped. Unlike a later `chown`, this gives a user who changes
+/// the directory meanwhile no way to other people's files.
+#[derive(Debug)]
+pub(crate) struct AsOwner {
+    /// Group to return to.
+    group: Gid,
+}
+
+impl AsOwner {
+    /// Acts as the owner of `path`, or of the nearest directory above it that exists. That user first gets the
+    /// directory `gift`. Does nothing unless this process is root, and the owner is not.
+    pub(crate) fn of(path: &Path, gift: Option<&Path>) -> io::Result<Option<Self>> {
+        let found = std::path::absolute(path)?.ancestors().find_map(|path| path.metadata().ok());
+        let Some(owned) = found.filter(|found| geteuid().is_root() && found.uid() != 0) else {
+            return Ok(None);
+        };
+        if let Some(gift) = gift {
+            let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            fchown(open(gift, flags, Mode::empty())?, Some(owned.uid()), Some(owned.gid()))?;
+        }
+        let acting = Self { group: getegid() };
+        setegid(Gid::from_raw(owned.gid()))?;
+        seteuid(Uid::from_raw(owned.uid()))?;
+        Ok(Some(acting))
+    }
+}
+
+impl Drop for AsOwner {
+    fn drop(&mut self) {
+        // If this fails, the next step that needs root reports its error.
+        let _returned = seteuid(Uid::from_raw(0)).and_then(|()| setegid(self.group));
+    }
+}
