@@ -25,7 +25,7 @@ const USAGE: &str = "raft <COMMAND> [OPTIONS]
        raft -C COMMAND -m TEXT -S ADDRESSES         (classic: send a request)";
 
 const AFTER_HELP: &str = "\
-Addresses: 9990, :9990, host:9990 or [::1]:9990. An address without a host is local to this machine.
+Addresses: 9990, :9990, host:9990, [::1]:9990 or a URL. One without a host is local to this machine.
 
 Examples:
   raft dev                                          run a local test cluster

@@ -70,9 +70,9 @@ pub fn parse_byte_size(text: &str) -> Result<u64, String> {
         .ok_or_else(|| "must be a size such as 4096, 64KiB, 256MiB, 1GiB or 1TiB".into())
 }
 
-/// Parses one address.
+/// Parses one address, or a URL.
 pub fn address(text: &str) -> Result<Address, String> {
-    text.trim().parse::<Address>().map_err(|error| error.to_string())
+    Address::parse_or_url(text).map_err(|error| error.to_string())
 }
 
 /// Parses a list of addresses, as in `a, b,c`. It must not be empty, or contain an address twice.

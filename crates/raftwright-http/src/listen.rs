@@ -24,7 +24,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Time after which a client is dead if it acknowledges neither probes nor data.
 const DEAD_AFTER: Duration = Duration::from_secs(60);
 
-/// An address for HTTP: `HOST:PORT`, `:PORT`, or `unix:PATH`.
+/// An address for HTTP: `HOST:PORT`, `:PORT`, a URL, or `unix:PATH`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HttpAddress {
     /// A TCP port. Without a host, only this machine can connect.
@@ -84,7 +84,7 @@ impl FromStr for HttpAddress {
         match path.map(|path| path.strip_prefix("//").unwrap_or(path)) {
             Some("") => Err("unix: needs the path of a socket, as in unix:/run/raft.sock".into()),
             Some(path) => Ok(Self::Unix(path.into())),
-            None => text.parse::<Address>().map(Self::Tcp).map_err(|error| error.to_string()),
+            None => Address::parse_or_url(text).map(Self::Tcp).map_err(|error| error.to_string()),
         }
     }
 }

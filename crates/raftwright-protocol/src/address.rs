@@ -68,6 +68,12 @@ pub enum AddressError {
         /// The part that should be a host.
         host: String,
     },
+    /// The text looks like a URL, but not like that of a server.
+    #[error("'{given}' is no address: write host:9990, http://host:9990 or https://host:9990")]
+    Url {
+        /// The address as given.
+        given: String,
+    },
     /// The list is empty.
     #[error("an empty list of addresses: name the members of the cluster, as in ':9990,:9991'")]
     EmptyList,
@@ -101,6 +107,17 @@ impl Address {
     #[must_use]
     pub const fn local(port: u16) -> Self {
         Self { host: String::new(), port }
+    }
+
+    /// Parses an address that a user wrote, which may also be a URL. Its scheme is dropped, because the options
+    /// of a server decide about encryption. Members send each other no URLs, and use [`FromStr`].
+    pub fn parse_or_url(text: &str) -> Result<Self, AddressError> {
+        let given = text.trim();
+        let Some((scheme, rest)) = given.split_once("://") else { return given.parse() };
+        let address = rest.strip_suffix('/').unwrap_or(rest).parse::<Self>().ok();
+        address
+            .filter(|address| matches!(scheme, "http" | "https") && !address.is_hostless())
+            .ok_or_else(|| AddressError::Url { given: given.into() })
     }
 
     /// Returns the host of the address, if one was given; an IPv6 address has no brackets.

@@ -35,7 +35,8 @@ const INTRODUCTION: &str = "\
 `raft` takes either the classic flags or a subcommand. The [tutorial](tutorial.md) shows how to use
 them, and [operations](operations.md) how to solve problems. Results go to standard output,
 everything else goes to standard error. An address is `9990`, `:9990`, `host:9990` or `[::1]:9990`;
-an address without a host is local to this machine. A time is `5s`, `300ms` or `1m30s`. An option
+an address without a host is local to this machine. An address may be written as a URL, such as `http://host:9990`;
+`http` and `https` mean the same there, because the options of a server decide about encryption. A time is `5s`, `300ms` or `1m30s`. An option
 overrides its environment variable, which overrides the default.
 ";
 
