@@ -135,8 +135,8 @@ async fn check_logins_required(etcd: Option<&Etcd>) -> Result<(), Status> {
     if !etcd.requires_logins() && !etcd.wait_for_users().await {
         return Err(not_ready());
     }
-    let text = "other machines need a password, and the cluster has none yet; start one member with --http :2379, \
-                and run on its machine: etcdctl auth enable";
+    let text = "other machines need a password, and the cluster has none yet; on the machine of a server, set one with \
+                raft user password, and run: raft user require-logins";
     etcd.requires_logins().then_some(()).ok_or_else(|| Status::refusal(Code::Unauthenticated, text))
 }
 

@@ -2,6 +2,7 @@
 
 use std::io::{self, BufRead as _};
 
+use bytes::Bytes;
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -39,6 +40,8 @@ pub(crate) enum UserCommand {
         #[command(flatten)]
         client: ClientArgs,
     },
+    /// Require a password or a certificate from all etcd clients, like `etcdctl auth enable`
+    RequireLogins(ClientArgs),
     /// Remove a user; logins of the user become invalid
     Remove {
         /// Name of the user
@@ -99,6 +102,10 @@ impl UserCommand {
                     Problem::new(Exit::Io, format!("cannot hash the password: {why}"))
                 })?;
                 (AdminCommand::SetPassword { name, hash }, client)
+            }
+            // The first login creates the key for the tokens.
+            Self::RequireLogins(client) => {
+                (AdminCommand::RequireLogins { token_key: Some(Bytes::new()) }, client)
             }
             Self::Remove { name, client } => (AdminCommand::RemoveUser { name }, client),
         };
@@ -186,7 +193,8 @@ fn next_step(command: &AdminCommand) -> Option<String> {
         AdminCommand::SetUser { name, .. } => Some(match name.strip_prefix(CERTIFICATE_PREFIX) {
             Some(name) => format!("programs with a certificate for {name} have these roles now"),
             None => format!(
-                "to let {name} log in, create a join token on a server: raft join-token --user '{name}'"
+                "to let {name} log in, create a join token on a server: raft join-token --user '{name}'; for \
+                 etcd clients, set a password: raft user password '{name}'"
             ),
         }),
         AdminCommand::SetRole { name, .. } => {
