@@ -31,6 +31,7 @@ mod listening;
 mod map;
 mod member;
 mod membership;
+mod mistakes;
 mod readme;
 mod reads;
 mod recovery;

@@ -21,6 +21,8 @@ mod health;
 mod init;
 mod install;
 mod listening;
+mod mistakes;
+mod owners;
 mod package;
 mod page;
 mod patroni;

@@ -57,8 +57,14 @@ fn machines_with_the_secret_form_a_cluster_and_others_stay_out() {
     put(4, Some(SECRET), "from another machine").exits(0);
     let own = ["append", "at home", "--endpoints", "10.99.0.1:9990"];
     run(&scene, raft_on(&machines, 1, None, &own)).exits(0);
-    put(4, Some("another secret than theirs"), "x").exits(6).says(["did not accept the secret"]);
-    put(4, None, "x").exits(6).says(["no secret is set", "raft login"]);
+    put(4, Some("another secret than theirs"), "x")
+        .exits(6)
+        .says(["did not accept the secret: it has another one", "--secret-file"]);
+    put(4, None, "x").exits(6).says([
+        "needs a login, and no secret is set",
+        "raft join-token",
+        "raft login",
+    ]);
     let mut plain = raft_on(&machines, 4, None, &["append", "x", "--endpoints", &list]);
     plain.env("RAFT_INSECURE", "true");
     run(&scene, plain).exits(6).says(["must encrypt their connections"]);
@@ -118,7 +124,7 @@ fn three_machines_need_one_command_each() {
 }
 
 /// Copies a program to a folder that other users can reach.
-fn copy_for_all_users(program: &Path) -> (TempDir, PathBuf) {
+pub(crate) fn copy_for_all_users(program: &Path) -> (TempDir, PathBuf) {
     let dir = tempfile::tempdir().expect("a folder");
     let copy = dir.path().join(program.file_name().expect("a name"));
     fs::copy(program, &copy).expect("copied");

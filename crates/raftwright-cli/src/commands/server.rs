@@ -17,7 +17,9 @@ use std::time::Duration;
 use std::{env, process, thread};
 
 use raftwright::budget::{Budget, available_memory};
-use raftwright::{Builder, CertificateFiles, Node, ServerCertificates, block_on};
+use raftwright::{
+    Builder, CertificateFiles, Failure, FailureClass, Node, ServerCertificates, block_on,
+};
 use raftwright_http::{
     self as http, AccessError, BindError, HttpAddress, HttpListeners, HttpServer,
 };
@@ -30,6 +32,7 @@ use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::host::datadir;
+use crate::host::environment::ignored_variables;
 use crate::host::machine;
 use crate::host::select::{Selection, find_own_address};
 use crate::host::signals;
@@ -58,6 +61,9 @@ impl ServerArgs {
         self.tuning = self.tuning.or_variables()?;
         self.cluster = self.cluster.filter(|cluster| !cluster.is_empty());
         let notices = Notices::start(context.output, self.until_stdin_closes)?;
+        for warning in ignored_variables(&(context.definition)()) {
+            notices.note(warning);
+        }
         let served = run_node(&self, context, &notices);
         notices.flush();
         served.or_else(|problem| exit_with_problem(problem, &context.output))
@@ -112,7 +118,7 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
     let known = args.cluster.as_deref().unwrap_or_default();
     let others: Vec<Address> =
         known.iter().filter(|address| *address != selection.address()).cloned().collect();
-    let problem = |failure| Problem::of_server(&failure, selection.address(), &others);
+    let problem = |failure| server_problem(&failure, &args.tuning, selection.address(), &others);
     let limits = store_limits(&args.tuning, notices, output);
     let store = move || Store::new(limits, HistoryLimits::DEFAULT);
     let mut builder = node_builder(args, &selection, &dir, context);
@@ -151,6 +157,27 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
         systemd.report_role(node.clone()).map_err(|error| Problem::of_thread(&error))?;
     }
     block_on(node.ended()).map_err(problem)
+}
+
+/// Describes why the node failed. If its port is in use, the cause may be this process, which listens for HTTP first.
+fn server_problem(
+    failure: &Failure,
+    tuning: &Tuning,
+    own: &Address,
+    others: &[Address],
+) -> Problem {
+    let problem = Problem::of_server(failure, own, others);
+    let port = tuning.bind.as_ref().unwrap_or(own).port();
+    let mut http = tuning.http.iter().flatten().filter_map(HttpAddress::tcp).chain(&tuning.health);
+    match failure.class {
+        FailureClass::Address(io::ErrorKind::AddrInUse) if http.any(|http| http.port() == port) => {
+            problem.hint(format!(
+                "this server has port {port} for HTTP, too: the members, etcd's API (--http) and --health each \
+                 need their own port"
+            ))
+        }
+        _ => problem,
+    }
 }
 
 fn serve_http(

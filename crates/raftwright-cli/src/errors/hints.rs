@@ -91,8 +91,8 @@ pub(super) fn hint_after_refusal(reason: &Reason, action: &str, endpoints: &str)
             );
         }
         Reason::Denied { .. } => {
-            "log in as a user who has permission: raft login -h; or, on the server's machine, run the \
-             command as the user of the server, or with its --secret-file"
+            "log in as a user who has permission: run raft join-token on the machine of a server, then raft login \
+             TOKEN here; or give the file with the secret of the cluster: --secret-file FILE"
         }
         Reason::HasData { .. } => {
             "stop it, start it with an empty data directory (--data-dir), then ask again"

@@ -3,10 +3,50 @@
 //! The parser does not read them, because it would treat a variable as a classic flag, and classic
 //! flags are not allowed together with a subcommand.
 
+use std::collections::BTreeSet;
 use std::env;
+
+use clap::Command;
+use strsim::levenshtein;
 
 use crate::errors::Problem;
 use crate::values::parse_boolean_variable;
+
+/// Variables that belong to no option: the secret, and a setting of the script for backups.
+const WITHOUT_OPTION: [&str; 2] = ["RAFT_SECRET", "RAFT_BACKUPS_KEPT"];
+
+/// Returns a warning for each variable that looks like a setting, but that `raft server` does not read. `root` is
+/// the definition of the command line.
+pub(crate) fn ignored_variables(root: &Command) -> Vec<String> {
+    let mut known = variables_of(root);
+    known.extend(WITHOUT_OPTION.map(String::from));
+    let names: BTreeSet<String> =
+        env::vars_os().filter_map(|(name, _)| name.into_string().ok()).collect();
+    let warning = |name: &String| {
+        let hint = match known.iter().min_by_key(|known| levenshtein(known, name)) {
+            _ if name.starts_with("ETCD_") => {
+                "to use etcd's variables and flags, run raft etcd".into()
+            }
+            Some(near) if levenshtein(near, name) <= 2 => format!("did you mean {near}?"),
+            _ => "raft server -h lists the variables".into(),
+        };
+        format!("warning: {name} is ignored: {hint}")
+    };
+    let is_setting = |name: &&String| name.starts_with("RAFT_") || name.starts_with("ETCD_");
+    names.difference(&known).filter(is_setting).map(warning).collect()
+}
+
+/// Returns the variables of a command and its subcommands. Those that the parser does not read are in the help.
+fn variables_of(command: &Command) -> BTreeSet<String> {
+    let own = command.get_arguments().filter_map(|argument| match argument.get_env() {
+        Some(name) => Some(name.to_str()?.to_owned()),
+        None => {
+            let help = argument.get_help()?.to_string();
+            Some(help.split_once("[env: ")?.1.split_once('=')?.0.to_owned())
+        }
+    });
+    own.chain(command.get_subcommands().flat_map(variables_of)).collect()
+}
 
 /// Returns `true` if a variable that replaces a flag without a value is set to true.
 pub(crate) fn is_on(name: &str) -> Result<bool, Problem> {

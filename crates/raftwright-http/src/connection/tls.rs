@@ -7,6 +7,7 @@ use std::sync::Arc;
 use raftwright::users::CERTIFICATE_PREFIX;
 use raftwright::{ServerCertificates, common_name_in_certificate, name_in_certificate};
 use raftwright_etcd::{Client, log_refusal};
+use tokio::io::AsyncWriteExt;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::Error as TlsError;
 use tokio_rustls::rustls::pki_types::CertificateDer;
@@ -62,13 +63,16 @@ fn log_failed_handshake(peer: IpAddr, error: &io::Error) {
 /// Does the handshake. Returns the encrypted stream, and what it proves about the client.
 pub(super) async fn accept(
     tls: Option<&Tls>,
-    stream: impl Stream + 'static,
+    mut stream: impl Stream + 'static,
     peer: IpAddr,
     offers_http2: bool,
 ) -> Option<(Box<dyn Stream>, Client)> {
     let Some(tls) = tls else {
         let cause = "this server has no certificate; use http, or give --cert and --key";
         log_refusal(format_args!("a TLS connection from {peer}"), cause);
+        // From this answer, clients can tell that the address has no TLS.
+        let _told =
+            stream.write_all(b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\n\r\n").await;
         return None;
     };
     let mut config = tls.certificates.config();

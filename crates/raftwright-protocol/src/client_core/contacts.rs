@@ -41,7 +41,9 @@ impl EndpointResults {
         let is_denied = |result: &EndpointResult| {
             matches!(
                 result,
-                EndpointResult::Refused(Reason::Denied { .. } | Reason::OtherStateMachine { .. })
+                EndpointResult::Refused(
+                    Reason::Denied { .. } | Reason::OtherStateMachine { .. } | Reason::Invalid(_)
+                )
             )
         };
         self.0.iter().all(|(_, result)| is_denied(result))

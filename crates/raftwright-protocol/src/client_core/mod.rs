@@ -294,9 +294,9 @@ impl ClientCore {
         self.try_next_server(now, notice, out);
     }
 
-    /// Handles a server that does not let this client in: [`Reason::Denied`] or
-    /// [`Reason::OtherStateMachine`]. If all servers do this, the operations end, because further
-    /// attempts do not help.
+    /// Handles a server that does not let this client in: [`Reason::Denied`],
+    /// [`Reason::OtherStateMachine`], or [`Reason::Invalid`] if it speaks another protocol. If all
+    /// servers do this, the operations end, because further attempts do not help.
     pub fn denied(&mut self, now: Time, reason: &Reason, out: &mut Vec<Output>) {
         self.contacts.refused(self.link.endpoint(), reason);
         if self.contacts.are_all_denied() {

@@ -207,6 +207,7 @@ impl PendingOperation {
                 Some((
                     reason @ (Reason::NoLeader
                     | Reason::Denied { .. }
+                    | Reason::Invalid(_)
                     | Reason::OtherStateMachine { .. }),
                     why,
                 )),

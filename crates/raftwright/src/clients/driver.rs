@@ -1,6 +1,7 @@
 //! The driver of a client: provides sockets and a clock for [`ClientCore`].
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -204,6 +205,9 @@ impl Driver {
             }
             Err(DialError::Denied(what)) => {
                 self.core.denied(now, &Reason::Denied { what }, &mut self.outputs);
+            }
+            Err(DialError::Failed(error)) if error.kind() == ErrorKind::Unsupported => {
+                self.core.denied(now, &Reason::Invalid(error.to_string()), &mut self.outputs);
             }
             Err(DialError::Unwelcome(refused))
                 if refused.reason == HelloReason::OtherStateMachine =>

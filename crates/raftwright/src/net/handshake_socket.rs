@@ -57,6 +57,10 @@ impl HandshakeSocket {
     /// Waits for the next frame during the handshake.
     pub(crate) async fn receive_frame(&mut self) -> io::Result<Frame> {
         loop {
+            // As the length of a frame, this would be too large.
+            if self.decoder.buffer().starts_with(b"HTTP") {
+                return Err(http_address_error());
+            }
             if let Some(frame) = next(&mut self.decoder).map_err(invalid_data_error)? {
                 return Ok(frame);
             }
@@ -69,6 +73,13 @@ impl HandshakeSocket {
     pub(crate) fn allow_large_frames(&mut self) {
         self.decoder.set_frame_bytes_max(FRAME_BYTES_MAX);
     }
+}
+
+/// Returns the error for an HTTP server at the address that was dialled. Its kind is `Unsupported`.
+pub(crate) fn http_address_error() -> io::Error {
+    let what =
+        "this is an address for HTTP, like --http or --health; use that of the server's --listen";
+    io::Error::new(io::ErrorKind::Unsupported, what)
 }
 
 /// Converts an error in a received frame to an I/O error.

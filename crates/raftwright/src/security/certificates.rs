@@ -14,7 +14,7 @@ use raftwright_protocol::{Address, UserId};
 use raftwright_server::notice::Notice;
 use rustls::client::Resumption;
 use rustls::crypto::aws_lc_rs::kx_group::{SECP256R1, SECP384R1};
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{
     CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime,
 };
@@ -122,7 +122,7 @@ impl CertificateFiles {
     fn load(&self) -> Result<Loaded, String> {
         let chain = read_certificates(&self.certificate)?;
         let key = PrivateKeyDer::from_pem_file(&self.key)
-            .map_err(|error| format!("{}: {error}", self.key.display()))?;
+            .map_err(|error| explain_pem(&self.key, &error, "private key"))?;
         let verifier = self.client_verifier()?;
         let expires = chain.first().and_then(expiry_of).ok_or("the certificate has no end")?;
         let configure = |provider, versions: &[_]| {
@@ -130,7 +130,7 @@ impl CertificateFiles {
                 .with_protocol_versions(versions)
                 .map(|builder| builder.with_client_cert_verifier(Arc::clone(&verifier)))
                 .and_then(|builder| builder.with_single_cert(chain.clone(), key.clone_key()))
-                .map_err(|error| format!("{}: {error}", self.certificate.display()))?;
+                .map_err(|error| explain_pair(&self.certificate, &self.key, &error))?;
             // A resumed session would not check the certificate again, which may have expired.
             config.send_tls13_tickets = 0;
             config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -251,10 +251,34 @@ impl ClientCertificate {
 }
 
 fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let problem = |error: &dyn std::fmt::Display| format!("{}: {error}", file.display());
+    let problem = |error: &pem::Error| explain_pem(file, error, "certificate");
     let found = CertificateDer::pem_file_iter(file).map_err(|error| problem(&error))?;
     let found = found.collect::<Result<Vec<_>, _>>().map_err(|error| problem(&error))?;
-    if found.is_empty() { Err(problem(&"there is no certificate in it")) } else { Ok(found) }
+    if found.is_empty() { Err(problem(&pem::Error::NoItemsFound)) } else { Ok(found) }
+}
+
+/// Says why a file does not give the certificate or the key that is `wanted`.
+fn explain_pem(file: &Path, error: &pem::Error, wanted: &str) -> String {
+    let file = file.display();
+    match error {
+        pem::Error::Io(error) => format!(
+            "{file}: cannot read the {wanted}: {error}; the user of the server needs access to this file"
+        ),
+        _ => format!(
+            "{file}: there is no {wanted} in it; it must be in the format PEM, without a password"
+        ),
+    }
+}
+
+/// Says why a certificate and a private key cannot be used together.
+fn explain_pair(certificate: &Path, key: &Path, error: &rustls::Error) -> String {
+    let (certificate, key) = (certificate.display(), key.display());
+    match error {
+        rustls::Error::InconsistentKeys(_) => format!(
+            "{key} is not the key of the first certificate in {certificate}; use the key for which it was issued"
+        ),
+        _ => format!("{certificate} with {key}: {error}"),
+    }
 }
 
 fn read_revocation_lists(

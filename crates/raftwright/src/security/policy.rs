@@ -251,7 +251,7 @@ impl Security {
         let is_trusted = self.insecure || is_local(stream.local_addr()?, stream.peer_addr()?);
         let needs_secret = purpose == Purpose::RedeemJoinToken || !is_trusted;
         if needs_secret && self.secret.is_empty() {
-            return Err(denied("it is on another machine, and no secret is set"));
+            return Err(denied("a server on another machine needs a login, and no secret is set"));
         }
         let key = self.key()?;
         let (tls, peer) = key.dial(stream).await?;
@@ -265,7 +265,9 @@ impl Security {
                     denied("the join token is not valid, or not any more")
                 }
                 (_, Some(cluster)) => DeniedMember { cluster }.into(),
-                (_, None) => denied("it did not accept the secret"),
+                (_, None) => denied(
+                    "the server did not accept the secret: it has another one, or a newer one",
+                ),
             });
         }
         if needs_secret && self.secret.proven_by(&answer.proof, &peer).is_none() {

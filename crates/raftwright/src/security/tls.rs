@@ -30,6 +30,8 @@ use rustls::{
 };
 use tokio::net::TcpStream;
 
+use crate::net::handshake_socket::http_address_error;
+
 /// SHA-256 hash of a public key.
 pub(crate) type KeyHash = [u8; 32];
 
@@ -130,7 +132,8 @@ impl TlsKey {
     pub(crate) async fn dial(&self, stream: &TcpStream) -> io::Result<(TlsStream, KeyHash)> {
         let name = ServerName::try_from("raft").map_err(io::Error::other)?;
         let connection = ClientConnection::new(Arc::clone(&self.client), name);
-        Self::complete(connection.map_err(invalid_data_error)?.into(), stream).await
+        let connection = connection.map_err(invalid_data_error)?.into();
+        Self::complete(connection, stream).await.map_err(explain_http_answer)
     }
 
     /// Does the rest of the TLS handshake on a connection that another process opened, after its first
@@ -150,6 +153,17 @@ impl TlsKey {
         let tls = complete_handshake(connection, stream).await?;
         let hash = hash_of_key(tls.peer_certificate()?);
         Ok((tls, hash))
+    }
+}
+
+/// Replaces the errors of a handshake that an HTTP server causes, with a certificate or without one.
+fn explain_http_answer(error: io::Error) -> io::Error {
+    match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(
+            rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol)
+            | rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType),
+        ) => http_address_error(),
+        _ => error,
     }
 }
 

@@ -520,6 +520,11 @@ fn first_step_hint(report: &StatusReport) -> Option<String> {
     if cluster.is_some() && contact.is_none() {
         return hint_without_majority(report);
     }
+    if rows.iter().any(|row| row.answer.as_ref().is_err_and(|error| error.is_wrong_address)) {
+        return Some(
+            "give --endpoints the addresses of --listen, not those for etcd clients".into(),
+        );
+    }
     let silent: Vec<&str> = addresses(rows.iter().filter(|row| has(row, IssueKind::Silent)));
     if !silent.is_empty() {
         return Some(describe_start_servers(&silent));

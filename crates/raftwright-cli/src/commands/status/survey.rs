@@ -34,18 +34,24 @@ pub struct NoAnswer {
     pub(in crate::commands) what: String,
     /// The server runs, and does not let this user or machine in.
     pub(in crate::commands) is_denied: bool,
+    /// Another protocol is spoken at the address.
+    pub(super) is_wrong_address: bool,
 }
 
 impl NoAnswer {
     /// Creates the error for a server that was not reached.
     pub fn silence(what: impl Into<String>) -> Self {
-        Self { what: what.into(), is_denied: false }
+        Self { what: what.into(), is_denied: false, is_wrong_address: false }
     }
 }
 
 impl From<ClientError> for NoAnswer {
     fn from(error: ClientError) -> Self {
-        Self { is_denied: matches!(error.reason, Some(Reason::Denied { .. })), what: error.what }
+        Self {
+            is_denied: matches!(error.reason, Some(Reason::Denied { .. })),
+            is_wrong_address: matches!(error.reason, Some(Reason::Invalid(_))),
+            what: error.what,
+        }
     }
 }
 
