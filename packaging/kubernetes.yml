@@ -2,6 +2,15 @@
 # below. First create the secret that its servers and clients share:
 #
 #   kubectl create secret generic raft --from-literal=secret="$(head -c 24 /dev/urandom | base64)"
+#
+# etcd clients in the same namespace use http://raft-client:2379. They are refused until there is a password:
+#
+#   kubectl exec raft-0 -- raft user set root --role root
+#   echo PASSWORD | kubectl exec -i raft-0 -- raft user password root
+#   kubectl exec raft-0 -- raft user require-logins
+#
+# Whoever can read the network of the pods can read the passwords. For https, mount a certificate for the
+# names raft-client and raft-0.raft to raft-2.raft, and replace --http-allow-plaintext by --cert and --key.
 apiVersion: v1
 kind: Service
 metadata:
@@ -14,7 +23,18 @@ spec:
   selector: {app: raft}
   ports:
     - {name: raft, port: 9990}
+    - {name: client, port: 2379}
     - {name: health, port: 9991}
+---
+# Unlike the first service, this one leads only to servers that are ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: raft-client
+spec:
+  selector: {app: raft}
+  ports:
+    - {name: client, port: 2379}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -31,6 +51,8 @@ spec:
       labels: {app: raft}
     spec:
       terminationGracePeriodSeconds: 30
+      # Variables such as RAFT_CLIENT_PORT would look like misspelt settings.
+      enableServiceLinks: false
       securityContext: {runAsNonRoot: true, runAsUser: 9990, runAsGroup: 9990, fsGroup: 9990}
       affinity:
         podAntiAffinity:
@@ -55,9 +77,12 @@ spec:
             - --cluster=raft-0.raft:9990,raft-1.raft:9990,raft-2.raft:9990
             - --listen=$(POD_NAME).raft:9990
             - --bind=0.0.0.0:9990
+            - --http=0.0.0.0:2379
+            - --http-allow-plaintext
             - --health=0.0.0.0:9991
           ports:
             - {name: raft, containerPort: 9990}
+            - {name: client, containerPort: 2379}
             - {name: health, containerPort: 9991}
           livenessProbe:
             httpGet: {path: /livez, port: health}

@@ -1,6 +1,7 @@
 //! Machines with network addresses of their own, connected by a switch: network namespaces.
 
 use std::ffi::OsStr;
+use std::path::Path;
 use std::process::{self, Command};
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -51,6 +52,20 @@ impl Machines {
         let mut command = clean("ip");
         command.args(["netns", "exec", &self.name(machine)]).arg(program);
         command
+    }
+
+    /// Like [`Self::command`], with this file in the place of the machine's file `hosts`.
+    pub fn command_with_hosts(&self, machine: usize, hosts: &Path, program: &str) -> Command {
+        let mut command = self.command(machine, "unshare");
+        command.args(["--mount", "sh", "-c", "mount --bind \"$0\" /etc/hosts && exec \"$@\""]);
+        command.arg(hosts).arg(program);
+        command
+    }
+
+    /// Returns the text of a file `hosts` that gives these names to the machines, in their order.
+    pub fn hosts(names: &[&str]) -> String {
+        let line = |(machine, name)| format!("{} {name}\n", Self::address(machine));
+        (1..).zip(names).map(line).collect()
     }
 }
 

@@ -1,25 +1,30 @@
-//! Test of `docs/install.md`: its commands run on three newly installed machines with a network between
-//! them. The test does the work of the programs `apt` and `systemctl`, copies the join token, and issues
-//! the certificates.
+//! Test of `docs/install.md`: its commands run on newly installed machines with a network between them. The
+//! test does the work of the programs `apt`, `systemctl` and `scp`, copies the join tokens, and causes the
+//! losses that the guide repairs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Instant;
 
 use crate::package::done;
-use raftwright_testkit::e2e::{Company, Machines, Process, Scene, Signal, run};
+use raftwright_testkit::e2e::{Ended, Machines, Process, Scene, Signal, TIMEOUT, run};
 use raftwright_testkit::in_project;
 
 /// Host names of the machines in the guide.
-const NAMES: [&str; 3] = ["a", "b", "c"];
+const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
+const FIRST_SERVERS: [usize; 3] = [0, 1, 2];
 
-/// The machines of the guide, each with a file system of its own.
+/// The machine of the client. It uses the programs of the test's machine, which a new system lacks.
+const CLIENT: usize = 3;
+
+/// The machines of the guide. Each server has a file system of its own.
 struct Guide<'a> {
     machines: Machines,
     scene: Scene,
     folder: &'a Path,
     package: &'a Path,
-    servers: [Option<Process>; 3],
+    servers: [Option<Process>; NAMES.len()],
     /// The last join token that a command printed.
     join_token: String,
 }
@@ -31,44 +36,32 @@ pub(crate) fn follow_the_guide(system: &Path, folder: &Path, package: &Path) {
         scene: Scene::new(),
         folder,
         package,
-        servers: [None, None, None],
+        servers: Default::default(),
         join_token: String::new(),
     };
-    let company = Company::create(&guide.scene);
-    company.issue("a", &format!("DNS:a,IP:{}", Machines::address(1)), 90);
-    company.issue("app", "DNS:app.example", 90);
-    for (place, name) in NAMES.iter().enumerate() {
+    for place in 0..NAMES.len() {
         let root = guide.root(place);
         done(Command::new("cp").arg("-al").arg(system).arg(&root));
-        let hosts = NAMES.iter().enumerate();
-        let hosts = hosts.map(|(at, name)| format!("{} {name}\n", Machines::address(at + 1)));
         fs::remove_file(root.join("etc/hosts")).ok();
-        fs::write(root.join("etc/hosts"), hosts.collect::<String>()).expect("written");
-        assert!(root.join("root").exists(), "{name} has no home folder");
-    }
-    for file in ["a.pem", "a.key", "ca.pem"] {
-        fs::copy(guide.scene.join(file), guide.root(0).join(file)).expect("copied");
+        fs::write(root.join("etc/hosts"), Machines::hosts(&NAMES)).expect("written");
     }
     let text = fs::read_to_string(in_project("docs/install.md")).expect("the guide");
-    let commands = commands(&text);
-    assert!(commands.len() > 8, "{commands:?}");
-    for (machine, command) in commands {
-        let places = (0..NAMES.len()).filter(|at| machine.is_none_or(|name| name == NAMES[*at]));
-        places.for_each(|place| guide.execute(place, command));
-    }
-}
-
-/// Returns the commands of the guide: those after `# ` are for each machine, and those after `a# ` for the
-/// machine `a`.
-fn commands(text: &str) -> Vec<(Option<&str>, &str)> {
-    let mut is_code = false;
-    let command = |line: &&str| {
+    let (mut is_code, mut losses) = (false, 0);
+    for line in text.replace("\\\n", "").lines() {
         is_code ^= line.starts_with("```");
-        is_code
-    };
-    let lines = text.lines().filter(command).filter_map(|line| line.split_once("# "));
-    let known = lines.filter(|(name, _)| name.is_empty() || NAMES.contains(name));
-    known.map(|(name, line)| (Some(name).filter(|name| !name.is_empty()), line)).collect()
+        if !is_code {
+            losses += usize::from(guide.cause_loss(line));
+        } else if let Some(command) = line.strip_prefix("d$ ") {
+            guide.execute_at_client(command);
+        } else if let Some((name, command)) = line.split_once("# ") {
+            let place = NAMES.iter().position(|known| *known == name);
+            assert!(place.is_some() || name.is_empty(), "an unknown machine: {line}");
+            for place in place.map_or(FIRST_SERVERS.to_vec(), |place| vec![place]) {
+                command.split(" && ").for_each(|command| guide.execute(place, command));
+            }
+        }
+    }
+    assert_eq!(losses, 4, "a heading has changed");
 }
 
 impl Guide<'_> {
@@ -85,6 +78,39 @@ impl Guide<'_> {
         command
     }
 
+    fn shell(&self, place: usize, line: &str) -> Ended {
+        run(&self.scene, self.command(place, "root", &["sh", "-ec", line]))
+    }
+
+    /// Causes the loss that the section with this heading repairs. Returns `false` for other lines.
+    fn cause_loss(&mut self, heading: &str) -> bool {
+        let (places, lost): (&[usize], _) = match heading {
+            "### A new disk" => (&[0], "var/lib/raft"),
+            "### A lost majority" => (&[1, 2], "var/lib/raft"),
+            "### Restore a backup" => (&FIRST_SERVERS, "var/lib/raft/.goraft"),
+            "### A new machine" => (&[2], "var/lib/raft"),
+            _ => return false,
+        };
+        for place in places {
+            self.servers[*place].take().expect("a running server").kill();
+            fs::remove_dir_all(self.root(*place).join(lost)).expect("removed");
+        }
+        if places == [0] {
+            // The machine boots with its new disk.
+            self.execute(0, "systemctl start raft");
+        }
+        true
+    }
+
+    fn execute_at_client(&self, line: &str) {
+        let scp = "scp() { to=${4#root@}; cp \"$1\" \"$2\" \"$3\" \"../${to%:}\"; }";
+        let hosts = self.root(CLIENT).join("etc/hosts");
+        let mut command = self.machines.command_with_hosts(CLIENT + 1, &hosts, "sh");
+        command.args(["-ec", &format!("{scp}; {line}")]).current_dir(self.root(CLIENT));
+        command.env("ETCDCTL_DIAL_TIMEOUT", "40s").env("ETCDCTL_COMMAND_TIMEOUT", "40s");
+        run(&self.scene, command).exits(0);
+    }
+
     fn execute(&mut self, place: usize, command: &str) {
         let words: Vec<&str> = command.split(' ').collect();
         match words[..] {
@@ -93,41 +119,62 @@ impl Guide<'_> {
                 done(&mut self.command(place, "root", &["dpkg", "--install", "/raft.deb"]));
             }
             ["systemctl", "enable", "--now", "raft"] | ["systemctl", "start", "raft"] => {
-                self.servers[place] = Some(self.start_unit(place));
+                self.servers[place] = Some(self.start_server(place));
+            }
+            ["systemctl", "start", "raft-backup"] => {
+                run(&self.scene, self.unit(place, "raft-backup.service")).exits(0);
             }
             ["systemctl", "restart", "raft"] => {
                 self.execute(place, "systemctl stop raft");
                 self.execute(place, "systemctl start raft");
             }
-            // The new system does not have this program.
-            ["etcdctl", ref args @ ..] => {
-                let host = format!("//{}:", Machines::address(1));
-                let mut etcdctl = self.machines.command(place + 1, "etcdctl");
-                etcdctl.args(args.iter().map(|arg| arg.replace("//a:", &host)));
-                etcdctl.arg("--command-timeout=40s").current_dir(self.scene.path());
-                run(&self.scene, etcdctl).exits(0);
-            }
             ["systemctl", "stop", "raft"] => {
-                let server = self.servers[place].take().expect("a running server");
+                let Some(server) = self.servers[place].take() else { return };
                 server.signal(Signal::TERM);
                 assert_eq!(server.wait_end().code(), Some(0), "{}", server.seen().story());
             }
             _ => {
-                let line = command.replace("TOKEN", &self.join_token);
-                let command = self.command(place, "root", &["sh", "-ec", &line]);
-                let shown = run(&self.scene, command).exits(0).out;
-                if let Some(join_token) = shown.split('\'').find(|part| part.contains('@')) {
-                    self.join_token = join_token.to_owned();
+                let shown = self.shell(place, &command.replace("TOKEN", &self.join_token));
+                let shown = shown.exits(0).out;
+                if let Some(token) = shown
+                    .split(['\'', '\n'])
+                    .find(|part| part.ends_with(":9990") && part.contains('@'))
+                {
+                    token.clone_into(&mut self.join_token);
                 }
             }
         }
     }
 
-    /// Starts the server as systemd does.
-    fn start_unit(&self, place: usize) -> Process {
+    /// Starts the server, and waits until it votes, or needs its operator.
+    fn start_server(&self, place: usize) -> Process {
+        let unit = self.unit(place, "raft.service");
+        let server = Process::spawn(unit, NAMES[place], &self.scene.record("server"));
+        let is_member = server.wait("its state", |seen| {
+            let has = |text| seen.err.iter().any(|line| line.contains(text));
+            let is_waiting = has("run once: raft init") || has("waiting to be replaced");
+            (has(" leads in term ") || is_waiting).then_some(!is_waiting)
+        });
+        let deadline = Instant::now() + TIMEOUT;
+        while is_member && !self.is_voter(place) {
+            assert!(Instant::now() < deadline, "it does not vote; {}", server.seen().story());
+        }
+        server
+    }
+
+    fn is_voter(&self, place: usize) -> bool {
+        let own = format!("{}:9990", NAMES[place]);
+        let listed = self.shell(place, &format!("raft member list --endpoints {own}"));
+        let votes = |row: &str| row.contains(" voter ") || row.contains(" leader ");
+        listed.out.lines().any(|row| row.contains(&own) && votes(row))
+            && !listed.err.contains("in progress")
+    }
+
+    /// Returns the command of a unit, as systemd runs it.
+    fn unit(&self, place: usize, name: &str) -> Command {
         let root = self.root(place);
         let read = |path: &str| fs::read_to_string(root.join(path)).expect("a file");
-        let unit = read("usr/lib/systemd/system/raft.service");
+        let unit = read(&format!("usr/lib/systemd/system/{name}"));
         let values = |key: &'static str| unit.lines().filter_map(move |l| l.strip_prefix(key));
         for folder in values("StateDirectory=").flat_map(|folders| folders.split(' ')) {
             let folder = format!("/var/lib/{folder}");
@@ -137,12 +184,10 @@ impl Guide<'_> {
         let line: Vec<_> = values("ExecStart=").flat_map(|line| line.split(' ')).collect();
         let mut command = self.command(place, values("User=").next().expect("a user"), &line);
         let settings = read("etc/default/raft");
-        let variables = values("Environment=").chain(settings.lines());
+        let settings = settings.lines().filter(|line| !line.starts_with('#'));
+        let variables = values("Environment=").chain(settings);
         command.envs(variables.filter_map(|set| set.split_once('=')));
         command.env("HOME", "/var/lib/raft");
-        let server = Process::spawn(command, NAMES[place], &self.scene.record("server"));
-        let is_first = self.join_token.is_empty();
-        server.wait_err(if is_first { "raft init" } else { " in term " });
-        server
+        command
     }
 }

@@ -8,10 +8,9 @@ use std::time::Instant;
 use tempfile::TempDir;
 
 use crate::install::follow_the_guide;
-use raftwright_testkit::e2e::health::get;
 use raftwright_testkit::e2e::{
-    Process, Scene, Signal, TIMEOUT, append, binary, clean, free_ports, raft, require,
-    require_root, run,
+    Machines, Process, Scene, Signal, TIMEOUT, binary, clean, free_ports, require, require_root,
+    run,
 };
 use raftwright_testkit::in_project;
 
@@ -143,37 +142,47 @@ fn the_image_has_all_libraries() {
     assert!(image.path().join("data/manual/raft.1").exists());
 }
 
+/// Each pod is a machine with its host name. The fourth machine is a client.
 #[test]
-fn the_example_for_kubernetes_starts_a_cluster() {
+fn the_example_for_kubernetes_serves_etcd_clients() {
+    require(&["curl", "etcdctl", "mount", "unshare"]);
     let text = fs::read_to_string(in_project("packaging/kubernetes.yml")).expect("the example");
     let arguments = text.lines().map(str::trim).skip_while(|line| *line != "args:").skip(1);
     let arguments: Vec<&str> = arguments.map_while(|line| line.strip_prefix("- ")).collect();
-    let scene = Scene::new();
-    let ports: [u16; 3] = free_ports();
-    let health: [u16; 3] = free_ports();
-    let start = |pod: usize| {
-        // Everything is on one machine here, and each server has its own ports.
-        let mut command = raft(arguments.iter().map(|argument| {
-            let mut argument = argument.replace("$(POD_NAME)", &format!("raft-{pod}"));
-            for (pod, port) in ports.iter().enumerate() {
-                argument = argument.replace(&format!("raft-{pod}.raft:9990"), &format!(":{port}"));
-            }
-            let bind = argument.replace("0.0.0.0:9990", &format!("127.0.0.1:{}", ports[pod]));
-            bind.replace("0.0.0.0:9991", &format!("127.0.0.1:{}", health[pod]))
-        }));
+    let (scene, machines) = (Scene::new(), Machines::new(4));
+    let hosts = scene.join("hosts");
+    let names = ["raft-0.raft", "raft-1.raft", "raft-2.raft raft-client"];
+    fs::write(&hosts, Machines::hosts(&names)).expect("written");
+    let shell = |pod: usize, line: &str| {
+        let mut command = machines.command_with_hosts(pod + 1, &hosts, "sh");
+        command.args(["-c", line]).env("RAFT", binary()).env("RAFT_TIMEOUT", "40s");
+        command.env("RAFT_SECRET", "the secret of this cluster");
         command.env("RAFT_DATA_DIR", scene.join(format!("data-{pod}")));
-        Process::spawn(command, &format!("raft-{pod}"), &scene.record("server"))
+        command
     };
-    let servers = [0, 1, 2].map(start);
-    for (server, port) in servers.iter().zip(health) {
-        server.wait_err(" in term ");
-        append(&scene, "I like beer.", ports[0]);
-        for line in text.lines().filter(|line| line.contains("httpGet")) {
-            let path = line.split(['{', ' ', ',']).find(|word| word.starts_with('/'));
-            let path = path.expect("a path");
+    let servers = [0, 1, 2].map(|pod| {
+        let arguments = arguments.join(" ").replace("$(POD_NAME)", &format!("raft-{pod}"));
+        let command = shell(pod, &format!("exec \"$RAFT\" {arguments}"));
+        Process::spawn(command, &format!("raft-{pod}"), &scene.record("server"))
+    });
+    servers.iter().for_each(|server| drop(server.wait_err(" leads in term ")));
+    let comments = text.lines().filter_map(|line| line.strip_prefix("#   "));
+    for line in comments.filter(|line| line.contains("kubectl exec")) {
+        let line = line.replace(" -i ", " ").replace("kubectl exec raft-0 -- raft", "\"$RAFT\"");
+        run(&scene, shell(0, &line)).exits(0);
+    }
+    // This waits until the server has applied those commands.
+    run(&scene, shell(2, "\"$RAFT\" get beer")).exits(3);
+    let put = "etcdctl --endpoints http://raft-client:2379 --dial-timeout 40s --command-timeout 40s put beer cold";
+    run(&scene, shell(3, &format!("{put} --user root:PASSWORD"))).exits(0);
+    run(&scene, shell(3, put)).exits(1).says(["user name is empty"]);
+    for line in text.lines().filter(|line| line.contains("httpGet")) {
+        let path = line.split(['{', ' ', ',']).find(|word| word.starts_with('/')).expect("a path");
+        for pod in 0..3 {
+            let probe = format!("curl --fail raft-{pod}.raft:9991{path}");
             let deadline = Instant::now() + TIMEOUT;
-            while get(port, path).0 != 200 {
-                assert!(Instant::now() < deadline, "{path} of {port} does not succeed");
+            while run(&scene, shell(3, &probe)).code != Some(0) {
+                assert!(Instant::now() < deadline, "{probe} does not succeed");
             }
         }
     }
