@@ -32,6 +32,7 @@ mod listening;
 mod map;
 mod member;
 mod membership;
+mod mistakes;
 mod peers;
 mod readme;
 mod reads;

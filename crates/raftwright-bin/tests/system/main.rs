@@ -22,6 +22,8 @@ mod health;
 mod init;
 mod install;
 mod listening;
+mod mistakes;
+mod owners;
 mod package;
 mod page;
 mod patroni;

@@ -32,6 +32,8 @@ use rustls::{
 };
 use tokio::net::TcpStream;
 
+use crate::net::handshake_socket::http_address_error;
+
 /// SHA-256 hash of a public key.
 pub(crate) type KeyHash = [u8; 32];
 
@@ -143,7 +145,8 @@ impl TlsKey {
     pub(crate) async fn dial(&self, stream: &TcpStream) -> io::Result<(TlsStream, KeyHash)> {
         let name = ServerName::try_from("raft").map_err(io::Error::other)?;
         let connection = ClientConnection::new(Arc::clone(&self.client), name);
-        Self::complete(connection.map_err(invalid_data_error)?.into(), stream).await
+        let connection = connection.map_err(invalid_data_error)?.into();
+        Self::complete(connection, stream).await.map_err(explain_http_answer)
     }
 
     /// Does the rest of the TLS handshake on a connection that another process opened, after its first
@@ -170,6 +173,17 @@ impl TlsKey {
 pub(crate) fn verify(public_key: &[u8], message: &[u8], signature: &[u8]) -> Option<KeyHash> {
     UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, public_key).verify(message, signature).ok()?;
     Some(hash_of_key(public_key))
+}
+
+/// Replaces the errors of a handshake that an HTTP server causes, with a certificate or without one.
+fn explain_http_answer(error: io::Error) -> io::Error {
+    match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(
+            rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol)
+            | rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType),
+        ) => http_address_error(),
+        _ => error,
+    }
 }
 
 /// Waits for the first message of a TLS handshake.
