@@ -9,10 +9,10 @@ use raftwright_testkit::e2e::as_etcd::{READY, command, start};
 use raftwright_testkit::e2e::etcd::ask;
 use raftwright_testkit::e2e::{Process, Scene, free_ports, http, raft, run};
 
-/// Flags for the URLs of a server, with a peer port that the server chooses.
-fn urls(client: u16) -> String {
+/// Flags for the URLs of a server. It advertises the default peer URL.
+fn urls(peer: u16, client: u16) -> String {
     format!(
-        "--listen-peer-urls=http://localhost:0 --listen-client-urls=http://127.0.0.1:{client} \
+        "--listen-peer-urls=http://localhost:{peer} --listen-client-urls=http://127.0.0.1:{client} \
          --advertise-client-urls=http://127.0.0.1:{client}"
     )
 }
@@ -35,12 +35,12 @@ fn tools_can_read_the_version_and_the_help() {
 
 #[test]
 fn the_flags_of_envtest_work_in_a_directory_that_was_made_for_etcd() {
-    let (scene, [client, metrics]) = (Scene::new(), free_ports());
+    let (scene, [peer, client, metrics]) = (Scene::new(), free_ports());
     let dir = scene.join("default.etcd");
     fs::create_dir_all(dir.join("lost+found")).expect("created");
     let flags = format!(
         "{} --unsafe-no-fsync=true -listen-metrics-urls http://localhost:{metrics}",
-        urls(client)
+        urls(peer, client)
     );
     for (revision, loose) in [("2", &["."][..]), ("3", &[".", "NODE", "wal"])] {
         for name in loose {
@@ -152,7 +152,7 @@ fn a_data_directory_of_etcd_is_left_as_it_is() {
     fs::set_permissions(&dir, Permissions::from_mode(0o755)).expect("allowed");
     let mut plain = raft(["server", "--data-dir", "old", "--listen", &format!(":{port}")]);
     plain.current_dir(scene.path());
-    for command in [command(&scene, &format!("--data-dir old {}", urls(port))), plain] {
+    for command in [command(&scene, &format!("--data-dir old {}", urls(0, port))), plain] {
         run(&scene, command).exits(10).says(["raft snapshot restore 'old/member/snap/db'"]);
         assert_eq!(fs::read_dir(&dir).expect("it exists").count(), 1);
         assert_eq!(fs::metadata(&dir).expect("it exists").permissions().mode() & 0o777, 0o755);

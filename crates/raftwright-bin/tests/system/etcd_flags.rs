@@ -73,12 +73,12 @@ fn with_the_flags_of_kubeadm_a_certificate_is_needed_and_suffices() {
 
 #[test]
 fn each_url_has_the_rules_of_its_scheme() {
-    let (scene, [plain, both, secure]) = (Scene::new(), free_ports());
+    let (scene, [peer, plain, both, secure]) = (Scene::new(), free_ports());
     issue_certificates(&scene);
     let [http, https] =
         ["http", "https"].map(|scheme| move |port: u16| format!("{scheme}://127.0.0.1:{port}"));
     let flags = format!(
-        "--listen-peer-urls http://localhost:0 --listen-client-urls {} --cert-file server.pem \
+        "--listen-peer-urls http://localhost:{peer} --listen-client-urls {} --cert-file server.pem \
          --key-file server.key --trusted-ca-file ca.pem \
          --cipher-suites TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305",
         [http(plain), http(both), https(both), https(secure)].join(",")
