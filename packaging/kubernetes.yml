@@ -5,8 +5,8 @@
 #
 # etcd clients in the same namespace use http://raft-client:2379. They are refused until there is a password:
 #
-#   kubectl exec raft-0 -- raft user set root --role root
-#   echo PASSWORD | kubectl exec -i raft-0 -- raft user password root
+#   kubectl exec raft-0 -- raft user set admin --role root
+#   echo PASSWORD | kubectl exec -i raft-0 -- raft user password admin
 #   kubectl exec raft-0 -- raft user require-logins
 #
 # Whoever can read the network of the pods can read the passwords. For https, mount a certificate for the

@@ -174,7 +174,7 @@ fn the_example_for_kubernetes_serves_etcd_clients() {
     // This waits until the server has applied those commands.
     run(&scene, shell(2, "\"$RAFT\" get beer")).exits(3);
     let put = "etcdctl --endpoints http://raft-client:2379 --dial-timeout 40s --command-timeout 40s put beer cold";
-    run(&scene, shell(3, &format!("{put} --user root:PASSWORD"))).exits(0);
+    run(&scene, shell(3, &format!("{put} --user admin:PASSWORD"))).exits(0);
     run(&scene, shell(3, put)).exits(1).says(["user name is empty"]);
     for line in text.lines().filter(|line| line.contains("httpGet")) {
         let path = line.split(['{', ' ', ',']).find(|word| word.starts_with('/')).expect("a path");
