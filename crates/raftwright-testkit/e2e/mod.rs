@@ -2,6 +2,7 @@
 //! checks.
 
 mod agreement;
+pub mod as_etcd;
 mod client;
 mod cluster;
 mod company;
@@ -17,6 +18,7 @@ mod load;
 pub mod logins;
 mod machines;
 pub mod pages;
+pub mod peers;
 mod ports;
 mod process;
 mod scene;

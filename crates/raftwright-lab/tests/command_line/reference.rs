@@ -47,6 +47,7 @@ const VARIABLES: &str = "\
 | `RAFT_CLUSTER`, `RAFT_LISTEN`, `RAFT_JOIN` | `--cluster`, `--listen`, `--join` of `raft server` |
 | `RAFT_DATA_DIR`, `RAFT_BIND` | `--data-dir`, `--bind` |
 | `RAFT_HTTP`, `RAFT_HEALTH` | `--http`, `--health` |
+| `RAFT_LOG_LEVEL`, `RAFT_LOG_FORMAT` | `--log-level`, `--log-format` of a server |
 | `RAFT_HTTP_ALLOW_PLAINTEXT` | `--http-allow-plaintext` of a server: `true` or `false` |
 | `RAFT_HTTP_THREADS`, `RAFT_CLIENT_MEMORY` | `--http-threads` and `--client-memory` of a server |
 | `RAFT_NAME`, `RAFT_CLIENT_URL` | `--name`, `--client-url` of a server |
@@ -56,10 +57,12 @@ const VARIABLES: &str = "\
 | `RAFT_BACKUP_DIR` | `--backup-dir` of a server |
 | `RAFT_ELECTION_TIMEOUT` | `--election-timeout` of a server |
 | `RAFT_SNAPSHOT_BYTES` | `--snapshot-bytes` of a server |
+| `RAFT_HISTORY`, `RAFT_WATCH_PROGRESS_INTERVAL` | `--history`, `--watch-progress-interval` of a server |
 | `RAFT_QUOTA`, `RAFT_TEXT_LOG_MAX` | `--quota`, `--text-log-max` of a server |
 | `RAFT_SECRET_FILE`, `RAFT_SECRET` | `--secret-file`, or the secret itself |
 | `RAFT_LOCAL_USERS` | `--local-users` of a server |
 | `RAFT_INSECURE` | `--insecure` of a server; for a client, that the servers have it: `true` or `false` |
+| `RAFT_PEER_CERT`, `RAFT_PEER_KEY`, `RAFT_PEER_CA`, `RAFT_PEER_PLAINTEXT` | `--peer-cert`, `--peer-key`, `--peer-ca`, `--peer-plaintext` of a server |
 | `RAFT_ENDPOINTS`, `RAFT_TIMEOUT` | `--endpoints`, `--timeout` of a client |
 | `RAFT_OUTPUT` | `--output` |
 ";

@@ -104,7 +104,7 @@ pub struct Stats {
     pub client_url: String,
     /// `true` if everybody who reaches the server may use it, without encryption.
     pub insecure: bool,
-    /// Seconds until the certificate for clients expires, negative afterwards; `None` without one.
+    /// Seconds until the first certificate of the server expires, negative afterwards; `None` without one.
     pub certificate_seconds: Option<i64>,
     /// Numbers that the program reports by name, such as the number of keys.
     pub gauges: BTreeMap<String, u64>,
@@ -144,6 +144,9 @@ pub struct Usage {
 }
 
 impl Usage {
+    /// Name of a part that is never full: its oldest contents make way.
+    pub const HISTORY: &str = "history";
+
     /// Returns `true` if a part of the state machine uses at least nine tenths of its limit.
     #[must_use]
     pub const fn is_high(&self) -> bool {

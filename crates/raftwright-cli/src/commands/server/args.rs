@@ -5,18 +5,21 @@ use std::num::NonZero;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use raftwright::LocalUsers;
-use raftwright_http::HttpAddress;
+use raftwright_http::{EtcdUrl, HttpAddress};
 use raftwright_protocol::Address;
+use raftwright_store::Retention;
 
+use super::peers::PeerArgs;
 use crate::commands::join_token::JoinToken;
+use crate::commands::server::log::{LogFormat, LogLevel};
 use crate::errors::Problem;
 use crate::host::environment::{is_on, or_variable};
 use crate::host::select::{FlagNames, MODERN};
 use crate::values::{
-    Addresses, address, addresses, election_timeout, named, parse_byte_size, parse_client_url,
-    parse_member_name,
+    Addresses, address, addresses, duration, election_timeout, named, parse_byte_size,
+    parse_client_url, parse_interval, parse_member_name,
 };
 
 #[derive(Debug, PartialEq, Args)]
@@ -61,6 +64,12 @@ fn http_addresses(text: &str) -> Result<HttpAddresses, String> {
     text.split(',').map(|address| address.trim().parse()).collect()
 }
 
+fn choice<T: ValueEnum>(text: &str) -> Result<T, String> {
+    let values = T::value_variants().iter().filter_map(T::to_possible_value);
+    let names: Vec<_> = values.map(|value| value.get_name().to_owned()).collect();
+    T::from_str(text, false).map_err(|_| format!("expected one of {}", names.join(", ")))
+}
+
 fn thread_count(text: &str) -> Result<NonZero<usize>, String> {
     let count = text.parse().ok().filter(|count: &NonZero<usize>| count.get() <= 256);
     count.ok_or_else(|| "expected a number from 1 to 256".into())
@@ -69,6 +78,19 @@ fn thread_count(text: &str) -> Result<NonZero<usize>, String> {
 fn client_memory(text: &str) -> Result<usize, String> {
     let bytes = usize::try_from(parse_byte_size(text)?).ok().filter(|bytes| *bytes >= 16 << 20);
     bytes.ok_or_else(|| "the largest requests need at least 16MiB".into())
+}
+
+/// Parses the history to keep: a word, a number of revisions, or a duration.
+pub(crate) fn retention(text: &str) -> Result<Retention, String> {
+    match (text, text.parse::<NonZero<u64>>(), duration(text)) {
+        ("default", ..) => Ok(Retention::DEFAULT),
+        ("manual", ..) => Ok(Retention::MANUAL),
+        (_, Ok(revisions), _) => Ok(Retention::of_revisions(revisions.get())),
+        (.., Ok(age)) => Ok(Retention::of_age(age.as_millis() as u64)),
+        _ => {
+            Err("must be default, manual, a duration such as 30m, or a number of revisions".into())
+        }
+    }
 }
 
 /// Server options that both syntaxes have.
@@ -112,6 +134,12 @@ pub(crate) struct Tuning {
     /// without --insecure [env: RAFT_HEALTH=]
     #[arg(long, value_name = "ADDRESS", value_parser = address)]
     pub(crate) health: Option<Address>,
+    /// Lowest level of the messages on standard error [default: info] [env: RAFT_LOG_LEVEL=]
+    #[arg(long, value_name = "LEVEL")]
+    pub(crate) log_level: Option<LogLevel>,
+    /// Format of the messages on standard error [default: text, or json with -o json] [env: RAFT_LOG_FORMAT=]
+    #[arg(long, value_name = "FORMAT")]
+    pub(crate) log_format: Option<LogFormat>,
     /// Directory of the backups (*.snap); the metrics contain the age of the newest one
     /// [env: RAFT_BACKUP_DIR=]
     #[arg(long, value_name = "DIR")]
@@ -127,10 +155,18 @@ pub(crate) struct Tuning {
     /// [env: RAFT_TEXT_LOG_MAX=]
     #[arg(long, value_name = "BYTES", value_parser = parse_byte_size)]
     pub(crate) text_log_max: Option<u64>,
-    /// Maximum size of keys and values with their history; the server refuses puts beyond it
-    /// [default: 4GiB] [env: RAFT_QUOTA=]
+    /// Maximum size of keys and values with their history; near it the oldest history goes, and then puts are
+    /// refused [default: a third of the memory, at most 4GiB] [env: RAFT_QUOTA=]
     #[arg(long, value_name = "BYTES", value_parser = parse_byte_size)]
     pub(crate) quota: Option<u64>,
+    /// History of keys to keep: a duration such as 30m, a number of revisions, or manual for all until a client
+    /// compacts it [default: an hour, and the last 100000 revisions] [env: RAFT_HISTORY=]
+    #[arg(long, value_name = "POLICY", value_parser = retention)]
+    pub(crate) history: Option<Retention>,
+    /// Interval at which idle watchers of etcd's API are told the revision, if they ask for it [default: 10m]
+    /// [env: RAFT_WATCH_PROGRESS_INTERVAL=]
+    #[arg(long, value_name = "TIME", value_parser = parse_interval)]
+    pub(crate) watch_progress_interval: Option<Duration>,
     /// Maximum size of the output of `print`; a longer one has only the first and last messages
     /// [default: 4KiB on a terminal, otherwise unlimited]
     #[arg(long, value_name = "BYTES", value_parser = parse_byte_size)]
@@ -165,6 +201,21 @@ pub(crate) struct Tuning {
     /// `raft member update`
     #[arg(long)]
     pub(crate) moved: bool,
+    #[command(flatten)]
+    pub(crate) peers: PeerArgs,
+    #[arg(skip)]
+    pub(crate) etcd: Option<EtcdOptions>,
+}
+
+/// Options that only etcd's command line sets.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct EtcdOptions {
+    /// Like `--http` and `--health`, but with etcd's rules of access.
+    pub(crate) client_urls: Vec<EtcdUrl>,
+    pub(crate) metrics_urls: Vec<EtcdUrl>,
+    pub(crate) tls12_suites: Option<Vec<String>>,
+    /// Lines for the log about flags that are ignored.
+    pub(crate) notes: Vec<String>,
 }
 
 impl Tuning {
@@ -190,6 +241,12 @@ impl Tuning {
             )?,
             text_log_max: or_variable(self.text_log_max, "RAFT_TEXT_LOG_MAX", parse_byte_size)?,
             quota: or_variable(self.quota, "RAFT_QUOTA", parse_byte_size)?,
+            history: or_variable(self.history, "RAFT_HISTORY", retention)?,
+            watch_progress_interval: or_variable(
+                self.watch_progress_interval,
+                "RAFT_WATCH_PROGRESS_INTERVAL",
+                parse_interval,
+            )?,
             bind: or_variable(self.bind, "RAFT_BIND", address)?,
             http: or_variable(self.http, "RAFT_HTTP", http_addresses)?,
             http_threads: or_variable(self.http_threads, "RAFT_HTTP_THREADS", thread_count)?,
@@ -197,6 +254,8 @@ impl Tuning {
             client_url: or_variable(self.client_url, "RAFT_CLIENT_URL", parse_client_url)?,
             name: or_variable(self.name, "RAFT_NAME", parse_member_name)?,
             health: or_variable(self.health, "RAFT_HEALTH", address)?,
+            log_level: or_variable(self.log_level, "RAFT_LOG_LEVEL", choice)?,
+            log_format: or_variable(self.log_format, "RAFT_LOG_FORMAT", choice)?,
             local_users: or_variable(self.local_users, "RAFT_LOCAL_USERS", LocalUsers::parse)?,
             common_name_users: self.common_name_users || is_on("RAFT_COMMON_NAME_USERS")?,
             http_allow_plaintext: self.http_allow_plaintext || is_on("RAFT_HTTP_ALLOW_PLAINTEXT")?,
