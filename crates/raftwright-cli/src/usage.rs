@@ -11,6 +11,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, Error};
 use strsim::levenshtein;
 
+use crate::commands::etcd::table;
 use crate::errors::Problem;
 
 /// Flags that differ between the two syntaxes: the classic name, and the name with a subcommand.
@@ -43,6 +44,7 @@ pub fn describe_parse_error(error: &Error, args: &[OsString], root: &Command) ->
         .or_else(|| hint_other_syntax(error, &path, &args))
         .or_else(|| hint_two_dashes(error, command, &args))
         .or_else(|| hint_verb_of_option(error, root, &path))
+        .or_else(|| hint_flag_of_etcd(error, &path))
         .or_else(|| hint_similar_name(error))
         .unwrap_or_else(|| format!("for the usage: {path} -h"));
     Problem::usage(parser_message(error)).hint(hint)
@@ -125,6 +127,14 @@ fn hint_two_dashes(error: &Error, command: &Command, args: &[String]) -> Option<
     let all = command.get_subcommands().chain([command]);
     let known = all.flat_map(Command::get_arguments).any(|arg| arg.get_long() == Some(name));
     known.then(|| format!("a long option has two dashes: --{name}"))
+}
+
+/// Returns a hint for a flag of etcd that was given to a server. A flag with a similar name would mean something
+/// else.
+fn hint_flag_of_etcd(error: &Error, path: &str) -> Option<String> {
+    let flag = invalid_argument(error).filter(|_| ["raft", "raft server"].contains(&path))?;
+    table::find(flag.strip_prefix("--")?)?;
+    Some("this is a flag of etcd: to use those, run raft etcd".into())
 }
 
 /// Returns a hint with the name that the parser suggests for a misspelt one, and the possible

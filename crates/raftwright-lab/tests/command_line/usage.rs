@@ -32,6 +32,14 @@ const MISTAKES: &[(&[&str], &str)] = &[
         &["append", "x", "-endpoints", ":1"],
         "unexpected argument '-e' found -> a long option has two dashes: --endpoints",
     ),
+    (
+        &["server", "--initial-cluster", "a=http://a:2380"],
+        "unexpected argument '--initial-cluster' found -> this is a flag of etcd: to use those, run raft etcd",
+    ),
+    (
+        &["--listen-client-urls=http://a:2379"],
+        "unexpected argument '--listen-client-urls' found -> this is a flag of etcd: to use those, run raft etcd",
+    ),
     (&["--watch"], "unexpected argument '--watch' found -> this is an option of raft status"),
     (
         &["append", "two", "words"],

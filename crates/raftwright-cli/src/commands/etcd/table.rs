@@ -129,7 +129,7 @@ pub const OTHERS: &[Row] = &[
 const NO_V2: &str = "there is no v2 API, and no proxy for it";
 
 /// Returns the name, the values and the row of a flag. Each flag also has its name with `experimental-`.
-pub(super) fn find(name: &str) -> Option<(&'static str, &'static str, &'static Row)> {
+pub(crate) fn find(name: &str) -> Option<(&'static str, &'static str, &'static Row)> {
     let stable = name.strip_prefix("experimental-");
     SECURITY.iter().chain(OTHERS).find_map(|row| {
         let (known, values) = row.flags().find(|flag| flag.0 == name || Some(flag.0) == stable)?;
