@@ -40,7 +40,10 @@ pub(super) fn server_args(settings: Settings) -> Result<ServerArgs, Problem> {
     let is_new = !PathBuf::from(&dir).join("NODE").exists();
     let (own, cluster) = members(&settings, &name, is_new)?;
     let quota = settings.parse("quota-backend-bytes", number::<i64>)?.unwrap_or_default();
-    let milliseconds = |text: &str| election_timeout(&format!("{text}ms"));
+    let milliseconds = |text: &str| {
+        election_timeout(&format!("{text}ms"))
+            .map_err(|_| "must be a number of milliseconds from 50 to 60000".into())
+    };
     let mut tuning = Tuning {
         name: Some(name),
         data_dir: Some(dir.into()),
