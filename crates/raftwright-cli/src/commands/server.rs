@@ -2,9 +2,11 @@
 
 pub mod api;
 pub(crate) mod args;
-mod invitation;
+mod as_etcd;
 mod joining;
+pub(crate) mod log;
 mod notices;
+pub(crate) mod peers;
 mod show;
 mod stdin;
 mod systemd;
@@ -17,33 +19,37 @@ use std::time::Duration;
 use std::{env, process, thread};
 
 use raftwright::budget::{Budget, available_memory};
-use raftwright::{Builder, CertificateFiles, Node, ServerCertificates, block_on};
+use raftwright::{
+    Builder, CertificateFiles, Failure, FailureClass, Node, ServerCertificates, block_on,
+};
 use raftwright_http::{
     self as http, AccessError, BindError, HttpAddress, HttpListeners, HttpServer,
 };
 use raftwright_protocol::Address;
 use raftwright_server::replica::SnapshotLimits;
-use raftwright_store::{COMMANDS_VERSION, HistoryLimits, Limits, Store};
+use raftwright_store::{COMMANDS_VERSION, Limits, Store};
 use tracing::subscriber::with_default;
 
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::host::datadir;
+use crate::host::environment::ignored_variables;
 use crate::host::machine;
 use crate::host::select::{Selection, find_own_address};
 use crate::host::signals;
 use crate::output::Printer;
 use crate::secret;
 use args::{ServerArgs, Tuning};
+use log::Log;
 use notices::Notices;
 use systemd::Systemd;
 
 /// Default number of bytes that `print` shows on a terminal.
 pub const PRINT_BYTES_ON_TERMINAL: u64 = 4096;
 
-/// Divisor of the memory that messages and keys may use. It is a third, because small ones take
-/// twice their size, and a member that receives a snapshot holds its state twice for a while.
+/// Divisor of the memory that messages and keys may use without `--quota`. It is a third, because small ones
+/// take twice their size, and a member that receives a snapshot holds its state twice for a while.
 const STATE_SHARE: u64 = 3;
 
 /// Maximum time to write the last error, in case standard error is blocked.
@@ -57,19 +63,24 @@ impl ServerArgs {
     pub(crate) fn run(mut self, context: &Context) -> Result<(), Problem> {
         self.tuning = self.tuning.or_variables()?;
         self.cluster = self.cluster.filter(|cluster| !cluster.is_empty());
-        let notices = Notices::start(context.output, self.until_stdin_closes)?;
+        let log = Log::new(&self, context.output);
+        let notices = Notices::start(log)?;
+        // etcd's command line has reported its own.
+        if self.tuning.etcd.is_none() {
+            ignored_variables(&(context.definition)()).iter().for_each(|line| notices.note(line));
+        }
         let served = run_node(&self, context, &notices);
         notices.flush();
-        served.or_else(|problem| exit_with_problem(problem, &context.output))
+        served.or_else(|problem| exit_with_problem(problem, log))
     }
 }
 
 /// Reports the server's error and ends the process, even if standard error is blocked.
-fn exit_with_problem(problem: Problem, output: &Printer) -> Result<(), Problem> {
+fn exit_with_problem(problem: Problem, log: Log) -> Result<(), Problem> {
     let (reported, wait) = mpsc::channel::<()>();
-    let (output, error) = (*output, problem.clone());
+    let error = problem.clone();
     let report = move || {
-        output.write_problem(&error);
+        log.write_problem(&error);
         drop(reported);
     };
     if thread::Builder::new().name("last-error".into()).spawn(report).is_err() {
@@ -89,6 +100,11 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
         }
     };
     let dir = server_data_dir(args)?;
+    datadir::refuse_etcd_data(&dir, selection.address())?;
+    if let Some(etcd) = &args.tuning.etcd {
+        etcd.notes.iter().for_each(|note| notices.note(note));
+        as_etcd::make_private(&dir);
+    }
     let faults = args.until_stdin_closes.then(stdin::follow_parent).transpose()?;
     if !args.until_stdin_closes && datadir::is_in_memory(&dir) {
         notices.note(format!(
@@ -97,6 +113,8 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
         ));
     }
     let is_new = !dir.join("NODE").exists();
+    let peers = args.tuning.peers.trust(selection.address())?;
+    let peers = secret::PEERS.get_or_init(|| peers).clone();
     let unused_secret =
         joining::prepare_secret(args, context.secret_file.as_deref(), is_new, notices)?;
     if is_new && joining::is_alone(args) && !joining::is_reachable(args) {
@@ -112,15 +130,15 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
     let known = args.cluster.as_deref().unwrap_or_default();
     let others: Vec<Address> =
         known.iter().filter(|address| *address != selection.address()).cloned().collect();
-    let problem = |failure| Problem::of_server(&failure, selection.address(), &others);
+    let problem = |failure| server_problem(&failure, &args.tuning, selection.address(), &others);
     let limits = store_limits(&args.tuning, notices, output);
-    let store = move || Store::new(limits, HistoryLimits::DEFAULT);
-    let mut builder = node_builder(args, &selection, &dir, context);
+    let store = move || Store::new(limits);
+    let mut builder = node_builder(args, &selection, &dir, context).peers(peers);
     if let Some(certificates) = &certificates {
         builder = builder.certificates(Arc::clone(certificates));
     }
     // Other machines need an address that they can reach.
-    let of_http = listeners.iter().take(args.tuning.http.as_ref().map_or(0, Vec::len));
+    let of_http = listeners.iter().filter(|http| http.content() == http::Content::Everything);
     if let Some(http) =
         of_http.min_by_key(|http| http.address().tcp().map_or(2, |tcp| u8::from(tcp.is_loopback())))
     {
@@ -139,18 +157,35 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
     if let Some(join_token) = args.join.clone() {
         let own = selection.address().clone();
         joining::ask_to_be_added(node.clone(), join_token.server, own, notices.clone())?;
-    } else if let Selection::Joiner(own) = &selection {
-        invitation::accept_when_invited(
-            node.clone(),
-            others.clone(),
-            own.clone(),
-            notices.clone(),
-        )?;
+    }
+    if args.tuning.etcd.is_some() {
+        as_etcd::note_when_ready(node.clone(), notices.clone())?;
     }
     if let Some(systemd) = systemd {
         systemd.report_role(node.clone()).map_err(|error| Problem::of_thread(&error))?;
     }
     block_on(node.ended()).map_err(problem)
+}
+
+/// Describes why the node failed. If its port is in use, the cause may be this process, which listens for HTTP first.
+fn server_problem(
+    failure: &Failure,
+    tuning: &Tuning,
+    own: &Address,
+    others: &[Address],
+) -> Problem {
+    let problem = Problem::of_server(failure, own, others);
+    let port = tuning.bind.as_ref().unwrap_or(own).port();
+    let mut http = tuning.http.iter().flatten().filter_map(HttpAddress::tcp).chain(&tuning.health);
+    match failure.class {
+        FailureClass::Address(io::ErrorKind::AddrInUse) if http.any(|http| http.port() == port) => {
+            problem.hint(format!(
+                "this server has port {port} for HTTP, too: the members, etcd's API (--http) and --health each \
+                 need their own port"
+            ))
+        }
+        _ => problem,
+    }
 }
 
 fn serve_http(
@@ -171,6 +206,7 @@ fn serve_http(
         backup_dir: tuning.backup_dir.clone(),
         tls: certificates.map(|certificates| http::Tls { certificates, common_name_users }),
         threads: tuning.http_threads,
+        progress_interval: tuning.watch_progress_interval,
         client_options: secret::client_options,
         ..http::HttpSource::default()
     };
@@ -185,7 +221,9 @@ fn load_certificates(tuning: &Tuning) -> Result<Option<Arc<ServerCertificates>>,
     let files = match (tuning.cert.clone(), tuning.key.clone(), tuning.client_ca.clone()) {
         (None, None, None) => return Ok(None),
         (Some(certificate), Some(key), client_ca) => {
-            CertificateFiles { certificate, key, client_ca, client_crl: tuning.client_crl.clone() }
+            let client_crl = tuning.client_crl.clone();
+            let tls12_suites = tuning.etcd.as_ref().and_then(|etcd| etcd.tls12_suites.clone());
+            CertificateFiles { certificate, key, client_ca, client_crl, tls12_suites }
         }
         _ => {
             return Err(Problem::usage("--cert and --key belong together")
@@ -199,7 +237,8 @@ fn load_certificates(tuning: &Tuning) -> Result<Option<Arc<ServerCertificates>>,
 
 /// Listens at the HTTP addresses of `--http` and `--health`, and notes their URLs.
 fn listen_for_http(tuning: &Tuning, notices: &Notices) -> Result<Vec<HttpListeners>, Problem> {
-    let mut all = Vec::new();
+    let of_etcd = tuning.etcd.as_ref().map(|etcd| as_etcd::listen(etcd, notices));
+    let mut all = of_etcd.transpose()?.unwrap_or_default();
     for address in tuning.http.iter().flatten() {
         let access = http::AccessOptions {
             has_certificate: tuning.cert.is_some(),
@@ -260,6 +299,7 @@ fn node_builder(
     let mut builder = raftwright::node(dir)
         .listen(address.clone())
         .cluster(initial_members)
+        .cluster_state(args.tuning.peers.cluster_state)
         .secret(secret::cluster_secret())
         .local_users(args.tuning.local_users.clone().unwrap_or_default())
         .insecure(args.tuning.insecure)
@@ -289,17 +329,26 @@ fn node_builder(
 /// Returns the limits of the state machine, which depend on this machine's memory.
 fn store_limits(tuning: &Tuning, notices: &Notices, output: &Printer) -> Limits {
     let mut limits = Limits::default();
-    let room = available_memory() / STATE_SHARE;
-    limits.memory_bytes_max = Some(room);
+    let memory = available_memory();
+    let room = memory / STATE_SHARE;
+    limits.memory_bytes_max = tuning.quota.is_none().then_some(room);
     limits.text_bytes_max = tuning.text_log_max.unwrap_or(limits.text_bytes_max.min(room));
     limits.map_bytes_max = tuning.quota.unwrap_or(limits.map_bytes_max.min(room));
-    let sizes = [("--text-log-max", limits.text_bytes_max), ("--quota", limits.map_bytes_max)];
-    for (flag, bytes) in sizes.into_iter().filter(|(_, bytes)| *bytes > room) {
-        notices.note(format!(
-            "warning: {flag} is {bytes}, but messages and keys may take {} MiB, a third of the \
+    limits.history = tuning.history.unwrap_or(limits.history);
+    match tuning.quota {
+        Some(quota) if quota > memory / 4 * 3 => notices.note(format!(
+            "warning: the quota is {} MiB, and this process has {} MiB of memory, which may run \
+             out before a write is refused: a full store needs about 1.3 times the quota",
+            quota >> 20,
+            memory >> 20
+        )),
+        None if limits.text_bytes_max > room => notices.note(format!(
+            "warning: --text-log-max is {}, but messages and keys may take {} MiB, a third of the \
              memory of this process: beyond, writes are refused",
+            limits.text_bytes_max,
             room >> 20
-        ));
+        )),
+        _ => {}
     }
     let is_read_by_people = io::stdout().is_terminal() && !output.format.is_json();
     let print_max = is_read_by_people.then_some(PRINT_BYTES_ON_TERMINAL);

@@ -64,9 +64,7 @@ pub(super) fn hint_after_refusal(reason: &Reason, action: &str, endpoints: &str)
             "messages are kept for good: start the servers with a larger --text-log-max, or with \
              more memory if that is full"
         }
-        Reason::Full { .. } => {
-            "delete keys, then run etcdctl compact; or raise --quota, or the memory"
-        }
+        Reason::Full { .. } => "delete keys, or start the servers with a larger --quota",
         Reason::TooLarge { .. } => "split it",
         Reason::AnswerForgotten { .. } => "read the state to see what it did",
         Reason::Withdrawn { .. } => "send it again as a new request",
@@ -91,8 +89,8 @@ pub(super) fn hint_after_refusal(reason: &Reason, action: &str, endpoints: &str)
             );
         }
         Reason::Denied { .. } => {
-            "log in as a user who has permission: raft login -h; or, on the server's machine, run the \
-             command as the user of the server, or with its --secret-file"
+            "log in as a user who has permission: run raft join-token on the machine of a server, then raft login \
+             TOKEN here; or give the file with the secret of the cluster: --secret-file FILE"
         }
         Reason::HasData { .. } => {
             "stop it, start it with an empty data directory (--data-dir), then ask again"

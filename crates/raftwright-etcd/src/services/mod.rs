@@ -32,11 +32,12 @@ use tokio::time::sleep;
 
 use crate::caller::Caller;
 use crate::message::{Kind, Message};
-use crate::messages::{DefragmentRequest, DefragmentResponse, ResponseHeader};
+use crate::messages::{DefragmentRequest, DefragmentResponse, RangeRequest, ResponseHeader};
 use crate::services::auth::login::UsedTokens;
 use crate::services::auth::password::PasswordHashes;
 use crate::services::cluster::Description;
 use crate::services::health::{HEALTH_CHECK, Phase};
+use crate::services::kv::range_stream::RANGE_STREAM;
 use crate::services::lease::renewals::Renewals;
 use crate::services::maintenance::snapshot::SNAPSHOTS_MAX;
 use crate::services::request_limits::check_request;
@@ -99,6 +100,8 @@ pub struct Shared {
     pub(crate) is_serving: Sender<bool>,
     pub(crate) phase: Sender<Phase>,
     feed: Mutex<Feed>,
+    /// Interval at which idle watchers are told the revision, if they ask for it.
+    pub(crate) progress_interval: Duration,
     /// Revision up to which the feed has all changes.
     through: Sender<u64>,
     pub(crate) renewals: Renewals,
@@ -106,6 +109,8 @@ pub struct Shared {
     pub(crate) used_tokens: Mutex<UsedTokens>,
     /// This node has applied everything that was committed before its start.
     pub(crate) is_current: AtomicBool,
+    /// This member had a vote at the last look, so calls need not ask if it is a learner.
+    has_vote: AtomicBool,
     /// Limits how many calls ask the other members for their addresses.
     pub(crate) member_questions: Semaphore,
     /// Last answer of each member, by its id.
@@ -144,6 +149,7 @@ impl Etcd {
     /// the node. `connect` creates clients for other members.
     pub fn start(
         node: Node<Store>,
+        progress_interval: Duration,
         connect: impl Fn(Address) -> io::Result<Client> + Send + Sync + 'static,
     ) -> Arc<Self> {
         let node = node.with_timeout(REQUEST_TIMEOUT);
@@ -156,11 +162,13 @@ impl Etcd {
             is_serving: Sender::new(false),
             phase: Sender::new(Phase::Open),
             feed: Mutex::new(Feed::new(node.budget().bytes_max())),
+            progress_interval,
             through: Sender::new(0),
             renewals: Renewals::start(node.clone()),
             passwords: PasswordHashes::default(),
             used_tokens: Mutex::default(),
             is_current: AtomicBool::new(false),
+            has_vote: AtomicBool::new(false),
             member_questions: Semaphore::new(QUESTIONS_MAX),
             descriptions: Mutex::default(),
             snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
@@ -222,6 +230,7 @@ impl Etcd {
                 (feed.through(), feed.has_watchers())
             };
             let read = |store: &Store| {
+                store.hold_changes(after);
                 // Without watchers, only the revision is needed.
                 let changes =
                     has_watchers.then(|| store.changes(&everything, after, ANSWER_BYTES_MAX));
@@ -274,15 +283,21 @@ impl Etcd {
     }
 
     /// Copies the counts to the status of the node, from which the live page gets them. Ends the responses
-    /// that have expired.
+    /// that have expired, and releases the changes that the watchers have had time to read.
     async fn report_counts(self: Arc<Self>) {
+        let mut announced = 0;
         while !self.node.has_ended() {
             if let Some(Counts { keys, leases, watchers }) = self.counts().await {
                 self.node.set_gauge("keys", keys);
                 self.node.set_gauge("leases", leases as u64);
                 self.node.set_gauge("watchers", watchers as u64);
             }
-            if let Ok(oldest) = self.own.read(Consistency::Local, Store::oldest_revision).await {
+            let read_by_now = std::mem::replace(&mut announced, self.feed().through());
+            let release = |store: &Store| {
+                store.release_changes(read_by_now);
+                store.oldest_revision()
+            };
+            if let Ok(oldest) = self.own.read(Consistency::Local, release).await {
                 self.long_responses.expire(oldest);
             }
             sleep(COUNTS_INTERVAL).await;
@@ -355,10 +370,17 @@ impl Etcd {
         // A write that was applied must not fail for the lack of a header.
         self.ids().await?;
         match method {
-            "KV/Range" => self.range(decode(request)?).await,
+            "KV/Range" => {
+                let request: RangeRequest = decode(request)?;
+                if !request.serializable {
+                    self.check_not_learner().await?;
+                }
+                self.range(request).await
+            }
             "KV/Put" => self.put(decode(request)?).await,
             "KV/Txn" => self.txn(decode(request)?).await,
             // The state of these calls is large, and would be copied for each of the frequent ones.
+            RANGE_STREAM => Box::pin(self.range_stream(decode(request)?)).await,
             "KV/DeleteRange" => Box::pin(self.delete_range(decode(request)?)).await,
             _ => {
                 let mut message = Box::pin(self.call_rare(method, request)).await?;

@@ -20,11 +20,12 @@ use crate::messages::{
     HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse,
     StatusRequest, StatusResponse,
 };
+use crate::services::cluster::is_learner;
 use crate::services::{Etcd, REQUEST_TIMEOUT};
 use crate::status::{Code, Status, precondition};
 
 /// Version of etcd that clients are told. Some of them need the features of at least this one.
-pub(crate) const ETCD_VERSION: &str = "3.6.0";
+pub const ETCD_VERSION: &str = "3.7.0";
 
 /// Time for the leader to tell its alarms, in a call that must also work without a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -77,11 +78,6 @@ impl Etcd {
         Ok(members)
     }
 
-    /// Returns `true` if the leader refuses writes for lack of space.
-    pub(crate) async fn is_out_of_space(&self) -> Result<bool, Status> {
-        Ok(!self.members_out_of_space(REQUEST_TIMEOUT).await?.is_empty())
-    }
-
     /// Asks the leader because of which members it refuses writes.
     async fn members_out_of_space(&self, time_limit: Duration) -> Result<Vec<u64>, Status> {
         // `/health` needs no login.
@@ -97,7 +93,6 @@ impl Etcd {
         let status = self.node.status().await?;
         let map = status.stats.usage.iter().find(|usage| usage.what == Store::MAP);
         let (bytes, quota) = map.map_or((0, 0), |map| (map.bytes, map.bytes_max));
-        let is_voter = |id| status.members.iter().any(|member| member.id == id && member.voter);
         let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
         let alarms = self.known_alarms().await?;
         let alarms = alarms.iter().map(|member| format!("memberID:{member} alarm:NOSPACE"));
@@ -111,7 +106,7 @@ impl Etcd {
             raft_term: status.term.0,
             raft_applied_index: status.applied_index.0,
             errors: no_leader.into_iter().chain(alarms).collect(),
-            is_learner: !is_voter(status.id),
+            is_learner: is_learner(&status),
             storage_version: ETCD_VERSION.into(),
             db_size_quota: quota.cast_signed(),
             downgrade_info: Some(DowngradeInfo {}),
