@@ -151,8 +151,10 @@ impl Guide<'_> {
         let unit = self.unit(place, "raft.service");
         let server = Process::spawn(unit, NAMES[place], &self.scene.record("server"));
         let is_member = server.wait("its state", |seen| {
-            let has = |text| seen.err.iter().any(|line| line.contains(text));
-            let is_waiting = has("run once: raft init") || has("waiting to be replaced");
+            let has = |text: &str| seen.err.iter().any(|line| line.contains(text));
+            let waits =
+                ["run once: raft init", "a cluster exists already", "waiting to be replaced"];
+            let is_waiting = waits.into_iter().any(has);
             (has(" leads in term ") || is_waiting).then_some(!is_waiting)
         });
         let deadline = Instant::now() + TIMEOUT;
