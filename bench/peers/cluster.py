@@ -8,16 +8,18 @@ SIZE = 3
 class Cluster:
     """Running servers; gone at the end of `with`."""
 
+    size = SIZE
+
     def __init__(self, programs):
         self.programs = programs
         self.home = machine.directory()
-        self.ports = machine.free_ports(3 * SIZE)
-        self.endpoints = [f"127.0.0.1:{port}" for port in self.ports[:SIZE]]
+        self.ports = machine.free_ports(3 * self.size)
+        self.endpoints = [f"127.0.0.1:{port}" for port in self.ports[:self.size]]
         self.servers = []
 
     def __enter__(self):
         try:
-            for at in range(SIZE):
+            for at in range(self.size):
                 self.servers.append(machine.start(self.command(at), self.home / f"{at}.log"))
             machine.wait(lambda: self.leader() is not None, 30, f"a leader of {self.name}")
             self.prepare()

@@ -9,7 +9,7 @@ import time
 import urllib.request
 
 import machine
-from peers.cluster import SIZE, Cluster
+from peers.cluster import Cluster
 from peers.ours import Ours
 
 USER = "load"
@@ -41,7 +41,7 @@ class Api(Cluster):
     def __init__(self, programs, tls):
         super().__init__(programs)
         self.tls = tls
-        self.addresses = [f"127.0.0.1:{port}" for port in self.ports[SIZE:2 * SIZE]]
+        self.addresses = [f"127.0.0.1:{port}" for port in self.ports[self.size:2 * self.size]]
 
     def generate(self, work, at, flags):
         """Runs the load generator against one member."""
@@ -67,7 +67,7 @@ class Api(Cluster):
         begun = time.monotonic()
         machine.stop([self.servers[leader]])
         while time.monotonic() < begun + 20:
-            for at in set(range(SIZE)) - {leader}:
+            for at in set(range(self.size)) - {leader}:
                 threading.Thread(target=put, args=(self.addresses[at],), daemon=True).start()
             try:
                 return answered.get(timeout=0.02) - begun
@@ -110,12 +110,12 @@ class Etcd(Api):
                 "--cert-file", self.tls["cert"], "--key-file", self.tls["key"],
                 "--client-cert-auth", "--trusted-ca-file", self.tls["cacert"],
                 # Otherwise etcd serves gRPC with TLS through Go's slower HTTP server.
-                "--listen-client-http-urls", f"https://127.0.0.1:{self.ports[2 * SIZE + at]}",
+                "--listen-client-http-urls", f"https://127.0.0.1:{self.ports[2 * self.size + at]}",
             ]
         return command
 
     def leader(self):
-        for at in range(SIZE):
+        for at in range(self.size):
             try:
                 if self.generate("leader", at, {}):
                     return at
