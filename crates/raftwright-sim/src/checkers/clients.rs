@@ -6,7 +6,6 @@ use raftwright_protocol::{Consistency, Outcome, ReadAnswer, Reason};
 use raftwright_store::{Answer, Keys, Query, Record, Refusal};
 
 use super::{Checkers, applied, values};
-use crate::host::observed_store::StoreLimits;
 
 /// A client's write that has begun, with the log index after which it must be applied.
 #[derive(Clone, Debug)]
