@@ -81,7 +81,7 @@ fn the_history_of_a_snapshot_counts_as_new() {
     let (mut first, mut restored) = (new(), new());
     apply(&mut first, 0, put("k", 40));
     restored.restore(&mut &*saved(&first)).expect("a snapshot");
-    apply(&mut restored, 5 * MINUTE, message(b"beer"));
+    apply(&mut restored, 5 * MINUTE, put("k", 40));
     assert!(!lead(&mut restored, 5 * MINUTE) && lead(&mut restored, 6 * MINUTE));
 }
 
