@@ -243,3 +243,26 @@ async fn maintenance_hashes_old_revisions_and_an_alarm_is_unhealthy() {
     let mut snapshot = server.open("maintenance/snapshot", json!({})).await;
     assert!(next(&mut snapshot).await["result"]["blob"].is_string());
 }
+
+#[tokio::test]
+async fn a_password_may_be_sent_as_its_hash() {
+    let server = Server::start().await;
+    let hash = bcrypt::hash_with_salt("beer", 4, [7; 16]).expect("a valid cost").to_string();
+    let add = |field: String| json!({ "name": "root", "hashedPassword": field });
+    for (request, why) in [
+        (add(hash.clone()), "not base64"),
+        (add(bytes("beer")), "not one of bcrypt"),
+        (add(bytes(&hash.replace("$04$", "$31$"))), "the cost 31"),
+        (json!({ "name": "root", "password": "x".repeat(73) }), "at most 72 bytes"),
+    ] {
+        let refusal = server.call("auth/user/add", request).await.to_string();
+        assert!(refusal.contains(why), "{refusal}");
+    }
+    server.call("auth/user/add", add(bytes(&hash))).await;
+    server.call("auth/user/grant", json!({ "user": "root", "role": "root" })).await;
+    server.call("auth/enable", json!({})).await;
+    for (password, is_right) in [("beer", true), ("wine", false), (&hash, false)] {
+        let login = json!({ "name": "root", "password": password });
+        assert_eq!(server.call("auth/authenticate", login).await["token"].is_string(), is_right);
+    }
+}

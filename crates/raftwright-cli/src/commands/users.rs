@@ -95,9 +95,8 @@ impl UserCommand {
                 (AdminCommand::SetUser { name, roles: roles.into_iter().collect() }, client)
             }
             Self::Password { name, client } => {
-                let hash = hash_password(&read_password()?).map_err(|why| {
-                    Problem::new(Exit::Io, format!("cannot hash the password: {why}"))
-                })?;
+                let hash = hash_password(&read_password()?)
+                    .map_err(|why| Problem::usage(why).hint("use a shorter one"))?;
                 (AdminCommand::SetPassword { name, hash }, client)
             }
             Self::Remove { name, client } => (AdminCommand::RemoveUser { name }, client),

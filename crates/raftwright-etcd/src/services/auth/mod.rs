@@ -104,21 +104,15 @@ fn message_of(permission: &Permission) -> Option<AuthPermission> {
     Some(AuthPermission { perm_type: kind.into(), key, range_end })
 }
 
-/// Returns the new password in a request. It is empty if there is none.
-fn password_of(method: &str, request: Bytes) -> Result<String, Status> {
-    let (password, hashed) = match method {
+/// Returns the new password in a request, and the field with its hash. Either may be empty.
+fn password_of(method: &str, request: Bytes) -> Result<(String, String), Status> {
+    match method {
         "Auth/UserAdd" => {
-            decode(request).map(|add: AuthUserAddRequest| (add.password, add.hashed_password))?
+            decode(request).map(|add: AuthUserAddRequest| (add.password, add.hashed_password))
         }
         "Auth/UserChangePassword" => decode(request)
-            .map(|change: AuthPasswordRequest| (change.password, change.hashed_password))?,
-        _ => Default::default(),
-    };
-    if hashed.is_empty() {
-        Ok(password)
-    } else {
-        let text = "hashedPassword is not supported; send the password";
-        Err(Status::refusal(Code::InvalidArgument, text))
+            .map(|change: AuthPasswordRequest| (change.password, change.hashed_password)),
+        _ => Ok(Default::default()),
     }
 }
 
@@ -291,9 +285,10 @@ impl Etcd {
 
     async fn change_users(&self, method: &str, request: Bytes) -> Result<Message, Status> {
         let hash = match password_of(method, request.clone())? {
+            (password, _) if !password.is_empty() => self.passwords.hash(password).await?,
+            (_, hashed) if !hashed.is_empty() => password::decode_hash(&hashed)?,
             // Nobody can log in with an empty password.
-            password if password.is_empty() => String::new(),
-            password => self.passwords.hash(password).await?,
+            _ => String::new(),
         };
         loop {
             let (users, header) = self.newest_users().await?;

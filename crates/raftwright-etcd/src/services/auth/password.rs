@@ -1,12 +1,13 @@
 //! Hashes of passwords. They are slow on purpose, so that few passwords can be tried, and nobody finds out those
-//! in a stolen data directory.
+//! in a stolen data directory. They are bcrypt, as in etcd, so passwords work after a move in either direction.
 
 use std::fmt::Display;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use argon2::Argon2;
-use argon2::password_hash::phc::PasswordHash;
-use argon2::password_hash::{PasswordHasher, PasswordVerifier};
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bcrypt::HashParts;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
@@ -15,7 +16,16 @@ use crate::status::{Code, Status};
 /// Number of passwords that may wait for their turn. More are refused.
 const WAITING_MAX: usize = 64;
 
-/// Computes hashes on a thread of its own, one at a time: each takes a processor and 19 MiB.
+/// Cost of a new hash, as in etcd. Each step doubles the time.
+const COST: u32 = 10;
+
+/// Costs of hashes that were made elsewhere. The highest takes about a second, for which other logins wait.
+const COSTS: RangeInclusive<u32> = 4..=14;
+
+/// Maximum bytes of a new password. bcrypt would ignore the rest.
+const PASSWORD_BYTES_MAX: usize = 72;
+
+/// Computes hashes on a thread of its own, one at a time: each takes a processor.
 #[derive(Debug)]
 pub(crate) struct PasswordHashes {
     waiting: Semaphore,
@@ -32,13 +42,37 @@ fn failed(error: impl Display) -> Status {
     Status::refusal(Code::Internal, format_args!("the password cannot be hashed: {error}"))
 }
 
+fn invalid(why: String) -> Status {
+    Status::refusal(Code::InvalidArgument, why)
+}
+
 /// Returns a new salted hash of a password. This takes a while.
 ///
 /// # Errors
-/// The system has no random numbers, or the password is too long.
-pub fn hash_password(password: &str) -> Result<String, impl Display + use<>> {
-    let hash = Argon2::default().hash_password(password.as_bytes());
-    hash.map(|hash: PasswordHash| hash.to_string())
+/// The password is too long.
+pub fn hash_password(password: &str) -> Result<String, String> {
+    if password.len() > PASSWORD_BYTES_MAX {
+        return Err(format!("a password has at most {PASSWORD_BYTES_MAX} bytes"));
+    }
+    let hash = bcrypt::hash_with_salt(password, COST, rand::random());
+    hash.map(|hash| hash.to_string()).map_err(|error| error.to_string())
+}
+
+/// Returns a hash that was made elsewhere as text, if passwords can be checked with it.
+pub(crate) fn checked_hash(hash: &[u8]) -> Result<String, String> {
+    let text = String::from_utf8_lossy(hash);
+    match text.parse().as_ref().map(HashParts::get_cost) {
+        Ok(cost) if COSTS.contains(&cost) => Ok(text.into()),
+        Ok(cost) => Err(format!("the password's hash has the cost {cost}; use one of {COSTS:?}")),
+        Err(_) => Err("the password's hash is not one of bcrypt".into()),
+    }
+}
+
+/// Returns the hash in the field `hashedPassword` of a request.
+pub(crate) fn decode_hash(field: &str) -> Result<String, Status> {
+    let hash = BASE64_STANDARD.decode(field);
+    let hash = hash.map_err(|_| invalid("hashedPassword is not base64; encode the hash".into()))?;
+    checked_hash(&hash).map_err(invalid)
 }
 
 impl PasswordHashes {
@@ -60,16 +94,15 @@ impl PasswordHashes {
 
     /// Returns a new salted hash of a password.
     pub(crate) async fn hash(&self, password: String) -> Result<String, Status> {
-        self.run(move || hash_password(&password).map_err(failed)).await
+        self.run(move || hash_password(&password).map_err(invalid)).await
     }
 
     /// Returns `true` if the password has this hash. Takes the same time if there is no hash.
     pub(crate) async fn verify(&self, password: String, expected: String) -> Result<bool, Status> {
-        let verify = move || match PasswordHash::new(&expected) {
-            Ok(expected) => {
-                Ok(Argon2::default().verify_password(password.as_bytes(), &expected).is_ok())
-            }
-            Err(_) => hash_password(&password).map(|_| false).map_err(failed),
+        let verify = move || match checked_hash(expected.as_bytes()) {
+            // etcd also stores the hash of an empty password, with which nobody logs in here.
+            Ok(hash) if !password.is_empty() => bcrypt::verify(password, &hash).map_err(failed),
+            _ => hash_password("").map(|_| false).map_err(failed),
         };
         self.run(verify).await
     }
@@ -86,11 +119,12 @@ mod tests {
     async fn only_the_right_password_has_the_hash() {
         let passwords = PasswordHashes::default();
         let hash = passwords.hash("beer".into()).await.unwrap();
-        assert!(hash.starts_with("$argon2id$"), "{hash}");
+        assert!(hash.starts_with("$2b$10$"), "{hash}");
         assert_ne!(hash, passwords.hash("beer".into()).await.unwrap(), "it has a salt");
         assert!(passwords.verify("beer".into(), hash.clone()).await.unwrap());
         assert!(!passwords.verify("wine".into(), hash).await.unwrap());
         assert!(!passwords.verify(String::new(), String::new()).await.unwrap());
+        assert!(!passwords.verify("beer".into(), String::new()).await.unwrap());
     }
 
     #[tokio::test]
