@@ -89,7 +89,7 @@ fn unwanted_lines_are_not_rendered_and_the_answer_is_the_same() {
 fn limits_that_are_equal_on_all_members() {
     let history = HistoryLimits { revisions_max: 100_000, bytes_max: 256 << 20 };
     assert_eq!(HistoryLimits::DEFAULT, history);
-    assert_eq!((OPS_MAX, KEY_BYTES_MAX), (128, 4096));
+    assert_eq!((OPS_MAX, KEY_BYTES_MAX), (128, 2 << 20));
     assert_eq!((COMMAND_OPS_MAX, CHANGE_BYTES_MAX), (256, 16 << 20));
     assert_eq!((RECORD_BYTES, ANSWER_BYTES_MAX), (36, 16 << 20));
     assert_eq!(text_log::SEGMENT_BYTES_MAX, 8 << 20);

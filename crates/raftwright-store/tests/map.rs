@@ -528,7 +528,7 @@ fn a_long_range_is_continued_at_the_same_revision() {
     keys.extend(longest);
     keys.sort();
     for key in &keys {
-        run(&mut store, Txn::put(key.clone(), value.clone()));
+        run(&mut store, Txn::put(key.clone(), value.slice(key.len()..)));
     }
     let everything = Range::of(Keys::prefix(""));
     // Other clients write between the answers.

@@ -25,8 +25,8 @@ pub const COMMAND_OPS_MAX: usize = 2 * OPS_MAX;
 pub const NESTING_MAX: usize = 16;
 /// Maximum number of compares and operations in a transaction and all those within it.
 pub const NESTED_OPS_MAX: usize = 4096;
-/// Maximum bytes of a key.
-pub const KEY_BYTES_MAX: usize = 4096;
+/// Maximum bytes of a key: more than fit into a request of etcd's API.
+pub const KEY_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Maximum bytes that one transaction may put, with [`crate::RECORD_BYTES`] for each key.
 pub const CHANGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
