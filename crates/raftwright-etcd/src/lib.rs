@@ -4,11 +4,12 @@
 //! it. The JSON gateway converts requests and responses between JSON and protobuf, so no handler knows JSON.
 //!
 //! `transport/` has the two protocols, and finds the call of a request. `services/` has a module for each gRPC
-//! service.
+//! service. `database/` reads and writes etcd's files.
 //!
 //! [`Node`]: raftwright::Node
 
 mod caller;
+mod database;
 mod message;
 mod refusal_log;
 mod services;
@@ -21,6 +22,7 @@ mod messages {
     include!(concat!(env!("OUT_DIR"), "/etcdserverpb.rs"));
 }
 
+pub use database::import::{FileHash, Imported, is_database, read_database};
 pub use message::Chunk;
 pub use refusal_log::log_refusal;
 pub use services::auth::login::Client;

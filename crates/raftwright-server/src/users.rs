@@ -64,6 +64,21 @@ impl Users {
         users
     }
 
+    /// Takes over users and roles that were made elsewhere.
+    ///
+    /// # Errors
+    /// The user or role that no command could have made, and why.
+    pub fn checked(view: UsersView) -> Result<Self, String> {
+        let mut trial = Self::default();
+        for (name, role) in &view.roles {
+            trial.set_role(name, &role.0).map_err(|why| format!("role {name:?}: {why}"))?;
+        }
+        for (name, User { number, roles, .. }) in &view.users {
+            trial.set_user(*number, name, roles).map_err(|why| format!("user {name:?}: {why}"))?;
+        }
+        Ok(Self { view, ..trial })
+    }
+
     /// Returns the users, the roles, and this many of the last audit records, for clients: without hashes and keys.
     /// There are fewer records if they are very large.
     #[must_use]

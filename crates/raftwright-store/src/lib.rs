@@ -65,7 +65,9 @@ pub use command::txn::{
 pub use command::{
     COMMANDS_VERSION, Command, LEASE_FORMAT, MESSAGE_FORMAT, RENEWED_MAX, TXN_FORMAT, message,
 };
-pub use map::{HistoryLimits, KeyChange, Lease, MapView, RECORD_BYTES, ReadView, Record};
+pub use map::{
+    HistoryLimits, KeyChange, Lease, MapImport, MapView, RECORD_BYTES, ReadView, Record,
+};
 pub use permissions::permits_txn;
 pub use text_log::{Messages, View};
 pub use watch::{Watch, watcher};

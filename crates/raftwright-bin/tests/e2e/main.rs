@@ -19,6 +19,7 @@ mod dev;
 mod directory;
 mod early;
 mod etcd;
+mod etcd_files;
 mod etcd_leases;
 mod etcd_logins;
 mod etcd_members;

@@ -1,4 +1,4 @@
-//! The way back to etcd: a real etcd starts from a snapshot that `etcdctl` got from a server.
+//! Moves between a server and a real etcd, in both directions.
 
 use std::fs;
 use std::io::BufRead;
@@ -8,9 +8,11 @@ use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::etcd::{ask, open, start_raft};
-use raftwright_testkit::e2e::{Process, Scene, clean, free_ports, require, run};
+use raftwright_testkit::e2e::{
+    Process, Scene, Server, Signal, clean, free_ports, raft, require, run,
+};
 
-/// Writes keys with values from nothing to 1 MiB, and a lease.
+/// Writes keys with values from nothing to 1 MiB, a lease, and a history that is compacted in part.
 fn fill(port: u16) {
     ask(port, "lease/grant", r#"{"ID":"7","TTL":"1000"}"#);
     for part in 0..40 {
@@ -25,6 +27,8 @@ fn fill(port: u16) {
         let (key, value) = (format!("size {power}"), "v".repeat(1 << power));
         ask(port, "kv/put", &json!({ "key": key, "value": value, "lease": "7" }).to_string());
     }
+    ask(port, "kv/put", &json!({ "key": "long".repeat(100_000) }).to_string());
+    ask(port, "kv/compaction", r#"{"revision":"30"}"#);
     ask(port, "kv/put", r#"{"key":"0/0","value":"again"}"#);
     // No key has the newest revision then.
     ask(port, "kv/deleterange", r#"{"key":"1/","range_end":"10"}"#);
@@ -58,16 +62,65 @@ fn start_etcd(scene: &Scene) -> (Process, u16) {
     (etcd, port)
 }
 
-/// Returns the revision, all keys, and the time of the lease with its keys.
-fn state(scene: &Scene, port: u16) -> [Value; 4] {
-    let all = etcdctl(scene, port, &["get", "", "--prefix", "--write-out", "json"]);
-    let all: Value = serde_json::from_str(&all).expect("JSON");
-    let lease = ask(port, "lease/timetolive", r#"{"ID":"7","keys":true}"#);
+/// Creates root, and alice who may read the keys below `2/`, and requires logins.
+fn add_users(scene: &Scene, port: u16) {
+    for line in [
+        "user add root:pw",
+        "role add app",
+        "role grant-permission app read 2/ --prefix",
+        "user add alice:beer",
+        "user grant-role alice app",
+        "auth enable",
+    ] {
+        etcdctl(scene, port, &line.split(' ').collect::<Vec<_>>());
+    }
+}
+
+/// Returns what clients see of keys, history, the lease and permissions.
+fn state(scene: &Scene, port: u16) -> Vec<Value> {
+    let ask = |line: &str| {
+        let args: Vec<&str> = line.split(' ').chain(["--write-out", "json"]).collect();
+        serde_json::from_str::<Value>(&etcdctl(scene, port, &args)).expect("JSON")
+    };
+    let all = ask("--user root:pw get 0 z");
+    assert_eq!(all["count"], 3922);
+    let lease = ask("--user root:pw lease timetolive 7 --keys");
     // etcd returns them in any order.
-    let mut leased = lease["keys"].as_array().cloned().unwrap_or_default();
+    let mut leased = lease["keys"].as_array().cloned().expect("keys");
     leased.sort_by_key(Value::to_string);
-    let (revision, keys) = (all["header"]["revision"].clone(), all["kvs"].clone());
-    [revision, keys, lease["grantedTTL"].clone(), leased.into()]
+    let mut state = vec![all["header"]["revision"].clone(), all["kvs"].clone(), leased.into()];
+    for (line, field) in [
+        ("--user root:pw lease timetolive 7", "granted-ttl"),
+        ("--user root:pw get 0 2 --rev 31", "kvs"),
+        ("--user root:pw get 0 2 --rev 64", "kvs"),
+        ("--user root:pw role get app", "perm"),
+        ("--user alice:beer get 2/ --prefix", "kvs"),
+    ] {
+        state.push(ask(line)[field].clone());
+    }
+    assert!(!state.contains(&Value::Null));
+    state
+}
+
+/// Checks that both servers have the same state, and give the next change the same revision.
+fn check_same(scene: &Scene, ports: [u16; 2]) {
+    assert!(state(scene, ports[0]) == state(scene, ports[1]), "the states differ");
+    let put = ["--user", "root:pw", "put", "~", "next", "--write-out", "json"];
+    for port in ports {
+        assert!(etcdctl(scene, port, &put).contains(r#""revision":66,"#));
+    }
+}
+
+/// Starts a server from a file of etcd. Returns its HTTP port.
+fn restore(scene: &Scene, file: &str) -> (Server, u16) {
+    let [port, http] = free_ports();
+    let mut server = Server::new(scene, &format!(":{port}"), port);
+    let mut command = raft(["snapshot", "restore", file, "--keep-revisions", "--listen"]);
+    command.arg(server.address()).arg("--data-dir").arg(server.dir());
+    run(scene, command).exits(0);
+    server.add_arguments(&["--http", &format!(":{http}")]);
+    server.start(scene).wait_err("this server leads");
+    (server, http)
 }
 
 #[test]
@@ -76,18 +129,41 @@ fn a_real_etcd_continues_from_a_snapshot() {
     let scene = Scene::new();
     let (_raft, port) = start_raft(&scene);
     fill(port);
+    add_users(&scene, port);
     let (file, dir) = (scene.join("snapshot.db"), scene.join("etcd"));
     let (file, dir) = (file.to_str().expect("text"), dir.to_str().expect("text"));
-    etcdctl(&scene, port, &["snapshot", "save", file]);
+    etcdctl(&scene, port, &["--user", "root:pw", "snapshot", "save", file]);
     // This also checks the pages of the file.
     etcdutl(&scene, &["snapshot", "status", file]);
     etcdutl(&scene, &["snapshot", "restore", file, "--data-dir", dir]);
     let (_etcd, etcd) = start_etcd(&scene);
-    let (expected, restored) = (state(&scene, port), state(&scene, etcd));
-    assert_eq!(expected[1].as_array().map(Vec::len), Some(3921));
-    assert!(restored == expected, "revision, keys or lease differ");
-    let put = r#"{"key":"next"}"#;
-    assert_eq!(ask(etcd, "kv/put", put), ask(port, "kv/put", put));
+    check_same(&scene, [port, etcd]);
+}
+
+#[test]
+fn a_server_continues_from_the_files_of_a_real_etcd() {
+    require(&["etcd", "etcdctl", "etcdutl"]);
+    let scene = Scene::new();
+    let (running, etcd) = start_etcd(&scene);
+    fill(etcd);
+    add_users(&scene, etcd);
+    let paths = ["snapshot.db", "etcd/member/snap/db", "bumped"].map(|name| scene.join(name));
+    let [file, database, bumped] = paths.each_ref().map(|path| path.to_str().expect("text"));
+    etcdctl(&scene, etcd, &["--user", "root:pw", "snapshot", "save", file]);
+    let (_first, first) = restore(&scene, file);
+    check_same(&scene, [etcd, first]);
+
+    let inspect = |file: &str| run(&scene, raft(["snapshot", "inspect", file]));
+    inspect(database).exits(9).says(["etcd is using it"]);
+    running.signal(Signal::TERM);
+    running.wait_end();
+    let (_second, second) = restore(&scene, database);
+    assert!(state(&scene, first) == state(&scene, second), "the states differ");
+
+    let bump = ["--bump-revision", "1000", "--mark-compacted", "--data-dir", bumped];
+    etcdutl(&scene, &[&["snapshot", "restore", file][..], &bump].concat());
+    let seen = inspect(&format!("{bumped}/member/snap/db")).exits(0).out;
+    assert!(seen.contains("3922, revision 1065"), "{seen}");
 }
 
 #[test]

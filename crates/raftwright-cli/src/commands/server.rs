@@ -286,13 +286,18 @@ fn node_builder(
     builder.snapshots(snapshots)
 }
 
+/// Returns the quota of a server on this machine that has no `--quota`.
+pub(crate) fn default_quota() -> u64 {
+    Limits::default().map_bytes_max.min(available_memory() / STATE_SHARE)
+}
+
 /// Returns the limits of the state machine, which depend on this machine's memory.
 fn store_limits(tuning: &Tuning, notices: &Notices, output: &Printer) -> Limits {
     let mut limits = Limits::default();
     let room = available_memory() / STATE_SHARE;
     limits.memory_bytes_max = Some(room);
     limits.text_bytes_max = tuning.text_log_max.unwrap_or(limits.text_bytes_max.min(room));
-    limits.map_bytes_max = tuning.quota.unwrap_or(limits.map_bytes_max.min(room));
+    limits.map_bytes_max = tuning.quota.unwrap_or_else(default_quota);
     let sizes = [("--text-log-max", limits.text_bytes_max), ("--quota", limits.map_bytes_max)];
     for (flag, bytes) in sizes.into_iter().filter(|(_, bytes)| *bytes > room) {
         notices.note(format!(

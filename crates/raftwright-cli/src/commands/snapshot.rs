@@ -46,11 +46,11 @@ pub(crate) enum SnapshotCommand {
     },
     /// Check a saved snapshot, or the newest one of a data directory, and show its content
     Inspect {
-        /// Saved snapshot or data directory; it is not changed
+        /// Saved snapshot, data directory, or etcd's snapshot or member/snap/db; it is not changed
         #[arg(value_name = "PATH")]
         path: PathBuf,
     },
-    /// Create the data directory of a new cluster from a saved snapshot
+    /// Create the data directory of a new cluster from a saved snapshot, also one of etcd
     Restore(restore::RestoreArgs),
 }
 

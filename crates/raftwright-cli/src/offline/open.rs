@@ -121,11 +121,15 @@ pub(crate) fn snapshot_problem(error: &SnapshotError) -> Problem {
     Problem::new(exit, error.to_string()).hint(hint)
 }
 
+/// Returns a state machine that has applied no entry, and shows no lines.
+pub(crate) fn machine_of(store: Hosted<Store>) -> Machine {
+    Machine::new(Box::new(store), Index(u64::MAX), Membership::default())
+        .with_newest_format(newest_format(COMMANDS_VERSION))
+}
+
 /// Reads a whole snapshot into a new state machine.
 pub(crate) fn load_state_machine(reader: &SnapshotReader) -> Result<Machine, Problem> {
-    let mut machine =
-        Machine::new(Box::new(Hosted::new(Store::default)), Index(u64::MAX), Membership::default())
-            .with_newest_format(newest_format(COMMANDS_VERSION));
+    let mut machine = machine_of(Hosted::new(Store::default));
     restore_from_reader(reader, &mut machine).map_err(|error| snapshot_problem(&error))?;
     Ok(machine)
 }

@@ -67,6 +67,13 @@ impl Machine {
         &self.users
     }
 
+    /// Returns this state machine with these users and roles, as the beginning of a new cluster.
+    #[must_use]
+    pub fn with_users(mut self, users: Users) -> Self {
+        self.users = Arc::new(users);
+        self
+    }
+
     /// Checks that a user may apply a command.
     pub(super) fn permits(&self, user: UserId, command: &Bytes) -> Result<(), Reason> {
         self.check_permission(user, |permissions| self.apply.permits(permissions, command))

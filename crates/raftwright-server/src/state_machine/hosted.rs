@@ -144,6 +144,13 @@ impl<M: StateMachine> Hosted<M> {
         Self { state, view, create: Arc::new(create), is_read: AtomicBool::new(false) }
     }
 
+    /// Returns this state machine with a state that was built elsewhere, as the beginning of a new cluster.
+    #[must_use]
+    pub fn with_state(self, state: M) -> Self {
+        *lock(&self.state) = state;
+        self
+    }
+
     /// Hides this empty state from the program, until the server has loaded its data directory.
     pub fn hide_until_loaded(&self) {
         lock(&self.view.0).is_hidden = true;

@@ -19,6 +19,7 @@ mod read;
 mod record;
 mod restore;
 mod transaction;
+mod transfer;
 mod tree;
 mod view;
 
@@ -31,6 +32,7 @@ pub use history::KeyChange;
 pub use leases::Lease;
 use leases::Leases;
 pub use record::{RECORD_BYTES, Record};
+pub use transfer::MapImport;
 use tree::Tree;
 pub use view::ReadView;
 

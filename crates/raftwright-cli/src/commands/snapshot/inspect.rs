@@ -3,19 +3,29 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
+use raftwright::users::UsersView;
+use raftwright_etcd::Imported;
 use raftwright_log::SnapshotReader;
+use raftwright_server::StateMachine;
 use raftwright_server::replica::Machine;
-use serde_json::json;
+use raftwright_server::storage::recovery::Revisions;
+use raftwright_store::Store;
+use serde_json::{Value, json};
 
 use crate::errors::Problem;
+use crate::offline::etcd_file::{open_etcd_file, read_etcd_file};
 use crate::offline::open::{
     ItemCounts, load_state_machine, no_snapshot_problem, open_saved, open_snapshots,
     snapshot_problem,
 };
-use crate::output::text::{format_count, format_members};
+use crate::output::text::{format_count, format_members, format_size};
 use crate::output::{Format, Printer};
 
 pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
+    if let Some(file) = open_etcd_file(path) {
+        let imported = read_etcd_file(file, path, Revisions::Keep, u64::MAX, output)?;
+        return show_etcd_file(path, &imported, output);
+    }
     let (reader, machine) = if path.is_dir() {
         open_newest_snapshot(path, output)?
     } else {
@@ -54,6 +64,47 @@ pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
         ("size", format!("{} bytes, {}", info.bytes, format_count(parts, "part"))),
         ("checksums", "ok for the whole file".into()),
     ];
+    write_facts(&facts, object, output)
+}
+
+fn show_etcd_file(path: &Path, imported: &Imported, output: &Printer) -> Result<(), Problem> {
+    let Imported { store, users, file, .. } = imported;
+    let (keys, leases) = (store.map_view().records().count(), store.lease_count());
+    let (revision, oldest) = (store.revision(), store.oldest_revision());
+    let bytes =
+        store.usage().iter().find(|part| part.what == Store::MAP).map_or(0, |map| map.bytes);
+    let UsersView { users, roles, token_key, .. } = users.whole_view();
+    let object = json!({
+        "path": path.display().to_string(),
+        "state_machine": "etcd",
+        "keys": keys,
+        "revision": revision,
+        "oldest_revision": oldest,
+        "leases": leases,
+        "users": users.len(),
+        "roles": roles.len(),
+        "requires_logins": token_key.is_some(),
+        "map_bytes": bytes,
+        "has_checksum": file.is_checked,
+    });
+    let logins = if token_key.is_some() { "required" } else { "not required" };
+    let facts = [
+        ("snapshot", path.display().to_string()),
+        ("data of", "etcd".into()),
+        ("keys", format!("{keys}, revision {revision}")),
+        ("history", format!("after revision {oldest}")),
+        ("leases", leases.to_string()),
+        (
+            "users",
+            format!("{}, {}, logins {logins}", users.len(), format_count(roles.len(), "role")),
+        ),
+        ("size", format!("{} of the quota, with the history", format_size(bytes))),
+        ("checksums", if file.is_checked { "ok for the whole file" } else { "none" }.into()),
+    ];
+    write_facts(&facts, object, output)
+}
+
+fn write_facts(facts: &[(&str, String)], object: Value, output: &Printer) -> Result<(), Problem> {
     let mut text = String::new();
     for (name, value) in facts {
         let _ = match output.format {

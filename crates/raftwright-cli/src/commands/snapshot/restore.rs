@@ -6,23 +6,26 @@ use std::{fs, io};
 use clap::Args;
 use jiff::Timestamp;
 use raftwright_protocol::Address;
+use raftwright_server::replica::Machine;
 use raftwright_server::storage::recovery::{InitialMembers, Origin, Revisions};
 use serde_json::json;
 
+use crate::commands::server::default_quota;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::host::machine;
 use crate::host::select::{MODERN, Selection, find_own_address};
+use crate::offline::etcd_file::{into_machine, open_etcd_file, read_etcd_file};
 use crate::offline::new_data_dir::{
     NewDataDir, RevisionArgs, describe_revisions, new_unique_token, sync_parent,
 };
 use crate::offline::open::{ItemCounts, load_state_machine, open_saved};
 use crate::output::Printer;
-use crate::values::{Addresses, address, addresses, named};
+use crate::values::{Addresses, address, addresses, named, parse_byte_size};
 
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct RestoreArgs {
-    /// Saved snapshot
+    /// Saved snapshot, or etcd's snapshot or member/snap/db
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// Data directory to create; it must not exist, or be empty
@@ -37,20 +40,24 @@ pub(crate) struct RestoreArgs {
     /// With --cluster: a new, unique word, the same for all members of the new cluster
     #[arg(long, value_name = "WORD", requires = "cluster")]
     token: Option<String>,
+    /// For a file of etcd: the --quota of the servers; a file with more data is refused [default: that of a server]
+    #[arg(long, value_name = "BYTES", value_parser = parse_byte_size, env = "RAFT_QUOTA")]
+    quota: Option<u64>,
     #[command(flatten)]
     revisions: RevisionArgs,
 }
 
 pub(super) fn run(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
-    let (file, dir, revisions) = (&args.file, &args.data_dir, args.revisions.into());
+    let (dir, revisions) = (&args.data_dir, args.revisions.into());
     // The path may be `.`: the directory's own name and its parent are needed.
     let dir = &dir.canonicalize().unwrap_or_else(|_| dir.clone());
     let own = own_address(args)?;
     check_unused(dir)?;
-    let reader = open_saved(file)?;
-    let initial_members = initial_members(args, &own, &Origin::of(&reader, revisions))?;
-    let machine = load_state_machine(&reader)?;
-    let id = reader.info().id;
+    let (addresses, word) = addresses_and_word(args, &own)?;
+    let (machine, origin) = load(args, output)?;
+    let initial_members = InitialMembers::of(&own, &addresses, &word, &origin)
+        .ok_or_else(|| not_an_initial_member_problem(&own))?;
+    let id = origin.at;
     let making = NewDataDir::make(dir, &initial_members, &machine, id, id.term)?;
     put_in_place(making, dir)?;
 
@@ -78,6 +85,18 @@ pub(super) fn run(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
     output.write_note(&describe_revisions(&machine, revisions));
     write_next_steps(dir, &own, &members, output);
     Ok(())
+}
+
+/// Reads and checks the whole file.
+fn load(args: &RestoreArgs, output: &Printer) -> Result<(Machine, Origin), Problem> {
+    let revisions = args.revisions.into();
+    if let Some(file) = open_etcd_file(&args.file) {
+        let quota = args.quota.unwrap_or_else(default_quota);
+        let imported = read_etcd_file(file, &args.file, revisions, quota, output)?;
+        return Ok(into_machine(imported, revisions));
+    }
+    let reader = open_saved(&args.file)?;
+    Ok((load_state_machine(&reader)?, Origin::of(&reader, revisions)))
 }
 
 fn write_next_steps(dir: &Path, own: &str, members: &[&str], output: &Printer) {
@@ -110,12 +129,9 @@ fn not_an_initial_member_problem(address: &str) -> Problem {
         .hint("start it with an empty directory, and add it later: raft member add")
 }
 
-fn initial_members(
-    args: &RestoreArgs,
-    own: &str,
-    origin: &Origin,
-) -> Result<InitialMembers, Problem> {
-    let (addresses, word) = match &args.cluster {
+/// Returns the addresses of the initial members, and the word from which they derive the id of their cluster.
+fn addresses_and_word(args: &RestoreArgs, own: &str) -> Result<(Vec<String>, String), Problem> {
+    Ok(match &args.cluster {
         // No other member has to derive the same cluster id.
         None => (vec![own.to_owned()], new_unique_token()),
         Some(cluster) => {
@@ -129,9 +145,7 @@ fn initial_members(
             })?;
             (cluster.iter().map(ToString::to_string).collect(), token)
         }
-    };
-    InitialMembers::of(own, &addresses, &word, origin)
-        .ok_or_else(|| not_an_initial_member_problem(own))
+    })
 }
 
 /// Returns an error if the directory for the restored data exists and is not empty.

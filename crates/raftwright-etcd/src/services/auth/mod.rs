@@ -85,8 +85,13 @@ fn scope_of(key: &Bytes, range_end: &Bytes) -> Scope {
     }
 }
 
+pub(crate) fn permission_of(message: &AuthPermission) -> Permission {
+    let (kind, scope) = (message.perm_type(), scope_of(&message.key, &message.range_end));
+    Permission { scope, read: kind != Type::Write, write: kind != Type::Read }
+}
+
 /// Returns a permission as etcd's clients know it, unless it is for the messages.
-fn message_of(permission: &Permission) -> Option<AuthPermission> {
+pub(crate) fn message_of(permission: &Permission) -> Option<AuthPermission> {
     let Scope::Keys(from, until) = &permission.scope else { return None };
     let zero = || Bytes::from_static(&[0]);
     let (key, range_end) = match until {
@@ -182,12 +187,10 @@ fn plan_role(method: &str, request: Bytes, users: &UsersView) -> Plan {
             if perm.key.is_empty() || !has_keys {
                 return Err(invalid("invalid auth management"));
             }
-            let kind = perm.perm_type();
-            let scope = scope_of(&perm.key, &perm.range_end);
+            let granted = permission_of(&perm);
             let mut permissions = find_role(users, &name)?.0.clone();
-            permissions.retain(|permission| permission.scope != scope);
-            let (read, write) = (kind != Type::Write, kind != Type::Read);
-            permissions.push(Permission { scope, read, write });
+            permissions.retain(|permission| permission.scope != granted.scope);
+            permissions.push(granted);
             Ok(vec![AdminCommand::SetRole { name, permissions }])
         }
         "Auth/RoleRevokePermission" => {

@@ -17,8 +17,8 @@ use crate::services::Etcd;
 use crate::status::{Code, Status};
 
 /// Shortest and longest time of a lease in seconds, as in etcd.
-const TTL_MIN: i64 = 2;
-const TTL_MAX: i64 = 9_000_000_000;
+pub(crate) const TTL_MIN: i64 = 2;
+pub(crate) const TTL_MAX: i64 = 9_000_000_000;
 
 /// Work for a request that renews leases, and for each of them. So a connection may renew 80,000 leases a second
 /// before it has to take turns.

@@ -4,7 +4,6 @@
 //! the leader is full, or too many disks are. The leader decides about writes, so every member asks it for
 //! the last two. They end by themselves when there is room again.
 
-pub(crate) mod bolt;
 pub(crate) mod snapshot;
 
 use std::collections::BTreeSet;

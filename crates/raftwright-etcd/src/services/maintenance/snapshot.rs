@@ -1,5 +1,5 @@
-//! Snapshots: a file of etcd's database with all keys and leases, from which `etcdutl snapshot restore` makes the
-//! data directory of a new etcd.
+//! Snapshots: a file of etcd's database, from which `raft snapshot restore` and `etcdutl snapshot restore` make the
+//! data directory of a new cluster.
 //!
 //! The file is never stored here. It is written twice from the same state: first to find its layout, and then
 //! to the client.
@@ -8,19 +8,18 @@ use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use prost::Message;
 use raftwright_protocol::Consistency;
-use raftwright_store::{MapView, Record, Store};
+use raftwright_store::Store;
+use raftwright_store::watcher::compacted_revision;
 use sha2::{Digest, Sha256};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
-use crate::messages::SnapshotResponse;
+use crate::database::export::Export;
+use crate::messages::{ResponseHeader, SnapshotResponse};
 use crate::services::Etcd;
-use crate::services::kv::key_value;
 use crate::services::maintenance::ETCD_VERSION;
-use crate::services::maintenance::bolt::{Bucket, Layout};
 use crate::status::{Code, Status};
 use crate::transport::long_responses::STALL_MAX;
 
@@ -33,77 +32,45 @@ pub(crate) const SNAPSHOTS_MAX: usize = 2;
 /// Responses of a stream; an error ends it.
 type Responses = mpsc::Sender<Result<SnapshotResponse, Status>>;
 
-/// A lease in etcd's database, with its time in seconds.
-#[derive(Clone, PartialEq, Message)]
-struct StoredLease {
-    #[prost(int64, tag = "1")]
-    id: i64,
-    #[prost(int64, tag = "2")]
-    ttl: i64,
-}
-
 /// Sends a snapshot, which has all writes that were acknowledged before.
 pub(crate) async fn serve(etcd: Arc<Etcd>, responses: Responses) {
     let place = tokio::select! {
         place = Arc::clone(&etcd.snapshots).acquire_owned() => place,
         () = responses.closed() => return,
     };
-    let view = etcd.node.read(Consistency::Linearizable, Store::map_view).await;
+    let sent = read_and_send(&etcd, responses.clone()).await;
+    drop(place);
+    if let Err(status) = sent {
+        _ = responses.send(Err(status)).await;
+    }
+}
+
+async fn read_and_send(etcd: &Etcd, responses: Responses) -> Result<(), Status> {
+    let read = |store: &Store| (store.map_view(), compacted_revision(store));
+    let read = etcd.node.read(Consistency::Linearizable, read).await;
     // The user may have lost the rights since the request began.
-    if let Err(status) = etcd.check_administrator(etcd.node.user()) {
-        return drop(responses.send(Err(status)).await);
-    }
-    match view {
-        // The client may have gone; then the rest is not sent.
-        Ok(view) => {
-            let blobs = responses.clone();
-            let sent = spawn_blocking(move || send(&view, blobs)).await;
-            drop(place);
-            if !matches!(sent, Ok(Ok(()))) {
-                let text = "the snapshot is incomplete, because it was not read for a minute; take another";
-                _ = responses.send(Err(Status::refusal(Code::Unavailable, text))).await;
-            }
-        }
-        Err(error) => _ = responses.send(Err(error.into())).await,
-    }
-}
-
-/// Returns the key of a change in etcd's database: its revision, and its place among the changes of that revision.
-fn revision_key(revision: u64, place: u64) -> Vec<u8> {
-    [&revision.to_be_bytes()[..], b"_", &place.to_be_bytes()].concat()
-}
-
-/// Returns the content of the file. `records` are in the order of their revisions.
-fn buckets<'a>(view: &'a MapView, records: &'a [&'a Record]) -> [Bucket<'a>; 3] {
-    let revisions = records.chunk_by(|one, next| one.mod_revision() == next.mod_revision());
-    let changes = revisions.flat_map(|changes| (0..).zip(changes)).map(|(place, record)| {
-        (revision_key(record.mod_revision(), place), key_value(record).encode_to_vec())
-    });
-    let leases = view.leases().map(|(id, ttl_ms)| {
-        let ttl = ttl_ms.div_ceil(1000).cast_signed();
-        let lease = StoredLease { id: id.cast_signed(), ttl };
-        (id.to_be_bytes().to_vec(), lease.encode_to_vec())
-    });
-    // The older revisions are missing, as after a compaction. etcd continues from the compacted revision, even
-    // if the last changes were deletions, which have no record.
-    let compacted = ["finishedCompactRev", "scheduledCompactRev"]
-        .map(|name| (name.into(), revision_key(view.revision(), 0)));
-    [
-        ("key", Box::new(changes)),
-        ("lease", Box::new(leases)),
-        ("meta", Box::new(compacted.into_iter())),
-    ]
+    etcd.check_administrator(etcd.node.user())?;
+    let ((map, compacted), users) = (read?, etcd.node.users());
+    let header = etcd.header(map.revision()).await?;
+    // The client may have gone; then the rest is not sent.
+    let send = move || send(&Export::new(&map, compacted, &users), header, responses);
+    spawn_blocking(send).await.ok().and_then(Result::ok).ok_or_else(|| {
+        let text = "the snapshot is incomplete, because it was not read for a minute; take another";
+        Status::refusal(Code::Unavailable, text)
+    })
 }
 
 /// Sends a snapshot, and then the hash of its bytes.
-fn send(view: &MapView, responses: Responses) -> io::Result<()> {
-    let mut records: Vec<&Record> = view.records().collect();
-    records.sort_by_cached_key(|record| record.mod_revision());
-    let layout = Layout::of(buckets(view, &records))?;
-    let blobs = Blobs { responses, remaining_bytes: layout.bytes(), hash: Sha256::new() };
+fn send(
+    export: &Export<'_>,
+    header: Option<ResponseHeader>,
+    responses: Responses,
+) -> io::Result<()> {
+    let layout = export.layout()?;
+    let blobs = Blobs { responses, header, remaining_bytes: layout.bytes(), hash: Sha256::new() };
     let mut to = BufWriter::with_capacity(BLOB_BYTES, blobs);
-    layout.write(buckets(view, &records), &mut to)?;
-    let blobs = to.into_inner()?;
+    export.write(layout, &mut to)?;
+    let mut blobs = to.into_inner()?;
     let hash = blobs.hash.clone().finalize();
     blobs.send(&hash)
 }
@@ -111,14 +78,17 @@ fn send(view: &MapView, responses: Responses) -> io::Result<()> {
 /// Sends the bytes that are written to it.
 struct Blobs {
     responses: Responses,
+    /// Header of the first response, with the revision of the snapshot.
+    header: Option<ResponseHeader>,
     remaining_bytes: u64,
     hash: Sha256,
 }
 
 impl Blobs {
-    fn send(&self, blob: &[u8]) -> io::Result<()> {
+    fn send(&mut self, blob: &[u8]) -> io::Result<()> {
         let (remaining_bytes, blob) = (self.remaining_bytes, Bytes::copy_from_slice(blob));
-        let response = SnapshotResponse { remaining_bytes, blob, version: ETCD_VERSION.into() };
+        let (header, version) = (self.header.take(), ETCD_VERSION.into());
+        let response = SnapshotResponse { header, remaining_bytes, blob, version };
         let sent = Handle::current().block_on(self.responses.send_timeout(Ok(response), STALL_MAX));
         sent.map_err(|_| io::ErrorKind::BrokenPipe.into())
     }

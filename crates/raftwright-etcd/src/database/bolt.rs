@@ -17,17 +17,17 @@ use std::io::{self, Write};
 const PAGE_BYTES: usize = 4096;
 
 /// Bytes at the beginning of a page: `number u64 | kind u16 | elements u16 | additional pages u32`.
-const HEAD_BYTES: usize = 16;
+pub(super) const HEAD_BYTES: usize = 16;
 
 /// Bytes of an element before the keys and values of the page.
-const ELEMENT_BYTES: usize = 16;
+pub(super) const ELEMENT_BYTES: usize = 16;
 
 /// Bytes of a bucket in the tree of names: the number of its root page, and a counter that etcd does not use.
-const BUCKET_BYTES: usize = 16;
+pub(super) const BUCKET_BYTES: usize = 16;
 
 /// Kinds of pages.
-const BRANCH: u16 = 1;
-const LEAF: u16 = 2;
+pub(super) const BRANCH: u16 = 1;
+pub(super) const LEAF: u16 = 2;
 const META: u16 = 4;
 const FREE_LIST: u16 = 16;
 
@@ -35,7 +35,7 @@ const FREE_LIST_PAGE: u64 = 2;
 const FIRST_TREE_PAGE: u64 = 3;
 
 /// First numbers of a file: a constant, the version of the format, the bytes of a page, and flags.
-const FORMAT: [u32; 4] = [0xED0C_DAED, 2, PAGE_BYTES as u32, 0];
+pub(super) const FORMAT: [u32; 4] = [0xED0C_DAED, 2, PAGE_BYTES as u32, 0];
 
 /// A bucket: its name, and its keys with their values, in order.
 pub(crate) type Bucket<'a> = (&'a str, Box<dyn Iterator<Item = (Vec<u8>, Vec<u8>)> + 'a>);
@@ -80,7 +80,7 @@ impl Layout {
 }
 
 /// Returns the 64-bit FNV-1a hash.
-fn fnv(bytes: &[u8]) -> u64 {
+pub(super) fn fnv(bytes: &[u8]) -> u64 {
     let add = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, add)
 }
@@ -180,6 +180,7 @@ struct TreePages<'a> {
 impl TreePages<'_> {
     /// Writes a page. Returns its first key and its number.
     fn write(&mut self, kind: u16, elements: &[Element]) -> io::Result<(Vec<u8>, u64)> {
+        debug_assert!(kind == LEAF || elements.len() > 1, "a branch with one element");
         let mut content = Vec::with_capacity(PAGE_BYTES);
         let mut distance = elements.len() * ELEMENT_BYTES;
         for element in elements {
@@ -238,42 +239,12 @@ impl Level {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+    use bytes::Bytes;
 
     use super::*;
+    use crate::database::bolt_reader::BoltReader;
 
     type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
-
-    fn number<const BYTES: usize>(bytes: &[u8], at: usize) -> usize {
-        let mut number = [0; 8];
-        number[..BYTES].copy_from_slice(&bytes[at..at + BYTES]);
-        u64::from_le_bytes(number) as usize
-    }
-
-    /// Reads the pairs of a tree, and checks its pages.
-    fn read_tree(file: &[u8], root: usize, seen: &mut BTreeSet<usize>) -> Pairs {
-        let page = &file[root * PAGE_BYTES..];
-        let (kind, elements, more) = (page[8], number::<2>(page, 10), number::<4>(page, 12));
-        assert_eq!(number::<8>(page, 0), root);
-        assert!((root..=root + more).all(|page| seen.insert(page)), "page {root} is used twice");
-        assert!(more == 0 || elements == 1, "{elements} elements on {} pages", more + 1);
-        let mut pairs = Vec::new();
-        for element in 0..elements {
-            let at = HEAD_BYTES + element * ELEMENT_BYTES;
-            let field = |place: usize| number::<4>(page, at + 4 * place);
-            if u16::from(kind) == BRANCH {
-                let (from, length) = (at + field(0), field(1));
-                let below = read_tree(file, number::<8>(page, at + 8), seen);
-                assert!(elements > 1, "a branch with one element");
-                assert_eq!(below[0].0, page[from..from + length]);
-                pairs.extend(below);
-            } else {
-                let (key, value) = (at + field(1), at + field(1) + field(2));
-                pairs.push((page[key..value].into(), page[value..value + field(3)].into()));
-            }
-        }
-        pairs
-    }
 
     fn check_file(pairs: &Pairs) {
         let buckets = || -> [Bucket<'_>; 2] {
@@ -282,12 +253,16 @@ mod tests {
         let (layout, mut file) = (Layout::of(buckets()).expect("a layout"), Vec::new());
         layout.write(buckets(), &mut file).expect("a Vec takes everything");
         assert_eq!(file.len() as u64, layout.bytes());
-        let mut seen = BTreeSet::from([0, 1, 2]);
-        let names = read_tree(&file, number::<8>(&file, HEAD_BYTES + 16), &mut seen);
-        assert_eq!([&*names[0].0, &*names[1].0], [&b"empty"[..], b"full"]);
-        assert_eq!(read_tree(&file, number::<8>(&names[0].1, 0), &mut seen), []);
-        assert!(read_tree(&file, number::<8>(&names[1].1, 0), &mut seen) == *pairs);
-        assert_eq!(seen.len() * PAGE_BYTES, file.len(), "a page is not used");
+        let (mut progress, mut read) = (|_, _| (), Pairs::new());
+        let (mut reader, _) = BoltReader::open(io::Cursor::new(file), &mut progress).unwrap();
+        for bucket in ["empty", "full"] {
+            let add = |key: Bytes, value: Bytes| {
+                read.push((key.into(), value.into()));
+                Ok(())
+            };
+            reader.visit(bucket, add).unwrap();
+        }
+        assert!(read == *pairs);
     }
 
     #[test]

@@ -1,0 +1,93 @@
+//! Files of etcd: its snapshots, and `member/snap/db` in its data directory.
+
+use std::fs::{File, TryLockError};
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+use bytes::Buf;
+use raftwright_etcd::{Imported, is_database, read_database};
+use raftwright_protocol::LogId;
+use raftwright_server::Hosted;
+use raftwright_server::replica::Machine;
+use raftwright_server::storage::recovery::{Origin, Revisions};
+use raftwright_store::Store;
+
+use super::open::machine_of;
+use crate::errors::Problem;
+use crate::exit::Exit;
+use crate::output::Printer;
+use crate::output::progress_line::ProgressLine;
+use crate::output::text::format_size;
+
+/// Opens a file if it is one of etcd. Whoever opens it as something else reports any error.
+pub(crate) fn open_etcd_file(path: &Path) -> Option<File> {
+    File::open(path).ok().filter(|file| is_database(file))
+}
+
+/// Reads and checks a whole file of etcd. The history is needed only if the revisions are kept.
+pub(crate) fn read_etcd_file(
+    file: File,
+    path: &Path,
+    revisions: Revisions,
+    quota: u64,
+    output: &Printer,
+) -> Result<Imported, Problem> {
+    // etcd locks its database while it runs.
+    if matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)) {
+        let what = format!("{}: etcd is using it; nothing was changed", path.display());
+        return Err(Problem::new(Exit::Locked, what)
+            .hint("stop etcd, or use a snapshot: etcdctl snapshot save FILE"));
+    }
+    let size = format_size(file.metadata().map_or(0, |file| file.len()));
+    let mut meter = ProgressLine::new("reading");
+    let mut progress = |done, total| meter.show_count(done, total, &size);
+    let read = read_database(file, revisions == Revisions::Keep, quota, &mut progress);
+    meter.clear();
+    let imported = read.map_err(|error| import_problem(path, &error))?;
+    if imported.has_corrupt_alarm {
+        output.write_note(
+            "warning: etcd has the alarm CORRUPT: the data of its members differ, and this may be the wrong copy",
+        );
+    }
+    if !imported.file.is_checked {
+        output.write_note(
+            "this is no snapshot, so its values have no checksum. It has the last writes only if its member was \
+             up to date, and was stopped and not killed",
+        );
+    }
+    Ok(imported)
+}
+
+/// Returns the state in a file of etcd as that of a first log entry.
+pub(crate) fn into_machine(imported: Imported, revisions: Revisions) -> (Machine, Origin) {
+    let Imported { store, users, mut file, .. } = imported;
+    let origin = Origin { cluster: 0, at: LogId::new(1, 1), mark: file.hash.get_u128(), revisions };
+    (machine_of(Hosted::new(Store::default).with_state(store)).with_users(users), origin)
+}
+
+fn import_problem(path: &Path, error: &io::Error) -> Problem {
+    let (exit, what, hint) = match error.kind() {
+        ErrorKind::InvalidData => (
+            Exit::Damaged,
+            "is damaged",
+            "use another copy, or take a new one, best from another member: etcdctl snapshot save FILE",
+        ),
+        ErrorKind::Unsupported => {
+            (Exit::TooNew, "is too new", "this version reads the files of etcd 3.4 to 3.7")
+        }
+        ErrorKind::QuotaExceeded => (
+            Exit::Refused,
+            "is too large",
+            "give this command and the servers a higher --quota, if their memory allows it",
+        ),
+        ErrorKind::InvalidInput => (
+            Exit::Refused,
+            "is above a limit",
+            "change that in etcd, compact its history if it is a key, and take a new snapshot",
+        ),
+        _ => (Exit::Io, "cannot be read", "check the disk, or use another copy"),
+    };
+    let what =
+        format!("{}: this file of etcd {what}: {error}; nothing was changed", path.display());
+    Problem::new(exit, what).hint(hint)
+}

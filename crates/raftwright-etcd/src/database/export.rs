@@ -1,0 +1,96 @@
+//! Writes the keys with their history, the leases and the users as etcd's database.
+
+use std::io::{self, Write};
+
+use bytes::Bytes;
+use prost::Message;
+use raftwright::users::Users;
+use raftwright_store::{MapView, Record};
+
+use super::bolt::{Bucket, Layout};
+use super::{AUTH_ENABLED, COMPACTIONS, DELETION};
+use crate::messages::{KeyValue, StoredLease, StoredRole, StoredUser};
+use crate::services::auth::message_of;
+use crate::services::kv::key_value;
+
+/// The content of a database.
+pub(crate) struct Export<'a> {
+    map: &'a MapView,
+    records: Vec<&'a Record>,
+    /// Revision up to which the history is compacted, as etcd counts it; 0 if it is not.
+    compacted: u64,
+    users: &'a Users,
+}
+
+fn revision_key(revision: u64, place: u64) -> Vec<u8> {
+    [&revision.to_be_bytes()[..], b"_", &place.to_be_bytes()].concat()
+}
+
+/// Returns key and value of a change, which has this place among those of its revision.
+fn change((place, record): (u64, &&Record)) -> (Vec<u8>, Vec<u8>) {
+    let (mut key, mut value) = (revision_key(record.mod_revision(), place), key_value(record));
+    if record.is_deleted() {
+        key.extend(DELETION);
+        value = KeyValue { key: value.key, ..KeyValue::default() };
+    }
+    (key, value.encode_to_vec())
+}
+
+impl<'a> Export<'a> {
+    pub(crate) fn new(map: &'a MapView, compacted: u64, users: &'a Users) -> Self {
+        // etcd would continue from a compacted revision that is above the newest one.
+        Self { map, records: map.all_records(), compacted: compacted.min(map.revision()), users }
+    }
+
+    /// Returns the layout of the file. This takes about as long as writing it.
+    pub(crate) fn layout(&self) -> io::Result<Layout> {
+        Layout::of(self.user_buckets().into_iter().chain(self.map_buckets()))
+    }
+
+    pub(crate) fn write(&self, layout: Layout, to: &mut dyn Write) -> io::Result<()> {
+        layout.write(self.user_buckets().into_iter().chain(self.map_buckets()), to)
+    }
+
+    fn map_buckets(&self) -> [Bucket<'_>; 3] {
+        let revisions =
+            self.records.chunk_by(|one, next| one.mod_revision() == next.mod_revision());
+        let changes = revisions.flat_map(|changes| (0..).zip(changes)).map(change);
+        let leases = self.map.leases().map(|(id, ttl_ms)| {
+            let ttl = ttl_ms.div_ceil(1000).cast_signed();
+            let lease = StoredLease { id: id.cast_signed(), ttl, remaining_ttl: 0 };
+            (id.to_be_bytes().to_vec(), lease.encode_to_vec())
+        });
+        let compactions = COMPACTIONS.into_iter().filter(|_| self.compacted > 0);
+        let meta = compactions.map(|name| (name.into(), revision_key(self.compacted, 0)));
+        [("key", Box::new(changes)), ("lease", Box::new(leases)), ("meta", Box::new(meta))]
+    }
+
+    fn user_buckets(&self) -> [Bucket<'_>; 3] {
+        let view = self.users.whole_view();
+        // etcd takes the revision 0 for a request without a login.
+        let revision = self.users.last_change().0.max(1);
+        let auth = [
+            (AUTH_ENABLED.into(), vec![view.token_key.is_some().into()]),
+            ("authRevision".into(), revision.to_be_bytes().into()),
+        ];
+        let roles = view.roles.iter().map(|(name, role)| {
+            let mut permissions: Vec<_> = role.0.iter().filter_map(message_of).collect();
+            permissions.sort_by(|one, next| one.key.cmp(&next.key));
+            (name.clone().into(), StoredRole { name: name.clone(), permissions }.encode_to_vec())
+        });
+        let users = view.users.iter().map(|(name, user)| {
+            let stored = StoredUser {
+                name: name.clone(),
+                password_hash: Bytes::from(user.password_hash.clone()),
+                roles: user.roles.iter().cloned().collect(),
+                options: Some(Default::default()),
+            };
+            (name.clone().into(), stored.encode_to_vec())
+        });
+        [
+            ("auth", Box::new(auth.into_iter())),
+            ("authRoles", Box::new(roles)),
+            ("authUsers", Box::new(users)),
+        ]
+    }
+}

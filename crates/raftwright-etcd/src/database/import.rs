@@ -1,0 +1,155 @@
+//! Reads the database of etcd 3.4 to 3.7 into a store and its users.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind, Read, Seek};
+
+use bytes::{Buf, Bytes};
+use prost::Message;
+use raftwright::users::{Permissions, ROOT_ROLE, User, Users, UsersView};
+use raftwright_protocol::UserId;
+use raftwright_store::{MapImport, Store};
+
+use super::bolt_reader::BoltReader;
+pub use super::bolt_reader::{FileHash, is_database};
+use super::{AUTH_ENABLED, COMPACTIONS, DELETION, damaged};
+use crate::messages::auth_permission::Type;
+use crate::messages::{
+    AlarmMember, AlarmType, AuthPermission, KeyValue, StoredLease, StoredRole, StoredUser,
+};
+use crate::services::auth::password::checked_hash;
+use crate::services::auth::permission_of;
+use crate::services::lease::{TTL_MAX, TTL_MIN};
+
+/// Values of `storageVersion` that are understood. Versions before 3.6 have none.
+const VERSIONS: [&str; 4] = ["", "3.5.0", "3.6.0", "3.7.0"];
+
+/// Bytes of a revision in a key or value.
+const REVISION_BYTES: usize = 17;
+
+/// The content of etcd's database. It depends only on the file and the options, so members can read it independently.
+#[derive(Debug)]
+pub struct Imported {
+    /// Keys and leases.
+    pub store: Store,
+    /// Users and roles.
+    pub users: Users,
+    /// Identifies the file.
+    pub file: FileHash,
+    /// etcd has found that the data of its members differ.
+    pub has_corrupt_alarm: bool,
+}
+
+/// Reads etcd's database, or a snapshot of it. `progress` gets the work that is done, and all work.
+///
+/// # Errors
+/// | kind | cause |
+/// |---|---|
+/// | `InvalidData` | the file is damaged |
+/// | `Unsupported` | it is of a newer etcd |
+/// | `QuotaExceeded` | the keys take more than `quota` bytes |
+/// | `InvalidInput` | a key, user or role is above a limit |
+pub fn read_database(
+    file: impl Read + Seek,
+    keeps_history: bool,
+    quota: u64,
+    progress: &mut dyn FnMut(u64, u64),
+) -> io::Result<Imported> {
+    let (mut reader, file) = BoltReader::open(file, progress)?;
+    if !reader.has("key") || !reader.has("meta") {
+        return Err(damaged("it is a database of bbolt, but lacks the buckets of etcd"));
+    }
+    let mut map = MapImport::new(read_compacted(&mut reader)?, keeps_history, quota)?;
+    let users = read_users(&mut reader, file.hash.clone().get_u64())?;
+    let mut has_corrupt_alarm = false;
+    reader.visit("alarm", |alarm, _| {
+        has_corrupt_alarm |= AlarmMember::decode(alarm)?.alarm() == AlarmType::Corrupt;
+        Ok(())
+    })?;
+    reader.visit("lease", |_, lease| add_lease(&mut map, StoredLease::decode(lease)?))?;
+    reader.visit("key", |revision, change| add_change(&mut map, &revision, change))?;
+    Ok(Imported { store: map.finish()?, users, file, has_corrupt_alarm })
+}
+
+/// Returns the number of a revision, and the bytes after the revision.
+fn split_revision(bytes: &[u8]) -> io::Result<(u64, &[u8])> {
+    let split = bytes.split_at_checked(REVISION_BYTES);
+    let (mut revision, rest) = split.ok_or_else(|| damaged("a revision is too short"))?;
+    Ok((revision.get_u64(), rest))
+}
+
+/// Checks the version, and returns the revision up to which etcd may have removed history.
+fn read_compacted(reader: &mut BoltReader<'_, impl Read + Seek>) -> io::Result<u64> {
+    let mut compacted = 0;
+    reader.visit("meta", |key, value| {
+        if COMPACTIONS.iter().any(|name| key == name) {
+            compacted = compacted.max(split_revision(&value)?.0);
+        } else if key == "storageVersion" && !VERSIONS.iter().any(|known| value == known) {
+            let what = format!("it is of etcd {}", value.escape_ascii());
+            return Err(io::Error::new(ErrorKind::Unsupported, what));
+        }
+        Ok(())
+    })?;
+    Ok(compacted)
+}
+
+/// Adds a lease. Its time begins again, as after a restart of etcd.
+fn add_lease(map: &mut MapImport, lease: StoredLease) -> io::Result<()> {
+    let left = if lease.remaining_ttl > 0 { lease.remaining_ttl } else { lease.ttl };
+    let [ttl_ms, left_ms] =
+        [lease.ttl, left].map(|seconds| seconds.clamp(TTL_MIN, TTL_MAX).cast_unsigned() * 1000);
+    map.add_lease(lease.id.cast_unsigned(), ttl_ms, left_ms)
+}
+
+fn add_change(map: &mut MapImport, revision: &[u8], change: Bytes) -> io::Result<()> {
+    let (revision, mark) = split_revision(revision)?;
+    let KeyValue { key, value, create_revision, mod_revision, version, lease } =
+        KeyValue::decode(change)?;
+    let numbers = [create_revision, mod_revision, version, lease].map(i64::cast_unsigned);
+    match mark {
+        // `etcdutl snapshot restore --bump-revision` writes this at the revision that it marks as compacted.
+        [] if key.is_empty() && revision <= map.revision() => Ok(()),
+        [] if numbers[1] == revision && version > 0 => map.add_change(&key, &value, numbers),
+        DELETION => map.add_change(&key, b"", [0, revision, 0, 0]),
+        _ => Err(damaged(format!("a change at revision {revision} is malformed"))),
+    }
+}
+
+/// Reads users and roles. Their numbers follow from `origin`, so that logins of other clusters are not valid.
+fn read_users(reader: &mut BoltReader<'_, impl Read + Seek>, origin: u64) -> io::Result<Users> {
+    let above_limit = |what: String| io::Error::new(ErrorKind::InvalidInput, what);
+    let (mut roles, mut users, mut token_key) = (BTreeMap::new(), BTreeMap::new(), None);
+    reader.visit("auth", |key, value| {
+        match (key == AUTH_ENABLED, &*value) {
+            // The first login creates the key.
+            (true, [1]) => token_key = Some(Bytes::new()),
+            (true, [0]) | (false, _) => {}
+            (true, _) => return Err(damaged("it does not say whether logins are required")),
+        }
+        Ok(())
+    })?;
+    reader.visit("authRoles", |_, role| {
+        let StoredRole { name, permissions } = StoredRole::decode(role)?;
+        // etcd has stored such permissions, but they allow nothing there.
+        let has_effect =
+            |one: &&AuthPermission| !one.key.is_empty() && Type::try_from(one.perm_type).is_ok();
+        let permissions = permissions.iter().filter(has_effect).map(permission_of).collect();
+        roles.insert(name, Permissions(permissions));
+        Ok(())
+    })?;
+    reader.visit("authUsers", |_, user| {
+        let StoredUser { name, password_hash, roles: names, options } = StoredUser::decode(user)?;
+        let exists = |role: &String| role == ROOT_ROLE || roles.contains_key(role);
+        let roles = names.into_iter().filter(exists).collect();
+        let password_hash =
+            match options.unwrap_or_default().no_password || password_hash.is_empty() {
+                true => String::new(),
+                false => checked_hash(&password_hash)
+                    .map_err(|why| above_limit(format!("user {name:?}: {why}")))?,
+            };
+        let number = UserId::new_number(0, origin, &name);
+        users.insert(name, User { number, roles, password_hash });
+        Ok(())
+    })?;
+    Users::checked(UsersView { users, roles, token_key, ..UsersView::default() })
+        .map_err(above_limit)
+}

@@ -1,0 +1,168 @@
+//! Tests of the reader of etcd's database, with snapshots of real servers (`files/make`), and with damage to them.
+
+use std::io::{self, Cursor, ErrorKind};
+
+use raftwright::StateMachine;
+use raftwright::users::{Access, Scope};
+use raftwright_etcd::{Imported, is_database, read_database};
+use raftwright_store::{Keys, Store};
+use raftwright_testkit::fuzz::{Cap, Random, within};
+
+const SNAPSHOTS: [&[u8]; 2] =
+    [include_bytes!("files/etcd-3.4.db"), include_bytes!("files/etcd-3.7.db")];
+
+const PAGE: usize = 4096;
+
+fn read(file: &[u8]) -> io::Result<Imported> {
+    read_database(Cursor::new(file), true, u64::MAX, &mut |done, all| assert!(done <= all))
+}
+
+/// Returns the database in a snapshot, which has no hash that would find all damage.
+fn without_hash(snapshot: &[u8]) -> Vec<u8> {
+    snapshot[..snapshot.len() - 32].to_vec()
+}
+
+fn refusal(file: &[u8]) -> (ErrorKind, String) {
+    let error = read(file).expect_err("it is refused");
+    (error.kind(), error.to_string())
+}
+
+fn replaced(snapshot: &[u8], old: &[u8], new: &[u8]) -> Vec<u8> {
+    let mut file = without_hash(snapshot);
+    for at in (0..file.len()).filter(|at| snapshot[*at..].starts_with(old)) {
+        file[at..at + new.len()].copy_from_slice(new);
+    }
+    file
+}
+
+/// Gives both meta pages the checksum of their present content.
+fn mend_checksums(file: &mut [u8]) {
+    for meta in [16, PAGE + 16] {
+        let add = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
+        let hash = file[meta..meta + 56].iter().fold(0xcbf2_9ce4_8422_2325, add);
+        file[meta + 56..meta + 64].copy_from_slice(&hash.to_le_bytes());
+    }
+}
+
+#[test]
+fn keys_history_leases_and_users_are_read() {
+    for file in SNAPSHOTS.into_iter().flat_map(|file| [file.to_vec(), without_hash(file)]) {
+        assert!(is_database(&*file));
+        let Imported { store, users, file: hash, has_corrupt_alarm } = read(&file).unwrap();
+        assert_eq!((hash.is_checked, has_corrupt_alarm), (file.len() % PAGE > 0, false));
+        assert_eq!((store.oldest_revision(), store.revision()), (5, 9));
+        let view = store.read_view(5);
+        assert_eq!(view.count(&Keys::prefix("")), 33);
+        assert_eq!(view.scan(&Keys::prefix(""), 5).unwrap().flatten().count(), 41);
+        let (changes, _) = store.changes(&Keys::One("beer".into()), 5, u64::MAX).unwrap();
+        assert_eq!(
+            format!("{:?}", (&changes[0].before, &changes[0].record)),
+            "(Some(beer=warm (created 3, modified 3, version 1)), beer=cold (created 3, modified 6, version 2))"
+        );
+        let lease = store.lease(view.get(b"lock").unwrap().lease()).unwrap();
+        assert_eq!((lease.ttl_ms, lease.ends_at, lease.keys.len()), (1_000_000, 1_000_000, 1));
+
+        let all = users.whole_view();
+        assert!(all.token_key.is_some() && all.users["robot"].password_hash.is_empty());
+        assert!(bcrypt::verify("pw", &all.users["alice"].password_hash).unwrap());
+        let may = |name: &str, access, key: &[u8]| {
+            let user = all.users[name].id(name);
+            users.check(user, |rights| rights.allow(access, &Scope::key(key))).is_ok()
+        };
+        assert!(may("alice", Access::Read, b"many/1") && !may("alice", Access::Write, b"many/1"));
+        assert!(may("alice", Access::Write, b"beer") && !may("alice", Access::Read, b"beers"));
+        assert!(may("root", Access::Write, b"wine") && !may("robot", Access::Read, b"beer"));
+    }
+}
+
+#[test]
+fn a_snapshot_that_is_cut_short_or_changed_is_refused() {
+    let snapshot = SNAPSHOTS[1];
+    let pages = snapshot.len() - 32;
+    let ends_of_pages = (0..pages).step_by(PAGE).flat_map(|end| [end, end + 32]);
+    for at in (0..pages).step_by(61).chain(ends_of_pages).chain(pages + 1..snapshot.len()) {
+        assert_eq!(refusal(&snapshot[..at]).0, ErrorKind::InvalidData, "cut at {at}");
+        let mut changed = snapshot.to_vec();
+        changed[at] ^= 1;
+        assert_eq!(refusal(&changed).0, ErrorKind::InvalidData, "changed at {at}");
+    }
+}
+
+#[test]
+fn what_this_server_cannot_take_is_named() {
+    let snapshot = SNAPSHOTS[1];
+    for (old, new, kind, text) in [
+        ("storageVersion3.7", "storageVersion3.8", ErrorKind::Unsupported, "etcd 3.8.0"),
+        ("$2a$04$", "$2a$20$", ErrorKind::InvalidInput, "\"alice\": the password's hash has"),
+        ("alice", "al ce", ErrorKind::InvalidInput, "\"al ce\": the name of a user has no spaces"),
+        ("lease", "leasf", ErrorKind::InvalidData, "'lock' at revision 9 has a lease that is"),
+        ("meta", "metb", ErrorKind::InvalidData, "lacks the buckets of etcd"),
+    ] {
+        let refusal = refusal(&replaced(snapshot, old.as_bytes(), new.as_bytes()));
+        assert!(refusal.0 == kind && refusal.1.contains(text), "{refusal:?}");
+    }
+    let full = read_database(Cursor::new(snapshot), false, 5000, &mut |_, _| ());
+    assert_eq!(full.unwrap_err().kind(), ErrorKind::QuotaExceeded);
+}
+
+#[test]
+fn a_branch_that_leads_to_itself_or_has_a_wrong_count_is_refused() {
+    let file = without_hash(SNAPSHOTS[1]);
+    let change_branches = |change: &dyn Fn(&mut [u8])| {
+        let mut file = file.clone();
+        file.chunks_mut(PAGE).filter(|page| page[8..10] == [1, 0]).for_each(change);
+        refusal(&file).1
+    };
+    assert!(change_branches(&|page| page.copy_within(..8, 24)).contains("used twice"));
+    assert!(change_branches(&|page| page[10] -= 1).contains("does not fit"));
+    change_branches(&|page| page[10..12].fill(0));
+    change_branches(&|page| page[10..12].fill(0xff));
+    change_branches(&|page| page[12..16].fill(0xff));
+}
+
+/// Overwrites a few numbers, mostly in heads and elements of pages, and sometimes cuts the file short.
+fn damage(file: &mut Vec<u8>, random: &mut Random) {
+    let pages = (file.len() / PAGE) as u64;
+    for _ in 0..=random.below(3) {
+        let reach = [24, 96, 512, PAGE as u64 - 8][random.below(4) as usize];
+        let width = 1 << random.below(4);
+        let at = (random.below(pages) * PAGE as u64 + random.below(reach)) as usize / width * width;
+        let number = match random.below(5) {
+            0 => random.below(pages + 2),
+            1 => u64::MAX >> random.below(64),
+            2 => u64::from(file[at]) + 1,
+            3 => u64::from(file[at]).saturating_sub(1),
+            _ => random.next_u64(),
+        };
+        file[at..at + width].copy_from_slice(&number.to_le_bytes()[..width]);
+    }
+    mend_checksums(file);
+    if random.below(16) == 0 {
+        file.truncate(random.below(pages) as usize * PAGE);
+    }
+}
+
+/// Whatever is accepted must be a state with which a server can start.
+#[test]
+fn random_damage_causes_no_panic_no_great_work_and_no_invalid_state() {
+    let runs = if raftwright_testkit::is_long() { 400_000 } else { 4000 };
+    let mut accepted = 0;
+    for seed in 0..runs {
+        let mut file = without_hash(SNAPSHOTS[seed as usize % 2]);
+        damage(&mut file, &mut Random::new(seed));
+        let cap = Cap { base: 64 << 10, each: 8 };
+        let store = match within(cap, file.len(), || read(&file)) {
+            Ok(imported) => imported.store,
+            Err(error) => {
+                assert_ne!(error.kind(), ErrorKind::UnexpectedEof, "seed {seed}");
+                continue;
+            }
+        };
+        let (snapshot, mut bytes) = (store.snapshot().unwrap(), Vec::new());
+        (0..snapshot.parts().len()).for_each(|part| snapshot.write(part, &mut bytes).unwrap());
+        let restored = Store::default().restore(&mut &*bytes);
+        assert!(restored.is_ok(), "seed {seed}: {restored:?}");
+        accepted += 1;
+    }
+    assert!((runs / 10..runs * 9 / 10).contains(&accepted), "{accepted} were accepted");
+}

@@ -1,0 +1,155 @@
+//! The map as etcd stores it: a list of records in the order of their revisions.
+
+use std::io::{self, ErrorKind};
+
+use bytes::Bytes;
+
+use crate::Store;
+use crate::command::txn::{CHANGE_BYTES_MAX, KEY_BYTES_MAX, Keys};
+
+use super::history::ChangeId;
+use super::tree::LeafRecord;
+use super::{MapView, Record};
+
+/// Highest revision from which a map continues. It leaves room for changes and restores.
+const REVISION_MAX: u64 = 1 << 60;
+
+/// Bytes of a key that an error shows.
+const SHOWN_BYTES: usize = 200;
+
+impl MapView {
+    /// Returns the records of the oldest revision and of all later changes, in the order of their revisions.
+    #[must_use]
+    pub fn all_records(&self) -> Vec<&Record> {
+        static ALL: Keys = Keys::From(Bytes::new());
+        let changes = || self.history.of(&ALL, self.oldest, u64::MAX);
+        let records = self.records().chain(changes().filter_map(|change| change.before.as_ref()));
+        let mut records: Vec<_> = records.filter(|old| old.mod_revision() <= self.oldest).collect();
+        records.sort_by_cached_key(|record| record.mod_revision());
+        records.extend(changes().map(|change| &change.record));
+        records
+    }
+}
+
+/// Builds a store from leases, and then changes in the order of their revisions. It checks them, so that the store
+/// is one that commands could have made. The cluster time is 0.
+///
+/// Errors have the kind `InvalidData` for damage, `QuotaExceeded`, or `InvalidInput` for a key above a limit.
+#[derive(Debug)]
+pub struct MapImport {
+    store: Store,
+    /// Changes up to this revision may be missing.
+    compacted: u64,
+    /// The history begins after this revision.
+    oldest: u64,
+    quota: u64,
+}
+
+fn key_error(kind: ErrorKind, record: &Record, what: &str) -> io::Error {
+    let key = record.key().get(..SHOWN_BYTES).unwrap_or(record.key()).escape_ascii();
+    io::Error::new(kind, format!("the key '{key}' at revision {} {what}", record.mod_revision()))
+}
+
+impl MapImport {
+    /// Begins a map whose changes are complete after the revision `compacted`, and that may take `quota` bytes.
+    ///
+    /// # Errors
+    /// The revision is too high.
+    pub fn new(compacted: u64, keeps_history: bool, quota: u64) -> io::Result<Self> {
+        if compacted > REVISION_MAX {
+            return Err(io::Error::new(ErrorKind::InvalidData, "its revision is too high"));
+        }
+        let (mut store, compacted) = (Store::default(), compacted.max(1));
+        (store.map.revision, store.map.oldest) = (compacted, compacted);
+        let oldest = if keeps_history { compacted } else { u64::MAX };
+        Ok(Self { store, compacted, oldest, quota })
+    }
+
+    /// Returns the newest revision so far.
+    #[must_use]
+    pub const fn revision(&self) -> u64 {
+        self.store.revision()
+    }
+
+    /// Adds a lease, which has `left_ms` until its end.
+    ///
+    /// # Errors
+    /// The id is 0 or is in use.
+    pub fn add_lease(&mut self, id: u64, ttl_ms: u64, left_ms: u64) -> io::Result<()> {
+        if id == 0 || self.store.map.leases.grant(id, ttl_ms, left_ms).is_err() {
+            return Err(io::Error::new(ErrorKind::InvalidData, "a lease has a wrong id"));
+        }
+        Ok(())
+    }
+
+    /// Adds a change. The numbers are the revisions that created and changed the key, its version, and its lease.
+    /// A deletion has only the second.
+    ///
+    /// # Errors
+    /// The change cannot follow those before it, or is above a limit.
+    pub fn add_change(&mut self, key: &[u8], value: &[u8], numbers: [u64; 4]) -> io::Result<()> {
+        let record = Record::new(&mut self.store.map.scratch, key, value, numbers);
+        self.check_change(&record)?;
+        let (map, revision) = (&mut self.store.map, record.mod_revision());
+        let deletion = map.history.deleted().get(key);
+        if map.current.get(key).or(deletion).is_some_and(|last| last.mod_revision() == revision) {
+            // Nested transactions of etcd can change a key twice. The history has no form for that.
+            self.oldest = self.oldest.max(revision);
+        }
+        let is_history = revision > self.oldest;
+        let change = if is_history { map.history.next_id() } else { ChangeId::default() };
+        let before = match record.is_deleted() {
+            true => map.current.remove(key),
+            false => map.current.put(key, |_| LeafRecord::new(record.clone(), change)),
+        };
+        let replaced = before.as_ref().map(|old| &old.record);
+        map.leases.move_key(key, replaced.map_or(0, Record::lease), record.lease());
+        map.bytes += if record.is_deleted() { 0 } else { record.size() };
+        map.bytes -= replaced.map_or(0, Record::size);
+        map.revision = map.revision.max(revision);
+        if is_history {
+            map.history.push(record, before);
+        }
+        if self.store.map_usage().1 > self.quota {
+            let what = format!("its keys take more than the quota of {} bytes", self.quota);
+            return Err(io::Error::new(ErrorKind::QuotaExceeded, what));
+        }
+        Ok(())
+    }
+
+    fn check_change(&self, record: &Record) -> io::Result<()> {
+        let (revision, before) = (record.mod_revision(), self.store.map.current.get(record.key()));
+        let next = before.map_or((revision, 1), |old| (old.create_revision(), old.version() + 1));
+        let is_put = (record.create_revision(), record.version()) == next;
+        let follows = is_put || (record.is_deleted() && before.is_some());
+        let (kind, what) = if Record::from_bytes(record.as_bytes()).is_none() {
+            (ErrorKind::InvalidData, "is empty, or has an impossible version")
+        } else if revision > self.revision() + 1 {
+            (ErrorKind::InvalidData, "follows a revision that is missing")
+        } else if revision > self.compacted && !follows {
+            (ErrorKind::InvalidData, "does not follow from its change before")
+        } else if record.key().len() > KEY_BYTES_MAX || record.size() > CHANGE_BYTES_MAX as u64 {
+            (ErrorKind::InvalidInput, "is longer than 2 MiB, or takes more than 16 MiB")
+        } else {
+            return Ok(());
+        };
+        Err(key_error(kind, record, what))
+    }
+
+    /// Returns the store.
+    ///
+    /// # Errors
+    /// The lease of a key is missing.
+    pub fn finish(mut self) -> io::Result<Store> {
+        let map = &mut self.store.map;
+        let mut records = map.current.from(b"").map(|held| &held.record);
+        if let Some(record) =
+            records.find(|one| one.lease() != 0 && map.leases.get(one.lease()).is_none())
+        {
+            return Err(key_error(ErrorKind::InvalidData, record, "has a lease that is missing"));
+        }
+        // This is refused if there is nothing to compact.
+        map.compact(self.oldest.min(map.revision));
+        Ok(self.store)
+    }
+}

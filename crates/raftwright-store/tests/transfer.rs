@@ -1,0 +1,70 @@
+//! Tests of the map as a list of records, which is how it moves to and from etcd.
+
+mod support;
+
+use std::io;
+
+use raftwright_core::Random;
+use raftwright_server::StateMachine;
+use raftwright_store::{Command, Keys, MapImport, Store, Txn};
+
+use support::{apply, run, saved};
+
+/// Imports changes of the key `k`: its revision, and the revision that created it and its version.
+fn import(compacted: u64, changes: &[[u64; 3]]) -> io::Result<Store> {
+    let mut map = MapImport::new(compacted, true, u64::MAX)?;
+    for [revision, created, version] in changes {
+        map.add_change(b"k", b"", [*created, *revision, *version, 0])?;
+    }
+    let store = map.finish()?;
+    Store::default().restore(&mut &*saved(&store)).expect("a valid state");
+    Ok(store)
+}
+
+fn copy(store: &Store, keeps_history: bool) -> Store {
+    let mut map = MapImport::new(store.oldest_revision(), keeps_history, u64::MAX).unwrap();
+    for record in store.map_view().all_records() {
+        let numbers = [record.create_revision(), record.mod_revision(), record.version(), 0];
+        map.add_change(record.key(), record.value(), numbers).unwrap();
+    }
+    map.finish().unwrap()
+}
+
+#[test]
+fn the_records_of_a_map_give_the_same_map() {
+    for seed in 0..100 {
+        let (mut store, mut random) = (Store::default(), Random::new(seed));
+        for step in 0..random.below(100) {
+            let key = format!("{:02}", random.below(30));
+            match random.below(12) {
+                0 => _ = apply(&mut store, &Command::Compact(random.below(step + 2)).encode()),
+                1 => _ = run(&mut store, Txn::delete(Keys::prefix(key[..1].to_owned()))),
+                2 | 3 => _ = run(&mut store, Txn::delete(Keys::One(key.into()))),
+                _ => _ = run(&mut store, Txn::put(key, step.to_string())),
+            }
+        }
+        let (whole, newest) = (copy(&store, true), copy(&store, false));
+        assert!(saved(&whole) == saved(&store), "seed {seed}");
+        let compact = Command::Compact(store.revision()).encode();
+        apply(&mut store, &compact);
+        assert!(saved(&newest) == saved(&store), "seed {seed}");
+    }
+}
+
+#[test]
+fn changes_must_follow_from_each_other_after_the_compaction() {
+    let revisions = |compacted, changes: &[[u64; 3]]| {
+        import(compacted, changes).ok().map(|store| (store.oldest_revision(), store.revision()))
+    };
+    assert_eq!(revisions(0, &[]), Some((1, 1)));
+    assert_eq!(revisions(9, &[[5, 2, 3]]), Some((9, 9)));
+    assert_eq!(revisions(9, &[[5, 2, 3], [10, 2, 4]]), Some((9, 10)));
+    assert_eq!(revisions(9, &[[9, 0, 0], [10, 10, 1]]), Some((9, 10)), "a first deletion");
+    assert_eq!(revisions(0, &[[2, 2, 1], [3, 2, 2], [3, 0, 0], [4, 4, 1]]), Some((3, 4)), "twice");
+    assert_eq!(revisions(0, &[[2, 2, 1], [3, 0, 0], [3, 3, 1], [4, 3, 2]]), Some((3, 4)), "twice");
+    for wrong in [[11, 2, 4], [10, 2, 5], [10, 10, 1], [9, 2, 9], [u64::MAX, 2, 4]] {
+        assert_eq!(revisions(9, &[[5, 2, 3], wrong]), None, "{wrong:?}");
+    }
+    assert_eq!(revisions(9, &[[10, 0, 0]]), None, "a deletion of nothing");
+    assert_eq!(revisions(u64::MAX, &[]), None);
+}
