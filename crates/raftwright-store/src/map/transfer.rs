@@ -110,7 +110,7 @@ impl MapImport {
         if is_history {
             map.history.push(record, before);
         }
-        if self.store.map_usage().1 > self.quota {
+        if self.store.map_usage(self.store.map.history_bytes()).1 > self.quota {
             let what = format!("its keys take more than the quota of {} bytes", self.quota);
             return Err(io::Error::new(ErrorKind::QuotaExceeded, what));
         }
@@ -150,6 +150,7 @@ impl MapImport {
         }
         // This is refused if there is nothing to compact.
         map.compact(self.oldest.min(map.revision));
+        map.released = map.oldest;
         Ok(self.store)
     }
 }
