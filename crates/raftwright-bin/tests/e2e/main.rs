@@ -20,6 +20,7 @@ mod directory;
 mod early;
 mod etcd;
 mod etcd_flags;
+mod etcd_files;
 mod etcd_leases;
 mod etcd_logins;
 mod etcd_members;

@@ -18,6 +18,7 @@ mod read;
 mod record;
 mod restore;
 mod transaction;
+mod transfer;
 mod tree;
 mod view;
 
@@ -32,6 +33,7 @@ pub use history::KeyChange;
 pub use leases::Lease;
 use leases::Leases;
 pub use record::{RECORD_BYTES, Record};
+pub use transfer::MapImport;
 use tree::Tree;
 pub use view::ReadView;
 

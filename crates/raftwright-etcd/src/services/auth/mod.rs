@@ -85,8 +85,13 @@ fn scope_of(key: &Bytes, range_end: &Bytes) -> Scope {
     }
 }
 
+pub(crate) fn permission_of(message: &AuthPermission) -> Permission {
+    let (kind, scope) = (message.perm_type(), scope_of(&message.key, &message.range_end));
+    Permission { scope, read: kind != Type::Write, write: kind != Type::Read }
+}
+
 /// Returns a permission as etcd's clients know it, unless it is for the messages.
-fn message_of(permission: &Permission) -> Option<AuthPermission> {
+pub(crate) fn message_of(permission: &Permission) -> Option<AuthPermission> {
     let Scope::Keys(from, until) = &permission.scope else { return None };
     let zero = || Bytes::from_static(&[0]);
     let (key, range_end) = match until {
@@ -104,21 +109,15 @@ fn message_of(permission: &Permission) -> Option<AuthPermission> {
     Some(AuthPermission { perm_type: kind.into(), key, range_end })
 }
 
-/// Returns the new password in a request. It is empty if there is none.
-fn password_of(method: &str, request: Bytes) -> Result<String, Status> {
-    let (password, hashed) = match method {
+/// Returns the new password in a request, and the field with its hash. Either may be empty.
+fn password_of(method: &str, request: Bytes) -> Result<(String, String), Status> {
+    match method {
         "Auth/UserAdd" => {
-            decode(request).map(|add: AuthUserAddRequest| (add.password, add.hashed_password))?
+            decode(request).map(|add: AuthUserAddRequest| (add.password, add.hashed_password))
         }
         "Auth/UserChangePassword" => decode(request)
-            .map(|change: AuthPasswordRequest| (change.password, change.hashed_password))?,
-        _ => Default::default(),
-    };
-    if hashed.is_empty() {
-        Ok(password)
-    } else {
-        let text = "hashedPassword is not supported; send the password";
-        Err(Status::refusal(Code::InvalidArgument, text))
+            .map(|change: AuthPasswordRequest| (change.password, change.hashed_password)),
+        _ => Ok(Default::default()),
     }
 }
 
@@ -188,12 +187,10 @@ fn plan_role(method: &str, request: Bytes, users: &UsersView) -> Plan {
             if perm.key.is_empty() || !has_keys {
                 return Err(invalid("invalid auth management"));
             }
-            let kind = perm.perm_type();
-            let scope = scope_of(&perm.key, &perm.range_end);
+            let granted = permission_of(&perm);
             let mut permissions = find_role(users, &name)?.0.clone();
-            permissions.retain(|permission| permission.scope != scope);
-            let (read, write) = (kind != Type::Write, kind != Type::Read);
-            permissions.push(Permission { scope, read, write });
+            permissions.retain(|permission| permission.scope != granted.scope);
+            permissions.push(granted);
             Ok(vec![AdminCommand::SetRole { name, permissions }])
         }
         "Auth/RoleRevokePermission" => {
@@ -291,9 +288,10 @@ impl Etcd {
 
     async fn change_users(&self, method: &str, request: Bytes) -> Result<Message, Status> {
         let hash = match password_of(method, request.clone())? {
+            (password, _) if !password.is_empty() => self.passwords.hash(password).await?,
+            (_, hashed) if !hashed.is_empty() => password::decode_hash(&hashed)?,
             // Nobody can log in with an empty password.
-            password if password.is_empty() => String::new(),
-            password => self.passwords.hash(password).await?,
+            _ => String::new(),
         };
         loop {
             let (users, header) = self.newest_users().await?;
