@@ -3,19 +3,19 @@ groups:
   - name: raft
     rules:
       - alert: RaftDown
-        expr: up{job="raft"} == 0
+        expr: up{job=~"raft|.*etcd.*"} == 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: the server does not answer"
       - alert: RaftNoLeader
-        expr: raft_has_leader == 0
+        expr: etcd_server_has_leader == 0
         for: 10s
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: knows no leader; see raft why"
       - alert: RaftNoCommits
-        expr: raft_proposals_pending > 0 and rate(raft_proposals_committed_total[1m]) == 0
+        expr: etcd_server_proposals_pending > 0 and rate(etcd_server_proposals_committed_total[1m]) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -50,30 +50,30 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: has {{ $value }} problems; see raft status"
       - alert: RaftLeaderChanges
-        expr: increase(raft_leader_changes_seen_total[15m]) > 3
+        expr: increase(etcd_server_leader_changes_seen_total[15m]) > 3
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the leader changed {{ $value }} times in 15 minutes"
       - alert: RaftSlowDisk
-        expr: histogram_quantile(0.99, rate(raft_wal_fsync_duration_seconds_bucket[5m])) > 0.1
+        expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: 1 of 100 syncs takes longer than {{ $value }} s"
       - alert: RaftStateNearlyFull
-        expr: raft_state_bytes / raft_state_max_bytes > 0.8
+        expr: (raft_state_bytes / raft_state_max_bytes or label_replace(etcd_mvcc_db_total_size_in_bytes / etcd_server_quota_backend_bytes, "what", "map", "", "")) > 0.8
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: {{ $value | humanizePercentage }} of the limit of {{ $labels.what }} are used"
       - alert: RaftNotApplied
-        expr: raft_commit_index - raft_applied_index > 10000
+        expr: etcd_server_proposals_committed_total - etcd_server_proposals_applied_total > 10000
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: {{ $value }} committed entries are not applied"
       - alert: RaftRequestsRefused
-        expr: rate(raft_proposals_failed_total[5m]) > 0
+        expr: rate(raft_client_requests_refused_total[5m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use crate::target_dir;
 
 /// Programs and files, with their Debian packages. `.ci/run` installs the same packages.
-const PACKAGES: [(&str, &str); 19] = [
+const PACKAGES: [(&str, &str); 20] = [
     ("/usr/bin/etcdctl", "etcd-client"),
     ("/usr/lib/python3/dist-packages/etcd3", "python3-etcd3"),
     ("chromedriver", "chromium-driver"),
@@ -19,6 +19,7 @@ const PACKAGES: [(&str, &str); 19] = [
     ("nsenter", "util-linux"),
     ("openssl", "openssl"),
     ("patroni", "patroni"),
+    ("prometheus", "prometheus"),
     ("psql", "postgresql-15"),
     ("python3", "python3"),
     ("setpriv", "util-linux"),

@@ -8,6 +8,7 @@
 //!
 //! [`Node`]: raftwright::Node
 
+mod call_counts;
 mod caller;
 mod message;
 mod refusal_log;
@@ -21,6 +22,7 @@ mod messages {
     include!(concat!(env!("OUT_DIR"), "/etcdserverpb.rs"));
 }
 
+pub use call_counts::{CallCounts, MethodCounts};
 pub use message::Chunk;
 pub use refusal_log::log_refusal;
 pub use services::auth::login::Client;

@@ -1,17 +1,18 @@
 //! `/metrics`: metrics for Prometheus, in its text format.
 //!
-//! The names are those of etcd's metrics that people use for alerts, with the prefix `raft_`; they
-//! include the unit. The format is written by hand, because the server itself counts, and a metrics
-//! library would only have to print.
+//! What etcd's standard dashboards and alerts read has etcd's name, and no other. All other names get the prefix
+//! `raft_`. The format is written by hand, because the server itself counts, and a metrics library would only have
+//! to print.
 
 use std::fmt::{Display, Write};
 use std::fs;
 use std::time::Duration;
 
 use raftwright::budget::Budget;
-use raftwright_etcd::Counts;
+use raftwright_etcd::{CallCounts, Counts, MethodCounts};
 use raftwright_protocol::NodeStatus;
-use raftwright_protocol::stats::{SYNC_BUCKETS_US, Usage};
+use raftwright_protocol::stats::{BUCKETS_US, Durations, Usage};
+use raftwright_store::Store;
 
 /// Content type of the text format.
 pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -23,6 +24,7 @@ pub(crate) fn render_metrics(status: &NodeStatus) -> String {
     add_log_metrics(status, &mut page);
     add_state_machine_metrics(status, &mut page);
     add_load_metrics(status, &mut page);
+    add_peer_metrics(status, &mut page);
     let stats = &status.stats;
     stats.counters.iter().for_each(|(name, help, count)| page.counter(name, help, count));
     page.gauge(
@@ -86,6 +88,42 @@ pub(crate) fn render_counts(counts: Counts) -> String {
     page.0
 }
 
+/// Returns the metrics of the calls of etcd's API.
+pub(crate) fn render_calls(calls: &CallCounts) -> String {
+    let mut page = MetricsPage(String::new());
+    for (name, help, count) in [
+        (
+            "etcd_server_proposals_failed_total",
+            "Writes that found no leader, or timed out.",
+            calls.failed_writes,
+        ),
+        (
+            "etcd_network_client_grpc_received_bytes_total",
+            "Bytes of gRPC requests.",
+            calls.received_bytes,
+        ),
+        ("etcd_network_client_grpc_sent_bytes_total", "Bytes of gRPC responses.", calls.sent_bytes),
+    ] {
+        page.counter(name, help, count);
+    }
+    let labels = |MethodCounts { labels: [kind, service, method], .. }: &MethodCounts| {
+        format!("grpc_method=\"{method}\",grpc_service=\"{service}\",grpc_type=\"{kind}\"")
+    };
+    let methods = || calls.methods.iter().map(|method| (labels(method), method));
+    let started = methods().map(|(labels, method)| (labels, method.started));
+    page.counters("grpc_server_started_total", "gRPC calls that have begun.", started);
+    let handled = methods().flat_map(|(labels, method)| {
+        method
+            .handled
+            .iter()
+            .map(move |(code, count)| (format!("grpc_code=\"{code}\",{labels}"), *count))
+    });
+    page.counters("grpc_server_handled_total", "gRPC calls that have ended.", handled);
+    let durations = methods().map(|(labels, method)| (labels, method.durations));
+    page.histograms("grpc_server_handling_seconds", "How long gRPC calls took.", durations);
+    page.0
+}
+
 /// Returns the metrics of the budget for clients.
 pub(crate) fn render_budget(budget: &Budget) -> String {
     let (mut page, (clients, strangers)) = (MetricsPage(String::new()), budget.connection_counts());
@@ -118,32 +156,26 @@ fn add_consensus_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     let last = status.last_log_id.index.0;
     let own = status.id.is_some() && status.leader.as_ref().map(|(id, _)| *id) == status.id;
     page.gauge(
-        "has_leader",
+        "etcd_server_has_leader",
         "Whether a leader is known: 1 or 0.",
         u8::from(status.leader.is_some()),
     );
-    page.gauge("is_leader", "Whether this server leads: 1 or 0.", u8::from(own));
+    page.gauge("etcd_server_is_leader", "Whether this server leads: 1 or 0.", u8::from(own));
     page.gauge("term", "The current term.", status.term.0);
     page.gauge("last_index", "The last entry of the log.", last);
     page.gauge("durable_index", "The last entry that is on this disk.", status.durable_index.0);
-    page.gauge(
-        "commit_index",
-        "The last committed entry that is known here.",
-        status.commit_index.0,
-    );
-    page.gauge("applied_index", "The last entry that is applied here.", status.applied_index.0);
     page.counter(
-        "proposals_committed_total",
+        "etcd_server_proposals_committed_total",
         "Entries committed since the cluster began.",
         status.commit_index.0,
     );
     page.counter(
-        "proposals_applied_total",
+        "etcd_server_proposals_applied_total",
         "Entries applied since the cluster began.",
         status.applied_index.0,
     );
     page.gauge(
-        "proposals_pending",
+        "etcd_server_proposals_pending",
         "Entries in the log that are not committed yet.",
         last.saturating_sub(status.commit_index.0),
     );
@@ -151,19 +183,12 @@ fn add_consensus_metrics(status: &NodeStatus, page: &mut MetricsPage) {
 
 fn add_log_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     let stats = &status.stats;
-    let name = "wal_fsync_duration_seconds";
-    page.write_header(name, "histogram", "How long syncs of the log took.");
-    let mut sum = 0;
-    let counts = stats.sync_buckets.iter().chain(std::iter::repeat(&0));
-    for (bound, count) in SYNC_BUCKETS_US.iter().zip(counts) {
-        sum += count;
-        page.write_sample(&format!("{name}_bucket{{le=\"{}\"}}", micros_to_seconds(*bound)), sum);
-    }
-    // The count must equal the last bucket, so both come from the same numbers.
-    let all: u64 = stats.sync_buckets.iter().sum();
-    page.write_sample(&format!("{name}_bucket{{le=\"+Inf\"}}"), all);
-    page.write_sample(&format!("{name}_sum"), micros_to_seconds(stats.sync_total_us));
-    page.write_sample(&format!("{name}_count"), all);
+    let syncs = [(String::new(), stats.sync_durations)];
+    page.histograms(
+        "etcd_disk_wal_fsync_duration_seconds",
+        "How long syncs of the log took.",
+        syncs,
+    );
     page.gauge(
         "wal_write_pending_seconds",
         "How long the write to the log that is under way has taken so far; 0 if there is none.",
@@ -174,22 +199,64 @@ fn add_log_metrics(status: &NodeStatus, page: &mut MetricsPage) {
         "Bytes of log for which there is room already.",
         stats.free_log_bytes,
     );
-    page.gauge("db_total_size_in_bytes", "Bytes that the data directory takes.", stats.disk_used);
+    page.gauge("data_dir_bytes", "Bytes that the data directory takes.", stats.disk_used);
     page.gauge("disk_free_bytes", "Bytes that its file system has left.", stats.disk_free);
 }
 
 fn add_state_machine_metrics(status: &NodeStatus, page: &mut MetricsPage) {
+    let (map, others): (Vec<_>, Vec<_>) =
+        status.stats.usage.iter().partition(|usage| usage.what == Store::MAP);
+    for map in map {
+        page.gauge(
+            "etcd_mvcc_db_total_size_in_bytes",
+            "Bytes of keys, values and history.",
+            map.bytes,
+        );
+        page.gauge(
+            "etcd_mvcc_db_total_size_in_use_in_bytes",
+            "The same: there are no free pages.",
+            map.bytes,
+        );
+        page.gauge(
+            "etcd_server_quota_backend_bytes",
+            "Bytes at which puts are refused.",
+            map.bytes_max,
+        );
+    }
+    let applies = [(String::new(), status.stats.apply_durations)];
+    page.histograms(
+        "etcd_disk_backend_commit_duration_seconds",
+        "How long the store took to apply a batch of entries.",
+        applies,
+    );
     let mut each = |name: &str, help: &str, of: fn(&Usage) -> u64| {
         page.write_header(name, "gauge", help);
-        for usage in &status.stats.usage {
+        for usage in &others {
             page.write_sample(
                 &format!("{name}{{what=\"{}\"}}", escape_label(&usage.what)),
                 of(usage),
             );
         }
     };
-    each("state_bytes", "Bytes that the state machine keeps.", |usage| usage.bytes);
+    each("state_bytes", "Bytes of another part of the state.", |usage| usage.bytes);
     each("state_max_bytes", "Bytes at which it takes no more.", |usage| usage.bytes_max);
+}
+
+fn add_peer_metrics(status: &NodeStatus, page: &mut MetricsPage) {
+    let peers =
+        || status.stats.probes.iter().map(|(id, probes)| (format!("To=\"{id:x}\""), probes));
+    let failures = peers().map(|(to, probes)| (to, probes.failures));
+    page.counters(
+        "etcd_network_peer_sent_failures_total",
+        "Probes that found no connection.",
+        failures,
+    );
+    let round_trips = peers().map(|(to, probes)| (to, probes.round_trips));
+    page.histograms(
+        "etcd_network_peer_round_trip_time_seconds",
+        "How long probes took.",
+        round_trips,
+    );
 }
 
 fn add_load_metrics(status: &NodeStatus, page: &mut MetricsPage) {
@@ -221,17 +288,22 @@ fn escape_label(text: &str) -> String {
     text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
+fn prefix_for(name: &str) -> &'static str {
+    if ["etcd_", "grpc_"].iter().any(|prefix| name.starts_with(prefix)) { "" } else { "raft_" }
+}
+
 /// Text of the response to `/metrics`, while it is written.
 struct MetricsPage(String);
 
 impl MetricsPage {
     fn write_header(&mut self, name: &str, kind: &str, help: &str) {
+        let prefix = prefix_for(name);
         // Writing to a string cannot fail.
-        let _ = write!(self.0, "# HELP raft_{name} {help}\n# TYPE raft_{name} {kind}\n");
+        let _ = write!(self.0, "# HELP {prefix}{name} {help}\n# TYPE {prefix}{name} {kind}\n");
     }
 
     fn write_sample(&mut self, name: &str, value: impl Display) {
-        let _ = writeln!(self.0, "raft_{name} {value}");
+        let _ = writeln!(self.0, "{}{name} {value}", prefix_for(name));
     }
 
     fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
@@ -243,13 +315,43 @@ impl MetricsPage {
         self.write_header(name, "counter", help);
         self.write_sample(name, value);
     }
+
+    /// Writes a counter for each set of labels.
+    fn counters(&mut self, name: &str, help: &str, all: impl Iterator<Item = (String, u64)>) {
+        self.write_header(name, "counter", help);
+        all.for_each(|(labels, count)| self.write_sample(&format!("{name}{{{labels}}}"), count));
+    }
+
+    /// Writes a histogram for each set of labels, which may be empty.
+    fn histograms(
+        &mut self,
+        name: &str,
+        help: &str,
+        all: impl IntoIterator<Item = (String, Durations)>,
+    ) {
+        self.write_header(name, "histogram", help);
+        for (labels, durations) in all {
+            let (before, alone) = match labels.is_empty() {
+                true => Default::default(),
+                false => (format!("{labels},"), format!("{{{labels}}}")),
+            };
+            let bounds = BUCKETS_US.into_iter().map(micros_to_seconds).chain(["+Inf".into()]);
+            let mut count = 0;
+            for (bound, more) in bounds.zip(durations.buckets) {
+                count += more;
+                self.write_sample(&format!("{name}_bucket{{{before}le=\"{bound}\"}}"), count);
+            }
+            self.write_sample(&format!("{name}_sum{alone}"), micros_to_seconds(durations.total_us));
+            self.write_sample(&format!("{name}_count{alone}"), count);
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
-    use raftwright_protocol::stats::{Counters, Stats};
+    use raftwright_protocol::stats::{Counters, Probes, Stats};
     use raftwright_protocol::{Index, LogId, MembershipState, NodeId, ServerRole, Term};
 
     use super::*;
@@ -276,10 +378,15 @@ mod tests {
             claims: Vec::new(),
             stats: Box::new(Stats {
                 uptime_ms: 1_500,
-                sync_buckets: [vec![0, 3, 4], vec![0; 13], vec![1]].concat(),
-                sync_total_us: 2_500_000,
+                sync_durations: Durations {
+                    buckets: [0, 3, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1],
+                    total_us: 2_500_000,
+                },
+                probes: [(26, Probes { failures: 3, ..Probes::default() })].into(),
                 counters: Counters { refused: 5, ..Counters::default() },
-                usage: vec![Usage { what: "text log".into(), bytes: 7, bytes_max: 9 }],
+                usage: ["text log", Store::MAP]
+                    .map(|what| Usage { what: what.into(), bytes: 7, bytes_max: 9 })
+                    .into(),
                 certificate_seconds: Some(86_400),
                 ..Stats::default()
             }),
@@ -322,12 +429,13 @@ mod tests {
         let samples = parse_metrics(&render_metrics(&example_status()));
         let gauge = |value| ("gauge".to_owned(), value);
         let counter = |value| ("counter".to_owned(), value);
-        assert_eq!(samples["raft_has_leader"], gauge(1.0));
-        assert_eq!(samples["raft_is_leader"], gauge(1.0));
+        assert_eq!(samples["etcd_server_has_leader"], gauge(1.0));
+        assert_eq!(samples["etcd_server_is_leader"], gauge(1.0));
         assert_eq!(samples["raft_term"], gauge(4.0));
-        assert_eq!(samples["raft_proposals_committed_total"], counter(10.0));
-        assert_eq!(samples["raft_proposals_pending"], gauge(2.0));
-        assert_eq!(samples["raft_proposals_failed_total"], counter(5.0));
+        assert_eq!(samples["etcd_server_proposals_committed_total"], counter(10.0));
+        assert_eq!(samples["etcd_server_proposals_pending"], gauge(2.0));
+        assert_eq!(samples["raft_client_requests_refused_total"], counter(5.0));
+        assert_eq!(samples["etcd_network_peer_sent_failures_total{To=\"1a\"}"], counter(3.0));
         assert_eq!(samples["raft_uptime_seconds"], gauge(1.5));
         assert_eq!(samples["raft_state_bytes{what=\"text log\"}"], gauge(7.0));
         assert_eq!(samples["raft_state_max_bytes{what=\"text log\"}"], gauge(9.0));
@@ -339,7 +447,9 @@ mod tests {
     #[test]
     fn documents_alerts_and_the_dashboard_name_only_existing_metrics() {
         let budget = render_budget(&Budget::new(1 << 20, 1024));
-        let metrics = render_metrics(&example_status()) + &render_backup_age(None) + &budget;
+        let calls = render_calls(&CallCounts::default());
+        let metrics =
+            render_metrics(&example_status()) + &render_backup_age(None) + &budget + &calls;
         let samples = parse_metrics(&metrics);
         for (file, text, least) in [
             ("docs/operations.md", include_str!("../../../docs/operations.md"), 3),
@@ -347,7 +457,9 @@ mod tests {
             ("packaging/dashboard.json", include_str!("../../../packaging/dashboard.json"), 15),
         ] {
             let words = text.split(|c: char| !c.is_ascii_lowercase() && c != '_');
-            let names: Vec<&str> = words.filter(|word| word.starts_with("raft_")).collect();
+            let names: Vec<&str> = words
+                .filter(|word| word.starts_with("raft_") || word.starts_with("etcd_"))
+                .collect();
             assert!(names.len() >= least, "{file}: {names:?}");
             for name in names {
                 let is = |sample: &String| sample.split('{').next() == Some(name);
@@ -384,12 +496,12 @@ mod tests {
     fn the_histogram_adds_up() {
         let samples = parse_metrics(&render_metrics(&example_status()));
         let bucket = |le: &str| {
-            samples[&format!("raft_wal_fsync_duration_seconds_bucket{{le=\"{le}\"}}")].1 as u64
+            samples[&format!("etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"{le}\"}}")].1 as u64
         };
         assert_eq!((bucket("0.00005"), bucket("0.0001"), bucket("0.0002")), (0, 3, 7));
         assert_eq!((bucket("1.6384"), bucket("+Inf")), (7, 8));
-        assert_eq!(samples["raft_wal_fsync_duration_seconds_count"].1 as u64, 8);
-        assert_eq!(samples["raft_wal_fsync_duration_seconds_sum"], ("histogram".into(), 2.5));
+        assert_eq!(samples["etcd_disk_wal_fsync_duration_seconds_count"].1 as u64, 8);
+        assert_eq!(samples["etcd_disk_wal_fsync_duration_seconds_sum"], ("histogram".into(), 2.5));
     }
 
     #[test]
@@ -398,7 +510,7 @@ mod tests {
         (status.id, status.leader, status.cluster) = (None, None, None);
         *status.stats = Stats::default();
         let samples = parse_metrics(&render_metrics(&status));
-        assert_eq!(samples["raft_is_leader"].1 as u64, 0);
-        assert_eq!(samples["raft_wal_fsync_duration_seconds_count"].1 as u64, 0);
+        assert_eq!(samples["etcd_server_is_leader"].1 as u64, 0);
+        assert_eq!(samples["etcd_disk_wal_fsync_duration_seconds_count"].1 as u64, 0);
     }
 }

@@ -91,6 +91,7 @@ async fn get_metrics(
         Ok(status) => {
             let mut page = metrics::render_metrics(&status);
             page.extend(metrics::resident_memory().map(metrics::render_memory));
+            page += &metrics::render_calls(&etcd.call_counts());
             page += &metrics::render_budget(&app.budget);
             page.extend(etcd.counts().await.map(metrics::render_counts));
             if let Some(backups) = &app.backups {

@@ -80,6 +80,7 @@ impl Site {
         head: &Parts,
         status: Status,
     ) -> Response {
+        connection.api.iter().for_each(|api| api.count_refusal(head, &status));
         finish(connection, head, error_response(head, status))
     }
 
@@ -136,6 +137,7 @@ impl Site {
         if lacks_tls || is_shut_out && self.own_host.is_none() {
             connection.close_soon();
         }
+        connection.api.iter().for_each(|api| api.count_refusal(head, &status));
         refuse(head, body, status).await
     }
 

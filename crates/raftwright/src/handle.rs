@@ -277,6 +277,11 @@ impl<M: StateMachine> Node<M> {
         self.shared.observed.set_gauge(name, value);
     }
 
+    /// Sends a probe to each other member. The status of this node has the results in `stats.probes`.
+    pub fn probe_members(&self) {
+        self.shared.send(NodeRequest::Probe);
+    }
+
     /// Returns a join token with which this many other machines or people can get the secret of the cluster,
     /// for a limited time: see [`redeem_join_token`](crate::client::redeem_join_token). It ends with this node.
     /// Returns `None` if the node has no secret.

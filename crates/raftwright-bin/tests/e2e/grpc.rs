@@ -6,6 +6,8 @@ use std::net::TcpStream;
 use ::http::{HeaderMap, Request};
 use bytes::Bytes;
 use raftwright_testkit::e2e::etcd::start_raft;
+use raftwright_testkit::e2e::health::{metric, wait_for_metric};
+use raftwright_testkit::e2e::http2::{DATA, Http2, RST_STREAM, field};
 use raftwright_testkit::e2e::{Cluster, Scene, Signal, TIMEOUT};
 
 /// An encoded put of the value `beer` to the key `a`.
@@ -92,6 +94,7 @@ fn an_unknown_outcome_has_no_code_that_makes_the_go_client_write_again() {
     let hasty = [("grpc-timeout", "100m"), ("client-api-version", "3.7")];
     assert_eq!(status("KV/Put", &hasty, PUT), timed_out(14));
     assert_eq!(status("Lease/LeaseGrant", &hasty, b"\x08\x09"), timed_out(2));
+    assert!(metric(ports[leader], "etcd_server_proposals_failed_total") >= 1);
 }
 
 #[test]
@@ -99,8 +102,8 @@ fn every_refusal_is_a_status_and_a_line_in_the_log() {
     let scene = Scene::new();
     let (server, port) = start_raft(&scene);
     let status = |method: &str, message: &[u8]| call(port, method, &[], message).status;
-    let unknown = "unknown method RangeStream for service etcdserverpb.KV";
-    assert_eq!(status("etcdserverpb.KV/RangeStream", b""), (12, unknown.into()));
+    let unknown = "unknown method Order for service etcdserverpb.KV";
+    assert_eq!(status("etcdserverpb.KV/Order", b""), (12, unknown.into()));
     assert_eq!(status("beer.Bar/Order", b""), (12, "unknown service beer.Bar".into()));
     assert_eq!(status("etcdserverpb.KV/Put", b"\xff").0, 13);
 
@@ -117,4 +120,79 @@ fn every_refusal_is_a_status_and_a_line_in_the_log() {
     wrong_port.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").expect("sent");
     drop(wrong_port.read_to_end(&mut Vec::new()));
     server.process().wait_err("etcd clients and browsers need the address of --http");
+}
+
+#[test]
+fn a_range_stream_has_growing_messages_and_its_header_in_the_last() {
+    let scene = Scene::new();
+    let (_server, port) = start_raft(&scene);
+    let mut client = Http2::open(port, 1 << 30);
+    for key in 0..75 {
+        let value = vec![b'v'; if key < 10 { 1 } else { 50_000 }];
+        client.ask("KV/Put", &[field(1, format!("key/{key:02}")), field(2, value)].concat());
+    }
+    // For each message: the number of its keys, and whether its first field is the header.
+    let mut messages = |options: &[u8]| {
+        let request = [&field(1, "key/")[..], &field(2, "key0"), options].concat();
+        let (stream, mut found) = (client.ask("KV/RangeStream", &request), Vec::new());
+        let mut rest = &stream[..];
+        while let Some(([_, length @ ..], after)) = rest.split_first_chunk::<5>() {
+            let (message, after) = after.split_at(u32::from_be_bytes(*length) as usize);
+            let first = message[1..].iter().skip_while(|byte| **byte >= 0x80).nth(1);
+            found.push((
+                message.windows(4).filter(|bytes| bytes == b"key/").count(),
+                first == Some(&0x0a),
+            ));
+            rest = after;
+        }
+        found
+    };
+    assert_eq!(messages(b""), [(10, false), (20, false), (20, false), (20, false), (5, true)]);
+    let (limit, keys_only, count_only) = (b"\x18\x1e", b"\x40\x01", b"\x48\x01");
+    assert_eq!(messages(limit), [(10, false), (20, true)]);
+    assert_eq!(messages(keys_only), [(10, false), (20, false), (40, false), (5, true)]);
+    assert_eq!(messages(count_only), [(0, true)]);
+}
+
+#[test]
+fn each_call_is_counted_once_with_its_code() {
+    let scene = Scene::new();
+    let (_server, port) = start_raft(&scene);
+    let response = call(port, "etcdserverpb.KV/Put", &[], PUT).body;
+    assert_eq!(call(port, "etcdserverpb.KV/Put", &[], b"").status.0, 3);
+    let bytes = |way| metric(port, &format!("etcd_network_client_grpc_{way}_bytes_total")) as usize;
+    assert_eq!((bytes("received"), bytes("sent")), (PUT.len(), response.len() - 5));
+    let foreign = [("origin", "http://a.example"), ("host", "a.example")];
+    assert_eq!(call(port, "etcdserverpb.KV/Put", &foreign, PUT).status.0, 7);
+    let put = r#"grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary""#;
+    let handled =
+        |code, labels| format!("grpc_server_handled_total{{grpc_code=\"{code}\",{labels}}}");
+    for code in ["OK", "InvalidArgument", "PermissionDenied"] {
+        assert_eq!(metric(port, &handled(code, put)), 1, "{code}");
+    }
+    assert_eq!(metric(port, &format!("grpc_server_started_total{{{put}}}")), 3);
+    assert_eq!(metric(port, &format!("grpc_server_handling_seconds_count{{{put}}}")), 3);
+
+    let watch = r#"grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream""#;
+    let mut client = Http2::open(port, 1 << 20);
+    let stream = client.begin("Watch/Watch");
+    client.send(stream, &field(1, field(1, "a")), false);
+    client.wait_for(DATA);
+    assert_eq!(metric(port, &format!("grpc_server_started_total{{{watch}}}")), 1);
+    assert_eq!(metric(port, &handled("OK", watch)), 0);
+    client.frame(RST_STREAM, 0, stream, &8_u32.to_be_bytes());
+    client.flush();
+    wait_for_metric(port, &format!("grpc_server_handling_seconds_count{{{watch}}}"), |count| {
+        count == 1
+    });
+    assert_eq!(metric(port, &handled("Canceled", watch)), 1);
+    assert_eq!(call(port, "etcdserverpb.Watch/Watch", &[], b"\xff").status.0, 13);
+    wait_for_metric(port, &format!("grpc_server_handling_seconds_count{{{watch}}}"), |count| {
+        count == 2
+    });
+    assert_eq!(metric(port, &handled("Internal", watch)), 1);
+
+    assert_eq!(metric(port, "etcd_server_leader_changes_seen_total"), 1);
+    assert_eq!(metric(port, "etcd_server_proposals_failed_total"), 0);
+    assert_eq!(metric(port, "etcd_network_peer_sent_bytes_total"), 0);
 }

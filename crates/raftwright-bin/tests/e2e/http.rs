@@ -17,7 +17,7 @@ fn metrics_health_and_status_are_available() {
         "{}",
         early.body
     );
-    assert!(http::get(first, "/metrics").body.contains("\nraft_has_leader 0\n"));
+    assert!(http::get(first, "/metrics").body.contains("\netcd_server_has_leader 0\n"));
     assert_eq!(http::get(first, "/v1/status").json()["membership_state"], "new");
 
     (1..3).for_each(|place| cluster.start(place));
@@ -35,7 +35,9 @@ fn metrics_health_and_status_are_available() {
         assert!(status["applied_index"].as_u64() >= index, "{status}");
         assert_eq!(status["v"], 1, "{status}");
         let figures = http::get(cluster.page(place), "/metrics").body;
-        let applied = figures.lines().find_map(|line| line.strip_prefix("raft_applied_index "));
+        let applied = figures
+            .lines()
+            .find_map(|line| line.strip_prefix("etcd_server_proposals_applied_total "));
         assert!(applied.and_then(|value| value.parse().ok()) >= index, "{figures}");
     }
     let members = http::get(first, "/v1/members").json();

@@ -28,6 +28,7 @@ mod health;
 mod http;
 mod input;
 mod listening;
+mod logs;
 mod map;
 mod member;
 mod membership;

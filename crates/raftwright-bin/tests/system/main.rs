@@ -25,6 +25,7 @@ mod package;
 mod page;
 mod patroni;
 mod power;
+mod prometheus;
 mod readme;
 mod reads;
 mod security;

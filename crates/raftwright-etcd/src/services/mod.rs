@@ -30,6 +30,7 @@ use tokio::sync::watch::{Receiver, Sender};
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::sleep;
 
+use crate::call_counts::CallCounters;
 use crate::caller::Caller;
 use crate::message::{Kind, Message};
 use crate::messages::{DefragmentRequest, DefragmentResponse, ResponseHeader};
@@ -82,6 +83,8 @@ pub struct Etcd {
     /// Handle with the client and the user.
     pub(crate) node: Node<Store>,
     pub(crate) caller: Arc<Caller>,
+    /// Counters of the thread that serves the client.
+    pub(crate) counters: Arc<CallCounters>,
     shared: Arc<Shared>,
 }
 
@@ -113,6 +116,7 @@ pub struct Shared {
     pub(crate) descriptions: Mutex<BTreeMap<u64, Description>>,
     pub(crate) snapshots: Arc<Semaphore>,
     pub(crate) long_responses: LongResponses,
+    pub(crate) all_counters: Mutex<Vec<Arc<CallCounters>>>,
 }
 
 impl Deref for Etcd {
@@ -148,6 +152,7 @@ impl Etcd {
         connect: impl Fn(Address) -> io::Result<Client> + Send + Sync + 'static,
     ) -> Arc<Self> {
         let node = node.with_timeout(REQUEST_TIMEOUT);
+        let counters = CallCounters::new();
         let shared = Arc::new(Shared {
             own: node.urgent(),
             connect: Box::new(connect),
@@ -166,9 +171,10 @@ impl Etcd {
             descriptions: Mutex::default(),
             snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
             long_responses: LongResponses::default(),
+            all_counters: Mutex::new(vec![Arc::clone(&counters)]),
         });
         let caller = Arc::new(Caller::new(node.budget().account()));
-        let service = Arc::new(Self { node, caller, shared });
+        let service = Arc::new(Self { node, caller, counters, shared });
         tokio::spawn(Arc::clone(&service).follow_health());
         tokio::spawn(Arc::clone(&service).follow_changes());
         tokio::spawn(Arc::clone(&service).report_counts());
@@ -180,13 +186,18 @@ impl Etcd {
     pub fn for_this_thread(&self) -> Self {
         let (node, batches) = self.node.batched();
         tokio::spawn(batches);
-        Self { node, ..self.clone() }
+        let counters = CallCounters::new();
+        self.all_counters
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push(Arc::clone(&counters));
+        Self { node, counters, ..self.clone() }
     }
 
     /// Returns the service for a new connection, whose client has not logged in.
     pub(crate) fn for_connection(&self, account: Arc<Account>) -> Self {
         let node = self.node.for_new_client().as_user(UserId::ANONYMOUS);
-        Self { node, caller: Arc::new(Caller::new(account)), shared: Arc::clone(&self.shared) }
+        Self { node, caller: Arc::new(Caller::new(account)), ..self.clone() }
     }
 
     /// Returns the service for a client that has logged in as this user.
@@ -275,9 +286,10 @@ impl Etcd {
     }
 
     /// Copies the counts to the status of the node, from which the live page gets them. Ends the responses
-    /// that have expired.
+    /// that have expired, and probes the other members.
     async fn report_counts(self: Arc<Self>) {
         while !self.node.has_ended() {
+            self.node.probe_members();
             if let Some(Counts { keys, leases, watchers }) = self.counts().await {
                 self.node.set_gauge("keys", keys);
                 self.node.set_gauge("leases", leases as u64);
@@ -315,8 +327,10 @@ impl Etcd {
 
     /// Sends a command to the leader. A refusal of the store is an error.
     pub(crate) async fn write(&self, command: Command) -> Result<Answer, Status> {
-        let response = self.node.write(command.encode()).await?;
-        match Answer::decode(&response) {
+        let counted = self.counters.begin_write();
+        let response = self.node.write(command.encode()).await.map_err(Status::from);
+        counted.end(response.as_ref().is_err_and(|status| status.code == Code::Unavailable));
+        match Answer::decode(&response?) {
             Ok(Answer::Refused(refusal)) | Err(refusal) => Err(refusal.into()),
             Ok(answer) => {
                 if let Answer::Txn { revision, .. } | Answer::Changed { revision } = answer {

@@ -10,6 +10,7 @@ use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use tokio::time::timeout;
 
+use crate::call_counts::CountedCall;
 use crate::caller::RENEWALS_MAX;
 use crate::log_refusal;
 use crate::message::{CHUNK_BYTES, Chunk, Kind, Message};
@@ -33,10 +34,41 @@ const STREAM_BYTES: usize = 8 * 1024;
 const RENEWAL_BYTES: usize = 1024;
 const LEASE_BYTES: usize = 128;
 
+const STATUS: HeaderName = HeaderName::from_static("grpc-status");
+
 type Frames = stream::BoxStream<'static, io::Result<Frame<Chunk>>>;
 
-/// Answers a call for the user of `etcd`, within the limits that its client sets.
+/// Answers a call for the user of `etcd`, and counts it. `method` is its position in [`calls`].
 pub(super) async fn answer(
+    etcd: &Arc<Etcd>,
+    (method, call): (usize, &str),
+    headers: &HeaderMap,
+    body: Body,
+) -> Result<Response, Status> {
+    let mut counted = etcd.counters.begin_call(method);
+    let answered = answer_within_limits(etcd, call, headers, body).await;
+    match answered {
+        Ok(response) if json::is_stream(call) => Ok(count_at_end(response, counted)),
+        _ => {
+            counted.set_code(answered.as_ref().err().map_or(0, |status| status.code as usize));
+            answered
+        }
+    }
+}
+
+/// Lets a call count as handled when its stream ends, with the code in its trailers.
+fn count_at_end(response: Response, mut counted: CountedCall) -> Response {
+    let note_code = move |frame: Frame<Chunk>| {
+        let code =
+            frame.trailers_ref().and_then(|all| all.get(STATUS)?.to_str().ok()?.parse().ok());
+        code.inspect(|code| counted.set_code(*code));
+        frame
+    };
+    response.map(|body| body.map_frame(note_code).boxed_unsync())
+}
+
+/// Answers a call within the limits that its client sets.
+async fn answer_within_limits(
     etcd: &Arc<Etcd>,
     call: &str,
     headers: &HeaderMap,
@@ -63,6 +95,7 @@ pub(super) async fn answer(
             "the response has more than 2 GiB, which gRPC cannot carry; read the keys in pages";
         return Err(Status::refusal(Code::OutOfRange, text));
     }
+    etcd.counters.count_sent(message.len());
     let mut message = if is_framed { message } else { message.into_frame() };
     let end = Ok(Frame::trailers(status_headers(None)));
     if message.len() > CHUNK_BYTES / 2 {
@@ -77,7 +110,9 @@ pub(super) async fn answer(
 
 async fn only_message(etcd: &Etcd, reader: &mut BodyReader) -> Result<bytes::Bytes, Status> {
     let message = timeout(REQUEST_TIMEOUT, reader.only_message(etcd)).await;
-    message.map_err(|_| Status::incomplete())??.ok_or_else(Status::incomplete)
+    let message = message.map_err(|_| Status::incomplete())??.ok_or_else(Status::incomplete)?;
+    etcd.counters.count_received(message.len());
+    Ok(message)
 }
 
 async fn answer_stream(
@@ -88,7 +123,7 @@ async fn answer_stream(
 ) -> Result<Response, Status> {
     let (service, mut charge) = (Arc::clone(&etcd), etcd.charge(STREAM_BYTES)?);
     let responses = match call {
-        "Watch/Watch" => watch::serve(service, requests(reader)).boxed(),
+        "Watch/Watch" => watch::serve(service, requests(&etcd, reader)).boxed(),
         "Lease/LeaseKeepAlive" => keep_leases_alive(service, reader).boxed(),
         _ => {
             let request = only_message(&etcd, &mut reader).await?;
@@ -114,25 +149,31 @@ async fn answer_stream(
 fn frames_of(etcd: &Arc<Etcd>, responses: Responses) -> Result<Frames, Status> {
     let mut all = Message::default();
     all.kind = Kind::Stream;
-    responses?.into_iter().for_each(|message| all.append(message.into_frame()));
+    for message in responses? {
+        etcd.counters.count_sent(message.len());
+        all.append(message.into_frame());
+    }
     Ok(chunks(Arc::clone(etcd), all)?.map_ok(Frame::data).boxed())
 }
 
 /// Returns the decoded requests of a stream. An error is the last item.
 fn requests<M: prost::Message + Default>(
+    etcd: &Etcd,
     reader: BodyReader,
-) -> impl Stream<Item = Result<M, Status>> {
-    stream::unfold(Some(reader), async |reader| {
-        let mut reader = reader?;
-        let message = reader.next_in_stream().await.transpose()?.and_then(decode);
-        let rest = message.is_ok().then_some(reader);
+) -> impl Stream<Item = Result<M, Status>> + use<M> {
+    stream::unfold(Some((reader, Arc::clone(&etcd.counters))), async |state| {
+        let (mut reader, counters) = state?;
+        let message = reader.next_in_stream().await.transpose()?;
+        let message =
+            message.inspect(|bytes| counters.count_received(bytes.len())).and_then(decode);
+        let rest = message.is_ok().then_some((reader, counters));
         Some((message, rest))
     })
 }
 
 fn keep_leases_alive(etcd: Arc<Etcd>, reader: BodyReader) -> impl Stream<Item = Responses> {
     // A client with many leases sends their renewals at once.
-    let groups = requests(reader).ready_chunks(REQUEST_IDS_MAX);
+    let groups = requests(&etcd, reader).ready_chunks(REQUEST_IDS_MAX);
     let renew = move |requests: Vec<Result<_, Status>>| {
         let etcd = Arc::clone(&etcd);
         async move {
@@ -153,17 +194,38 @@ pub(super) fn is_call(headers: &HeaderMap) -> bool {
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// Returns the call behind a path, such as `KV/Put`.
-pub(super) fn call_of(path: &str) -> Result<&'static str, Status> {
+/// Returns all calls, such as `KV/Put`. A few come twice.
+pub(crate) fn calls() -> impl Iterator<Item = &'static str> {
+    json::calls().map(|(_, call)| call).chain([HEALTH_CHECK, RANGE_STREAM])
+}
+
+/// Returns the kind of a call, its service and its method, as gRPC's metrics name them.
+pub(crate) fn labels_of(call: &str) -> [String; 3] {
+    let (service, method) = call.split_once('/').unwrap_or_default();
+    let kind = match method {
+        "Watch" | "LeaseKeepAlive" => "bidi_stream",
+        _ if json::is_stream(call) || call == RANGE_STREAM => "server_stream",
+        _ => "unary",
+    };
+    let package = match service {
+        "Lock" => "v3lockpb",
+        "Election" => "v3electionpb",
+        "Health" => "grpc.health.v1",
+        _ => "etcdserverpb",
+    };
+    [kind.into(), format!("{package}.{service}"), method.into()]
+}
+
+/// Returns the call behind a path, after its position in [`calls`].
+pub(super) fn call_of(path: &str) -> Result<(usize, &'static str), Status> {
     let packages = ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb.", "/grpc.health.v1."];
     let call = packages.iter().find_map(|package| path.strip_prefix(package)).unwrap_or_default();
-    let known = || json::calls().map(|(_, call)| call).chain([HEALTH_CHECK, RANGE_STREAM]);
-    if let Some(call) = known().find(|known| *known == call) {
+    if let Some(call) = calls().enumerate().find(|(_, known)| *known == call) {
         return Ok(call);
     }
     let service_of = |call: &str| call.split('/').next().map(str::to_owned);
     let (service, method) = path.trim_start_matches('/').rsplit_once('/').unwrap_or_default();
-    let text = match known().any(|known| service_of(known) == service_of(call)) {
+    let text = match calls().any(|known| service_of(known) == service_of(call)) {
         true => format!("unknown method {method:.200} for service {service:.200}"),
         false => format!("unknown service {service:.200}"),
     };
@@ -189,7 +251,6 @@ fn with_headers(body: ResponseBody, mut headers: HeaderMap) -> Response {
 
 /// Returns the headers with the result of a call.
 fn status_headers(status: Option<&Status>) -> HeaderMap {
-    const STATUS: HeaderName = HeaderName::from_static("grpc-status");
     let mut headers = HeaderMap::new();
     let Some(status) = status else {
         headers.insert(STATUS, const { HeaderValue::from_static("0") });

@@ -1,7 +1,7 @@
 //! The entry of all requests: finds the call and its user, and passes the request to gRPC or JSON.
 
 mod call_limits;
-mod grpc;
+pub(crate) mod grpc;
 mod json;
 pub(crate) mod long_responses;
 mod request_body;
@@ -60,6 +60,8 @@ pub enum Protocol {
 #[derive(Clone, Copy, Debug)]
 pub struct Call {
     name: Option<&'static str>,
+    /// Number of a gRPC method.
+    method: usize,
     protocol: Protocol,
     user: UserId,
     /// The client has proved to be a user. Some calls need no login.
@@ -144,12 +146,14 @@ impl Api {
     /// There is no such call, or the client may not make it.
     pub async fn find_call(&self, head: &Parts, client: &Client) -> Result<Call, Status> {
         let protocol = Protocol::of(head);
-        let name = match protocol {
-            Protocol::Grpc if head.method == Method::POST => Some(grpc::call_of(head.uri.path())?),
+        let (method, name) = match protocol {
+            Protocol::Grpc if head.method == Method::POST => {
+                grpc::call_of(head.uri.path()).map(|(method, name)| (method, Some(name)))?
+            }
             Protocol::Grpc => {
                 return Err(Status::refusal(Code::Unimplemented, "gRPC calls must use POST"));
             }
-            Protocol::Json | Protocol::Other => json::call_of(head.uri.path()),
+            Protocol::Json | Protocol::Other => (0, json::call_of(head.uri.path())),
         };
         let (user, is_authenticated) = match name {
             // The version and the health need no user.
@@ -159,14 +163,23 @@ impl Api {
                 found.map_err(|status| lock::login_error(call, status))?
             }
         };
-        Ok(Call { name, protocol, user, is_authenticated })
+        Ok(Call { name, method, protocol, user, is_authenticated })
+    }
+
+    /// Counts a request that is refused before [`Self::answer`], if it is a gRPC call.
+    pub fn count_refusal(&self, head: &Parts, status: &Status) {
+        if let (Protocol::Grpc, Ok((method, _))) =
+            (Protocol::of(head), grpc::call_of(head.uri.path()))
+        {
+            self.service(None).counters.begin_call(method).set_code(status.code as usize);
+        }
     }
 
     /// Answers a request, with the rights of its user.
     pub async fn answer(&self, call: Call, head: &Parts, body: Body) -> Response {
         let (etcd, name) = (self.service(Some(call.user)), call.name.unwrap_or_default());
         let answered = match call.protocol {
-            Protocol::Grpc => grpc::answer(&etcd, name, &head.headers, body).await,
+            Protocol::Grpc => grpc::answer(&etcd, (call.method, name), &head.headers, body).await,
             _ => Box::pin(json::answer(etcd, call.name, head, body)).await,
         };
         answered.unwrap_or_else(|status| {

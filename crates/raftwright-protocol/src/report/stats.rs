@@ -1,18 +1,61 @@
 //! Metrics of a server: counters, latencies and disk usage. Plain data.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::problem::{MemberProblem, ProblemKind, find_problems};
 use crate::status::{MembershipState, NodeStatus};
 
-/// Upper bounds of the buckets of [`Stats::sync_buckets`], in microseconds. The last bucket has no
-/// bound.
-pub const SYNC_BUCKETS_US: [u64; 16] = [
+/// Upper bounds of the buckets of [`Durations`], in microseconds. The last bucket has no bound.
+pub const BUCKETS_US: [u64; 16] = [
     50, 100, 200, 400, 800, 1_600, 3_200, 6_400, 12_800, 25_600, 51_200, 102_400, 204_800, 409_600,
     819_200, 1_638_400,
 ];
+
+/// A histogram of durations since the start of a server. Those who count keep it as atomics.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Durations<T: Default = u64> {
+    /// Number of durations in each bucket: see [`BUCKETS_US`].
+    pub buckets: [T; BUCKETS_US.len() + 1],
+    /// Sum of all durations, in microseconds.
+    pub total_us: T,
+}
+
+impl Durations<AtomicU64> {
+    /// Adds a duration.
+    pub fn record(&self, took: Duration) {
+        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+        let bucket = BUCKETS_US.partition_point(|bound| *bound < micros);
+        self.buckets[bucket].fetch_add(1, Ordering::Relaxed);
+        self.total_us.fetch_add(micros, Ordering::Relaxed);
+    }
+
+    /// Returns the sum of some histograms.
+    pub fn sum<'a>(all: impl IntoIterator<Item = &'a Self>) -> Durations {
+        let mut sum: Durations = Durations::default();
+        for one in all {
+            sum.total_us = sum.total_us.wrapping_add(one.total_us.load(Ordering::Relaxed));
+            for (sum, count) in sum.buckets.iter_mut().zip(&one.buckets) {
+                *sum += count.load(Ordering::Relaxed);
+            }
+        }
+        sum
+    }
+}
+
+/// Results of the probes that a member has sent to another one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Probes<T: Default = u64> {
+    /// Number of probes that could not be sent, for lack of a connection.
+    pub failures: u64,
+    /// Times until the others were answered.
+    pub round_trips: Durations<T>,
+}
 
 /// Defines [`Counters`] from a list of fields, each with the name and the description of its metric.
 macro_rules! counters {
@@ -47,10 +90,12 @@ counters! {
     entries_sent, "peer_entries_sent_total", "Entries in the AppendEntries that were sent.";
     socket_reads, "network_reads_total", "Reads from sockets that brought something.";
     socket_writes, "network_writes_total", "Writes to sockets that took something.";
+    peer_bytes_sent, "etcd_network_peer_sent_bytes_total", "Bytes sent to other servers.";
+    peer_bytes_received, "etcd_network_peer_received_bytes_total", "Bytes received from other servers.";
     requests, "client_requests_total", "Requests of clients, forwarded ones included.";
-    refused, "proposals_failed_total", "Requests of clients that were refused.";
+    refused, "client_requests_refused_total", "Requests of clients that were refused.";
     wakeups, "wakeups_total", "Times that the server woke up.";
-    leader_changes, "leader_changes_seen_total", "Times that another leader, or none, was seen.";
+    leader_changes, "etcd_server_leader_changes_seen_total", "Times that a new leader was seen.";
 }
 
 /// Metrics of a server: counters since its start, latencies of the last minute, disk usage and
@@ -78,10 +123,12 @@ pub struct Stats {
     pub request_p50_us: u64,
     /// 99th percentile of the same.
     pub request_p99_us: u64,
-    /// Number of syncs since the start, by duration: see [`SYNC_BUCKETS_US`].
-    pub sync_buckets: Vec<u64>,
-    /// Total duration of all syncs since the start, in microseconds.
-    pub sync_total_us: u64,
+    /// Durations of all syncs.
+    pub sync_durations: Durations,
+    /// Times that the state machine took for a batch of entries.
+    pub apply_durations: Durations,
+    /// Results of the probes of each other member, by its id.
+    pub probes: BTreeMap<u64, Probes>,
     /// Milliseconds since the start of the write to the log in progress; zero if there is none.
     pub log_write_ms: u64,
     /// The data directory, as an absolute path.

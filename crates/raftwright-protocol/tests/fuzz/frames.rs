@@ -267,7 +267,6 @@ fn reports_of_the_smallest_elements_use_little_memory() {
         (REPORT, r#"{"status":{"unknown":"#, "[0]", "}}"),
         (REPORT, r#"{"status":{"members":"#, r#"[1,"",true,true]"#, "}}"),
         (REPORT, r#"{"status":{"stats":{"problems":"#, r#"["","",""]"#, "}}}"),
-        (REPORT, r#"{"status":{"stats":{"sync_buckets":"#, "0", "}}}"),
     ] {
         let list = vec![element; (REPORT_BYTES_MAX - 50) / (element.len() + 1)].join(",");
         let input = Bytes::from(json_reply(tag, format!("{before}[{list}]{after}").as_bytes()));

@@ -407,7 +407,11 @@ fn status() -> NodeStatus {
             by: ":9991".into(),
             member: Some(NodeId(1)),
         }],
-        stats: Box::new(Stats { syncs: 3, sync_buckets: vec![1, 2], ..Stats::default() }),
+        stats: Box::new(Stats {
+            syncs: 3,
+            probes: [(2, Default::default())].into(),
+            ..Stats::default()
+        }),
         members: vec![KnownMember {
             id: Some(NodeId(1)),
             address: ":9991".into(),

@@ -5,7 +5,7 @@
 //! writes, once per cycle; a flusher task writes what a full socket leaves.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use std::{io, mem};
@@ -22,7 +22,7 @@ use crate::net::handshake_socket::HandshakeSocket;
 use crate::net::reader::{FREE_BYTES, TransferSpeed, read};
 use crate::net::transport::Transport;
 use crate::runtime::incoming::ReactorEvent;
-use crate::runtime::observe::{AtomicCounters, count};
+use crate::runtime::observe::{AtomicCounters, add, count};
 
 /// Size in bytes below which slices are copied into one buffer, so that the system gets few large
 /// pieces.
@@ -189,6 +189,13 @@ impl Connection {
         Ok(Some(Arc::clone(place.account())))
     }
 
+    /// Adds bytes to a counter if the other end is known to be a server.
+    pub(crate) fn count_peer_bytes(&self, counter: &AtomicU64, bytes: usize) {
+        if self.trusted.get() && !self.is_client.get() {
+            add(counter, bytes as u64);
+        }
+    }
+
     /// Allows the connection's reader task to read again.
     pub(crate) fn resume(&self) {
         self.may_read.notify_one();
@@ -236,6 +243,7 @@ impl Connection {
             match self.transport.write_some(&mut out.slices) {
                 Ok(written) => {
                     count(&self.counters.socket_writes);
+                    self.count_peer_bytes(&self.counters.peer_bytes_sent, written);
                     out.waiting -= written;
                     out.written += written as u64;
                 }

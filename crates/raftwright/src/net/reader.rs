@@ -217,6 +217,7 @@ pub(crate) async fn read(
             Ok(0) => {}
             Ok(taken) => {
                 count(&connection.counters.socket_reads);
+                connection.count_peer_bytes(&connection.counters.peer_bytes_received, taken);
                 room = next_buffer_size(room, taken);
                 grew = true;
                 room = bounds.as_mut().map_or(room, |bounds| bounds.count_read(taken, room));

@@ -76,6 +76,8 @@ pub(crate) enum NodeRequest {
     WatchLeadership(mpsc::UnboundedSender<Leadership>),
     /// Have these faults from now on.
     SetFaults(Faults),
+    /// Send a probe to each other member.
+    Probe,
     /// Hand leadership over.
     HandOver,
     /// Hand leadership over, then end.

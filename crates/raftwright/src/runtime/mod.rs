@@ -6,5 +6,6 @@ pub(crate) mod incoming;
 pub(crate) mod node_threads;
 pub(crate) mod notice;
 pub(crate) mod observe;
+mod probes;
 pub(crate) mod reactor;
 pub(crate) mod runs;

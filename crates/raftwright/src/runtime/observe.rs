@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use raftwright_core::{NodeId, Term};
 use raftwright_protocol::report::RecentEvent;
-use raftwright_protocol::stats::{Counters, SYNC_BUCKETS_US, Stats};
+use raftwright_protocol::stats::{Counters, Durations, Stats};
 
 /// Events that are kept, and bytes that are kept of the text of each.
 const EVENTS_MAX: usize = 512;
@@ -34,10 +34,10 @@ pub(crate) struct Observed {
     /// Size of the data directory, and free space of its file system, in bytes at the last check.
     pub(crate) disk_used: AtomicU64,
     pub(crate) disk_free: AtomicU64,
-    sync_total_us: AtomicU64,
     pub(crate) syncs: Latencies,
     pub(crate) requests: Latencies,
-    sync_buckets: [AtomicU64; SYNC_BUCKETS_US.len() + 1],
+    sync_durations: Durations<AtomicU64>,
+    pub(crate) apply_durations: Durations<AtomicU64>,
     /// Start of the current write to the log, in microseconds since the node started; zero if there
     /// is none.
     log_write_since_us: AtomicU64,
@@ -151,10 +151,10 @@ impl Observed {
             disk_used: AtomicU64::new(0),
             // Until the first check of the disk, no shortage is assumed.
             disk_free: AtomicU64::new(u64::MAX),
-            sync_total_us: AtomicU64::new(0),
             syncs: Latencies::new(),
             requests: Latencies::new(),
-            sync_buckets: Default::default(),
+            sync_durations: Durations::default(),
+            apply_durations: Durations::default(),
             log_write_since_us: AtomicU64::new(0),
             events: Mutex::default(),
             labels,
@@ -189,9 +189,7 @@ impl Observed {
     /// Records the duration of a sync of the log.
     pub(crate) fn synced(&self, took: Duration) {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        add(&self.sync_total_us, micros);
-        let bucket = SYNC_BUCKETS_US.iter().position(|bound| micros <= *bound);
-        count(&self.sync_buckets[bucket.unwrap_or(SYNC_BUCKETS_US.len())]);
+        self.sync_durations.record(took);
         self.syncs.record([micros]);
     }
 
@@ -243,7 +241,7 @@ impl Observed {
     /// Returns the node's counters and durations, for its status.
     pub(crate) fn stats(&self) -> Stats {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let sync_buckets: Vec<u64> = self.sync_buckets.iter().map(read).collect();
+        let sync_durations = Durations::sum([&self.sync_durations]);
         let (sync_p50_us, sync_p99_us, sync_max_us, syncs) = self.syncs.summary();
         let (request_p50_us, request_p99_us, ..) = self.requests.summary();
         let log_write_ms = match read(&self.log_write_since_us) {
@@ -253,15 +251,15 @@ impl Observed {
         Stats {
             uptime_ms: self.now_us() / 1000,
             counters: self.counters.map(read),
-            syncs: sync_buckets.iter().sum(),
-            sync_total_us: read(&self.sync_total_us),
+            syncs: sync_durations.buckets.iter().sum(),
             processor_us: processor_us(),
             sync_p50_us,
             sync_p99_us: if syncs < PERCENTILE_MIN { 0 } else { sync_p99_us },
             sync_max_us,
             request_p50_us,
             request_p99_us,
-            sync_buckets,
+            sync_durations,
+            apply_durations: Durations::sum([&self.apply_durations]),
             disk_used: read(&self.disk_used),
             disk_free: Some(read(&self.disk_free)).filter(|free| *free < u64::MAX).unwrap_or(0),
             log_write_ms,

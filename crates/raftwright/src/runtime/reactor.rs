@@ -16,9 +16,11 @@ use std::{io, thread};
 use raftwright_core::Time;
 use raftwright_log::{DataDir, NodeState, SpareMaker};
 use raftwright_protocol::stats::complete_status;
+use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Answer, Reply};
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::MachineResult;
+use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{Action, LogSpace, Member, Next, Server};
 use raftwright_server::storage::snapshots::SnapshotJob;
 use tokio::sync::Notify;
@@ -35,6 +37,7 @@ use crate::runtime::context::NodeContext;
 use crate::runtime::incoming::{NodeRequest, ReactorEvent};
 use crate::runtime::notice;
 use crate::runtime::observe::count;
+use crate::runtime::probes::Prober;
 use crate::security::policy::DeniedMember;
 use crate::workers::helper::{HelperJob, Read};
 use crate::workers::output::OutputThread;
@@ -77,6 +80,9 @@ pub(crate) struct Reactor<'a> {
     wal_wake: Arc<Notify>,
     sockets: Sockets,
     actions: Vec<Action>,
+    prober: Prober,
+    /// Start of the last job of the state machine.
+    job_began: Instant,
     /// The last cycle was short.
     was_short: bool,
     /// Number of short cycles since polling last found work.
@@ -102,6 +108,8 @@ impl<'a> Reactor<'a> {
             wal_wake,
             sockets: Sockets::default(),
             actions: Vec::new(),
+            prober: Prober::default(),
+            job_began: Instant::now(),
             was_short: false,
             idle_polls: 0,
             failure: None,
@@ -243,6 +251,7 @@ impl<'a> Reactor<'a> {
     /// event.
     async fn run_job(&mut self) {
         let Some(job) = self.server.member_mut().and_then(Member::take_job) else { return };
+        self.job_began = Instant::now();
         if let Some(result) = self.context.jobs.run(job, &self.context.sender).await {
             self.finish_job(*result);
             self.carry_out();
@@ -253,7 +262,11 @@ impl<'a> Reactor<'a> {
     /// Passes the result of a job of the state machine to the member.
     fn finish_job(&mut self, result: MachineResult) {
         if let Some(member) = self.server.member_mut() {
+            let applied = member.replica().applied_index();
             member.finish_job(self.context.now(), result, &mut ());
+            if member.replica().applied_index() > applied {
+                self.context.observed.apply_durations.record(self.job_began.elapsed());
+            }
         }
     }
 
@@ -304,7 +317,7 @@ impl<'a> Reactor<'a> {
             }
             ReactorEvent::Crowded => self.context.tell_crowded(),
             ReactorEvent::Frames { connection, frames } => {
-                self.server.handle_frames(now, connection, frames, self.context.observed.now_us());
+                self.handle_frames(now, connection, frames)
             }
             ReactorEvent::Arriving { connection } => {
                 self.server.note_partial_frame(now, connection)
@@ -357,6 +370,14 @@ impl<'a> Reactor<'a> {
         }
     }
 
+    fn handle_frames(&mut self, now: Time, connection: ConnectionId, frames: Vec<Frame>) {
+        let now_us = self.context.observed.now_us();
+        if let Some(member) = self.server.member_mut() {
+            self.prober.receive(now_us, member, connection, &frames);
+        }
+        self.server.handle_frames(now, connection, frames, now_us);
+    }
+
     fn handle_denied_member(&mut self, cluster: u128, from: IpAddr) {
         let cause = DeniedMember { cluster };
         self.context.tell_denied(format!("refused a connection from {from}: {cause}"));
@@ -391,6 +412,11 @@ impl<'a> Reactor<'a> {
             }
             NodeRequest::WatchLeadership(watch) => context.watch_leadership(watch),
             NodeRequest::SetFaults(faults) => context.faults.set(faults, &context.sender),
+            NodeRequest::Probe => {
+                if let Some(member) = self.server.member_mut() {
+                    self.prober.send(context.observed.now_us(), member, &mut self.sockets);
+                }
+            }
             NodeRequest::HandOver => {
                 self.server.member_mut().into_iter().for_each(|member| member.hand_over(now));
             }
@@ -511,6 +537,7 @@ impl<'a> Reactor<'a> {
             report.events = observed.events_after(after);
         }
         let mut stats = observed.stats();
+        stats.probes = self.prober.results();
         stats.insecure = self.context.handshakes.is_insecure();
         stats.certificate_seconds = self.context.handshakes.certificate_seconds_left();
         let dir = self.dir.disk().path(".");

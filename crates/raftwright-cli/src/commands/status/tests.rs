@@ -399,7 +399,7 @@ fn members_that_nobody_named_are_asked() {
 #[test]
 fn one_document_with_all_of_it() {
     let mut leader = example_status(1);
-    leader.stats.sync_buckets = vec![1, 2, 3];
+    leader.stats.sync_durations.total_us = 3;
     leader.stats.problems =
         vec![MemberProblem::new(ProblemKind::SlowDisk, "slow disk", "1 of 100 syncs takes 120 ms")];
     let report = StatusReport::of(vec![
@@ -428,13 +428,13 @@ fn one_document_with_all_of_it() {
     );
     assert_eq!(
         keys(&members[0]["stats"]).join(" "),
-        "appends_received appends_sent certificate_seconds client_url data_dir disk_free disk_used entries_sent \
-         free_log_bytes gauges http insecure leader_changes log_bytes log_write_ms log_writes name problems \
-         processor_us refused request_p50_us \
-         request_p99_us requests socket_reads socket_writes sync_buckets sync_max_us sync_p50_us \
-         sync_p99_us sync_total_us syncs uptime_ms usage wakeups"
+        "appends_received appends_sent apply_durations certificate_seconds client_url data_dir disk_free disk_used entries_sent \
+         free_log_bytes gauges http insecure leader_changes log_bytes log_write_ms log_writes name \
+         peer_bytes_received peer_bytes_sent probes problems processor_us refused request_p50_us \
+         request_p99_us requests socket_reads socket_writes sync_durations sync_max_us sync_p50_us \
+         sync_p99_us syncs uptime_ms usage wakeups"
     );
-    assert_eq!(members[0]["stats"]["sync_buckets"], serde_json::json!([1, 2, 3]));
+    assert_eq!(members[0]["stats"]["sync_durations"]["total_us"], 3);
     assert_eq!(members[0]["problems"][0], "slow disk: 1 of 100 syncs takes 120 ms");
     assert_eq!(members[1]["error"], "nobody listens there");
     assert_eq!((&members[1]["id"], &members[1]["stats"]), (&2.into(), &Value::Null));

@@ -28,6 +28,12 @@ impl Member {
         }
     }
 
+    /// Returns the other members, each with the connection that this one has dialled, if there is one.
+    pub fn links(&self) -> impl Iterator<Item = (NodeId, Option<ConnectionId>)> {
+        let peers = self.members().members.keys().filter(|peer| **peer != self.me.id);
+        peers.map(|peer| (*peer, self.connections.outbound(*peer)))
+    }
+
     /// Handles frames from a connection. An earlier frame may change how the later ones are
     /// handled.
     pub fn handle_frames(

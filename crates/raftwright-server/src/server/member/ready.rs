@@ -42,8 +42,9 @@ impl Member {
         } = ready;
         for change in role_changes.drain(..) {
             let members = self.replica.raft().membership();
+            let has_leader = change.leader.is_some();
             let is_new = self.elections.role_changed(change, members, &mut self.actions);
-            self.counts.leader_changes += u64::from(is_new);
+            self.counts.leader_changes += u64::from(is_new && has_leader);
         }
         for membership in memberships.drain(..) {
             self.membership_changed(now, &membership);

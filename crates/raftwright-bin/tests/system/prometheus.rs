@@ -1,0 +1,172 @@
+//! A real Prometheus scrapes three members, and evaluates etcd's standard alerts.
+
+use std::fmt::Write;
+use std::fs;
+use std::time::{Duration, Instant};
+
+use raftwright_testkit::e2e::http2::{Http2, field};
+use raftwright_testkit::e2e::{
+    Cluster, Process, Scene, TIMEOUT, Tracer, clean, free_ports, http, require,
+};
+use serde_json::json;
+
+/// The metrics that etcd's standard dashboards and alerts read.
+const METRICS: [&str; 21] = [
+    "etcd_server_has_leader",
+    "etcd_server_leader_changes_seen_total",
+    "etcd_server_proposals_failed_total",
+    "etcd_server_proposals_pending",
+    "etcd_server_proposals_committed_total",
+    "etcd_server_proposals_applied_total",
+    "etcd_server_quota_backend_bytes",
+    "etcd_mvcc_db_total_size_in_bytes",
+    "etcd_mvcc_db_total_size_in_use_in_bytes",
+    "etcd_disk_wal_fsync_duration_seconds_bucket",
+    "etcd_disk_backend_commit_duration_seconds_bucket",
+    "etcd_network_client_grpc_received_bytes_total",
+    "etcd_network_client_grpc_sent_bytes_total",
+    "etcd_network_peer_received_bytes_total",
+    "etcd_network_peer_sent_bytes_total",
+    "etcd_network_peer_sent_failures_total",
+    "etcd_network_peer_round_trip_time_seconds_bucket",
+    "grpc_server_started_total",
+    "grpc_server_handled_total",
+    "grpc_server_handling_seconds_bucket",
+    "process_resident_memory_bytes",
+];
+
+/// The part of the alert for a member that is down which does not need Prometheus to reach that member.
+const UNREACHABLE: &str = r#"count without (To) (sum without (instance) (rate(etcd_network_peer_sent_failures_total{job=~".*etcd.*"}[10s])) > 0.01)"#;
+
+/// Returns the conditions of etcd's alerts, with windows of ten seconds. They fire at once.
+fn rules() -> String {
+    let job = r#"{job=~".*etcd.*"}"#;
+    let last = |name| format!("last_over_time({name}{job}[10s])");
+    let (size, quota) =
+        (last("etcd_mvcc_db_total_size_in_bytes"), last("etcd_server_quota_backend_bytes"));
+    let rules = [
+        ("etcdNoLeader", format!("etcd_server_has_leader{job} == 0")),
+        (
+            "etcdMembersDown",
+            format!(
+                "max without (endpoint) (sum without (instance) (up{job} == bool 0) or {UNREACHABLE}) > 0"
+            ),
+        ),
+        (
+            "etcdHighFsyncDurations",
+            format!(
+                "histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job}[10s])) > 0.5"
+            ),
+        ),
+        ("etcdDatabaseQuotaLowSpace", format!("({size} / {quota}) * 100 > 95")),
+    ];
+    let rules = rules.map(|(alert, expr)| json!({ "alert": alert, "expr": expr }));
+    json!({ "groups": [{ "name": "etcd", "rules": rules }] }).to_string()
+}
+
+fn firing(alert: &str, port: Option<u16>) -> String {
+    let instance = port.map(|port| format!("127.0.0.1:{port}")).unwrap_or_default();
+    format!(r#"ALERTS{{alertname="{alert}", alertstate="firing", instance="{instance}"}}"#)
+}
+
+struct Prometheus {
+    process: Process,
+    port: u16,
+}
+
+impl Prometheus {
+    /// Starts it with etcd's rules and those of the package. JSON is valid YAML.
+    fn start(scene: &Scene, ports: &[u16]) -> Self {
+        let targets: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        let config = json!({
+            "global": { "scrape_interval": "2s", "evaluation_interval": "1s" },
+            "rule_files": [scene.join("rules.yml"), raftwright_testkit::in_project("packaging/alerts.yml")],
+            "scrape_configs": [{ "job_name": "etcd", "static_configs": [{ "targets": targets }] }],
+        });
+        fs::write(scene.join("rules.yml"), rules()).expect("written");
+        fs::write(scene.join("prometheus.yml"), config.to_string()).expect("written");
+        let [port] = free_ports();
+        let mut command = clean("prometheus");
+        command.arg("--config.file").arg(scene.join("prometheus.yml"));
+        command.arg("--storage.tsdb.path").arg(scene.join("prometheus"));
+        command.arg(format!("--web.listen-address=127.0.0.1:{port}"));
+        let process = Process::spawn(command, "prometheus", &scene.record("prometheus"));
+        process.wait_err("Server is ready to receive web requests");
+        Self { process, port }
+    }
+
+    /// Repeats `cause` until a query has a result.
+    fn wait_while(&self, query: &str, mut cause: impl FnMut()) {
+        let mut path = "/api/v1/query?query=".to_owned();
+        format!("count({query})")
+            .bytes()
+            .for_each(|byte| write!(path, "%{byte:02x}").expect("text"));
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            cause();
+            let answer = http::get(self.port, &path).json();
+            if answer["data"]["result"][0].is_object() {
+                return;
+            }
+            assert!(
+                answer["status"] == "success" && Instant::now() < deadline,
+                "{query}: {answer}"
+            );
+            let ended = self.process.ends_within(Duration::from_millis(200));
+            assert!(ended.is_none(), "{}", self.process.seen().story());
+        }
+    }
+
+    fn wait_for(&self, query: &str) {
+        self.wait_while(query, || {});
+    }
+}
+
+/// Puts a key with gRPC. The put may fail.
+fn put(port: u16, key: usize, bytes: usize) {
+    let mut client = Http2::open(port, 1 << 20);
+    client.call("KV/Put", &[field(1, key.to_string()), field(2, vec![b'v'; bytes])].concat());
+    client.finish(1);
+}
+
+#[test]
+fn etcds_alerts_fire_when_they_are_caused() {
+    require(&["prometheus", "strace"]);
+    let mut cluster = Cluster::new(3);
+    let ports = cluster.add_http_addresses();
+    cluster.servers.iter_mut().for_each(|server| server.add_arguments(&["--quota", "1MiB"]));
+    cluster.start_all();
+    let slow = cluster.follower();
+    let (other, last) = ((slow + 1) % 3, (slow + 2) % 3);
+    let prometheus = Prometheus::start(&cluster.scene, &ports);
+    let put_everywhere = || ports.iter().for_each(|port| put(*port, 0, 1));
+    prometheus
+        .wait_while(r#"count(grpc_server_handled_total{grpc_code="OK"} > 0) == 3"#, put_everywhere);
+    for name in METRICS {
+        prometheus.wait_for(&format!("count(count by (instance) ({name})) == 3"));
+    }
+    prometheus.wait_for("count(etcd_network_peer_round_trip_time_seconds_count > 0) == 6");
+    prometheus.wait_for("count(etcd_disk_backend_commit_duration_seconds_count > 0) == 3");
+    prometheus.wait_for("count(etcd_network_peer_sent_bytes_total * etcd_network_peer_received_bytes_total > 0) == 3");
+    // Other tests may slow the disk down.
+    prometheus
+        .wait_for(r#"absent(ALERTS{alertname=~"etcd.*", alertname!="etcdHighFsyncDurations"})"#);
+
+    let tracer =
+        Tracer::attach(&cluster.scene, &cluster.servers[slow], "fdatasync:delay_enter=900ms");
+    let slow_syncs = firing("etcdHighFsyncDurations", Some(ports[slow]));
+    prometheus.wait_while(&slow_syncs, || put(ports[other], 0, 1));
+    tracer.detach();
+
+    let mut keys = 1..;
+    let fill = || keys.by_ref().take(10).for_each(|key| put(ports[last], key, 20_000));
+    prometheus.wait_while(&firing("etcdDatabaseQuotaLowSpace", Some(ports[last])), fill);
+    prometheus.wait_for(r#"ALERTS{alertname="RaftStateNearlyFull", what="map"}"#);
+
+    cluster.servers[slow].kill();
+    prometheus.wait_for(&firing("etcdMembersDown", None));
+    prometheus.wait_for(&format!("{UNREACHABLE} == 1"));
+
+    cluster.servers[other].kill();
+    prometheus.wait_for(&firing("etcdNoLeader", Some(ports[last])));
+}
