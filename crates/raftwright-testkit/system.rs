@@ -20,6 +20,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("nsenter", "util-linux"),
     ("openssl", "openssl"),
     ("patroni", "patroni"),
+    ("prometheus", "prometheus"),
     ("psql", "postgresql-15"),
     ("python3", "python3"),
     ("setpriv", "util-linux"),

@@ -8,6 +8,7 @@
 //!
 //! [`Node`]: raftwright::Node
 
+mod call_counts;
 mod caller;
 mod database;
 mod message;
@@ -23,6 +24,7 @@ mod messages {
 }
 
 pub use database::import::{FileHash, Imported, is_database, read_database};
+pub use call_counts::{CallCounts, MethodCounts};
 pub use message::Chunk;
 pub use refusal_log::log_refusal;
 pub use services::auth::login::Client;

@@ -29,6 +29,7 @@ mod page;
 mod patroni;
 mod peers;
 mod power;
+mod prometheus;
 mod readme;
 mod reads;
 mod security;
