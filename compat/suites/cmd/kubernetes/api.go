@@ -1,0 +1,166 @@
+package main
+
+import (
+	"bufio"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+
+	"sigs.k8s.io/yaml"
+
+	"raft/compat/internal/cluster"
+)
+
+const (
+	deployments = "/apis/apps/v1/namespaces/default/deployments"
+	// No kubelet reports that a node is ready, so the pods tolerate everything.
+	deployment = `{"metadata": {"name": "beer"}, "spec": {"replicas": 0, "selector": {"matchLabels": {"app": "beer"}},
+		"template": {"metadata": {"labels": {"app": "beer"}},
+		"spec": {"tolerations": [{"operator": "Exists"}], "containers": [{"name": "beer", "image": "beer"}]}}}}`
+)
+
+// api is a client of the API server, with all rights.
+type api struct {
+	url       string
+	transport *http.Transport
+}
+
+func newAPI(n *node) (*api, error) {
+	var config struct {
+		Users []struct {
+			User struct {
+				Certificate []byte `json:"client-certificate-data"`
+				Key         []byte `json:"client-key-data"`
+			}
+		}
+	}
+	text, configError := os.ReadFile(filepath.Join(n.dir, "kubernetes/super-admin.conf"))
+	ca, caError := os.ReadFile(filepath.Join(n.dir, "kubernetes/pki/ca.crt"))
+	if err := errors.Join(configError, caError, yaml.Unmarshal(text, &config)); err != nil {
+		return nil, err
+	}
+	certificate, err := tls.X509KeyPair(config.Users[0].User.Certificate, config.Users[0].User.Key)
+	settings := &tls.Config{Certificates: []tls.Certificate{certificate}, RootCAs: x509.NewCertPool()}
+	settings.RootCAs.AppendCertsFromPEM(ca)
+	return &api{"https://" + n.IP + ":6443", &http.Transport{TLSClientConfig: settings, ResponseHeaderTimeout: cluster.Timeout}}, err
+}
+
+// open returns the body of a successful response.
+func (a *api) open(method, path, body string) (io.ReadCloser, error) {
+	request, err := http.NewRequest(method, a.url+path, strings.NewReader(body))
+	if err != nil {
+		return nil, err
+	}
+	request.Header.Set("Content-Type", "application/json")
+	if method == "PATCH" {
+		request.Header.Set("Content-Type", "application/merge-patch+json")
+	}
+	response, err := a.transport.RoundTrip(request)
+	if err != nil {
+		return nil, err
+	}
+	if response.StatusCode >= 300 {
+		defer response.Body.Close()
+		text, _ := io.ReadAll(response.Body)
+		return nil, fmt.Errorf("%s %s: %s: %s", method, path, response.Status, text)
+	}
+	return response.Body, nil
+}
+
+// call decodes the response into the result, if there is one.
+func (a *api) call(method, path, body string, result any) error {
+	response, err := a.open(method, path, body)
+	if err != nil {
+		return err
+	}
+	defer response.Close()
+	if result != nil {
+		return json.NewDecoder(response).Decode(result)
+	}
+	_, err = io.Copy(io.Discard, response)
+	return err
+}
+
+// cachesBuilt returns how often the API server has filled a watch cache.
+func (a *api) cachesBuilt() (sum int, err error) {
+	const metric = "apiserver_watch_cache_initializations_total"
+	response, err := a.open("GET", "/metrics", "")
+	if err != nil {
+		return 0, err
+	}
+	defer response.Close()
+	lines := bufio.NewScanner(response)
+	for lines.Scan() {
+		if name, value, _ := strings.Cut(lines.Text(), " "); strings.HasPrefix(name, metric) {
+			count, err := strconv.Atoi(value)
+			if err != nil {
+				return 0, err
+			}
+			sum += count
+		}
+	}
+	if sum == 0 {
+		return 0, errors.New("the API server has no metric " + metric)
+	}
+	return sum, lines.Err()
+}
+
+// register creates a node and the mirror of its static pod, in which kubeadm finds the member.
+func (c *controlPlane) register(n *node) error {
+	node := fmt.Sprintf(`{"metadata": {"name": %q}, "status": {"capacity": {"pods": "110"}}}`, n.Name)
+	var pod struct {
+		Metadata struct {
+			Name        string            `json:"name"`
+			Labels      map[string]string `json:"labels"`
+			Annotations map[string]string `json:"annotations"`
+		} `json:"metadata"`
+		Spec map[string]any `json:"spec"`
+	}
+	if err := errors.Join(c.api.call("POST", "/api/v1/nodes", node, nil), n.readManifest("etcd", &pod)); err != nil {
+		return err
+	}
+	pod.Metadata.Name, pod.Spec["nodeName"] = "etcd-"+n.Name, n.Name
+	pod.Metadata.Annotations["kubernetes.io/config.mirror"] = n.Name
+	text, err := json.Marshal(pod)
+	return errors.Join(err, c.api.call("POST", "/api/v1/namespaces/kube-system/pods", string(text), nil))
+}
+
+// addPod needs the controllers of deployments and of replica sets, and the scheduler.
+func (c *controlPlane) addPod() error {
+	c.pods++
+	err := c.waitFor("a change of the deployment", func() error {
+		return c.api.call("PATCH", deployments+"/beer", fmt.Sprintf(`{"spec": {"replicas": %d}}`, c.pods), nil)
+	})
+	if err != nil {
+		return err
+	}
+	return c.waitForPods()
+}
+
+func (c *controlPlane) waitForPods() error {
+	return c.waitFor(fmt.Sprint(c.pods, " scheduled pods"), func() error {
+		var list struct{ Items []struct{} }
+		err := c.api.call("GET", "/api/v1/namespaces/default/pods?fieldSelector=spec.nodeName!%3D", "", &list)
+		if err == nil && len(list.Items) != c.pods {
+			err = fmt.Errorf("there are %d", len(list.Items))
+		}
+		return err
+	})
+}
+
+func (c *controlPlane) addNamespace() error {
+	if err := c.api.call("POST", "/api/v1/namespaces", `{"metadata": {"name": "late"}}`, nil); err != nil {
+		return err
+	}
+	return c.waitFor("the service account", func() error {
+		return c.api.call("GET", "/api/v1/namespaces/late/serviceaccounts/default", "", nil)
+	})
+}

@@ -1,0 +1,92 @@
+package main
+
+import (
+	"encoding/json"
+	"fmt"
+	"io"
+	"time"
+
+	"raft/compat/internal/cluster"
+)
+
+const configMaps = "/api/v1/namespaces/default/configmaps"
+
+// writer creates objects during the faults, and has one watch that must outlast them.
+type writer struct {
+	api          *api
+	watch        io.ReadCloser
+	stop         chan struct{}
+	acknowledged chan []string
+	seen         map[string]int
+	watched      chan error
+}
+
+func startWriter(a *api) (*writer, error) {
+	watch, err := a.open("GET", configMaps+"?watch=true", "")
+	if err != nil {
+		return nil, err
+	}
+	w := &writer{a, watch, make(chan struct{}), make(chan []string), map[string]int{}, make(chan error, 1)}
+	go w.write()
+	go func() { w.watched <- w.readUntil("last") }()
+	return w, nil
+}
+
+func (w *writer) create(name string) error {
+	return w.api.call("POST", configMaps, fmt.Sprintf(`{"metadata": {"name": %q}}`, name), nil)
+}
+
+func (w *writer) write() {
+	var names []string
+	for number := 0; ; number++ {
+		// A write may fail while the member of the API server is down.
+		if name := fmt.Sprint("map-", number); w.create(name) == nil {
+			names = append(names, name)
+		}
+		select {
+		case <-w.stop:
+			w.acknowledged <- names
+			return
+		case <-time.After(50 * time.Millisecond):
+		}
+	}
+}
+
+func (w *writer) readUntil(name string) error {
+	for events := json.NewDecoder(w.watch); w.seen[name] == 0; {
+		var event struct {
+			Type   string
+			Object struct {
+				Message  string
+				Metadata struct{ Name string }
+			}
+		}
+		if err := events.Decode(&event); err != nil {
+			return fmt.Errorf("the watch has ended: %w", err)
+		}
+		if event.Type == "ERROR" {
+			return fmt.Errorf("the watch has failed: %s", event.Object.Message)
+		}
+		w.seen[event.Object.Metadata.Name]++
+	}
+	return nil
+}
+
+func (w *writer) finish() error {
+	close(w.stop)
+	names := <-w.acknowledged
+	if err := w.create("last"); err != nil {
+		return err
+	}
+	defer w.watch.Close()
+	time.AfterFunc(cluster.Timeout, func() { w.watch.Close() })
+	if err := <-w.watched; err != nil {
+		return err
+	}
+	for _, name := range names {
+		if w.seen[name] != 1 {
+			return fmt.Errorf("the watch has got %s %d times", name, w.seen[name])
+		}
+	}
+	return nil
+}
