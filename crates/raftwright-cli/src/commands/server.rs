@@ -36,12 +36,12 @@ use crate::exit::Exit;
 use crate::host::datadir;
 use crate::host::environment::ignored_variables;
 use crate::host::machine;
-use crate::host::select::{Selection, find_own_address};
+use crate::host::select::{CLASSIC, Selection, find_own_address};
 use crate::host::signals;
-use crate::output::Printer;
+use crate::output::{Format, Printer};
 use crate::secret;
 use args::{ServerArgs, Tuning};
-use log::Log;
+use log::{Log, LogFormat};
 use notices::Notices;
 use systemd::Systemd;
 
@@ -295,7 +295,9 @@ fn node_builder(
         (Selection::InitialMember(address), None) => (address, vec![address.clone()]),
         (Selection::Joiner(address), list) => (address, list.clone().unwrap_or_default()),
     };
-    let output = context.output;
+    // Containers and service managers collect both streams as one log.
+    let is_json = args.tuning.log_format == Some(LogFormat::Json) && args.flags != CLASSIC;
+    let output = if is_json { Printer { format: Format::Jsonl } } else { context.output };
     let mut builder = raftwright::node(dir)
         .listen(address.clone())
         .cluster(initial_members)
