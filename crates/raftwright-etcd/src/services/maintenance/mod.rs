@@ -141,7 +141,8 @@ impl Etcd {
         let revision = request.revision.max(0).cast_unsigned();
         let wanted = if revision == 0 { u64::MAX } else { revision };
         let mut view = self.view(Consistency::Linearizable, wanted).await?;
-        let mut hash = 0;
+        // JSON would leave out a hash of 0, which etcd does not have for an empty store.
+        let mut hash = 1;
         let add = |record: &Record| {
             hash = crc32c::crc32c_append(hash, record.as_bytes());
             Some(0)
