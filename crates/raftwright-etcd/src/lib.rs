@@ -23,8 +23,8 @@ mod messages {
     include!(concat!(env!("OUT_DIR"), "/etcdserverpb.rs"));
 }
 
-pub use database::import::{FileHash, Imported, is_database, read_database};
 pub use call_counts::{CallCounts, MethodCounts};
+pub use database::import::{FileHash, Imported, is_database, read_database};
 pub use message::Chunk;
 pub use refusal_log::log_refusal;
 pub use services::auth::login::Client;

@@ -64,7 +64,8 @@ impl Retention {
         let by_age = expired.last().map_or(0, |(_, revision)| *revision);
         let is_large = map.history_bytes() > bytes_max;
         let by_size = is_large.then(|| map.oldest_within(bytes_max - bytes_max / (2 * STEPS)));
-        by_count.min(by_age).max(by_size.unwrap_or(0))
+        // The changes of a revision can be watched only if the one before it is kept.
+        by_count.min(by_age).saturating_sub(1).max(by_size.unwrap_or(0))
     }
 
     const fn has_expired(self, time: u64, now: u64) -> bool {

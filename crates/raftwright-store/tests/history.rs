@@ -50,7 +50,7 @@ fn the_default_keeps_an_hour_and_the_last_revisions() {
     (0..150_000).for_each(|_| apply(&mut store, 5, put("k", 40)));
     assert!(!lead(&mut store, 60 * MINUTE));
     assert!(lead(&mut store, 61 * MINUTE), "also if nobody writes any more");
-    assert_eq!(store.oldest_revision(), 50_000);
+    assert_eq!(store.oldest_revision(), 49_999);
     assert!(!lead(&mut store, u64::MAX));
 }
 
@@ -62,9 +62,11 @@ fn a_duration_is_kept_with_ten_compactions_in_that_time() {
         apply(&mut store, second * 1000, put("k", 40));
         compactions += u32::from(lead(&mut store, second * 1000));
         let kept = store.revision() - store.oldest_revision();
-        assert!((second.min(600)..=660).contains(&kept), "{kept} after {second} s");
+        assert!((second.min(600)..=661).contains(&kept), "{kept} after {second} s");
     }
     assert_eq!(compactions, 20);
+    assert!(lead(&mut store, 60 * MINUTE));
+    assert_eq!(compacted_revision(&store), store.revision(), "the newest one can still be watched");
 }
 
 #[test]
@@ -72,7 +74,7 @@ fn a_number_of_revisions_is_kept_and_ten_seconds() {
     let mut store = store(Retention::of_revisions(100), u64::MAX);
     (0..999).for_each(|_| apply(&mut store, 0, put("k", 40)));
     assert!(!lead(&mut store, 9999) && lead(&mut store, 10_000));
-    assert_eq!(store.oldest_revision(), 900);
+    assert_eq!(store.oldest_revision(), 899);
 }
 
 #[test]

@@ -80,7 +80,7 @@ pub use security::certificates::{
     CertificateFiles, ServerCertificates, common_name_in_certificate, name_in_certificate,
 };
 pub use security::local_users::LocalUsers;
-pub use security::peers::{PeerCertificates, PeerTrust};
+pub use security::peers::{AllowedPeers, PeerCertificates, PeerTrust};
 pub use security::secret::{Secret, new_secret_advice};
 
 /// Clients in other processes, which connect to the members of a cluster.

@@ -153,7 +153,9 @@ fn a_data_directory_of_etcd_is_left_as_it_is() {
     let mut plain = raft(["server", "--data-dir", "old", "--listen", &format!(":{port}")]);
     plain.current_dir(scene.path());
     for command in [command(&scene, &format!("--data-dir old {}", urls(0, port))), plain] {
-        run(&scene, command).exits(10).says(["raft snapshot restore 'old/member/snap/db'"]);
+        run(&scene, command)
+            .exits(10)
+            .says(["raft snapshot restore ASIDE/member/snap/db --data-dir 'old'"]);
         assert_eq!(fs::read_dir(&dir).expect("it exists").count(), 1);
         assert_eq!(fs::metadata(&dir).expect("it exists").permissions().mode() & 0o777, 0o755);
     }

@@ -63,7 +63,9 @@ fn a_peer_certificate_needs_the_issuer_the_address_and_an_allowed_name() {
     };
     copy(&elsewhere, "good", "foreign");
     let a = Peer::reserve();
-    let options = with_certificate("good", "new") + " --peer-allowed-name good,far,localhost";
+    // Neither list is compared with the other kind of name.
+    let names = " --peer-allowed-name good,far,127.0.0.1 --peer-allowed-host localhost,unlisted";
+    let options = with_certificate("good", "new") + names;
     let server = a.start(&scene, "a", &[a], &options);
     server.wait_err("this server leads");
     let join = |name: &str| {

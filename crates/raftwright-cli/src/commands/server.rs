@@ -100,18 +100,8 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
         }
     };
     let dir = server_data_dir(args)?;
-    datadir::refuse_etcd_data(&dir, selection.address())?;
-    if let Some(etcd) = &args.tuning.etcd {
-        etcd.notes.iter().for_each(|note| notices.note(note));
-        as_etcd::make_private(&dir);
-    }
+    check_data_dir(args, &dir, selection.address(), notices)?;
     let faults = args.until_stdin_closes.then(stdin::follow_parent).transpose()?;
-    if !args.until_stdin_closes && datadir::is_in_memory(&dir) {
-        notices.note(format!(
-            "warning: {} is in memory (tmpfs): a power cut loses what it holds",
-            dir.display()
-        ));
-    }
     let is_new = !dir.join("NODE").exists();
     let peers = args.tuning.peers.trust(selection.address())?;
     let peers = secret::PEERS.get_or_init(|| peers).clone();
@@ -165,6 +155,26 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
         systemd.report_role(node.clone()).map_err(|error| Problem::of_thread(&error))?;
     }
     block_on(node.ended()).map_err(problem)
+}
+
+/// Refuses a directory of etcd, and warns of one that is not durable.
+fn check_data_dir(
+    args: &ServerArgs,
+    dir: &Path,
+    address: &Address,
+    notices: &Notices,
+) -> Result<(), Problem> {
+    datadir::refuse_etcd_data(dir, address)?;
+    if let Some(etcd) = &args.tuning.etcd {
+        etcd.notes.iter().for_each(|note| notices.note(note));
+        as_etcd::make_private(dir);
+    }
+    if !args.until_stdin_closes && datadir::is_in_memory(dir) {
+        let dir = dir.display();
+        notices
+            .note(format!("warning: {dir} is in memory (tmpfs): a power cut loses what it holds"));
+    }
+    Ok(())
 }
 
 /// Describes why the node failed. If its port is in use, the cause may be this process, which listens for HTTP first.

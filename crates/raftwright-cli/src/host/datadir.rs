@@ -51,15 +51,16 @@ pub(crate) fn choose_data_dir(
 
 /// Refuses a data directory of etcd, and says how its data gets to the server at the address `own`.
 pub(crate) fn refuse_etcd_data(dir: &Path, own: &Address) -> Result<(), Problem> {
-    let database = dir.join("member/snap/db");
-    if !database.exists() {
+    if !dir.join("member/snap/db").exists() {
         return Ok(());
     }
     let what = format!("{} is a data directory of etcd; nothing was changed", dir.display());
     Err(Problem::new(Exit::Identity, what).hint(format!(
-        "stop all members of etcd, import the data, and start with the new directory: raft snapshot \
-         restore '{}' --data-dir NEW --listen '{own}'; for several members, add --cluster and --token",
-        database.display()
+        "stop all members of etcd, move this directory aside, and import its file to this path: raft \
+         snapshot restore ASIDE/member/snap/db --data-dir '{}' --listen '{own}'. With several members, copy \
+         ONE member's file to all, and give each the same --cluster with all peer addresses, and the same \
+         --token; without --cluster, each would be a cluster of its own",
+        dir.display()
     )))
 }
 

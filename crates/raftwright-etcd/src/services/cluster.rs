@@ -214,7 +214,9 @@ impl Etcd {
         let address = self.peer_address(&request.peer_ur_ls).await?.to_string();
         self.check_free(&address).await?;
         let (urls, is_learner) = ([self.peer_url(&address)], request.is_learner);
-        if is_learner || self.status_at(&address).await.is_none() {
+        // Clients give this call as little as a second, and the new machine may not answer at all.
+        let runs = async { timeout(MEMBER_TIMEOUT / 4, self.status_at(&address)).await.ok()? };
+        if is_learner || runs.await.is_none() {
             self.change_members(MemberChange::Invite { address, is_learner }).await?;
         } else {
             self.give_vote(&address).await?;

@@ -17,7 +17,7 @@ mod member;
 
 use raftwright_core::{Index, Snapshot, Time};
 use raftwright_log::{MemberIdentity, NodeState, RecoveredLog};
-use raftwright_protocol::credential::Credential;
+use raftwright_protocol::credential::{Credential, has_key};
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Address, Reason, Refusal, Reply, Request, UserId};
 
@@ -188,7 +188,8 @@ impl Settings {
         let initial_members: Vec<&str> = me.initial_members.iter().map(|m| &*m.address).collect();
         let is_same = self.cluster.len() == initial_members.len()
             && self.cluster.iter().all(|address| initial_members.contains(&&*address.to_string()));
-        let joins = self.cluster_state == Some(ClusterState::Existing);
+        // A directory without a key was restored, and has joined nobody.
+        let joins = self.cluster_state == Some(ClusterState::Existing) && has_key(me.incarnation);
         let ignored = (!self.cluster.is_empty() && !is_same && !joins).then(|| {
             Notice::Warning(format!(
                 "the given list of initial members is ignored: this directory belongs to a cluster \

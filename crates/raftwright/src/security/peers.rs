@@ -47,24 +47,32 @@ pub enum PeerTrust {
 #[derive(Clone, Debug)]
 pub struct PeerCertificates {
     pub(crate) files: Arc<ServerCertificates>,
-    allowed_names: Vec<String>,
+    allowed: AllowedPeers,
     own_host: String,
 }
 
+/// Names of which the certificate of each member must have one. Without any, the issuer is enough.
+#[derive(Clone, Debug, Default)]
+pub struct AllowedPeers {
+    /// Common names of the subject.
+    pub common_names: Vec<String>,
+    /// Host names or IP addresses, for which the certificate must be valid.
+    pub hosts: Vec<String>,
+}
+
 impl PeerCertificates {
-    /// Reads the files for the server at `own`; `client_ca` has the issuers. If there are `allowed_names`, the
-    /// certificate of each member must have one of them as its common name, or be valid for one.
+    /// Reads the files for the server at `own`; `client_ca` has the issuers.
     ///
     /// # Errors
     /// The reason why the certificates cannot be used, with the name of the file.
     pub fn load(
         files: CertificateFiles,
-        allowed_names: Vec<String>,
+        allowed: AllowedPeers,
         own: &Address,
     ) -> Result<Self, String> {
         files.client_ca.as_ref().ok_or("the certificates of the issuers are missing")?;
         let files = Arc::new(ServerCertificates::load(files)?);
-        Ok(Self { files, allowed_names, own_host: host_of(own).into() })
+        Ok(Self { files, allowed, own_host: host_of(own).into() })
     }
 
     /// Does the handshake on a connection to `address`. The other end's certificate must be valid for that host.
@@ -129,12 +137,15 @@ impl PeerCertificates {
     }
 
     fn check_allowed(&self, certificate: &CertificateDer<'_>) -> io::Result<()> {
-        let common_name = common_name_in_certificate(certificate);
-        let fits = |name| common_name.as_ref() == Some(name) || is_valid_for(certificate, name);
-        if self.allowed_names.is_empty() || self.allowed_names.iter().any(fits) {
+        let AllowedPeers { common_names, hosts } = &self.allowed;
+        if common_names.is_empty() && hosts.is_empty()
+            || common_name_in_certificate(certificate)
+                .is_some_and(|name| common_names.contains(&name))
+            || hosts.iter().any(|host| is_valid_for(certificate, host))
+        {
             return Ok(());
         }
-        let names = self.allowed_names.join(", ");
+        let names = [&common_names[..], hosts].concat().join(", ");
         Err(denied(&format!("its certificate has none of the allowed names: {names}")))
     }
 }

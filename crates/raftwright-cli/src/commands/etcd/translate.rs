@@ -229,12 +229,20 @@ fn peer_args(settings: &Settings, own: &PeerUrl, is_listed: bool) -> Result<Peer
         let why = "an https peer URL needs it, --peer-key-file and --peer-trusted-ca-file";
         return Err(invalid("peer-cert-file", why));
     }
-    let mut peer_allowed_name = settings.list("peer-cert-allowed-cn", owned)?;
+    let peer_allowed_name = settings.list("peer-cert-allowed-cn", owned)?;
     if !peer_allowed_name.is_empty() {
         refuse_any(settings, &["peer-cert-allowed-hostname"], "give it or --peer-cert-allowed-cn")?;
     }
-    peer_allowed_name.extend(settings.list("peer-cert-allowed-hostname", owned)?);
-    Ok(PeerArgs { peer_cert, peer_key, peer_ca, peer_allowed_name, peer_plaintext, cluster_state })
+    let peer_allowed_host = settings.list("peer-cert-allowed-hostname", owned)?;
+    Ok(PeerArgs {
+        peer_cert,
+        peer_key,
+        peer_ca,
+        peer_allowed_name,
+        peer_allowed_host,
+        peer_plaintext,
+        cluster_state,
+    })
 }
 
 fn client_options(settings: &Settings) -> Result<EtcdOptions, Problem> {

@@ -4,7 +4,9 @@ use std::env;
 use std::path::PathBuf;
 
 use clap::Args;
-use raftwright::{Address, CertificateFiles, ClusterState, PeerCertificates, PeerTrust};
+use raftwright::{
+    Address, AllowedPeers, CertificateFiles, ClusterState, PeerCertificates, PeerTrust,
+};
 
 use crate::errors::Problem;
 use crate::host::environment::is_on;
@@ -21,9 +23,12 @@ pub(crate) struct PeerArgs {
     /// Certificates of the issuers of the members' certificates [env: RAFT_PEER_CA=]
     #[arg(long, value_name = "FILE")]
     pub(crate) peer_ca: Option<PathBuf>,
-    /// Accept only members whose certificate has one of these common names or host names
+    /// Accept only members whose certificate has one of these common names
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     pub(crate) peer_allowed_name: Vec<String>,
+    /// Accept only members whose certificate is valid for one of these hosts, or has a name of --peer-allowed-name
+    #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
+    pub(crate) peer_allowed_host: Vec<String>,
     /// Let everybody who reaches the server act as a member, as etcd does with http:// peer URLs (insecure)
     /// [env: RAFT_PEER_PLAINTEXT=]
     #[arg(long)]
@@ -54,8 +59,10 @@ impl PeerArgs {
             file(&self.peer_ca, "RAFT_PEER_CA"),
         );
         let is_plaintext = self.peer_plaintext || is_on("RAFT_PEER_PLAINTEXT")?;
+        let (common_names, hosts) =
+            (self.peer_allowed_name.clone(), self.peer_allowed_host.clone());
         match files {
-            (None, None, None) if self.peer_allowed_name.is_empty() => {
+            (None, None, None) if common_names.is_empty() && hosts.is_empty() => {
                 Ok(if is_plaintext { PeerTrust::Everybody } else { PeerTrust::Secret })
             }
             (Some(certificate), Some(key), client_ca @ Some(_)) if !is_plaintext => {
@@ -66,7 +73,8 @@ impl PeerArgs {
                     client_crl: None,
                     tls12_suites: None,
                 };
-                let loaded = PeerCertificates::load(files, self.peer_allowed_name.clone(), own);
+                let loaded =
+                    PeerCertificates::load(files, AllowedPeers { common_names, hosts }, own);
                 loaded.map(PeerTrust::Certificates).map_err(|why| {
                     Problem::usage(format!("cannot use the peer certificates: {why}"))
                 })
