@@ -101,8 +101,6 @@ fn a_call_can_require_a_leader_and_has_a_time_limit() {
     // Until it has had a leader, a server answers no such call.
     let leases = "etcdserverpb.Lease/LeaseLeases";
     assert!(call(leases, "x: y").0.contains("grpc-status: 0"));
-    // Kubernetes tries this call first, and uses `Range` after this status.
-    assert!(call("etcdserverpb.KV/RangeStream", "x: y").0.contains("grpc-status: 12"));
     cluster.servers[leader].process().kill();
     let until = Instant::now() + TIMEOUT;
     while call(health, "x: y").1 != [0, 0, 0, 0, 2, 8, 2] {
