@@ -112,6 +112,9 @@ fn etcd_and_this_server_refuse_each_other() {
         let _etcd = Process::spawn(command, "etcd", &scene.record("etcd"));
         let server = ours.start(&scene, "r", &[ours, theirs], &options);
         server.wait_err("it is a member of the etcd cluster");
-        server.wait_err("or it is etcd");
+        // Without TLS, etcd gives no answer by which it could be recognised.
+        if scheme == "https" {
+            server.wait_err("or it is etcd");
+        }
     }
 }
