@@ -215,8 +215,9 @@ impl Etcd {
         self.check_free(&address).await?;
         let (urls, is_learner) = ([self.peer_url(&address)], request.is_learner);
         // Clients give this call as little as a second, and the new machine may not answer at all.
-        let runs = async { timeout(MEMBER_TIMEOUT / 4, self.status_at(&address)).await.ok()? };
-        if is_learner || runs.await.is_none() {
+        let probe_time = MEMBER_TIMEOUT / 4;
+        if is_learner || !matches!(timeout(probe_time, self.status_at(&address)).await, Ok(Some(_)))
+        {
             self.change_members(MemberChange::Invite { address, is_learner }).await?;
         } else {
             self.give_vote(&address).await?;
