@@ -14,7 +14,8 @@ fn a_user_with_a_password_reads_only_what_the_roles_allow() {
     let (mut server, port) = start_raft(&scene);
     let etcdctl = |user: &str, args: &str| -> Ended {
         let mut command = clean("etcdctl");
-        command.args(args.split(' '));
+        // The login must end within the time for dialling, and hashes are slow.
+        command.args(args.split(' ')).args(["--dial-timeout", "60s", "--command-timeout", "60s"]);
         command.args(["--endpoints", &format!("127.0.0.1:{port}")]);
         if !user.is_empty() {
             command.args(["--user", user]);

@@ -37,7 +37,7 @@ fn fill(port: u16) {
 /// Runs `etcdctl`, which must succeed. Returns its output.
 fn etcdctl(scene: &Scene, port: u16, args: &[&str]) -> String {
     let mut command = clean("etcdctl");
-    command.args(args).args(["--command-timeout", "60s"]);
+    command.args(args).args(["--dial-timeout", "60s", "--command-timeout", "60s"]);
     command.args(["--endpoints", &format!("127.0.0.1:{port}")]);
     run(scene, command).exits(0).out
 }

@@ -195,5 +195,5 @@ fn other_users_of_this_machine_need_permission_for_http() {
     for args in ["user add root:pw", "user grant-role root root", "auth enable"] {
         call(0, args).exits(0);
     }
-    call(other, "--user root:pw get beer").exits(0);
+    call(other, "--user root:pw --dial-timeout 60s get beer").exits(0);
 }

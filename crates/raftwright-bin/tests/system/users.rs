@@ -110,7 +110,8 @@ fn other_machines_log_in_with_https_and_a_password() {
     let _server = serve("10.99.0.1:2379");
 
     let as_root = |args: &str| {
-        let options = "--endpoints https://10.99.0.1:2379 --cacert ca.pem --user root:pw";
+        let options =
+            "--endpoints https://10.99.0.1:2379 --cacert ca.pem --user root:pw --dial-timeout 60s";
         run(&scene, command(2, "etcdctl", &format!("{options} {args}")))
     };
     let post = |scheme: &str, path: &str, body: &str| {
