@@ -215,7 +215,7 @@ impl Etcd {
         self.check_free(&address).await?;
         let (urls, is_learner) = ([self.peer_url(&address)], request.is_learner);
         // Clients give this call as little as a second, and the new machine may not answer at all.
-        let probe_time = MEMBER_TIMEOUT / 4;
+        let probe_time = MEMBER_TIMEOUT / 2;
         if is_learner || !matches!(timeout(probe_time, self.status_at(&address)).await, Ok(Some(_)))
         {
             self.change_members(MemberChange::Invite { address, is_learner }).await?;
