@@ -209,8 +209,8 @@ impl Etcd {
             _ => self.user_of(client)?,
         };
         self.authorize(user, call)?;
-        // A new leader refuses other users until it has committed an entry.
-        Ok((if is_report { UserId::ROOT } else { user }, true))
+        // A new leader refuses other users until it has committed an entry. And another member may require logins already.
+        Ok((if is_report || BEFORE_LOGIN.contains(&call) { UserId::ROOT } else { user }, true))
     }
 
     /// Returns the user of a client without a token.
