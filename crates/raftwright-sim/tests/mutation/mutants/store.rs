@@ -56,7 +56,7 @@ pub(super) const ALL: &[Mutant] = &[
         edits: &[Edit {
             file: "raftwright-store/src/retention.rs",
             find: "saturating_sub(self.revisions)",
-            replace: "saturating_sub(self.revisions.saturating_sub(u64::from(MUTATED)))",
+            replace: "saturating_sub(self.revisions.saturating_sub(2 * u64::from(MUTATED)))",
         }],
     },
     Mutant {
