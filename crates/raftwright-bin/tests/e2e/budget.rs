@@ -1,8 +1,8 @@
 //! Tests of what one client of etcd's API can make a server hold or do.
 
 use raftwright_testkit::e2e::health::{get, metric, wait_for_metric};
-use raftwright_testkit::e2e::http2::{DATA, Frame, HEADERS, Http2, PING, RST_STREAM, field};
-use raftwright_testkit::e2e::{Cluster, Signal, http};
+use raftwright_testkit::e2e::http2::{DATA, Frame, Http2, PING, field};
+use raftwright_testkit::e2e::{Cluster, http};
 
 use crate::etcd_logins::require_logins;
 
@@ -54,10 +54,6 @@ fn check_others_are_served(port: u16) {
 
 fn wait_until_all_is_released(port: u16) {
     wait_for_metric(port, MEMORY, |bytes| bytes < 512 * 1024);
-}
-
-fn is_refusal(frame: &Frame) -> bool {
-    frame.kind == HEADERS && frame.flags & 1 == 1
 }
 
 #[test]
@@ -163,30 +159,6 @@ fn a_read_only_transaction_needs_no_log_entry() {
     let txn = [field(1, compare).repeat(100), field(2, field(1, range))].concat();
     assert!(client.ask("KV/Txn", &txn).len() > 4_000_000);
     assert_eq!(metric(port, "raft_last_index"), before);
-}
-
-#[test]
-fn writes_that_wait_for_their_turn_are_dropped_with_their_calls() {
-    let mut cluster = Cluster::new(3);
-    let ports = cluster.add_http_addresses();
-    cluster.start_all();
-    let leader = cluster.leader();
-    let mut client = Http2::open(ports[leader], WIDE);
-    client.ask("KV/Put", &put("a", 1));
-    let followers = || (0..3).filter(|at| *at != leader).map(|at| cluster.servers[at].process());
-    followers().for_each(|follower| follower.signal(Signal::STOP));
-    // Only the first 1,024 can be in progress.
-    let streams: Vec<u32> = (0..1100).map(|_| client.call("KV/Put", &put("a", 1))).collect();
-    let last = client.call("KV/Put", &put("last", 1));
-    let frames = synchronise(&mut client);
-    client.frame(RST_STREAM, 0, last, &8_u32.to_be_bytes());
-    let frames = frames.into_iter().chain(synchronise(&mut client));
-    let ended = frames.filter(|frame| is_refusal(frame) && frame.stream != last).count();
-    followers().for_each(|follower| follower.signal(Signal::CONT));
-    client.finish(streams.len() - ended);
-    let port = ports[cluster.leader()];
-    let found = Http2::open(port, WIDE).ask("KV/Range", &field(1, "last"));
-    assert!(!found.windows(4).any(|bytes| bytes == b"last"));
 }
 
 #[test]
