@@ -26,6 +26,11 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: two clusters have a member at one address; see raft status"
+      - alert: RaftMemberDiffers
+        expr: raft_diverged > 0 or raft_state_differs > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }}: differs from other members; see raft status"
       - alert: RaftTwoClusters
         expr: count(count by (cluster) (raft_info{cluster!=""})) > 1
         for: 1m

@@ -17,6 +17,7 @@ mod status;
 mod transfer;
 mod upgrade;
 mod users;
+mod verify;
 pub mod why;
 
 use clap::Subcommand;
@@ -71,6 +72,10 @@ pub(crate) enum Command<More: MoreCommands> {
     /// Explain why there is no leader, a member lags, a membership change waits or requests are
     /// refused; exit code 3 if there is a problem
     Why(ClientArgs),
+    /// Compare a hash of the state on all members; exit code 3 if one differs or gives none
+    ///
+    /// A member stops serving if a majority of the voters has another hash. `raft member refill` mends it.
+    Verify(ClientArgs),
     /// Get the outcome of a write that ended with "outcome unknown"; if it is not applied yet, it
     /// never will be
     Result(result::ResultArgs),
@@ -123,6 +128,7 @@ impl<More: MoreCommands> Command<More> {
             Self::Recover(args) => args.run(context),
             Self::Status(args) => args.run(context),
             Self::Why(client) => why::run(client, context),
+            Self::Verify(client) => verify::run(client, context),
             Self::Result(args) => args.run(context),
             Self::Upgrade(args) => args.run(context),
             Self::Log(args) => args.run(context),

@@ -38,6 +38,16 @@ pub(crate) fn render_metrics(status: &NodeStatus) -> String {
         stats.problems.len(),
     );
     page.gauge(
+        "state_differs",
+        "Whether a comparison has found that another member has another state: 1 or 0.",
+        u8::from(status.state_differs_at.is_some()),
+    );
+    page.gauge(
+        "diverged",
+        "Whether this member has stopped serving, because its log or its state differs: 1 or 0.",
+        u8::from(status.diverged_at.is_some()),
+    );
+    page.gauge(
         "conflicting_clusters",
         "Other clusters that have a member at the address of this member, or of one of its peers.",
         status.conflicting_clusters(),
@@ -374,6 +384,7 @@ mod tests {
             format: 2,
             newest_format: 2,
             diverged_at: None,
+            state_differs_at: None,
             awaits_init: false,
             claims: Vec::new(),
             stats: Box::new(Stats {

@@ -22,7 +22,7 @@ pub use raftwright_core::{Index, LogId, Membership, NodeId, Random, RequestId, T
 pub use address::{Address, AddressError, AddressList};
 pub use handshake::{bootstrap, credential, earlier_starts, hello, refused};
 pub use report::problem::{MemberProblem, ProblemKind};
-pub use report::{Sections, ServerReport, diagnosis, stats, status};
+pub use report::{Sections, ServerReport, diagnosis, stats, status, verification};
 pub use request::{
     Allowed, Answer, Changed, Consistency, InitObstacle, MemberChange, MemberName, Outcome,
     ReadAnswer, Reason, Refusal, Repeat, Reply, Request, Rules, WaitCondition,

@@ -7,6 +7,8 @@
 //! A session entry begins with one byte: 0 registers a session, 1 registers one for a single write, 2
 //! ends a session (followed by the session, u64), 3 withdraws a request (followed by session and
 //! sequence, u64), 4 and 5 are 0 and 1 with an owner (u128). All numbers are little-endian.
+//!
+//! A verification is JSON, like all reports.
 
 use bytes::Bytes;
 use raftwright_core::Membership;
@@ -14,6 +16,7 @@ use raftwright_log::Kind;
 
 use crate::format::FormatChange;
 use crate::users::{AdminCommand, UserId};
+use crate::verification::Verification;
 use crate::wire::{decode_admin_command, decode_membership};
 use crate::{ClientId, RequestName};
 
@@ -87,6 +90,8 @@ pub enum Payload {
     Withdraw(RequestName),
     /// Changes the cluster's format version.
     Format(FormatChange),
+    /// Result of a comparison of the members' states.
+    Verification(Box<Verification>),
 }
 
 impl Payload {
@@ -119,6 +124,9 @@ impl Payload {
             Kind::SESSION => {
                 decode_session(payload).ok_or_else(|| "a session entry of unknown form".into())
             }
+            Kind::VERIFICATION => serde_json::from_slice(payload)
+                .map(Self::Verification)
+                .map_err(|_| "a verification of unknown form".into()),
             Kind(other) => Err(format!("an entry of kind {other}")),
         }
     }

@@ -39,6 +39,13 @@ pub enum Notice {
         /// The replacement of this member.
         remedy: Remedy,
     },
+    /// This member's state differs from that of a majority.
+    Outvoted {
+        /// Index at which they differ.
+        at: Index,
+        /// Address of this member.
+        address: String,
+    },
     /// The node accepts connections.
     Listening {
         /// Listening address, as given by the user.
@@ -190,6 +197,11 @@ impl fmt::Display for Notice {
                 "this member's log differs from the leader's at committed index {at}: two \
                  histories exist, and this member serves no more requests; keep its data directory \
                  to compare them, start it with an empty one, and replace the member"
+            ),
+            Self::Outvoted { at, .. } => write!(
+                f,
+                "a majority has another state than this member at index {at}, so it serves no more \
+                 requests; copy its data directory if you want to find the cause, and refill it"
             ),
             Self::Listening { address, loopback: true } => {
                 write!(f, "listening at {address}, this machine only")

@@ -144,6 +144,7 @@ probes! {
     SnapshotNoRoom "snapshot without room" "the disk of the follower was full",
     SnapshotUseless "snapshot useless" "the received data was damaged or incomplete",
     SnapshotTaken "snapshot taken" "a server wrote a durable snapshot",
+    StateHashed "state hashed" "a member hashed its state for a comparison",
     SnapshotFull "snapshot refused for lack of room" "a server had no room to write one",
     SnapshotInterrupted "snapshot interrupted"
         "the connection broke while a follower handled a piece",

@@ -19,6 +19,7 @@ use raftwright_server::server::{ClusterState, Settings};
 use raftwright_server::{Hosted, StateMachine};
 
 use crate::budget::Budget;
+use crate::clients::admin::timeout_ms;
 use crate::net::handshake_threads::HandshakeThreads;
 use crate::net::listen::ListenAddress;
 use crate::runtime::context::NodeContext;
@@ -48,6 +49,7 @@ pub struct Builder {
     cluster_state: Option<ClusterState>,
     election_timeout: Duration,
     snapshots: SnapshotLimits,
+    verify_interval: Duration,
     security: Security,
     moved: bool,
     labels: Labels,
@@ -72,6 +74,7 @@ pub fn node(dir: impl Into<PathBuf>) -> Builder {
         cluster_state: None,
         election_timeout: ELECTION_TIMEOUT,
         snapshots: SnapshotLimits::default(),
+        verify_interval: Duration::ZERO,
         security: Security::default(),
         moved: false,
         labels: Labels::default(),
@@ -138,6 +141,14 @@ impl Builder {
     #[must_use]
     pub const fn snapshots(mut self, limits: SnapshotLimits) -> Self {
         self.snapshots = limits;
+        self
+    }
+
+    /// Lets this node call [`Admin::verify`](crate::Admin::verify) at this interval while it leads. By default,
+    /// and with zero, it never does. Equal states must have equal snapshots, byte for byte.
+    #[must_use]
+    pub const fn verify_interval(mut self, interval: Duration) -> Self {
+        self.verify_interval = interval;
         self
     }
 
@@ -291,7 +302,9 @@ impl Builder {
         // The longest answer must always be possible.
         let unread_bytes_max = (budget.bytes_max() / 4).max(FRAME_BYTES_MAX);
         let clients = ClientLimits { unread_bytes_max, ..ClientLimits::default() };
-        let limits = Limits { clients, snapshots: self.snapshots, ..Limits::default() };
+        let verify_interval = Some(timeout_ms(self.verify_interval)).filter(|ms| *ms > 0);
+        let limits =
+            Limits { clients, snapshots: self.snapshots, verify_interval, ..Limits::default() };
         let machine = Hosted::new(create);
         if matches!(dir.identity(), NodeState::Member(_)) {
             machine.hide_until_loaded();

@@ -67,6 +67,7 @@ pub use clients::admin::Admin;
 pub use clients::pending::{Pending, block_on};
 pub use handle::{Leadership, LeadershipChanges, Node};
 pub use raftwright_protocol::client_core::ClientError;
+pub use raftwright_protocol::verification::{StateHash, Verdict, Verification, VerifiedMember};
 pub use raftwright_protocol::{
     Address, AddressList, Consistency, LogId, NodeStatus, Outcome, ServerRole, UserId,
 };

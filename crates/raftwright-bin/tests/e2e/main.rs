@@ -50,4 +50,5 @@ mod stopping;
 mod systemd;
 mod text_log;
 mod users;
+mod verify;
 mod why;

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use crate::client::{self, ClientArgs, ClientConfig, find_member};
 use crate::commands::status::report::StatusReport;
 use crate::commands::status::survey;
+use crate::commands::verify;
 use crate::context::Context;
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
@@ -63,6 +64,14 @@ pub(crate) enum MemberCommand {
         #[command(flatten)]
         how: ChangeArgs,
     },
+    /// Give the leader's state to a member that has stopped because a majority has another one
+    Refill {
+        /// Address or id (n3) of the member
+        #[arg(value_parser = parse_member)]
+        member: MemberName,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
     /// Change the address of a member; then start it there with its data directory
     Update {
         /// Current address or id (n3) of the member
@@ -90,6 +99,7 @@ impl MemberCommand {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
         let (change, how) = match self {
             Self::List(client) => return list_members(&client.load(context)?, &context.output),
+            Self::Refill { member, client } => return verify::refill(&member, client, context),
             Self::Add { address, how } => (MemberChange::Add(address.to_string()), how),
             Self::Remove { member, how } => (MemberChange::Remove(member), how),
             Self::Demote { member, how } => (MemberChange::Demote(member), how),

@@ -52,6 +52,9 @@ pub const PRINT_BYTES_ON_TERMINAL: u64 = 4096;
 /// take twice their size, and a member that receives a snapshot holds its state twice for a while.
 const STATE_SHARE: u64 = 3;
 
+/// Default of `--verify-interval`. Even a state of 10 GB then takes less than a hundredth of a processor.
+const VERIFY_INTERVAL: Duration = Duration::from_secs(3600);
+
 /// Maximum time to write the last error, in case standard error is blocked.
 const LAST_ERROR_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -319,6 +322,7 @@ fn node_builder(
         .moved(args.tuning.moved)
         .budget(Budget::of_process(args.tuning.client_memory))
         .commands_version(COMMANDS_VERSION)
+        .verify_interval(args.tuning.verify_interval.unwrap_or(VERIFY_INTERVAL))
         .lines(Box::new(move |line| show::show_line(&line, &output)));
     if let Some(file) = secret::file_in_use(context.secret_file.as_deref()) {
         builder = builder.secret_file(file);

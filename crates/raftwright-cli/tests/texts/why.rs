@@ -53,6 +53,7 @@ fn example_status(id: u64) -> NodeStatus {
         format: 2,
         newest_format: 2,
         diverged_at: None,
+        state_differs_at: None,
         awaits_init: false,
         claims: Vec::new(),
         stats: Box::new(Stats { data_dir: format!("/var/lib/raft/n{id}"), ..Stats::default() }),

@@ -91,7 +91,8 @@ fn own_obstacle(status: &NodeStatus) -> Option<String> {
             Some(format!("this server was removed from its cluster at index {at}"))
         }
         MembershipState::Member => {
-            status.stats.problem(ProblemKind::DiskHangs).map(ToString::to_string)
+            let kinds = [ProblemKind::Diverged, ProblemKind::DiskHangs];
+            kinds.into_iter().find_map(|kind| status.stats.problem(kind)).map(ToString::to_string)
         }
     }
 }

@@ -57,6 +57,7 @@ const VARIABLES: &str = "\
 | `RAFT_BACKUP_DIR` | `--backup-dir` of a server |
 | `RAFT_ELECTION_TIMEOUT` | `--election-timeout` of a server |
 | `RAFT_SNAPSHOT_BYTES` | `--snapshot-bytes` of a server |
+| `RAFT_VERIFY_INTERVAL` | `--verify-interval` of a server |
 | `RAFT_HISTORY`, `RAFT_WATCH_PROGRESS_INTERVAL` | `--history`, `--watch-progress-interval` of a server |
 | `RAFT_QUOTA`, `RAFT_TEXT_LOG_MAX` | `--quota`, `--text-log-max` of a server; `--quota` of `raft snapshot restore` |
 | `RAFT_SECRET_FILE`, `RAFT_SECRET` | `--secret-file`, or the secret itself |

@@ -48,6 +48,8 @@ impl Kind {
     pub const USER_COMMAND: Self = Self(7);
     /// Change of the users and roles.
     pub const ADMIN: Self = Self(8);
+    /// Result of a comparison of the members' states.
+    pub const VERIFICATION: Self = Self(10);
 }
 
 /// One entry of the log, with its payload.

@@ -8,6 +8,7 @@ mod json;
 pub mod problem;
 pub mod stats;
 pub mod status;
+pub mod verification;
 
 use raftwright_core::{Index, NodeId, Term};
 use serde::{Deserialize, Serialize};
@@ -119,6 +120,8 @@ pub enum TailKind {
     Time,
     /// A new format version.
     Format,
+    /// Result of a comparison of the members' states.
+    Verification,
     /// A kind that only a newer version knows.
     #[serde(other)]
     Other,

@@ -34,8 +34,10 @@ pub enum ProblemKind {
     TwoClusters,
     /// The member knows no leader.
     NoLeader,
-    /// Its log differs from the leader's at a committed index.
+    /// It does not serve, because its log differs from the leader's, or its state from that of a majority.
     Diverged,
+    /// Its state differs from that of another member, and no state has a majority.
+    StateDiffers,
     /// The disk does not finish a write to the log.
     DiskHangs,
     /// Syncs take a tenth of the election timeout.
@@ -84,12 +86,27 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
         );
         add(ProblemKind::TwoClusters, "two clusters", &details);
     }
-    if status.leader.is_none() {
+    if status.leader.is_none() && status.diverged_at.is_none() {
         add(ProblemKind::NoLeader, "no leader", "");
     }
-    if let Some(at) = status.diverged_at {
-        let details = format!("its log differs from the leader's at index {at}");
-        add(ProblemKind::Diverged, "another history", &details);
+    match (status.diverged_at, status.state_differs_at) {
+        (Some(at), None) => {
+            let details = format!("its log differs from the leader's at index {at}");
+            add(ProblemKind::Diverged, "another history", &details);
+        }
+        (Some(at), Some(_)) => {
+            let details = format!(
+                "a majority has another state at index {at}, so it does not serve; to mend it: raft \
+                 member refill '{}'",
+                status.address
+            );
+            add(ProblemKind::Diverged, "wrong state", &details);
+        }
+        (None, Some(at)) => {
+            let details = format!("no state at index {at} has a majority; see raft verify");
+            add(ProblemKind::StateDiffers, "states differ", &details);
+        }
+        (None, None) => {}
     }
     let stats = &status.stats;
     if stats.log_write_ms > election_timeout {

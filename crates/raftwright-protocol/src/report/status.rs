@@ -99,8 +99,11 @@ pub struct NodeStatus {
     pub format: u32,
     /// Newest format version that the server's program understands.
     pub newest_format: u32,
-    /// Committed index at which the log differs from the leader's; such a server does not serve.
+    /// Set if the server does not serve: the index at which its state differs from that of a majority, or else its log
+    /// from the leader's.
     pub diverged_at: Option<Index>,
+    /// Index at which a comparison has found that its state differs from that of another member.
+    pub state_differs_at: Option<Index>,
     /// `true` if the server has no cluster, and creates one only on [`Request::Init`](crate::Request::Init).
     pub awaits_init: bool,
     /// Claims of other clusters that the server has met in the last seconds.

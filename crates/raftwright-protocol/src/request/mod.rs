@@ -14,6 +14,7 @@ use crate::report::{Sections, ServerReport};
 use crate::session::{RequestName, WriteResult};
 use crate::status::MembersView;
 use crate::users::{AdminCommand, UsersView};
+use crate::verification::{StateHash, Verification};
 
 pub use change::{Changed, MemberChange, MemberName};
 
@@ -90,6 +91,18 @@ pub enum Request {
     },
     /// Creates a new cluster, whose only member is the contacted server.
     Init,
+    /// Compares the states of all members at one index.
+    Verify,
+    /// Returns the hash of the contacted server's state. The leader asks this for [`Self::Verify`].
+    Hash {
+        /// Last entry of that state. The server must not have applied a later one.
+        at: Index,
+    },
+    /// Replaces the state of a member that was outvoted by that of the leader.
+    Refill {
+        /// Address of the member.
+        member: String,
+    },
 }
 
 /// Users who may make a request. Root may make all.
@@ -177,6 +190,9 @@ impl Request {
             Self::FinishUpgrade => rules(Administrators, Asked::Change, Freely),
             Self::Administer { .. } => in_session(rules(Administrators, Asked::Change, Safely)),
             Self::Users { .. } => rules(Administrators, Asked::Request, Freely),
+            Self::Verify => slow(rules(Administrators, Asked::Request, Freely)),
+            Self::Hash { .. } => slow(local(rules(Administrators, Asked::Request, Freely))),
+            Self::Refill { .. } => slow(rules(Administrators, Asked::Request, Safely)),
             // Another server would create a second cluster.
             Self::Init => slow(local(rules(Administrators, Asked::Request, Never))),
         }
@@ -201,6 +217,9 @@ impl Request {
             Self::FinishUpgrade => matches!(answer, Answer::UpgradeFinished { .. }),
             Self::Users { .. } => matches!(answer, Answer::Users(_)),
             Self::Init => matches!(answer, Answer::Initialized { .. }),
+            Self::Verify => matches!(answer, Answer::Verified(_)),
+            Self::Hash { .. } => matches!(answer, Answer::Hash(_)),
+            Self::Refill { .. } => matches!(answer, Answer::Refilled { .. }),
         }
     }
 }
@@ -277,6 +296,15 @@ pub enum Answer {
     Initialized {
         /// Id of the cluster.
         cluster: u128,
+    },
+    /// Answer to [`Request::Verify`]: the result is committed.
+    Verified(Box<Verification>),
+    /// Answer to [`Request::Hash`].
+    Hash(StateHash),
+    /// Answer to [`Request::Refill`]: the member has the new state on disk.
+    Refilled {
+        /// Last entry of that state.
+        at: LogId,
     },
     /// Answer to any request that was not carried out.
     Refused(Refusal),
@@ -384,7 +412,7 @@ pub enum Reason {
         /// Id of the session.
         session: u64,
     },
-    /// The log of the contacted server differs from the leader's at a committed index.
+    /// The log of the contacted server differs from the leader's, or its state from that of a majority.
     Diverged {
         /// Committed index at which the difference was detected.
         at: Index,

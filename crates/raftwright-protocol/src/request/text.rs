@@ -60,8 +60,7 @@ impl fmt::Display for Reason {
             }
             Self::Diverged { at } => write!(
                 f,
-                "the log of this server differs from the leader's at committed index {at}: two \
-                 histories exist, and this server does not serve"
+                "this server has diverged from the other members at index {at}, and does not serve"
             ),
             Self::OtherStateMachine { name } => {
                 write!(

@@ -70,6 +70,9 @@ pub(super) fn encode_request(
             RequestVariant::Report(pb::Sections { events_after, tail, diagnosis })
         }
         Request::Init => RequestVariant::Init(Empty {}),
+        Request::Verify => RequestVariant::Verify(Empty {}),
+        Request::Hash { at } => RequestVariant::Hash(at.0),
+        Request::Refill { member } => RequestVariant::Refill(member.clone()),
         Request::Result(request) => RequestVariant::Result((*request).into()),
         Request::FinishUpgrade => RequestVariant::FinishUpgrade(Empty {}),
         Request::Administer { session, sequence, lowest_unacknowledged, command } => {
@@ -142,6 +145,11 @@ pub(super) fn decode_request(
             Request::Report(Sections { events_after, tail, diagnosis })
         }
         RequestVariant::Init(Empty {}) => Request::Init,
+        RequestVariant::Verify(Empty {}) => Request::Verify,
+        RequestVariant::Hash(at) => Request::Hash { at: fields.index(at)? },
+        RequestVariant::Refill(member) => {
+            Request::Refill { member: fields.client_given_address(member)? }
+        }
         RequestVariant::Result(name) => Request::Result(name.into()),
         RequestVariant::FinishUpgrade(Empty {}) => Request::FinishUpgrade,
         RequestVariant::Administer(write) => {
@@ -195,6 +203,9 @@ pub(super) fn encode_reply(kind: Kind, id: u64, reply: &Reply) -> EncodedFrame {
             AnswerVariant::Users(crc32c::crc32c(&trailer))
         }
         Answer::Initialized { cluster } => AnswerVariant::Initialized(encode_u128(*cluster)),
+        Answer::Verified(result) => AnswerVariant::Verified(encode_report(result, &mut trailer)),
+        Answer::Hash(state) => AnswerVariant::Hash(encode_report(state, &mut trailer)),
+        Answer::Refilled { at } => AnswerVariant::Refilled((*at).into()),
         Answer::Refused(refusal) => AnswerVariant::Refused(refusal.into()),
     };
     let forwarded_to = reply.forwarded_to.clone();
@@ -222,6 +233,8 @@ pub(super) fn decode_reply(
             | AnswerVariant::Users(_)
             | AnswerVariant::Members(_)
             | AnswerVariant::Report(_)
+            | AnswerVariant::Verified(_)
+            | AnswerVariant::Hash(_)
     ) {
         fields.no_trailer(&trailer)?;
     }
@@ -253,6 +266,9 @@ pub(super) fn decode_reply(
         AnswerVariant::Initialized(cluster) => {
             Answer::Initialized { cluster: fields.decode_u128(&cluster)? }
         }
+        AnswerVariant::Verified(crc) => Answer::Verified(fields.report(trailer, crc)?),
+        AnswerVariant::Hash(crc) => Answer::Hash(fields.report(trailer, crc)?),
+        AnswerVariant::Refilled(at) => Answer::Refilled { at: fields.log_id(Some(at))? },
         AnswerVariant::Refused(refusal) => Answer::Refused(refusal.validate(fields)?),
     };
     Ok((body.id, Reply { answer, forwarded_to: body.forwarded_to }))

@@ -310,6 +310,9 @@ fn requests() -> Vec<(&'static str, Frame)> {
         vec![forward(0, 0, 0), forward(9, 0, 0), forward(9, 0xc1, 0), forward(9, 0, 7)];
     let requests = [
         Request::FinishUpgrade,
+        Request::Verify,
+        Request::Hash { at: Index(7) },
+        Request::Refill { member: address.clone() },
         Request::Init,
         Request::Register { one_shot: true },
         write,
@@ -402,6 +405,7 @@ fn status() -> NodeStatus {
         format: 2,
         newest_format: 2,
         diverged_at: None,
+        state_differs_at: None,
         awaits_init: false,
         claims: vec![AddressClaim {
             address: ":9990".into(),

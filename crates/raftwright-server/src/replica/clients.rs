@@ -29,10 +29,10 @@ impl Replica {
 
     /// Handles the reply of the leader `from` to a forwarded request.
     pub fn handle_forwarded_reply(&mut self, now: Time, from: NodeId, request: u64, reply: Reply) {
-        if self.begin_call(now) {
-            let leader = self.address_of(from).map(str::to_owned);
-            self.forwards.answer_forwarded(request, reply, leader, &mut self.ready);
-        }
+        self.begin_call(now);
+        self.receive_hash(now, from, request, &reply.answer);
+        let leader = self.address_of(from).map(str::to_owned);
+        self.forwards.answer_forwarded(request, reply, leader, &mut self.ready);
     }
 
     /// Drops the requests of a closed connection: their replies are no longer needed.
@@ -126,6 +126,9 @@ impl Replica {
             }
             Request::Transfer { to } => self.transfer_leadership(now, origin, to),
             Request::FinishUpgrade => self.finish_upgrade(origin),
+            Request::Verify => self.verifier.queue_request(origin),
+            Request::Hash { at } => self.want_hash(now, origin, at),
+            Request::Refill { member } => self.begin_refill(now, origin, member),
         }
     }
 
@@ -389,6 +392,7 @@ impl Replica {
     pub(super) fn fail_pending_requests(&mut self) {
         self.proposals.fail_pending_requests(&mut self.ready);
         self.members.fail_meetings(&mut self.ready);
+        self.fail_verification();
     }
 
     /// Returns a new number for a forwarded request or an identity request.

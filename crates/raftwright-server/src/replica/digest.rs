@@ -3,11 +3,22 @@
 
 use raftwright_core::{Index, Term, Time};
 use raftwright_log::Entry;
-use raftwright_protocol::Reason;
 use raftwright_protocol::wire::LogDigest;
+use raftwright_protocol::{Outcome, Reason};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::Replica;
+
+/// A difference between this member and others, with the index at which it was found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Divergence {
+    /// Its log differs from the leader's, although it is committed. It stops serving.
+    Log(Index),
+    /// Its state differs from that of a majority of the voters. It stops serving until it is refilled.
+    State(Index),
+    /// Its state differs from that of another member, and none has a majority. It goes on serving.
+    Undecided(Index),
+}
 
 /// Returns the digest of a log after this entry is appended. Replicas compare digests to detect
 /// that their logs differ.
@@ -29,7 +40,8 @@ impl Replica {
     /// Receives the digest from the leader of a term. It is compared with this member's digest once the
     /// same entries are applied here.
     pub fn receive_digest(&mut self, now: Time, term: Term, digest: LogDigest) {
-        if !self.begin_call(now) {
+        self.begin_call(now);
+        if self.diverged_at.is_some() {
             return;
         }
         self.clock.observe_leader(term, digest.time);
@@ -48,12 +60,25 @@ impl Replica {
             return;
         };
         if expected.value != own {
-            self.diverged_at = Some(index);
-            // This member will not learn the outcome of these requests.
-            self.fail_pending_requests();
-            self.forwards.handle_leader_change(None, &mut self.ready);
-            self.queries.refuse_all(&Reason::Diverged { at: index }, &mut self.ready);
-            self.ready.diverged = Some(index);
+            self.stop_serving(Divergence::Log(index));
         }
+    }
+
+    /// Stops applying entries and answering clients. From now on this member sends and receives no message of
+    /// consensus, as if it were cut off. So it may safely go on from a leader's snapshot.
+    pub(super) fn stop_serving(&mut self, divergence: Divergence) {
+        let (Divergence::Log(at) | Divergence::State(at) | Divergence::Undecided(at)) = divergence;
+        (self.diverged_at, self.expected) = (Some(at), None);
+        self.verifier.differs_at = (divergence != Divergence::Log(at)).then_some(at);
+        // The program must not read the state either.
+        self.machine.apply.make_current(&self.machine.users, true);
+        // This member will not learn the outcome of these requests.
+        self.fail_pending_requests();
+        self.forwards.handle_leader_change(None, &mut self.ready);
+        self.queries.refuse_all(&Reason::Diverged { at }, &mut self.ready);
+        if let Some((_, origin)) = self.verifier.wanted.take() {
+            self.ready.refuse(origin, Outcome::NotApplied, Reason::Diverged { at });
+        }
+        self.ready.divergence = Some(divergence);
     }
 }

@@ -1,12 +1,13 @@
 //! The replicated state at one entry, as snapshots contain it.
 
-use std::io;
+use std::io::{self, Write};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
 use raftwright_core::{Index, LogId, Membership, RequestId, Snapshot};
 use raftwright_protocol::wire::{decode_membership, encode_membership, encode_users};
+use xxhash_rust::xxh3::Xxh3Default;
 
 use crate::sessions::{Sessions, SessionsBody};
 use crate::state_machine;
@@ -79,6 +80,17 @@ impl FrozenState {
     #[must_use]
     pub fn state(&self) -> &dyn state_machine::Snapshot {
         &*self.state
+    }
+
+    /// Returns a hash of all that a snapshot of this state would contain. Takes as long as encoding one.
+    ///
+    /// # Errors
+    /// Any error of the state machine.
+    pub fn hash(&self) -> io::Result<u64> {
+        let mut hasher = Xxh3Default::new();
+        hasher.write_all(&self.own())?;
+        (0..self.state.parts().len()).try_for_each(|part| self.state.write(part, &mut hasher))?;
+        Ok(hasher.digest())
     }
 
     /// Encodes the part of a snapshot that precedes the state machine's data.

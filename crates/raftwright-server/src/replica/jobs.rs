@@ -200,6 +200,7 @@ impl Replica {
             && !is_stopped
             && (self.is_behind() && !self.log.is_reading_ahead() && !self.snapshots.holds()
                 || self.queries.has_backlog(&self.machine)
+                || self.has_verification_work()
                 || !self.postponed.is_empty())
     }
 
@@ -215,7 +216,7 @@ impl Replica {
             return;
         }
         self.queries.wake_waiting_reads(now, &self.machine, self.limits.change_checks_max);
-        let snapshot = self.snapshot_to_take(now);
+        let snapshot = self.state_to_hash(now).or_else(|| self.snapshot_to_take(now));
         let entries = match snapshot {
             Some(_) => Vec::new(),
             None => self.entries_to_apply(now),
@@ -248,6 +249,7 @@ impl Replica {
     /// Returns the next committed entries for the state machine.
     fn entries_to_apply(&mut self, now: Time) -> Vec<Entry> {
         let (applied, bound) = (self.machine.applied(), self.apply_bound(now));
+        let bound = self.verifier.wanted.map_or(bound, |(wanted, _)| wanted.min(bound));
         let bytes_max = self.limits.apply_bytes_max;
         self.log.entries_to_apply(applied, bound, bytes_max, &self.raft, &mut self.ready)
     }
@@ -266,9 +268,13 @@ impl Replica {
         }
         let before = self.machine.applied();
         self.jobs.stand_in = Some(std::mem::replace(&mut self.machine, machine));
-        for entry in applied {
+        for mut entry in applied {
+            let verified = entry.answer.take_if(|it| matches!(it, Answer::Verified(_)));
             self.proposals.answer(entry.index, entry.term, entry.answer, &mut self.ready);
             self.compare_digests(entry.index, entry.digest);
+            if let (Some(Answer::Verified(result)), None) = (verified, self.diverged_at) {
+                self.apply_verification(now, &result);
+            }
             if self.diverged_at.is_some() {
                 break;
             }
@@ -287,7 +293,7 @@ impl Replica {
         self.queries.finish_reads(reads, self.diverged_at, &mut self.ready);
         self.note_refusals(now, Asked::Read);
         if let Some(frozen) = frozen {
-            self.write_snapshot(frozen);
+            self.use_frozen_state(frozen);
         }
         self.take_ready(now, ready);
     }

@@ -66,6 +66,8 @@ pub struct Limits {
     pub clients: ClientLimits,
     /// Limits for taking snapshots and compacting the log.
     pub snapshots: SnapshotLimits,
+    /// Milliseconds between two comparisons of the members' states that a leader begins by itself; not zero.
+    pub verify_interval: Option<u64>,
 }
 
 impl Default for Limits {
@@ -83,6 +85,7 @@ impl Default for Limits {
             entry_room_min: 2 * 1024 * 1024,
             clients: ClientLimits::default(),
             snapshots: SnapshotLimits::default(),
+            verify_interval: None,
         }
     }
 }

@@ -459,6 +459,7 @@ impl Machine {
                 self.apply_membership(at.index, *membership, output);
                 None
             }
+            Payload::Verification(result) => Some(Answer::Verified(result)),
             Payload::Format(FormatChange { version, program }) => {
                 if version > self.newest_format {
                     let what = format!("a change to format version {version} by raft {program}");

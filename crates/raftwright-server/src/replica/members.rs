@@ -126,7 +126,7 @@ impl MemberRequests {
 
 impl Replica {
     /// Finds the member with this address in the current configuration.
-    fn member_at(&self, address: &str) -> Option<(NodeId, &Member)> {
+    pub(super) fn member_at(&self, address: &str) -> Option<(NodeId, &Member)> {
         let mut members = self.membership().members.iter();
         members.find(|(_, member)| member.address == address).map(|(id, member)| (*id, member))
     }
@@ -207,9 +207,7 @@ impl Replica {
     /// Lets a new server with this incarnation take the place of the invited member `id`, if this member leads.
     /// Nobody waits for the result: the server connects again until it is a member.
     pub(crate) fn accept_invitation(&mut self, now: Time, id: NodeId, incarnation: u128) {
-        if !self.begin_call(now) {
-            return;
-        }
+        self.begin_call(now);
         let membership = self.membership();
         let is_known = membership.members.values().any(|member| member.incarnation == incarnation);
         let Some(invited) = membership.members.get(&id).filter(|_| !is_known) else { return };
@@ -294,9 +292,7 @@ impl Replica {
     /// [`super::Ready::identity_requests`]. `result` is the incarnation of the server, or the reason
     /// why it cannot be added.
     pub fn continue_change(&mut self, now: Time, number: u64, result: Result<u128, Reason>) {
-        if !self.begin_call(now) {
-            return;
-        }
+        self.begin_call(now);
         let Some(asked) = self.members.meetings.remove(&number) else { return };
         let origin = asked.origin;
         let core = if self.raft.is_leader() {

@@ -28,6 +28,7 @@ use postponed::PostponedRequests;
 use proposals::{EntryHeader, Proposals};
 use queries::Queries;
 use snapshots::ReplicaSnapshots;
+use verification::Verifier;
 
 mod clients;
 mod cluster_time;
@@ -50,7 +51,9 @@ mod ready;
 mod report;
 mod snapshots;
 mod start;
+mod verification;
 
+pub use digest::Divergence;
 pub(crate) use frozen_state::decode_state_machine_name;
 pub use frozen_state::{FrozenState, decode_configuration};
 pub use jobs::{Halt, MachineJob, MachineResult};
@@ -81,6 +84,7 @@ pub struct Replica {
     peers: Peers,
     space: DiskSpace,
     snapshots: ReplicaSnapshots,
+    verifier: Verifier,
     limits: Limits,
     /// Index of the no-op entry of this member's last leadership.
     leads_from: Index,
@@ -103,7 +107,7 @@ pub struct Replica {
     core_due: Option<Time>,
     /// The leader's digest, kept until this member has applied as much of the log.
     expected: Option<LogDigest>,
-    /// Committed index at which the log differs from the leader's.
+    /// Set if this member has stopped serving: see [`Self::stop_serving`].
     diverged_at: Option<Index>,
 }
 
@@ -147,6 +151,7 @@ impl Replica {
             peers: Peers::default(),
             space: DiskSpace::new(),
             snapshots,
+            verifier: Verifier::new(now),
             limits,
             leads_from: Index(0),
             own_command_at: Index(0),
@@ -170,6 +175,7 @@ impl Replica {
         self.needs_step = false;
         self.continue_postponed_requests(now);
         self.wake_state_machine();
+        self.continue_verification(now);
         self.propose_queued_requests(now);
         self.propose_own_command(now);
         self.note_refusals(now, Asked::Write);
@@ -187,6 +193,10 @@ impl Replica {
     /// memory that is no longer needed.
     fn take_ready(&mut self, now: Time, ready: &mut Ready) {
         self.note_refusals(now, Asked::Request);
+        if self.diverged_at.is_some() {
+            self.ready.messages.clear();
+            self.ready.snapshot_receivers.clear();
+        }
         if let Some((write_id, write)) = self.log.take_write(&self.raft) {
             self.space.add_submitted_write(write_id, &write.entries);
             self.ready.write = Some((write_id, write));
@@ -213,12 +223,12 @@ impl Replica {
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
         if self.diverged_at.is_some() {
-            return None;
+            return self.core_due;
         }
         // A read that waits for changes is answered by the state machine, once it is back.
         let reads = self.queries.next_deadline().filter(|_| !self.is_machine_busy());
         let clock = self.clock.next_deadline(self.idle_machine());
-        self.core_due.into_iter().chain(reads).chain(clock).min()
+        [self.core_due, reads, clock, self.verification_deadline()].into_iter().flatten().min()
     }
 
     /// Returns `true` if clients still wait for an entry to be applied, for the leader's reply, or
@@ -280,9 +290,8 @@ impl Replica {
     /// [`Input::Writable`].
     pub fn handle_input(&mut self, now: Time, input: Input) {
         let needs_step = self.needs_step || !matches!(input, Input::Sent { .. });
-        if self.begin_call(now) {
-            self.step_core(now, input);
-        }
+        self.begin_call(now);
+        self.step_core(now, input);
         self.needs_step = needs_step;
     }
 
@@ -296,14 +305,13 @@ impl Replica {
 
     /// Handles a connection between members that came up or went down.
     pub fn handle_link(&mut self, now: Time, peer: NodeId, direction: Direction, up: bool) {
-        if !self.begin_call(now) {
-            return;
-        }
+        self.begin_call(now);
         self.step_core(now, Input::Link { peer, direction, up });
         if direction == Direction::Outbound {
             self.peers.set_link(peer, up);
             if !up {
                 self.forwards.fail_forwards_to(peer, &mut self.ready);
+                self.verifier.note_answer(peer, Err("the connection was lost".into()));
             }
         }
     }
@@ -319,11 +327,9 @@ impl Replica {
         chunk: Chunk,
         free_log_bytes: u64,
     ) {
-        if !self.begin_call(now) {
-            return;
-        }
+        self.begin_call(now);
         self.space.set_peer_free(from, free_log_bytes);
-        if !self.check_space(now, from, &chunk) {
+        if self.diverged_at.is_some() || !self.check_space(now, from, &chunk) {
             return;
         }
         if matches!(message, Message::TimeoutNow { .. }) {
@@ -336,9 +342,7 @@ impl Replica {
     /// Handles log entries that were read back from disk, for replication or for the state machine.
     /// `request` is the number in [`LogRead`]; `chunk` is `None` if they could not be read.
     pub fn log_read(&mut self, now: Time, request: u64, chunk: Option<Chunk>) {
-        if !self.begin_call(now) {
-            return;
-        }
+        self.begin_call(now);
         let Some((request, chunk)) = self.log.end_read(request, chunk.unwrap_or_default()) else {
             return;
         };
@@ -350,11 +354,10 @@ impl Replica {
 
     /// Handles the end of log writes: all up to this write id are durable.
     pub fn persisted(&mut self, now: Time, write_id: WriteId) {
-        if self.begin_call(now) {
-            self.space.remove_durable_writes(write_id);
-            self.step_core(now, Input::Persisted(write_id));
-            self.reset_persisted(write_id);
-        }
+        self.begin_call(now);
+        self.space.remove_durable_writes(write_id);
+        self.step_core(now, Input::Persisted(write_id));
+        self.reset_persisted(write_id);
     }
 
     /// Records the newest format version that both a peer and this program understand, known from a
@@ -366,10 +369,9 @@ impl Replica {
     /// Records the disk space of this member's log: the bytes that it can still take, and those
     /// that it occupies.
     pub fn set_log_space(&mut self, now: Time, free_log_bytes: u64, log_bytes: u64) {
-        if self.begin_call(now) {
-            self.space.set_own_free(free_log_bytes);
-            self.snapshots.set_log_disk_bytes(log_bytes);
-        }
+        self.begin_call(now);
+        self.space.set_own_free(free_log_bytes);
+        self.snapshots.set_log_disk_bytes(log_bytes);
     }
 
     /// Returns the bytes of log that this member's disk can still take.
@@ -405,13 +407,11 @@ impl Replica {
         }
     }
 
-    /// Begins a call that may change this replica. Returns `false` if the log has diverged: this
-    /// member then takes no part in the cluster, and only answers requests with the reason.
-    fn begin_call(&mut self, now: Time) -> bool {
+    /// Begins a call that may change this replica.
+    fn begin_call(&mut self, now: Time) {
         self.clock.advance(now);
         self.needs_step = true;
         self.note_refusals(now, Asked::Request);
-        self.diverged_at.is_none()
     }
 
     /// Passes one input to the Raft core and collects the results.

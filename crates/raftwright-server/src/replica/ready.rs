@@ -8,6 +8,7 @@ use raftwright_log::{Entry, LogRange, Write, encoded_len};
 use raftwright_protocol::wire::SnapshotAnswer;
 use raftwright_protocol::{Answer, ClientId, Outcome, Reason, Refusal, Reply, Request, UserId};
 
+use super::digest::Divergence;
 use super::frozen_state::FrozenState;
 use super::jobs::Halt;
 use super::snapshots::Compaction;
@@ -93,6 +94,8 @@ pub struct Ready {
     pub log_reads: Vec<LogRead>,
     /// State to write as a snapshot. Answered by [`super::Replica::snapshot_written`].
     pub frozen: Option<Box<FrozenState>>,
+    /// State to hash. Answered by [`super::Replica::state_hashed`].
+    pub to_hash: Option<Box<FrozenState>>,
     /// The log durably continues from this snapshot. Of the snapshots before it, keep one.
     pub pruned: Option<LogId>,
     /// Answer to the leader that sent a snapshot.
@@ -116,9 +119,8 @@ pub struct Ready {
     pub alarms: Vec<(NodeId, &'static str)>,
     /// Index of the configuration that removed this member from the cluster.
     pub removed: Option<Index>,
-    /// Index at which the log differs from the leader's although it is committed: this member stops
-    /// serving.
-    pub diverged: Option<Index>,
+    /// This member has learned that it differs from others.
+    pub divergence: Option<Divergence>,
     /// This member cannot apply a committed entry: stop, and report the reason.
     pub halt: Option<Halt>,
 }
@@ -167,10 +169,10 @@ pub struct LogRead {
     pub bytes_max: u64,
 }
 
-/// A client's request that must be forwarded to the leader.
+/// A client's request that must be forwarded to the leader, or a leader's question for a hash.
 #[derive(Debug)]
 pub struct Forward {
-    /// The leader.
+    /// The receiver.
     pub to: NodeId,
     /// Identifies the answer.
     pub number: u64,

@@ -70,6 +70,7 @@ impl Replica {
             format: self.machine.format(),
             newest_format: self.machine.newest_format(),
             diverged_at: self.diverged_at,
+            state_differs_at: self.verifier.differs_at,
             awaits_init: false,
             claims: Vec::new(),
         }
@@ -160,6 +161,7 @@ impl Replica {
                 Kind::ADMIN => (TailKind::Admin, admin_text(&entry).into()),
                 Kind::TIME => (TailKind::Time, Bytes::new()),
                 Kind::FORMAT => (TailKind::Format, Bytes::new()),
+                Kind::VERIFICATION => (TailKind::Verification, Bytes::new()),
                 _ => (TailKind::Session, session_text(&entry).into()),
             };
             TailEntry {

@@ -167,6 +167,13 @@ impl ReplicaSnapshots {
         self.newest
     }
 
+    /// Returns `true` if the newest snapshot contains this applied entry. If not, orders one.
+    pub(super) fn provide(&mut self, index: Index) -> bool {
+        let is_there = self.newest.index >= index;
+        self.wanted |= !is_there && self.writing.is_none();
+        is_there
+    }
+
     /// Records that a snapshot is being sent to a peer, which then needs the log after it.
     pub(super) fn note_transfer_start(&mut self, peer: NodeId) {
         self.sent.insert(peer, self.newest.index);
@@ -234,6 +241,12 @@ impl Replica {
             }
             return None;
         }
+        self.applied_position()
+    }
+
+    /// Returns the last applied entry, and the configuration at it.
+    pub(super) fn applied_position(&self) -> Option<Snapshot> {
+        let applied = self.machine.applied();
         let term = self.raft.term_at(applied).ok()?;
         let (membership_index, membership) = self.raft.membership_at(applied)?;
         let (at, membership) = (LogId { term, index: applied }, membership.clone());
@@ -255,9 +268,7 @@ impl Replica {
     /// Handles the result of writing a snapshot: the snapshot on disk, or the reason why there was
     /// no room for it.
     pub fn snapshot_written(&mut self, now: Time, result: Result<SnapshotInfo, String>) {
-        if !self.begin_call(now) {
-            return;
-        }
+        self.begin_call(now);
         let Some(at) = self.snapshots.writing.take() else { return };
         let waiting = std::mem::take(&mut self.snapshots.waiting);
         match result {
@@ -272,6 +283,7 @@ impl Replica {
             }
             Err(_) => {
                 (self.snapshots.not_before, self.snapshots.wanted) = (now + RETRY, true);
+                self.refuse_refills();
                 for origin in waiting {
                     self.ready.refuse(origin, Outcome::NotApplied, Reason::DiskFull);
                 }
@@ -308,7 +320,8 @@ impl Replica {
 
     /// Handles a finished compaction: the log on disk now begins after `start`.
     pub fn compacted(&mut self, now: Time, start: LogId) {
-        if self.begin_call(now) && start.index > self.raft.log_start().index {
+        self.begin_call(now);
+        if start.index > self.raft.log_start().index {
             self.step_core(now, Input::Compacted { through: start });
         }
     }
@@ -317,10 +330,10 @@ impl Replica {
 
     /// Handles a snapshot that could not be sent to a peer.
     pub fn snapshot_failed(&mut self, now: Time, peer: NodeId) {
-        if self.begin_call(now) {
-            self.snapshots.sent.remove(&peer);
-            self.step_core(now, Input::SnapshotFailed { peer });
-        }
+        self.begin_call(now);
+        self.snapshots.sent.remove(&peer);
+        self.end_refill(peer, None);
+        self.step_core(now, Input::SnapshotFailed { peer });
     }
 
     /// Handles a peer's final answer to the snapshot that this member sent. `through` is the last
@@ -332,10 +345,9 @@ impl Replica {
         through: LogId,
         answer: &SnapshotAnswer,
     ) {
-        if !self.begin_call(now) {
-            return;
-        }
+        self.begin_call(now);
         self.snapshots.sent.remove(&peer);
+        self.end_refill(peer, Some((through, answer)));
         let input = match answer {
             SnapshotAnswer::Installed => Input::SnapshotSent { peer, through: through.index },
             SnapshotAnswer::NotNewer { commit_index } => {
@@ -359,8 +371,11 @@ impl Replica {
     /// Handles a snapshot that is verified and durable, from a member that claims to lead in `term`.
     /// `machine` was restored from it.
     pub fn receive_snapshot(&mut self, now: Time, from: NodeId, term: Term, machine: Machine) {
-        if !self.begin_call(now) {
-            return;
+        self.begin_call(now);
+        if self.diverged_at.is_some() && self.verifier.differs_at.is_none() {
+            // The operator must decide which history is right.
+            let answer = SnapshotAnswer::Useless("its log has another history".into());
+            return self.ready.snapshot_answer = Some((from, answer));
         }
         let Some(snapshot) = machine.restored_snapshot().cloned() else { return };
         self.snapshots.arrived = Some(ReceivedSnapshot { from, machine });
@@ -377,6 +392,7 @@ impl Replica {
         machine.suppress_output_until(self.machine.shown_index());
         let skipped = at.index.0.saturating_sub(self.machine.applied().0);
         *self.machine = machine;
+        (self.diverged_at, self.verifier.differs_at) = (None, None);
         self.jobs.note_replacement();
         self.machine.make_current();
         self.clock.observe(self.machine.time());

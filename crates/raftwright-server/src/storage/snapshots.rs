@@ -23,6 +23,8 @@ pub const CHUNK_BYTES: usize = 512 * 1024;
 pub enum SnapshotJob {
     /// Writes a state as a new snapshot.
     Write(Box<FrozenState>),
+    /// Hashes a state, without a file.
+    Hash(Box<FrozenState>),
     /// Opens the newest snapshot, to send it.
     Open {
         /// Receiver of the snapshot.
@@ -71,6 +73,8 @@ pub enum SnapshotJob {
 pub enum SnapshotDone {
     /// Result of `Write`: the snapshot on disk, or the reason why there is no room.
     Written(Result<SnapshotInfo, String>),
+    /// Result of `Hash`: the hash, or the error of the state machine.
+    Hashed(Result<u64, String>),
     /// Result of `Open`.
     Opened {
         /// Receiver of the snapshot.
@@ -127,6 +131,9 @@ impl SnapshotWorker {
     pub fn run(&mut self, job: SnapshotJob) -> Result<Option<SnapshotDone>, SnapshotError> {
         Ok(Some(match job {
             SnapshotJob::Write(frozen) => SnapshotDone::Written(self.write(&frozen)?),
+            SnapshotJob::Hash(frozen) => {
+                SnapshotDone::Hashed(frozen.hash().map_err(|error| error.to_string()))
+            }
             SnapshotJob::Open { peer, transfer } => {
                 SnapshotDone::Opened { peer, transfer, info: self.open_for_peer(peer) }
             }

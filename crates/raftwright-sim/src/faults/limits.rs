@@ -34,12 +34,14 @@ impl RunSettings {
     /// Returns the limits of the replicas in this simulation run.
     #[must_use]
     pub fn replica_limits(&self) -> Limits {
-        let snapshots = self.snapshots.unwrap_or_default();
+        let (snapshots, verify_interval) =
+            (self.snapshots.unwrap_or_default(), self.verify_interval);
         if !self.tight {
-            return Limits { snapshots, ..Limits::default() };
+            return Limits { snapshots, verify_interval, ..Limits::default() };
         }
         Limits {
             snapshots,
+            verify_interval,
             uncommitted_bytes_max: 4096,
             unapplied_entries_max: 64,
             apply_bytes_max: 400,

@@ -308,6 +308,8 @@ pub struct RunSettings {
     pub has_leases: bool,
     /// `true` if clients compact the history of the map.
     pub has_compactions: bool,
+    /// Milliseconds between two comparisons of the members' states, if there are any.
+    pub verify_interval: Option<u64>,
 }
 
 /// Servers that the injected faults hit.
@@ -373,6 +375,8 @@ impl RunSettings {
         settings.slow_down_machine_for_leases(plan.seed);
         let compacts = random_stream(plan.seed, "compactions", 0).below(COMPACTIONS_ONE_IN) == 0;
         settings.has_compactions = compacts || settings.mixed_versions;
+        let random = &mut random_stream(plan.seed, "verify", 0);
+        settings.verify_interval = pick(random, [None, None, None, None, Some(t / 4), Some(2 * t)]);
         if settings.storage == Storage::Exceeded {
             // Every other fault is damage. A missing or replaced file is certain to be noticed only on a
             // disk without other damage.
@@ -452,6 +456,7 @@ impl RunSettings {
             has_users: false,
             has_leases: false,
             has_compactions: false,
+            verify_interval: None,
         }
     }
 

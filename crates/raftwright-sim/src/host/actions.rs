@@ -67,8 +67,8 @@ impl ReplicaHooks for ReplicaObserver<'_> {
             let expected = world.settings.byzantine.is_some();
             world.checkers.check_alarm(format!("{address} says that {peer} {what}"), expected);
         }
-        if let Some(at) = ready.diverged {
-            world.checkers.fail("digests", format!("another history up to index {at}"));
+        if let Some(divergence) = ready.divergence {
+            world.checkers.fail("digests", format!("{address} is accused: {divergence:?}"));
         }
         match &ready.halt {
             // An older program stops at an upgrade: see `Process::start_again`.

@@ -103,6 +103,7 @@ impl Process {
             SnapshotDone::Written(Err(_)) => {
                 world.checkers.probe("snapshot refused for lack of room");
             }
+            SnapshotDone::Hashed(_) => world.checkers.probe("state hashed"),
             SnapshotDone::Came(Ok(machine)) => {
                 world.checkers.check_snapshots_on_disk(self.index, &self.sim_disk);
                 world.checkers.check_restored_machine(self.index, machine);

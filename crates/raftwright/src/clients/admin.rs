@@ -8,6 +8,7 @@ use std::time::Duration;
 use raftwright_core::LogId;
 use raftwright_protocol::client_core::{Op, OpId, Success};
 use raftwright_protocol::users::{AdminCommand, UsersView};
+use raftwright_protocol::verification::Verification;
 use raftwright_protocol::{
     Address, Answer, Changed, MemberChange, MemberName, MembersView, NodeStatus, Request, Sections,
     ServerReport, UserId,
@@ -128,6 +129,27 @@ impl Admin {
     pub fn snapshot(&self) -> Pending<(LogId, u64, Served)> {
         let take = take!(Answer::Snapshot { at, bytes }, served => (at, bytes, served));
         self.send(Request::Snapshot, take)
+    }
+
+    /// Compares a hash of the state at one index on all members. A member stops serving if a majority of the voters
+    /// has another hash: see [`Self::refill`]. Each member encodes its whole state for this, on the thread for
+    /// snapshots. Members that do not answer delay the result by ten seconds or more; the time limit does not run
+    /// meanwhile.
+    ///
+    /// # Errors
+    /// There is no leader that can commit the result. Differences are no errors.
+    pub fn verify(&self) -> Pending<Verification> {
+        self.send(Request::Verify, take!(Answer::Verified(result), _ => *result))
+    }
+
+    /// Gives a member that has stopped after [`Self::verify`] a new snapshot of the leader. It keeps its id and its
+    /// vote. Completes with the last entry of the snapshot, when the member has it on disk and serves again.
+    ///
+    /// # Errors
+    /// The member has not stopped, is not connected, or has no room for the snapshot.
+    pub fn refill(&self, member: &Address) -> Pending<LogId> {
+        let request = Request::Refill { member: member.to_string() };
+        self.send(request, take!(Answer::Refilled { at }, _ => at))
     }
 
     /// Lets the cluster use the newest format version, and with it the newest version of the commands.

@@ -16,7 +16,7 @@ const REFUSALS_MAX: usize = 256;
 const MESSAGES_MAX: usize = 64;
 
 /// Emits a notice for the operator as a `tracing` event. Data that a program needs to add a command
-/// or a flag is in the fields `replaces`, `address` and `member`, in `bind`, in `init`, or in
+/// or a flag is in the fields `replaces`, `address` and `member`, in `bind`, `init`, `refill` or
 /// `needs_secret`. Changes of the leader have the fields `leader` and `term`.
 pub(crate) fn emit(notice: &Notice) {
     let text = notice.to_string();
@@ -40,6 +40,7 @@ pub(crate) fn emit(notice: &Notice) {
         Notice::Diverged { remedy: Remedy { replaces, address, member }, .. } => {
             error!(target: "raft", replaces, address, member, "{text}");
         }
+        Notice::Outvoted { address, .. } => error!(target: "raft", refill = address, "{text}"),
         Notice::NoSpace { .. } => error!(target: "raft", "{text}"),
     }
 }

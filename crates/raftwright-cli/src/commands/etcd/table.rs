@@ -87,6 +87,7 @@ pub const OTHERS: &[Row] = &[
     row(Honoured, "quota-backend-bytes=0", "the maximum size of keys and values with their history, all in memory; 0 means 2 GiB"),
     row(Honoured, "auto-compaction-mode=periodic auto-compaction-retention=0", "the history that is kept; with 0, until a client compacts it"),
     row(Honoured, "watch-progress-notify-interval", "the interval of progress notifications for watchers"),
+    row(Honoured, "corrupt-check-time", "the interval at which the leader compares the states of all members; 0 means an hour"),
     row(Honoured, "log-level=info log-format=json", "panic and fatal mean error; the format console is text"),
     row(Ignored, "initial-cluster-token", "each cluster gets an id of its own"),
     row(Ignored, "heartbeat-interval", "heartbeats are sent ten times in each election timeout"),
@@ -100,8 +101,8 @@ pub const OTHERS: &[Row] = &[
         bootstrap-defrag-threshold-megabytes experimental-stop-grpc-service-on-defrag=false \
         experimental-txn-mode-write-with-shared-buffer=true", "there is no bbolt database"),
     row(Ignored, "compaction-batch-limit compaction-sleep-interval", "a compaction frees memory in small steps by itself"),
-    row(Ignored, "corrupt-check-time compact-hash-check-time experimental-compact-hash-check-enabled=false \
-        experimental-initial-corrupt-check=false", "the checksums of the log and of snapshots are always checked"),
+    row(Ignored, "compact-hash-check-time experimental-compact-hash-check-enabled=false \
+        experimental-initial-corrupt-check=false", "checksums are always checked, and states are compared at --corrupt-check-time"),
     row(Ignored, "experimental-enable-lease-checkpoint=false experimental-enable-lease-checkpoint-persist=false",
         "the time of a lease always continues under a new leader"),
     row(Ignored, "feature-gates", "they switch parts of etcd that do not exist here, or are always on"),

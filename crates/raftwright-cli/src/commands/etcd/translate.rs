@@ -56,6 +56,7 @@ pub(super) fn server_args(settings: Settings) -> Result<ServerArgs, Problem> {
         watch_progress_interval: settings
             .parse("watch-progress-notify-interval", interval)?
             .flatten(),
+        verify_interval: settings.parse("corrupt-check-time", interval)?.flatten(),
         peers: peer_args(&settings, &own, cluster.is_some())?,
         log_level: settings.parse("log-level", log_level)?,
         log_format: settings.parse("log-format", log_format)?,

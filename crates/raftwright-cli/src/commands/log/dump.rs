@@ -297,6 +297,7 @@ fn describe_entry(entry: &InspectedEntry, is_store: bool) -> (&'static str, Stri
     let entry = &entry.entry;
     match Payload::decode(entry.kind, &entry.payload) {
         Ok(Payload::Noop) => ("noop", "-".into(), String::new()),
+        Ok(Payload::Verification(result)) => ("verification", "-".into(), result.to_string()),
         Ok(Payload::Format(FormatChange { version, program })) => {
             ("format", "-".into(), format!("version {version} from here on, by raft {program}"))
         }
@@ -416,6 +417,7 @@ fn entry_object(entry: &InspectedEntry, is_store: bool) -> Map<String, Value> {
             output::insert_base64("payload", payload, &mut object);
         }
         Ok(Payload::Noop) => {}
+        Ok(Payload::Verification(result)) => put("verification", serde_json::json!(result)),
         Ok(Payload::Format(FormatChange { version, program })) => {
             put("format", version.into());
             put("program", program.into());

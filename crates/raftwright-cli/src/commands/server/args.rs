@@ -167,6 +167,10 @@ pub(crate) struct Tuning {
     /// [env: RAFT_WATCH_PROGRESS_INTERVAL=]
     #[arg(long, value_name = "TIME", value_parser = parse_interval)]
     pub(crate) watch_progress_interval: Option<Duration>,
+    /// Interval at which the leader compares the states of all members, like `raft verify`; off for never
+    /// [default: 1h] [env: RAFT_VERIFY_INTERVAL=]
+    #[arg(long, value_name = "TIME", value_parser = interval_or_off)]
+    pub(crate) verify_interval: Option<Duration>,
     /// Maximum size of the output of `print`; a longer one has only the first and last messages
     /// [default: 4KiB on a terminal, otherwise unlimited]
     #[arg(long, value_name = "BYTES", value_parser = parse_byte_size)]
@@ -218,6 +222,11 @@ pub(crate) struct EtcdOptions {
     pub(crate) notes: Vec<String>,
 }
 
+/// Parses an interval, or `off` as zero.
+fn interval_or_off(text: &str) -> Result<Duration, String> {
+    if text == "off" { Ok(Duration::ZERO) } else { parse_interval(text) }
+}
+
 impl Tuning {
     /// Sets the options that are missing on the command line from environment variables.
     pub(super) fn or_variables(self) -> Result<Self, Problem> {
@@ -246,6 +255,11 @@ impl Tuning {
                 self.watch_progress_interval,
                 "RAFT_WATCH_PROGRESS_INTERVAL",
                 parse_interval,
+            )?,
+            verify_interval: or_variable(
+                self.verify_interval,
+                "RAFT_VERIFY_INTERVAL",
+                interval_or_off,
             )?,
             bind: or_variable(self.bind, "RAFT_BIND", address)?,
             http: or_variable(self.http, "RAFT_HTTP", http_addresses)?,

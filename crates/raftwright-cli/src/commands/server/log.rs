@@ -125,6 +125,9 @@ impl LogLine {
         if let Some(address) = self.text_of("init") {
             return Some(init_or_join(address));
         }
+        if let Some(address) = self.text_of("refill") {
+            return Some(format!("raft member refill '{address}'"));
+        }
         if self.fields.contains_key("needs_secret") {
             return Some(HOW_TO_JOIN.into());
         }

@@ -45,6 +45,7 @@ fn example_status(id: u64) -> NodeStatus {
         format: 2,
         newest_format: 2,
         diverged_at: None,
+        state_differs_at: None,
         awaits_init: false,
         claims: Vec::new(),
         stats: Box::new(Stats {
@@ -424,7 +425,7 @@ fn one_document_with_all_of_it() {
         keys(&members[0]).join(" "),
         "address applied_index awaits_init claims cluster commit_index denied diverged_at durable_index error \
          format healthy id lag last_index last_term leader leader_address log_start membership_state \
-         newest_format problems removed_at role snapshot_index snapshot_term stats term transfers version voter"
+         newest_format problems removed_at role snapshot_index snapshot_term state_differs_at stats term transfers version voter"
     );
     assert_eq!(
         keys(&members[0]["stats"]).join(" "),

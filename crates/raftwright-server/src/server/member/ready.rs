@@ -7,7 +7,9 @@ use raftwright_protocol::{Answer, Reason, Refusal, Reply};
 use super::moves::OWN;
 use super::{Action, Connections, End, Member, events};
 use crate::notice::{Notice, Remedy};
-use crate::replica::{Forward, InstalledSnapshot, LogRead, Origin, OutgoingMessage, Ready, URGENT};
+use crate::replica::{
+    Divergence, Forward, InstalledSnapshot, LogRead, Origin, OutgoingMessage, Ready, URGENT,
+};
 use crate::server::dials::DialPurpose;
 use crate::server::{LOCAL, REPLY_BYTES_MAX};
 use crate::storage::snapshots::SnapshotJob;
@@ -28,6 +30,7 @@ impl Member {
             write,
             log_reads,
             frozen,
+            to_hash,
             pruned,
             snapshot_answer,
             snapshot_receivers,
@@ -37,7 +40,7 @@ impl Member {
             lines,
             alarms,
             removed,
-            diverged,
+            divergence,
             halt,
         } = ready;
         for change in role_changes.drain(..) {
@@ -64,6 +67,7 @@ impl Member {
         let new_snapshot = frozen.take().map(SnapshotJob::Write);
         let jobs = new_snapshot.into_iter().chain(pruned.take().map(SnapshotJob::Prune));
         self.actions.extend(jobs.map(Action::Snapshot));
+        self.actions.extend(to_hash.take().map(SnapshotJob::Hash).map(Action::Snapshot));
         if let Some((_, answer)) = snapshot_answer.take() {
             self.answer_snapshot(answer);
         }
@@ -78,8 +82,8 @@ impl Member {
         if let Some(at) = removed.take() {
             self.end_with(End::Removed(at));
         }
-        if let Some(at) = diverged.take() {
-            self.report_divergence(at);
+        if let Some(divergence) = divergence.take() {
+            self.report_divergence(divergence);
         }
         if let Some(why) = halt.take() {
             self.end_with(End::Halted(why));
@@ -190,15 +194,20 @@ impl Member {
         }
     }
 
-    /// Reports that this log differs from the leader's. The operator must decide which history is
-    /// right.
-    fn report_divergence(&mut self, at: Index) {
+    /// Reports that this member differs from others.
+    fn report_divergence(&mut self, divergence: Divergence) {
         let remedy = Remedy {
             replaces: Some(self.me.id.to_string()),
             address: self.me.address.clone(),
             member: self.elections.leader().map(|id| self.address_or_id(id)),
         };
-        let notice = Notice::Diverged { at, remedy };
+        let notice = match divergence {
+            Divergence::Log(at) => Notice::Diverged { at, remedy },
+            Divergence::State(at) => Notice::Outvoted { at, address: remedy.address },
+            Divergence::Undecided(at) => Notice::Warning(format!(
+                "the members have different states at index {at}, and no state has a majority"
+            )),
+        };
         self.actions.push(Action::RecordEvent("diverged", notice.to_string()));
         self.actions.push(Action::Tell(notice));
     }

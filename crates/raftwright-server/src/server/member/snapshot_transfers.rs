@@ -329,6 +329,7 @@ impl Member {
                 }
                 self.replica.snapshot_written(now, result);
             }
+            SnapshotDone::Hashed(hash) => self.replica.state_hashed(now, hash),
             SnapshotDone::Opened { peer, transfer, info } => {
                 self.handle_opened_snapshot(now, peer, transfer, info)
             }

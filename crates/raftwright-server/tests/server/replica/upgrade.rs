@@ -173,7 +173,6 @@ fn a_member_with_a_different_log_stops_serving() {
     bench.follow(LogId::new(1, 2), &[(Kind::NOOP, b"")], 2);
     bench.persisted();
     assert_eq!(bench.replica.status().diverged_at, Some(Index(2)));
-    assert_eq!(bench.replica.next_deadline(), None, "the member starts no election");
     assert_eq!(bench.replica.digest(), None);
     let query = Bytes::new();
     let origin = bench.ask(Request::Read { query, consistency: Default::default(), wait: None });

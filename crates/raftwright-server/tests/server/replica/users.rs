@@ -130,6 +130,9 @@ fn only_administrators_administer() {
         Request::Snapshot,
         Request::Transfer { to: None },
         Request::FinishUpgrade,
+        Request::Verify,
+        Request::Hash { at: raftwright_core::Index(9) },
+        Request::Refill { member: ":2".into() },
         Request::Report(Sections { tail: 9, ..Sections::STATUS }),
         users.clone(),
     ];

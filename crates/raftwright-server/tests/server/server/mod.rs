@@ -6,6 +6,7 @@ mod init;
 mod invitations;
 mod net;
 mod turns;
+mod verification;
 
 use std::io::ErrorKind;
 

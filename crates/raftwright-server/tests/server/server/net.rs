@@ -16,7 +16,7 @@ use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{
     Action, End, Joining, LogSpace, Member, NoConnection, Server, Settings, Start, WriteStatus,
 };
-use raftwright_server::storage::snapshots::SnapshotJob;
+use raftwright_server::storage::snapshots::{SnapshotJob, SnapshotWorker};
 use raftwright_server::{DynStateMachine, Hosted};
 
 use crate::Echo;
@@ -156,7 +156,9 @@ pub struct Net {
     pub lost: Vec<(String, String)>,
     /// The servers that learned about their removal.
     pub removed: Vec<String>,
-    /// The jobs for the snapshot threads. The tests carry them out.
+    /// The snapshot threads of the servers that have one.
+    pub workers: BTreeMap<String, SnapshotWorker>,
+    /// The jobs for the snapshot threads of the others. The tests carry them out.
     pub jobs: Vec<SnapshotJob>,
     /// The answers to the requests of the tests.
     pub answers: Vec<Answer>,
@@ -241,9 +243,17 @@ impl Net {
                 self.answers.push(reply.answer);
             }
             Action::Tell(notice) => self.notices.push((address.to_owned(), notice)),
-            Action::Snapshot(job) => self.jobs.push(job),
+            Action::Snapshot(job) => self.run_snapshot_job(address, job),
             Action::Store(state) => drop(self.stored.insert(address.to_owned(), state)),
             _ => {}
+        }
+    }
+
+    pub fn run_snapshot_job(&mut self, address: &str, job: SnapshotJob) {
+        let Some(worker) = self.workers.get_mut(address) else { return self.jobs.push(job) };
+        let member = self.servers.get_mut(address).and_then(Server::member_mut);
+        if let Some((done, member)) = worker.run(job).expect("a disk").zip(member) {
+            member.snapshot_done(self.now, done);
         }
     }
 

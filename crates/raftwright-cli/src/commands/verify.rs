@@ -1,0 +1,73 @@
+//! `raft verify` and `raft member refill`: finds members whose state differs, and gives them the leader's.
+
+use raftwright_protocol::MemberName;
+use raftwright_protocol::verification::{Verdict, Verification};
+use serde_json::json;
+
+use crate::client::{self, ClientArgs, find_member};
+use crate::context::Context;
+use crate::errors::{Problem, READ};
+use crate::exit::Exit;
+use crate::output::Table;
+use crate::values::{address, join_addresses};
+
+pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> {
+    let (config, output) = (&client.load(context)?, &context.output);
+    let result = config.client(output)?.verify().wait();
+    let result = result.map_err(|error| config.problem(&error, READ))?;
+    let mut table = Table::new(&["id", "address", "verdict", "hash", "program"]);
+    for member in &result.members {
+        let state = member.state.clone().map(|state| [state.hash, state.program]);
+        let mut row = vec![member.id.to_string(), member.address.clone()];
+        row.push(member.verdict.to_string());
+        row.extend(state.unwrap_or_else(|| ["-".into(), "-".into()]));
+        table.add_row(row);
+    }
+    let objects = result.members.iter().map(|member| json!(member)).collect();
+    output.write_table(&table, "members", objects, json!(result))?;
+    output.write_note(&format!("compared the states at index {}", result.index));
+    find_problem(&result, &join_addresses(&config.endpoints)).map_or(Ok(()), Err)
+}
+
+/// Returns the worst finding, if a member does not agree.
+fn find_problem(result: &Verification, endpoints: &str) -> Option<Problem> {
+    let with = |verdict| result.members.iter().filter(move |member| member.verdict == verdict);
+    let names = |verdict| with(verdict).map(|it| &*it.address).collect::<Vec<_>>().join(", ");
+    let (what, hint) = if let Some(first) = with(Verdict::Outvoted).next() {
+        let names = names(Verdict::Outvoted);
+        let hint = format!("raft member refill '{}' --endpoints '{endpoints}'", first.address);
+        (format!("stopped, because a majority has another state: {names}"), hint)
+    } else if with(Verdict::Differs).next().is_some() {
+        let names = names(Verdict::Differs);
+        let hint =
+            "all go on serving; find out which state is right, and replace the other members";
+        (format!("the states differ, and none has a majority: {names}"), hint.into())
+    } else if let Some(silent) = with(Verdict::NoAnswer).next() {
+        let why = silent.error.as_deref().unwrap_or_default();
+        let hint = format!("{}: {why}", silent.address);
+        (format!("no hash from {}", names(Verdict::NoAnswer)), hint)
+    } else {
+        with(Verdict::NotCompared).next()?;
+        let names = names(Verdict::NotCompared);
+        (
+            format!("no other member runs the program of {names}"),
+            "repeat this after the upgrade".into(),
+        )
+    };
+    Some(Problem::failed_check(Exit::NotFound, what).hint(hint))
+}
+
+pub(crate) fn refill(
+    member: &MemberName,
+    client: ClientArgs,
+    context: &Context,
+) -> Result<(), Problem> {
+    let (config, output) = (&client.load(context)?, &context.output);
+    let member = find_member(&config.members_before_change(output)?, member)?.address.clone();
+    let parsed = address(&member).map_err(|why| Problem::new(Exit::Refused, why))?;
+    let client = config.client(output)?;
+    client::exit_on_interrupt("interrupted: the refill goes on", output)?;
+    let at = client.refill(&parsed).wait().map_err(|error| config.problem(&error, "refilled"))?;
+    let text = format!("{member} has the leader's state at index {}, and serves again", at.index);
+    output.write_line(&text, json!({ "address": member, "index": at.index }))
+}

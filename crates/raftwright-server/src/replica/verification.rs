@@ -1,0 +1,347 @@
+//! Comparison of the members' states, and the refill of a member whose state is wrong.
+//!
+//! The leader asks each member for the hash of its state at the last index of the log. The question travels before
+//! any later entry, so no member has applied more. It is no entry itself, so a member that replays its log hashes
+//! nothing. The result is an entry: a member that it outvotes stops there, also after each restart, until a
+//! leader's snapshot replaces its state. That member keeps its id, its vote and its log.
+
+use std::collections::BTreeMap;
+
+use raftwright_core::{Index, LogId, NodeId, Snapshot, Time};
+use raftwright_log::Kind;
+use raftwright_protocol::verification::{HashAnswer, StateHash, Verdict, Verification};
+use raftwright_protocol::wire::SnapshotAnswer;
+use raftwright_protocol::{Answer, ClientId, Outcome, Reason, Refusal, Request, UserId};
+
+use super::proposals::{EntryHeader, QueuedRequest};
+use super::{Divergence, Forward, FrozenState, Origin, Replica, URGENT};
+
+/// After its own hash, the leader waits for the others this many times as long as that took, and [`WAIT_MIN`]
+/// milliseconds more.
+const WAIT_FACTOR: u64 = 3;
+const WAIT_MIN: u64 = 10_000;
+
+/// Number of captured states that may wait for the snapshot thread. Each holds memory.
+const HASHING_MAX: usize = 2;
+
+/// State of the comparisons and refills at one member.
+#[derive(Debug, Default)]
+pub(super) struct Verifier {
+    /// Time of the last comparison that this member knows of, or of its start.
+    last: Time,
+    /// Clients that wait for the next comparison.
+    asked: Vec<Origin>,
+    round: Option<Round>,
+    refills: BTreeMap<NodeId, Refill>,
+    /// Question for this member's hash at an index. Nothing after it is applied before the state is captured.
+    pub(super) wanted: Option<(Index, Origin)>,
+    /// Question whose state the state machine captures in its present job.
+    capturing: Option<Origin>,
+    /// Questions whose states are with the snapshot thread, in order.
+    hashing: Vec<Origin>,
+    /// Index at which this member's state was last found to differ from another one.
+    pub(super) differs_at: Option<Index>,
+}
+
+/// A comparison that this leader runs.
+#[derive(Debug)]
+struct Round {
+    index: Index,
+    /// Number of the questions to the members.
+    number: u64,
+    began: Time,
+    /// End of the wait for answers; `None` before the leader's own hash, and once the result is in the log.
+    deadline: Option<Time>,
+    is_proposed: bool,
+    /// The members that were asked, and their answers so far.
+    answers: BTreeMap<NodeId, Option<HashAnswer>>,
+    clients: Vec<Origin>,
+}
+
+/// A refill that this leader runs.
+#[derive(Debug)]
+struct Refill {
+    /// An entry that the stopped member does not have. It installs only a snapshot that is newer than its log.
+    after: Index,
+    is_sent: bool,
+    clients: Vec<Origin>,
+}
+
+impl Verifier {
+    pub(super) fn new(now: Time) -> Self {
+        Self { last: now, ..Self::default() }
+    }
+
+    /// Queues a client's request for a comparison. One that is under way may be older than the request.
+    pub(super) fn queue_request(&mut self, origin: Origin) {
+        self.asked.push(origin);
+    }
+
+    /// Records a member's answer to the present comparison, unless it has given one.
+    pub(super) fn note_answer(&mut self, from: NodeId, answer: HashAnswer) {
+        if let Some(slot) = self.round.as_mut().and_then(|round| round.answers.get_mut(&from)) {
+            slot.get_or_insert(answer);
+        }
+    }
+}
+
+impl Replica {
+    // ---- the hash of this member ----------------------------------------------------------------
+
+    /// Handles a question for the hash of the state at an index. It takes the place of an earlier one.
+    pub(super) fn want_hash(&mut self, now: Time, origin: Origin, index: Index) {
+        if let Some((_, earlier)) = self.verifier.wanted.replace((index, origin)) {
+            self.refuse_hash(now, earlier, "another comparison has begun");
+        }
+    }
+
+    /// Returns the position at which the next job of the state machine must capture the state for a hash.
+    pub(super) fn state_to_hash(&mut self, now: Time) -> Option<Snapshot> {
+        if let Some(origin) = self.verifier.capturing.take() {
+            self.refuse_hash(now, origin, "a snapshot has replaced its state");
+        }
+        let applied = self.machine.applied();
+        let (index, origin) = self.verifier.wanted.take_if(|(index, _)| *index <= applied)?;
+        let why = match self.applied_position() {
+            _ if self.verifier.hashing.len() >= HASHING_MAX => "it still hashes earlier states",
+            Some(position) if index == applied => {
+                self.verifier.capturing = Some(origin);
+                return Some(position);
+            }
+            _ => "it has gone past that index",
+        };
+        self.refuse_hash(now, origin, why);
+        None
+    }
+
+    /// Passes a captured state to the snapshot thread, to be hashed or written.
+    pub(super) fn use_frozen_state(&mut self, frozen: FrozenState) {
+        let Some(origin) = self.verifier.capturing.take() else {
+            return self.write_snapshot(frozen);
+        };
+        self.verifier.hashing.push(origin);
+        self.ready.to_hash = Some(Box::new(frozen));
+    }
+
+    /// Handles the hash of the oldest captured state, or the error of the state machine.
+    pub fn state_hashed(&mut self, now: Time, hash: Result<u64, String>) {
+        self.begin_call(now);
+        if self.verifier.hashing.is_empty() {
+            return;
+        }
+        let origin = self.verifier.hashing.remove(0);
+        let program = format!("{}/{}", env!("CARGO_PKG_VERSION"), self.machine.newest_format());
+        match hash.map(|hash| StateHash { program, hash: format!("{hash:016x}") }) {
+            Ok(state) => self.answer_hash(now, origin, Answer::Hash(state)),
+            Err(error) => self.refuse_hash(now, origin, &error),
+        }
+    }
+
+    fn refuse_hash(&mut self, now: Time, origin: Origin, why: &str) {
+        self.answer_hash(now, origin, Refusal::not_applied(Reason::Invalid(why.into())).into());
+    }
+
+    fn answer_hash(&mut self, now: Time, origin: Origin, answer: Answer) {
+        if origin.connection == Origin::NOBODY.connection {
+            self.receive_hash(now, self.raft.id(), origin.request, &answer);
+        } else {
+            self.ready.reply(origin, answer);
+        }
+    }
+
+    // ---- the comparison -------------------------------------------------------------------------
+
+    /// Returns the time at which this leader begins a comparison, or stops waiting for answers.
+    pub(super) fn verification_deadline(&self) -> Option<Time> {
+        let interval = self.limits.verify_interval.filter(|_| self.raft.is_leader());
+        let next = interval.map(|interval| self.verifier.last + interval);
+        self.verifier.round.as_ref().map_or(next, |round| round.deadline)
+    }
+
+    /// Begins or ends a comparison if it is time, and continues the refills.
+    pub(super) fn continue_verification(&mut self, now: Time) {
+        if self.diverged_at.is_some() {
+            return;
+        }
+        let is_due = self.verification_deadline().is_some_and(|deadline| deadline <= now);
+        if self.verifier.round.is_some() {
+            self.end_round(is_due);
+        } else if is_due || !self.verifier.asked.is_empty() {
+            self.begin_round(now);
+        }
+        self.continue_refills();
+    }
+
+    /// Returns `true` if the next step has work for a hash, a comparison or a refill.
+    pub(super) fn has_verification_work(&self) -> bool {
+        let Verifier { asked, round, wanted, capturing, .. } = &self.verifier;
+        wanted.is_some_and(|(index, _)| index <= self.machine.applied())
+            || capturing.is_some()
+            || round.is_none() && !asked.is_empty()
+    }
+
+    /// Asks all members for their hashes.
+    fn begin_round(&mut self, now: Time) {
+        let (index, number) = (self.raft.last_log_id().index, self.next_number());
+        let mut answers = BTreeMap::new();
+        for &to in self.raft.membership().members.keys() {
+            let is_asked = to == self.raft.id() || self.peers.is_linked(to);
+            answers.insert(to, (!is_asked).then(|| Err("not connected".into())));
+            if self.peers.is_linked(to) {
+                let (client, owner, user) = (URGENT, ClientId::default(), UserId::ROOT);
+                let request = Request::Hash { at: index };
+                self.ready.forwards.push(Forward { to, number, client, owner, user, request });
+            }
+        }
+        let clients = std::mem::take(&mut self.verifier.asked);
+        let (began, deadline, is_proposed) = (now, None, false);
+        self.verifier.last = now;
+        self.verifier.round =
+            Some(Round { index, number, began, deadline, is_proposed, answers, clients });
+        self.want_hash(now, Origin { request: number, ..Origin::NOBODY }, index);
+    }
+
+    /// Handles a member's answer to the request with this number, if that belongs to the present comparison.
+    pub(super) fn receive_hash(&mut self, now: Time, from: NodeId, number: u64, answer: &Answer) {
+        let is_open = |round: &&mut Round| round.number == number && !round.is_proposed;
+        let Some(round) = self.verifier.round.as_mut().filter(is_open) else { return };
+        if from == self.raft.id() {
+            round.deadline = Some(now + WAIT_FACTOR * (now - round.began) + WAIT_MIN);
+        }
+        let answer = match answer {
+            Answer::Hash(state) => Ok(state.clone()),
+            Answer::Refused(Refusal { reason: Reason::Invalid(why), .. }) => Err(why.clone()),
+            Answer::Refused(refusal) => Err(refusal.reason.to_string()),
+            _ => return,
+        };
+        self.verifier.note_answer(from, answer);
+    }
+
+    /// Proposes the result of the comparison, once all members have answered or it is too late for that.
+    fn end_round(&mut self, is_late: bool) {
+        let is_ready = |round: &&Round| {
+            !round.is_proposed && (is_late || round.answers.values().all(Option::is_some))
+        };
+        let Some(round) = self.verifier.round.as_ref().filter(is_ready) else { return };
+        if !self.accepts_entries() {
+            let what = "the leader cannot append the result of the comparison to its log".into();
+            let given_up = self.verifier.round.take_if(|_| is_late);
+            let clients = given_up.into_iter().flat_map(|round| round.clients);
+            return self.answer_all(clients, &Refusal::not_applied(Reason::Busy { what }).into());
+        }
+        let answer = |(id, answer): (&NodeId, &Option<HashAnswer>)| {
+            let answer = answer.clone().unwrap_or_else(|| Err("no answer in time".into()));
+            Some((*id, self.address_of(*id)?.to_owned(), answer))
+        };
+        let answers: Vec<_> = round.answers.iter().filter_map(answer).collect();
+        let is_quorum = |ids: &[NodeId]| self.membership().is_quorum(|id| ids.contains(&id));
+        let command = Verification::of(round.index, &answers, is_quorum).encode().into();
+        let (kind, header) = (Kind::VERIFICATION, EntryHeader::new(None, &[]));
+        self.proposals.queue(QueuedRequest { origin: Origin::NOBODY, kind, header, command });
+        if let Some(round) = &mut self.verifier.round {
+            (round.is_proposed, round.deadline) = (true, None);
+        }
+    }
+
+    /// Handles the applied result of a comparison.
+    pub(super) fn apply_verification(&mut self, now: Time, result: &Verification) {
+        let index = result.index;
+        self.verifier.last = now;
+        let round = self.verifier.round.take_if(|round| round.index == index);
+        let clients = round.into_iter().flat_map(|round| round.clients);
+        self.answer_all(clients, &Answer::Verified(Box::new(result.clone())));
+        let own = result.members.iter().find(|member| member.id == self.raft.id());
+        match own.map(|member| member.verdict) {
+            Some(Verdict::Agrees) => self.verifier.differs_at = None,
+            Some(Verdict::Differs) => {
+                self.verifier.differs_at = Some(index);
+                self.ready.divergence = Some(Divergence::Undecided(index));
+            }
+            Some(Verdict::Outvoted) => self.stop_serving(Divergence::State(index)),
+            _ => {}
+        }
+    }
+
+    /// Ends the comparisons and refills of a member that no longer leads.
+    pub(super) fn fail_verification(&mut self) {
+        let Verifier { asked, round, refills, .. } = &mut self.verifier;
+        let mut clients = std::mem::take(asked);
+        clients.extend(round.take().into_iter().flat_map(|round| round.clients));
+        clients.extend(std::mem::take(refills).into_values().flat_map(|refill| refill.clients));
+        self.answer_all(clients, &Refusal::unknown(Reason::LeaderLost).into());
+    }
+
+    fn answer_all(&mut self, clients: impl IntoIterator<Item = Origin>, answer: &Answer) {
+        clients.into_iter().for_each(|origin| self.ready.reply(origin, answer.clone()));
+    }
+
+    // ---- the refill -----------------------------------------------------------------------------
+
+    /// Handles a client's request to send a new snapshot to the member at this address.
+    pub(super) fn begin_refill(&mut self, now: Time, origin: Origin, address: String) {
+        let reason = match self.member_at(&address).map(|(id, _)| id) {
+            None => Reason::NotMember { address },
+            Some(id) if id == self.raft.id() => has_not_stopped(&address),
+            Some(id) if !self.peers.is_linked(id) => {
+                Reason::Unreachable { address, error: "not connected".into() }
+            }
+            Some(_) if !self.accepts_entries() => {
+                Reason::Busy { what: "the leader takes no entries".into() }
+            }
+            Some(id) => {
+                self.audit(origin, format!("refill {address}"));
+                self.propose_queued_requests(now);
+                let after = self.raft.last_log_id().index;
+                let new = Refill { after, is_sent: false, clients: Vec::new() };
+                return self.verifier.refills.entry(id).or_insert(new).clients.push(origin);
+            }
+        };
+        self.ready.refuse(origin, Outcome::NotApplied, reason);
+    }
+
+    /// Orders the snapshot for each refill, and sends it once it is written.
+    fn continue_refills(&mut self) {
+        let is_due = |refill: &Refill| !refill.is_sent && refill.after <= self.machine.applied();
+        for (peer, refill) in self.verifier.refills.iter_mut().filter(|(_, it)| is_due(it)) {
+            refill.is_sent = self.snapshots.provide(refill.after);
+            if refill.is_sent {
+                self.snapshots.note_transfer_start(*peer);
+                self.ready.snapshot_receivers.push((*peer, self.raft.term()));
+            }
+        }
+    }
+
+    /// Ends the refill of a peer with its answer to the snapshot, or without one if the transfer has failed.
+    pub(super) fn end_refill(&mut self, peer: NodeId, answer: Option<(LogId, &SnapshotAnswer)>) {
+        let ended =
+            self.verifier.refills.extract_if(peer..=peer, |_, refill| refill.is_sent).next();
+        let Some((_, refill)) = ended else { return };
+        let address = self.address_of(peer).unwrap_or_default().to_owned();
+        let answer = match answer {
+            Some((at, SnapshotAnswer::Installed)) => Answer::Refilled { at },
+            Some((_, SnapshotAnswer::NotNewer { .. })) => {
+                Refusal::not_applied(has_not_stopped(&address)).into()
+            }
+            Some((_, SnapshotAnswer::Useless(why) | SnapshotAnswer::NoRoom(why))) => {
+                let what = format!("{address} cannot use the snapshot: {why}");
+                Refusal::not_applied(Reason::Invalid(what)).into()
+            }
+            Some((_, SnapshotAnswer::StaleTerm { .. })) | None => {
+                let error = "the transfer of the snapshot has failed".into();
+                Refusal::unknown(Reason::Unreachable { address, error }).into()
+            }
+        };
+        self.answer_all(refill.clients, &answer);
+    }
+
+    /// Refuses the refills that wait for a snapshot, for which there is no room.
+    pub(super) fn refuse_refills(&mut self) {
+        let waiting = self.verifier.refills.extract_if(.., |_, refill| !refill.is_sent);
+        let clients: Vec<_> = waiting.flat_map(|(_, refill)| refill.clients).collect();
+        self.answer_all(clients, &Refusal::not_applied(Reason::DiskFull).into());
+    }
+}
+
+fn has_not_stopped(address: &str) -> Reason {
+    Reason::Invalid(format!("{address} has not stopped serving, so it keeps its state"))
+}

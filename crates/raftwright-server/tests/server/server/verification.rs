@@ -1,0 +1,232 @@
+//! Tests of the comparison of states, and of the refill of a member.
+
+use std::io::{self, Read};
+use std::sync::Arc;
+
+use raftwright_core::NodeId;
+use raftwright_log::{DataDir, LockHolder, MemberIdentity, NewIdentity, NodeState, RealDisk};
+use raftwright_protocol::format::newest_format;
+use raftwright_protocol::verification::Verdict::{
+    self, Agrees, Differs, NoAnswer, NotCompared, Outvoted,
+};
+use raftwright_protocol::verification::{StateHash, Verification};
+use raftwright_protocol::{Answer, Index, NodeStatus, Reason, Request};
+use raftwright_server::replica::{Limits, Origin};
+use raftwright_server::server::LOCAL;
+use raftwright_server::storage::snapshots::SnapshotWorker;
+use raftwright_server::{Codec, Entry, Hosted, Snapshot, StateMachine, StateView};
+use tempfile::TempDir;
+
+use super::identity;
+use super::net::{Net, T, member_with, settings};
+
+const ADDRESSES: [&str; 5] = [":1", ":2", ":3", ":4", ":5"];
+
+/// A state machine that begins with another number on some members.
+struct Number(u64);
+
+impl StateMachine for Number {
+    const NAME: &str = "echo";
+    type Command = ();
+    type Response = ();
+
+    fn apply(&mut self, _: Entry<'_, ()>) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(self.0.encode()))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        self.0 = u64::read_from(from)?;
+        Ok(())
+    }
+}
+
+struct Cluster {
+    net: Net,
+    states: Vec<StateView<Number>>,
+    _directories: Vec<TempDir>,
+}
+
+impl Cluster {
+    /// Starts a member for each number. The first one leads.
+    fn start(numbers: &[u64], verify_interval: Option<u64>) -> Self {
+        let list = &ADDRESSES[..numbers.len()];
+        let (mut net, mut states, mut directories) = (Net::default(), Vec::new(), Vec::new());
+        for ((id, address), &number) in (1_u64..).zip(list).zip(numbers) {
+            let (incarnation, address) = (id.into(), (*address).to_owned());
+            let me = MemberIdentity { incarnation, id: NodeId(id), address, ..identity(list) };
+            let directory = tempfile::tempdir().expect("a directory");
+            net.workers.insert(me.address.clone(), snapshot_worker(&directory, &me));
+            directories.push(directory);
+            let machine = Hosted::new(move || Number(number));
+            states.push(machine.view());
+            let limits = Limits { verify_interval, ..Limits::default() };
+            let (address, settings) = (me.address.clone(), settings(&me.address, list));
+            let member = member_with(&settings, me, (Box::new(machine), limits), net.now);
+            net.servers.insert(address, member);
+        }
+        net.run(5 * T);
+        let mut cluster = Self { net, states, _directories: directories };
+        let answer = cluster.ask(":1", Request::Transfer { to: Some(":1".into()) });
+        assert!(matches!(answer, Answer::Transferred { .. }), "{answer:?}");
+        cluster
+    }
+
+    /// Sends a request to a server, and runs the cluster until the answer comes, and a while longer.
+    fn ask(&mut self, address: &str, request: Request) -> Answer {
+        let origin = Origin { connection: LOCAL, request: 1, ..Origin::default() };
+        let server = self.net.servers.get_mut(address).expect("a server");
+        server.handle_request(self.net.now, origin, request);
+        for _ in 0..20 {
+            self.net.run(T);
+            if let Some(answer) = self.net.answers.pop() {
+                self.net.run(5 * T);
+                return answer;
+            }
+        }
+        panic!("no answer");
+    }
+
+    fn verify(&mut self, address: &str) -> Vec<Verdict> {
+        match self.ask(address, Request::Verify) {
+            Answer::Verified(result) => result.members.iter().map(|it| it.verdict).collect(),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn refill(&mut self, at: &str, member: &str) -> Answer {
+        self.ask(at, Request::Refill { member: member.into() })
+    }
+
+    fn status(&self, address: &str) -> NodeStatus {
+        self.net.servers[address].member().expect("a member").replica().status()
+    }
+
+    /// Returns for each member if it knows of a difference, and the number that its program reads, if it may.
+    fn seen(&self) -> Vec<(bool, Option<u64>)> {
+        let seen = |(address, state): (&str, &StateView<Number>)| {
+            let (status, number) = (self.status(address), state.try_read(|it| it.0).ok());
+            assert_eq!(status.diverged_at.is_some(), number.is_none(), "{address}");
+            (status.state_differs_at.is_some(), number)
+        };
+        ADDRESSES.into_iter().zip(&self.states).map(seen).collect()
+    }
+}
+
+fn snapshot_worker(directory: &TempDir, me: &MemberIdentity) -> SnapshotWorker {
+    let disk = Arc::new(RealDisk::open(directory.path()).expect("a disk"));
+    let holder = LockHolder { pid: 1, address: me.address.clone() };
+    let new = NewIdentity { incarnation: me.incarnation, private_key: None, state_machine: None };
+    let mut dir = DataDir::open_with(disk, holder, new).expect("a data directory");
+    dir.set_identity(NodeState::Member(me.clone())).expect("a member");
+    SnapshotWorker::new(dir.snapshots().expect("the snapshots of a member"))
+}
+
+fn reason(answer: Answer) -> Reason {
+    match answer {
+        Answer::Refused(refusal) => refusal.reason,
+        other => panic!("{other:?}"),
+    }
+}
+
+const WELL: (bool, Option<u64>) = (false, Some(7));
+const STOPPED: (bool, Option<u64>) = (true, None);
+
+#[test]
+fn equal_states_agree_and_are_not_refilled() {
+    let mut cluster = Cluster::start(&[7, 7, 7], None);
+    assert_eq!(cluster.verify(":2"), [Agrees; 3]);
+    for member in [":1", ":3"] {
+        let refused = reason(cluster.refill(":2", member));
+        assert!(refused.to_string().contains("has not stopped"), "{refused}");
+    }
+    assert!(matches!(reason(cluster.refill(":2", ":9")), Reason::NotMember { .. }));
+    assert_eq!(cluster.seen(), [WELL; 3]);
+    assert_eq!(Cluster::start(&[7], None).verify(":1"), [Agrees]);
+}
+
+#[test]
+fn an_outvoted_follower_stops_until_it_is_refilled() {
+    let mut cluster = Cluster::start(&[7, 7, 8], None);
+    assert_eq!(cluster.verify(":3"), [Agrees, Agrees, Outvoted]);
+    assert_eq!(cluster.seen(), [WELL, WELL, STOPPED]);
+    assert!(matches!(reason(cluster.ask(":3", Request::Members)), Reason::Diverged { .. }));
+    assert_eq!(cluster.verify(":1"), [Agrees, Agrees, NoAnswer]);
+    let term = cluster.status(":1").term;
+
+    assert!(matches!(cluster.refill(":2", ":3"), Answer::Refilled { .. }));
+    assert_eq!(cluster.seen(), [WELL; 3]);
+    assert_eq!(cluster.verify(":3"), [Agrees; 3]);
+    assert_eq!(cluster.status(":3").term, term, "it has disturbed nobody");
+}
+
+#[test]
+fn an_outvoted_leader_stops_and_the_next_one_refills_it() {
+    let mut cluster = Cluster::start(&[8, 7, 7], None);
+    assert_eq!(cluster.verify(":2"), [Outvoted, Agrees, Agrees]);
+    assert_eq!(cluster.seen(), [STOPPED, WELL, WELL]);
+    assert_eq!(cluster.net.leader(":1"), None);
+    assert!(cluster.net.leader(":2").is_some_and(|leader| leader != NodeId(1)));
+
+    assert!(matches!(cluster.refill(":2", ":1"), Answer::Refilled { .. }));
+    assert_eq!(cluster.seen(), [WELL; 3]);
+    assert_eq!(cluster.verify(":1"), [Agrees; 3]);
+}
+
+#[test]
+fn without_a_majority_there_is_only_an_alarm() {
+    for numbers in [&[7, 8][..], &[7, 8, 9], &[7, 7, 8, 8]] {
+        let mut cluster = Cluster::start(numbers, None);
+        assert_eq!(cluster.verify(":1"), vec![Differs; numbers.len()]);
+        let alarms: Vec<_> = numbers.iter().map(|number| (true, Some(*number))).collect();
+        assert_eq!(cluster.seen(), alarms);
+    }
+}
+
+#[test]
+fn members_that_do_not_answer_are_named_and_count_for_nobody() {
+    let mut cluster = Cluster::start(&[7, 7, 8, 7, 7], None);
+    cluster.net.servers.remove(":4");
+    cluster.net.part(":1", ":4");
+    // The snapshot thread of this one hangs.
+    let worker = cluster.net.workers.remove(":5").expect("a worker");
+    assert_eq!(cluster.verify(":1"), [Differs, Differs, Differs, NoAnswer, NoAnswer]);
+
+    // Its late answer does not count for the next comparison, which ends the alarm of the majority.
+    cluster.net.workers.insert(":5".into(), worker);
+    let job = cluster.net.jobs.pop().expect("the hash");
+    cluster.net.run_snapshot_job(":5", job);
+    assert_eq!(cluster.verify(":1"), [Agrees, Agrees, Outvoted, NoAnswer, Agrees]);
+    assert_eq!(cluster.status(":1").state_differs_at, None);
+}
+
+#[test]
+fn the_leader_compares_by_itself() {
+    let mut cluster = Cluster::start(&[7, 8, 7], Some(30 * T));
+    assert_eq!(cluster.seen(), [WELL, (false, Some(8)), WELL]);
+    cluster.net.run(30 * T);
+    assert_eq!(cluster.seen(), [WELL, STOPPED, WELL]);
+}
+
+#[test]
+fn only_equal_programs_are_compared_and_learners_have_no_vote() {
+    // Each member has a version of the commands and a hash. The first three are the voters.
+    let verdicts = |members: &[(u32, &str)]| {
+        let answer = |(id, (version, hash)): (u64, &(u32, &str))| {
+            let program = newest_format(*version).to_string();
+            (NodeId(id), String::new(), Ok(StateHash { program, hash: (*hash).into() }))
+        };
+        let answers: Vec<_> = (1..).zip(members).map(answer).collect();
+        let is_quorum = |ids: &[NodeId]| ids.iter().filter(|id| id.0 <= 3).count() >= 2;
+        let result = Verification::of(Index(1), &answers, is_quorum);
+        result.members.iter().map(|member| member.verdict).collect::<Vec<_>>()
+    };
+    assert_eq!(verdicts(&[(0, "a"), (0, "a"), (1, "b")]), [Agrees, Agrees, NotCompared]);
+    assert_eq!(verdicts(&[(0, "a"), (0, "b"), (1, "a")]), [Differs, Differs, NotCompared]);
+    assert_eq!(verdicts(&[(0, "a"), (0, "a"), (1, "b"), (1, "b")]), [Agrees; 4]);
+    let with_learners = [(0, "a"), (0, "a"), (0, "b"), (0, "b"), (0, "b")];
+    assert_eq!(verdicts(&with_learners), [Agrees, Agrees, Outvoted, Outvoted, Outvoted]);
+}
