@@ -6,11 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftwright_log::{
-    DataDir, Disk, LockHolder, NewIdentity, NodeState, OpenError, RealDisk, SnapshotError,
-    is_state_machine_name,
+    DataDir, Disk, LockHolder, NodeState, OpenError, RealDisk, SnapshotError, is_state_machine_name,
 };
 use raftwright_protocol::Address;
-use raftwright_protocol::credential::{has_key, incarnation_of_key};
 use raftwright_protocol::format::newest_format;
 use raftwright_protocol::wire::FRAME_BYTES_MAX;
 use raftwright_server::notice::Notice;
@@ -28,10 +26,8 @@ use crate::runtime::observe::{Labels, Observed};
 use crate::runtime::runs::{self, NodeResources};
 use crate::security::certificates::ServerCertificates;
 use crate::security::local_users::LocalUsers;
-use crate::security::peers::PeerTrust;
-use crate::security::policy::Security;
+use crate::security::policy::{PeerTrust, Security};
 use crate::security::secret::Secret;
-use crate::security::tls;
 use crate::security::tls::TlsKey;
 use crate::workers::output::Lines;
 use crate::{Failure, FailureClass, Node};
@@ -317,6 +313,8 @@ impl Builder {
             .clone()
             .ok_or_else(|| usage("a node needs an address to listen at".into()))?;
         let open = self.bind.as_ref().unwrap_or(&address);
+        #[cfg(not(feature = "tls"))]
+        self.security.check_without_tls(open)?;
         let lacks_secret =
             matches!(self.security.peers, PeerTrust::Secret) && self.security.secret.is_empty();
         if !open.is_loopback() && !self.security.insecure && lacks_secret {
@@ -360,7 +358,7 @@ fn thread_failure(error: &std::io::Error) -> Failure {
 
 /// Opens the data directory, and reads the private key in it. A new directory gets a new key. One
 /// without a key gets another at each start: it was restored from
-/// a snapshot.
+/// a snapshot, or created without the feature `tls`.
 fn open_data_dir(
     disk: Arc<RealDisk>,
     holder: LockHolder,
@@ -374,25 +372,10 @@ fn open_data_dir(
         },
         what: format!("{}: {error}", path.display()),
     };
-    let private_key = tls::create_private_key().map_err(failed)?;
-    let new_key = TlsKey::load(private_key.clone()).map_err(failed)?;
-    let incarnation = incarnation_of_key(&new_key.hash());
-    let new = NewIdentity {
-        incarnation,
-        private_key: Some(private_key),
-        state_machine: Some(state_machine),
-    };
+    let (new_key, new) = TlsKey::with_identity(state_machine).map_err(failed)?;
     let dir = DataDir::open_with(disk, holder, new)?;
-    let incarnation = dir.identity().incarnation();
-    if !has_key(incarnation) {
-        return Ok((dir, new_key));
-    }
-    let missing = || std::io::Error::other("missing, and the other members know this server by it");
-    let stored = dir.private_key().map_err(failed)?.ok_or_else(|| failed(missing()))?;
-    let key = TlsKey::load(stored).ok();
-    let key = key.filter(|key| incarnation_of_key(&key.hash()) == incarnation);
-    let other = || failed(std::io::Error::other("not the key of this data directory"));
-    Ok((dir, key.ok_or_else(other)?))
+    let key = TlsKey::of_directory(&dir).map_err(failed)?;
+    Ok((dir, key.unwrap_or(new_key)))
 }
 
 /// Returns the failure of a node whose data directory cannot be created or opened.

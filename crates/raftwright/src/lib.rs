@@ -49,6 +49,13 @@
 //! events with the target `raft`. To print them, call `tracing_subscriber::fmt::init()` before the
 //! node is started. The node waits for its subscriber: one that can block needs a queue, such as
 //! that of `tracing_appender::non_blocking`.
+//!
+//! # Features
+//!
+//! - `tls`, on by default: encryption, and with it secrets, join tokens and certificates. It needs a C compiler.
+//!   Without it, a node works on loopback or with [`Builder::insecure`]. It refuses to start with a secret, a join
+//!   token, or a data directory that was created with `tls`. A directory that was created without `tls` works with both.
+//! - `serde`: `json_codec!`, which encodes commands and responses as JSON.
 
 pub mod budget;
 mod builder;
@@ -76,12 +83,16 @@ pub use raftwright_server::replica::SnapshotLimits;
 pub use raftwright_server::server::ClusterState;
 pub use raftwright_server::{Codec, Entry, Snapshot, StateMachine};
 pub use runtime::faults::Faults;
-pub use security::certificates::{
-    CertificateFiles, ServerCertificates, common_name_in_certificate, name_in_certificate,
-};
+pub use security::certificates::ServerCertificates;
 pub use security::local_users::LocalUsers;
-pub use security::peers::{AllowedPeers, PeerCertificates, PeerTrust};
+pub use security::peers::PeerCertificates;
+pub use security::policy::PeerTrust;
 pub use security::secret::{Secret, new_secret_advice};
+#[cfg(feature = "tls")]
+pub use security::{
+    certificates::{CertificateFiles, common_name_in_certificate, name_in_certificate},
+    peers::AllowedPeers,
+};
 
 /// Clients in other processes, which connect to the members of a cluster.
 pub mod client {

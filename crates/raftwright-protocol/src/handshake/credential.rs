@@ -5,13 +5,16 @@
 //! each member has. The runtime checks during the TLS handshake that the other end has the private
 //! key, and passes the result to the server as a [`Credential`].
 //!
-//! Directories that were restored from a snapshot have no such key.
+//! Directories that were restored from a snapshot, or created without TLS, have no such key.
 //! Their incarnations are plain numbers, which nothing can prove.
 
 use crate::users::UserId;
 
 /// First four bytes of each incarnation that is the hash of a key.
 const KEY_TAG: u32 = 0x6b65_7931;
+
+/// First four bytes of each incarnation that a program without TLS has created.
+const NO_TLS_TAG: u32 = 0x6e6f_6b31;
 
 /// Key that the other end of a connection proved to have, and its user.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -55,6 +58,18 @@ pub const fn has_key(incarnation: u128) -> bool {
     (incarnation >> 96) as u32 == KEY_TAG
 }
 
+/// Returns the incarnation of a new data directory of a program without TLS.
+#[must_use]
+pub const fn incarnation_without_key(random: u128) -> u128 {
+    (NO_TLS_TAG as u128) << 96 | random >> 32
+}
+
+/// Returns `true` if a restore has created the directory with this incarnation, and not the start of a server.
+#[must_use]
+pub const fn is_restored(incarnation: u128) -> bool {
+    !matches!((incarnation >> 96) as u32, KEY_TAG | NO_TLS_TAG)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -67,6 +82,9 @@ mod tests {
         assert!(!Credential::of_key(other).allows(own));
         assert!(!Credential::default().allows(own));
         assert!(Credential::default().allows(5), "no key belongs to it");
+        let plain = incarnation_without_key(u128::MAX);
+        assert!(Credential::default().allows(plain));
+        assert!(is_restored(5) && !is_restored(plain) && !is_restored(own));
         let user = Credential { user: UserId::of_number(7), ..Credential::default() };
         assert!(!user.allows(5), "a user with few rights cannot be a server");
     }

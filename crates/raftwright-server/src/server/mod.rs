@@ -17,7 +17,7 @@ mod member;
 
 use raftwright_core::{Index, Snapshot, Time};
 use raftwright_log::{MemberIdentity, NodeState, RecoveredLog};
-use raftwright_protocol::credential::{Credential, has_key};
+use raftwright_protocol::credential::{Credential, is_restored};
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Address, Reason, Refusal, Reply, Request, UserId};
 
@@ -188,8 +188,9 @@ impl Settings {
         let initial_members: Vec<&str> = me.initial_members.iter().map(|m| &*m.address).collect();
         let is_same = self.cluster.len() == initial_members.len()
             && self.cluster.iter().all(|address| initial_members.contains(&&*address.to_string()));
-        // A directory without a key was restored, and has joined nobody.
-        let joins = self.cluster_state == Some(ClusterState::Existing) && has_key(me.incarnation);
+        // A restored directory has joined nobody.
+        let joins =
+            self.cluster_state == Some(ClusterState::Existing) && !is_restored(me.incarnation);
         let ignored = (!self.cluster.is_empty() && !is_same && !joins).then(|| {
             Notice::Warning(format!(
                 "the given list of initial members is ignored: this directory belongs to a cluster \

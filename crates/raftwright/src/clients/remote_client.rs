@@ -20,8 +20,7 @@ use crate::clients::admin::{Admin, Served, take, timeout_ms};
 use crate::clients::driver::{Driver, Submission};
 use crate::clients::pending::Pending;
 use crate::security::certificates::ClientCertificate;
-use crate::security::peers::PeerTrust;
-use crate::security::policy::Security;
+use crate::security::policy::{PeerTrust, Security};
 use crate::security::secret::Secret;
 
 /// Settings of a [`Client`].

@@ -2,8 +2,6 @@
 
 use std::io;
 
-use rustls::{AlertDescription, InvalidMessage};
-
 use crate::net::handshake_socket::{HandshakeSocket, READ_BYTES_MIN};
 use crate::net::transport::Transport;
 use crate::security::policy::{DeniedMember, WRONG_PORT, denied};
@@ -42,18 +40,4 @@ pub(crate) async fn refuse_http(transport: Transport) -> io::Result<io::Error> {
         Some(id) => DeniedMember { cluster: u128::from(id) << 64, is_etcd: true }.into(),
         None => denied(&format!("it asks like a member of etcd; {NEVER_SHARED}")),
     })
-}
-
-/// Explains the error of a dial that a server with another protocol has answered.
-pub(crate) fn explain_answer(error: io::Error) -> io::Error {
-    match error.get_ref().and_then(|cause| cause.downcast_ref()) {
-        Some(
-            rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)
-            | rustls::Error::NoApplicationProtocol
-            | rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol),
-        ) => denied(&format!(
-            "it speaks another protocol: only one of the two has peer certificates, or it is etcd; {NEVER_SHARED}"
-        )),
-        _ => error,
-    }
 }

@@ -18,12 +18,12 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::budget::{Budget, Place};
+use crate::net::dial;
 use crate::net::transport::NewConnection;
-use crate::net::{dial, etcd_peers};
 use crate::runtime::incoming::ReactorEvent;
 use crate::runtime::notice;
-use crate::security::peers::PeerTrust;
-use crate::security::policy::{DeniedMember, Security};
+use crate::security::handshake::explain_answer;
+use crate::security::policy::{DeniedMember, PeerTrust, Security};
 
 /// Time for the handshake of an inbound connection, at most.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
@@ -192,7 +192,7 @@ impl HandshakeThreads {
                     Ok(stream) => security
                         .secure_dialled(stream, &place, with_keys)
                         .await
-                        .map_err(etcd_peers::explain_answer),
+                        .map_err(explain_answer),
                     Err(error) => Err(error),
                 },
                 Ok(Err(error)) => Err(error),

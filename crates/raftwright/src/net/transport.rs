@@ -4,13 +4,13 @@ use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::sync::{Mutex, PoisonError};
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use raftwright_protocol::credential::Credential;
 use raftwright_protocol::wire::FrameDecoder;
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
-use crate::security::tls::{TlsStream, advance};
+use crate::security::tls::TlsStream;
 
 /// Slices in one write call, at most.
 const SLICES_MAX: usize = 64;
@@ -100,6 +100,18 @@ impl Transport {
         let written = self.stream.try_write_vectored(&parts[..count])?;
         advance(slices, written);
         Ok(written)
+    }
+}
+
+/// Removes bytes from the beginning of a queue.
+pub(crate) fn advance(slices: &mut VecDeque<Bytes>, mut taken: usize) {
+    while let Some(front) = slices.front_mut() {
+        if taken < front.len() {
+            front.advance(taken);
+            break;
+        }
+        taken -= front.len();
+        slices.pop_front();
     }
 }
 

@@ -29,6 +29,7 @@ use webpki::{EndEntityCert, KeyUsage};
 
 use crate::runtime::notice;
 use crate::security::peers::PEER_PROTOCOL;
+use crate::security::secret::PEM_BEGIN;
 use crate::security::tls::{TlsStream, complete_handshake, invalid_data_error, provider};
 
 /// Name of the protocol inside TLS for clients with certificates.
@@ -39,9 +40,6 @@ const PROTOCOLS: [&[u8]; 4] = [PROTOCOL, PEER_PROTOCOL, b"h2", b"http/1.1"];
 
 /// Interval at which the files are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Text in every file with certificates.
-const PEM_BEGIN: &str = "-----BEGIN ";
 
 /// Type of the common name in DER: the object identifier 2.5.4.3.
 const COMMON_NAME: &[u8] = &[6, 3, 0x55, 4, 3];

@@ -13,8 +13,7 @@ use tokio::time::timeout;
 use crate::clients::remote_client::ClientOptions;
 use crate::net::dial;
 use crate::security::policy::{Purpose, Security};
-use crate::security::secret::{Proof, Secret};
-use crate::security::tls::KeyHash;
+use crate::security::secret::{KeyHash, Proof, Secret};
 
 /// Time for an exchange about a join token, at most.
 const TIMEOUT: Duration = Duration::from_secs(5);

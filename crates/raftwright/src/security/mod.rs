@@ -1,9 +1,27 @@
 //! Encryption, and who may connect.
 
-pub(crate) mod certificates;
+// Without TLS, nothing uses a secret once it is read.
+#![cfg_attr(not(feature = "tls"), allow(dead_code))]
+
 pub(crate) mod join_tokens;
 pub(crate) mod local_users;
-pub(crate) mod peers;
 pub(crate) mod policy;
 pub(crate) mod secret;
+
+#[cfg(feature = "tls")]
+pub(crate) mod certificates;
+#[cfg(feature = "tls")]
+pub(crate) mod handshake;
+#[cfg(feature = "tls")]
+pub(crate) mod peers;
+#[cfg(feature = "tls")]
+mod proofs;
+#[cfg(feature = "tls")]
 pub(crate) mod tls;
+
+#[cfg(not(feature = "tls"))]
+pub(crate) mod without_tls;
+#[cfg(not(feature = "tls"))]
+pub(crate) use {
+    without_tls as certificates, without_tls as handshake, without_tls as peers, without_tls as tls,
+};

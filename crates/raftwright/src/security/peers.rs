@@ -19,7 +19,8 @@ use crate::net::transport::NewConnection;
 use crate::security::certificates::{
     CertificateFiles, ServerCertificates, common_name_in_certificate,
 };
-use crate::security::policy::{SecuredSocket, denied, new_connection};
+use crate::security::handshake::SecuredSocket;
+use crate::security::policy::{denied, new_connection};
 use crate::security::tls::{self, TlsKey, TlsStream};
 
 /// Name of the protocol inside TLS between members with certificates.
@@ -28,19 +29,6 @@ pub(crate) const PEER_PROTOCOL: &[u8] = b"raft-peer";
 /// Labels of the values that the two ends sign. They differ, so that neither can send back the other's signature.
 const DIALLER: &[u8] = b"EXPERIMENTAL raft key of the dialler";
 const ACCEPTOR: &[u8] = b"EXPERIMENTAL raft key of the acceptor";
-
-/// How a server recognises the other members. Except with [`Self::Secret`], its port serves only those clients
-/// that have the secret, also on its own machine.
-#[derive(Clone, Debug, Default)]
-pub enum PeerTrust {
-    /// They know the secret, or run on the same machine.
-    #[default]
-    Secret,
-    /// They have certificates of the same issuers.
-    Certificates(PeerCertificates),
-    /// Everybody who reaches the server may act as a member. This is insecure.
-    Everybody,
-}
 
 /// Certificate of a server for the other members, and the issuers of theirs. A running node reads the files again
 /// when they change.

@@ -5,7 +5,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fmt, fs, mem};
 
-use aws_lc_rs::hmac;
 use raftwright_protocol::UserId;
 use raftwright_server::notice::Notice;
 use rand::RngExt;
@@ -13,8 +12,6 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::runtime::notice;
-use crate::security::certificates::ClientCertificate;
-use crate::security::tls::KeyHash;
 
 /// Interval at which the file of the secret is checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -22,14 +19,11 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// Shortest secret, in bytes. An attacker could find out a shorter one by trying.
 const SECRET_BYTES_MIN: usize = 16;
 
-/// Text before the hash of the key: separates this use of the secret from others.
-const DOMAIN: &[u8] = b"raft shared secret, version 1\0";
-
-/// Text before the number of a user: separates this use of the secret from others.
-const USER_DOMAIN: &[u8] = b"raft secret of a user, version 1\0";
-
 /// First part of the text of a user's secret. Its number and 64 digits follow, with `-` between them.
-const USER_PREFIX: &str = "user-";
+pub(super) const USER_PREFIX: &str = "user-";
+
+/// Text in every file with certificates.
+pub(super) const PEM_BEGIN: &str = "-----BEGIN ";
 
 /// Secret that proves to the servers of a cluster, and to its clients, that a process on another
 /// machine belongs to them. Only a join token sends it to another machine.
@@ -44,6 +38,9 @@ pub struct Secret {
     texts: Arc<Mutex<Vec<String>>>,
     user: UserId,
 }
+
+/// SHA-256 hash of a public key.
+pub(crate) type KeyHash = [u8; 32];
 
 /// Proof that the owner of a key knows the secret.
 pub(crate) type Proof = [u8; 32];
@@ -74,11 +71,11 @@ impl Secret {
         Ok(Self::new(lines.into_iter().map(str::to_owned).collect(), user))
     }
 
-    fn new(texts: Vec<String>, user: UserId) -> Self {
+    pub(super) fn new(texts: Vec<String>, user: UserId) -> Self {
         Self { texts: Arc::new(Mutex::new(texts)), user }
     }
 
-    fn texts(&self) -> MutexGuard<'_, Vec<String>> {
+    pub(super) fn texts(&self) -> MutexGuard<'_, Vec<String>> {
         self.texts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -114,7 +111,7 @@ impl Secret {
     fn parse_root(text: &str) -> Result<Self, String> {
         let secret = Some(Self::parse(text)?).filter(|secret| secret.user.is_root());
         secret
-            .filter(|_| !ClientCertificate::is_in(text))
+            .filter(|_| !text.contains(PEM_BEGIN))
             .ok_or_else(|| "it is the login of a user".into())
     }
 
@@ -142,19 +139,6 @@ impl Secret {
         self.user
     }
 
-    /// Derives the secret of a user from that of the cluster.
-    pub(crate) fn of_user(&self, user: UserId) -> Self {
-        if user.is_root() {
-            return self.clone();
-        }
-        let derive = |text: &String| {
-            let tag = hmac::sign(&hmac_key(text), &[USER_DOMAIN, &user.0.to_le_bytes()].concat());
-            let digits: String = tag.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-            format!("{USER_PREFIX}{}-{digits}", user.0)
-        };
-        Self::new(self.texts().iter().map(derive).collect(), user)
-    }
-
     /// Returns the secret in use, if there is one.
     pub(crate) fn first(&self) -> Option<Self> {
         self.texts().first().map(|secret| Self::single(secret))
@@ -169,24 +153,6 @@ impl Secret {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.texts().is_empty()
-    }
-
-    /// Returns the proof that the owner of a key sends. Without a secret it contains only zeros.
-    pub(crate) fn proof(&self, key: &KeyHash) -> Proof {
-        let mut proof = Proof::default();
-        if let Some(secret) = self.texts().first() {
-            proof.copy_from_slice(hmac::sign(&hmac_key(secret), &message(key)).as_ref());
-        }
-        proof
-    }
-
-    /// Returns the secret that the owner of this key proved to know with this proof, if it is one of
-    /// these.
-    pub(crate) fn proven_by(&self, proof: &Proof, key: &KeyHash) -> Option<Self> {
-        let is_proven =
-            |secret: &&String| hmac::verify(&hmac_key(secret), &message(key), proof).is_ok();
-        let proven = self.texts().iter().find(is_proven).cloned()?;
-        Some(Self::new(vec![proven], self.user))
     }
 }
 
@@ -215,14 +181,6 @@ fn user_of(line: &str) -> UserId {
     let number =
         parts.filter(|(_, digits)| is_digits(digits)).and_then(|(user, _)| user.parse().ok());
     number.map_or(UserId::ROOT, UserId)
-}
-
-fn hmac_key(secret: &str) -> hmac::Key {
-    hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes())
-}
-
-fn message(key: &KeyHash) -> Vec<u8> {
-    [DOMAIN, key].concat()
 }
 
 impl fmt::Debug for Secret {

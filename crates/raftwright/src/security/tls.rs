@@ -12,7 +12,9 @@ use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{
     ECDSA_P256_SHA256_ASN1, ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, UnparsedPublicKey,
 };
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
+use raftwright_log::{DataDir, NewIdentity};
+use raftwright_protocol::credential::{has_key, incarnation_of_key};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{AlwaysResolvesClientRawPublicKeys, Resumption};
 use rustls::crypto::aws_lc_rs::{default_provider, kx_group};
@@ -33,9 +35,8 @@ use rustls::{
 use tokio::net::TcpStream;
 
 use crate::net::handshake_socket::http_address_error;
-
-/// SHA-256 hash of a public key.
-pub(crate) type KeyHash = [u8; 32];
+use crate::net::transport::advance;
+use crate::security::secret::KeyHash;
 
 /// Name of the protocol inside TLS.
 pub(crate) const KEY_PROTOCOL: &[u8] = b"raft";
@@ -73,7 +74,7 @@ struct Socket<'a>(&'a TcpStream);
 struct AnyKey(WebPkiSupportedAlgorithms);
 
 /// Creates a private key in the format PKCS#8.
-pub(crate) fn create_private_key() -> io::Result<Vec<u8>> {
+fn create_private_key() -> io::Result<Vec<u8>> {
     let made = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &SystemRandom::new());
     let key = made.map_err(|_| io::Error::other("the system provides no random numbers"))?;
     Ok(key.as_ref().to_vec())
@@ -92,8 +93,28 @@ impl TlsKey {
         Self::load(create_private_key()?)
     }
 
+    /// Creates the identity of a new data directory, and its key.
+    pub(crate) fn with_identity(state_machine: &'static str) -> io::Result<(Self, NewIdentity)> {
+        let private_key = create_private_key()?;
+        let key = Self::load(private_key.clone())?;
+        let (incarnation, private_key) = (incarnation_of_key(&key.hash), Some(private_key));
+        Ok((key, NewIdentity { incarnation, private_key, state_machine: Some(state_machine) }))
+    }
+
+    /// Reads the key of a data directory. Returns `None` if its incarnation has none.
+    pub(crate) fn of_directory(dir: &DataDir) -> io::Result<Option<Self>> {
+        let incarnation = dir.identity().incarnation();
+        if !has_key(incarnation) {
+            return Ok(None);
+        }
+        let missing = || io::Error::other("missing, and the other members know this server by it");
+        let key = Self::load(dir.private_key()?.ok_or_else(missing)?).ok();
+        let key = key.filter(|key| incarnation_of_key(&key.hash) == incarnation);
+        key.map(Some).ok_or_else(|| io::Error::other("not the key of this data directory"))
+    }
+
     /// Uses a private key that [`create_private_key`] created.
-    pub(crate) fn load(private_key: Vec<u8>) -> io::Result<Self> {
+    fn load(private_key: Vec<u8>) -> io::Result<Self> {
         Self::configure(private_key).map_err(invalid_data_error)
     }
 
@@ -332,18 +353,6 @@ impl TlsStream {
             self.connection.write_tls(&mut Socket(stream))?;
         }
         Ok(std::mem::take(&mut self.unsent))
-    }
-}
-
-/// Removes bytes from the beginning of a queue.
-pub(crate) fn advance(slices: &mut VecDeque<Bytes>, mut taken: usize) {
-    while let Some(front) = slices.front_mut() {
-        if taken < front.len() {
-            front.advance(taken);
-            break;
-        }
-        taken -= front.len();
-        slices.pop_front();
     }
 }
 

@@ -3,7 +3,7 @@
 use raftwright_core::{Direction, NodeId, Time};
 use raftwright_log::{MemberIdentity, PEERS_MAX, PeerBoot, Write};
 use raftwright_protocol::bootstrap::{AddressUse, Formed, Report, View};
-use raftwright_protocol::credential::{Credential, has_key};
+use raftwright_protocol::credential::{Credential, is_restored};
 use raftwright_protocol::hello::{
     Boot, HandshakeState, Hello, HelloReason, HelloRefused, PeerIdentity, Role, Welcome,
 };
@@ -102,9 +102,9 @@ impl Member {
     /// Stops serving if this member has created a cluster without a request, and is still alone in it: `peer` shows
     /// that its address belongs to an older one. The process goes on, because a restart would serve again.
     fn yield_to_former_cluster(&mut self, now: Time, peer: &PeerIdentity) {
-        // A directory without a key was restored, so the operator has decided against the former cluster.
+        // With a restore, the operator has decided against the former cluster.
         let is_own_creation = self.settings.creates_alone()
-            && has_key(self.me.incarnation)
+            && !is_restored(self.me.incarnation)
             && self.me.initial_members.len() == 1;
         if is_own_creation && self.members().members.len() == 1 && !self.replica.is_stopping() {
             self.replica.hand_over(now);
