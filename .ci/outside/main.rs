@@ -1,0 +1,111 @@
+//! Runs nodes of the packaged library. `.ci/crates` builds it with and without TLS.
+
+use std::error::Error;
+use std::io::{self, Read};
+use std::net::TcpListener;
+use std::time::Duration;
+
+use raftwright::client::{Client, ClientOptions};
+use raftwright::{
+    Address, Builder, Codec, Consistency, Entry, FailureClass, Secret, Snapshot, StateMachine,
+    block_on,
+};
+
+type Result<T = ()> = std::result::Result<T, Box<dyn Error>>;
+
+/// Limit for every wait. Nothing takes this long on a working system.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+struct Counter(u64);
+
+impl StateMachine for Counter {
+    const NAME: &str = "counter";
+    type Command = u64;
+    type Response = u64;
+
+    fn apply(&mut self, entry: Entry<'_, u64>) -> io::Result<u64> {
+        self.0 += entry.command;
+        Ok(self.0)
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(self.0.encode()))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        self.0 = u64::read_from(from)?;
+        Ok(())
+    }
+}
+
+fn main() -> Result {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        ["count", cluster, expected] => count(cluster, expected.parse()?),
+        ["refused", cluster] => {
+            assert_refused(member(cluster, &addresses()?, 0), FailureClass::Identity);
+            Ok(())
+        }
+        ["refusals"] => refusals(),
+        _ => Err("unknown arguments".into()),
+    }
+}
+
+/// Returns three addresses, which are the same in all runs in this directory. Their ports are below those that the
+/// system assigns to outgoing connections.
+fn addresses() -> Result<Vec<Address>> {
+    if !std::fs::exists("addresses")? {
+        let free = (9000..10_000).filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
+        let lines: String = free.take(3).map(|port| format!(":{port}\n")).collect();
+        std::fs::write("addresses", lines)?;
+    }
+    std::fs::read_to_string("addresses")?.lines().map(|line| Ok(line.parse()?)).collect()
+}
+
+fn member(cluster: &str, all: &[Address], number: usize) -> Builder {
+    raftwright::node(format!("{cluster}-{number}"))
+        .listen(all[number].clone())
+        .cluster(all.to_vec())
+}
+
+/// Starts a cluster of three, adds one, and reads the sum on each member.
+fn count(cluster: &str, expected: u64) -> Result {
+    let (all, mut nodes) = (addresses()?, Vec::new());
+    for number in 0..all.len() {
+        nodes.push(member(cluster, &all, number).start(Counter::default)?.with_timeout(TIMEOUT));
+    }
+    let mut options = ClientOptions::default();
+    options.timeout = TIMEOUT;
+    Client::new(all, options)?.write(1_u64.encode()).wait()?;
+    for node in &nodes {
+        let sum = block_on(node.read(Consistency::Linearizable, |counter| counter.0))?;
+        assert_eq!(sum, expected);
+    }
+    Ok(nodes.iter().try_for_each(|node| block_on(node.shutdown()))?)
+}
+
+/// Without TLS, nothing that needs it goes on in plain text.
+fn refusals() -> Result {
+    let all = addresses()?;
+    let alone = || member("alone", &all[..1], 0);
+    let secret = Secret::parse(&Secret::create())?;
+    assert_refused(alone().secret(secret.clone()), FailureClass::Usage);
+    assert_refused(alone().secret(secret.clone()).insecure(true), FailureClass::Usage);
+    assert_refused(alone().secret_file("secret"), FailureClass::Usage);
+    assert_refused(alone().bind("0.0.0.0:9990".parse()?), FailureClass::Exposed);
+    assert!(!std::fs::exists("alone-0")? && !std::fs::exists("secret")?);
+
+    let node = alone().insecure(true).start(Counter::default)?.with_timeout(TIMEOUT);
+    assert_eq!(node.write(1).wait()?, 1);
+    let mut options = ClientOptions::default();
+    (options.timeout, options.fail_fast, options.cluster_secret) = (TIMEOUT, true, secret);
+    let error = Client::new([all[0].clone()], options)?.status().wait().expect_err("a refusal");
+    assert!(error.to_string().contains("feature `tls`"), "{error}");
+    Ok(block_on(node.shutdown())?)
+}
+
+fn assert_refused(node: Builder, class: FailureClass) {
+    let failure = node.start(Counter::default).expect_err("a refusal");
+    assert!(failure.class == class && failure.what.contains("feature `tls`"), "{failure:?}");
+}
