@@ -1,10 +1,13 @@
-//! Generates the bodies of frames from `proto/raft.proto`.
+//! With the feature `generate`, generates the bodies of frames from `proto/raft.proto`.
 
 use std::error::Error;
 
 fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo::rerun-if-changed=proto");
-    let descriptors = protox::compile(["raft.proto"], ["proto"])?;
-    prost_build::Config::new().bytes(["."]).disable_comments(["."]).compile_fds(descriptors)?;
+    println!("cargo::rerun-if-changed=proto/raft.proto");
+    #[cfg(feature = "generate")]
+    prost_build::Config::new()
+        .bytes(["."])
+        .disable_comments(["."])
+        .compile_fds(protox::compile(["raft.proto"], ["proto"])?)?;
     Ok(())
 }

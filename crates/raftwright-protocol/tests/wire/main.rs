@@ -42,6 +42,17 @@ fn the_bytes_never_change() {
 }
 
 #[test]
+fn the_stored_code_is_that_of_the_proto_file() {
+    let generated = include_str!(concat!(env!("OUT_DIR"), "/raft.rs"));
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/proto/raft.rs");
+    if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
+        std::fs::write(file, generated).expect("a writable file");
+    }
+    let stored = std::fs::read_to_string(file).expect("a readable file");
+    assert!(stored == generated, "proto/raft.rs is old: run this test with UPDATE_GOLDENFILES=1");
+}
+
+#[test]
 fn the_hello_of_a_development_version_offers_no_format() {
     let old = "390000000100000000000000000000009c8d603f390000000a040801100110021a121a1000000000\
                000000000000000000000000221b08021210000000000000000000000000000000221a053a39393932";
