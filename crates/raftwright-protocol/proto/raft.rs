@@ -417,7 +417,7 @@ pub struct Request {
     pub owner: ::core::option::Option<::prost::bytes::Bytes>,
     #[prost(bytes = "bytes", optional, tag = "32")]
     pub user: ::core::option::Option<::prost::bytes::Bytes>,
-    #[prost(oneof = "request::Ask", tags = "2, 3, 4, 5, 6, 7, 8, 9, 11, 12, 13, 14, 15, 21, 22, 23, 24, 25, 26, 27")]
+    #[prost(oneof = "request::Ask", tags = "2, 3, 4, 5, 6, 7, 8, 9, 11, 12, 13, 14, 15, 21, 22, 23, 24, 25, 26, 27, 40, 41, 42")]
     pub ask: ::core::option::Option<request::Ask>,
 }
 /// Nested message and enum types in `Request`.
@@ -464,6 +464,12 @@ pub mod request {
         InviteVoter(super::Change),
         #[prost(message, tag = "27")]
         InviteLearner(super::Change),
+        #[prost(message, tag = "40")]
+        Verify(super::Empty),
+        #[prost(uint64, tag = "41")]
+        Hash(u64),
+        #[prost(string, tag = "42")]
+        Refill(::prost::alloc::string::String),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -518,7 +524,7 @@ pub struct Reply {
     pub id: u64,
     #[prost(string, optional, tag = "2")]
     pub forwarded_to: ::core::option::Option<::prost::alloc::string::String>,
-    #[prost(oneof = "reply::Answer", tags = "3, 4, 5, 7, 8, 10, 12, 13, 21, 22, 24, 25, 26, 27")]
+    #[prost(oneof = "reply::Answer", tags = "3, 4, 5, 7, 8, 10, 12, 13, 21, 22, 24, 25, 26, 27, 40, 41, 42")]
     pub answer: ::core::option::Option<reply::Answer>,
 }
 /// Nested message and enum types in `Reply`.
@@ -553,6 +559,12 @@ pub mod reply {
         Members(u32),
         #[prost(fixed32, tag = "27")]
         Report(u32),
+        #[prost(fixed32, tag = "40")]
+        Verified(u32),
+        #[prost(fixed32, tag = "41")]
+        Hash(u32),
+        #[prost(message, tag = "42")]
+        Refilled(super::LogId),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -20,6 +20,7 @@ use raftwright_protocol::stats::{Stats, Usage};
 use raftwright_protocol::users::{
     AdminCommand, AuditRecord, Permission, Permissions, Scope, User, UserId, UsersView,
 };
+use raftwright_protocol::verification::{StateHash, Verification};
 use raftwright_protocol::wire::{
     Admit, AppendHead, FRAME_BYTES_MAX, Frame, FrameDecoder, PeerContent, PeerMessage, RawFrame,
     SnapshotAnswer, WireError,
@@ -240,7 +241,15 @@ fn snapshots() -> Vec<(&'static str, Frame)> {
         let answer = Answer::Users(Box::new(users));
         frames.push(("reply", Frame::Reply { id: 1, reply: Reply { answer, forwarded_to: None } }));
     }
-    for answer in [Answer::UpgradeFinished { format: 2 }, Answer::Initialized { cluster: 0xc1 }] {
+    let state = StateHash { program: "0.2.0/1".into(), hash: "00000000000000a1".into() };
+    let answers = [(NodeId(1), ":9990".into(), Ok(state.clone()))];
+    for answer in [
+        Answer::UpgradeFinished { format: 2 },
+        Answer::Initialized { cluster: 0xc1 },
+        Answer::Verified(Box::new(Verification::of(Index(7), &answers, |_| true))),
+        Answer::Hash(state),
+        Answer::Refilled { at: LogId::new(9, 3) },
+    ] {
         frames.push(("reply", Frame::Reply { id: 1, reply: Reply { answer, forwarded_to: None } }));
     }
     let answer = Answer::Snapshot { at: LogId::new(9, 3), bytes: 1 << 20 };
