@@ -89,24 +89,8 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
     if status.leader.is_none() && status.diverged_at.is_none() {
         add(ProblemKind::NoLeader, "no leader", "");
     }
-    match (status.diverged_at, status.state_differs_at) {
-        (Some(at), None) => {
-            let details = format!("its log differs from the leader's at index {at}");
-            add(ProblemKind::Diverged, "another history", &details);
-        }
-        (Some(at), Some(_)) => {
-            let details = format!(
-                "a majority has another state at index {at}, so it does not serve; to mend it: raft \
-                 member refill '{}'",
-                status.address
-            );
-            add(ProblemKind::Diverged, "wrong state", &details);
-        }
-        (None, Some(at)) => {
-            let details = format!("no state at index {at} has a majority; see raft verify");
-            add(ProblemKind::StateDiffers, "states differ", &details);
-        }
-        (None, None) => {}
+    if let Some((kind, summary, details)) = describe_divergence(status) {
+        add(kind, summary, &details);
     }
     let stats = &status.stats;
     if stats.log_write_ms > election_timeout {
@@ -150,4 +134,24 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
         add(ProblemKind::NotApplied, &format!("{lag} committed entries are not applied"), "");
     }
     problems
+}
+
+/// Returns the kind, summary and details of the problem of a member that differs from others.
+fn describe_divergence(status: &NodeStatus) -> Option<(ProblemKind, &'static str, String)> {
+    Some(match (status.diverged_at, status.state_differs_at) {
+        (None, None) => return None,
+        (Some(at), None) => {
+            let details = format!("its log differs from the leader's at index {at}");
+            (ProblemKind::Diverged, "another history", details)
+        }
+        (Some(at), Some(_)) => {
+            let remedy = format!("to mend it: raft member refill '{}'", status.address);
+            let details = format!("a majority has another one at index {at}, so it does not serve");
+            (ProblemKind::Diverged, "wrong state", format!("{details}; {remedy}"))
+        }
+        (None, Some(at)) => {
+            let details = format!("no state at index {at} has a majority; see raft verify");
+            (ProblemKind::StateDiffers, "states differ", details)
+        }
+    })
 }

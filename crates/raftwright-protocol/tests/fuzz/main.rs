@@ -249,6 +249,13 @@ fn entry_payload() {
                     assert_eq!(payload[0], u8::from(one_shot));
                     "register"
                 }
+                Payload::Verification(result) => {
+                    let again = Payload::decode(
+                        raftwright_log::Kind::VERIFICATION,
+                        &result.encode().into(),
+                    );
+                    assert_eq!(again, Ok(Payload::Verification(result)));
+                }
                 Payload::Format(change) => {
                     assert_eq!(payload, change.encode());
                     "format"

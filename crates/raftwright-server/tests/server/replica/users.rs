@@ -131,7 +131,7 @@ fn only_administrators_administer() {
         Request::Transfer { to: None },
         Request::FinishUpgrade,
         Request::Verify,
-        Request::Hash { at: raftwright_core::Index(9) },
+        Request::Hash { at: Index(9) },
         Request::Refill { member: ":2".into() },
         Request::Report(Sections { tail: 9, ..Sections::STATUS }),
         users.clone(),
