@@ -20,8 +20,8 @@ pub use raftwright_protocol::stats::Usage;
 pub use raftwright_protocol::users::{Access, Permission, Permissions, Scope, end_of_prefix};
 
 pub use state_machine::{
-    Codec, DynStateMachine, Entry, Hosted, NotAdmitted, Output, Part, Render, Show, Snapshot,
-    StateMachine, StateView,
+    Codec, DiskStateMachine, DynStateMachine, Entry, Hosted, NotAdmitted, Output, Part, Render,
+    Show, Snapshot, StateMachine, StateView,
 };
 #[cfg(feature = "serde")]
 pub use state_machine::{from_json, to_json};

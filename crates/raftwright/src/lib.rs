@@ -74,7 +74,7 @@ pub use raftwright_protocol::{
 pub use raftwright_server::json_codec;
 pub use raftwright_server::replica::SnapshotLimits;
 pub use raftwright_server::server::ClusterState;
-pub use raftwright_server::{Codec, Entry, Snapshot, StateMachine};
+pub use raftwright_server::{Codec, DiskStateMachine, Entry, Snapshot, StateMachine};
 pub use runtime::faults::Faults;
 pub use security::certificates::{
     CertificateFiles, ServerCertificates, common_name_in_certificate, name_in_certificate,

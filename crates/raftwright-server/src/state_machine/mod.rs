@@ -223,6 +223,27 @@ pub trait StateMachine: Send + 'static {
     }
 }
 
+/// A state machine that keeps its state in a database of its own. The database takes the place of the newest
+/// snapshot: a restart applies only the commands after the last [`Self::commit`].
+///
+/// `apply`, `wake`, `bump_revision` and `restore` write into one open transaction. Reads see these changes at
+/// once, and a crash or a drop undoes them until `commit` has stored them. `snapshot` is called directly after
+/// `commit`, so a read transaction is enough for it. `restore` must first remove all that the database holds.
+pub trait DiskStateMachine: StateMachine {
+    /// Returns the argument of the last [`Self::commit`]; `None` for a new database.
+    ///
+    /// # Errors
+    /// The database cannot be read. The member then does not start.
+    fn committed(&self) -> io::Result<Option<Bytes>>;
+
+    /// Stores `checkpoint` and all changes since the last call, atomically, and returns when they are durable.
+    /// The checkpoint is opaque: it has the cluster, the last applied entry, and the stored responses.
+    ///
+    /// # Errors
+    /// The same as for [`StateMachine::apply`].
+    fn commit(&mut self, checkpoint: &[u8]) -> io::Result<()>;
+}
+
 /// A committed command, with its position in the log. [`StateMachine::wake`] gets one without a command.
 #[derive(Debug)]
 pub struct Entry<'a, C = Bytes> {
