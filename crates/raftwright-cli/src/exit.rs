@@ -83,6 +83,7 @@ impl Exit {
             FailureClass::Locked => Self::Locked,
             FailureClass::Identity
             | FailureClass::OtherStateMachine
+            | FailureClass::OtherDatabase
             | FailureClass::OtherAddress
             | FailureClass::InitialMembers => Self::Identity,
             FailureClass::TooOld | FailureClass::TooNew => Self::TooNew,

@@ -263,6 +263,15 @@ probes! {
     MachineBusy "state machine busy" "it worked while its server took part in consensus",
     MachineReplaced "busy state machine replaced"
         "a snapshot of the leader arrived while it worked",
+    // State machine on disk.
+    DatabaseCommitted "database committed" "with the sessions and the applied index",
+    CommitCut "commit cut short" "a process ended at some step of a commit",
+    DatabaseFilled "database filled" "a snapshot of the leader was restored into it",
+    FillingCut "filling of the database cut short" "a process ended at some step of that",
+    StartFills "start fills the database" "a snapshot file was newer than the database",
+    FromDatabase "start from a database" "a server applied only the entries after its last commit",
+    DatabaseFails "database fails" "a disk error or a full disk stopped the member",
+    FileRemoved "snapshot file removed" "nobody needed it beside the database any more",
     // Room.
     DiskFilled "disk filled" "other files took most of the space on a disk",
     SpareMade "spare made" "a segment was prepared in advance",

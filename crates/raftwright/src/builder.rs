@@ -16,7 +16,8 @@ use raftwright_protocol::wire::FRAME_BYTES_MAX;
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::{ClientLimits, Limits, SnapshotLimits, Unusable};
 use raftwright_server::server::{ClusterState, Settings};
-use raftwright_server::{Hosted, StateMachine};
+use raftwright_server::storage::database::{self, LoadError};
+use raftwright_server::{DiskStateMachine, Hosted, StateMachine};
 
 use crate::budget::Budget;
 use crate::net::handshake_threads::HandshakeThreads;
@@ -241,8 +242,8 @@ impl Builder {
     /// not resolve yet, the node waits for it. The node's events go to the `tracing` subscriber of
     /// this thread.
     ///
-    /// `create` returns an empty state machine. The node calls it more than once: each snapshot is
-    /// restored into a new one, while another one is in use.
+    /// `create` returns an empty state machine. The node calls it again for each snapshot that it
+    /// restores, while another one is in use.
     ///
     /// # Errors
     /// Nothing was changed, except that a new directory may have been created.
@@ -250,12 +251,27 @@ impl Builder {
         self,
         create: impl Fn() -> M + Send + Sync + 'static,
     ) -> Result<Node<M>, Failure> {
+        self.start_hosted(Hosted::new(create))
+    }
+
+    /// Like [`Self::start`], for a state machine that keeps its state in a database. That must be outside of the
+    /// data directory, and belongs to it: keep or remove both.
+    ///
+    /// # Errors
+    /// The same as for [`Self::start`]. [`FailureClass::OtherDatabase`] if the directory is new and the database is
+    /// not. If the database does not fit the log, [`Node::ended`] returns that class.
+    pub fn start_on_disk<M: DiskStateMachine>(self, machine: M) -> Result<Node<M>, Failure> {
+        self.start_hosted(Hosted::on_disk(machine))
+    }
+
+    fn start_hosted<M: StateMachine>(self, machine: Hosted<M>) -> Result<Node<M>, Failure> {
         let address = self.checked_address()?;
         check_state_machine_name(M::NAME)?;
         let disk =
             Arc::new(RealDisk::open(&self.dir).map_err(|error| disk_failure(&self.dir, &error))?);
         let holder = LockHolder { pid: std::process::id(), address: address.to_string() };
-        let (dir, key) = open_data_dir(disk, holder, M::NAME)?;
+        let (mut dir, key) = open_data_dir(disk, holder, M::NAME)?;
+        database::attach(&mut dir, &machine)?;
         let listen_address = ListenAddress::open(&address, self.bind.clone())?;
         notice::emit(&Notice::Fact(format!("data in {}", self.dir.display())));
         if self.security.insecure {
@@ -292,7 +308,6 @@ impl Builder {
         let unread_bytes_max = (budget.bytes_max() / 4).max(FRAME_BYTES_MAX);
         let clients = ClientLimits { unread_bytes_max, ..ClientLimits::default() };
         let limits = Limits { clients, snapshots: self.snapshots, ..Limits::default() };
-        let machine = Hosted::new(create);
         if matches!(dir.identity(), NodeState::Member(_)) {
             machine.hide_until_loaded();
         }
@@ -433,6 +448,20 @@ impl From<SnapshotError> for Failure {
             SnapshotError::Damaged { .. } | SnapshotError::OtherCluster { .. } => {
                 FailureClass::Damaged
             }
+        };
+        Self { class, what: error.to_string() }
+    }
+}
+
+impl From<LoadError> for Failure {
+    fn from(error: LoadError) -> Self {
+        let class = match error {
+            LoadError::Snapshot(error) => return error.into(),
+            LoadError::StateMachine(ref error) if error.kind() == ErrorKind::Unsupported => {
+                FailureClass::TooNew
+            }
+            LoadError::StateMachine(_) => FailureClass::StateMachine,
+            LoadError::Misfit(_) | LoadError::Recovered => FailureClass::OtherDatabase,
         };
         Self { class, what: error.to_string() }
     }

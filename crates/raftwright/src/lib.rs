@@ -142,6 +142,9 @@ pub enum FailureClass {
     Identity,
     /// The directory holds the data of a state machine with another [`StateMachine::NAME`].
     OtherStateMachine,
+    /// The database of a [`DiskStateMachine`] does not belong to the data directory: it is of another cluster, or
+    /// does not fit the log.
+    OtherDatabase,
     /// The directory belongs to a member that has another address than the node.
     OtherAddress,
     /// The initial members were started with different lists, or with the same address.

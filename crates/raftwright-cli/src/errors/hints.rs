@@ -141,7 +141,7 @@ pub(super) fn hint_after_server_failure(
             "nothing was changed; use an empty directory with --data-dir, or put back the files \
              that belong there"
         }
-        FailureClass::OtherStateMachine => {
+        FailureClass::OtherStateMachine | FailureClass::OtherDatabase => {
             "nothing was changed; use another directory with --data-dir, or start the program that \
              wrote this one"
         }

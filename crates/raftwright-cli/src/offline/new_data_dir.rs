@@ -138,7 +138,9 @@ pub(crate) fn creation_failed_problem(error: &RecoveryError) -> Problem {
         RecoveryError::Entry(Halt::TooNew(_)) => {
             (Exit::TooNew, "nothing was changed; use the program version that wrote the data")
         }
-        RecoveryError::Entry(Halt::StateMachine(_)) | RecoveryError::StateMachine(_) => (
+        RecoveryError::Entry(Halt::StateMachine(_))
+        | RecoveryError::StateMachine(_)
+        | RecoveryError::Database(_) => (
             Exit::Damaged,
             "nothing was changed; the state machine of this program cannot use the data",
         ),

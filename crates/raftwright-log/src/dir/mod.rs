@@ -126,7 +126,8 @@ impl DataDir {
                     .map_err(|error| opening.error(KEY_NAME, "write", error))?;
             }
             let state_machine = state_machine.map(str::to_owned);
-            let node = NodeFile { state_machine, state: NodeState::New { incarnation }, epoch: 0 };
+            let state = NodeState::New { incarnation };
+            let node = NodeFile { state_machine, has_database: false, state, epoch: 0 };
             ShownMark::create(&*disk, 0)
                 .map_err(|error| opening.error(SHOWN_NAME, "make", error))?;
             write_node(&*disk, &node).map_err(|error| opening.error(NODE_NAME, "write", error))?;
@@ -153,6 +154,12 @@ impl DataDir {
         write_node(&*self.disk, &node)?;
         self.node = node;
         Ok(())
+    }
+
+    /// Says if the state machine has a database. The log may then begin after an entry that no snapshot covers, and
+    /// the caller must check that the database does. The next write of the file NODE records this for tools.
+    pub const fn set_has_database(&mut self, has_database: bool) {
+        self.node.has_database = has_database;
     }
 
     /// Reads the private key of the server; returns `None` if the directory has none.
@@ -192,6 +199,7 @@ impl DataDir {
             cluster: identity.cluster,
             incarnation: identity.incarnation,
             epoch: self.node.epoch,
+            has_database: self.node.has_database,
         };
         let mut log = open_log(Arc::clone(&self.disk), owner, options, snapshots)?;
         // Counted only now, so that NODE never counts a start that no segment records.

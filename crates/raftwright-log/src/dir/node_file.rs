@@ -77,6 +77,8 @@ impl NodeState {
 pub(crate) struct NodeFile {
     /// Name of the state machine whose data the directory holds; `None` for a log without one.
     pub(crate) state_machine: Option<String>,
+    /// A database outside of the directory stands for the compacted part of the log.
+    pub(crate) has_database: bool,
     pub(crate) state: NodeState,
     pub(crate) epoch: u64,
 }
@@ -120,6 +122,9 @@ impl NodeFile {
         if let Some(state_machine) = &self.state_machine {
             line("state-machine", check_state_machine_name(state_machine)?);
         }
+        if self.has_database {
+            line("database", "yes".to_owned());
+        }
         line("state", name.to_owned());
         line("incarnation", format!("{:032x}", self.state.incarnation()));
         if let Some(identity) = identity {
@@ -161,6 +166,7 @@ impl NodeFile {
         }
         let state_machine = lines.optional_value("state-machine").map(check_state_machine_name);
         let state_machine = state_machine.transpose().map_err(|why| damaged(&why.to_string()))?;
+        let has_database = lines.optional_value("database") == Some("yes");
         let name = lines.value("state")?;
         let incarnation = lines.hex("incarnation")?;
         let state = match name {
@@ -177,7 +183,7 @@ impl NodeFile {
             return Err(damaged("more starts than can be counted"));
         }
         match lines.lines.next() {
-            None => Ok(Self { state_machine, state, epoch }),
+            None => Ok(Self { state_machine, has_database, state, epoch }),
             Some(line) => Err(NodeFileError::Damaged(format!("unexpected line {line:?}"))),
         }
     }
@@ -281,7 +287,7 @@ mod tests {
     }
 
     fn named(state: NodeState, epoch: u64) -> NodeFile {
-        NodeFile { state_machine: Some("counter".into()), state, epoch }
+        NodeFile { state_machine: Some("counter".into()), has_database: false, state, epoch }
     }
 
     #[test]

@@ -190,11 +190,12 @@ fn inspect_once(
     progress: &mut dyn FnMut(ReadProgress),
 ) -> Result<Inspection, InspectError> {
     // Read before the segments, so that its count of starts is never ahead of theirs.
-    let (identity, removed_at, NodeFile { state_machine, epoch, .. }) = read_identity(&**disk)?;
+    let (identity, removed_at, NodeFile { state_machine, has_database, epoch, .. }) =
+        read_identity(&**disk)?;
     let shown = ShownMark::read_shown_index(&**disk, identity.cluster)
         .map_err(|source| OpenError::Io { doing: "read", path: disk.path(SHOWN_NAME), source })?;
     let (cluster, incarnation) = (identity.cluster, identity.incarnation);
-    let owner = LogOwner { cluster, incarnation, epoch };
+    let owner = LogOwner { cluster, incarnation, epoch, has_database };
     let mut found = find_segments(&**disk, &owner)?;
     copy_newest_segment_to_memory(&**disk, &owner, &mut found)?;
     let (mut replay, mut segments, mut damages) = (Replay::default(), Vec::new(), Vec::new());
@@ -215,7 +216,7 @@ fn inspect_once(
     }
     let boot = found.newest().map(|(_, header)| header.boot).unwrap_or_default();
     let snapshots = Snapshots::new(Arc::clone(disk), cluster);
-    let (sound, notes) = match select_snapshots_for_log(&snapshots, &**disk, &mut replay) {
+    let (sound, notes) = match select_snapshots_for_log(&snapshots, &**disk, &owner, &mut replay) {
         Ok(found) => found,
         Err(damage) => {
             damages.push(damage);

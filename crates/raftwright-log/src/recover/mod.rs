@@ -89,6 +89,8 @@ pub(crate) struct LogOwner {
     pub(crate) cluster: u128,
     pub(crate) incarnation: u128,
     pub(crate) epoch: u64,
+    /// A database may stand for the compacted part of the log.
+    pub(crate) has_database: bool,
 }
 
 #[derive(Debug)]
@@ -129,7 +131,7 @@ pub(crate) fn open_log(
     let found = find_segments(&*disk, &owner)?;
     let mut replay = Replay::default();
     let tail = replay_chain(&*disk, &found, &mut replay)?;
-    let (sound, notes) = select_snapshots_for_log(&snapshots, &*disk, &mut replay)?;
+    let (sound, notes) = select_snapshots_for_log(&snapshots, &*disk, &owner, &mut replay)?;
     let (earlier_starts, kept) = record_starts(&*disk, &found)?;
     let epoch = earlier_starts.last().map_or(0, |boot| boot.epoch).max(owner.epoch) + 1;
     let mut log =
@@ -146,6 +148,7 @@ pub(crate) fn open_log(
 pub(crate) fn select_snapshots_for_log(
     snapshots: &Snapshots,
     disk: &dyn Disk,
+    owner: &LogOwner,
     replay: &mut Replay,
 ) -> Result<(Vec<LogId>, Vec<String>), OpenError> {
     let start = replay.state.start();
@@ -154,7 +157,7 @@ pub(crate) fn select_snapshots_for_log(
         SnapshotError::Io { doing, path, source } => OpenError::Io { doing, path, source },
         other => damage_error(disk, SNAPSHOT_DIR, other.to_string(), None),
     })?;
-    if sound.is_empty() && start.index > Index(0) {
+    if sound.is_empty() && start.index > Index(0) && !owner.has_database {
         let why = if notes.is_empty() { "there is none".into() } else { notes.join("; ") };
         let what =
             format!("the log begins after entry {start}, and no snapshot goes so far: {why}");

@@ -108,6 +108,12 @@ impl Snapshots {
         Self { store: Arc::new(SnapshotDirectory { disk, cluster, held, proven }) }
     }
 
+    /// Returns the id of the cluster that the snapshots belong to.
+    #[must_use]
+    pub fn cluster(&self) -> u128 {
+        self.store.cluster
+    }
+
     /// Returns the index and term of each snapshot in the data directory, newest first, without
     /// verifying the files.
     pub fn list(&self) -> Result<Vec<LogId>, SnapshotError> {
@@ -143,12 +149,28 @@ impl Snapshots {
     /// Removes old snapshots once the log continues from the snapshot `newest`. Keeps one undamaged
     /// older snapshot, and all files that are being read or written.
     pub fn prune(&self, newest: LogId) -> Result<(), SnapshotError> {
+        self.remove_needless_files(newest, None)
+    }
+
+    /// Removes the snapshots up to this index, which a database has reached. Keeps all files that are being read or
+    /// written, and the received part of a newer snapshot.
+    pub fn discard(&self, through: Index) -> Result<(), SnapshotError> {
+        self.remove_needless_files(LogId::default(), Some(through))
+    }
+
+    fn remove_needless_files(
+        &self,
+        newest: LogId,
+        in_database: Option<Index>,
+    ) -> Result<(), SnapshotError> {
         let store = &self.store;
         let (mut needed, mut unknown, mut older) = (BTreeSet::new(), false, 0);
         let mut removed = false;
         for id in self.list()? {
             let name = file_name(id);
-            if older > 0 && !store.lock_held().contains_key(&name) {
+            if (older > 0 || Some(id.index) <= in_database)
+                && !store.lock_held().contains_key(&name)
+            {
                 store.remove(&name)?;
                 removed = true;
                 continue;
@@ -172,7 +194,8 @@ impl Snapshots {
             let useless = if name.ends_with(".part") {
                 !unknown && !needed.contains(&full)
             } else {
-                parse_id(&name).is_none() && is_temporary(&name)
+                let is_awaited = in_database.is_some_and(|at| received_index(&name) > Some(at));
+                parse_id(&name).is_none() && is_temporary(&name) && !is_awaited
             };
             if useless && !store.lock_held().contains_key(&full) {
                 store.remove(&full)?;
@@ -327,6 +350,12 @@ fn parse_id(name: &str) -> Option<LogId> {
     let (index, term) = name.split_once('-')?;
     let id = LogId::new(index.parse().ok()?, term.parse().ok()?);
     (id.index.0 > 0 && file_name(id).ends_with(&format!("/{name}"))).then_some(id)
+}
+
+/// Returns the index in the name of a snapshot's own file that is being received, such as `120-3-0badcafe.recv`.
+fn received_index(name: &str) -> Option<Index> {
+    let (index, _) = name.strip_suffix(".recv")?.split_once('-')?;
+    index.parse().ok().map(Index)
 }
 
 /// Returns the name of a sealed part's file, such as `snap/00000000000000a1.part`.

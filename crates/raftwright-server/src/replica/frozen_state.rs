@@ -28,6 +28,8 @@ pub struct FrozenState {
     pub(super) time: u64,
     pub(super) users: Arc<Users>,
     pub(super) awaits_bump: bool,
+    /// Hash of the checkpoint from which a cluster was recovered; only in its first snapshot.
+    pub(crate) supersedes: Option<u64>,
 }
 
 /// The part of a snapshot that precedes the state machine's own data, such as the configuration and
@@ -59,6 +61,8 @@ pub(super) struct ReplicaStateBody {
     state_machine: String,
     #[prost(bool, tag = "13")]
     pub(super) awaits_bump: bool,
+    #[prost(fixed64, optional, tag = "20")]
+    supersedes: Option<u64>,
 }
 
 /// The one field of [`ReplicaStateBody`] that is read before all others.
@@ -97,6 +101,7 @@ impl FrozenState {
             users: encode_users(self.users.whole_view()),
             state_machine: self.state_machine.into(),
             awaits_bump: self.awaits_bump,
+            supersedes: self.supersedes,
         };
         body.encode_to_vec()
     }
@@ -116,6 +121,11 @@ pub fn decode_configuration(own: &[u8]) -> io::Result<(Index, Membership)> {
 /// Returns the name of the state machine that wrote a snapshot.
 pub(crate) fn decode_state_machine_name(own: &[u8]) -> io::Result<Option<String>> {
     Ok(StateMachineBody::decode(own).map_err(invalid_data)?.state_machine)
+}
+
+/// Returns the hash of the checkpoint that a snapshot may replace although it is of another cluster.
+pub(crate) fn decode_superseded(own: &[u8]) -> io::Result<Option<u64>> {
+    Ok(decode_replica_state(own)?.supersedes)
 }
 
 /// Decodes the part of a snapshot that precedes the state machine's data.

@@ -23,7 +23,7 @@ use super::{Ready, Replica};
 use crate::state_machine::Show;
 
 /// Work for the state machine, together with the state machine: entries to apply and queries to
-/// answer after them, or a snapshot to take.
+/// answer after them, a snapshot to take, or a database to commit or to fill from a snapshot.
 #[derive(Debug)]
 pub struct MachineJob {
     number: u64,
@@ -31,6 +31,8 @@ pub struct MachineJob {
     entries: Vec<Entry>,
     reads: Vec<(u64, PendingRead)>,
     snapshot: Option<Snapshot>,
+    /// That snapshot is to be written. Otherwise a database only commits there.
+    wants_file: bool,
     /// Time at which the job was created.
     now: Time,
     /// Approximate bytes of answers to queries; the other queries are left for the next job.
@@ -60,10 +62,10 @@ pub(super) struct Jobs {
     is_working: bool,
     /// A snapshot has replaced the state machine that works.
     is_replaced: bool,
-    /// The empty state machine, while it is not needed.
+    /// The machine that stands in for the one at work, while it is not needed.
     stand_in: Option<Box<Machine>>,
     /// A committed entry cannot be applied, so none after it may be.
-    halted: bool,
+    pub(super) halted: bool,
 }
 
 /// Result of applying one log entry.
@@ -93,9 +95,14 @@ impl MachineJob {
     /// Does the work. May take as long as the state machine needs.
     #[must_use]
     pub fn run(self) -> MachineResult {
-        let Self { number, mut machine, entries, reads, snapshot, now, answer_bytes_max } = self;
+        let Self { number, mut machine, entries, reads, snapshot, now, answer_bytes_max, .. } =
+            self;
+        let unloaded = machine.unloaded.take();
         let (mut applied, mut lines) = (Vec::with_capacity(entries.len()), Vec::new());
         let work = || {
+            if let Some(file) = &unloaded {
+                machine.fill_database(file).map_err(|why| Halt::StateMachine(why.to_string()))?;
+            }
             machine.apply_entries(&entries, &mut applied, &mut lines)?;
             machine.refresh();
             Ok(())
@@ -103,6 +110,7 @@ impl MachineJob {
         let mut halt = catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
             let what = match entries.get(applied.len()) {
                 Some(Entry { index, term, .. }) => format!("applying entry {index} of term {term}"),
+                None if unloaded.is_some() => "restoring a snapshot into the database".into(),
                 None => "asking for the version or the next wake".into(),
             };
             Err(Halt::for_panic(&what, &*panic))
@@ -113,10 +121,16 @@ impl MachineJob {
             (read_number, read, result)
         });
         let reads = answered.collect();
-        let frozen = snapshot.and_then(|is| {
-            let what = format!("taking a snapshot at entry {}", is.at);
-            match catch_unwind(AssertUnwindSafe(|| machine.freeze(is))) {
-                Ok(Ok(frozen)) => return Some(frozen),
+        let frozen = snapshot.filter(|_| halt.is_ok()).and_then(|is| {
+            let doing =
+                if self.wants_file { "taking a snapshot" } else { "committing the database" };
+            let what = format!("{doing} at entry {}", is.at);
+            let save = || {
+                machine.commit(&is)?;
+                self.wants_file.then(|| machine.freeze(is)).transpose()
+            };
+            match catch_unwind(AssertUnwindSafe(save)) {
+                Ok(Ok(frozen)) => return frozen,
                 Ok(Err(error)) => {
                     halt = Err(Halt::StateMachine(format!("{what} failed: {error}")));
                 }
@@ -161,8 +175,9 @@ impl Halt {
 impl Jobs {
     /// Records that a snapshot replaced the state machine. If the previous one is at work, the new one
     /// has to wait: only one works at a time, so that a thread is left for consensus.
-    pub(super) const fn note_replacement(&mut self) {
-        self.is_replaced = self.is_working;
+    pub(super) fn note_replacement(&mut self) {
+        // The stand-in would keep the old state in memory.
+        (self.is_replaced, self.stand_in) = (self.is_working, None);
     }
 }
 
@@ -180,10 +195,17 @@ impl Replica {
         self.jobs.is_working && self.jobs.last_number == job.number && !self.jobs.is_replaced
     }
 
-    /// Returns `true` while the state machine works.
+    /// Returns `true` while the state machine works, or its database waits to be filled from a snapshot.
     #[must_use]
     pub const fn is_machine_busy(&self) -> bool {
-        self.jobs.is_working
+        self.jobs.is_working || self.machine.unloaded.is_some()
+    }
+
+    /// Returns `true` if the database can be filled from a snapshot now. It must never be ahead of the log on disk.
+    fn can_fill_database(&self) -> bool {
+        self.machine.unloaded.is_some()
+            && !self.jobs.is_working
+            && !self.snapshots.is_resetting_log()
     }
 
     /// Returns the state machine, unless it works.
@@ -196,11 +218,13 @@ impl Replica {
     #[must_use]
     pub fn has_backlog(&self) -> bool {
         let is_stopped = self.jobs.halted || self.diverged_at.is_some();
-        !self.is_machine_busy()
-            && !is_stopped
-            && (self.is_behind() && !self.log.is_reading_ahead() && !self.snapshots.holds()
+        let waits =
+            self.log.is_reading_ahead() || self.snapshots.holds() || self.is_last_commit_begun();
+        let has_work = !self.is_machine_busy()
+            && (self.is_behind() && !waits
                 || self.queries.has_backlog(&self.machine)
-                || !self.postponed.is_empty())
+                || !self.postponed.is_empty());
+        !is_stopped && (has_work || self.can_fill_database())
     }
 
     /// Returns `true` if there are committed entries that are not applied yet.
@@ -211,7 +235,13 @@ impl Replica {
 
     /// Creates the next job for the state machine, unless it is busy or there is nothing to do.
     pub(super) fn prepare_job(&mut self, now: Time) {
-        if self.is_machine_busy() || self.jobs.halted || self.diverged_at.is_some() {
+        if self.jobs.halted || self.diverged_at.is_some() {
+            return;
+        }
+        if self.can_fill_database() {
+            return self.lend_machine(now, Vec::new(), Vec::new(), None);
+        }
+        if self.is_machine_busy() {
             return;
         }
         self.queries.wake_waiting_reads(now, &self.machine, self.limits.change_checks_max);
@@ -226,22 +256,35 @@ impl Replica {
         if entries.is_empty() && reads.is_empty() && snapshot.is_none() && !self.machine.is_untidy {
             return;
         }
+        self.lend_machine(now, entries, reads, snapshot);
+    }
+
+    /// Puts the state machine into a new job, with this work.
+    fn lend_machine(
+        &mut self,
+        now: Time,
+        entries: Vec<Entry>,
+        reads: Vec<(u64, PendingRead)>,
+        snapshot: Option<Snapshot>,
+    ) {
         self.jobs.last_number += 1;
         let number = self.jobs.last_number;
         self.jobs.is_working = true;
-        // While the state machine is away, an empty one knows what is applied.
+        // While the state machine is away, a stand-in knows what is applied.
         let mut stand_in =
-            self.jobs.stand_in.take().unwrap_or_else(|| Box::new(self.machine.fresh()));
+            self.jobs.stand_in.take().unwrap_or_else(|| Box::new(self.machine.stand_in()));
         stand_in.copy_position(&self.machine);
         let machine = std::mem::replace(&mut self.machine, stand_in);
+        let is_file_due = self.snapshots.file_due_at().is_some_and(|due| due <= now);
         self.jobs.next = Some(Box::new(MachineJob {
             number,
             machine,
             entries,
             reads,
             snapshot,
+            wants_file: self.commits.is_none() || is_file_due,
             now,
-            answer_bytes_max,
+            answer_bytes_max: self.limits.answer_bytes_max,
         }));
     }
 
@@ -262,6 +305,8 @@ impl Replica {
         if std::mem::take(&mut self.jobs.is_replaced) {
             // A leader's snapshot replaced the state machine meanwhile. The new one answers.
             self.queries.put_back(reads);
+            // A database is the same one, and may be left with half of a change.
+            self.halt_if(halt.filter(|_| self.commits.is_some()));
             return self.take_ready(now, ready);
         }
         let before = self.machine.applied();
@@ -276,10 +321,7 @@ impl Replica {
         self.note_refusals(now, Asked::Write);
         let is_shown = |index| self.diverged_at.is_none_or(|diverged| index < diverged);
         self.ready.lines.extend(lines.into_iter().filter(|(index, _)| is_shown(*index)));
-        if let Some(why) = halt {
-            self.jobs.halted = true;
-            self.ready.halt = Some(why);
-        }
+        self.halt_if(halt);
         self.clock.observe(self.machine.time());
         if self.machine.applied() > before {
             self.step_core(now, Input::Applied(self.machine.applied()));
@@ -289,6 +331,15 @@ impl Replica {
         if let Some(frozen) = frozen {
             self.write_snapshot(frozen);
         }
+        self.follow_commits(now);
         self.take_ready(now, ready);
+    }
+
+    /// Stops this member if a job has given a reason.
+    fn halt_if(&mut self, halt: Option<Halt>) {
+        if let Some(why) = halt {
+            self.jobs.halted = true;
+            self.ready.halt = Some(why);
+        }
     }
 }

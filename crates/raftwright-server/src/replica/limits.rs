@@ -66,6 +66,8 @@ pub struct Limits {
     pub clients: ClientLimits,
     /// Limits for taking snapshots and compacting the log.
     pub snapshots: SnapshotLimits,
+    /// Milliseconds from a change of a state machine on disk to its commit; more if the sessions are large.
+    pub commit_interval: u64,
 }
 
 impl Default for Limits {
@@ -83,6 +85,7 @@ impl Default for Limits {
             entry_room_min: 2 * 1024 * 1024,
             clients: ClientLimits::default(),
             snapshots: SnapshotLimits::default(),
+            commit_interval: 1000,
         }
     }
 }

@@ -6,13 +6,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftwright_core::{ChangeOutcome, Index, LogId, Membership, RequestId, Snapshot};
-use raftwright_log::Entry;
+use raftwright_log::{Entry, SnapshotReader};
 use raftwright_protocol::format::{FORMAT_NEWEST, FORMAT_OLDEST, FormatChange, commands_version};
 use raftwright_protocol::payload::{EntryTime, Payload};
 use raftwright_protocol::stats::Usage;
 use raftwright_protocol::wire::{LogDigest, decode_membership, decode_users};
 use raftwright_protocol::{Answer, Reason, Refusal, RequestName};
 
+use super::checkpoint::Database;
 use super::digest;
 use super::frozen_state::{FrozenState, decode_replica_state, invalid_data};
 use super::jobs::{AppliedEntry, Halt};
@@ -33,10 +34,14 @@ pub struct Machine {
     last_change: Option<RequestId>,
     /// Last applied configuration that is not joint, and its index.
     final_membership: (Index, Arc<Membership>),
-    /// Snapshot that this state was restored from.
-    base: Option<Snapshot>,
+    /// Snapshot that this state was restored from, or the last commit of its database.
+    pub(super) base: Option<Snapshot>,
     /// Bytes of its file.
     pub(crate) base_bytes: u64,
+    /// The database of a state machine on disk.
+    pub(crate) database: Option<Database>,
+    /// The file of that snapshot, while the database still has an older state.
+    pub(crate) unloaded: Option<SnapshotReader>,
     /// The cluster's format version.
     format: u32,
     /// Newest format version that this program understands.
@@ -80,6 +85,8 @@ impl Machine {
             final_membership: (Index(0), Arc::new(initial_members)),
             base: None,
             base_bytes: 0,
+            database: None,
+            unloaded: None,
             format: FORMAT_OLDEST,
             newest_format: FORMAT_NEWEST,
             digest: 0,
@@ -154,7 +161,7 @@ impl Machine {
 
     /// Lets the state machine tidy up, and asks for its version and its next time to be woken. Must be called after its
     /// work, on the thread that did it: the program may be reading the state.
-    pub(super) fn refresh(&mut self) {
+    pub(crate) fn refresh(&mut self) {
         self.is_untidy = self.apply.tidy();
         self.version = self.apply.version(self.applied);
         self.next_wake = self.apply.next_wake();
@@ -209,8 +216,8 @@ impl Machine {
         (self.final_membership.0, &self.final_membership.1)
     }
 
-    /// Returns the snapshot from which the state machine was restored; `None` if its state was
-    /// built from the first entry.
+    /// Returns the snapshot from which the state machine was restored, or the last commit of its database; `None`
+    /// if its state was built from the first entry.
     #[must_use]
     pub const fn restored_snapshot(&self) -> Option<&Snapshot> {
         self.base.as_ref()
@@ -231,28 +238,25 @@ impl Machine {
         self.apply.make_current(&self.users, self.awaits_bump);
     }
 
-    /// Returns an empty state machine of the same kind, to be restored from a snapshot.
+    /// Returns an empty state machine of the same kind, to be restored from a snapshot. One on disk has the same
+    /// database as this one.
     #[must_use]
     pub fn fresh(&self) -> Self {
+        self.empty_around(self.apply.fresh())
+    }
+
+    /// Returns a machine without sessions that takes the place of this one while it works.
+    pub(super) fn stand_in(&self) -> Self {
+        self.empty_around(self.apply.share())
+    }
+
+    fn empty_around(&self, apply: Box<dyn DynStateMachine>) -> Self {
         Self {
-            apply: self.apply.fresh(),
             sessions: self.sessions.empty_with_same_limits(),
-            applied: Index(0),
-            shown: self.shown,
-            last_change: None,
             final_membership: self.final_membership.clone(),
-            base: None,
-            base_bytes: 0,
-            format: FORMAT_OLDEST,
+            database: self.database,
             newest_format: self.newest_format,
-            digest: 0,
-            time: 0,
-            users: Arc::default(),
-            awaits_bump: false,
-            version: 0,
-            next_wake: None,
-            was_full: false,
-            is_untidy: false,
+            ..Self::new(apply, self.shown, Membership::default())
         }
     }
 
@@ -262,6 +266,7 @@ impl Machine {
         (self.applied, self.shown) = (other.applied, other.shown);
         self.final_membership = other.final_membership.clone();
         self.base.clone_from(&other.base);
+        self.database = other.database;
         (self.format, self.digest, self.time) = (other.format, other.digest, other.time);
         self.users = Arc::clone(&other.users);
         (self.was_full, self.awaits_bump) = (other.was_full, other.awaits_bump);
@@ -270,10 +275,19 @@ impl Machine {
     /// Copies the current state of the state machine, for a snapshot. `is` names the last applied
     /// entry and the configuration at it.
     pub(super) fn freeze(&self, is: Snapshot) -> io::Result<FrozenState> {
-        Ok(FrozenState {
+        Ok(self.freeze_with(is, self.apply.snapshot()?))
+    }
+
+    /// Copies everything but the state machine's own data, for which `state` stands.
+    pub(super) fn freeze_with(
+        &self,
+        is: Snapshot,
+        state: Box<dyn state_machine::Snapshot>,
+    ) -> FrozenState {
+        FrozenState {
             is,
             state_machine: self.name(),
-            state: self.apply.snapshot()?,
+            state,
             sessions: self.sessions.clone(),
             last_change: self.last_change,
             final_membership: self.final_membership.clone(),
@@ -282,7 +296,8 @@ impl Machine {
             time: self.time,
             awaits_bump: self.awaits_bump,
             users: Arc::clone(&self.users),
-        })
+            supersedes: None,
+        }
     }
 
     /// Returns the revisions with which a new cluster continues from this state. They cannot be kept if the
@@ -321,6 +336,7 @@ impl Machine {
             time: self.time,
             awaits_bump: self.revisions_of_new_cluster(revisions) == Revisions::Bump,
             users,
+            supersedes: None,
         })
     }
 
@@ -331,6 +347,14 @@ impl Machine {
     /// Returns an error if `state` cannot be read or either part is invalid. The machine is
     /// unusable then.
     pub fn restore(&mut self, at: LogId, own: &[u8], state: &mut dyn Read) -> io::Result<()> {
+        self.restore_without_state(at, own)?;
+        self.apply.restore(state)?;
+        self.refresh();
+        Ok(())
+    }
+
+    /// Restores everything but the state machine's own data, and does not call the state machine.
+    pub(crate) fn restore_without_state(&mut self, at: LogId, own: &[u8]) -> io::Result<()> {
         let own = decode_replica_state(own)?;
         if own.format > self.newest_format {
             let (theirs, ours) = (own.format, self.newest_format);
@@ -357,7 +381,6 @@ impl Machine {
             decode_users(&own.users).ok_or_else(|| invalid_data("users of unknown form"))?;
         let sessions = own.sessions.unwrap_or_default();
         self.sessions = self.sessions.decode_sessions(sessions).map_err(invalid_data)?;
-        self.apply.restore(state)?;
         self.applied = at.index;
         // Lines of entries that the snapshot covers are not produced here.
         self.suppress_output_until(at.index);
@@ -367,7 +390,6 @@ impl Machine {
         (self.time, self.users) = (own.time, Arc::new(Users::new(users)));
         self.awaits_bump = own.awaits_bump;
         self.base = Some(Snapshot { at, membership_index, membership: Arc::new(membership) });
-        self.refresh();
         Ok(())
     }
 

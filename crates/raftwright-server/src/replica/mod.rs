@@ -18,6 +18,7 @@ use raftwright_protocol::format::FormatChange;
 use raftwright_protocol::wire::{LogDigest, encode_membership};
 
 use cluster_time::ClusterClock;
+use commits::Commits;
 use disk_space::DiskSpace;
 use forwards::Forwards;
 use jobs::Jobs;
@@ -29,8 +30,10 @@ use proposals::{EntryHeader, Proposals};
 use queries::Queries;
 use snapshots::ReplicaSnapshots;
 
+mod checkpoint;
 mod clients;
 mod cluster_time;
+mod commits;
 mod digest;
 mod disk_space;
 mod forwards;
@@ -51,8 +54,10 @@ mod report;
 mod snapshots;
 mod start;
 
-pub(crate) use frozen_state::decode_state_machine_name;
+pub use checkpoint::Checkpoint;
+pub(crate) use checkpoint::Database;
 pub use frozen_state::{FrozenState, decode_configuration};
+pub(crate) use frozen_state::{decode_state_machine_name, decode_superseded};
 pub use jobs::{Halt, MachineJob, MachineResult};
 pub use limits::{ClientLimits, Limits};
 pub use log::entry_metadata;
@@ -81,6 +86,8 @@ pub struct Replica {
     peers: Peers,
     space: DiskSpace,
     snapshots: ReplicaSnapshots,
+    /// `None` if the state is in memory.
+    commits: Option<Commits>,
     limits: Limits,
     /// Index of the no-op entry of this member's last leadership.
     leads_from: Index,
@@ -132,7 +139,8 @@ impl Replica {
         let newest = machine.restored_snapshot().map(|base| base.at);
         let snapshots = ReplicaSnapshots::new(newest, machine.base_bytes, &limits.snapshots);
         let raft = Raft::restore(config, recovered, seed, now);
-        Self {
+        let mut replica = Self {
+            commits: machine.database.map(|database| Commits::new(database.at)),
             core_due: raft.next_deadline(),
             log: ReplicaLog::new(last, raft.commit_index()),
             raft,
@@ -159,7 +167,9 @@ impl Replica {
             needs_step: false,
             expected: None,
             diverged_at: None,
-        }
+        };
+        replica.follow_commits(now);
+        replica
     }
 
     /// Ends a step: proposes all queued writes of clients in one batch, confirms all their reads in
@@ -179,6 +189,7 @@ impl Replica {
         }
         self.note_refusals(now, Asked::Read);
         self.transfer_for_space(now);
+        self.expire_files(now);
         self.prepare_job(now);
         self.take_ready(now, ready);
     }
@@ -218,7 +229,7 @@ impl Replica {
         // A read that waits for changes is answered by the state machine, once it is back.
         let reads = self.queries.next_deadline().filter(|_| !self.is_machine_busy());
         let clock = self.clock.next_deadline(self.idle_machine());
-        self.core_due.into_iter().chain(reads).chain(clock).min()
+        self.core_due.into_iter().chain(reads).chain(clock).chain(self.next_commit_deadline()).min()
     }
 
     /// Returns `true` if clients still wait for an entry to be applied, for the leader's reply, or
@@ -464,7 +475,7 @@ impl Replica {
                 self.queries.refused(request, reason, &mut self.ready);
             }
             Output::SendSnapshot { peer, at_least: _, term } => {
-                self.snapshots.note_transfer_start(peer);
+                self.snapshots.note_transfer_start(peer, self.snapshot_to_send());
                 self.ready.snapshot_receivers.push((peer, term));
             }
             Output::SnapshotInstalled { at, kept } => self.install_snapshot(at, kept),

@@ -95,6 +95,8 @@ pub struct Ready {
     pub frozen: Option<Box<FrozenState>>,
     /// The log durably continues from this snapshot. Of the snapshots before it, keep one.
     pub pruned: Option<LogId>,
+    /// The database has all entries up to this index, and nobody needs the snapshot files up to there.
+    pub discarded: Option<Index>,
     /// Answer to the leader that sent a snapshot.
     pub snapshot_answer: Option<(NodeId, SnapshotAnswer)>,
     /// Peers that need compacted entries, so that the newest snapshot must be sent to them, and the

@@ -10,6 +10,7 @@ use raftwright_log::{LogWriter, SnapshotInfo};
 use raftwright_protocol::wire::SnapshotAnswer;
 use raftwright_protocol::{Answer, Outcome, Reason};
 
+use super::commits::RETRY_INTERVALS;
 use super::frozen_state::FrozenState;
 use super::machine::Machine;
 use super::{InstalledSnapshot, Origin, Replica};
@@ -96,7 +97,7 @@ pub struct Compaction {
 /// are being sent or installed.
 #[derive(Debug, Default)]
 pub(super) struct ReplicaSnapshots {
-    /// Last entry of the newest durable snapshot.
+    /// Last entry of the newest durable snapshot, or of the last commit of a database.
     newest: LogId,
     /// Bytes of the newest snapshot, without the files that it shares with others.
     size: u64,
@@ -168,8 +169,35 @@ impl ReplicaSnapshots {
     }
 
     /// Records that a snapshot is being sent to a peer, which then needs the log after it.
-    pub(super) fn note_transfer_start(&mut self, peer: NodeId) {
-        self.sent.insert(peer, self.newest.index);
+    pub(super) fn note_transfer_start(&mut self, peer: NodeId, at: LogId) {
+        self.sent.insert(peer, at.index);
+    }
+
+    /// Records that a database has committed the entries up to this one.
+    pub(super) fn note_commit(&mut self, at: LogId) {
+        self.newest = self.newest.max(at);
+    }
+
+    /// Orders a snapshot file of a database for a peer, unless one is being written.
+    pub(super) const fn want_file(&mut self) {
+        self.wanted |= self.writing.is_none();
+    }
+
+    /// Returns the time from which a snapshot file of a database must be written, if anybody needs one.
+    pub(super) fn file_due_at(&self) -> Option<Time> {
+        let for_peer = self.wanted.then_some(self.not_before);
+        let due = if self.asked.is_empty() { for_peer } else { Some(Time(0)) };
+        due.filter(|_| self.writing.is_none())
+    }
+
+    /// Returns `true` while a snapshot is written or sent.
+    pub(super) fn uses_files(&self) -> bool {
+        self.writing.is_some() || !self.sent.is_empty()
+    }
+
+    /// Returns `true` until the log has durably been reset to a leader's snapshot.
+    pub(super) const fn is_resetting_log(&self) -> bool {
+        self.installing.is_some()
     }
 
     /// Returns `true` if a snapshot is due, but waits until the applied entries are durable on this
@@ -194,8 +222,11 @@ impl Replica {
         self.snapshots.asked.push(origin);
     }
 
-    /// Returns `true` if this member must write a new snapshot now.
+    /// Returns `true` if this member must write a new snapshot now, or commit its database.
     fn snapshot_is_due(&self, now: Time) -> bool {
+        if self.commits.is_some() {
+            return self.commit_due_at().is_some_and(|due| due <= now);
+        }
         let ReplicaSnapshots { newest, size, writing, wanted, asked, not_before, .. } =
             &self.snapshots;
         let limits = &self.limits.snapshots;
@@ -211,6 +242,9 @@ impl Replica {
     /// Returns the index up to which entries may be applied now. A snapshot contains only entries
     /// that are durable here. If one is due, applying pauses until the disk has caught up.
     pub(super) fn apply_bound(&self, now: Time) -> Index {
+        if self.is_last_commit_begun() {
+            return self.machine.applied();
+        }
         let bound = self.log.apply_bound();
         if self.snapshot_is_due(now) {
             return bound.min(self.raft.durable_index().max(self.machine.applied()));
@@ -226,7 +260,9 @@ impl Replica {
         if !is_due || self.snapshots.holds {
             return None;
         }
-        if applied == self.snapshots.newest.index && !self.snapshots.wanted {
+        // The last commit of a database is no file.
+        let is_file = self.commits.is_none() || applied == Index(0);
+        if is_file && applied == self.snapshots.newest.index && !self.snapshots.wanted {
             let asked = std::mem::take(&mut self.snapshots.asked);
             let answer = Answer::Snapshot { at: self.snapshots.newest, bytes: 0 };
             for origin in asked {
@@ -264,6 +300,14 @@ impl Replica {
             Ok(SnapshotInfo { file_bytes, bytes, .. }) => {
                 self.snapshots.newest = self.snapshots.newest.max(at);
                 self.snapshots.size = file_bytes;
+                let until = self.keep_file_until(now);
+                if let Some(commits) = &mut self.commits {
+                    (commits.file, commits.has_files) = (Some(at), true);
+                    match waiting.is_empty() {
+                        true => commits.peer_until = until,
+                        false => commits.backup_until = until,
+                    }
+                }
                 let answer = Answer::Snapshot { at, bytes };
                 for origin in waiting {
                     self.ready.reply(origin, answer.clone());
@@ -271,7 +315,12 @@ impl Replica {
                 self.compact_log();
             }
             Err(_) => {
-                (self.snapshots.not_before, self.snapshots.wanted) = (now + RETRY, true);
+                // The log of a database needs no file. A peer that needs one has no older one to use, and asks again.
+                let (pause, wanted) = match self.commits {
+                    Some(_) => (RETRY_INTERVALS * self.limits.commit_interval, false),
+                    None => (RETRY, true),
+                };
+                (self.snapshots.not_before, self.snapshots.wanted) = (now + pause, wanted);
                 for origin in waiting {
                     self.ready.refuse(origin, Outcome::NotApplied, Reason::DiskFull);
                 }
@@ -282,7 +331,7 @@ impl Replica {
     // ---- compaction of the log ------------------------------------------------------------------
 
     /// Requests a compaction of the log, if the newest durable snapshot covers entries in it.
-    fn compact_log(&mut self) {
+    pub(super) fn compact_log(&mut self) {
         let through = self.snapshots.newest;
         if through.index <= self.raft.log_start().index {
             return;
@@ -295,7 +344,10 @@ impl Replica {
             false if peer.connected => Some(peer.match_index.max(peer.next_index.previous())),
             false => None,
         });
-        let needed = needed.min();
+        // A database is ahead of its snapshot file, which is useless without the log after it.
+        let file =
+            self.commits.as_ref().and_then(|commits| commits.file.or(self.snapshots.writing));
+        let needed = needed.chain(file.map(|file| file.index)).min();
         let unneeded = needed.unwrap_or(through.index).min(through.index);
         let term = self.raft.term_at(unneeded);
         let unneeded =
@@ -319,6 +371,8 @@ impl Replica {
     pub fn snapshot_failed(&mut self, now: Time, peer: NodeId) {
         if self.begin_call(now) {
             self.snapshots.sent.remove(&peer);
+            let until = self.keep_file_until(now);
+            self.commits.iter_mut().for_each(|commits| commits.peer_until = until);
             self.step_core(now, Input::SnapshotFailed { peer });
         }
     }
@@ -336,6 +390,7 @@ impl Replica {
             return;
         }
         self.snapshots.sent.remove(&peer);
+        let until = self.keep_file_until(now);
         let input = match answer {
             SnapshotAnswer::Installed => Input::SnapshotSent { peer, through: through.index },
             SnapshotAnswer::NotNewer { commit_index } => {
@@ -347,17 +402,24 @@ impl Replica {
             SnapshotAnswer::Useless(_) => {
                 // The file on this disk may be damaged, and may be newer than the snapshot that
                 // this process was started from. So the next attempt uses a newly written one.
-                self.snapshots.wanted |= through != self.snapshots.anew;
+                match &mut self.commits {
+                    Some(commits) => commits.file = None,
+                    None => self.snapshots.wanted |= through != self.snapshots.anew,
+                }
                 Input::SnapshotFailed { peer }
             }
         };
+        if let Some(commits) = &mut self.commits {
+            let is_done = matches!(input, Input::SnapshotSent { .. });
+            commits.peer_until = if is_done { now } else { until };
+        }
         self.step_core(now, input);
     }
 
     // ---- snapshots received from a leader -------------------------------------------------------
 
     /// Handles a snapshot that is verified and durable, from a member that claims to lead in `term`.
-    /// `machine` was restored from it.
+    /// `machine` was restored from it. A database is filled later, when the log continues from the snapshot.
     pub fn receive_snapshot(&mut self, now: Time, from: NodeId, term: Term, machine: Machine) {
         if !self.begin_call(now) {
             return;
@@ -378,7 +440,9 @@ impl Replica {
         let skipped = at.index.0.saturating_sub(self.machine.applied().0);
         *self.machine = machine;
         self.jobs.note_replacement();
-        self.machine.make_current();
+        if self.machine.unloaded.is_none() {
+            self.machine.make_current();
+        }
         self.clock.observe(self.machine.time());
         self.log.skip_to(at.index, kept);
         self.snapshots.log_bytes_then = self.snapshots.log_bytes;

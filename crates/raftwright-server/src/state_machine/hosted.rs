@@ -11,7 +11,7 @@ use raftwright_core::Index;
 use raftwright_protocol::stats::Usage;
 use raftwright_protocol::users::Permissions;
 
-use super::{Codec, Entry, NotAdmitted, Snapshot, StateMachine};
+use super::{Codec, DiskStateMachine, Entry, NotAdmitted, Snapshot, StateMachine};
 use crate::users::Users;
 
 /// Reason why a committed command was not applied. This member must not skip it.
@@ -103,7 +103,25 @@ pub trait DynStateMachine: Send {
     /// Returns `true` if the state refuses commands for lack of room; `None` while the program reads it.
     fn is_full(&self) -> Option<bool>;
 
-    /// Creates an empty state machine of the same kind.
+    /// Returns `true` if the state is in a database.
+    fn is_on_disk(&self) -> bool;
+
+    /// Returns the checkpoint of the last commit; `None` for a state in memory.
+    ///
+    /// # Errors
+    /// Any error of the state machine.
+    fn committed(&self) -> io::Result<Option<Bytes>>;
+
+    /// Commits the database, if there is one.
+    ///
+    /// # Errors
+    /// Any error of the state machine.
+    fn commit(&self, checkpoint: &[u8]) -> io::Result<()>;
+
+    /// Returns another handle of the same state machine.
+    fn share(&self) -> Box<dyn DynStateMachine>;
+
+    /// Returns a state machine into which a snapshot can be restored: an empty one, or the same one if it is on disk.
     fn fresh(&self) -> Box<dyn DynStateMachine>;
 
     /// Makes this the state machine that the program reads, with these users. A server has several in turn,
@@ -118,13 +136,22 @@ pub trait DynStateMachine: Send {
 /// Number of attempts to lock a state that another thread uses.
 const TRIES_MAX: u32 = 10;
 
-/// A state machine in use, with the function that creates empty ones.
+/// A state machine in use.
 pub struct Hosted<M> {
     state: Arc<Mutex<M>>,
     view: StateView<M>,
-    create: Arc<dyn Fn() -> M + Send + Sync>,
+    home: Arc<Home<M>>,
     /// The program has read the state for a long time at the last attempt to lock it.
     is_read: AtomicBool,
+}
+
+/// The place where a state machine keeps its state, with the functions that only this kind has.
+enum Home<M> {
+    Memory(Box<dyn Fn() -> M + Send + Sync>),
+    Disk {
+        committed: fn(&M) -> io::Result<Option<Bytes>>,
+        commit: fn(&mut M, &[u8]) -> io::Result<()>,
+    },
 }
 
 /// Access to the state machine that a server currently uses, and to the users.
@@ -143,11 +170,24 @@ impl<M: StateMachine> Hosted<M> {
     /// called for each snapshot that is restored.
     #[must_use]
     pub fn new(create: impl Fn() -> M + Send + Sync + 'static) -> Self {
-        let state = Arc::new(Mutex::new(create()));
+        Self::at_home(create(), Home::Memory(Box::new(create)))
+    }
+
+    /// Takes a state machine that keeps its state in a database.
+    #[must_use]
+    pub fn on_disk(machine: M) -> Self
+    where
+        M: DiskStateMachine,
+    {
+        Self::at_home(machine, Home::Disk { committed: M::committed, commit: M::commit })
+    }
+
+    fn at_home(machine: M, home: Home<M>) -> Self {
+        let state = Arc::new(Mutex::new(machine));
         let current =
             Current { state: Arc::clone(&state), users: Arc::default(), is_hidden: false };
         let view = StateView(Arc::new(Mutex::new(current)));
-        Self { state, view, create: Arc::new(create), is_read: AtomicBool::new(false) }
+        Self { state, view, home: Arc::new(home), is_read: AtomicBool::new(false) }
     }
 
     /// Returns this state machine with a state that was built elsewhere, as the beginning of a new cluster.
@@ -170,6 +210,12 @@ impl<M: StateMachine> Hosted<M> {
 }
 
 impl<M> Hosted<M> {
+    /// Returns a state machine of the same kind and the same server, with this state.
+    fn beside(&self, state: Arc<Mutex<M>>) -> Self {
+        let (view, home) = (self.view.clone(), Arc::clone(&self.home));
+        Self { state, view, home, is_read: AtomicBool::new(false) }
+    }
+
     /// Changes what the program reads, unless another state machine has taken the place of this one while it
     /// was at work.
     fn update_current(&self, update: impl FnOnce(&mut Current<M>)) {
@@ -372,10 +418,27 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         self.try_lock().map(|state| state.is_full())
     }
 
+    fn is_on_disk(&self) -> bool {
+        matches!(*self.home, Home::Disk { .. })
+    }
+
+    fn committed(&self) -> io::Result<Option<Bytes>> {
+        let Home::Disk { committed, .. } = &*self.home else { return Ok(None) };
+        committed(&lock(&self.state))
+    }
+
+    fn commit(&self, checkpoint: &[u8]) -> io::Result<()> {
+        let Home::Disk { commit, .. } = &*self.home else { return Ok(()) };
+        commit(&mut lock(&self.state), checkpoint)
+    }
+
+    fn share(&self) -> Box<dyn DynStateMachine> {
+        Box::new(self.beside(Arc::clone(&self.state)))
+    }
+
     fn fresh(&self) -> Box<dyn DynStateMachine> {
-        let state = Arc::new(Mutex::new((self.create)()));
-        let (view, create) = (self.view.clone(), Arc::clone(&self.create));
-        Box::new(Self { state, view, create, is_read: AtomicBool::new(false) })
+        let Home::Memory(create) = &*self.home else { return self.share() };
+        Box::new(self.beside(Arc::new(Mutex::new(create()))))
     }
 
     fn make_current(&self, users: &Arc<Users>, awaits_bump: bool) {

@@ -28,7 +28,8 @@ use crate::notice::Notice;
 use crate::replica::{Halt, Machine, initial_membership};
 use crate::server::bootstrap::cluster_id;
 use crate::state_machine::Output;
-use crate::storage::snapshots::{restore_first_usable_snapshot, write};
+use crate::storage::database::{LoadError, load};
+use crate::storage::snapshots::write;
 
 /// Domain of this hash: separates it from other hashes, and from other versions of itself.
 const INCARNATION_DOMAIN: &[u8] = b"raft restored incarnation, version 1\0";
@@ -72,6 +73,9 @@ pub enum RecoveryError {
     /// A snapshot could not be read or written.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
+    /// The database does not belong to the directory, or cannot be used.
+    #[error(transparent)]
+    Database(LoadError),
     /// The beginning of the log could not be written.
     #[error(transparent)]
     Log(#[from] WriteError),
@@ -159,6 +163,9 @@ impl Origin {
 /// `at`, and `machine` contains the state up to there. If the process stops before the end, the
 /// directory is unusable: create it under a temporary name, and rename it when it is complete.
 ///
+/// If `machine` has a database from [`apply_whole_log`], that is committed. From then on, only the new directory and
+/// another recovery accept it.
+///
 /// # Errors
 /// The directory could not be read or written.
 pub fn create_member_directory(
@@ -169,6 +176,7 @@ pub fn create_member_directory(
     at: LogId,
     term: Term,
 ) -> Result<(), RecoveryError> {
+    let supersedes = machine.commit_as_recovered(at).map_err(RecoveryError::StateMachine)?;
     // A start ignores a snapshot at index 0, which the survivor with an empty log would write.
     let at = if at.index == Index(0) { LogId::new(1, 1) } else { at };
     let at = if at.term > TERM_MAX { LogId { term: Term(1), ..at } } else { at };
@@ -182,7 +190,9 @@ pub fn create_member_directory(
     dir.set_identity(NodeState::Member(me.clone())).map_err(RecoveryError::Node)?;
     let mut log = dir.open_log(Options::default())?;
     let frozen = machine.freeze_for_new_cluster(at, initial_membership(me), *revisions);
-    write(&log.snapshots, &frozen.map_err(RecoveryError::StateMachine)?)?;
+    let mut frozen = frozen.map_err(RecoveryError::StateMachine)?;
+    frozen.supersedes = supersedes;
+    write(&log.snapshots, &frozen)?;
     let hard_state = HardState { term, voted_for: None };
     log.writer.write(&[Write {
         hard_state: Some(hard_state),
@@ -197,7 +207,7 @@ pub fn create_member_directory(
 
 /// Applies all log entries in a data directory to a state machine, committed or not, to recover a
 /// cluster that lost its quorum. The caller must have opened the directory with the name of this state
-/// machine.
+/// machine. The entries are not committed to a database.
 ///
 /// # Errors
 /// A snapshot or an entry cannot be used, or the log is damaged.
@@ -206,8 +216,11 @@ pub fn apply_whole_log(
     snapshots: &Snapshots,
     machine: Machine,
 ) -> Result<(Machine, Vec<Notice>), RecoveryError> {
-    let (mut machine, notices) =
-        restore_first_usable_snapshot(&inspection.log, snapshots, machine)?;
+    let loaded = load(&inspection.log, snapshots, machine, true);
+    let (mut machine, notices) = loaded.map_err(|error| match error {
+        LoadError::Snapshot(error) => RecoveryError::Snapshot(error),
+        error => RecoveryError::Database(error),
+    })?;
     for segment in &inspection.segments {
         let Some(mut contents) = inspection.contents(segment) else { continue };
         for block in &segment.blocks {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use raftwright_core::{Index, LogId, NodeId};
 use raftwright_log::{
     Log, OtherStateMachine, RecoveredLog, SnapshotError, SnapshotInfo, SnapshotPart,
-    SnapshotReader, SnapshotReceiver, Snapshots,
+    SnapshotReader, SnapshotReceiver, Snapshots, StateReader,
 };
 use raftwright_protocol::wire::SnapshotAnswer;
 
@@ -56,7 +56,7 @@ pub enum SnapshotJob {
         /// Contents of the chunk.
         bytes: Bytes,
     },
-    /// Verifies the received snapshot and restores this machine from it.
+    /// Verifies the received snapshot and restores this machine from it. A database is left as it is.
     Finish(Box<Machine>),
     /// Stops receiving. The received bytes stay on disk, and are used if the same snapshot is sent
     /// again.
@@ -64,6 +64,8 @@ pub enum SnapshotJob {
     /// Removes old snapshots, because the log now durably starts from this one. One older snapshot
     /// is kept.
     Prune(LogId),
+    /// Removes the snapshots up to this index, which the database has reached.
+    Discard(Index),
 }
 
 /// Result of a [`SnapshotJob`].
@@ -167,6 +169,10 @@ impl SnapshotWorker {
                 self.snapshots.prune(newest)?;
                 return Ok(None);
             }
+            SnapshotJob::Discard(through) => {
+                self.snapshots.discard(through)?;
+                return Ok(None);
+            }
         }))
     }
 
@@ -210,8 +216,15 @@ impl SnapshotWorker {
             Ok(info) => info,
             Err(answer) => return Ok(Err(answer)),
         };
-        let restored = answer_snapshot_error(restore(&self.snapshots, info.id, &mut machine))?;
-        Ok(restored.map(|()| machine))
+        let restored = self.snapshots.open(info.id).and_then(|file| {
+            if !machine.is_on_disk() {
+                return restore_from_reader(&file, &mut machine);
+            }
+            restore_without_state(&file, &mut machine)?;
+            machine.unloaded = Some(file);
+            Ok(())
+        });
+        Ok(answer_snapshot_error(restored)?.map(|()| machine))
     }
 }
 
@@ -282,7 +295,7 @@ pub(crate) fn restore_first_usable_snapshot(
 }
 
 /// Returns a warning for each snapshot that could not be used.
-fn notices_of_unusable_snapshots(faults: &[SnapshotError]) -> Vec<Notice> {
+pub(super) fn notices_of_unusable_snapshots(faults: &[SnapshotError]) -> Vec<Notice> {
     faults.iter().map(|fault| Notice::Warning(format!("{fault}; not used"))).collect()
 }
 
@@ -307,11 +320,29 @@ pub fn restore_from_reader(
     reader: &SnapshotReader,
     machine: &mut Machine,
 ) -> Result<(), SnapshotError> {
+    let (own, mut state) = open_for(reader, machine)?;
+    let restored = machine.restore(reader.info().id, &own, &mut state);
+    restored.map_err(|error| reader.unusable(error))
+}
+
+/// Restores everything but the state machine's own data from a snapshot, and does not call the state machine.
+pub(super) fn restore_without_state(
+    reader: &SnapshotReader,
+    machine: &mut Machine,
+) -> Result<(), SnapshotError> {
+    let (own, _) = open_for(reader, machine)?;
+    machine.restore_without_state(reader.info().id, &own).map_err(|error| reader.unusable(error))
+}
+
+/// Checks that a snapshot is of this state machine. Returns the part before the state machine's data, and that data.
+fn open_for<'a>(
+    reader: &'a SnapshotReader,
+    machine: &mut Machine,
+) -> Result<(Vec<u8>, StateReader<'a>), SnapshotError> {
     let mut contents = reader.contents()?;
     let own = contents.take_server_bytes();
     let name = decode_state_machine_name(&own).map_err(|error| reader.unusable(error))?;
     OtherStateMachine::check(reader.path(), name.as_deref(), machine.name())?;
     machine.base_bytes = reader.info().file_bytes;
-    let restored = machine.restore(reader.info().id, &own, &mut contents);
-    restored.map_err(|error| reader.unusable(error))
+    Ok((own, contents))
 }

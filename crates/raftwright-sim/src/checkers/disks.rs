@@ -11,10 +11,12 @@ use raftwright_log::{
     SnapshotError, SnapshotInfo, Snapshots, Write,
 };
 use raftwright_protocol::wire::decode_membership;
+use raftwright_server::storage::database::{LoadError, Misfit};
 
 use super::log_matching::{decode_slices, digest_of};
 use super::{CheckResult, EntryDigest};
 use crate::disk::{FileContents, SimulatedDisk};
+use crate::host::database::{DATABASE, entry_in_database};
 
 /// Models of the data that the disk of each server must hold.
 #[derive(Debug, Default)]
@@ -333,31 +335,47 @@ pub(super) fn read_log(
     let options =
         Options { segment_bytes_start: start, segment_bytes_max: start, spares: 0, seed: Some(1) };
     let log = dir.open_log(options).map_err(LogError::Refused)?;
-    let stands_for = newest_readable_snapshot(&snapshots, &log)?;
+    let stands_for = newest_readable_snapshot(&snapshots, &log, entry_in_database(&**dir.disk()))?;
     read_opened_log(&log, state, stands_for, committed).map(Some)
 }
 
-/// Returns the index of the newest intact snapshot that a starting server could use, or zero.
-fn newest_readable_snapshot(snapshots: &Snapshots, log: &Log) -> Result<Index, LogError> {
-    let mut wrong = None;
+/// Returns the index of the newest intact snapshot that a starting server could use, or else that of its database.
+fn newest_readable_snapshot(
+    snapshots: &Snapshots,
+    log: &Log,
+    database: LogId,
+) -> Result<Index, LogError> {
+    let mut wrong = LoadError::Misfit(Misfit::Behind(database, log.recovered.start));
     for id in log.recovered.snapshot.iter().chain(&log.recovered.older_snapshots) {
         match snapshots.open(*id).and_then(|reader| reader.verify()) {
             Ok(()) => return Ok(id.index),
-            Err(error) => wrong = Some(error),
+            Err(error) => wrong = error.into(),
         }
     }
-    match wrong {
-        Some(error) if log.recovered.start.index > Index(0) => {
-            Err(LogError::Refused(open_error_from(error)))
-        }
-        _ => Ok(Index(0)),
+    match log.recovered.start.index > database.index {
+        true => Err(LogError::Refused(error_of_start(wrong))),
+        false => Ok(database.index),
     }
 }
 
-/// Converts the error of a snapshot into the error of the start that fails because of it.
-pub(crate) fn open_error_from(error: SnapshotError) -> OpenError {
+/// Converts the error of a snapshot or a database into the error of the start that fails because of it.
+pub(crate) fn error_of_start(error: LoadError) -> OpenError {
     let damaged =
         |file, offset, what| OpenError::Damaged { file, offset, what, first: None, last: None };
+    // No database is damaged here. One that does not fit has lost the end of its log, or a newer snapshot.
+    let error = match error {
+        LoadError::Snapshot(error) => error,
+        LoadError::StateMachine(source) if source.to_string().contains("simulated") => {
+            return OpenError::Io { doing: "fill", path: DATABASE.into(), source };
+        }
+        LoadError::Misfit(why @ Misfit::Ahead(..)) => {
+            return damaged("wal".into(), 0, why.to_string());
+        }
+        LoadError::Misfit(why @ (Misfit::Behind(..) | Misfit::Empty(_))) => {
+            return damaged("snap".into(), 0, why.to_string());
+        }
+        other => return damaged(DATABASE.into(), 0, other.to_string()),
+    };
     match error {
         SnapshotError::Io { doing, path, source } => OpenError::Io { doing, path, source },
         SnapshotError::NoSpace { path } => OpenError::NoSpace { path, bytes: 0 },

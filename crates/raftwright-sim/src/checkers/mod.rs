@@ -8,6 +8,7 @@ mod changes;
 mod clients;
 mod commits;
 mod damage;
+mod databases;
 mod disks;
 mod durability;
 mod elections;
@@ -47,7 +48,7 @@ use crate::trace::TraceEvent;
 
 pub use clients::{StartedRead, StartedWrite, WatchProgress};
 pub(crate) use commits::is_quorum;
-pub(crate) use disks::open_error_from;
+pub(crate) use disks::error_of_start;
 pub use watches::{WatchEvent, WatchHistory};
 
 /// All checkers of a simulated run, and the first violation that they found.
@@ -56,6 +57,7 @@ pub struct Checkers {
     violation: Option<Violation>,
     disks: disks::DiskModels,
     damage: damage::DamageChecker,
+    databases: databases::Databases,
     elected_logs: durability::ElectedLogs,
     log_matching: log_matching::LogMatching,
     elections: elections::ElectionChecker,

@@ -21,6 +21,7 @@ use super::disks::position_of;
 use super::{CheckResult, Checkers, EntryDigest, disks};
 use crate::disk::{FileContents, SimulatedDisk};
 use crate::host::NEWEST_FORMAT;
+use crate::host::database::DATABASE;
 use crate::host::observed_store::{
     CommandSummary, ObservedStore, RestoredState, StoreLimits, StoreObserver,
 };
@@ -234,7 +235,8 @@ impl SnapshotChecker {
         sim_disk: &SimulatedDisk,
     ) -> (Vec<SnapshotInfo>, Vec<String>) {
         let server = self.servers.entry(host).or_default();
-        let wanted = |name: &str| name != "LOCK" && name != "SHOWN" && !name.starts_with("wal");
+        let others = ["LOCK", "SHOWN", "wal", DATABASE];
+        let wanted = |name: &str| !others.iter().any(|other| name.starts_with(other));
         let files = sim_disk.durable_files(wanted);
         if !server.files.is_same(&files) {
             let known = server.unchanged_snapshots(&files);
@@ -261,18 +263,6 @@ impl SnapshotChecker {
         }
         let newest = found.iter().map(|info| info.id).max_by_key(|id| id.index);
         self.servers.entry(host).or_default().newest = newest.unwrap_or_default();
-        Ok(())
-    }
-
-    /// Checks that a durable snapshot covers the entries that a log no longer has.
-    fn check_covered(&self, host: usize, at: LogId) -> CheckResult {
-        let newest = self.servers.get(&host).map(|server| server.newest).unwrap_or_default();
-        if at.index > newest.index {
-            return Err(format!(
-                "host {host} gives up its log up to {at}, and its newest durable snapshot is \
-                 {newest}"
-            ));
-        }
         Ok(())
     }
 
@@ -328,10 +318,21 @@ impl Checkers {
         }
     }
 
-    /// Returns the term and index of the newest snapshot that is durable on a server.
+    /// Checks the snapshots of a server that has removed those that its database has reached.
+    pub fn files_discarded(&mut self, host: usize, sim_disk: &SimulatedDisk) {
+        let newest = |checkers: &Self| checkers.snapshots.servers.get(&host).map(|it| it.newest);
+        let before = newest(self);
+        self.check_snapshots_on_disk(host, sim_disk);
+        if newest(self) < before {
+            self.probe("snapshot file removed");
+        }
+    }
+
+    /// Returns the term and index of the newest snapshot that is durable on a server, as a file or in its database.
     #[must_use]
     pub fn newest_snapshot(&self, host: usize) -> LogId {
-        self.snapshots.servers.get(&host).map(|server| server.newest).unwrap_or_default()
+        let file = self.snapshots.servers.get(&host).map(|server| server.newest);
+        file.unwrap_or_default().max(self.entry_in_database(host))
     }
 
     /// Checks that a member takes a snapshot only of entries that are applied and durable.
@@ -384,9 +385,12 @@ impl Checkers {
     /// Checks that a durable snapshot covers the entries up to this one, which a log drops. Damaged
     /// disks are not checked, because their snapshots may be unreadable.
     pub fn check_compaction(&mut self, host: usize, through: LogId) {
-        let checked = self.snapshots.check_covered(host, through);
-        if !self.damage.is_damaged(host) {
-            self.record_result("snapshot in place of log", checked);
+        let newest = self.newest_snapshot(host);
+        if through.index > newest.index && !self.damage.is_damaged(host) {
+            let what = format!(
+                "host {host} gives up its log up to {through}, and its newest durable snapshot is {newest}"
+            );
+            self.fail("snapshot in place of log", what);
         }
     }
 

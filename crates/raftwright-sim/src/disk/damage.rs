@@ -19,6 +19,7 @@ use raftwright_log::{Inspection, inspect};
 
 use super::mount::ROOT;
 use super::{DiskState, PAGE_BYTES, SimulatedDisk, lock_state};
+use crate::host::database::DATABASE;
 
 /// Size of a block's header in bytes.
 const BLOCK_HEADER_BYTES: u64 = 128;
@@ -392,7 +393,9 @@ impl DiskState {
         let Some(name) = self.file_name_of(id).cloned() else { return false };
         let is_header = bytes.starts_with(SEGMENT_MAGIC);
         let zeros = bytes.iter().all(|byte| *byte == 0);
-        if zeros || is_header && self.damaged_headers.contains(&name) {
+        // A database has to notice its own damage.
+        if zeros || name.starts_with(DATABASE) || is_header && self.damaged_headers.contains(&name)
+        {
             return false;
         }
         let sites = find_damage_sites(self.durable_copy(), None, DamageKind::Misdirected);

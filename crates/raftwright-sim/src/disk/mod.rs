@@ -153,6 +153,16 @@ impl SimulatedDisk {
         lock_state(&self.0).crash_point = Some(CrashPoint { left: operations, failure_mode });
     }
 
+    /// Calls `work` with a crash point that stops the process after this number of disk operations. If that is not
+    /// reached, the earlier one is in force again.
+    pub fn with_crash_point<T>(&self, operations: u64, work: impl FnOnce() -> T) -> T {
+        let stop = CrashPoint { left: operations, failure_mode: FailureMode::Stop };
+        let earlier = lock_state(&self.0).crash_point.replace(stop);
+        let result = work();
+        lock_state(&self.0).crash_point = earlier;
+        result
+    }
+
     /// Makes one read from the simulated disk fail, after this number of successful reads.
     pub fn fail_read_after(&self, reads: u64) {
         lock_state(&self.0).reads_until_error = Some(reads);

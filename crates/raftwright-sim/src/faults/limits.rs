@@ -35,17 +35,18 @@ impl RunSettings {
     #[must_use]
     pub fn replica_limits(&self) -> Limits {
         let snapshots = self.snapshots.unwrap_or_default();
+        let commit_interval = self.commit_interval.unwrap_or_default();
+        let usual = Limits { snapshots, commit_interval, ..Limits::default() };
         if !self.tight {
-            return Limits { snapshots, ..Limits::default() };
+            return usual;
         }
         Limits {
-            snapshots,
             uncommitted_bytes_max: 4096,
             unapplied_entries_max: 64,
             apply_bytes_max: 400,
             reserved_log_bytes: 16 * 1024,
             entry_room_min: 1024,
-            ..Limits::default()
+            ..usual
         }
     }
 

@@ -284,6 +284,8 @@ pub struct RunSettings {
     pub text_bytes_max: Option<u64>,
     /// Limits for snapshots. If `None`, the defaults apply, which no run reaches.
     pub snapshots: Option<SnapshotLimits>,
+    /// Milliseconds between two commits, if the store runs as a state machine on disk.
+    pub commit_interval: Option<u64>,
     /// Size of the pieces in which snapshots are sent, in bytes.
     pub chunk_bytes: usize,
     /// `true` if a snapshot may take longer to restore than a leader waits for progress.
@@ -356,6 +358,8 @@ impl RunSettings {
             snapshots.entries = snapshots.entries.min(20);
             settings.shared_rot_one_in = 3;
         }
+        let random = &mut random_stream(plan.seed, "database", 0);
+        settings.commit_interval = (random.below(5) == 0).then(|| pick(random, [30, 200, 1000]));
         settings.draw_machine_delay(plan.seed);
         settings.limit_to_rare_combination(plan.seed);
         settings.initial_members = plan.members.unwrap_or(settings.initial_members);
@@ -440,6 +444,7 @@ impl RunSettings {
             few_sessions: random.below(4) == 0,
             text_bytes_max: None,
             snapshots: None,
+            commit_interval: None,
             chunk_bytes: 0,
             slow_restore: false,
             machine_delay_max: 0,

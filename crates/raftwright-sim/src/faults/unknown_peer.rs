@@ -159,6 +159,8 @@ impl Cluster {
         for start in 1..=starts {
             let mut dir = DataDir::open(disk.mount(), holder()).ok()?;
             let NodeState::Member(me) = dir.identity().clone() else { return None };
+            // The copy runs in memory, so it needs a snapshot or the whole log.
+            dir.set_has_database(false);
             let log = dir.open_log(self.world.settings.log_options(random.next_u64())).ok()?;
             let seen =
                 peers.iter().find(|peer| peer.id == me.id && members.contains_key(&me.id))?;

@@ -11,6 +11,7 @@ use raftwright_server::replica::{
 };
 use raftwright_server::server::{Action, ReplicaHooks, Server};
 
+use super::database::is_disk_fault;
 use super::{Incoming, Process};
 use crate::host::observed_store::StoreObserver;
 use crate::world::World;
@@ -73,6 +74,7 @@ impl ReplicaHooks for ReplicaObserver<'_> {
         match &ready.halt {
             // An older program stops at an upgrade: see `Process::start_again`.
             Some(Halt::TooNew(_)) if world.settings.mixed_versions => {}
+            Some(why) if is_disk_fault(why) => world.checkers.probe("database fails"),
             Some(why) => world.checkers.fail("halt", why.to_string()),
             None => {}
         }

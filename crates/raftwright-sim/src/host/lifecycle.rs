@@ -2,6 +2,7 @@
 //! period between two such changes counts as a start of its own.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use raftwright_core::Index;
 use raftwright_log::{
@@ -12,15 +13,16 @@ use raftwright_server::StateMachine;
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::{Halt, Limits, Machine, initial_membership, read_shown_mark};
 use raftwright_server::server::{End, Joining, LogSpace, Member, Next, Server, Settings, Start};
-use raftwright_server::storage::snapshots::restore_newest_snapshot;
+use raftwright_server::storage::database::load_state;
 
 use super::NEWEST_FORMAT;
+use super::database::is_disk_fault;
 use super::local_calls::LocalCalls;
 use super::snapshots::SnapshotJobs;
 use super::sockets::ServerSockets;
 use super::wal::LogThread;
 use super::{Host, Incoming, Process};
-use crate::checkers::open_error_from;
+use crate::checkers::error_of_start;
 use crate::client::workload::CLIENT_LIMITS;
 use crate::disk::SimulatedDisk;
 use crate::faults::disk::{probe_newest_segment, record_misdirected_write};
@@ -92,7 +94,9 @@ impl ProcessResources {
         }
         record_misdirected_write(world, self.index, &self.sim_disk);
         probe_newest_segment(world, &self.sim_disk);
-        let (machine, damaged) = restore_newest_snapshot(&log, machine).map_err(open_error_from)?;
+        world.checkers.look_at_database(self.index, &self.sim_disk);
+        let loaded = load_state(&log.recovered, &log.snapshots, machine);
+        let (machine, damaged) = loaded.map_err(error_of_start)?;
         self.sim_disk.clear_read_errors();
         let machine = self.record_recovery(world, machine, damaged, &log.recovered.notes);
         if !settings
@@ -107,6 +111,9 @@ impl ProcessResources {
         }
         let base = machine.restored_snapshot();
         world.checkers.check_started_member(self.index, &me, &log, base, &self.sim_disk);
+        if world.checkers.check_database(self.index, &self.sim_disk) {
+            world.checkers.probe("start fills the database");
+        }
         let start = Start {
             settings,
             config: world.settings.core_config(me.id),
@@ -160,7 +167,10 @@ impl ProcessResources {
             world.trace(format_args!("{notice}"));
         }
         if let Some(base) = machine.restored_snapshot() {
-            world.checkers.probe("start from a snapshot");
+            world.checkers.probe(match machine.is_on_disk() {
+                true => "start from a database",
+                false => "start from a snapshot",
+            });
             world.trace(format_args!("{} goes on from {}", self.settings.address, base.at));
             world.checkers.check_restored_machine(self.index, &machine);
         }
@@ -182,7 +192,12 @@ impl ProcessResources {
         }
         let mut limits = world.store_limits(self.index);
         limits.is_older_program = self.settings.newest_format < NEWEST_FORMAT;
-        let (store, store_observer) = ObservedStore::hosted(limits);
+        let (store, store_observer) = match world.settings.commit_interval {
+            Some(_) => {
+                ObservedStore::on_disk(limits, Arc::clone(self.dir.disk())).map_err(error)?
+            }
+            None => ObservedStore::hosted(limits),
+        };
         world.checkers.machine_started(self.index, mark.index(), lost.is_some());
         let machine = Machine::new(Box::new(store), mark.index(), initial_membership(me))
             .with_sessions(world.settings.empty_session_table())
@@ -197,8 +212,9 @@ impl Process {
     pub(super) fn start_process(
         world: &mut World,
         host: &Host,
-        dir: DataDir,
+        mut dir: DataDir,
     ) -> Result<Self, OpenError> {
+        dir.set_has_database(world.settings.commit_interval.is_some());
         let settings = Settings {
             address: host.address.parse().expect("an address"),
             bind: host.is_reachable.then(|| "0.0.0.0:1".parse().expect("an address")),
@@ -291,6 +307,9 @@ impl Process {
             {
                 world.checkers.probe("older program stopped");
                 self.met_upgrade = true;
+                self.ends.get_or_insert(why.to_string());
+            }
+            Next::Halted(why) if is_disk_fault(&why) => {
                 self.ends.get_or_insert(why.to_string());
             }
             Next::Misfit(why) => world.checkers.fail("starts", why),

@@ -2,6 +2,7 @@
 //! runs the same production code. It only moves bytes and time, and makes no decisions.
 
 mod actions;
+pub(crate) mod database;
 mod lifecycle;
 pub(crate) mod local_calls;
 pub mod observed_store;

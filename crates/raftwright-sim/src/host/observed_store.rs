@@ -10,12 +10,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use raftwright_core::LogId;
+use raftwright_log::Disk;
 use raftwright_server::{
     Entry, Hosted, Index, NotAdmitted, Part, Snapshot, StateMachine, StateView,
 };
 use raftwright_store::{
     Answer, Keys, LEASE_FORMAT, Limits, Messages, Query, Range, Retention, Store,
 };
+
+use super::database::Database;
 
 /// A command that a state machine applied, with its place in the log and its response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -134,6 +137,8 @@ impl StoreLimits {
 pub struct ObservedStore {
     state: RefCell<ObservedState>,
     limits: StoreLimits,
+    /// `None` if the store runs in memory.
+    pub(super) database: Option<Database>,
 }
 
 #[derive(Debug)]
@@ -223,6 +228,18 @@ impl ObservedStore {
         (hosted, observer)
     }
 
+    /// Opens the store of a server as a state machine on this disk, and creates an observer of it.
+    pub(super) fn on_disk(
+        limits: StoreLimits,
+        disk: Arc<dyn Disk>,
+    ) -> io::Result<(Hosted<Self>, StoreObserver)> {
+        let mut store = Self::new(limits);
+        store.open_database(disk)?;
+        let hosted = Hosted::on_disk(store);
+        let observer = StoreObserver(hosted.view());
+        Ok((hosted, observer))
+    }
+
     fn new(limits: StoreLimits) -> Self {
         let state = ObservedState {
             store: Store::new(Limits { history: limits.history, ..Limits::default() }),
@@ -232,7 +249,7 @@ impl ObservedStore {
             restored_revision: 0,
             activity: MachineActivity::default(),
         };
-        Self { state: RefCell::new(state), limits }
+        Self { state: RefCell::new(state), limits, database: None }
     }
 }
 

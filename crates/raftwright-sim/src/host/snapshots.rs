@@ -80,9 +80,11 @@ impl Process {
         };
         let Some(job) = jobs.queue.pop_front() else { return };
         world.trace(format_args!("{} works on {job:?}", self.address));
+        let discards = matches!(job, SnapshotJob::Discard(_));
         let result = jobs.worker.run(job);
         record_misdirected_write(world, self.index, &self.sim_disk);
         match result {
+            Ok(None) if discards => world.checkers.files_discarded(self.index, &self.sim_disk),
             Ok(None) => {}
             Ok(Some(done)) => {
                 self.check_snapshot_result(world, &done);

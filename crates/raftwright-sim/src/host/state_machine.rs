@@ -1,13 +1,17 @@
 //! The work of a simulated server's state machine. In some runs it takes time. Meanwhile the server
 //! goes on, and may be killed, or receive a snapshot that replaces the state machine.
 
-use raftwright_server::replica::MachineJob;
+use raftwright_server::replica::{MachineJob, MachineResult};
 use raftwright_server::server::Member;
 
 use super::{Host, Process};
 use crate::host::observed_store::StoreState;
+use crate::schedule::Schedule;
 use crate::world::World;
 use crate::world::clock::ScheduledEvent;
+
+/// Number of disk operations in the commit of a database, at most.
+const COMMIT_OPERATIONS: u64 = 6;
 
 impl Host {
     /// Returns the index of this host and the start of its server, if that runs as a member. Each start has
@@ -58,15 +62,55 @@ impl Process {
 
     /// Does the work of the state machine, and passes the result to the server.
     fn finish_machine_job(&mut self, world: &mut World, job: MachineJob) {
-        let Some(member) = self.server.member_mut() else { return };
-        if !member.replica().is_working_on(&job) {
+        let Some(replica) = self.server.member().map(Member::replica) else { return };
+        let is_replaced = !replica.is_working_on(&job);
+        if is_replaced {
             world.checkers.probe("busy state machine replaced");
         }
-        let result = job.run();
+        let result = if replica.machine().is_on_disk() {
+            let base = replica.machine().restored_snapshot().map(|base| base.at.index);
+            let fills = base > Some(world.checkers.entry_in_database(self.index).index);
+            let Some(result) = self.run_on_disk(world, job, fills && !is_replaced) else { return };
+            if is_replaced {
+                // As with a state in memory, nobody sees what the replaced machine did.
+                drop(self.resources.store_observer.take_activity());
+            }
+            result
+        } else {
+            job.run()
+        };
         self.observe_server(world, |server, now, observer| {
             if let Some(member) = server.member_mut() {
                 member.finish_job(now, result, observer);
             }
         });
+    }
+
+    /// Does the work of a state machine on disk; `fills` if that is to restore a leader's snapshot. Returns `None` if
+    /// the process ends at a step of a commit.
+    fn run_on_disk(
+        &self,
+        world: &mut World,
+        job: MachineJob,
+        fills: bool,
+    ) -> Option<MachineResult> {
+        // The other schedules make claims about leaders.
+        let may_crash = world.settings.schedule == Schedule::Random && !world.faults_ended;
+        let result = match may_crash && world.random.below(if fills { 3 } else { 40 }) == 0 {
+            true => {
+                self.sim_disk.with_crash_point(world.random.below(COMMIT_OPERATIONS), || job.run())
+            }
+            false => job.run(),
+        };
+        let has_committed = world.checkers.check_database(self.index, &self.sim_disk);
+        let has_stopped = self.sim_disk.has_stopped();
+        match (has_stopped, has_committed, fills) {
+            (true, _, true) => world.checkers.probe("filling of the database cut short"),
+            (true, _, false) => world.checkers.probe("commit cut short"),
+            (false, true, true) => world.checkers.probe("database filled"),
+            (false, true, false) => world.checkers.probe("database committed"),
+            (false, false, _) => {}
+        }
+        (!has_stopped).then_some(result)
     }
 }

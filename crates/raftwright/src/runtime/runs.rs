@@ -10,7 +10,7 @@ use raftwright_server::DynStateMachine;
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::{Halt, Limits, Machine, initial_membership, read_shown_mark};
 use raftwright_server::server::{Joining, LogSpace, Member, Next, Server, Start};
-use raftwright_server::storage::snapshots::restore_newest_snapshot;
+use raftwright_server::storage::database::load_state;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
@@ -77,7 +77,7 @@ async fn run_node(mut context: NodeContext, resources: NodeResources) -> Result<
                     output = Some(started.map_err(system_failure("start a thread"))?);
                 }
                 let Some(machine) = machine.take() else { return Ok(()) };
-                let (machine, damaged) = restore_newest_snapshot(&log, machine)?;
+                let (machine, damaged) = load_state(&log.recovered, &log.snapshots, machine)?;
                 damaged.iter().for_each(notice::emit);
                 check_own_address(&context, &mut dir, &mut me, &log, &machine)?;
                 let (member, workers) =

@@ -343,13 +343,19 @@ impl Member {
     }
 
     /// Ends a member that was asked to stop, once it has handed leadership over and answered its
-    /// clients, or the time for that is over.
+    /// clients, or the time for that is over. A state machine on disk then gets time for its last commit.
     fn continue_stop(&mut self, now: Time) {
         let Some(by) = self.stop_by else { return };
         let raft = self.replica.raft();
         let leads_on = raft.is_leader() && raft.handing_over().is_some();
         let is_answered = self.requests.is_empty() && !self.replica.has_unanswered_requests();
-        if now >= by || (!leads_on && is_answered) {
+        let may_end = now >= by || (!leads_on && is_answered);
+        if may_end && let Some(by) = self.replica.begin_last_commit(now) {
+            self.stop_by = Some(by);
+        }
+        let is_over = self.stop_by.is_some_and(|by| now >= by);
+        let is_done = may_end || self.replica.is_last_commit_begun();
+        if is_over || (is_done && !self.replica.has_changes_to_commit()) {
             self.end.get_or_insert(End::Stopped);
         }
     }

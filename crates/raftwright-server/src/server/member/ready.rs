@@ -29,6 +29,7 @@ impl Member {
             log_reads,
             frozen,
             pruned,
+            discarded,
             snapshot_answer,
             snapshot_receivers,
             replies,
@@ -63,6 +64,7 @@ impl Member {
         }));
         let new_snapshot = frozen.take().map(SnapshotJob::Write);
         let jobs = new_snapshot.into_iter().chain(pruned.take().map(SnapshotJob::Prune));
+        let jobs = jobs.chain(discarded.take().map(SnapshotJob::Discard));
         self.actions.extend(jobs.map(Action::Snapshot));
         if let Some((_, answer)) = snapshot_answer.take() {
             self.answer_snapshot(answer);

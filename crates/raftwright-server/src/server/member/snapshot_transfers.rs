@@ -117,7 +117,8 @@ impl SnapshotTransfers {
 impl Member {
     /// Starts to send the newest snapshot to a peer.
     pub(super) fn send_snapshot(&mut self, now: Time, peer: NodeId, term: Term) {
-        if self.transfers.paused.get(&peer).is_some_and(|(until, _)| now < *until) {
+        let is_paused = self.transfers.paused.get(&peer).is_some_and(|(until, _)| now < *until);
+        if is_paused || !self.replica.prepare_snapshot_to_send() {
             // The core asks again.
             return self.replica.snapshot_failed(now, peer);
         }
@@ -155,7 +156,7 @@ impl Member {
             return;
         };
         outgoing.info = info;
-        let newest = self.replica.status().snapshots.newest;
+        let newest = self.replica.snapshot_to_send();
         if info.is_none_or(|info| info.id.index < newest.index) {
             // The log continues from the newest snapshot, and may not reach back to an older one.
             outgoing.info = Some(SnapshotInfo { id: newest, file_bytes: 0, bytes: 0, checksum: 0 });

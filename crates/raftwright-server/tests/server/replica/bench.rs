@@ -110,13 +110,18 @@ impl Bench {
 
     /// A replica in a program with this version of the commands.
     pub(crate) fn of_program(commands_version: u32, limits: Limits, shown: Index) -> Self {
+        let counter = Box::new(Hosted::new(Counter::default));
+        let machine = Machine::new(counter, shown, initial_members())
+            .with_newest_format(newest_format(commands_version));
+        Self::of(machine, limits)
+    }
+
+    /// A replica with this machine and an empty log.
+    pub(crate) fn of(machine: Machine, limits: Limits) -> Self {
         let recovered = Recovered {
             memberships: vec![(Index(0), Arc::new(initial_members()))],
             ..Recovered::default()
         };
-        let counter = Box::new(Hosted::new(Counter::default));
-        let machine = Machine::new(counter, shown, initial_members())
-            .with_newest_format(newest_format(commands_version));
         let replica = Replica::new(Config::new(N1), recovered, machine, limits, 1, Time(0));
         Self {
             replica,

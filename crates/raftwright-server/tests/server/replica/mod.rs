@@ -4,6 +4,7 @@
 mod applying;
 mod bench;
 mod cluster_time;
+mod database;
 mod jobs;
 mod leaders;
 mod members;

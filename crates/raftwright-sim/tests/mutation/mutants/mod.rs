@@ -6,6 +6,7 @@
 //! is true if the fault is active.
 
 mod consensus;
+mod database;
 mod disk;
 mod membership;
 mod server;
@@ -46,6 +47,7 @@ pub(crate) fn all() -> Vec<Mutant> {
         server::ALL,
         snapshots::ALL,
         state_machine::ALL,
+        database::ALL,
         store::ALL,
         users::ALL,
     ]

@@ -1,0 +1,143 @@
+//! When a [state machine on disk](crate::DiskStateMachine) commits, and how long its snapshot files are kept.
+//!
+//! The database takes the place of the newest snapshot, and a commit follows the same rules: it contains only
+//! entries that are durable in this member's log, and the log is compacted only behind it. A file is written only for
+//! a peer or a backup.
+
+use raftwright_core::{Index, LogId, Time};
+
+use super::Replica;
+
+/// Bytes of a checkpoint that add one interval to the time between two commits.
+const CHECKPOINT_BYTES_PER_INTERVAL: u64 = 4 * 1024 * 1024;
+/// Commit intervals for which a snapshot file is kept after it was last needed. A transfer that broke
+/// continues with it, and a backup has the time to open it.
+const KEEP_INTERVALS: u64 = 60;
+/// Commit intervals from a snapshot file that found no room to the next attempt.
+pub(super) const RETRY_INTERVALS: u64 = 3;
+/// Commit intervals for which a stop waits for the last commit.
+const STOP_INTERVALS: u64 = 10;
+
+/// The commits of a state machine on disk, and its snapshot files.
+#[derive(Debug, Default)]
+pub(super) struct Commits {
+    /// Last entry in the database.
+    pub(super) at: LogId,
+    /// Time of the next commit; `None` if there are no changes.
+    due: Option<Time>,
+    /// The member stops: nothing is applied any more.
+    pub(super) is_final: bool,
+    /// Snapshot file that this member wrote, while it is kept.
+    pub(super) file: Option<LogId>,
+    /// Times until which a backup and a peer may need that file.
+    pub(super) backup_until: Time,
+    pub(super) peer_until: Time,
+    /// There may be files that the database has made needless.
+    pub(super) has_files: bool,
+}
+
+impl Commits {
+    /// Creates the state for a database that ends with this entry. An earlier start may have left files.
+    pub(super) fn new(at: LogId) -> Self {
+        Self { at, has_files: true, ..Self::default() }
+    }
+}
+
+impl Replica {
+    /// Returns the time until which a snapshot file is kept that is needed now.
+    pub(super) fn keep_file_until(&self, now: Time) -> Time {
+        now + KEEP_INTERVALS * self.limits.commit_interval
+    }
+
+    /// Returns the time of the next commit, with or without a snapshot file after it.
+    pub(super) fn commit_due_at(&self) -> Option<Time> {
+        self.commits.as_ref()?.due.into_iter().chain(self.snapshots.file_due_at()).min()
+    }
+
+    /// Returns the time at which snapshot files are removed.
+    fn files_expire_at(&self) -> Option<Time> {
+        let commits = self.commits.as_ref().filter(|commits| commits.has_files)?;
+        (!self.snapshots.uses_files()).then(|| commits.backup_until.max(commits.peer_until))
+    }
+
+    /// Returns the time of the next step that commits and snapshot files need. The disk and the state machine
+    /// cause a step of their own when they are done.
+    pub(super) fn next_commit_deadline(&self) -> Option<Time> {
+        if self.needs_step {
+            return None;
+        }
+        let can_commit = !self.is_machine_busy()
+            && !self.jobs.halted
+            && self.raft.durable_index() >= self.machine.applied();
+        self.commit_due_at().filter(|_| can_commit).into_iter().chain(self.files_expire_at()).min()
+    }
+
+    /// Compacts the log if the state machine has just committed, and plans its next commit.
+    pub(super) fn follow_commits(&mut self, now: Time) {
+        let (Some(commits), Some(database)) = (&mut self.commits, self.machine.database) else {
+            return;
+        };
+        let has_committed = database.at.index > commits.at.index;
+        if has_committed {
+            (commits.at, commits.due, commits.has_files) = (database.at, None, true);
+        }
+        if self.machine.applied() > commits.at.index {
+            let intervals = 1 + database.checkpoint_bytes / CHECKPOINT_BYTES_PER_INTERVAL;
+            let pause = if commits.is_final { 0 } else { intervals * self.limits.commit_interval };
+            commits.due.get_or_insert(now + pause);
+        }
+        if has_committed {
+            self.snapshots.note_commit(database.at);
+            self.compact_log();
+        }
+    }
+
+    /// Removes the snapshot files once nobody needs them, and the log that was kept for them.
+    pub(super) fn expire_files(&mut self, now: Time) {
+        let is_due = self.files_expire_at().is_some_and(|at| at <= now);
+        let Some(commits) = self.commits.as_mut().filter(|_| is_due) else { return };
+        commits.has_files = false;
+        // A newer file is one from a leader. The log depends on it until it is in the database.
+        self.ready.discarded = Some(commits.at.index);
+        if commits.file.take().is_some() {
+            self.compact_log();
+        }
+    }
+
+    /// Returns `true` if there is a snapshot to send to a peer. Otherwise orders one, which is sent when the core
+    /// asks again.
+    pub fn prepare_snapshot_to_send(&mut self) -> bool {
+        let first = self.raft.log_start().index.max(Index(1));
+        let is_ready = self.commits.is_none() || self.snapshot_to_send().index >= first;
+        if !is_ready {
+            self.snapshots.want_file();
+        }
+        is_ready
+    }
+
+    /// Returns the last entry of the snapshot that peers are sent; `0@0` if there is none.
+    pub(crate) fn snapshot_to_send(&self) -> LogId {
+        let file = |commits: &Commits| commits.file.unwrap_or_default();
+        self.commits.as_ref().map_or(self.snapshots.newest(), file)
+    }
+
+    /// Stops applying entries, and commits those that are applied. Returns the time until which a stop waits for
+    /// that; `None` if the state is in memory, or this was called before.
+    pub(crate) fn begin_last_commit(&mut self, now: Time) -> Option<Time> {
+        let commits = self.commits.as_mut().filter(|commits| !commits.is_final)?;
+        (commits.is_final, commits.due) = (true, commits.due.map(|_| now));
+        self.needs_step = true;
+        Some(now + STOP_INTERVALS * self.limits.commit_interval)
+    }
+
+    /// Returns `true` after [`Self::begin_last_commit`].
+    pub(crate) fn is_last_commit_begun(&self) -> bool {
+        self.commits.as_ref().is_some_and(|commits| commits.is_final)
+    }
+
+    /// Returns `true` if the state machine is on disk, and works or has changes that it can commit.
+    pub(crate) fn has_changes_to_commit(&self) -> bool {
+        let has_changes = |commits: &Commits| commits.due.is_some() || self.is_machine_busy();
+        self.diverged_at.is_none() && self.commits.as_ref().is_some_and(has_changes)
+    }
+}

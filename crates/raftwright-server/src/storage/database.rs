@@ -1,0 +1,182 @@
+//! The start of a [state machine on disk](crate::DiskStateMachine): its database must belong to the log.
+//!
+//! The database is used as it is, unless a snapshot file is newer. That is a leader's snapshot whose installation was
+//! interrupted, or the first snapshot of a restored or recovered cluster.
+
+use std::io;
+
+use raftwright_core::{Index, LogId};
+use raftwright_log::{DataDir, NodeState, RecoveredLog, SnapshotError, SnapshotReader, Snapshots};
+use thiserror::Error;
+
+use crate::notice::Notice;
+use crate::replica::{Checkpoint, Database, Machine, decode_superseded};
+use crate::state_machine::DynStateMachine;
+use crate::storage::snapshots::{
+    notices_of_unusable_snapshots, restore_first_usable_snapshot, restore_without_state,
+};
+
+/// Remedy for a database that does not fit its log.
+const REMEDY: &str = "start with the database and the data directory that belong together; if one of \
+                      them is lost, remove both, and let the new node replace this member";
+
+/// Reason why a state machine cannot continue from the data of its member.
+#[derive(Debug, Error)]
+pub enum LoadError {
+    /// No snapshot can be used.
+    #[error(transparent)]
+    Snapshot(#[from] SnapshotError),
+    /// The state machine returned an error, or its checkpoint cannot be read.
+    #[error("cannot use the database: {0}")]
+    StateMachine(#[from] io::Error),
+    /// The database does not belong to the data directory. It was not changed.
+    #[error("{0}; {REMEDY}")]
+    Misfit(#[from] Misfit),
+    /// The database was changed by a recovery, and the data directory was not.
+    #[error(
+        "the database was changed by a recovery, and this data directory is from before it; start \
+         with the recovered directory, or run the recovery again"
+    )]
+    Recovered,
+}
+
+/// The way in which a database does not belong to a data directory.
+#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+pub enum Misfit {
+    /// The directory has never been that of a member.
+    #[error("the database has the state of a cluster, and the data directory is new")]
+    NewDirectory,
+    /// The database is of the first cluster, and the directory of the second.
+    #[error("the database belongs to cluster {0:032x}, and the data directory to {1:032x}")]
+    OtherCluster(u128, u128),
+    /// The database has this entry, and the log ends before it, at that index.
+    #[error("the database is ahead of the log: it has entry {0}, and the log ends at index {1}")]
+    Ahead(LogId, Index),
+    /// The database ends at this entry, and the log begins after that later one.
+    #[error("the database is behind the log: it ends at entry {0}, and the log begins after {1}")]
+    Behind(LogId, LogId),
+    /// The database has no checkpoint, and the log begins after this entry.
+    #[error("the database is empty, and the log begins after entry {0}")]
+    Empty(LogId),
+    /// The log has another entry at the place of this one.
+    #[error("the database ends at entry {0}, and the log has another entry there")]
+    OtherHistory(LogId),
+}
+
+/// Tells a data directory whether a database stands for the compacted part of its log. Must be called before the
+/// log is opened.
+///
+/// # Errors
+/// The directory is new, and the database is not.
+pub fn attach(dir: &mut DataDir, machine: &dyn DynStateMachine) -> Result<(), LoadError> {
+    dir.set_has_database(machine.is_on_disk());
+    if matches!(dir.identity(), NodeState::New { .. }) && machine.committed()?.is_some() {
+        return Err(Misfit::NewDirectory.into());
+    }
+    Ok(())
+}
+
+/// Returns the state machine with which a member starts: from its database or its newest usable snapshot. Also
+/// returns notices about newer snapshots that cannot be used.
+///
+/// # Errors
+/// Neither reaches the beginning of the log, or the database does not belong to it.
+pub fn load_state(
+    log: &RecoveredLog,
+    snapshots: &Snapshots,
+    machine: Machine,
+) -> Result<(Machine, Vec<Notice>), LoadError> {
+    load(log, snapshots, machine, false)
+}
+
+/// Like [`load_state`]. If `recovers`, the database may come from a recovery that was interrupted.
+pub(super) fn load(
+    log: &RecoveredLog,
+    snapshots: &Snapshots,
+    mut machine: Machine,
+    recovers: bool,
+) -> Result<(Machine, Vec<Notice>), LoadError> {
+    if !machine.is_on_disk() {
+        return Ok(restore_first_usable_snapshot(log, snapshots, machine)?);
+    }
+    let cluster = snapshots.cluster();
+    let mut checkpoint = machine.read_checkpoint()?;
+    if let Some(theirs) = checkpoint.take_if(|checkpoint| checkpoint.cluster != cluster)
+        && !is_superseded(&theirs, log, snapshots)?
+    {
+        return Err(Misfit::OtherCluster(theirs.cluster, cluster).into());
+    }
+    if !recovers && checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.is_recovered) {
+        return Err(LoadError::Recovered);
+    }
+    // A member that was removed and added again continues with its open transaction.
+    if machine.database.is_none() {
+        let at = checkpoint.as_ref().map_or_else(LogId::default, |checkpoint| checkpoint.at);
+        if let Some(Checkpoint { own, .. }) = &checkpoint {
+            machine.restore_without_state(at, own)?;
+        }
+        machine.database = Some(Database { cluster, at, checkpoint_bytes: 0 });
+    }
+    let mut faults = Vec::new();
+    if let Some((mut newer, file)) = newer_snapshot(log, snapshots, &machine, &mut faults) {
+        newer.fill_database(&file).map_err(io::Error::other)?;
+        machine = newer;
+    }
+    let at = machine.database.map_or_else(LogId::default, |database| database.at);
+    if let Err(misfit) = check_fit(at, log) {
+        // The file that the log depends on is the cause, and may be readable at the next start.
+        return Err(faults.into_iter().next().map_or(misfit.into(), LoadError::Snapshot));
+    }
+    machine.refresh();
+    Ok((machine, notices_of_unusable_snapshots(&faults)))
+}
+
+/// Returns `true` if the log begins with the first snapshot of a cluster that was recovered from this checkpoint.
+fn is_superseded(
+    checkpoint: &Checkpoint,
+    log: &RecoveredLog,
+    snapshots: &Snapshots,
+) -> Result<bool, LoadError> {
+    let Some(first) = log.snapshot else { return Ok(false) };
+    let own = snapshots.open(first)?.contents()?.take_server_bytes();
+    Ok(decode_superseded(&own)? == Some(checkpoint.hash))
+}
+
+/// Returns the newest intact snapshot beyond the state machine, with a machine that lacks only its state. It is
+/// verified first, because a restore that has begun cannot be undone here.
+fn newer_snapshot(
+    log: &RecoveredLog,
+    snapshots: &Snapshots,
+    machine: &Machine,
+    faults: &mut Vec<SnapshotError>,
+) -> Option<(Machine, SnapshotReader)> {
+    let open = |id: &LogId| {
+        let (mut newer, file) = (machine.fresh(), snapshots.open(*id)?);
+        file.verify()?;
+        restore_without_state(&file, &mut newer)?;
+        Ok((newer, file))
+    };
+    let ids = log.snapshot.iter().chain(&log.older_snapshots);
+    let mut newer = ids.filter(|id| id.index > machine.applied());
+    newer.find_map(|id| open(id).map_err(|fault| faults.push(fault)).ok())
+}
+
+/// Checks that the log continues a database that ends with the entry `at`.
+fn check_fit(at: LogId, log: &RecoveredLog) -> Result<(), Misfit> {
+    if at.index > log.last_index {
+        return Err(Misfit::Ahead(at, log.last_index));
+    }
+    if at.index < log.start.index {
+        let is_empty = at.index == Index(0);
+        return Err(if is_empty {
+            Misfit::Empty(log.start)
+        } else {
+            Misfit::Behind(at, log.start)
+        });
+    }
+    let run = log.term_starts.iter().rfind(|(first, _)| *first <= at.index);
+    match run.is_none_or(|(_, term)| *term == at.term) {
+        true => Ok(()),
+        false => Err(Misfit::OtherHistory(at)),
+    }
+}

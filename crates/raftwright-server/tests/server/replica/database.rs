@@ -1,0 +1,297 @@
+//! Tests of a state machine on disk: when it commits, its snapshot files, and the databases that a start refuses.
+
+use std::io::{self, Read};
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use raftwright_core::{Index, LogId, NodeId, Term, Time};
+use raftwright_log::{
+    DataDir, InitialMember, Kind, LockHolder, MemberIdentity, NodeState, RealDisk, RecoveredLog,
+    SnapshotInfo, Snapshots,
+};
+use raftwright_protocol::wire::SnapshotAnswer;
+use raftwright_protocol::{Answer, Consistency, Request};
+use raftwright_server::replica::{Checkpoint, Halt, Limits, Machine};
+use raftwright_server::storage::database::{LoadError, Misfit, attach, load_state};
+use raftwright_server::storage::snapshots::{self, SnapshotDone, SnapshotJob, SnapshotWorker};
+use raftwright_server::{Codec, DiskStateMachine, Entry, Hosted, Snapshot, StateMachine};
+use tempfile::TempDir;
+
+use super::bench::{Bench, N2, N3, call, initial_members, link, read, told, write};
+
+const NOOP: (Kind, &[u8]) = (Kind::NOOP, b"");
+const THIRD: LogId = LogId { index: Index(3), term: Term(1) };
+
+/// A count of commands, with the checkpoint and the count of the last commit.
+#[derive(Clone, Default)]
+struct Tally {
+    count: u64,
+    stored: Arc<Mutex<Option<(Bytes, u64)>>>,
+}
+
+impl StateMachine for Tally {
+    const NAME: &str = "tally";
+    type Command = Bytes;
+    type Response = u64;
+
+    fn apply(&mut self, entry: Entry<'_>) -> io::Result<u64> {
+        self.count += 1;
+        if entry.command == "fail" { Err(io::Error::other("half done")) } else { Ok(self.count) }
+    }
+
+    fn query(&self, _: &[u8]) -> Bytes {
+        self.count.encode()
+    }
+
+    fn version(&self, _: Index) -> u64 {
+        self.count
+    }
+
+    /// Like a read transaction, this sees only what is committed.
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(self.last_commit().map_or(0, |(_, count)| count).encode()))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        self.count = u64::read_from(from)?;
+        Ok(())
+    }
+}
+
+impl DiskStateMachine for Tally {
+    fn committed(&self) -> io::Result<Option<Bytes>> {
+        Ok(self.stored.lock().unwrap().clone().map(|(checkpoint, _)| checkpoint))
+    }
+
+    fn commit(&mut self, checkpoint: &[u8]) -> io::Result<()> {
+        *self.stored.lock().unwrap() = Some((Bytes::copy_from_slice(checkpoint), self.count));
+        Ok(())
+    }
+}
+
+impl Tally {
+    fn last_commit(&self) -> Option<(LogId, u64)> {
+        let (checkpoint, count) = self.stored.lock().unwrap().clone()?;
+        Some((Checkpoint::decode(checkpoint).expect("a checkpoint").at, count))
+    }
+}
+
+/// The database and the snapshot files of a member.
+struct Data {
+    tally: Tally,
+    snapshots: Snapshots,
+    _dir: TempDir,
+}
+
+fn new_directory() -> (TempDir, DataDir) {
+    let temp = tempfile::tempdir().expect("a directory");
+    let disk = Arc::new(RealDisk::open(temp.path()).expect("a disk"));
+    let dir = DataDir::open(disk, LockHolder { pid: 1, address: ":1".into() });
+    (temp, dir.expect("a data directory"))
+}
+
+impl Data {
+    fn of_cluster(cluster: u128) -> Self {
+        let (temp, mut dir) = new_directory();
+        let (incarnation, address) = (dir.identity().incarnation(), ":1".to_owned());
+        let initial_members = vec![InitialMember { address: address.clone(), incarnation }];
+        let me = MemberIdentity { incarnation, cluster, id: NodeId(1), address, initial_members };
+        dir.set_identity(NodeState::Member(me)).expect("a member");
+        Self { tally: Tally::default(), snapshots: dir.snapshots().expect("a member"), _dir: temp }
+    }
+
+    /// Opens the database, as a start beside this log does.
+    fn load(&self, log: &RecoveredLog) -> Result<Machine, LoadError> {
+        let count = self.tally.last_commit().map_or(0, |(_, count)| count);
+        let hosted = Hosted::on_disk(Tally { count, ..self.tally.clone() });
+        let machine = Machine::new(Box::new(hosted), Index(0), initial_members());
+        load_state(log, &self.snapshots, machine).map(|(machine, _)| machine)
+    }
+
+    fn bench(&self) -> Bench {
+        Bench::of(self.load(&RecoveredLog::default()).expect("a new database"), Limits::default())
+    }
+}
+
+/// A log of one term that begins after `start`.
+fn log(start: u64, last: u64, term: u64) -> RecoveredLog {
+    RecoveredLog {
+        start: if start == 0 { LogId::default() } else { LogId::new(start, term) },
+        last_index: Index(last),
+        term_starts: vec![(Index(start.max(1)), Term(term))],
+        ..RecoveredLog::default()
+    }
+}
+
+impl Bench {
+    fn pass(&mut self, milliseconds: u64) {
+        self.now += milliseconds;
+        self.step(Vec::new());
+    }
+
+    /// Lets a snapshot thread write the state that was taken.
+    fn write_file(&mut self, data: &Data) -> SnapshotInfo {
+        let frozen = self.results.iter_mut().find_map(|ready| ready.frozen.take());
+        let info = snapshots::write(&data.snapshots, &frozen.expect("a state")).expect("written");
+        self.step(vec![call(move |replica, now| replica.snapshot_written(now, Ok(info)))]);
+        info
+    }
+
+    fn discarded(&self) -> Option<Index> {
+        self.find(|ready| ready.discarded)
+    }
+}
+
+/// A leader that has applied a session and one command in it, and has not committed them.
+fn leader() -> (Data, Bench) {
+    let data = Data::of_cluster(9);
+    let mut bench = data.bench();
+    bench.lead();
+    bench.step(vec![link(N3, false)]);
+    let session = bench.session();
+    bench.ask(write(session, 1, b"beer"));
+    bench.persisted();
+    bench.matched(N2, 3);
+    (data, bench)
+}
+
+fn committed_leader() -> (Data, Bench) {
+    let (data, mut bench) = leader();
+    bench.pass(1000);
+    (data, bench)
+}
+
+#[test]
+fn changes_are_committed_after_a_second_and_the_log_is_compacted_behind_them() {
+    let (data, mut bench) = leader();
+    bench.pass(999);
+    assert_eq!((data.tally.last_commit(), bench.find(|ready| ready.compaction)), (None, None));
+    assert!(bench.replica.next_deadline() <= Some(Time(bench.now + 1)), "also when idle");
+    bench.pass(1);
+    assert_eq!(data.tally.last_commit(), Some((THIRD, 1)));
+    assert_eq!(bench.find(|ready| ready.compaction).map(|it| it.through), Some(THIRD));
+    assert!(bench.results.iter().all(|ready| ready.frozen.is_none()), "no file is written");
+    *data.tally.stored.lock().unwrap() = None;
+    bench.pass(5000);
+    assert_eq!(data.tally.last_commit(), None, "there are no changes");
+}
+
+#[test]
+fn a_commit_waits_until_its_entries_are_durable_in_the_log() {
+    let data = Data::of_cluster(9);
+    let mut bench = data.bench();
+    bench.follow(LogId::default(), &[NOOP; 3], 3);
+    bench.pass(1000);
+    assert_eq!((bench.replica.applied_index(), data.tally.last_commit()), (Index(3), None));
+    bench.persisted();
+    assert_eq!(data.tally.last_commit(), Some((LogId::new(3, 2), 0)));
+}
+
+#[test]
+fn half_of_a_failed_command_is_never_committed() {
+    let (data, mut bench) = leader();
+    bench.ask(write(2, 2, b"fail"));
+    bench.persisted();
+    bench.matched(N2, 4);
+    assert!(matches!(bench.find(|ready| ready.halt.clone()), Some(Halt::StateMachine(_))));
+    bench.pass(1000);
+    assert_eq!(data.tally.last_commit(), None);
+}
+
+#[test]
+fn a_start_continues_after_the_commit_with_the_stored_answers() {
+    let (data, bench) = committed_leader();
+    let machine = data.load(&log(3, 5, 1)).expect("a database that fits");
+    assert_eq!((machine.applied(), machine.query(b"")), (Index(3), 1_u64.encode()));
+    assert_eq!(machine.sessions().stored_answer(2, 1), Some((THIRD, 1_u64.encode())));
+    assert_eq!(machine.digest(), bench.replica.machine().digest());
+}
+
+#[test]
+fn a_database_that_does_not_fit_is_refused() {
+    let (data, _) = committed_leader();
+    let misfit = |data: &Data, log| match data.load(&log) {
+        Err(LoadError::Misfit(misfit)) => misfit,
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(misfit(&data, log(0, 2, 1)), Misfit::Ahead(THIRD, Index(2)));
+    assert_eq!(misfit(&data, log(4, 5, 1)), Misfit::Behind(THIRD, LogId::new(4, 1)));
+    assert_eq!(misfit(&data, log(0, 5, 2)), Misfit::OtherHistory(THIRD));
+    assert_eq!(misfit(&Data::of_cluster(9), log(3, 5, 1)), Misfit::Empty(THIRD));
+    let other = Data { tally: data.tally.clone(), ..Data::of_cluster(8) };
+    assert_eq!(misfit(&other, log(0, 5, 1)), Misfit::OtherCluster(9, 8));
+    let attached = attach(&mut new_directory().1, &Hosted::on_disk(data.tally.clone()));
+    assert!(matches!(attached, Err(LoadError::Misfit(Misfit::NewDirectory))), "{attached:?}");
+    assert_eq!(data.tally.last_commit(), Some((THIRD, 1)), "nothing was changed");
+}
+
+#[test]
+fn the_file_of_a_backup_is_kept_for_a_minute() {
+    let (data, mut bench) = committed_leader();
+    let origin = bench.ask(Request::Snapshot);
+    bench.write_file(&data);
+    assert!(matches!(bench.answer(origin), Some(Answer::Snapshot { at: THIRD, bytes: 1.. })));
+    bench.pass(59_999);
+    assert_eq!(bench.discarded(), None);
+    bench.pass(1);
+    assert_eq!(bench.discarded(), Some(Index(3)));
+    data.snapshots.discard(Index(2)).expect("a sound disk");
+    assert_eq!(data.snapshots.list().expect("a list"), [THIRD], "a newer file stays");
+    data.snapshots.discard(Index(3)).expect("a sound disk");
+    assert_eq!(data.snapshots.list().expect("a list"), []);
+}
+
+#[test]
+fn a_file_and_the_log_after_it_are_kept_until_the_peer_has_it() {
+    let (data, mut bench) = committed_leader();
+    bench.step(vec![call(|replica, now| replica.compacted(now, THIRD))]);
+    bench.step(vec![call(|replica, _| assert!(!replica.prepare_snapshot_to_send()))]);
+    bench.write_file(&data);
+    assert!(bench.replica.prepare_snapshot_to_send());
+    bench.session();
+    bench.pass(1000);
+    let compaction = bench.find(|ready| ready.compaction).expect("a commit");
+    assert_eq!((compaction.through, compaction.unneeded), (LogId::new(4, 1), THIRD));
+    bench.pass(1);
+    assert_eq!(bench.discarded(), None);
+    let answer = SnapshotAnswer::Installed;
+    bench.step(vec![call(move |replica, now| replica.snapshot_answered(now, N3, THIRD, &answer))]);
+    assert_eq!(bench.discarded(), Some(Index(4)));
+}
+
+/// A new member that has received the snapshot of a leader, and whose log is not reset on disk yet.
+fn receiver() -> (Data, Bench) {
+    let (sender, mut bench) = leader();
+    bench.ask(Request::Snapshot);
+    let info = bench.write_file(&sender);
+    let bytes = sender.snapshots.open(THIRD).and_then(|file| file.read_at(0, 1 << 20));
+    let data = Data::of_cluster(9);
+    let (mut bench, mut worker) = (data.bench(), SnapshotWorker::new(data.snapshots.clone()));
+    let mut run = |job| worker.run(job).expect("a sound disk");
+    run(SnapshotJob::Begin { transfer: 1, info });
+    run(SnapshotJob::Add { offset: 0, bytes: bytes.expect("a file") });
+    let came = run(SnapshotJob::Finish(Box::new(bench.replica.machine().fresh())));
+    let Some(SnapshotDone::Came(Ok(machine))) = came else { panic!("{came:?}") };
+    assert_eq!(bench.replica.machine().query(b""), 0_u64.encode(), "it is not accepted yet");
+    bench.step(vec![call(|replica, now| replica.receive_snapshot(now, N2, Term(2), *machine))]);
+    (data, bench)
+}
+
+#[test]
+fn a_snapshot_enters_the_database_when_the_log_continues_from_it() {
+    let (data, mut bench) = receiver();
+    let origin = bench.ask(read(Consistency::Local));
+    assert_eq!((bench.answer(origin), data.tally.last_commit()), (None, None));
+    bench.persisted();
+    assert_eq!(data.tally.last_commit(), Some((THIRD, 1)));
+    bench.pass(0);
+    assert_eq!((bench.answer(origin), bench.discarded()), (told(1, 3, true), Some(Index(3))));
+}
+
+#[test]
+fn a_start_installs_a_snapshot_that_is_newer_than_the_database() {
+    let (data, _) = receiver();
+    let machine = data.load(&RecoveredLog { snapshot: Some(THIRD), ..log(3, 3, 1) });
+    assert_eq!(machine.expect("a snapshot").applied(), Index(3));
+    assert_eq!(data.tally.last_commit(), Some((THIRD, 1)));
+}

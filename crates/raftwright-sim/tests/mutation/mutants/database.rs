@@ -1,0 +1,57 @@
+//! Mutants in the commits and the start of a state machine on disk.
+
+use super::{Edit, Mutant};
+
+pub(super) const ALL: &[Mutant] = &[
+    Mutant {
+        name: "commit-above-the-disk",
+        what: "a database commits entries that are not yet durable in the log",
+        escaped: "dragonboat 369, the class",
+        caught_by: "snapshot in place of log",
+        edits: &[Edit {
+            file: "raftwright-server/src/replica/snapshots.rs",
+            find: "        if !is_due || self.snapshots.holds {",
+            replace: "        if !is_due || self.snapshots.holds && !(MUTATED && self.commits.is_some()) {",
+        }],
+    },
+    Mutant {
+        name: "filled-before-the-reset",
+        what: "a leader's snapshot is committed to a database before the log continues from it",
+        escaped: "invented for this project",
+        caught_by: "snapshot in place of log",
+        edits: &[Edit {
+            file: "raftwright-server/src/replica/jobs.rs",
+            find: "!self.snapshots.is_resetting_log()",
+            replace: "(MUTATED || !self.snapshots.is_resetting_log())",
+        }],
+    },
+    Mutant {
+        name: "compacted-before-the-commit",
+        what: "entries are removed from the log when they are applied, before the database commits",
+        escaped: "rule R9, for a database",
+        caught_by: "snapshot in place of log",
+        edits: &[Edit {
+            file: "raftwright-server/src/replica/commits.rs",
+            find: "        if has_committed {
+            self.snapshots.note_commit(database.at);",
+            replace:
+                "        if MUTATED && let Ok(term) = self.raft.term_at(self.machine.applied()) {
+            self.snapshots.note_commit(LogId { term, index: self.machine.applied() });
+            self.compact_log();
+        }
+        if has_committed {
+            self.snapshots.note_commit(database.at);",
+        }],
+    },
+    Mutant {
+        name: "newer-snapshot-ignored",
+        what: "a start uses the database although a snapshot file is newer",
+        escaped: "rqlite 2747, the class",
+        caught_by: "recovery",
+        edits: &[Edit {
+            file: "raftwright-server/src/storage/database.rs",
+            find: "id.index > machine.applied()",
+            replace: "!MUTATED && id.index > machine.applied()",
+        }],
+    },
+];
