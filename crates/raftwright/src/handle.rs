@@ -20,18 +20,19 @@ use crate::budget::Budget;
 use crate::clients::admin::{Admin, PROGRAM, take};
 use crate::clients::batch;
 use crate::clients::driver::Submission;
-use crate::clients::pending::Pending;
+use crate::clients::pending::{Pending, block_on};
 use crate::clients::remote_client::{Written, written_from};
 use crate::runtime::incoming::{NodeRequest, ReactorEvent};
 use crate::runtime::node_threads::End;
 use crate::runtime::observe::Observed;
 use crate::security::policy::Security;
+use crate::workers::readers::Readers;
 use crate::{Failure, Faults, PeerTrust};
 
 /// A running member of a cluster. Clones are cheap and refer to the same node.
 ///
 /// All functions may be called in any thread, inside and outside of a runtime, and never block it.
-/// Outside, use [`Pending::wait`] and [`block_on`](crate::block_on).
+/// Outside, use [`Pending::wait`] and [`block_on`].
 ///
 /// [`Admin`] has its requests about the cluster itself, such as the status and changes of members.
 ///
@@ -51,6 +52,7 @@ struct SharedHandle {
     observed: Arc<Observed>,
     budget: Arc<Budget>,
     last_client: AtomicU64,
+    readers: Readers,
 }
 
 /// Role of a node, and the leader that it knows.
@@ -103,6 +105,7 @@ impl<M: StateMachine> Node<M> {
             observed,
             budget,
             last_client,
+            readers: Readers::default(),
         });
         let node = Arc::clone(&shared);
         Self { shared, state, admin: Admin::new(move |submission| node.submit(submission)) }
@@ -213,35 +216,65 @@ impl<M: StateMachine> Node<M> {
 
     /// Reads the state of this node. A linearizable read sees every write that was acknowledged before
     /// the call, on any member. A local one sees the current state of this node, which may be old; it
-    /// takes no message. `read` runs on this thread, and delays commands that are to be applied.
+    /// takes no message.
+    ///
+    /// `read` runs on a reader thread of the node, beside other reads. Up to 32 run at a time; further ones wait,
+    /// without a time limit. The next command waits for the reads that have begun, and later reads wait for that
+    /// command. So for a long scan, return a read transaction or an `Arc`.
     ///
     /// # Errors
     /// The time limit has passed, or the node has ended: `read` was not called. Or the handle acts for a user who
-    /// may not read all keys: see [`Node::read_if`].
-    pub async fn read<T>(
+    /// may not read all keys: see [`Node::read_inline`].
+    ///
+    /// # Panics
+    /// `read` has panicked. The node goes on.
+    pub async fn read<T: Send + 'static>(
         &self,
         consistency: Consistency,
-        read: impl FnOnce(&M) -> T,
+        read: impl FnOnce(&M) -> T + Send + 'static,
     ) -> Result<T, ClientError> {
+        let until = self.begin_read(consistency).await?;
         let permits = |user: &Permissions, _: &T| user.allow(Access::Read, &Scope::all_keys());
-        self.read_if(consistency, read, permits).await
+        let node = self.clone();
+        let read = move || block_on(node.finish_read(until, read, permits));
+        let result = self.shared.readers.run(read).await;
+        result.unwrap_or_else(|| Err(ended_error("the node has ended")))
     }
 
-    /// Like [`Node::read`], for a part of the state. `permits` tells if a user with limited permissions may see the
-    /// result. Those permissions are never older than the state that was read.
+    /// Like [`Node::read`], but `read` runs on this thread, which saves two switches between threads. It blocks the
+    /// caller's runtime, so it should take only microseconds, like cloning an `Arc`.
+    ///
+    /// `permits` tells if a user with limited permissions may see the result. Those permissions are never older than
+    /// the state that was read.
     ///
     /// # Errors
     /// The same as for [`Node::read`]; [`Reason::Denied`](crate::client::Reason::Denied) without the permission.
-    pub async fn read_if<T>(
+    pub async fn read_inline<T>(
         &self,
         consistency: Consistency,
-        mut read: impl FnOnce(&M) -> T,
+        read: impl FnOnce(&M) -> T,
         permits: impl FnOnce(&Permissions, &T) -> bool,
     ) -> Result<T, ClientError> {
+        let until = self.begin_read(consistency).await?;
+        self.finish_read(until, read, permits).await
+    }
+
+    /// Waits for the turn of a read, and for the writes that it must see. Returns the end of its time limit.
+    async fn begin_read(&self, consistency: Consistency) -> Result<Instant, ClientError> {
         let until = Instant::now() + self.timeout;
         if consistency == Consistency::Linearizable || ![PROGRAM, URGENT].contains(&self.client) {
             self.reach(consistency).await?;
         }
+        Ok(until)
+    }
+
+    /// Calls `read` as soon as the state can be read, and checks the user's permission for the result.
+    async fn finish_read<T>(
+        &self,
+        until: Instant,
+        mut read: impl FnOnce(&M) -> T,
+        permits: impl FnOnce(&Permissions, &T) -> bool,
+    ) -> Result<T, ClientError> {
         let result = loop {
             match self.state.try_read(read) {
                 Ok(result) => break result,

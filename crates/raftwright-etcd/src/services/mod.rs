@@ -247,7 +247,7 @@ impl Etcd {
                     has_watchers.then(|| store.changes(&everything, after, ANSWER_BYTES_MAX));
                 (changes, store.revision(), store.oldest_revision())
             };
-            let (changes, revision, oldest) = self.own.read(Consistency::Local, read).await?;
+            let (changes, revision, oldest) = self.read_own(read).await?;
             let (through, marked) = match changes {
                 Some(Ok((changes, through))) => (through, self.feed().push(changes, through)),
                 missed => {
@@ -264,6 +264,14 @@ impl Etcd {
                 return self.own.changed(version).await;
             }
         }
+    }
+
+    /// Reads this member's state for the service itself. `read` must be short.
+    pub(crate) async fn read_own<T>(
+        &self,
+        read: impl FnOnce(&Store) -> T,
+    ) -> Result<T, ClientError> {
+        self.own.read_inline(Consistency::Local, read, |_, _| true).await
     }
 
     /// Returns a receiver that is notified of new changes.
@@ -289,7 +297,7 @@ impl Etcd {
             (store.read_view(u64::MAX).count(&Keys::prefix("")), store.lease_count())
         };
         let own = self.own.with_timeout(COUNTS_INTERVAL);
-        let (keys, leases) = own.read(Consistency::Local, read).await.ok()?;
+        let (keys, leases) = own.read_inline(Consistency::Local, read, |_, _| true).await.ok()?;
         Some(Counts { keys: keys as u64, leases, watchers: self.feed().watchers() })
     }
 
@@ -309,7 +317,7 @@ impl Etcd {
                 store.release_changes(read_by_now);
                 store.oldest_revision()
             };
-            if let Ok(oldest) = self.own.read(Consistency::Local, release).await {
+            if let Ok(oldest) = self.read_own(release).await {
                 self.long_responses.expire(oldest);
             }
             sleep(COUNTS_INTERVAL).await;
@@ -359,7 +367,7 @@ impl Etcd {
     /// answer before that. Clients of etcd expect their writes in a serializable read, and before a new watch.
     pub(crate) async fn apply_own_writes(&self) -> Result<(), Status> {
         let written = self.written.load(Ordering::Relaxed);
-        let revision = self.own.read(Consistency::Local, Store::revision).await?;
+        let revision = self.read_own(Store::revision).await?;
         // A member that was just added is empty until its snapshot arrives. To its clients, all keys would be gone.
         let is_unfilled = revision == 1 && !self.is_current.load(Ordering::Relaxed);
         if revision < written || is_unfilled {

@@ -57,7 +57,7 @@ impl Etcd {
         }
         let read = |store: &Store| (store.read_view(oldest_wanted), compacted_revision(store));
         // Each read of the view checks its keys.
-        let (map, compacted) = self.node.read_if(consistency, read, |_, _| true).await?;
+        let (map, compacted) = self.node.read_inline(consistency, read, |_, _| true).await?;
         let charge = self.caller.account.empty_charge();
         let memory = ViewMemory { charge, visited: 0, paused: None };
         Ok(View { etcd: self, map, compacted, users: self.node.users(), memory })
@@ -67,7 +67,7 @@ impl Etcd {
     pub(crate) async fn revisions(&self, consistency: Consistency) -> Result<[u64; 3], Status> {
         let read =
             |store: &Store| [store.revision(), store.oldest_revision(), compacted_revision(store)];
-        Ok(self.node.read_if(consistency, read, |_, _| true).await?)
+        Ok(self.node.read_inline(consistency, read, |_, _| true).await?)
     }
 }
 

@@ -2,15 +2,14 @@
 
 use std::fmt;
 use std::io::{self, Read};
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use raftwright_core::Index;
 use raftwright_protocol::stats::Usage;
 use raftwright_protocol::users::Permissions;
 
+use super::state_lock::StateLock;
 use super::{Codec, Entry, NotAdmitted, Snapshot, StateMachine};
 use crate::users::Users;
 
@@ -76,7 +75,7 @@ pub trait DynStateMachine: Send {
     /// Returns `true` if the time to apply the command depends on the state.
     fn may_be_costly(&self, command: &Bytes) -> bool;
 
-    /// Returns the units of work of a command; `None` while the program reads the state.
+    /// Returns the units of work of a command; `None` while the state is being changed.
     fn cost(&self, command: &Bytes) -> Option<u32>;
 
     /// Returns `true` if a user with these permissions may apply the command.
@@ -100,7 +99,7 @@ pub trait DynStateMachine: Send {
     /// Returns the usage of each part of the state that has a limit.
     fn usage(&self) -> Vec<Usage>;
 
-    /// Returns `true` if the state refuses commands for lack of room; `None` while the program reads it.
+    /// Returns `true` if the state refuses commands for lack of room; `None` while it is being changed.
     fn is_full(&self) -> Option<bool>;
 
     /// Creates an empty state machine of the same kind.
@@ -115,16 +114,11 @@ pub trait DynStateMachine: Send {
     fn set_users(&self, users: &Arc<Users>);
 }
 
-/// Number of attempts to lock a state that another thread uses.
-const TRIES_MAX: u32 = 10;
-
 /// A state machine in use, with the function that creates empty ones.
 pub struct Hosted<M> {
-    state: Arc<Mutex<M>>,
+    state: Arc<StateLock<M>>,
     view: StateView<M>,
     create: Arc<dyn Fn() -> M + Send + Sync>,
-    /// The program has read the state for a long time at the last attempt to lock it.
-    is_read: AtomicBool,
 }
 
 /// Access to the state machine that a server currently uses, and to the users.
@@ -132,7 +126,7 @@ pub struct StateView<M>(Arc<Mutex<Current<M>>>);
 
 /// What the program reads.
 struct Current<M> {
-    state: Arc<Mutex<M>>,
+    state: Arc<StateLock<M>>,
     users: Arc<Users>,
     /// The state must not be read yet: clients may have seen a higher revision than its own.
     is_hidden: bool,
@@ -143,17 +137,17 @@ impl<M: StateMachine> Hosted<M> {
     /// called for each snapshot that is restored.
     #[must_use]
     pub fn new(create: impl Fn() -> M + Send + Sync + 'static) -> Self {
-        let state = Arc::new(Mutex::new(create()));
+        let state = Arc::new(StateLock::new(create()));
         let current =
             Current { state: Arc::clone(&state), users: Arc::default(), is_hidden: false };
         let view = StateView(Arc::new(Mutex::new(current)));
-        Self { state, view, create: Arc::new(create), is_read: AtomicBool::new(false) }
+        Self { state, view, create: Arc::new(create) }
     }
 
     /// Returns this state machine with a state that was built elsewhere, as the beginning of a new cluster.
     #[must_use]
     pub fn with_state(self, state: M) -> Self {
-        *lock(&self.state) = state;
+        *self.state.write() = state;
         self
     }
 
@@ -178,15 +172,6 @@ impl<M> Hosted<M> {
             update(&mut current);
         }
     }
-
-    /// Locks the state, unless the program reads it for a long time. The caller takes part in
-    /// consensus, and must not wait for the program.
-    fn try_lock(&self) -> Option<MutexGuard<'_, M>> {
-        let tries = if self.is_read.load(Ordering::Relaxed) { 1 } else { TRIES_MAX };
-        let state = try_lock(&self.state, tries);
-        self.is_read.store(state.is_none(), Ordering::Relaxed);
-        state
-    }
 }
 
 impl<M> StateView<M> {
@@ -200,11 +185,8 @@ impl<M> StateView<M> {
             Current { is_hidden: true, .. } => return Err(read),
             Current { state, .. } => Arc::clone(state),
         };
-        match try_lock(&current, TRIES_MAX) {
-            // A command that panicked may have left half of its changes.
-            Some(state) if !current.is_poisoned() => Ok(call(state, read)),
-            _ => Err(read),
-        }
+        let Some(state) = current.try_read() else { return Err(read) };
+        Ok(read(&state))
     }
 
     /// Returns the users. They are never older than data that was read before this call.
@@ -212,25 +194,6 @@ impl<M> StateView<M> {
     pub fn users(&self) -> Arc<Users> {
         Arc::clone(&lock(&self.0).users)
     }
-}
-
-/// Tries to lock the state, and lets other threads run in between.
-fn try_lock<M>(state: &Mutex<M>, tries: u32) -> Option<MutexGuard<'_, M>> {
-    for _ in 0..tries {
-        match state.try_lock() {
-            Ok(state) => return Some(state),
-            Err(TryLockError::Poisoned(error)) => return Some(error.into_inner()),
-            Err(TryLockError::WouldBlock) => std::thread::yield_now(),
-        }
-    }
-    None
-}
-
-/// Calls a function that only reads the state. If it panics, the state can still be used.
-fn call<M, T>(state: MutexGuard<'_, M>, read: impl FnOnce(&M) -> T) -> T {
-    let result = catch_unwind(AssertUnwindSafe(|| read(&state)));
-    drop(state);
-    result.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
 impl<M> Clone for StateView<M> {
@@ -251,8 +214,7 @@ impl<M> fmt::Debug for Hosted<M> {
     }
 }
 
-/// Locks the mutex, even after a panic: the replica stops after a panic of the state machine, and only
-/// reads remain.
+/// Locks the mutex, even after a panic: nothing in it can be half changed.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -271,17 +233,17 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn next_wake(&self) -> Option<u64> {
-        lock(&self.state).next_wake()
+        self.state.read().next_wake()
     }
 
     fn wake(&mut self, entry: Entry<'_, ()>) -> io::Result<()> {
-        wake_if_due(&mut *lock(&self.state), entry)
+        wake_if_due(&mut *self.state.write(), entry)
     }
 
     fn apply(&mut self, entry: Entry<'_>) -> Result<Bytes, NotApplied> {
         let Entry { id, time_ms, date_ms, command, output } = entry;
         let command = M::Command::decode(&command).ok_or(NotApplied::Unknown)?;
-        let mut state = lock(&self.state);
+        let mut state = self.state.write();
         let time = Entry { id, time_ms, date_ms, command: (), output: &mut *output };
         let response = wake_if_due(&mut *state, time)
             .and_then(|()| state.apply(Entry { id, time_ms, date_ms, command, output }))
@@ -291,25 +253,26 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn own_command(&self, time_ms: u64, version: u32) -> Option<Bytes> {
-        let command = self.try_lock()?.own_command(time_ms)?;
+        let command = self.state.try_read()?.own_command(time_ms)?;
         (M::needed_version(&command) <= version).then(|| command.encode())
     }
 
     fn tidy(&mut self) -> bool {
-        lock(&self.state).tidy()
+        // This follows every job, also one that only lets a read begin. So it must not wait for other reads.
+        self.state.try_write().is_none_or(|mut state| state.tidy())
     }
 
     fn bump_revision(&mut self, date_ms: u64) {
-        lock(&self.state).bump_revision(date_ms);
+        self.state.write().bump_revision(date_ms);
         self.update_current(|current| current.is_hidden = false);
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        lock(&self.state).snapshot()
+        self.state.read().snapshot()
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        lock(&self.state).restore(from)
+        self.state.write().restore(from)
     }
 
     fn admits(&self, command: &Bytes, version: u32, ahead: u64) -> Result<(), NotAdmitted> {
@@ -321,9 +284,10 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
                 "members may still run an older version: finish the upgrade of the cluster first";
             return Err(NotAdmitted::Invalid(what.into()));
         }
-        let Some(state) = self.try_lock() else {
-            let what = "the program reads the state of the leader for a long time";
-            return Err(NotAdmitted::Undecided(what.into()));
+        let Some(state) = self.state.try_read() else {
+            return Err(NotAdmitted::Undecided(
+                "the state machine of the leader is at work".into(),
+            ));
         };
         state.admits(&command, ahead)
     }
@@ -333,7 +297,7 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn cost(&self, command: &Bytes) -> Option<u32> {
-        self.try_lock().map(|state| state.cost(command))
+        self.state.try_read().map(|state| state.cost(command))
     }
 
     fn permits(&self, permissions: &Permissions, command: &Bytes) -> bool {
@@ -344,7 +308,7 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     fn permits_now(&self, permissions: &Permissions, command: &Bytes) -> bool {
         M::Command::decode(command).is_some_and(|command| {
             M::permits(permissions, &command)
-                && lock(&self.state).permits_now(permissions, &command)
+                && self.state.read().permits_now(permissions, &command)
         })
     }
 
@@ -353,29 +317,29 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn query(&self, query: &[u8]) -> Bytes {
-        call(lock(&self.state), |state| state.query(query))
+        self.state.read().query(query)
     }
 
     fn version(&self, applied: Index) -> u64 {
-        lock(&self.state).version(applied)
+        self.state.read().version(applied)
     }
 
     fn has_changes(&self, query: &Bytes, since: u64) -> bool {
-        self.try_lock().is_none_or(|state| state.has_changes(query, since))
+        self.state.try_read().is_none_or(|state| state.has_changes(query, since))
     }
 
     fn usage(&self) -> Vec<Usage> {
-        self.try_lock().map_or_else(Vec::new, |state| state.usage())
+        self.state.try_read().map_or_else(Vec::new, |state| state.usage())
     }
 
     fn is_full(&self) -> Option<bool> {
-        self.try_lock().map(|state| state.is_full())
+        self.state.try_read().map(|state| state.is_full())
     }
 
     fn fresh(&self) -> Box<dyn DynStateMachine> {
-        let state = Arc::new(Mutex::new((self.create)()));
+        let state = Arc::new(StateLock::new((self.create)()));
         let (view, create) = (self.view.clone(), Arc::clone(&self.create));
-        Box::new(Self { state, view, create, is_read: AtomicBool::new(false) })
+        Box::new(Self { state, view, create })
     }
 
     fn make_current(&self, users: &Arc<Users>, awaits_bump: bool) {
@@ -465,7 +429,7 @@ mod tests {
     #[test]
     fn a_state_machine_at_work_is_not_read() {
         let counter = Hosted::new(Counter::default);
-        let at_work = counter.state.lock().unwrap();
+        let at_work = counter.state.write();
         assert!(counter.view().try_read(|counter| counter.0).is_err());
         drop(at_work);
         assert!(counter.view().try_read(|counter| counter.0).is_ok());

@@ -10,6 +10,7 @@
 
 mod codec;
 mod hosted;
+mod state_lock;
 
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -55,7 +56,10 @@ pub use hosted::{DynStateMachine, Hosted, NotApplied, StateView};
 ///     }
 /// }
 /// ```
-pub trait StateMachine: Send + 'static {
+///
+/// The functions that take `&self` run beside the reads of the program. Those that must be fast must not wait for
+/// a lock that a read may hold.
+pub trait StateMachine: Send + Sync + 'static {
     /// Name of this kind of state machine: 1 to 64 printable ASCII characters, without spaces. Data
     /// directories, snapshots and connections carry it, and programs with another name refuse them. So it
     /// must stay the same in all releases.
@@ -197,7 +201,7 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Does a short slice of work that leaves the replicated state as it is, such as freeing memory. It is
-    /// called after other work, and several times a second while it returns `true`.
+    /// called after other work, and several times a second while it returns `true`, unless the program reads the state.
     fn tidy(&mut self) -> bool {
         false
     }

@@ -122,7 +122,7 @@ impl Process {
         }
     }
 
-    /// Puts the present state into the answer to a read without a query, as `Node::read_if` does.
+    /// Puts the present state into the answer to a read without a query, as `Node::read_inline` does.
     fn read_state(
         &self,
         user: UserId,

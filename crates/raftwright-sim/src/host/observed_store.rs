@@ -4,7 +4,6 @@
 //! A server has several such machines in turn: one begins with the first entry, and others begin
 //! with a snapshot. The checkers see the current one.
 
-use std::cell::RefCell;
 use std::io::{self, Read, Write};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -132,7 +131,7 @@ impl StoreLimits {
 /// The built-in state machine, which also reports each command that it applies to the checkers.
 #[derive(Debug)]
 pub struct ObservedStore {
-    state: RefCell<ObservedState>,
+    state: Mutex<ObservedState>,
     limits: StoreLimits,
 }
 
@@ -169,14 +168,14 @@ impl Default for StoreObserver {
 
 impl StoreObserver {
     fn read<T>(&self, read: impl FnOnce(&mut ObservedState) -> T) -> T {
-        let read = self.0.try_read(|store| read(&mut store.state.borrow_mut()));
+        let read = self.0.try_read(|store| read(&mut lock(&store.state)));
         read.unwrap_or_else(|_| unreachable!("a simulation has one thread"))
     }
 
     /// Returns the commands that the state machine applied or restored since the last call.
     #[must_use]
     pub fn take_activity(&self) -> MachineActivity {
-        let taken = self.0.try_read(|store| std::mem::take(&mut store.state.borrow_mut().activity));
+        let taken = self.0.try_read(|store| std::mem::take(&mut lock(&store.state).activity));
         // After a panic, the state machine cannot be read. Its server halts and reports why.
         taken.unwrap_or_default()
     }
@@ -232,7 +231,7 @@ impl ObservedStore {
             restored_revision: 0,
             activity: MachineActivity::default(),
         };
-        Self { state: RefCell::new(state), limits }
+        Self { state: Mutex::new(state), limits }
     }
 }
 
@@ -254,7 +253,7 @@ impl StateMachine for ObservedStore {
             return Err(io::Error::other("a new command is in the log before the upgrade"));
         }
         let (at, time_ms, command) = (entry.id, entry.time_ms, message_text(&entry.command));
-        let state = self.state.get_mut();
+        let state = &mut *lock(&self.state);
         if state.trail.last().is_some_and(|last| last.at == at) {
             // Leases ended right before this command, which is recorded with its time.
             Arc::make_mut(&mut state.trail).pop();
@@ -272,13 +271,13 @@ impl StateMachine for ObservedStore {
     }
 
     fn next_wake(&self) -> Option<u64> {
-        let state = self.state.borrow();
+        let state = lock(&self.state);
         let alarm = Some(state.alarm).filter(|alarm| *alarm > 0);
         alarm.into_iter().chain(state.store.next_wake()).min()
     }
 
     fn wake(&mut self, entry: Entry<'_, ()>) -> io::Result<()> {
-        let (at, time_ms, state) = (entry.id, entry.time_ms, self.state.get_mut());
+        let (at, time_ms, state) = (entry.id, entry.time_ms, &mut *lock(&self.state));
         if (1..=time_ms).contains(&state.alarm) {
             (state.alarm, state.wakes) =
                 (0, crc32c::crc32c_append(state.wakes, &time_ms.to_le_bytes()));
@@ -295,11 +294,11 @@ impl StateMachine for ObservedStore {
     }
 
     fn own_command(&self, time_ms: u64) -> Option<Bytes> {
-        self.state.borrow().store.own_command(time_ms)
+        lock(&self.state).store.own_command(time_ms)
     }
 
     fn tidy(&mut self) -> bool {
-        self.state.get_mut().store.tidy()
+        lock(&self.state).store.tidy()
     }
 
     fn needed_version(command: &Bytes) -> u32 {
@@ -307,19 +306,19 @@ impl StateMachine for ObservedStore {
     }
 
     fn query(&self, query: &[u8]) -> Bytes {
-        self.state.borrow().store.query(query)
+        lock(&self.state).store.query(query)
     }
 
     fn version(&self, applied: Index) -> u64 {
-        StateMachine::version(&self.state.borrow().store, applied)
+        StateMachine::version(&lock(&self.state).store, applied)
     }
 
     fn has_changes(&self, query: &Bytes, since: u64) -> bool {
-        self.state.borrow().store.has_changes(query, since)
+        lock(&self.state).store.has_changes(query, since)
     }
 
     fn admits(&self, command: &Bytes, ahead: u64) -> Result<(), NotAdmitted> {
-        let mut state = self.state.borrow_mut();
+        let mut state = lock(&self.state);
         state
             .store
             .set_limits(Limits { history: self.limits.history, ..*lock(&self.limits.size_limits) });
@@ -327,7 +326,7 @@ impl StateMachine for ObservedStore {
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        let state = self.state.borrow();
+        let state = lock(&self.state);
         let (trail, store) = (Arc::clone(&state.trail), state.store.snapshot()?);
         let times = (state.alarm, state.wakes);
         Ok(Box::new(ObservedSnapshot { trail, times, part: self.limits.sealed, store }))
@@ -344,7 +343,7 @@ impl StateMachine for ObservedStore {
             );
             trail.push(CommandSummary { at, checksum: u32::from_le_bytes(read_array(from)?) });
         }
-        let state = self.state.get_mut();
+        let state = &mut *lock(&self.state);
         state.store.restore(from)?;
         state.restored_revision = state.store.revision();
         let messages = state.store.messages().clone();

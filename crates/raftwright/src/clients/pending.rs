@@ -9,6 +9,7 @@ use std::thread::{self, Thread};
 
 use raftwright_protocol::client_core::{ClientError, OpId, Success};
 use tokio::sync::{mpsc, oneshot};
+use tokio::task::coop::unconstrained;
 
 use crate::clients::batch::Call;
 use crate::handle::ended_error;
@@ -69,7 +70,8 @@ impl<T> Drop for Pending<T> {
 /// a worker thread.
 pub fn block_on<F: Future>(future: F) -> F::Output {
     let waker = Arc::new(Unpark(thread::current())).into();
-    let mut future = pin!(future);
+    // A task of tokio that has used up its budget is woken only by its runtime, which this call blocks.
+    let mut future = pin!(unconstrained(future));
     loop {
         match future.as_mut().poll(&mut Context::from_waker(&waker)) {
             Poll::Ready(output) => return output,

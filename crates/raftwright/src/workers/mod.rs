@@ -2,6 +2,7 @@
 
 pub(crate) mod helper;
 pub(crate) mod output;
+pub(crate) mod readers;
 pub(crate) mod snapshots;
 pub(crate) mod wal;
 pub(crate) mod worker;

@@ -112,7 +112,7 @@ impl Etcd {
         let id = request.id;
         let count =
             |store: &Store| store.lease(id.cast_unsigned()).map_or(0, |lease| lease.keys.len());
-        let keys = if request.keys { self.own.read(Consistency::Local, count).await? } else { 0 };
+        let keys = if request.keys { self.read_own(count).await? } else { 0 };
         let _list = self.begin_list(keys).await?;
         let read = |store: &Store| {
             let mut response = LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
@@ -127,7 +127,7 @@ impl Etcd {
             response.keys.iter().all(|key| user.allow(Access::Read, &Scope::key(key)))
         };
         let (revision, mut response) =
-            self.node.read_if(Consistency::Linearizable, read, permits).await?;
+            self.node.read_inline(Consistency::Linearizable, read, permits).await?;
         response.header = self.header(revision).await?;
         Ok(response)
     }
@@ -138,7 +138,7 @@ impl Etcd {
     ) -> Result<LeaseLeasesResponse, Status> {
         // As in etcd, the user must be allowed to read the keys of all leases.
         let user = self.node.user();
-        let count = self.own.read(Consistency::Local, Store::lease_count).await?;
+        let count = self.read_own(Store::lease_count).await?;
         let _list = self.begin_list(count).await?;
         let read = |store: &Store| {
             let ids = store.lease_ids();
@@ -149,7 +149,7 @@ impl Etcd {
             });
             checked.map(|()| (store.revision(), ids))
         };
-        let listed = self.node.read_if(Consistency::Linearizable, read, |_, _| true).await?;
+        let listed = self.node.read_inline(Consistency::Linearizable, read, |_, _| true).await?;
         let (revision, ids) = listed.map_err(Status::permission_denied)?;
         let leases = ids.into_iter().map(|id| LeaseStatus { id: id.cast_signed() }).collect();
         Ok(LeaseLeasesResponse { header: self.header(revision).await?, leases })

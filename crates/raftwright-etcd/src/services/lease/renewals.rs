@@ -134,7 +134,7 @@ impl EarliestEnds {
 /// this member would wait for that.
 async fn open_session(node: Node<Store>) {
     while !node.has_ended() {
-        let leases = node.read(Consistency::Local, Store::lease_count).await;
+        let leases = node.read_inline(Consistency::Local, Store::lease_count, |_, _| true).await;
         if leases.is_ok_and(|count| count > 0) && write(&node, Vec::new()).await.is_ok() {
             return;
         }

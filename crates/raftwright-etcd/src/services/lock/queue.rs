@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftwright_protocol::Consistency;
 use raftwright_protocol::users::end_of_prefix;
 use raftwright_store::{
     Command, Compare, Done, Is, KEY_BYTES_MAX, Keys, Op, Range, Record, Refusal, Store, Test, Txn,
@@ -168,7 +167,7 @@ impl Etcd {
         let is_same = |store: &Store| {
             kvs.iter().all(|kv| modified_at(store, &kv.key) == kv.mod_revision.cast_unsigned())
         };
-        while self.own.read(Consistency::Local, is_same).await? {
+        while self.read_own(is_same).await? {
             changes.changed().await.map_err(|_| Status::timed_out())?;
         }
         Ok(())

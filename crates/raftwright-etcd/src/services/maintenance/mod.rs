@@ -37,7 +37,7 @@ impl Etcd {
         }
         let read = |store: &Store| (store.revision(), store.alarms().collect::<BTreeSet<_>>());
         let (revision, mut members) =
-            self.node.read_if(Consistency::Linearizable, read, |_, _| true).await?;
+            self.node.read_inline(Consistency::Linearizable, read, |_, _| true).await?;
         let member = request.member_id;
         members.extend(self.members_out_of_space(REQUEST_TIMEOUT).await?);
         match (request.action(), request.alarm()) {
@@ -73,7 +73,7 @@ impl Etcd {
                 tokio::join!(node.ready(), self.members_out_of_space(LEADER_TIMEOUT));
             members.extend(full.unwrap_or_default());
         }
-        self.own.read(Consistency::Local, |store| members.extend(store.alarms())).await?;
+        self.read_own(|store| members.extend(store.alarms())).await?;
         Ok(members)
     }
 
@@ -85,7 +85,7 @@ impl Etcd {
     }
 
     async fn revision(&self) -> Result<u64, Status> {
-        Ok(self.own.read(Consistency::Local, Store::revision).await?)
+        Ok(self.read_own(Store::revision).await?)
     }
 
     pub(crate) async fn status(&self, _: StatusRequest) -> Result<StatusResponse, Status> {

@@ -419,7 +419,7 @@ async fn read_store(
         (store.changes(&selection.keys, after, EVENT_BYTES as u64), compacted_revision(store))
     };
     // The caller checks the permission, as for events from the feed.
-    let (changes, compacted) = etcd.node.read_if(Consistency::Local, read, |_, _| true).await?;
+    let (changes, compacted) = etcd.node.read_inline(Consistency::Local, read, |_, _| true).await?;
     match changes {
         Ok((changes, through)) => Ok(Ok(selection.events(&changes, through, EVENT_BYTES))),
         Err(Refusal::Compacted { .. }) => Ok(Err(compacted)),

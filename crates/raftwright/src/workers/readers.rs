@@ -1,0 +1,62 @@
+//! The threads that run the closures of `Node::read`.
+
+use std::panic::resume_unwind;
+use std::sync::Arc;
+
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::Semaphore;
+
+/// Maximum number of threads. It is above that of most processors, because reads may wait for a disk.
+const READERS_MAX: u32 = 32;
+
+/// Threads that start on demand, and end after ten idle seconds.
+#[derive(Debug)]
+pub(crate) struct Readers {
+    /// Only its pool of blocking threads is used.
+    pool: Option<Runtime>,
+    /// Reads wait here instead of in the pool, so that one whose caller has gone leaves nothing behind.
+    places: Arc<Semaphore>,
+}
+
+impl Default for Readers {
+    fn default() -> Self {
+        let threads = READERS_MAX as usize;
+        let mut pool = Builder::new_current_thread();
+        // Without sockets and timers, a runtime needs nothing that the system could refuse.
+        let pool = pool.max_blocking_threads(threads).thread_name("raft-read").build().ok();
+        Self { pool, places: Arc::new(Semaphore::new(threads)) }
+    }
+}
+
+impl Readers {
+    /// Runs `read` on one of the threads, and passes its panic on. Returns `None` if the threads have ended.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        read: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let place = Arc::clone(&self.places).acquire_owned().await.ok()?;
+        let running = self.pool.as_ref()?.spawn_blocking(move || {
+            let _place = place;
+            read()
+        });
+        match running.await {
+            Ok(result) => Some(result),
+            Err(error) => resume_unwind(error.try_into_panic().ok()?),
+        }
+    }
+
+    /// Waits until the reads that have begun are done.
+    #[cfg(feature = "testing")]
+    pub(crate) async fn finish(&self) {
+        drop(self.places.acquire_many(READERS_MAX).await);
+    }
+}
+
+impl Drop for Readers {
+    fn drop(&mut self) {
+        // A plain drop would wait for the threads, which is a panic in async code.
+        if let Some(pool) = self.pool.take() {
+            pool.shutdown_background();
+        }
+    }
+}
