@@ -403,6 +403,33 @@ impl<M: StateMachine> Node<M> {
     }
 }
 
+/// The levers of [`Cluster`](crate::testing::Cluster).
+#[cfg(feature = "testing")]
+impl<M> Node<M> {
+    /// Lets the node end as after a failure of its disk: without any step of a clean stop.
+    pub(crate) fn crash(&self) {
+        let what = "the test has crashed this node".into();
+        let failure = Failure { class: crate::FailureClass::Disk, what };
+        // The node may have ended.
+        let _sent = self.shared.events.send(ReactorEvent::WorkFailed { failure });
+    }
+
+    /// Waits until the node has ended, and none of its threads uses the state machine.
+    pub(crate) async fn threads_ended(&self) {
+        let mut end = self.shared.end.clone();
+        // The threads own the sender.
+        while end.changed().await.is_ok() {}
+        self.shared.readers.finish().await;
+    }
+
+    /// Lets a leader's cluster time jump forward. Returns the time of the last applied entry, unless the node has ended.
+    pub(crate) async fn skip_time_to(&self, time: u64) -> Option<u64> {
+        let (applied, answer) = tokio::sync::oneshot::channel();
+        self.shared.send(NodeRequest::SkipTimeTo(time, applied));
+        answer.await.ok()
+    }
+}
+
 /// Returns a read that only asks when the state may be read.
 const fn barrier(consistency: Consistency) -> Request {
     Request::Read { query: bytes::Bytes::new(), consistency, wait: None }

@@ -57,6 +57,8 @@ mod handle;
 mod net;
 mod runtime;
 mod security;
+#[cfg(feature = "testing")]
+pub mod testing;
 mod workers;
 
 use std::{fmt, io};

@@ -9,16 +9,16 @@ mod support;
 
 use std::alloc::System;
 use std::collections::VecDeque;
+use std::path::Path;
+use std::time::Duration;
 
 use bytes::Bytes;
 use raftwright::client::{Client, ClientOptions};
-use raftwright::{Node, block_on, node};
-use raftwright_protocol::Address;
+use raftwright::{Builder, Node, testing};
 use raftwright_protocol::stats::Stats;
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
-use tempfile::TempDir;
 
-use support::{Echo, TIMEOUT, free_port};
+use support::{Echo, TIMEOUT};
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
@@ -38,34 +38,21 @@ struct Cluster {
     /// The leader is the first.
     nodes: Vec<Node<Echo>>,
     client: Client,
-    _directories: Vec<TempDir>,
+    _running: testing::Cluster<Echo>,
 }
 
 impl Cluster {
     fn start() -> Self {
-        let (ports, held): (Vec<u16>, Vec<_>) = (0..3).map(|place| free_port(10 + place)).unzip();
-        drop(held);
-        let addresses = ports.iter().map(|port| format!(":{port}").parse().expect("an address"));
-        let addresses: Vec<Address> = addresses.collect();
-        let start = |address: &Address| {
-            let directory = tempfile::tempdir().expect("a directory");
-            let node = node(directory.path()).listen(address.clone()).cluster(addresses.clone());
-            (node.start(|| Echo).expect("a node"), directory)
+        let start = |builder: Builder, _: &Path| {
+            builder.election_timeout(Duration::from_secs(1)).start(|| Echo)
         };
-        let (mut nodes, directories): (Vec<Node<Echo>>, _) = addresses.iter().map(start).unzip();
-        assert!(
-            nodes.iter().all(|node| block_on(node.with_timeout(TIMEOUT).ready()).is_ok()),
-            "no leader"
-        );
-        let status = nodes[0].status().wait().expect("a running server");
-        let (_, leader) = status.leader.expect("a known leader");
-        let leader: Address = leader.parse().expect("an address");
-        let place =
-            addresses.iter().position(|address| *address == leader).expect("one of the addresses");
-        nodes.swap(0, place);
+        let running = testing::Cluster::start_with(3, start);
+        let (mut nodes, leader) = (Vec::from_iter(running.nodes().cloned()), running.leader());
+        nodes.swap(0, leader);
+        let leader = running.address(leader).clone();
         let options = ClientOptions { timeout: TIMEOUT, ..ClientOptions::default() };
         let client = Client::new([leader], options).expect("a client");
-        Self { nodes, client, _directories: directories }
+        Self { nodes, client, _running: running }
     }
 
     fn write(&self, in_flight: usize, writes: usize) {

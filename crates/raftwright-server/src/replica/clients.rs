@@ -266,9 +266,23 @@ impl Replica {
     /// Appends an entry that wakes the state machine, if it is time.
     pub(super) fn wake_state_machine(&mut self) {
         if self.clock.time_until_wake(self.idle_machine()) == Some(0) && self.accepts_entries() {
-            let (kind, header, command) = (Kind::TIME, self.clock.wake(), Bytes::new());
-            self.queue_request(QueuedRequest { origin: Origin::NOBODY, kind, header, command });
+            self.queue_time_entry();
         }
+    }
+
+    /// For tests: a leader lets the cluster time jump forward to `time`, and appends an entry with it. Returns the
+    /// cluster time of the last applied entry.
+    pub fn skip_time_to(&mut self, now: Time, time: u64) -> u64 {
+        if self.begin_call(now) && self.machine.time() < time && self.accepts_entries() {
+            self.clock.observe(time);
+            self.queue_time_entry();
+        }
+        self.machine.time()
+    }
+
+    fn queue_time_entry(&mut self) {
+        let (kind, header, command) = (Kind::TIME, self.clock.wake(), Bytes::new());
+        self.queue_request(QueuedRequest { origin: Origin::NOBODY, kind, header, command });
     }
 
     /// Proposes the command that the state machine wants, if any. It decides from a state that has all entries of

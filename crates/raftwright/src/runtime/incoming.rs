@@ -77,6 +77,9 @@ pub(crate) enum NodeRequest {
     WatchLeadership(mpsc::UnboundedSender<Leadership>),
     /// Have these faults from now on.
     SetFaults(Faults),
+    /// Let the cluster time jump forward, and report that of the last applied entry.
+    #[cfg(feature = "testing")]
+    SkipTimeTo(u64, tokio::sync::oneshot::Sender<u64>),
     /// Send a probe to each other member.
     Probe,
     /// Hand leadership over.

@@ -409,6 +409,13 @@ impl<'a> Reactor<'a> {
             }
             NodeRequest::WatchLeadership(watch) => context.watch_leadership(watch),
             NodeRequest::SetFaults(faults) => context.faults.set(faults, &context.sender),
+            #[cfg(feature = "testing")]
+            NodeRequest::SkipTimeTo(time, applied) => {
+                if let Some(member) = self.server.member_mut() {
+                    // The test may have failed.
+                    let _sent = applied.send(member.skip_time_to(now, time));
+                }
+            }
             NodeRequest::Probe => {
                 if let Some(member) = self.server.member_mut() {
                     self.prober.send(context.observed.now_us(), member, &mut self.sockets);

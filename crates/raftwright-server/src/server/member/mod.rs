@@ -289,6 +289,11 @@ impl Member {
         self.replica.set_date(date);
     }
 
+    /// For tests: see [`Replica::skip_time_to`].
+    pub fn skip_time_to(&mut self, now: Time, time: u64) -> u64 {
+        self.replica.skip_time_to(now, time)
+    }
+
     /// Handles entries that were read back from the log.
     pub fn log_read(&mut self, now: Time, request: u64, chunk: Option<Chunk>) {
         self.replica.log_read(now, request, chunk);

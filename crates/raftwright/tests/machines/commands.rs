@@ -1,22 +1,21 @@
 //! Commands that take long or fail. A slow one must not disturb the cluster: the leader stays, and all other
 //! functions of the node answer. A failed one stops the member, and a repaired program applies it.
-#![allow(missing_docs)]
-
-mod support;
 
 use std::io::{self, Read};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftwright::testing::{Cluster, FreePort};
 use raftwright::{
-    Address, Consistency, Entry, FailureClass, Leadership, Node, Outcome, ServerRole, Snapshot,
+    Address, Consistency, Entry, FailureClass, Leadership, Outcome, ServerRole, Snapshot,
     StateMachine, block_on, node,
 };
-use support::{TIMEOUT, free_port};
-use tempfile::TempDir;
 
-const ELECTION_TIMEOUT: Duration = Duration::from_millis(300);
+use crate::TIMEOUT;
+
+/// That of a `Cluster`.
+const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A gate that stays closed until the test opens it.
 #[derive(Clone, Default)]
@@ -85,34 +84,13 @@ impl StateMachine for Counter {
     }
 }
 
-fn start(gate: &Gate) -> Vec<(Node<Counter>, TempDir)> {
-    let (ports, held): (Vec<u16>, Vec<_>) = (0..3).map(|place| free_port(40 + place)).unzip();
-    drop(held);
-    let addresses = ports.iter().map(|port| format!(":{port}").parse().expect("an address"));
-    let addresses: Vec<Address> = addresses.collect();
-    let start = |address: &Address| {
-        let (directory, gate) = (tempfile::tempdir().expect("a directory"), gate.clone());
-        let started = node(directory.path())
-            .listen(address.clone())
-            .cluster(addresses.clone())
-            .election_timeout(ELECTION_TIMEOUT)
-            .start(move || Counter { count: 0, gate: gate.clone(), is_repaired: true });
-        (started.expect("a node").with_timeout(TIMEOUT), directory)
-    };
-    addresses.iter().map(start).collect()
-}
-
 #[test]
 fn a_slow_command_costs_no_election() {
     let gate = Gate::default();
-    let nodes = start(&gate);
-    for (node, _) in &nodes {
-        block_on(node.ready()).expect("a leader");
-    }
-    let is_leader = |(node, _): &&(Node<Counter>, TempDir)| {
-        node.status().wait().expect("a running node").role == ServerRole::Leader
-    };
-    let (leader, _) = nodes.iter().find(is_leader).expect("a leader");
+    let theirs = gate.clone();
+    let cluster =
+        Cluster::start(move || Counter { count: 0, gate: theirs.clone(), is_repaired: true });
+    let leader = cluster.node(cluster.leader());
     let mut changes = leader.leadership();
     let first = block_on(changes.next());
     assert!(matches!(first, Some(Leadership::Leader { .. })), "{first:?}");
@@ -123,25 +101,25 @@ fn a_slow_command_costs_no_election() {
     // All state machines are at work for several election timeouts.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     let changed = runtime
-        .block_on(async { tokio::time::timeout(5 * ELECTION_TIMEOUT, changes.next()).await });
+        .block_on(async { tokio::time::timeout(3 * ELECTION_TIMEOUT, changes.next()).await });
     assert!(changed.is_err(), "the leader changed: {changed:?}");
     assert_eq!(leader.status().wait().expect("an answer").role, ServerRole::Leader);
 
     gate.open();
     assert_eq!((slow.wait().ok(), other.wait().ok()), (Some(1), Some(2)));
-    for (node, _) in &nodes {
+    for node in cluster.nodes() {
         let count = block_on(node.read(Consistency::Linearizable, |counter| counter.count));
         assert_eq!(count.ok(), Some(2));
     }
-    for (node, _) in &nodes {
+    for node in cluster.nodes() {
         assert_eq!(block_on(node.shutdown()), Ok(()));
     }
 }
 
 #[test]
 fn a_lone_node_with_a_host_name_waits_for_init() {
-    let (port, held) = free_port(45);
-    drop(held);
+    let reserved = FreePort::new().expect("a port");
+    let port = reserved.address().port();
     let parse = |host: &str| -> Address { format!("{host}:{port}").parse().expect("an address") };
     let directory = tempfile::tempdir().expect("a directory");
     let start = || {
@@ -166,9 +144,8 @@ fn a_lone_node_with_a_host_name_waits_for_init() {
 
 #[test]
 fn a_repaired_program_applies_the_command_that_failed() {
-    let (port, held) = free_port(44);
-    drop(held);
-    let address: Address = format!(":{port}").parse().expect("an address");
+    let port = FreePort::new().expect("a port");
+    let address = port.address();
     let directory = tempfile::tempdir().expect("a directory");
     let start = |is_repaired| {
         let started = node(directory.path())

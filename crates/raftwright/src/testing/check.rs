@@ -1,0 +1,303 @@
+//! The check that a state machine is deterministic.
+//!
+//! In each round, one machine applies random entries undisturbed, which gives a script. A second one replays the script
+//! with one kind of [`Disturbance`]. If they differ, further replays tell if that was the cause.
+
+use std::path::Path;
+use std::time::Duration;
+use std::{env, io, thread};
+
+use bytes::Bytes;
+use raftwright_core::Random;
+
+use super::error::{Cause, CheckError, SEED_VARIABLE};
+use super::replay::{Disk, Kind, Seen, Step, Subject, guarded};
+use crate::{Codec, DiskStateMachine, StateMachine};
+
+/// Entries of a round.
+const ENTRIES: u64 = 100;
+
+/// Average number of entries between two disturbances, between two commits, and between two wakes without a command.
+const INTERVAL: u64 = 10;
+
+/// Undisturbed replays that look for the cause. Each has about an even chance to show another order of two keys.
+const REPLAYS: usize = 32;
+
+/// A pause after which a clock that counts seconds has changed.
+const PAUSE: Duration = Duration::from_millis(1050);
+
+/// Cluster time up to which a round jumps to the next wake, in milliseconds: about 35 years.
+const WAKE_MAX: u64 = 1 << 40;
+
+/// Checks that all members that run this state machine come to the same state.
+///
+/// Two machines from `create` apply the same random commands and times, 100 in each of about 40 rounds. One of them is
+/// also restored from snapshots, tidied, and once paused for a second. After each entry, their responses, their
+/// [`next_wake`](StateMachine::next_wake) and the bytes of their snapshots must be equal.
+///
+/// `command` makes a command from random numbers. Let it choose among few keys, so that commands meet the effects of
+/// earlier ones. The seed is random, unless the environment variable `RAFTWRIGHT_SEED` has one.
+///
+/// # Errors
+/// The first entry at which the machines differ or one fails, with the likely cause.
+pub fn check<M: StateMachine>(
+    create: impl Fn() -> M,
+    mut command: impl FnMut(&mut Random) -> M::Command,
+) -> Result<(), CheckError> {
+    let kind = Kind { open: &|_| Ok(create()), disk: None };
+    let rounds = [Disturbance::Restore, Disturbance::Restore, Disturbance::Tidy].repeat(13);
+    run_rounds(&kind, &rounds, &mut command)
+}
+
+/// Like [`check`], for a state on disk, in about ten rounds. `open` gets a directory for the database of one machine.
+///
+/// The machines commit after about every tenth entry, and their snapshots are compared then. One of them also crashes:
+/// it is dropped and opened again, and must have the state of its last commit. This cannot show that a commit
+/// survives a loss of power.
+///
+/// # Errors
+/// The same as for [`check`].
+pub fn check_on_disk<M: DiskStateMachine>(
+    open: impl Fn(&Path) -> io::Result<M>,
+    mut command: impl FnMut(&mut Random) -> M::Command,
+) -> Result<(), CheckError> {
+    let kind =
+        Kind { open: &open, disk: Some(Disk { commit: M::commit, committed: M::committed }) };
+    let mut rounds = [Disturbance::Restore, Disturbance::Crash].repeat(4);
+    rounds.push(Disturbance::Tidy);
+    run_rounds(&kind, &rounds, &mut command)
+}
+
+/// What happens to the second machine between its entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Disturbance {
+    None,
+    /// It gets the next snapshot of the first machine, like a member that lags.
+    Restore,
+    Tidy,
+    /// It loses the changes since its last commit, and applies those entries again.
+    Crash,
+    /// It waits once, in the middle, so that both a date and a duration come out differently.
+    Pause,
+}
+
+/// The entries of a round, with what the first machine has shown after each.
+struct Script<'a, M> {
+    kind: &'a Kind<'a, M>,
+    steps: Vec<(Step, Seen)>,
+    /// The snapshot after the last entry. A crash must also undo its restore.
+    last_snapshot: Bytes,
+    /// Seed for the places of disturbances.
+    seed: u64,
+}
+
+/// The first place at which a replay has left its script.
+#[derive(Debug, PartialEq, Eq)]
+struct Difference {
+    /// Position of the entry in the script.
+    at: usize,
+    /// What the machine has shown, or the text of its error.
+    seen: Result<Seen, String>,
+    /// Position of the entry before which the last disturbance came.
+    disturbed_at: Option<usize>,
+}
+
+fn run_rounds<M: StateMachine>(
+    kind: &Kind<'_, M>,
+    rounds: &[Disturbance],
+    command: &mut dyn FnMut(&mut Random) -> M::Command,
+) -> Result<(), CheckError> {
+    let seed = env::var(SEED_VARIABLE).ok().and_then(|seed| seed.parse().ok());
+    let seed = seed.unwrap_or_else(rand::random);
+    let mut random = Random::new(seed);
+    for &disturbance in rounds.iter().chain(&[Disturbance::Pause]) {
+        let mut script = Script {
+            kind,
+            steps: Vec::new(),
+            last_snapshot: Bytes::new(),
+            seed: random.next_u64(),
+        };
+        if let Err(error) = guarded(|| script.record(&mut random, command)) {
+            let step = script.steps.last().map(|(step, _)| step);
+            let entry = step.map_or(1, |step| step.index);
+            let what = format!(
+                "the state machine failed: {error}{}",
+                step.map_or_else(String::new, describe)
+            );
+            return Err(CheckError { seed, entry, cause: Cause::Failed, what });
+        }
+        if let Some(difference) = script.replay(disturbance) {
+            let what = script.describe(&difference, disturbance);
+            // After a crash, the machine goes back.
+            script.steps.truncate(difference.at.max(difference.disturbed_at.unwrap_or(0)) + 1);
+            let cause = script.find_cause(disturbance);
+            return Err(CheckError { seed, entry: difference.at as u64 + 1, cause, what });
+        }
+    }
+    Ok(())
+}
+
+impl<M: StateMachine> Script<'_, M> {
+    /// Lets the first machine apply random entries. After an error, the last step is the one that failed.
+    fn record(
+        &mut self,
+        random: &mut Random,
+        command: &mut dyn FnMut(&mut Random) -> M::Command,
+    ) -> io::Result<()> {
+        let mut first = Subject::new(self.kind)?;
+        // In some rounds all entries have the same time, and in others hours pass between two.
+        let (mut time_ms, pace) = (0, random.below(25));
+        for index in 1..=ENTRIES {
+            let bits = random.below(pace + 1);
+            time_ms += random.below(1 << bits);
+            let is_wake = random.below(INTERVAL) == 0;
+            let wake = first.machine.next_wake().filter(|wake| is_wake && *wake <= WAKE_MAX);
+            time_ms = time_ms.max(wake.unwrap_or(0));
+            let command = wake.is_none().then(|| command(random).encode());
+            let is_saved =
+                self.kind.disk.is_none() || random.below(INTERVAL) == 0 || index == ENTRIES;
+            let (step, seen) =
+                self.steps.push_mut((Step { index, time_ms, command, is_saved }, Seen::default()));
+            *seen = first.apply(step)?;
+            self.last_snapshot = seen.snapshot.clone();
+        }
+        Ok(())
+    }
+
+    /// Lets a new machine apply the entries, up to the first at which it differs.
+    fn replay(&self, disturbance: Disturbance) -> Option<Difference> {
+        let (mut at, mut disturbed_at) = (0, None);
+        let seen = guarded(|| self.follow(disturbance, &mut at, &mut disturbed_at)).transpose()?;
+        Some(Difference { at, seen, disturbed_at })
+    }
+
+    /// Does the work of [`Self::replay`]. Keeps its position in `at`, where it outlasts a panic.
+    fn follow(
+        &self,
+        disturbance: Disturbance,
+        at: &mut usize,
+        disturbed_at: &mut Option<usize>,
+    ) -> io::Result<Option<Seen>> {
+        let (mut second, mut random) = (Subject::new(self.kind)?, Random::new(self.seed));
+        let is_saved = |at: &usize| self.steps[*at].0.is_saved;
+        while *at < self.steps.len() {
+            let is_due = match disturbance {
+                Disturbance::None => false,
+                Disturbance::Pause => *at == ENTRIES as usize / 2,
+                _ => random.below(INTERVAL) == 0 && disturbed_at.is_none_or(|last| last < *at),
+            };
+            // Position of the entry whose state the machine has got without applying it.
+            let mut jump = None;
+            *disturbed_at = is_due.then_some(*at).or(*disturbed_at);
+            match if is_due { disturbance } else { Disturbance::None } {
+                Disturbance::None => {}
+                Disturbance::Pause => thread::sleep(PAUSE),
+                Disturbance::Tidy => _ = second.machine.tidy(),
+                Disturbance::Restore => {
+                    jump = (*at..self.steps.len()).find(is_saved);
+                    *at = jump.unwrap_or(*at);
+                    jump.map_or(Ok(()), |to| second.restore(&self.steps[to].1.snapshot))?;
+                }
+                Disturbance::Crash => {
+                    if random.below(2) == 0 {
+                        second.restore(&self.last_snapshot)?;
+                    }
+                    jump = (0..*at).rfind(is_saved);
+                    *at = jump.unwrap_or(0);
+                    second = second.reopen(jump.map_or(0, |to| self.steps[to].0.index))?;
+                }
+            }
+            let (step, expected) = &self.steps[*at];
+            let seen = match jump {
+                Some(_) => Seen { response: expected.response.clone(), ..second.look(step)? },
+                None => second.apply(step)?,
+            };
+            if seen != *expected {
+                return Ok(Some(seen));
+            }
+            *at += 1;
+        }
+        Ok(None)
+    }
+
+    /// Finds out why a replay with this disturbance has differed.
+    fn find_cause(&self, disturbance: Disturbance) -> Cause {
+        let replays: Vec<_> = (0..REPLAYS).map(|_| self.replay(Disturbance::None)).collect();
+        if replays.iter().all(Option::is_none) {
+            return match self.replay(disturbance).map(|_| disturbance) {
+                Some(Disturbance::Restore) => Cause::Restore,
+                Some(Disturbance::Tidy) => Cause::Tidy,
+                Some(Disturbance::Crash) => Cause::Reopen,
+                Some(Disturbance::Pause) => Cause::Clock,
+                Some(Disturbance::None) | None => Cause::Chance,
+            };
+        }
+        let is_reordered = |Difference { at, seen, .. }: &Difference| {
+            let (expected, sorted) = (&self.steps[*at].1, |seen: &Seen| {
+                let mut bytes = [&seen.response[..], &seen.snapshot[..]].concat();
+                bytes.sort_unstable();
+                (bytes, seen.next_wake)
+            });
+            seen.as_ref().is_ok_and(|seen| sorted(seen) == sorted(expected))
+        };
+        if replays.iter().flatten().all(is_reordered) {
+            return Cause::Order;
+        }
+        // With a coarse clock, most replays agree with the one before, and a later one agrees with none.
+        if replays.windows(2).filter(|pair| pair[0] != pair[1]).count() < REPLAYS / 2 {
+            thread::sleep(PAUSE);
+            if !replays.contains(&self.replay(Disturbance::None)) {
+                return Cause::Clock;
+            }
+        }
+        Cause::Chance
+    }
+
+    /// Returns the text that says what differs.
+    fn describe(&self, difference: &Difference, disturbance: Disturbance) -> String {
+        let (step, first) = &self.steps[difference.at];
+        let what = match &difference.seen {
+            Err(error) => format!("only the second of two state machines failed: {error}"),
+            Ok(second) if first.response != second.response => {
+                compare("responses", &first.response, &second.response)
+            }
+            Ok(second) if first.next_wake != second.next_wake => {
+                let [first, second] = [first, second].map(|seen| format!("{:?}", seen.next_wake));
+                compare("results of next_wake", first.as_bytes(), second.as_bytes())
+            }
+            Ok(second) => compare("snapshots", &first.snapshot, &second.snapshot),
+        };
+        let event = match disturbance {
+            Disturbance::Restore => "was restored from a snapshot",
+            Disturbance::Tidy => "was tidied",
+            Disturbance::Crash => "crashed",
+            Disturbance::Pause | Disturbance::None => "waited for a second",
+        };
+        let last =
+            difference.disturbed_at.map(|at| format!("\n  the second {event} after entry {at}"));
+        format!("{what}{}{}", describe(step), last.unwrap_or_default())
+    }
+}
+
+/// Returns a line with the command and the time of an entry.
+fn describe(step: &Step) -> String {
+    let command =
+        step.command.as_ref().map_or_else(|| "none, only a wake".into(), |it| show(it, 0));
+    format!("\n  command: {command}\n  cluster time: {} ms", step.time_ms)
+}
+
+/// Returns lines that show two values near their first difference.
+fn compare(what: &str, first: &[u8], second: &[u8]) -> String {
+    let equal = first.iter().zip(second).take_while(|(first, second)| first == second).count();
+    let [first, second] = [first, second].map(|bytes| show(bytes, equal.saturating_sub(40)));
+    format!("the {what} of two state machines differ\n  first:  {first}\n  second: {second}")
+}
+
+/// Returns some bytes from a position on, as text.
+fn show(bytes: &[u8], from: usize) -> String {
+    let to = bytes.len().min(from + 160);
+    // Most commands are JSON, which is hard to read with escaped quotes.
+    let text = bytes[from..to].escape_ascii().to_string().replace("\\\"", "\"");
+    let dots = |is_cut| if is_cut { "..." } else { "" };
+    format!("{}{text}{}", dots(from > 0), dots(to < bytes.len()))
+}

@@ -1,0 +1,126 @@
+//! One state machine under test: it applies the entries of a script, and shows what can be seen of it.
+
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+
+use bytes::Bytes;
+use raftwright_core::LogId;
+use raftwright_server::Output;
+use tempfile::TempDir;
+
+use crate::{Codec, Entry, StateMachine};
+
+/// Date of the cluster time zero, in milliseconds since 1970.
+const FIRST_DATE_MS: u64 = 1_800_000_000_000;
+
+/// The functions that make and store state machines of one kind.
+pub(super) struct Kind<'a, M> {
+    pub(super) open: &'a dyn Fn(&Path) -> io::Result<M>,
+    /// `None` for a state in memory.
+    pub(super) disk: Option<Disk<M>>,
+}
+
+/// The functions of a `DiskStateMachine`.
+pub(super) struct Disk<M> {
+    pub(super) commit: fn(&mut M, &[u8]) -> io::Result<()>,
+    pub(super) committed: fn(&M) -> io::Result<Option<Bytes>>,
+}
+
+/// An entry of a script.
+#[derive(Debug)]
+pub(super) struct Step {
+    pub(super) index: u64,
+    pub(super) time_ms: u64,
+    /// `None` for an entry that has only a time.
+    pub(super) command: Option<Bytes>,
+    /// A commit and a snapshot follow the entry.
+    pub(super) is_saved: bool,
+}
+
+/// What can be seen of a state machine after an entry.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Seen {
+    pub(super) response: Bytes,
+    pub(super) next_wake: Option<u64>,
+    /// Empty unless the entry is saved.
+    pub(super) snapshot: Bytes,
+}
+
+/// A state machine with its directory.
+pub(super) struct Subject<'a, M> {
+    pub(super) machine: M,
+    kind: &'a Kind<'a, M>,
+    dir: TempDir,
+}
+
+impl<'a, M: StateMachine> Subject<'a, M> {
+    pub(super) fn new(kind: &'a Kind<'a, M>) -> io::Result<Self> {
+        let dir = tempfile::tempdir()?;
+        Ok(Self { machine: (kind.open)(dir.path())?, kind, dir })
+    }
+
+    /// Applies an entry as a member does.
+    pub(super) fn apply(&mut self, step: &Step) -> io::Result<Seen> {
+        let output = &mut Output::default();
+        if self.machine.next_wake().is_some_and(|wake| wake <= step.time_ms) {
+            self.machine.wake(step.entry((), output))?;
+        }
+        let mut response = Bytes::new();
+        if let Some(command) = &step.command {
+            let unknown = || io::Error::other("the encoded command cannot be decoded");
+            let command = M::Command::decode(command).ok_or_else(unknown)?;
+            response = self.machine.apply(step.entry(command, output))?.encode();
+        }
+        Ok(Seen { response, ..self.look(step)? })
+    }
+
+    /// Returns all but the response. The state is that after `step`.
+    pub(super) fn look(&mut self, step: &Step) -> io::Result<Seen> {
+        let mut bytes = Vec::new();
+        if step.is_saved {
+            if let Some(disk) = &self.kind.disk {
+                (disk.commit)(&mut self.machine, &step.index.encode())?;
+            }
+            let snapshot = self.machine.snapshot()?;
+            (0..snapshot.parts().len()).try_for_each(|part| snapshot.write(part, &mut bytes))?;
+        }
+        Ok(Seen { next_wake: self.machine.next_wake(), snapshot: bytes.into(), ..Seen::default() })
+    }
+
+    /// Restores a snapshot as a member does: into a new machine, or into the database that is in use.
+    pub(super) fn restore(&mut self, mut snapshot: &[u8]) -> io::Result<()> {
+        if self.kind.disk.is_none() {
+            self.machine = (self.kind.open)(self.dir.path())?;
+        }
+        self.machine.restore(&mut snapshot)
+    }
+
+    /// Drops the machine and opens its database again. `saved` is the index of the last commit, or zero.
+    pub(super) fn reopen(self, saved: u64) -> io::Result<Self> {
+        let Self { machine, kind, dir } = self;
+        drop(machine);
+        let machine = (kind.open)(dir.path())?;
+        if let Some(disk) = &kind.disk
+            && (disk.committed)(&machine)? != (saved > 0).then(|| saved.encode())
+        {
+            return Err(io::Error::other("committed does not return the last checkpoint"));
+        }
+        Ok(Self { machine, kind, dir })
+    }
+}
+
+impl Step {
+    fn entry<'a, C>(&self, command: C, output: &'a mut Output) -> Entry<'a, C> {
+        let mut entry = Entry::new(LogId::new(self.index, 1), command, output);
+        (entry.time_ms, entry.date_ms) = (self.time_ms, FIRST_DATE_MS + self.time_ms);
+        entry
+    }
+}
+
+/// Calls functions of a state machine. Returns the text of their error or panic.
+pub(super) fn guarded<T>(call: impl FnOnce() -> io::Result<T>) -> Result<T, String> {
+    let result = catch_unwind(AssertUnwindSafe(call));
+    let result = result.map_err(|_| "a panic, whose message is above".to_owned())?;
+    result.map_err(|error| error.to_string())
+}

@@ -1,0 +1,12 @@
+//! State machines of a program: their commands and reads in real nodes, and the module `testing`.
+
+mod check;
+mod cluster;
+mod commands;
+mod leases;
+mod reads;
+
+use std::time::Duration;
+
+/// Limit for every wait. Nothing takes this long on a working system.
+const TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,0 +1,134 @@
+//! Reads run beside each other, on threads of the node.
+
+use std::collections::HashSet;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Condvar, Mutex, mpsc};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use raftwright::testing::Cluster;
+use raftwright::{Consistency, Node, block_on};
+use tokio::task::JoinSet;
+
+use crate::TIMEOUT;
+use crate::leases::{Command, Leases};
+
+/// A barrier that fails the test instead of waiting for ever.
+#[derive(Clone, Default)]
+struct Meeting(Arc<(Mutex<usize>, Condvar)>);
+
+impl Meeting {
+    fn meet(&self, count: usize) {
+        let (arrived, changed) = &*self.0;
+        let mut arrived = arrived.lock().expect("no panic");
+        *arrived += 1;
+        changed.notify_all();
+        let waited = changed.wait_timeout_while(arrived, TIMEOUT, |arrived| *arrived < count);
+        assert!(!waited.expect("no panic").1.timed_out(), "the others do not come");
+    }
+}
+
+fn lone_member() -> Cluster<Leases> {
+    Cluster::start_with(1, |builder, _| builder.start(Leases::correct))
+}
+
+const fn take(key: u64) -> Command {
+    Command::Take { key, for_ms: 3_600_000 }
+}
+
+/// Begins a read that ends when the returned sender is dropped.
+fn begin_long_read(node: &Node<Leases>) -> mpsc::Sender<()> {
+    let ((end, ended), (begin, begun)) = (mpsc::channel(), mpsc::channel());
+    let read = move |_: &Leases| _ = begin.send(()).map(|()| ended.recv());
+    let node = node.clone();
+    thread::spawn(move || block_on(node.read(Consistency::Local, read)));
+    begun.recv().expect("a read");
+    end
+}
+
+#[tokio::test(flavor = "current_thread")]
+async fn four_reads_meet_although_their_callers_share_one_thread() {
+    let cluster = lone_member();
+    for consistency in [Consistency::Local, Consistency::Linearizable] {
+        let (meeting, mut reads) = (Meeting::default(), JoinSet::new());
+        for _ in 0..4 {
+            let (node, meeting) = (cluster.node(0).clone(), meeting.clone());
+            reads.spawn(async move { node.read(consistency, move |_| meeting.meet(4)).await });
+        }
+        assert!(reads.join_all().await.iter().all(Result::is_ok));
+    }
+}
+
+#[test]
+fn a_linearizable_read_does_not_wait_for_one_that_has_begun() {
+    let cluster = lone_member();
+    let _long = begin_long_read(cluster.node(0));
+    for _ in 0..3 {
+        assert!(block_on(cluster.node(0).read(Consistency::Linearizable, |_| ())).is_ok());
+    }
+}
+
+#[tokio::test]
+async fn the_number_of_reader_threads_is_bounded() {
+    let (cluster, meeting, mut reads) = (lone_member(), Meeting::default(), JoinSet::new());
+    for _ in 0..200 {
+        let (node, meeting) = (cluster.node(0).clone(), meeting.clone());
+        let read = move |_: &Leases| {
+            meeting.meet(32);
+            thread::current().id()
+        };
+        reads.spawn(async move { node.read(Consistency::Local, read).await.expect("a read") });
+    }
+    let threads = HashSet::<_>::from_iter(reads.join_all().await);
+    assert_eq!(threads.len(), 32);
+}
+
+#[test]
+fn an_inline_read_stays_on_the_thread_of_its_caller() {
+    let cluster = lone_member();
+    let read = |_: &Leases| thread::current().id();
+    let inline = cluster.node(0).read_inline(Consistency::Linearizable, read, |_, _| true);
+    assert_eq!(block_on(inline).ok(), Some(thread::current().id()));
+}
+
+#[test]
+fn a_panic_in_a_read_reaches_its_caller_and_the_node_goes_on() {
+    let cluster = lone_member();
+    let node = cluster.node(0);
+    let read = node.read::<()>(Consistency::Local, |_| panic!("in a read"));
+    let panic = catch_unwind(AssertUnwindSafe(|| block_on(read))).expect_err("a panic");
+    assert_eq!(panic.downcast_ref::<&str>(), Some(&"in a read"));
+    assert_eq!(node.write(take(1)).wait().ok(), Some(1));
+    assert_eq!(block_on(node.read(Consistency::Local, |it| it.state.token)).ok(), Some(1));
+}
+
+#[test]
+fn no_read_overtakes_a_command_that_waits() {
+    let cluster = lone_member();
+    let (node, long) = (cluster.node(0), begin_long_read(cluster.node(0)));
+    let write = node.write(take(1));
+    // Reads succeed until the command has come to the lock.
+    let impatient = node.with_timeout(Duration::from_millis(50));
+    let until = Instant::now() + TIMEOUT;
+    while block_on(impatient.read(Consistency::Local, |_| ())).is_ok() {
+        assert!(Instant::now() < until, "reads starve the command");
+    }
+    drop(long);
+    assert_eq!(write.wait().ok(), Some(1));
+}
+
+#[test]
+fn commands_are_committed_while_all_members_are_read() {
+    let cluster = Cluster::start(Leases::correct);
+    assert_eq!(cluster.node(0).write(take(1)).wait().ok(), Some(1));
+    let commit_index = |node: &Node<Leases>| node.status().wait().expect("a status").commit_index;
+    let before = cluster.nodes().map(commit_index).max().expect("three members");
+    let long = Vec::from_iter(cluster.nodes().map(begin_long_read));
+    let write = cluster.node(0).write(take(2));
+    let until = Instant::now() + TIMEOUT;
+    while cluster.nodes().any(|node| commit_index(node) <= before) {
+        assert!(Instant::now() < until, "consensus waits for the reads");
+    }
+    drop(long);
+    assert_eq!(write.wait().ok(), Some(2));
+}
