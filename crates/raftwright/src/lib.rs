@@ -56,6 +56,7 @@
 //!   Without it, a node works on loopback or with [`Builder::insecure`]. It refuses to start with a secret, a join
 //!   token, or a data directory that was created with `tls`. A directory that was created without `tls` works with both.
 //! - `serde`: `json_codec!`, which encodes commands and responses as JSON.
+//! - `testing`: the module `testing`, which checks a state machine and runs a cluster in a test.
 
 pub mod budget;
 mod builder;
