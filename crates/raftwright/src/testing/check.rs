@@ -222,7 +222,7 @@ impl<M: StateMachine> Script<'_, M> {
 
     /// Finds out why a replay with this disturbance has differed.
     fn find_cause(&self, disturbance: Disturbance) -> Cause {
-        let replays: Vec<_> = (0..REPLAYS).map(|_| self.replay(Disturbance::None)).collect();
+        let mut replays: Vec<_> = (0..REPLAYS).map(|_| self.replay(Disturbance::None)).collect();
         if replays.iter().all(Option::is_none) {
             return match self.replay(disturbance).map(|_| disturbance) {
                 Some(Disturbance::Restore) => Cause::Restore,
@@ -233,24 +233,21 @@ impl<M: StateMachine> Script<'_, M> {
             };
         }
         let is_reordered = |Difference { at, seen, .. }: &Difference| {
-            let (expected, sorted) = (&self.steps[*at].1, |seen: &Seen| {
-                let mut bytes = [&seen.response[..], &seen.snapshot[..]].concat();
-                bytes.sort_unstable();
-                (bytes, seen.next_wake)
-            });
-            seen.as_ref().is_ok_and(|seen| sorted(seen) == sorted(expected))
+            seen.as_ref().is_ok_and(|seen| seen.sorted() == self.steps[*at].1.sorted())
         };
         if replays.iter().flatten().all(is_reordered) {
             return Cause::Order;
         }
-        // With a coarse clock, most replays agree with the one before, and a later one agrees with none.
-        if replays.windows(2).filter(|pair| pair[0] != pair[1]).count() < REPLAYS / 2 {
-            thread::sleep(PAUSE);
-            if !replays.contains(&self.replay(Disturbance::None)) {
-                return Cause::Clock;
-            }
+        // With a clock, a result lasts for several replays, and never comes back.
+        thread::sleep(PAUSE);
+        replays.push(self.replay(Disturbance::None));
+        let has_changed = replays[REPLAYS] != replays[REPLAYS - 1];
+        replays.dedup();
+        let comes_back = (1..replays.len()).any(|at| replays[..at].contains(&replays[at]));
+        match has_changed && !comes_back && replays.len() <= REPLAYS / 2 {
+            true => Cause::Clock,
+            false => Cause::Chance,
         }
-        Cause::Chance
     }
 
     /// Returns the text that says what differs.

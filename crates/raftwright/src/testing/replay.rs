@@ -110,6 +110,15 @@ impl<'a, M: StateMachine> Subject<'a, M> {
     }
 }
 
+impl Seen {
+    /// Returns what is left if the order of the bytes does not count.
+    pub(super) fn sorted(&self) -> (Vec<u8>, Option<u64>) {
+        let mut bytes = [&self.response[..], &self.snapshot[..]].concat();
+        bytes.sort_unstable();
+        (bytes, self.next_wake)
+    }
+}
+
 impl Step {
     fn entry<'a, C>(&self, command: C, output: &'a mut Output) -> Entry<'a, C> {
         let mut entry = Entry::new(LogId::new(self.index, 1), command, output);
