@@ -4,6 +4,7 @@ mod check;
 mod cluster;
 mod commands;
 mod leases;
+mod on_disk;
 mod reads;
 
 use std::time::Duration;
