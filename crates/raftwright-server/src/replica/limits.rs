@@ -68,6 +68,8 @@ pub struct Limits {
     pub snapshots: SnapshotLimits,
     /// Milliseconds between two comparisons of the members' states that a leader begins by itself; not zero.
     pub verify_interval: Option<u64>,
+    /// Milliseconds from a change of a state machine on disk to its commit; more if the sessions are large.
+    pub commit_interval: u64,
 }
 
 impl Default for Limits {
@@ -86,6 +88,7 @@ impl Default for Limits {
             clients: ClientLimits::default(),
             snapshots: SnapshotLimits::default(),
             verify_interval: None,
+            commit_interval: 1000,
         }
     }
 }

@@ -36,7 +36,7 @@ pub(super) struct Verifier {
     /// Question for this member's hash at an index. Nothing after it is applied before the state is captured.
     pub(super) wanted: Option<(Index, Origin)>,
     /// Question whose state the state machine captures in its present job.
-    capturing: Option<Origin>,
+    pub(super) capturing: Option<Origin>,
     /// Questions whose states are with the snapshot thread, in order.
     hashing: Vec<Origin>,
     /// Index at which this member's state was last found to differ from another one.
@@ -95,13 +95,25 @@ impl Replica {
         }
     }
 
+    /// Returns `true` if the state machine has reached the index of a wanted hash.
+    pub(super) fn is_at_wanted_hash(&self) -> bool {
+        self.verifier.wanted.is_some_and(|(index, _)| index <= self.machine.applied())
+    }
+
+    /// Returns `true` if that state can be captured. A database commits first, which must not take it past the log.
+    fn can_capture(&self) -> bool {
+        let is_durable = self.raft.durable_index() >= self.machine.applied();
+        self.is_at_wanted_hash() && (self.commits.is_none() || is_durable)
+    }
+
     /// Returns the position at which the next job of the state machine must capture the state for a hash.
     pub(super) fn state_to_hash(&mut self, now: Time) -> Option<Snapshot> {
         if let Some(origin) = self.verifier.capturing.take() {
             self.refuse_hash(now, origin, "a snapshot has replaced its state");
         }
         let applied = self.machine.applied();
-        let (index, origin) = self.verifier.wanted.take_if(|(index, _)| *index <= applied)?;
+        let is_due = self.can_capture();
+        let (index, origin) = self.verifier.wanted.take_if(|_| is_due)?;
         let why = match self.applied_position() {
             _ if self.verifier.hashing.len() >= HASHING_MAX => "it still hashes earlier states",
             Some(position) if index == applied => {
@@ -174,10 +186,8 @@ impl Replica {
 
     /// Returns `true` if the next step has work for a hash, a comparison or a refill.
     pub(super) fn has_verification_work(&self) -> bool {
-        let Verifier { asked, round, wanted, capturing, .. } = &self.verifier;
-        wanted.is_some_and(|(index, _)| index <= self.machine.applied())
-            || capturing.is_some()
-            || round.is_none() && !asked.is_empty()
+        let Verifier { asked, round, capturing, .. } = &self.verifier;
+        self.can_capture() || capturing.is_some() || round.is_none() && !asked.is_empty()
     }
 
     /// Asks all members for their hashes.
@@ -301,12 +311,14 @@ impl Replica {
 
     /// Orders the snapshot for each refill, and sends it once it is written.
     fn continue_refills(&mut self) {
-        let is_due = |refill: &Refill| !refill.is_sent && refill.after <= self.machine.applied();
-        for (peer, refill) in self.verifier.refills.iter_mut().filter(|(_, it)| is_due(it)) {
-            refill.is_sent = self.snapshots.provide(refill.after);
-            if refill.is_sent {
-                self.snapshots.note_transfer_start(*peer);
+        let (applied, newest) = (self.machine.applied(), self.snapshot_to_send());
+        for (peer, refill) in self.verifier.refills.iter_mut().filter(|(_, it)| !it.is_sent) {
+            if refill.after <= newest.index {
+                refill.is_sent = true;
+                self.snapshots.note_transfer_start(*peer, newest);
                 self.ready.snapshot_receivers.push((*peer, self.raft.term()));
+            } else if refill.after <= applied {
+                self.snapshots.want_file();
             }
         }
     }

@@ -10,6 +10,7 @@
 
 mod codec;
 mod hosted;
+mod state_lock;
 
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -55,7 +56,10 @@ pub use hosted::{DynStateMachine, Hosted, NotApplied, StateView};
 ///     }
 /// }
 /// ```
-pub trait StateMachine: Send + 'static {
+///
+/// The functions that take `&self` run beside the reads of the program. Those that must be fast must not wait for
+/// a lock that a read may hold.
+pub trait StateMachine: Send + Sync + 'static {
     /// Name of this kind of state machine: 1 to 64 printable ASCII characters, without spaces. Data
     /// directories, snapshots and connections carry it, and programs with another name refuse them. So it
     /// must stay the same in all releases.
@@ -197,7 +201,7 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Does a short slice of work that leaves the replicated state as it is, such as freeing memory. It is
-    /// called after other work, and several times a second while it returns `true`.
+    /// called after other work, and several times a second while it returns `true`, unless the program reads the state.
     fn tidy(&mut self) -> bool {
         false
     }
@@ -221,6 +225,27 @@ pub trait StateMachine: Send + 'static {
     fn is_full(&self) -> bool {
         false
     }
+}
+
+/// A state machine that keeps its state in a database of its own. The database takes the place of the newest
+/// snapshot: a restart applies only the commands after the last [`Self::commit`].
+///
+/// `apply`, `wake`, `bump_revision` and `restore` write into one open transaction. Reads see these changes at
+/// once, and a crash or a drop undoes them until `commit` has stored them. `snapshot` is called directly after
+/// `commit`, so a read transaction is enough for it. `restore` must first remove all that the database holds.
+pub trait DiskStateMachine: StateMachine {
+    /// Returns the argument of the last [`Self::commit`]; `None` for a new database.
+    ///
+    /// # Errors
+    /// The database cannot be read. The member then does not start.
+    fn committed(&self) -> io::Result<Option<Bytes>>;
+
+    /// Stores `checkpoint` and all changes since the last call, atomically, and returns when they are durable.
+    /// The checkpoint is opaque: it has the cluster, the last applied entry, and the stored responses.
+    ///
+    /// # Errors
+    /// The same as for [`StateMachine::apply`].
+    fn commit(&mut self, checkpoint: &[u8]) -> io::Result<()>;
 }
 
 /// A committed command, with its position in the log. [`StateMachine::wake`] gets one without a command.

@@ -34,20 +34,20 @@ impl RunSettings {
     /// Returns the limits of the replicas in this simulation run.
     #[must_use]
     pub fn replica_limits(&self) -> Limits {
-        let (snapshots, verify_interval) =
-            (self.snapshots.unwrap_or_default(), self.verify_interval);
+        let snapshots = self.snapshots.unwrap_or_default();
+        let commit_interval = self.commit_interval.unwrap_or_default();
+        let verify_interval = self.verify_interval;
+        let usual = Limits { snapshots, commit_interval, verify_interval, ..Limits::default() };
         if !self.tight {
-            return Limits { snapshots, verify_interval, ..Limits::default() };
+            return usual;
         }
         Limits {
-            snapshots,
-            verify_interval,
             uncommitted_bytes_max: 4096,
             unapplied_entries_max: 64,
             apply_bytes_max: 400,
             reserved_log_bytes: 16 * 1024,
             entry_room_min: 1024,
-            ..Limits::default()
+            ..usual
         }
     }
 

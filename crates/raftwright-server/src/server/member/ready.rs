@@ -32,6 +32,7 @@ impl Member {
             frozen,
             to_hash,
             pruned,
+            discarded,
             snapshot_answer,
             snapshot_receivers,
             replies,
@@ -66,6 +67,7 @@ impl Member {
         }));
         let new_snapshot = frozen.take().map(SnapshotJob::Write);
         let jobs = new_snapshot.into_iter().chain(pruned.take().map(SnapshotJob::Prune));
+        let jobs = jobs.chain(discarded.take().map(SnapshotJob::Discard));
         self.actions.extend(jobs.map(Action::Snapshot));
         self.actions.extend(to_hash.take().map(SnapshotJob::Hash).map(Action::Snapshot));
         if let Some((_, answer)) = snapshot_answer.take() {
