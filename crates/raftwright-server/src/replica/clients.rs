@@ -126,7 +126,7 @@ impl Replica {
             }
             Request::Transfer { to } => self.transfer_leadership(now, origin, to),
             Request::FinishUpgrade => self.finish_upgrade(origin),
-            Request::Verify => self.verifier.queue_request(origin),
+            Request::Verify => self.queue_verification(origin),
             Request::Hash { at } => self.want_hash(now, origin, at),
             Request::Refill { member } => self.begin_refill(now, origin, member),
         }

@@ -50,7 +50,7 @@ struct Round {
     /// Number of the questions to the members.
     number: u64,
     began: Time,
-    /// End of the wait for answers; `None` before the leader's own hash, and once the result is in the log.
+    /// End of the wait for answers; `None` before the leader's own hash, and after the wait.
     deadline: Option<Time>,
     is_proposed: bool,
     /// The members that were asked, and their answers so far.
@@ -70,11 +70,6 @@ struct Refill {
 impl Verifier {
     pub(super) fn new(now: Time) -> Self {
         Self { last: now, ..Self::default() }
-    }
-
-    /// Queues a client's request for a comparison. One that is under way may be older than the request.
-    pub(super) fn queue_request(&mut self, origin: Origin) {
-        self.asked.push(origin);
     }
 
     /// Records a member's answer to the present comparison, unless it has given one.
@@ -163,6 +158,14 @@ impl Replica {
 
     // ---- the comparison -------------------------------------------------------------------------
 
+    /// Queues a client's request for the next comparison. One that is under way may be older than the request.
+    pub(super) fn queue_verification(&mut self, origin: Origin) {
+        match self.accepts_entries() {
+            true => self.verifier.asked.push(origin),
+            false => self.ready.refuse(origin, Outcome::NotApplied, takes_no_entries()),
+        }
+    }
+
     /// Returns the time at which this leader begins a comparison, or stops waiting for answers.
     pub(super) fn verification_deadline(&self) -> Option<Time> {
         let interval = self.limits.verify_interval.filter(|_| self.raft.is_leader());
@@ -227,21 +230,22 @@ impl Replica {
         self.verifier.note_answer(from, answer);
     }
 
-    /// Proposes the result of the comparison, once all members have answered or it is too late for that.
+    /// Proposes the result of the comparison, once all members have answered or are late, and the log takes entries.
     fn end_round(&mut self, is_late: bool) {
+        if let Some(round) = self.verifier.round.as_mut().filter(|_| is_late) {
+            round.deadline = None;
+            for answer in round.answers.values_mut() {
+                answer.get_or_insert_with(|| Err("no answer in time".into()));
+            }
+        }
         let is_ready = |round: &&Round| {
-            !round.is_proposed && (is_late || round.answers.values().all(Option::is_some))
+            !round.is_proposed
+                && round.answers.values().all(Option::is_some)
+                && self.accepts_entries()
         };
         let Some(round) = self.verifier.round.as_ref().filter(is_ready) else { return };
-        if !self.accepts_entries() {
-            let what = "the leader cannot append the result of the comparison to its log".into();
-            let given_up = self.verifier.round.take_if(|_| is_late);
-            let clients = given_up.into_iter().flat_map(|round| round.clients);
-            return self.answer_all(clients, &Refusal::not_applied(Reason::Busy { what }).into());
-        }
         let answer = |(id, answer): (&NodeId, &Option<HashAnswer>)| {
-            let answer = answer.clone().unwrap_or_else(|| Err("no answer in time".into()));
-            Some((*id, self.address_of(*id)?.to_owned(), answer))
+            Some((*id, self.address_of(*id)?.to_owned(), answer.clone()?))
         };
         let answers: Vec<_> = round.answers.iter().filter_map(answer).collect();
         let is_quorum = |ids: &[NodeId]| self.membership().is_quorum(|id| ids.contains(&id));
@@ -295,9 +299,7 @@ impl Replica {
             Some(id) if !self.peers.is_linked(id) => {
                 Reason::Unreachable { address, error: "not connected".into() }
             }
-            Some(_) if !self.accepts_entries() => {
-                Reason::Busy { what: "the leader takes no entries".into() }
-            }
+            Some(_) if !self.accepts_entries() => takes_no_entries(),
             Some(id) => {
                 self.audit(origin, format!("refill {address}"));
                 self.propose_queued_requests(now);
@@ -352,6 +354,10 @@ impl Replica {
         let clients: Vec<_> = waiting.flat_map(|(_, refill)| refill.clients).collect();
         self.answer_all(clients, &Refusal::not_applied(Reason::DiskFull).into());
     }
+}
+
+fn takes_no_entries() -> Reason {
+    Reason::Busy { what: "the leader cannot append to its log now".into() }
 }
 
 fn has_not_stopped(address: &str) -> Reason {
