@@ -71,9 +71,7 @@ fn cluster(members: usize) -> (Cluster<Tally>, Vec<PathBuf>) {
     let found = Arc::clone(&folders);
     let cluster = Cluster::start_with(members, move |builder, dir| {
         found.lock().unwrap().push(dir.with_file_name("raft").join("snap"));
-        let mut limits = SnapshotLimits::default();
-        limits.keep_bytes = 0;
-        builder.snapshots(limits).start_on_disk(Tally::open(dir))
+        builder.snapshots(SnapshotLimits::every(1)).start_on_disk(Tally::open(dir))
     });
     let folders = folders.lock().unwrap().clone();
     (cluster, folders)

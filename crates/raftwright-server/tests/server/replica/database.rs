@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, NodeId, Term, Time};
 use raftwright_log::{
-    DataDir, InitialMember, Kind, LockHolder, MemberIdentity, NodeState, RealDisk, RecoveredLog,
+    DataDir, InitialMember, LockHolder, MemberIdentity, NodeState, RealDisk, RecoveredLog,
     SnapshotInfo, Snapshots,
 };
 use raftwright_protocol::wire::SnapshotAnswer;
@@ -19,7 +19,6 @@ use tempfile::TempDir;
 
 use super::bench::{Bench, N2, N3, call, initial_members, link, read, told, write};
 
-const NOOP: (Kind, &[u8]) = (Kind::NOOP, b"");
 const THIRD: LogId = LogId { index: Index(3), term: Term(1) };
 
 /// A count of commands, with the checkpoint and the count of the last commit.
@@ -178,13 +177,15 @@ fn changes_are_committed_after_a_second_and_the_log_is_compacted_behind_them() {
 
 #[test]
 fn a_commit_waits_until_its_entries_are_durable_in_the_log() {
-    let data = Data::of_cluster(9);
-    let mut bench = data.bench();
-    bench.follow(LogId::default(), &[NOOP; 3], 3);
+    let (data, mut bench) = leader();
+    bench.step(vec![link(N3, true)]);
+    bench.ask(write(2, 2, b"wine"));
+    bench.matched(N2, 4);
+    bench.matched(N3, 4);
     bench.pass(1000);
-    assert_eq!((bench.replica.applied_index(), data.tally.last_commit()), (Index(3), None));
+    assert_eq!((bench.replica.applied_index(), data.tally.last_commit()), (Index(4), None));
     bench.persisted();
-    assert_eq!(data.tally.last_commit(), Some((LogId::new(3, 2), 0)));
+    assert_eq!(data.tally.last_commit(), Some((LogId::new(4, 1), 2)));
 }
 
 #[test]
