@@ -15,7 +15,7 @@ use raftwright_server::notice::Notice;
 use raftwright_server::replica::{ClientLimits, Limits, SnapshotLimits, Unusable};
 use raftwright_server::server::{ClusterState, Settings};
 use raftwright_server::storage::database::{self, LoadError};
-use raftwright_server::{DiskStateMachine, Hosted, StateMachine};
+use raftwright_server::{DiskStateMachine, DynStateMachine, Hosted, StateMachine, StateView};
 
 use crate::budget::Budget;
 use crate::net::handshake_threads::HandshakeThreads;
@@ -251,7 +251,7 @@ impl Builder {
     }
 
     /// Like [`Self::start`], for a state machine that keeps its state in a database. That must be outside of the
-    /// data directory, and belongs to it: keep or remove both.
+    /// data directory, and belongs to it: keep or remove both. The machine is dropped when the node ends.
     ///
     /// # Errors
     /// The same as for [`Self::start`]. [`FailureClass::OtherDatabase`] if the directory is new and the database is
@@ -308,12 +308,18 @@ impl Builder {
             machine.hide_until_loaded();
         }
         let state = machine.view();
+        let database = machine.is_on_disk().then(|| state.clone());
         let (machine, lines) = (Box::new(machine), self.lines);
         let resources = NodeResources { dir, machine, lines, limits };
         let jobs = Arc::clone(&context.jobs);
         // As in `runs::create_member`.
         let heartbeat = self.election_timeout / 10;
-        let running = runs::run(context, resources, listen_address);
+        let running = async move {
+            let end = runs::run(context, resources, listen_address).await;
+            // A handle that the program still has must not keep the database open.
+            database.inspect(StateView::close);
+            end
+        };
         let end = node_threads::start(jobs, heartbeat, running);
         let end = end.map_err(|error| thread_failure(&error))?;
         Ok(Node::new(events, end, security, address, observed, state, budget))

@@ -153,7 +153,8 @@ pub struct StateView<M>(Arc<Mutex<Current<M>>>);
 
 /// What the program reads.
 struct Current<M> {
-    state: Arc<StateLock<M>>,
+    /// `None` after [`StateView::close`].
+    state: Option<Arc<StateLock<M>>>,
     users: Arc<Users>,
     /// The state must not be read yet: clients may have seen a higher revision than its own.
     is_hidden: bool,
@@ -179,7 +180,7 @@ impl<M: StateMachine> Hosted<M> {
     fn at_home(machine: M, home: Home<M>) -> Self {
         let state = Arc::new(StateLock::new(machine));
         let current =
-            Current { state: Arc::clone(&state), users: Arc::default(), is_hidden: false };
+            Current { state: Some(Arc::clone(&state)), users: Arc::default(), is_hidden: false };
         let view = StateView(Arc::new(Mutex::new(current)));
         Self { state, view, home: Arc::new(home) }
     }
@@ -214,7 +215,7 @@ impl<M> Hosted<M> {
     /// was at work.
     fn update_current(&self, update: impl FnOnce(&mut Current<M>)) {
         let mut current = lock(&self.view.0);
-        if Arc::ptr_eq(&current.state, &self.state) {
+        if current.state.as_ref().is_some_and(|state| Arc::ptr_eq(state, &self.state)) {
             update(&mut current);
         }
     }
@@ -228,11 +229,17 @@ impl<M> StateView<M> {
     /// The function `read`, which was not called.
     pub fn try_read<T, F: FnOnce(&M) -> T>(&self, read: F) -> Result<T, F> {
         let current = match &*lock(&self.0) {
-            Current { is_hidden: true, .. } => return Err(read),
-            Current { state, .. } => Arc::clone(state),
+            Current { state: Some(state), is_hidden: false, .. } => Arc::clone(state),
+            Current { .. } => return Err(read),
         };
         let Some(state) = current.try_read() else { return Err(read) };
         Ok(read(&state))
+    }
+
+    /// Gives up the state of a server that has ended, in all clones of this view.
+    pub fn close(&self) {
+        // The state is dropped without the lock.
+        let _state = lock(&self.0).state.take();
     }
 
     /// Returns the users. They are never older than data that was read before this call.
@@ -406,7 +413,7 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn make_current(&self, users: &Arc<Users>, awaits_bump: bool) {
-        let (state, users) = (Arc::clone(&self.state), Arc::clone(users));
+        let (state, users) = (Some(Arc::clone(&self.state)), Arc::clone(users));
         *lock(&self.view.0) = Current { state, users, is_hidden: awaits_bump };
     }
 
