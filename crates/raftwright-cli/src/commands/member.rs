@@ -212,7 +212,7 @@ fn change_failed_problem(
 /// Returns the effect of a membership change, as the word that completes "it may have been ...".
 const fn effect_participle(change: &MemberChange) -> &'static str {
     match change {
-        MemberChange::Add(_) | MemberChange::Invite { .. } => "added",
+        MemberChange::Add(_) | MemberChange::AddLearner(_) | MemberChange::Invite { .. } => "added",
         MemberChange::Remove(_) => "removed",
         MemberChange::Demote(_) => "demoted",
         MemberChange::Replace { .. } => "replaced",

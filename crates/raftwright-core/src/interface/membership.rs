@@ -139,7 +139,7 @@ pub enum ChangeOutcome {
 pub enum Change {
     /// Add a learner, replicate the log to it, then make it a voter.
     Add(Member),
-    /// Add a [`Member::invited`] as a learner. `Add` or `Update` later give it its incarnation, once.
+    /// Add a learner. If it is a [`Member::invited`], `Add` or `Update` later give it its incarnation, once.
     Invite(Member),
     /// Remove a member from the cluster.
     Remove(NodeId),

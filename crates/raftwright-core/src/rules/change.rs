@@ -104,7 +104,9 @@ impl Raft {
         member: &Member,
         current: &Membership,
     ) -> ChangeDecision {
-        if let Some(id) = current.member_at_address(&member.address, None) {
+        let same = current.members.iter().find(|(_, m)| m.incarnation == member.incarnation);
+        let same = same.map(|(id, _)| *id).filter(|_| !member.is_invited());
+        if let Some(id) = same.or_else(|| current.member_at_address(&member.address, None)) {
             return ChangeDecision::Ended(Err(ChangeRefused::AddressTaken { id }));
         }
         let (id, mut next) = (current.id_added_at(self.log.last_index().next()), current.clone());

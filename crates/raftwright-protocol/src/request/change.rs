@@ -9,6 +9,8 @@ use raftwright_core::NodeId;
 pub enum MemberChange {
     /// Makes the server at this address a voter. It may be a learner already.
     Add(String),
+    /// Adds the running server at this address without a vote. The result is [`Changed::Demoted`].
+    AddLearner(String),
     /// Gives an id to a server that need not run yet. It joins when it connects to the leader.
     Invite {
         /// Address of the server.
@@ -41,6 +43,7 @@ impl fmt::Display for MemberChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Add(address) => write!(f, "add member {address}"),
+            Self::AddLearner(address) => write!(f, "add learner {address}"),
             Self::Invite { address, is_learner: false } => write!(f, "invite {address}"),
             Self::Invite { address, .. } => write!(f, "invite {address} as a learner"),
             Self::Remove(name) => write!(f, "remove member {name}"),

@@ -56,6 +56,7 @@ pub(super) fn encode_request(
             let body = pb::Change::of(*request, change);
             match change {
                 MemberChange::Add(_) => RequestVariant::AddMember(body),
+                MemberChange::AddLearner(_) => RequestVariant::AddLearner(body),
                 MemberChange::Invite { is_learner: false, .. } => RequestVariant::InviteVoter(body),
                 MemberChange::Invite { .. } => RequestVariant::InviteLearner(body),
                 MemberChange::Remove(_) => RequestVariant::RemoveMember(body),
@@ -117,6 +118,9 @@ pub(super) fn decode_request(
         RequestVariant::Read(read) => read.validate(fields, trailer)?,
         RequestVariant::Members(Empty {}) => Request::Members,
         RequestVariant::AddMember(body) => body.into_add_request(fields, MemberChange::Add)?,
+        RequestVariant::AddLearner(body) => {
+            body.into_add_request(fields, MemberChange::AddLearner)?
+        }
         RequestVariant::InviteVoter(body) => body.into_add_request(fields, invite(false))?,
         RequestVariant::InviteLearner(body) => body.into_add_request(fields, invite(true))?,
         RequestVariant::RemoveMember(body) => {

@@ -338,7 +338,8 @@ fn requests() -> Vec<(&'static str, Frame)> {
         MemberChange::Replace { old: id, new: address.clone() },
         MemberChange::Update { member: named, address: address.clone() },
         MemberChange::Invite { address: address.clone(), is_learner: false },
-        MemberChange::Invite { address, is_learner: true },
+        MemberChange::Invite { address: address.clone(), is_learner: true },
+        MemberChange::AddLearner(address),
     ];
     let changes = changes.map(|change| Request::Change { request, change });
     for request in requests.into_iter().chain(changes) {

@@ -147,6 +147,10 @@ impl Replica {
             // The core finds the request by its id and ignores the other fields.
             _ if known => ChangeStep::Core(Change::Remove(NodeId(0))),
             MemberChange::Add(address) => self.step_to_add(address),
+            MemberChange::AddLearner(address) if self.member_at(address).is_some() => {
+                ChangeStep::Refuse(Reason::AddressTaken { address: address.clone() })
+            }
+            MemberChange::AddLearner(address) => self.step_to_ask_identity(address),
             MemberChange::Invite { address, is_learner } => {
                 self.step_to_invite(address, *is_learner)
             }
@@ -330,6 +334,7 @@ impl Replica {
                 (Some((_, member)), _) => Ok(Change::Add(member.clone())),
                 (None, met) => Ok(Change::Add(at(address, met?))),
             },
+            MemberChange::AddLearner(address) => Ok(Change::Invite(at(address, met?))),
             MemberChange::Replace { old, new } => {
                 let (id, _) = self.member_named(old).ok_or_else(|| not_member_reason(old))?;
                 Ok(Change::Replace { old: id, new: at(new, met?) })
@@ -568,7 +573,9 @@ fn not_member_reason(name: &MemberName) -> Reason {
 /// Returns the name of the member that a change concerns.
 fn name_of_changed_member(change: &MemberChange) -> String {
     match change {
-        MemberChange::Add(address) | MemberChange::Invite { address, .. } => address.clone(),
+        MemberChange::Add(address)
+        | MemberChange::AddLearner(address)
+        | MemberChange::Invite { address, .. } => address.clone(),
         MemberChange::Remove(name)
         | MemberChange::Demote(name)
         | MemberChange::Replace { old: name, .. }

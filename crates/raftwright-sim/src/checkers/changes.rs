@@ -194,7 +194,9 @@ impl Difference {
             // If the new server makes no progress, all members stay as they were.
             MemberChange::Add(_) | MemberChange::Replace { .. } if same => true,
             MemberChange::Add(address) => stays && moved.is_empty() && votes_at(gained, address),
-            MemberChange::Invite { .. } => stays && moved.is_empty() && gained.is_empty(),
+            MemberChange::AddLearner(_) | MemberChange::Invite { .. } => {
+                stays && moved.is_empty() && gained.is_empty()
+            }
             MemberChange::Remove(name) => {
                 only(gone, name) && come.is_empty() && moved.is_empty() && gained.is_empty()
             }

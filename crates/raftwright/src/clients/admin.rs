@@ -101,9 +101,41 @@ impl Admin {
     }
 
     /// Adds the server at this address to the cluster. Completes when it has a vote. Start it before,
-    /// without [`Builder::cluster`](crate::Builder::cluster).
+    /// without [`Builder::cluster`](crate::Builder::cluster). [`Changed::Undone`] says that it did not catch up.
+    ///
+    /// # Errors
+    /// [`Reason::AddressTaken`](raftwright_protocol::Reason::AddressTaken): a member with another data directory
+    /// has this address; see [`Admin::replace_member`].
     pub fn add_member(&self, address: &Address) -> Pending<(Changed, Served)> {
         self.change_members(MemberChange::Add(address.to_string()))
+    }
+
+    /// Adds the server at this address as a learner: it gets the log and serves clients, but has no vote. Start it
+    /// before, like one for [`Admin::add_member`]. Completes when it is in the configuration, with [`Changed::Added`].
+    pub fn add_learner(&self, address: &Address) -> Pending<(Changed, Served)> {
+        let take = take!(Answer::Changed(Changed::Demoted { id, address }), served => {
+            (Changed::Added { id, address }, served)
+        });
+        self.submit(Op::Change(MemberChange::AddLearner(address.to_string())), take)
+    }
+
+    /// Gives a learner a vote, as soon as it has caught up. This is the same request as [`Admin::add_member`].
+    pub fn promote(&self, learner: &Address) -> Pending<(Changed, Served)> {
+        self.add_member(learner)
+    }
+
+    /// Replaces a voter by the running server at `new`, in one step. For a member that has lost its disk, start it
+    /// empty and give its address twice.
+    pub fn replace_member(&self, old: &Address, new: &Address) -> Pending<(Changed, Served)> {
+        let old = MemberName::Address(old.to_string());
+        self.change_members(MemberChange::Replace { old, new: new.to_string() })
+    }
+
+    /// Changes the address at which the others dial a member. Then start it there, with its data directory. If a
+    /// majority has moved already, use [`Builder::moved`](crate::Builder::moved).
+    pub fn change_address(&self, old: &Address, new: &Address) -> Pending<(Changed, Served)> {
+        let member = MemberName::Address(old.to_string());
+        self.change_members(MemberChange::Update { member, address: new.to_string() })
     }
 
     /// Removes the member with this address. Completes when the member is removed.

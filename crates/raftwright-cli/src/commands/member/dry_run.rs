@@ -71,7 +71,7 @@ pub(super) fn show_dry_run(
 /// Returns the existing member that a membership change is about; `None` if a new one is added.
 pub(super) const fn existing_member(change: &MemberChange) -> Option<&MemberName> {
     match change {
-        MemberChange::Add(_) | MemberChange::Invite { .. } => None,
+        MemberChange::Add(_) | MemberChange::AddLearner(_) | MemberChange::Invite { .. } => None,
         MemberChange::Remove(member)
         | MemberChange::Demote(member)
         | MemberChange::Replace { old: member, .. }

@@ -104,3 +104,25 @@ fn a_server_that_has_not_started_gets_no_vote_and_can_be_removed() {
     net.run(LONG);
     assert!(!net.stored.contains_key(D));
 }
+
+#[test]
+fn a_running_server_is_added_as_a_learner_once() {
+    let mut net = grown();
+    net.start(settings(D, &[]), 4);
+    let added = try_change(&mut net, MemberChange::AddLearner(D.into()));
+    let Answer::Changed(Changed::Demoted { id, .. }) = added else { panic!("{added:?}") };
+    for _ in 0..LONG / 10 {
+        net.run(10);
+        assert!(members(&net).stays_learner(id) && members(&net).voters.len() == 3);
+    }
+    assert_eq!(net.leader(D), net.leader(A));
+    // The same data directory, new again and at another address.
+    net.start(settings("e:1", &[]), 4);
+    for address in [D, "e:1"] {
+        let again = try_change(&mut net, MemberChange::AddLearner(address.into()));
+        let Answer::Refused(Refusal { reason, .. }) = again else { panic!("{again:?}") };
+        assert_eq!(reason, Reason::AddressTaken { address: D.into() });
+    }
+    change(&mut net, B, MemberChange::Add(D.into()));
+    assert!(members(&net).is_voter(id));
+}
