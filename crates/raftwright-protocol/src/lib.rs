@@ -29,7 +29,7 @@ pub use request::{
 };
 pub use session::{ClientId, RequestName, RequestToken, WINDOW_MAX, WriteResult};
 pub use status::{
-    AddressClaim, KnownMember, MemberRow, MembersView, MembershipState, NodeStatus, ServerRole,
-    SnapshotTransfer, SnapshotsView,
+    AddressClaim, KnownMember, MemberData, MemberRow, MembersView, MembershipState, NodeStatus,
+    ServerRole, SnapshotTransfer, SnapshotsView,
 };
 pub use users::UserId;

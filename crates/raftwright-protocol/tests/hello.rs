@@ -35,6 +35,7 @@ fn party(id: u64) -> PeerIdentity {
         nonce: 10 + id,
         address: format!(":999{id}"),
         moved: false,
+        data: Default::default(),
         state_machine: "counter".into(),
     }
 }

@@ -9,10 +9,11 @@ use raftwright_log::{
     DataDir, Disk, LockHolder, NewIdentity, NodeState, OpenError, RealDisk, SnapshotError,
     is_state_machine_name,
 };
-use raftwright_protocol::Address;
 use raftwright_protocol::credential::{has_key, incarnation_of_key};
 use raftwright_protocol::format::newest_format;
+use raftwright_protocol::status::{MEMBER_DATA_BYTES_MAX, member_data_bytes};
 use raftwright_protocol::wire::FRAME_BYTES_MAX;
+use raftwright_protocol::{Address, MemberData};
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::{ClientLimits, Limits, SnapshotLimits, Unusable};
 use raftwright_server::server::{ClusterState, Settings};
@@ -24,7 +25,7 @@ use crate::net::listen::ListenAddress;
 use crate::runtime::context::NodeContext;
 use crate::runtime::node_threads;
 use crate::runtime::notice;
-use crate::runtime::observe::{Labels, Observed};
+use crate::runtime::observe::Observed;
 use crate::runtime::runs::{self, NodeResources};
 use crate::security::certificates::ServerCertificates;
 use crate::security::local_users::LocalUsers;
@@ -50,7 +51,7 @@ pub struct Builder {
     snapshots: SnapshotLimits,
     security: Security,
     moved: bool,
-    labels: Labels,
+    member_data: MemberData,
     lines: Lines,
     budget: Option<Arc<Budget>>,
     commands_version: u32,
@@ -74,7 +75,7 @@ pub fn node(dir: impl Into<PathBuf>) -> Builder {
         snapshots: SnapshotLimits::default(),
         security: Security::default(),
         moved: false,
-        labels: Labels::default(),
+        member_data: MemberData::new(),
         lines: Box::new(|_| Ok(())),
         budget: None,
         commands_version: 0,
@@ -201,25 +202,14 @@ impl Builder {
         self
     }
 
-    /// Sets the address at which this program serves HTTP, which is then part of the node's status.
-    /// The node itself does not use it.
+    /// Publishes a text under a name, such as the address at which this program serves HTTP. All names and values
+    /// together may have 2,048 bytes. Every client can read them.
+    ///
+    /// Each other member learns them when it connects with this one, and keeps them until it ends. They are in
+    /// [`Node::membership`] and in the members of [`Admin::status`](crate::Admin::status).
     #[must_use]
-    pub fn http(mut self, address: &Address) -> Self {
-        self.labels.http = address.to_string();
-        self
-    }
-
-    /// Sets the URL at which clients reach that address, which is then part of the node's status.
-    #[must_use]
-    pub fn client_url(mut self, url: impl Into<String>) -> Self {
-        self.labels.client_url = url.into();
-        self
-    }
-
-    /// Sets a name for people, which is then part of the node's status. It identifies nothing.
-    #[must_use]
-    pub fn name(mut self, name: impl Into<String>) -> Self {
-        self.labels.name = name.into();
+    pub fn member_data(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+        self.member_data.insert(name.into(), value.into());
         self
     }
 
@@ -276,11 +266,12 @@ impl Builder {
             cluster_state: self.cluster_state,
             election_timeout: timeout,
             moved: self.moved,
+            member_data: self.member_data,
             state_machine: M::NAME,
             newest_format: newest_format(self.commands_version),
         };
         let budget = self.budget.unwrap_or_else(|| Budget::of_process(None));
-        let observed = Observed::new(self.labels);
+        let observed = Observed::new(&self.dir);
         let security = Arc::new(Security { key: Some(key), ..self.security });
         let address = settings.address.clone();
         let handshakes = HandshakeThreads::start(Arc::clone(&security), &address.to_string());
@@ -333,6 +324,11 @@ impl Builder {
         if !self.security.secret.user().is_root() {
             let what = "this is the secret of a user; a node needs that of the cluster";
             return Err(usage(what.into()));
+        }
+        if member_data_bytes(&self.member_data) > MEMBER_DATA_BYTES_MAX {
+            return Err(usage(format!(
+                "a member can publish {MEMBER_DATA_BYTES_MAX} bytes at most"
+            )));
         }
         if self.election_timeout < Duration::from_millis(50) {
             return Err(usage(format!(

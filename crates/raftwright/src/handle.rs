@@ -26,7 +26,7 @@ use crate::runtime::incoming::{NodeRequest, ReactorEvent};
 use crate::runtime::node_threads::End;
 use crate::runtime::observe::Observed;
 use crate::security::policy::Security;
-use crate::{Failure, Faults, PeerTrust};
+use crate::{Changes, Failure, Faults, Membership, PeerTrust};
 
 /// A running member of a cluster. Clones are cheap and refer to the same node.
 ///
@@ -70,18 +70,6 @@ pub enum Leadership {
     },
     /// No leader is known.
     Unknown,
-}
-
-/// Changes of a node's [`Leadership`], in order and without gaps. The first one is the state at the
-/// call of [`Node::leadership`], or later when the node begins to listen.
-#[derive(Debug)]
-pub struct LeadershipChanges(mpsc::UnboundedReceiver<Leadership>);
-
-impl LeadershipChanges {
-    /// Waits for the next change. Returns `None` when the node has ended.
-    pub async fn next(&mut self) -> Option<Leadership> {
-        self.0.recv().await
-    }
 }
 
 impl<M: StateMachine> Node<M> {
@@ -315,12 +303,21 @@ impl<M: StateMachine> Node<M> {
         self.shared.send(NodeRequest::SetFaults(faults));
     }
 
-    /// Returns the changes of this node's role, and of the leader that it knows.
+    /// Returns the changes of this node's role, and of the leader that it knows, without gaps.
     #[must_use]
-    pub fn leadership(&self) -> LeadershipChanges {
+    pub fn leadership(&self) -> Changes<Leadership> {
         let (changes, receiver) = mpsc::unbounded_channel();
         self.shared.send(NodeRequest::WatchLeadership(changes));
-        LeadershipChanges(receiver)
+        Changes(receiver)
+    }
+
+    /// Returns the changes of the members and of their [data](crate::Builder::member_data), and this node's own removal.
+    /// All are committed. Those that are applied together arrive as one.
+    #[must_use]
+    pub fn membership(&self) -> Changes<Membership> {
+        let (changes, receiver) = mpsc::unbounded_channel();
+        self.shared.send(NodeRequest::WatchMembership(changes));
+        Changes(receiver)
     }
 
     /// Waits until a leader is known and this node has applied everything that was committed before.

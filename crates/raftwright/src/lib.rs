@@ -52,6 +52,7 @@
 
 pub mod budget;
 mod builder;
+mod changes;
 mod clients;
 mod handle;
 mod net;
@@ -63,12 +64,14 @@ use std::{fmt, io};
 
 pub use builder::{Builder, node};
 pub use bytes::Bytes;
+pub use changes::{Changes, Membership};
 pub use clients::admin::Admin;
 pub use clients::pending::{Pending, block_on};
-pub use handle::{Leadership, LeadershipChanges, Node};
+pub use handle::{Leadership, Node};
 pub use raftwright_protocol::client_core::ClientError;
 pub use raftwright_protocol::{
-    Address, AddressList, Consistency, LogId, NodeStatus, Outcome, ServerRole, UserId,
+    Address, AddressList, Consistency, KnownMember, LogId, MemberData, MembershipState, NodeStatus,
+    Outcome, ServerRole, UserId,
 };
 #[cfg(feature = "serde")]
 pub use raftwright_server::json_codec;

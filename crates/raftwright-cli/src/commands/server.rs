@@ -133,7 +133,10 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
         of_http.min_by_key(|http| http.address().tcp().map_or(2, |tcp| u8::from(tcp.is_loopback())))
     {
         let own = || http.client_url(selection.address());
-        builder = builder.client_url(args.tuning.client_url.clone().unwrap_or_else(own));
+        builder = builder.member_data(
+            http::MEMBER_CLIENT_URLS,
+            args.tuning.client_url.clone().unwrap_or_else(own),
+        );
     }
     let node = with_default(notices.clone(), || builder.start(store)).map_err(problem)?;
     faults.inspect(|faults| stdin::give_faults_to(faults, &node));
@@ -315,7 +318,6 @@ fn node_builder(
         .secret(secret::cluster_secret())
         .local_users(args.tuning.local_users.clone().unwrap_or_default())
         .insecure(args.tuning.insecure)
-        .name(args.tuning.name.clone().unwrap_or_default())
         .moved(args.tuning.moved)
         .budget(Budget::of_process(args.tuning.client_memory))
         .commands_version(COMMANDS_VERSION)
@@ -330,7 +332,10 @@ fn node_builder(
         builder = builder.election_timeout(timeout);
     }
     if let Some(http) = args.tuning.http.iter().flatten().find_map(HttpAddress::tcp) {
-        builder = builder.http(http);
+        builder = builder.member_data("http", http.to_string());
+    }
+    if let Some(name) = &args.tuning.name {
+        builder = builder.member_data(http::MEMBER_NAME, name);
     }
     let bytes = args.tuning.snapshot_bytes;
     let mut snapshots = bytes.map_or_else(SnapshotLimits::default, SnapshotLimits::every);

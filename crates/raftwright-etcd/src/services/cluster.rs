@@ -1,6 +1,5 @@
 //! The service Cluster: the list of members, and its changes.
 
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -25,15 +24,14 @@ const VOTE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Share of the committed entries, in tenths, that a learner needs for its promotion, as in etcd.
 const IN_SYNC_TENTHS: u64 = 9;
 
-/// Time for another member to tell its HTTP address.
-const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for a new server to answer. Clients give the whole call as little as a second.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Name and client URL of a member. Each member knows only its own.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Description {
-    name: String,
-    client_url: Option<String>,
-}
+/// Name of the member data with the name of a server for people.
+pub const MEMBER_NAME: &str = "name";
+
+/// Name of the member data with the URLs at which clients reach a server, separated by commas.
+pub const MEMBER_CLIENT_URLS: &str = "client_url";
 
 fn invalid_urls() -> Status {
     Status::new(Code::InvalidArgument, "given member URLs are invalid").because(
@@ -96,41 +94,23 @@ impl Etcd {
         format!("{}://{host}{address}", if is_https { "https" } else { "http" })
     }
 
-    /// Returns the status of the server at an address, if it answers.
-    async fn status_at(&self, address: &str) -> Option<NodeStatus> {
-        let client = (self.connect)(address.parse().ok()?).ok()?;
-        timeout(MEMBER_TIMEOUT, client.status()).await.ok()?.ok()
+    /// Returns `true` if a server runs at an address.
+    async fn is_running(&self, address: &Address) -> bool {
+        let Ok(client) = (self.connect)(address.clone()) else { return false };
+        matches!(timeout(PROBE_TIMEOUT, client.status()).await, Ok(Ok(_)))
     }
 
-    /// Asks a member for its name and client URL. If it does not answer, its last answer counts.
-    async fn describe(&self, own: &NodeStatus, member: &KnownMember) -> Member {
-        let (id, is_learner) = (member.id.map_or(0, |id| id.0), member.stays_learner);
-        let peer_ur_ls = vec![self.peer_url(&member.address)];
-        if member.invited {
-            // As in etcd, it has no name and no client URL before it starts.
-            return Member { id, peer_ur_ls, is_learner, ..Member::default() };
-        }
-        let status = match own.address == member.address {
-            true => Some(own.clone()),
-            false => self.status_at(&member.address).await,
-        };
-        let mut known = self.descriptions.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(status) = status {
-            let client_url = Some(status.stats.client_url).filter(|url| !url.is_empty());
-            known.insert(id, Description { name: status.stats.name, client_url });
-        }
-        let Description { name, client_url } = known.get(&id).cloned().unwrap_or_default();
+    fn describe(&self, member: &KnownMember) -> Member {
+        // As in etcd, a member has no name before it starts. So one that has started needs a name.
+        let name = member.data.get(MEMBER_NAME).filter(|name| !name.is_empty());
+        let name = name.or((!member.invited).then_some(&member.address));
+        let urls = member.data.get(MEMBER_CLIENT_URLS).into_iter().flat_map(|urls| urls.split(','));
         Member {
-            id,
-            // Clients take a member without a name for one that has never started.
-            name: if name.is_empty() { member.address.clone() } else { name },
-            peer_ur_ls,
-            client_ur_ls: client_url
-                .iter()
-                .flat_map(|urls| urls.split(','))
-                .map(Into::into)
-                .collect(),
-            is_learner,
+            id: member.id.map_or(0, |id| id.0),
+            name: name.cloned().unwrap_or_default(),
+            peer_ur_ls: vec![self.peer_url(&member.address)],
+            client_ur_ls: urls.filter(|url| !url.is_empty()).map(Into::into).collect(),
+            is_learner: member.stays_learner,
         }
     }
 
@@ -146,11 +126,7 @@ impl Etcd {
 
     /// Returns the members that this one knows.
     async fn members(&self) -> Result<Vec<Member>, Status> {
-        // Each question needs a thread.
-        let _turn = self.member_questions.acquire().await.map_err(|_| Status::timed_out())?;
-        let own = self.node.status().await?;
-        let asked = own.members.iter().map(|member| self.describe(&own, member));
-        Ok(futures_util::future::join_all(asked).await)
+        Ok(self.node.status().await?.members.iter().map(|member| self.describe(member)).collect())
     }
 
     /// Returns the members after a change. An error must not say that the change was not applied.
@@ -211,13 +187,11 @@ impl Etcd {
         &self,
         request: MemberAddRequest,
     ) -> Result<MemberAddResponse, Status> {
-        let address = self.peer_address(&request.peer_ur_ls).await?.to_string();
+        let server = self.peer_address(&request.peer_ur_ls).await?;
+        let address = server.to_string();
         self.check_free(&address).await?;
         let (urls, is_learner) = ([self.peer_url(&address)], request.is_learner);
-        // Clients give this call as little as a second, and the new machine may not answer at all.
-        let probe_time = MEMBER_TIMEOUT / 2;
-        if is_learner || !matches!(timeout(probe_time, self.status_at(&address)).await, Ok(Some(_)))
-        {
+        if is_learner || !self.is_running(&server).await {
             self.change_members(MemberChange::Invite { address, is_learner }).await?;
         } else {
             self.give_vote(&address).await?;

@@ -12,7 +12,6 @@ pub(crate) mod request_limits;
 mod view;
 pub(crate) mod watch;
 
-use std::collections::BTreeMap;
 use std::io;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -36,7 +35,6 @@ use crate::message::{Kind, Message};
 use crate::messages::{DefragmentRequest, DefragmentResponse, RangeRequest, ResponseHeader};
 use crate::services::auth::login::UsedTokens;
 use crate::services::auth::password::PasswordHashes;
-use crate::services::cluster::Description;
 use crate::services::health::{HEALTH_CHECK, Phase};
 use crate::services::kv::range_stream::RANGE_STREAM;
 use crate::services::lease::renewals::Renewals;
@@ -60,9 +58,6 @@ const COUNTS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time limit of a request to the cluster, as in etcd.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
-
-/// Number of calls that ask the other members at the same time.
-const QUESTIONS_MAX: usize = 8;
 
 /// Memory and work for an operation of a transaction once it is decoded, with its response.
 const OPERATION_BYTES: usize = 768;
@@ -92,7 +87,7 @@ pub struct Etcd {
 pub struct Shared {
     /// Handle for the service's own questions, which need no permission and wait for no turn.
     pub(crate) own: Node<Store>,
-    /// Creates clients for other members, which know their own HTTP addresses.
+    /// Creates clients for servers that are to be added.
     pub(crate) connect: Connect,
     /// Ids of the cluster and of this member, once they are known.
     ids: OnceCell<(u64, u64)>,
@@ -114,10 +109,6 @@ pub struct Shared {
     pub(crate) is_current: AtomicBool,
     /// This member had a vote at the last look, so calls need not ask if it is a learner.
     has_vote: AtomicBool,
-    /// Limits how many calls ask the other members for their addresses.
-    pub(crate) member_questions: Semaphore,
-    /// Last answer of each member, by its id.
-    pub(crate) descriptions: Mutex<BTreeMap<u64, Description>>,
     pub(crate) snapshots: Arc<Semaphore>,
     pub(crate) long_responses: LongResponses,
     pub(crate) all_counters: Mutex<Vec<Arc<CallCounters>>>,
@@ -150,7 +141,7 @@ impl std::fmt::Debug for Etcd {
 
 impl Etcd {
     /// Starts the service for a node. Must be called within a tokio runtime; the tasks of the service end with
-    /// the node. `connect` creates clients for other members.
+    /// the node. `connect` creates clients for servers that are to be added.
     pub fn start(
         node: Node<Store>,
         progress_interval: Duration,
@@ -174,8 +165,6 @@ impl Etcd {
             used_tokens: Mutex::default(),
             is_current: AtomicBool::new(false),
             has_vote: AtomicBool::new(false),
-            member_questions: Semaphore::new(QUESTIONS_MAX),
-            descriptions: Mutex::default(),
             snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
             long_responses: LongResponses::default(),
             all_counters: Mutex::new(vec![Arc::clone(&counters)]),

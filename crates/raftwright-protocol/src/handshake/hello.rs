@@ -164,6 +164,8 @@ pub struct PeerIdentity {
     /// Name of the state machine that a server runs, or whose commands a client sends. Empty for a
     /// client that can use any.
     pub state_machine: String,
+    /// Data that a member publishes.
+    pub data: crate::MemberData,
 }
 
 /// Identity of the server that a dialler expects at an address. Unknown fields are not checked.

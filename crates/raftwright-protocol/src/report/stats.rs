@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::problem::{MemberProblem, ProblemKind, find_problems};
-use crate::status::{MembershipState, NodeStatus};
+use crate::status::{MemberData, MembershipState, NodeStatus};
 
 /// Upper bounds of the buckets of [`Durations`], in microseconds. The last bucket has no bound.
 pub const BUCKETS_US: [u64; 16] = [
@@ -143,12 +143,10 @@ pub struct Stats {
     pub usage: Vec<Usage>,
     /// All problems of this member, as found by [`complete_status`].
     pub problems: Vec<MemberProblem>,
-    /// Address at which this server serves HTTP; empty if it does not.
-    pub http: String,
-    /// Name of this server for people; empty if it has none.
-    pub name: String,
-    /// URL at which clients reach this server's HTTP address; empty if it follows from that address.
-    pub client_url: String,
+    /// Cluster time in milliseconds, as this member knows it.
+    pub cluster_time_ms: u64,
+    /// Data that this server publishes.
+    pub member_data: MemberData,
     /// `true` if everybody who reaches the server may use it, without encryption.
     pub insecure: bool,
     /// Seconds until the first certificate of the server expires, negative afterwards; `None` without one.
@@ -173,7 +171,7 @@ pub const DISK_FREE_LOW: u64 = 256 * 1024 * 1024;
 /// timeout is in milliseconds.
 pub fn complete_status(status: &mut NodeStatus, stats: Stats, election_timeout: u64) {
     let usage = std::mem::take(&mut status.stats.usage);
-    *status.stats = Stats { usage, ..stats };
+    *status.stats = Stats { usage, cluster_time_ms: status.stats.cluster_time_ms, ..stats };
     if status.membership_state == MembershipState::Member {
         status.stats.problems = find_problems(status, election_timeout);
     }

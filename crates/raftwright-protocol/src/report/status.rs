@@ -1,6 +1,6 @@
 //! Status reports of a server.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use raftwright_core::{Index, LogId, NodeId, RoleKind, Term};
@@ -87,7 +87,7 @@ pub struct NodeStatus {
     pub applied_index: Index,
     /// Version of the server's program.
     pub version: String,
-    /// Counters, latencies and disk usage. The replica sets only `usage`, the runtime the rest.
+    /// Counters, latencies and disk usage. The replica sets `usage` and the cluster time, the runtime the rest.
     pub stats: Box<Stats>,
     /// Members of the server's current configuration, by id; during bootstrap, the initial members
     /// that the server was started with.
@@ -225,6 +225,21 @@ pub struct KnownMember {
     /// `true` if the server is invited, and has not started yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub invited: bool,
+    /// Data that it published at its last connection to the reporting server; empty before the first one.
+    #[serde(default, skip_serializing_if = "MemberData::is_empty")]
+    pub data: MemberData,
+}
+
+/// Texts by name that a member publishes, such as its HTTP address.
+pub type MemberData = BTreeMap<String, String>;
+
+/// Maximum size of all names and values of a [`MemberData`], in bytes.
+pub const MEMBER_DATA_BYTES_MAX: usize = 2048;
+
+/// Returns the size of all names and values, in bytes.
+#[must_use]
+pub fn member_data_bytes(data: &MemberData) -> usize {
+    data.iter().map(|(name, value)| name.len() + value.len()).sum()
 }
 
 /// Membership of a server, as stored in its data directory.

@@ -12,7 +12,7 @@ use super::pb::{self, Empty};
 use super::{Admit, WireError};
 use crate::bootstrap::{AddressUse, Formed, InitialMember, Report, View};
 use crate::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role, Welcome};
-use crate::status::MembershipState;
+use crate::status::{MEMBER_DATA_BYTES_MAX, MembershipState, member_data_bytes};
 
 impl From<&Hello> for pb::Hello {
     fn from(hello: &Hello) -> Self {
@@ -102,6 +102,7 @@ impl From<&PeerIdentity> for pb::PeerIdentity {
             address: party.address.clone(),
             moved: party.moved,
             state_machine: party.state_machine.clone(),
+            data: party.data.clone(),
         }
     }
 }
@@ -114,6 +115,9 @@ pub(super) fn decode_peer_identity(
     if !body.state_machine.is_empty() && !is_state_machine_name(&body.state_machine) {
         return Err(fields.invalid("the name of a state machine is not valid"));
     }
+    if member_data_bytes(&body.data) > MEMBER_DATA_BYTES_MAX {
+        return Err(fields.invalid("the data of a member is too long"));
+    }
     Ok(PeerIdentity {
         cluster: body.cluster.map(|bytes| fields.decode_u128(&bytes)).transpose()?,
         id: body.id.map(|id| fields.node_id(id)).transpose()?,
@@ -123,6 +127,7 @@ pub(super) fn decode_peer_identity(
         address: body.address,
         moved: body.moved,
         state_machine: body.state_machine,
+        data: body.data,
     })
 }
 

@@ -44,6 +44,7 @@ fn party(id: u64) -> PeerIdentity {
         address: format!(":999{id}"),
         state_machine: String::new(),
         moved: false,
+        data: Default::default(),
     }
 }
 
@@ -121,7 +122,11 @@ fn handshakes() -> Vec<(&'static str, Frame)> {
         has_start: None,
     };
     let client = Hello { role: Role::Client, from: PeerIdentity::default(), ..hello.clone() };
-    let from = PeerIdentity { state_machine: "counter".into(), ..party(1) };
+    let from = PeerIdentity {
+        state_machine: "counter".into(),
+        data: [("http".into(), ":80".into())].into(),
+        ..party(1)
+    };
     let named = Hello { from, ..hello.clone() };
     let mut frames = vec![
         ("hello", Frame::Hello(hello)),
@@ -455,7 +460,7 @@ fn recent() -> ServerReport {
 /// The same for a server that voted and that serves HTTP.
 fn voted() -> ServerReport {
     let mut recent = recent();
-    recent.status.stats.http = ":19991".into();
+    recent.status.stats.member_data = [("http".into(), ":19991".into())].into();
     for event in &mut recent.events {
         (event.voted_for, event.vote_term) = (Some(3), Some(7));
     }

@@ -60,6 +60,7 @@ pub use machine::Machine;
 pub use ready::{
     Chunk, Forward, InstalledSnapshot, LogRead, Origin, OutgoingMessage, Ready, RoleChange, URGENT,
 };
+pub(crate) use report::known_members;
 pub use snapshots::{Compaction, SnapshotLimits};
 pub use start::{Unusable, initial_membership, read_shown_mark, recovered};
 

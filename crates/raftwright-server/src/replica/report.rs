@@ -60,7 +60,11 @@ impl Replica {
             applied_index: self.machine.applied(),
             version: env!("CARGO_PKG_VERSION").into(),
             cluster: None,
-            stats: Box::new(Stats { usage, ..Stats::default() }),
+            stats: Box::new(Stats {
+                usage,
+                cluster_time_ms: self.clock.time(),
+                ..Stats::default()
+            }),
             members: known_members(self.membership()),
             snapshots: Box::new(SnapshotsView {
                 log_start: status.log_start.index,
@@ -211,7 +215,7 @@ impl Replica {
 }
 
 /// Returns the members in a configuration, as they are shown to clients.
-fn known_members(membership: &Membership) -> Vec<KnownMember> {
+pub(crate) fn known_members(membership: &Membership) -> Vec<KnownMember> {
     let known = |(id, member): (&NodeId, &Member)| KnownMember {
         id: Some(*id),
         address: member.address.clone(),
@@ -219,6 +223,7 @@ fn known_members(membership: &Membership) -> Vec<KnownMember> {
         old_voter: membership.old_voters.as_ref().is_some_and(|old| old.contains(id)),
         stays_learner: membership.stays_learner(*id),
         invited: member.is_invited(),
+        ..KnownMember::default()
     };
     membership.members.iter().map(known).collect()
 }

@@ -341,6 +341,10 @@ impl Joining {
         let known = |address: &Address| KnownMember {
             address: address.to_string(),
             voter: true,
+            data: match address.is_same_address(&self.settings.address) {
+                true => self.settings.member_data.clone(),
+                false => BTreeMap::new(),
+            },
             ..KnownMember::default()
         };
         self.settings.cluster.iter().map(known).collect()

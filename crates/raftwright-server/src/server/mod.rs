@@ -19,7 +19,7 @@ use raftwright_core::{Index, Snapshot, Time};
 use raftwright_log::{MemberIdentity, NodeState, RecoveredLog};
 use raftwright_protocol::credential::{Credential, has_key};
 use raftwright_protocol::wire::Frame;
-use raftwright_protocol::{Address, Reason, Refusal, Reply, Request, UserId};
+use raftwright_protocol::{Address, MemberData, Reason, Refusal, Reply, Request, UserId};
 
 use crate::notice::Notice;
 use crate::replica::{Halt, Machine, Origin, Unusable, recovered};
@@ -59,6 +59,8 @@ pub struct Settings {
     /// `true` if the operator says that the member of this data directory has moved to `address`.
     /// Other members may have moved too, so they are also looked for at the addresses in `cluster`.
     pub moved: bool,
+    /// Data that this server tells each member that it connects with.
+    pub member_data: MemberData,
 }
 
 /// What a server with an empty data directory is to do with its list of initial members.
@@ -201,8 +203,8 @@ impl Settings {
     }
 }
 
-/// Lets [`UserId::PEER`] ask only for the status, which has no data of clients. Members need each other's names and
-/// client URLs. Other users' requests pass unchanged.
+/// Lets [`UserId::PEER`] ask only for the status, which has no data of clients. Members show each other's state.
+/// Other users' requests pass unchanged.
 fn limit_request_of_peer(
     origin: Origin,
     request: Request,

@@ -180,6 +180,7 @@ impl Cluster {
                     election_timeout: self.world.settings.t,
                     newest_format: NEWEST_FORMAT,
                     moved: false,
+                    member_data: Default::default(),
                     state_machine: machine.name(),
                 },
                 config: self.world.settings.core_config(me.id),

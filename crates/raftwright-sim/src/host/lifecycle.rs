@@ -207,6 +207,7 @@ impl Process {
             election_timeout: world.settings.t,
             newest_format: host.newest_format,
             moved: host.moved,
+            member_data: Default::default(),
             state_machine: ObservedStore::NAME,
         };
         let (store_observer, index) = (StoreObserver::default(), host.index);

@@ -80,6 +80,14 @@ impl Admin {
         self.send(Request::Report(sections), take!(Answer::Report(report), _ => *report))
     }
 
+    /// Returns the cluster time in milliseconds, as the contacted server knows it; zero outside of a cluster. It is for
+    /// display, such as the rest of a lease: it lags at a follower, and may step back with a new leader. Decisions
+    /// need [`Entry::time_ms`](crate::Entry::time_ms).
+    pub fn cluster_time(&self) -> Pending<u64> {
+        let take = take!(Answer::Report(report), _ => report.status.stats.cluster_time_ms);
+        self.send(Request::STATUS, take)
+    }
+
     /// Returns the members of the cluster, as the leader sees them.
     pub fn members(&self) -> Pending<MembersView> {
         self.send(Request::Members, take!(Answer::Members(view), _ => *view))

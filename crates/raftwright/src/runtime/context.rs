@@ -5,6 +5,8 @@ use std::net::TcpListener;
 use std::sync::Arc;
 
 use raftwright_core::Time;
+use raftwright_log::NodeState;
+use raftwright_protocol::MembershipState;
 use raftwright_protocol::hello::HelloRefused;
 use raftwright_server::notice::{Notice, escaped};
 use raftwright_server::server::binding::ConnectionId;
@@ -13,6 +15,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::budget::Budget;
+use crate::changes::{Membership, Watched};
 use crate::clients::batch::Caller;
 use crate::handle::Leadership;
 use crate::net::handshake_threads::HandshakeThreads;
@@ -32,10 +35,8 @@ pub(crate) struct NodeContext {
     pub(crate) clients: LocalClients<Caller>,
     pub(crate) handshakes: HandshakeThreads,
     pub(crate) budget: Arc<Budget>,
-    /// The leader that this node knows, and those who are told of its changes. `None` before the
-    /// first run of the server.
-    leadership: Option<Leadership>,
-    leadership_watches: Vec<mpsc::UnboundedSender<Leadership>>,
+    pub(crate) leadership: Watched<Leadership>,
+    pub(crate) membership: Watched<Membership>,
     /// Events from outside: inbound connections, and requests of the program.
     outside: mpsc::UnboundedReceiver<ReactorEvent>,
     outside_sender: mpsc::UnboundedSender<ReactorEvent>,
@@ -64,8 +65,8 @@ impl NodeContext {
             clients,
             handshakes,
             budget,
-            leadership: None,
-            leadership_watches: Vec::new(),
+            leadership: Watched::new(),
+            membership: Watched::new(),
             observed,
             jobs: Arc::default(),
             outside,
@@ -84,42 +85,31 @@ impl NodeContext {
     }
 
     /// Begins a new run of the server. Events that belong to an earlier run no longer arrive.
-    pub(crate) fn begin_run(&mut self) {
+    pub(crate) fn begin_run(&mut self, identity: &NodeState) {
         (self.sender, self.incoming) = mpsc::unbounded_channel();
         let now = self.now();
         self.clients.handle_new_server(now);
-        self.set_leadership(Leadership::Unknown);
-    }
-
-    /// Reports a change of the known leader to the program.
-    pub(crate) fn set_leadership(&mut self, leadership: Leadership) {
-        if self.leadership.as_ref() != Some(&leadership) {
-            self.leadership_watches.retain(|watch| watch.send(leadership.clone()).is_ok());
-            self.leadership = Some(leadership);
-        }
-    }
-
-    /// Reports the known leader to the program, and each change from now on.
-    pub(crate) fn watch_leadership(&mut self, watch: mpsc::UnboundedSender<Leadership>) {
-        if self.leadership.clone().is_none_or(|leadership| watch.send(leadership).is_ok()) {
-            self.leadership_watches.push(watch);
-        }
+        self.leadership.set(Leadership::Unknown);
+        let state = match identity {
+            NodeState::New { .. } => MembershipState::New,
+            NodeState::Removed(_, at) => MembershipState::Removed { at: *at },
+            // The reactor reports the members.
+            NodeState::Member(_) => return,
+        };
+        self.membership.set(Membership { state, members: Vec::new() });
     }
 
     /// Handles an event while there is no server yet. Inbound connections are closed, and requests
     /// get no answer. Returns `true` if the node is asked to stop.
     pub(crate) fn stops_without_server(&mut self, event: ReactorEvent) -> bool {
-        match event {
-            ReactorEvent::NodeRequest(NodeRequest::WatchLeadership(watch)) => {
-                self.watch_leadership(watch);
-                false
-            }
-            ReactorEvent::NodeRequest(NodeRequest::SetFaults(faults)) => {
-                self.faults.set(faults, &self.sender);
-                false
-            }
-            event => matches!(event, ReactorEvent::NodeRequest(NodeRequest::Stop)),
+        let ReactorEvent::NodeRequest(request) = event else { return false };
+        match request {
+            NodeRequest::WatchLeadership(watch) => self.leadership.watch(watch),
+            NodeRequest::WatchMembership(watch) => self.membership.watch(watch),
+            NodeRequest::SetFaults(faults) => self.faults.set(faults, &self.sender),
+            request => return matches!(request, NodeRequest::Stop),
         }
+        false
     }
 
     /// Waits for the reactor's next event.

@@ -17,7 +17,7 @@ use crate::clients::batch::{Call, Inbox};
 use crate::clients::driver::Submission;
 use crate::net::transport::NewConnection;
 use crate::security::policy::DeniedMember;
-use crate::{Failure, Faults, Leadership};
+use crate::{Failure, Faults, Leadership, Membership};
 
 /// An event for the reactor, such as received frames or the result of a disk operation.
 #[derive(Debug)]
@@ -75,6 +75,8 @@ pub(crate) enum NodeRequest {
     Batch(Vec<Call>, Arc<Inbox>),
     /// Report each change of the leader from now on.
     WatchLeadership(mpsc::UnboundedSender<Leadership>),
+    /// Report each change of the members from now on.
+    WatchMembership(mpsc::UnboundedSender<Membership>),
     /// Have these faults from now on.
     SetFaults(Faults),
     /// Send a probe to each other member.

@@ -1,6 +1,7 @@
 //! Counters and recent events of a node. Counting costs an addition, and never waits for a reader.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::path::{self, Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -42,19 +43,10 @@ pub(crate) struct Observed {
     /// is none.
     log_write_since_us: AtomicU64,
     events: Mutex<Events>,
-    labels: Labels,
+    /// The data directory, as an absolute path.
+    pub(crate) dir: PathBuf,
     /// Numbers that the program reports, by name.
     gauges: Mutex<BTreeMap<String, u64>>,
-}
-
-/// Texts that the program gives for the node's status. Each may be empty.
-#[derive(Debug, Default)]
-pub(crate) struct Labels {
-    pub(crate) name: String,
-    /// Address at which this program serves HTTP.
-    pub(crate) http: String,
-    /// URL at which clients reach that address.
-    pub(crate) client_url: String,
 }
 
 /// Counters since the start of the node.
@@ -144,7 +136,7 @@ fn histogram() -> Histogram<u64> {
 }
 
 impl Observed {
-    pub(crate) fn new(labels: Labels) -> Arc<Self> {
+    pub(crate) fn new(dir: &Path) -> Arc<Self> {
         Arc::new(Self {
             born: Instant::now(),
             counters: Arc::default(),
@@ -157,7 +149,7 @@ impl Observed {
             apply_durations: Durations::default(),
             log_write_since_us: AtomicU64::new(0),
             events: Mutex::default(),
-            labels,
+            dir: path::absolute(dir).unwrap_or_else(|_| dir.into()),
             gauges: Mutex::default(),
         })
     }
@@ -263,9 +255,7 @@ impl Observed {
             disk_used: read(&self.disk_used),
             disk_free: Some(read(&self.disk_free)).filter(|free| *free < u64::MAX).unwrap_or(0),
             log_write_ms,
-            http: self.labels.http.clone(),
-            name: self.labels.name.clone(),
-            client_url: self.labels.client_url.clone(),
+            data_dir: self.dir.display().to_string(),
             gauges: self.gauges.lock().unwrap_or_else(PoisonError::into_inner).clone(),
             ..Stats::default()
         }
@@ -286,7 +276,7 @@ mod tests {
     /// end.
     #[test]
     fn long_events_are_told_one_answer_after_the_other() {
-        let observed = Observed::new(Labels::default());
+        let observed = Observed::new(Path::new("data"));
         (0..EVENTS_MAX).for_each(|_| observed.event("link", "ä".repeat(10_000)));
         let (mut last, mut told) = (0, 0);
         loop {
@@ -302,7 +292,7 @@ mod tests {
 
     #[test]
     fn fewer_than_100_syncs_have_no_99th_percentile() {
-        let observed = Observed::new(Labels::default());
+        let observed = Observed::new(Path::new("data"));
         (1..100).for_each(|_| observed.synced(Duration::from_millis(70)));
         let stats = observed.stats();
         assert_eq!((stats.syncs, stats.sync_p99_us), (99, 0));

@@ -17,7 +17,7 @@ use raftwright_core::Time;
 use raftwright_log::{DataDir, NodeState, SpareMaker};
 use raftwright_protocol::stats::complete_status;
 use raftwright_protocol::wire::Frame;
-use raftwright_protocol::{Answer, Reply};
+use raftwright_protocol::{Answer, MembershipState, Reply};
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::MachineResult;
 use raftwright_server::server::binding::ConnectionId;
@@ -43,7 +43,7 @@ use crate::workers::helper::{HelperJob, Read};
 use crate::workers::output::OutputThread;
 use crate::workers::wal::Wal;
 use crate::workers::worker::Worker;
-use crate::{Failure, FailureClass, Leadership};
+use crate::{Failure, FailureClass, Leadership, Membership};
 
 /// Number of times, at most, that the sockets are read before a cycle.
 const TURNS_MAX: u32 = 32;
@@ -281,6 +281,9 @@ impl<'a> Reactor<'a> {
             }
         }
         self.carry_out();
+        if let Some(members) = self.server.member_mut().and_then(Member::take_members) {
+            self.context.membership.set(Membership { state: MembershipState::Member, members });
+        }
         deliver(self.context.clients.take_results());
     }
 
@@ -407,7 +410,8 @@ impl<'a> Reactor<'a> {
                     }
                 }
             }
-            NodeRequest::WatchLeadership(watch) => context.watch_leadership(watch),
+            NodeRequest::WatchLeadership(watch) => context.leadership.watch(watch),
+            NodeRequest::WatchMembership(watch) => context.membership.watch(watch),
             NodeRequest::SetFaults(faults) => context.faults.set(faults, &context.sender),
             NodeRequest::Probe => {
                 if let Some(member) = self.server.member_mut() {
@@ -485,11 +489,11 @@ impl<'a> Reactor<'a> {
             Action::Tell(notice) => {
                 match &notice {
                     Notice::Leads { address, term, own } => {
-                        self.context.set_leadership(Leadership::of(address, *term, *own));
+                        self.context.leadership.set(Leadership::of(address, *term, *own));
                         let now = self.context.now();
                         self.context.clients.handle_new_leader(now);
                     }
-                    Notice::NoLeader { .. } => self.context.set_leadership(Leadership::Unknown),
+                    Notice::NoLeader { .. } => self.context.leadership.set(Leadership::Unknown),
                     _ => {}
                 }
                 notice::emit(&notice);
@@ -534,11 +538,10 @@ impl<'a> Reactor<'a> {
             report.events = observed.events_after(after);
         }
         let mut stats = observed.stats();
+        stats.member_data.clone_from(&self.context.settings.member_data);
         stats.probes = self.prober.results();
         stats.insecure = self.context.handshakes.is_insecure();
         stats.certificate_seconds = self.context.handshakes.certificate_seconds_left();
-        let dir = self.dir.disk().path(".");
-        stats.data_dir = std::path::absolute(&dir).unwrap_or(dir).display().to_string();
         if let Some(workers) = &self.workers {
             stats.free_log_bytes = workers.spares.free_bytes();
         }

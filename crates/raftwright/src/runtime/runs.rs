@@ -58,7 +58,7 @@ async fn run_node(mut context: NodeContext, resources: NodeResources) -> Result<
     let mut fresh = Some((machine, lines));
     let mut machine = None;
     loop {
-        context.begin_run();
+        context.begin_run(dir.identity());
         let wal_wake = Arc::new(Notify::new());
         let (server, workers) = match dir.identity().clone() {
             NodeState::Member(mut me) => {

@@ -161,6 +161,7 @@ impl Place {
             nonce: epoch,
             address: format!(":{}", self.other_port),
             moved: false,
+            data: Default::default(),
             state_machine: Echo::NAME.into(),
         }
     }

@@ -74,7 +74,7 @@ function otherPage(members) {
   const split = (address) => address.match(/^(.*)(:\d+)$/)?.slice(1) ?? ["", ""];
   for (const { own, address, status } of members) {
     const [there] = split(address);
-    let [host, port] = split(status.stats.http ?? "");
+    let [host, port] = split(status.stats.member_data?.http ?? "");
     if (host === "0.0.0.0" || host === "[::]") host = there;
     // Without a host it is for its own machine only, which is this one if the member has none either.
     if (own || !port || (!host && there)) continue;

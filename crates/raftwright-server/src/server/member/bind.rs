@@ -79,7 +79,7 @@ impl Member {
                     end.welcome = Some(Box::new(welcome));
                     end.moved_to = hello.from.moved.then(|| hello.from.address.clone());
                 }
-                self.bind_connection(now, id, Direction::Inbound, peer, hello.from.boot());
+                self.bind_connection(now, id, Direction::Inbound, peer, &hello.from);
             }
             (Role::Snapshot, Some(peer)) => {
                 self.send_welcome(id, ConnectionKind::SnapshotFrom(peer), welcome);
@@ -163,7 +163,7 @@ impl Member {
         }
         self.replica.set_peer_format(peer, welcome.protocol);
         self.connections.add(id, ConnectionKind::Unbound(peer, Direction::Outbound));
-        self.bind_connection(now, id, Direction::Outbound, peer, welcome.from.boot());
+        self.bind_connection(now, id, Direction::Outbound, peer, &welcome.from);
     }
 
     /// Binds a peer's connection to one start of that peer, unless two processes with the same
@@ -174,11 +174,12 @@ impl Member {
         id: ConnectionId,
         direction: Direction,
         peer: NodeId,
-        boot: Boot,
+        from: &PeerIdentity,
     ) {
+        let boot = from.boot();
         self.connections.set_kind(id, ConnectionKind::Unbound(peer, direction));
         if let Some(end) = self.connections.other_end(id) {
-            end.boot = Some(boot);
+            (end.boot, end.data) = (Some(boot), Some(from.data.clone()));
         }
         self.update_bindings(now, |binding, out| {
             binding.handle_hello(now, id, direction, peer, boot, out)
@@ -226,6 +227,9 @@ impl Member {
         if let Some(address) = self.connections.other_end(id).and_then(|end| end.moved_to.take()) {
             self.note_move(now, peer, address);
         }
+        if let Some(data) = self.connections.other_end(id).and_then(|end| end.data.take()) {
+            self.note_member_data(peer, data);
+        }
     }
 
     /// Refuses a peer's connection, or ends it if it is in use, because another start of the same
@@ -246,8 +250,8 @@ impl Member {
             epoch: boot.epoch,
             nonce: boot.nonce,
             address: self.address_or_id(peer),
-            moved: false,
             state_machine: self.settings.state_machine.into(),
+            ..PeerIdentity::default()
         };
         let refuser = self.dials.own().clone();
         let refused = Box::new(HelloRefused { reason, refuser, refused });

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use raftwright_core::{Direction, Input, NodeId, Time};
 use raftwright_protocol::credential::Credential;
 use raftwright_protocol::hello::{Boot, Welcome};
-use raftwright_protocol::{ClientId, Request, UserId};
+use raftwright_protocol::{ClientId, MemberData, Request, UserId};
 
 use super::turns::{Begun, ClientAccount, ClientScheduler, request_cost};
 use crate::replica::{ClientLimits, Origin, Replica};
@@ -70,6 +70,8 @@ pub(super) struct OtherEnd {
     pub(super) client: (ClientId, UserId),
     /// New address of the member, if it moved.
     pub(super) moved_to: Option<String>,
+    /// Data that the member publishes, until its connection is bound.
+    pub(super) data: Option<MemberData>,
     /// Welcome that the member gets once its connection is bound.
     pub(super) welcome: Option<Box<Welcome>>,
 }

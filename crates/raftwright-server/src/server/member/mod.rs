@@ -6,6 +6,7 @@ mod connections;
 mod events;
 mod frames;
 mod moves;
+mod published;
 mod ready;
 mod removal;
 mod snapshot_transfers;
@@ -33,6 +34,7 @@ use crate::server::binding::ConnectionBindings;
 use connections::{ConnectionKind, Connections};
 use events::ElectionEvents;
 use moves::MovedMembers;
+use published::Published;
 use removal::{RemovalEvidence, RemovedPeers};
 use snapshot_transfers::SnapshotTransfers;
 use space::DiskMonitor;
@@ -56,6 +58,7 @@ pub struct Member {
     transfers: SnapshotTransfers,
     removed_peers: RemovedPeers,
     moves: MovedMembers,
+    published: Published,
     removal: RemovalEvidence,
     /// Client requests whose turn has come. The next step passes them to the replica.
     requests: Vec<(Origin, Request)>,
@@ -129,6 +132,7 @@ impl Member {
             nonce: log.boot.nonce,
             address: me.address.clone(),
             moved: settings.moved,
+            data: settings.member_data.clone(),
             state_machine: settings.state_machine.into(),
         };
         let mut random = Random::new(seed);
@@ -143,6 +147,7 @@ impl Member {
             claims: Claims::new(own.clone(), settings.election_timeout),
             dials: Dials::new(own, latest, formats, settings.election_timeout, random.next_u64()),
             moves: MovedMembers::new(settings.moved.then_some(now)),
+            published: Published::new(me.id, settings.member_data.clone()),
             elections: ElectionEvents::new(me.id),
             settings,
             me,

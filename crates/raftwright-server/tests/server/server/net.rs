@@ -41,6 +41,7 @@ pub fn settings(address: &str, cluster: &[&str]) -> Settings {
         state_machine: "echo",
         newest_format: FORMAT_NEWEST,
         moved: false,
+        member_data: Default::default(),
     }
 }
 

@@ -1,0 +1,57 @@
+//! Streams of what a node knows about its cluster.
+
+use raftwright_protocol::{KnownMember, MembershipState};
+use tokio::sync::mpsc;
+
+/// The members of a cluster as a node knows them, and whether it is one of them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Membership {
+    /// State of this node. A removed node runs on, so that it can be added again.
+    pub state: MembershipState,
+    /// Voters and learners of the last configuration that this node has applied; empty if it is no member. A node
+    /// that catches up goes through earlier configurations, in which it may be missing itself.
+    pub members: Vec<KnownMember>,
+}
+
+/// Changes of a value of a node, in order. The first one is the value at the call that returned this stream, or later
+/// when the node begins to listen. Changes are kept until they are read.
+#[derive(Debug)]
+pub struct Changes<T>(pub(crate) mpsc::UnboundedReceiver<T>);
+
+impl<T> Changes<T> {
+    /// Waits for the next change. Returns `None` when the node has ended.
+    pub async fn next(&mut self) -> Option<T> {
+        self.0.recv().await
+    }
+}
+
+/// A value, and the streams that are told of its changes.
+#[derive(Debug)]
+pub(crate) struct Watched<T> {
+    /// `None` before the first run of the server.
+    value: Option<T>,
+    watches: Vec<mpsc::UnboundedSender<T>>,
+}
+
+impl<T: Clone + PartialEq> Watched<T> {
+    pub(crate) const fn new() -> Self {
+        Self { value: None, watches: Vec::new() }
+    }
+
+    pub(crate) fn set(&mut self, value: T) {
+        if self.value.as_ref() != Some(&value) {
+            self.watches.retain(|watch| watch.send(value.clone()).is_ok());
+            self.value = Some(value);
+        }
+    }
+
+    /// Sends the value, and each change from now on.
+    pub(crate) fn watch(&mut self, watch: mpsc::UnboundedSender<T>) {
+        // A program may read only the first value of many streams.
+        self.watches.retain(|watch| !watch.is_closed());
+        if self.value.clone().is_none_or(|value| watch.send(value).is_ok()) {
+            self.watches.push(watch);
+        }
+    }
+}
