@@ -25,6 +25,6 @@ pub use listen::{
     BindError, Content, EtcdUrl, HttpAddress, HttpListeners, bind, bind_etcd_url, bind_health,
 };
 pub use page::page_file;
-pub use raftwright_etcd::{MEMBER_CLIENT_URLS, MEMBER_NAME, answer_within};
+pub use raftwright_etcd::{MEMBER_CLIENT_URLS, MEMBER_NAME};
 pub use server::{HttpServer, serve};
 pub use source::{HttpSource, OwnServer};

@@ -1,96 +1,62 @@
-//! `/metrics`: metrics for Prometheus, in its text format.
-//!
-//! What etcd's standard dashboards and alerts read has etcd's name, and no other. All other names get the prefix
-//! `raft_`. The format is written by hand, because the server itself counts, and a metrics library would only have
-//! to print.
+//! `/metrics`: what the store, etcd's API and this process add to the [metrics of a node](raftwright::metrics).
 
-use std::fmt::{Display, Write};
 use std::fs;
 use std::time::Duration;
 
 use raftwright::budget::Budget;
+use raftwright::metrics::MetricsPage;
 use raftwright_etcd::{CallCounts, Counts, MethodCounts};
 use raftwright_protocol::NodeStatus;
-use raftwright_protocol::stats::{BUCKETS_US, Durations, Usage};
 use raftwright_store::Store;
 
-/// Content type of the text format.
-pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
-
-/// Returns all metrics of a server in the text format of Prometheus.
-pub(crate) fn render_metrics(status: &NodeStatus) -> String {
-    let mut page = MetricsPage(String::new());
-    add_consensus_metrics(status, &mut page);
-    add_log_metrics(status, &mut page);
-    add_state_machine_metrics(status, &mut page);
-    add_load_metrics(status, &mut page);
-    add_peer_metrics(status, &mut page);
-    let stats = &status.stats;
-    stats.counters.iter().for_each(|(name, help, count)| page.counter(name, help, count));
-    page.gauge(
-        "uptime_seconds",
-        "Time since the server started.",
-        micros_to_seconds(stats.uptime_ms * 1000),
-    );
-    page.gauge(
-        "problems",
-        "Problems of this server, as `raft status` names them.",
-        stats.problems.len(),
-    );
-    page.gauge(
-        "conflicting_clusters",
-        "Other clusters that have a member at the address of this member, or of one of its peers.",
-        status.conflicting_clusters(),
-    );
-    page.gauge(
-        "insecure",
-        "Whether everybody who reaches the server may use it, without encryption: 1 or 0.",
-        u8::from(stats.insecure),
-    );
-    if let Some(left) = stats.certificate_seconds {
+/// Returns the metrics of a node. Those of the store's map have etcd's names.
+pub(crate) fn render_metrics(mut status: NodeStatus, budget: &Budget) -> String {
+    let map = status.stats.usage.extract_if(.., |usage| usage.what == Store::MAP).next();
+    let mut page = MetricsPage::of_node(&status, budget);
+    if let Some(map) = map {
         page.gauge(
-            "certificate_valid_seconds",
-            "Time until the first certificate of this server expires; negative afterwards.",
-            left,
+            "etcd_mvcc_db_total_size_in_bytes",
+            "Bytes of keys, values and history.",
+            map.bytes,
+        );
+        page.gauge(
+            "etcd_mvcc_db_total_size_in_use_in_bytes",
+            "The same: there are no free pages.",
+            map.bytes,
+        );
+        page.gauge(
+            "etcd_server_quota_backend_bytes",
+            "Bytes at which puts are refused.",
+            map.bytes_max,
         );
     }
-    page.write_header("info", "gauge", "Always 1; the labels say what runs.");
-    let cluster = status.cluster.map(|id| format!("{id:032x}")).unwrap_or_default();
-    page.write_sample(
-        &format!(
-            "info{{version=\"{}\",address=\"{}\",cluster=\"{cluster}\"}}",
-            escape_label(&status.version),
-            escape_label(&status.address)
-        ),
-        1,
-    );
-    page.0
+    page.into()
 }
 
 /// Returns the metric of a server with a directory of backups.
 pub(crate) fn render_backup_age(newest: Option<Duration>) -> String {
-    let mut page = MetricsPage(String::new());
+    let mut page = MetricsPage::default();
     let age = newest.map_or_else(|| "+Inf".into(), |age| age.as_secs().to_string());
     page.gauge(
         "backup_age_seconds",
         "Time since the newest backup was written; +Inf if there is none.",
         age,
     );
-    page.0
+    page.into()
 }
 
 /// Returns the metrics of a server with etcd's API.
 pub(crate) fn render_counts(counts: Counts) -> String {
-    let mut page = MetricsPage(String::new());
+    let mut page = MetricsPage::default();
     page.gauge("keys", "Keys in the map.", counts.keys);
     page.gauge("leases", "Leases that have not ended.", counts.leases);
     page.gauge("watchers", "Watchers of etcd's API at this server.", counts.watchers);
-    page.0
+    page.into()
 }
 
 /// Returns the metrics of the calls of etcd's API.
 pub(crate) fn render_calls(calls: &CallCounts) -> String {
-    let mut page = MetricsPage(String::new());
+    let mut page = MetricsPage::default();
     for (name, help, count) in [
         (
             "etcd_server_proposals_failed_total",
@@ -121,21 +87,7 @@ pub(crate) fn render_calls(calls: &CallCounts) -> String {
     page.counters("grpc_server_handled_total", "gRPC calls that have ended.", handled);
     let durations = methods().map(|(labels, method)| (labels, method.durations));
     page.histograms("grpc_server_handling_seconds", "How long gRPC calls took.", durations);
-    page.0
-}
-
-/// Returns the metrics of the budget for clients.
-pub(crate) fn render_budget(budget: &Budget) -> String {
-    let (mut page, (clients, strangers)) = (MetricsPage(String::new()), budget.connection_counts());
-    page.gauge("client_memory_bytes", "Memory that clients hold.", budget.bytes());
-    page.gauge("client_memory_limit_bytes", "Memory that clients may hold.", budget.bytes_max());
-    page.gauge("authenticated_connections", "Connections that have proved who they are.", clients);
-    page.gauge(
-        "unauthenticated_connections",
-        "Connections that have not, and can be displaced.",
-        strangers,
-    );
-    page.0
+    page.into()
 }
 
 /// Returns the memory that this process has in RAM, in bytes.
@@ -152,209 +104,18 @@ pub(crate) fn render_memory(bytes: u64) -> String {
     format!("# HELP {name} Memory of the server in RAM.\n# TYPE {name} gauge\n{name} {bytes}\n")
 }
 
-fn add_consensus_metrics(status: &NodeStatus, page: &mut MetricsPage) {
-    let last = status.last_log_id.index.0;
-    let own = status.id.is_some() && status.leader.as_ref().map(|(id, _)| *id) == status.id;
-    page.gauge(
-        "etcd_server_has_leader",
-        "Whether a leader is known: 1 or 0.",
-        u8::from(status.leader.is_some()),
-    );
-    page.gauge("etcd_server_is_leader", "Whether this server leads: 1 or 0.", u8::from(own));
-    page.gauge("term", "The current term.", status.term.0);
-    page.gauge("last_index", "The last entry of the log.", last);
-    page.gauge("durable_index", "The last entry that is on this disk.", status.durable_index.0);
-    page.counter(
-        "etcd_server_proposals_committed_total",
-        "Entries committed since the cluster began.",
-        status.commit_index.0,
-    );
-    page.counter(
-        "etcd_server_proposals_applied_total",
-        "Entries applied since the cluster began.",
-        status.applied_index.0,
-    );
-    page.gauge(
-        "etcd_server_proposals_pending",
-        "Entries in the log that are not committed yet.",
-        last.saturating_sub(status.commit_index.0),
-    );
-}
-
-fn add_log_metrics(status: &NodeStatus, page: &mut MetricsPage) {
-    let stats = &status.stats;
-    let syncs = [(String::new(), stats.sync_durations)];
-    page.histograms(
-        "etcd_disk_wal_fsync_duration_seconds",
-        "How long syncs of the log took.",
-        syncs,
-    );
-    page.gauge(
-        "wal_write_pending_seconds",
-        "How long the write to the log that is under way has taken so far; 0 if there is none.",
-        micros_to_seconds(stats.log_write_ms * 1000),
-    );
-    page.gauge(
-        "wal_free_bytes",
-        "Bytes of log for which there is room already.",
-        stats.free_log_bytes,
-    );
-    page.gauge("data_dir_bytes", "Bytes that the data directory takes.", stats.disk_used);
-    page.gauge("disk_free_bytes", "Bytes that its file system has left.", stats.disk_free);
-}
-
-fn add_state_machine_metrics(status: &NodeStatus, page: &mut MetricsPage) {
-    let (map, others): (Vec<_>, Vec<_>) =
-        status.stats.usage.iter().partition(|usage| usage.what == Store::MAP);
-    for map in map {
-        page.gauge(
-            "etcd_mvcc_db_total_size_in_bytes",
-            "Bytes of keys, values and history.",
-            map.bytes,
-        );
-        page.gauge(
-            "etcd_mvcc_db_total_size_in_use_in_bytes",
-            "The same: there are no free pages.",
-            map.bytes,
-        );
-        page.gauge(
-            "etcd_server_quota_backend_bytes",
-            "Bytes at which puts are refused.",
-            map.bytes_max,
-        );
-    }
-    let applies = [(String::new(), status.stats.apply_durations)];
-    page.histograms(
-        "etcd_disk_backend_commit_duration_seconds",
-        "How long the store took to apply a batch of entries.",
-        applies,
-    );
-    let mut each = |name: &str, help: &str, of: fn(&Usage) -> u64| {
-        page.write_header(name, "gauge", help);
-        for usage in &others {
-            page.write_sample(
-                &format!("{name}{{what=\"{}\"}}", escape_label(&usage.what)),
-                of(usage),
-            );
-        }
-    };
-    each("state_bytes", "Bytes of another part of the state.", |usage| usage.bytes);
-    each("state_max_bytes", "Bytes at which it takes no more.", |usage| usage.bytes_max);
-}
-
-fn add_peer_metrics(status: &NodeStatus, page: &mut MetricsPage) {
-    let peers =
-        || status.stats.probes.iter().map(|(id, probes)| (format!("To=\"{id:x}\""), probes));
-    let failures = peers().map(|(to, probes)| (to, probes.failures));
-    page.counters(
-        "etcd_network_peer_sent_failures_total",
-        "Probes that found no connection.",
-        failures,
-    );
-    let round_trips = peers().map(|(to, probes)| (to, probes.round_trips));
-    page.histograms(
-        "etcd_network_peer_round_trip_time_seconds",
-        "How long probes took.",
-        round_trips,
-    );
-}
-
-fn add_load_metrics(status: &NodeStatus, page: &mut MetricsPage) {
-    let stats = &status.stats;
-    page.write_header(
-        "client_request_duration_seconds",
-        "summary",
-        "How long requests took at the leader in the last minute.",
-    );
-    for (quantile, micros) in [("0.5", stats.request_p50_us), ("0.99", stats.request_p99_us)] {
-        let name = format!("client_request_duration_seconds{{quantile=\"{quantile}\"}}");
-        page.write_sample(&name, micros_to_seconds(micros));
-    }
-    page.counter(
-        "processor_seconds_total",
-        "What the server's process has worked, all its threads together.",
-        micros_to_seconds(stats.processor_us),
-    );
-}
-
-/// Formats microseconds as seconds.
-fn micros_to_seconds(micros: u64) -> String {
-    let text = format!("{}.{:06}", micros / 1_000_000, micros % 1_000_000);
-    text.trim_end_matches('0').trim_end_matches('.').to_owned()
-}
-
-/// Escapes the value of a Prometheus label.
-fn escape_label(text: &str) -> String {
-    text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
-}
-
-fn prefix_for(name: &str) -> &'static str {
-    if ["etcd_", "grpc_"].iter().any(|prefix| name.starts_with(prefix)) { "" } else { "raft_" }
-}
-
-/// Text of the response to `/metrics`, while it is written.
-struct MetricsPage(String);
-
-impl MetricsPage {
-    fn write_header(&mut self, name: &str, kind: &str, help: &str) {
-        let prefix = prefix_for(name);
-        // Writing to a string cannot fail.
-        let _ = write!(self.0, "# HELP {prefix}{name} {help}\n# TYPE {prefix}{name} {kind}\n");
-    }
-
-    fn write_sample(&mut self, name: &str, value: impl Display) {
-        let _ = writeln!(self.0, "{}{name} {value}", prefix_for(name));
-    }
-
-    fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
-        self.write_header(name, "gauge", help);
-        self.write_sample(name, value);
-    }
-
-    fn counter(&mut self, name: &str, help: &str, value: impl Display) {
-        self.write_header(name, "counter", help);
-        self.write_sample(name, value);
-    }
-
-    /// Writes a counter for each set of labels.
-    fn counters(&mut self, name: &str, help: &str, all: impl Iterator<Item = (String, u64)>) {
-        self.write_header(name, "counter", help);
-        all.for_each(|(labels, count)| self.write_sample(&format!("{name}{{{labels}}}"), count));
-    }
-
-    /// Writes a histogram for each set of labels, which may be empty.
-    fn histograms(
-        &mut self,
-        name: &str,
-        help: &str,
-        all: impl IntoIterator<Item = (String, Durations)>,
-    ) {
-        self.write_header(name, "histogram", help);
-        for (labels, durations) in all {
-            let (before, alone) = match labels.is_empty() {
-                true => Default::default(),
-                false => (format!("{labels},"), format!("{{{labels}}}")),
-            };
-            let bounds = BUCKETS_US.into_iter().map(micros_to_seconds).chain(["+Inf".into()]);
-            let mut count = 0;
-            for (bound, more) in bounds.zip(durations.buckets) {
-                count += more;
-                self.write_sample(&format!("{name}_bucket{{{before}le=\"{bound}\"}}"), count);
-            }
-            self.write_sample(&format!("{name}_sum{alone}"), micros_to_seconds(durations.total_us));
-            self.write_sample(&format!("{name}_count{alone}"), count);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
-    use raftwright_protocol::stats::{Counters, Probes, Stats};
+    use raftwright_protocol::stats::{Counters, Durations, Probes, Stats, Usage};
     use raftwright_protocol::{Index, LogId, MembershipState, NodeId, ServerRole, Term};
 
     use super::*;
+
+    fn render(status: NodeStatus) -> String {
+        render_metrics(status, &Budget::new(1 << 20, 1024))
+    }
 
     fn example_status() -> NodeStatus {
         NodeStatus {
@@ -426,7 +187,7 @@ mod tests {
 
     #[test]
     fn prometheus_can_read_it() {
-        let samples = parse_metrics(&render_metrics(&example_status()));
+        let samples = parse_metrics(&render(example_status()));
         let gauge = |value| ("gauge".to_owned(), value);
         let counter = |value| ("counter".to_owned(), value);
         assert_eq!(samples["etcd_server_has_leader"], gauge(1.0));
@@ -446,10 +207,8 @@ mod tests {
 
     #[test]
     fn documents_alerts_and_the_dashboard_name_only_existing_metrics() {
-        let budget = render_budget(&Budget::new(1 << 20, 1024));
         let calls = render_calls(&CallCounts::default());
-        let metrics =
-            render_metrics(&example_status()) + &render_backup_age(None) + &budget + &calls;
+        let metrics = render(example_status()) + &render_backup_age(None) + &calls;
         let samples = parse_metrics(&metrics);
         for (file, text, least) in [
             ("docs/operations.md", include_str!("../../../docs/operations.md"), 3),
@@ -494,7 +253,7 @@ mod tests {
 
     #[test]
     fn the_histogram_adds_up() {
-        let samples = parse_metrics(&render_metrics(&example_status()));
+        let samples = parse_metrics(&render(example_status()));
         let bucket = |le: &str| {
             samples[&format!("etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"{le}\"}}")].1 as u64
         };
@@ -509,7 +268,7 @@ mod tests {
         let mut status = example_status();
         (status.id, status.leader, status.cluster) = (None, None, None);
         *status.stats = Stats::default();
-        let samples = parse_metrics(&render_metrics(&status));
+        let samples = parse_metrics(&render(status));
         assert_eq!(samples["etcd_server_is_leader"].1 as u64, 0);
         assert_eq!(samples["etcd_disk_wal_fsync_duration_seconds_count"].1 as u64, 0);
     }

@@ -89,15 +89,14 @@ async fn get_metrics(
 ) -> Response {
     match etcd.own_status().await {
         Ok(status) => {
-            let mut page = metrics::render_metrics(&status);
+            let mut page = metrics::render_metrics(status, &app.budget);
             page.extend(metrics::resident_memory().map(metrics::render_memory));
             page += &metrics::render_calls(&etcd.call_counts());
-            page += &metrics::render_budget(&app.budget);
             page.extend(etcd.counts().await.map(metrics::render_counts));
             if let Some(backups) = &app.backups {
                 page += &metrics::render_backup_age(backups.newest_age().await);
             }
-            ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], page).into_response()
+            ([(header::CONTENT_TYPE, raftwright::metrics::CONTENT_TYPE)], page).into_response()
         }
         Err(what) => text_response(StatusCode::SERVICE_UNAVAILABLE, &what),
     }

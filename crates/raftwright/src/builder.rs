@@ -20,6 +20,8 @@ use raftwright_server::server::{ClusterState, Settings};
 use raftwright_server::{Hosted, StateMachine};
 
 use crate::budget::Budget;
+use crate::handle::NodeParts;
+use crate::health::Checks;
 use crate::net::handshake_threads::HandshakeThreads;
 use crate::net::listen::ListenAddress;
 use crate::runtime::context::NodeContext;
@@ -278,7 +280,8 @@ impl Builder {
         let handshakes = handshakes.map_err(|error| thread_failure(&error))?;
         let context =
             NodeContext::new(settings, handshakes, Arc::clone(&observed), Arc::clone(&budget));
-        let events = context.outside_sender();
+        let (events, checks) =
+            (context.outside_sender(), Checks::new(context.handshakes.runtime().clone()));
         // The longest answer must always be possible.
         let unread_bytes_max = (budget.bytes_max() / 4).max(FRAME_BYTES_MAX);
         let clients = ClientLimits { unread_bytes_max, ..ClientLimits::default() };
@@ -296,7 +299,7 @@ impl Builder {
         let running = runs::run(context, resources, listen_address);
         let end = node_threads::start(jobs, heartbeat, running);
         let end = end.map_err(|error| thread_failure(&error))?;
-        Ok(Node::new(events, end, security, address, observed, state, budget))
+        Ok(Node::new(NodeParts { events, security, address, observed, budget, checks }, end, state))
     }
 
     /// Returns the node's own address. Checks first that the node may listen beyond this machine,

@@ -22,6 +22,7 @@ use crate::clients::batch;
 use crate::clients::driver::Submission;
 use crate::clients::pending::Pending;
 use crate::clients::remote_client::{Written, written_from};
+use crate::health::Checks;
 use crate::runtime::incoming::{NodeRequest, ReactorEvent};
 use crate::runtime::node_threads::End;
 use crate::runtime::observe::Observed;
@@ -50,7 +51,18 @@ struct SharedHandle {
     address: Address,
     observed: Arc<Observed>,
     budget: Arc<Budget>,
+    checks: Checks,
     last_client: AtomicU64,
+}
+
+/// What a handle shares with its node.
+pub(crate) struct NodeParts {
+    pub(crate) events: mpsc::UnboundedSender<ReactorEvent>,
+    pub(crate) security: Arc<Security>,
+    pub(crate) address: Address,
+    pub(crate) observed: Arc<Observed>,
+    pub(crate) budget: Arc<Budget>,
+    pub(crate) checks: Checks,
 }
 
 /// Role of a node, and the leader that it knows.
@@ -73,15 +85,8 @@ pub enum Leadership {
 }
 
 impl<M: StateMachine> Node<M> {
-    pub(crate) fn new(
-        events: mpsc::UnboundedSender<ReactorEvent>,
-        end: watch::Receiver<End>,
-        security: Arc<Security>,
-        address: Address,
-        observed: Arc<Observed>,
-        state: StateView<M>,
-        budget: Arc<Budget>,
-    ) -> Self {
+    pub(crate) fn new(parts: NodeParts, end: watch::Receiver<End>, state: StateView<M>) -> Self {
+        let NodeParts { events, security, address, observed, budget, checks } = parts;
         let last_client = AtomicU64::new(PROGRAM);
         let shared = Arc::new(SharedHandle {
             events,
@@ -90,6 +95,7 @@ impl<M: StateMachine> Node<M> {
             address,
             observed,
             budget,
+            checks,
             last_client,
         });
         let node = Arc::clone(&shared);
@@ -362,8 +368,12 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Waits until the state machine has reached the index of a read, without reading.
-    async fn reach(&self, consistency: Consistency) -> Result<(), ClientError> {
-        self.send(barrier(consistency), |_| Some(())).await
+    pub(crate) fn reach(&self, consistency: Consistency) -> Pending<()> {
+        self.send(barrier(consistency), |_| Some(()))
+    }
+
+    pub(crate) fn checks(&self) -> &Checks {
+        &self.shared.checks
     }
 }
 

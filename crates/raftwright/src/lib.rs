@@ -55,6 +55,8 @@ mod builder;
 mod changes;
 mod clients;
 mod handle;
+mod health;
+pub mod metrics;
 mod net;
 mod runtime;
 mod security;
@@ -95,6 +97,7 @@ pub mod client {
 
     pub use crate::clients::admin::Served;
     pub use crate::clients::remote_client::{Client, ClientOptions, Written};
+    pub use crate::health::answer_within;
     pub use crate::security::certificates::ClientCertificate;
     pub use crate::security::join_tokens::{create_join_token, redeem_join_token};
 }

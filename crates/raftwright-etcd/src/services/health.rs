@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raftwright::{ClientError, Leadership, Outcome};
-use raftwright_protocol::{MembershipState, NodeStatus, ProblemKind};
-use tokio::sync::Semaphore;
+use raftwright::Leadership;
+use raftwright_protocol::{MembershipState, NodeStatus};
 use tokio::time::{sleep, timeout};
 
 use crate::messages::health_check_response::ServingStatus;
@@ -19,14 +18,11 @@ use crate::status::{Code, Status};
 /// The only call that JSON does not have.
 pub(crate) const HEALTH_CHECK: &str = "Health/Check";
 
-/// Maximum time for a step of a health check. It is short, because health checks are repeated anyway.
+/// Maximum time to wait for the next leader.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Interval at which the status is read, besides after each change of the leader.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Maximum number of requests of [`answer_within`] that have no answer yet.
-const UNANSWERED_MAX: usize = 64;
 
 /// Whether this server wants the connections of etcd clients. One that merely cannot serve keeps them, so that
 /// repairs are possible.
@@ -38,62 +34,6 @@ pub enum Phase {
     Removed,
     /// The process is about to end.
     Stopping,
-}
-
-/// Sends a request with `ask`, and waits for its answer at most for this time.
-///
-/// The timeouts of a node are kept by its event loop, so they do not help if that hangs. A request counts
-/// as unanswered also after its caller has gone, so that health checks cannot pile up in such a node.
-///
-/// # Errors
-///
-/// The request has failed, or the time is over.
-pub async fn answer_within<T: Send + 'static, F>(
-    limit: Duration,
-    ask: impl FnOnce() -> F,
-) -> Result<T, ClientError>
-where
-    F: Future<Output = Result<T, ClientError>> + Send + 'static,
-{
-    static UNANSWERED: Semaphore = Semaphore::const_new(UNANSWERED_MAX);
-    answer_with_permit(&UNANSWERED, limit, ask).await
-}
-
-async fn answer_with_permit<T: Send + 'static, F>(
-    permits: &'static Semaphore,
-    limit: Duration,
-    ask: impl FnOnce() -> F,
-) -> Result<T, ClientError>
-where
-    F: Future<Output = Result<T, ClientError>> + Send + 'static,
-{
-    let answer = async {
-        let permit = permits.acquire().await;
-        let answer = ask();
-        let keep_permit_until_answered = async move {
-            let _permit = permit;
-            answer.await
-        };
-        tokio::spawn(keep_permit_until_answered).await
-    };
-    if let Ok(Ok(answer)) = timeout(limit, answer).await {
-        return answer;
-    }
-    let what = format!("no answer within {} ms", limit.as_millis());
-    Err(ClientError { outcome: Outcome::NotApplied, reason: None, what, request: None })
-}
-
-/// Returns the reason why a server cannot serve, whoever leads.
-fn own_obstacle(status: &NodeStatus) -> Option<String> {
-    match status.membership_state {
-        MembershipState::New => Some("this server belongs to no cluster yet".into()),
-        MembershipState::Removed { at } => {
-            Some(format!("this server was removed from its cluster at index {at}"))
-        }
-        MembershipState::Member => {
-            status.stats.problem(ProblemKind::DiskHangs).map(ToString::to_string)
-        }
-    }
 }
 
 impl Etcd {
@@ -118,7 +58,7 @@ impl Etcd {
                     (has_leader, has_obstacle) = (leadership != Leadership::Unknown, false);
                 }
                 status = look => if let Ok(status) = status {
-                    has_obstacle = own_obstacle(&status).is_some();
+                    has_obstacle = status.obstacle().is_some();
                     let has_vote = status.members.iter().any(|it| it.id == status.id && it.voter);
                     self.has_vote.store(has_vote, Ordering::Relaxed);
                     self.set_removed(matches!(status.membership_state, MembershipState::Removed { .. }));
@@ -190,12 +130,11 @@ impl Etcd {
     /// # Errors
     /// The event loop does not answer within a second. The text is for people.
     pub async fn own_status(&self) -> Result<NodeStatus, String> {
-        let status = answer_within(TIMEOUT, || self.own.with_timeout(TIMEOUT).status()).await;
-        status.map_err(|error| format!("this server does not answer: {error}"))
+        self.own.checked_status().await
     }
 
-    /// Checks that a server with this status can serve: it is no learner, its disk works, and a linearizable read
-    /// succeeds within a second. A server that was away is therefore not ready before it has caught up.
+    /// Checks that a server with this status can serve etcd's clients: it is no learner, is not stopping, and its
+    /// [node is ready](raftwright::Node::readiness).
     ///
     /// # Errors
     /// The reason, for people.
@@ -205,22 +144,15 @@ impl Etcd {
                 "this server is a learner, which serves few calls until it is promoted".into()
             );
         }
-        self.check_reads(status).await
+        self.check_reads().await
     }
 
     /// The same, except that a learner passes.
-    async fn check_reads(&self, status: &NodeStatus) -> Result<(), String> {
-        // Reads that wait for a quorum must not take the places of questions for the status.
-        static UNANSWERED: Semaphore = Semaphore::const_new(UNANSWERED_MAX);
+    async fn check_reads(&self) -> Result<(), String> {
         if self.phase() == Phase::Stopping {
             return Err("this server is stopping".into());
         }
-        own_obstacle(status).map_or(Ok(()), Err)?;
-        status.leader.as_ref().ok_or("this server knows no leader")?;
-        let own = self.own.with_timeout(TIMEOUT);
-        let read =
-            answer_with_permit(&UNANSWERED, TIMEOUT, || async move { own.ready().await }).await;
-        read.map_err(|error| format!("this server has not caught up with a leader: {}", error.what))
+        self.own.readiness().await
     }
 
     /// Tells a load balancer if this member can serve.
@@ -253,28 +185,7 @@ impl Etcd {
             // A restored member answers no read before the first leader, and must not be restarted for that.
             _ if has("serializable=true") => Ok(()),
             None => Err("RAFT NO LEADER".into()),
-            Some(_) => self.check_reads(&status).await.map_err(|why| unreadable(&why)),
+            Some(_) => self.check_reads().await.map_err(|why| unreadable(&why)),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::future::pending;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn a_node_that_hangs_gets_a_bounded_number_of_requests() {
-        static PERMITS: Semaphore = Semaphore::const_new(3);
-        let mut sent = 0;
-        for _ in 0..6 {
-            let ask = || {
-                sent += 1;
-                pending::<Result<(), ClientError>>()
-            };
-            assert!(answer_with_permit(&PERMITS, Duration::from_millis(1), ask).await.is_err());
-        }
-        assert_eq!(sent, 3);
     }
 }

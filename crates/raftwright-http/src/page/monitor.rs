@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use raftwright::Admin;
+use raftwright::client::answer_within;
 use raftwright::client::{Client, ClientOptions};
-use raftwright_etcd::answer_within;
 use raftwright_protocol::Sections;
 use tokio::sync::{broadcast, mpsc};
 use tokio::task::{AbortHandle, JoinSet};

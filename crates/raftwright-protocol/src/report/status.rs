@@ -124,6 +124,20 @@ pub struct AddressClaim {
 }
 
 impl NodeStatus {
+    /// Returns the reason why this server cannot serve, whoever leads.
+    #[must_use]
+    pub fn obstacle(&self) -> Option<String> {
+        match self.membership_state {
+            MembershipState::New => Some("this server belongs to no cluster yet".into()),
+            MembershipState::Removed { at } => {
+                Some(format!("this server was removed from its cluster at index {at}"))
+            }
+            MembershipState::Member => {
+                self.stats.problem(crate::ProblemKind::DiskHangs).map(ToString::to_string)
+            }
+        }
+    }
+
     /// Returns the number of other clusters that claim an address of this member's cluster; zero
     /// for a server that is no member.
     #[must_use]

@@ -100,6 +100,11 @@ impl HandshakeThreads {
         Ok(Self { accepting, dialling, security, address: address.into() })
     }
 
+    /// Returns a runtime for small tasks that end with the node, and do not depend on its event loop.
+    pub(crate) const fn runtime(&self) -> &Handle {
+        &self.dialling.runtime
+    }
+
     /// Returns `true` if other machines may connect without a secret or a certificate.
     pub(crate) fn is_insecure(&self) -> bool {
         self.security.insecure || matches!(self.security.peers, PeerTrust::Everybody)

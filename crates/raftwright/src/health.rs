@@ -1,0 +1,160 @@
+//! Health checks and metrics of a node, for the HTTP server of its program.
+//!
+//! The timeouts of a node are kept by its event loop, so they do not help if that hangs. These have their own.
+
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use raftwright_protocol::{Consistency, NodeStatus, Outcome};
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use crate::metrics::MetricsPage;
+use crate::{ClientError, Node, Pending, StateMachine};
+
+/// Maximum time for a step of a health check. It is short, because health checks are repeated anyway.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum number of requests of one kind that have no answer yet.
+const UNANSWERED_MAX: usize = 64;
+
+/// What the health checks of a node need.
+#[derive(Debug)]
+pub(crate) struct Checks {
+    /// Keeps their time. It is neither the event loop's nor the program's, which may have none.
+    runtime: Handle,
+    questions: Arc<Semaphore>,
+    /// Reads that wait for a quorum must not take the places of questions for the status.
+    reads: Arc<Semaphore>,
+}
+
+impl Checks {
+    pub(crate) fn new(runtime: Handle) -> Self {
+        Self { runtime, questions: new_permits(), reads: new_permits() }
+    }
+}
+
+fn new_permits() -> Arc<Semaphore> {
+    Arc::new(Semaphore::new(UNANSWERED_MAX))
+}
+
+impl<M: StateMachine> Node<M> {
+    /// Checks that this node runs. If that fails for a while, restart the process.
+    ///
+    /// # Errors
+    /// The node has ended, or does not answer within a second. The text is for people.
+    pub async fn liveness(&self) -> Result<(), String> {
+        self.checked_status().await.map(drop)
+    }
+
+    /// Checks that this node can serve: it is a member, its disk works, and a linearizable read succeeds within a
+    /// second. A node that was away is therefore not ready before it has caught up.
+    ///
+    /// # Errors
+    /// The reason, for people.
+    pub async fn readiness(&self) -> Result<(), String> {
+        let status = self.checked_status().await?;
+        status.obstacle().map_or(Ok(()), Err)?;
+        status.leader.ok_or("this server knows no leader")?;
+        let read =
+            self.check(&self.checks().reads, |node| node.reach(Consistency::Linearizable)).await;
+        read.map_err(|why| format!("this server has not caught up with a leader: {why}"))
+    }
+
+    /// Returns the metrics of this node in the text format of Prometheus, whose content type is
+    /// [`CONTENT_TYPE`](crate::metrics::CONTENT_TYPE). It also probes the other members, for the next call.
+    ///
+    /// # Errors
+    /// The same as for [`Node::liveness`].
+    pub async fn metrics(&self) -> Result<String, String> {
+        let status = self.checked_status().await?;
+        self.probe_members();
+        Ok(MetricsPage::of_node(&status, self.budget()).into())
+    }
+
+    /// Returns the status of this node. Unlike [`Admin::status`](crate::Admin::status), it does not wait behind
+    /// clients, and ends even if the node hangs.
+    ///
+    /// # Errors
+    /// The same as for [`Node::liveness`].
+    pub async fn checked_status(&self) -> Result<NodeStatus, String> {
+        let status = self.check(&self.checks().questions, |node| node.status()).await;
+        status.map_err(|why| format!("this server does not answer: {why}"))
+    }
+
+    async fn check<T: Send + 'static>(
+        &self,
+        permits: &Arc<Semaphore>,
+        ask: fn(&Self) -> Pending<T>,
+    ) -> Result<T, String> {
+        let (node, permits) = (self.urgent().with_timeout(TIMEOUT), Arc::clone(permits));
+        let answer = answer_with_permit(permits, TIMEOUT, move || ask(&node));
+        let answer = self.checks().runtime.spawn(answer).await.or(Err("the node has ended"))?;
+        answer.map_err(|error| error.what)
+    }
+}
+
+/// Sends a request with `ask`, and waits for its answer at most for this time, even if the node hangs. Must be called
+/// within a tokio runtime with time.
+///
+/// At most 64 such requests of a process have no answer. Each counts also after its caller has gone, so that they
+/// cannot pile up.
+///
+/// # Errors
+/// The request has failed, or the time is over. Use it only for requests that change nothing.
+pub async fn answer_within<T: Send + 'static, F>(
+    limit: Duration,
+    ask: impl FnOnce() -> F,
+) -> Result<T, ClientError>
+where
+    F: Future<Output = Result<T, ClientError>> + Send + 'static,
+{
+    static UNANSWERED: LazyLock<Arc<Semaphore>> = LazyLock::new(new_permits);
+    answer_with_permit(Arc::clone(&UNANSWERED), limit, ask).await
+}
+
+async fn answer_with_permit<T: Send + 'static, F>(
+    permits: Arc<Semaphore>,
+    limit: Duration,
+    ask: impl FnOnce() -> F,
+) -> Result<T, ClientError>
+where
+    F: Future<Output = Result<T, ClientError>> + Send + 'static,
+{
+    let answer = async {
+        let permit = permits.acquire_owned().await;
+        let answer = ask();
+        let keep_permit_until_answered = async move {
+            let _permit = permit;
+            answer.await
+        };
+        tokio::spawn(keep_permit_until_answered).await
+    };
+    if let Ok(Ok(answer)) = timeout(limit, answer).await {
+        return answer;
+    }
+    let what = format!("no answer within {} ms", limit.as_millis());
+    Err(ClientError { outcome: Outcome::NotApplied, reason: None, what, request: None })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_node_that_hangs_gets_a_bounded_number_of_requests() {
+        let (permits, mut sent) = (Arc::new(Semaphore::new(3)), 0);
+        for _ in 0..6 {
+            let ask = || {
+                sent += 1;
+                pending::<Result<(), ClientError>>()
+            };
+            let limit = Duration::from_millis(1);
+            assert!(answer_with_permit(Arc::clone(&permits), limit, ask).await.is_err());
+        }
+        assert_eq!(sent, 3);
+    }
+}
