@@ -29,6 +29,7 @@ use crate::runtime::node_threads;
 use crate::runtime::notice;
 use crate::runtime::observe::Observed;
 use crate::runtime::runs::{self, NodeResources};
+use crate::runtime::stopping;
 use crate::security::certificates::ServerCertificates;
 use crate::security::local_users::LocalUsers;
 use crate::security::peers::PeerTrust;
@@ -244,6 +245,7 @@ impl Builder {
     ) -> Result<Node<M>, Failure> {
         let address = self.checked_address()?;
         check_state_machine_name(M::NAME)?;
+        stopping::wait_for(&self.dir);
         let disk =
             Arc::new(RealDisk::open(&self.dir).map_err(|error| disk_failure(&self.dir, &error))?);
         let holder = LockHolder { pid: std::process::id(), address: address.to_string() };
@@ -405,6 +407,12 @@ fn disk_failure(dir: &std::path::Path, error: &std::io::Error) -> Failure {
 impl From<OpenError> for Failure {
     fn from(error: OpenError) -> Self {
         let class = match &error {
+            OpenError::Locked { pid, .. } if *pid == Some(std::process::id()) => {
+                let what = format!(
+                    "{error}; if that is a node of this program, call its `shutdown` first"
+                );
+                return Self { class: FailureClass::Locked, what };
+            }
             OpenError::Damaged { .. } => FailureClass::Damaged,
             OpenError::Io { source, .. } if source.kind() == ErrorKind::PermissionDenied => {
                 FailureClass::Directory

@@ -26,6 +26,7 @@ use crate::health::Checks;
 use crate::runtime::incoming::{NodeRequest, ReactorEvent};
 use crate::runtime::node_threads::End;
 use crate::runtime::observe::Observed;
+use crate::runtime::stopping;
 use crate::security::policy::Security;
 use crate::{Changes, Failure, Faults, Membership, PeerTrust};
 
@@ -36,7 +37,7 @@ use crate::{Changes, Failure, Faults, Membership, PeerTrust};
 ///
 /// [`Admin`] has its requests about the cluster itself, such as the status and changes of members.
 ///
-/// When the last clone is dropped, the node ends like after [`Node::stop`].
+/// When the last clone is dropped, the node ends like after [`Node::stop`]. A start with its directory waits for that.
 pub struct Node<M> {
     shared: Arc<SharedHandle>,
     state: StateView<M>,
@@ -402,6 +403,7 @@ impl SharedHandle {
     }
 
     fn stop(&self) {
+        stopping::add(&self.observed.dir, &self.end);
         self.send(NodeRequest::Stop);
     }
 }

@@ -9,3 +9,4 @@ pub(crate) mod observe;
 mod probes;
 pub(crate) mod reactor;
 pub(crate) mod runs;
+pub(crate) mod stopping;
