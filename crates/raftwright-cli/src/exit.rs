@@ -79,11 +79,16 @@ impl Exit {
         match class {
             // A restart would fail in the same way.
             FailureClass::Damaged | FailureClass::StateMachine => Self::Damaged,
-            FailureClass::Disk | FailureClass::Directory | FailureClass::Address(_) => Self::Io,
+            FailureClass::JoinToken => Self::Denied,
+            FailureClass::Disk
+            | FailureClass::Directory
+            | FailureClass::SecretFile
+            | FailureClass::Address(_) => Self::Io,
             FailureClass::Locked => Self::Locked,
             FailureClass::Identity
             | FailureClass::OtherStateMachine
             | FailureClass::OtherAddress
+            | FailureClass::OtherSecret
             | FailureClass::InitialMembers => Self::Identity,
             FailureClass::TooOld | FailureClass::TooNew => Self::TooNew,
             FailureClass::Usage | FailureClass::Exposed => Self::Usage,

@@ -1,12 +1,11 @@
 //! The secret of the cluster or the certificate of the user, which this process needs for servers and
 //! clients on other machines.
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
-use std::{env, process};
+use std::{env, fs};
 
 use raftwright::client::{ClientCertificate, ClientOptions};
 use raftwright::{PeerTrust, Secret, StateMachine};
@@ -39,8 +38,17 @@ struct ClientLogin {
 /// given on the command line, from the environment, or from the home directory. Without any of them there is
 /// no secret.
 pub(crate) fn load(file: Option<&Path>) -> Result<(), Problem> {
-    let (certificate, insecure) = (find_certificate(file)?, environment::is_on("RAFT_INSECURE")?);
+    let certificate = find_certificate(file)?;
     let secret = if certificate.is_some() { Secret::default() } else { find(file)? };
+    set_login(certificate, secret)
+}
+
+/// Sets the login of this process. A node fills an empty secret in place, because clones share their contents.
+pub(crate) fn set_login(
+    certificate: Option<ClientCertificate>,
+    secret: Secret,
+) -> Result<(), Problem> {
+    let insecure = environment::is_on("RAFT_INSECURE")?;
     // Nobody else sets it.
     let _set = LOGIN.set(ClientLogin { secret, certificate, insecure });
     Ok(())
@@ -69,7 +77,7 @@ fn find_certificate(file: Option<&Path>) -> Result<Option<ClientCertificate>, Pr
 }
 
 /// Returns the secret that [`load`] would load.
-pub(crate) fn find(file: Option<&Path>) -> Result<Secret, Problem> {
+fn find(file: Option<&Path>) -> Result<Secret, Problem> {
     let variable = env::var_os("RAFT_SECRET").unwrap_or_default();
     Ok(match (file_from_environment(file), variable.to_string_lossy()) {
         (Some(file), _) => read(&file)?,
@@ -107,22 +115,6 @@ pub(crate) fn file_to_create(named: Option<&Path>) -> Result<PathBuf, Problem> {
     })
 }
 
-/// Creates a file with the secret, which only this user can read. Fails if the file exists.
-pub(crate) fn create_file(file: &Path, text: &str) -> io::Result<()> {
-    let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty());
-    let parent = parent.unwrap_or(Path::new("."));
-    DirBuilder::new().recursive(true).mode(0o700).create(parent)?;
-    // It gets its name when it is complete.
-    let next = file.with_extension(format!("new-{}", process::id()));
-    let mut created =
-        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&next)?;
-    let written = writeln!(created, "{text}").and_then(|()| created.sync_all());
-    let linked = written.and_then(|()| fs::hard_link(&next, file));
-    fs::remove_file(&next)?;
-    linked?;
-    File::open(parent)?.sync_all()
-}
-
 /// Describes why a file could not be created.
 pub(crate) fn creation_problem(file: &Path, error: &io::Error) -> Problem {
     Problem::new(Exit::Io, format!("cannot create {}: {error}", file.display()))
@@ -153,18 +145,17 @@ fn refuse_shared_file(file: &Path) -> Result<(), Problem> {
 
 /// Reads the secret in a file.
 pub(crate) fn read(file: &Path) -> Result<Secret, Problem> {
-    let problem = |why: String| {
-        Problem::new(Exit::Usage, format!("cannot use the secret in {}: {why}", file.display()))
-    };
-    let text = fs::read_to_string(file).map_err(|error| {
-        let problem = problem(error.to_string());
-        match error.kind() {
-            ErrorKind::NotFound => problem.hint("to create one: raft secret"),
-            _ => problem.hint("it must be a text file that this user can read"),
-        }
-    })?;
-    Secret::parse(&text)
-        .map_err(|why| problem(why).hint("delete the file, then create a new one: raft secret"))
+    Secret::read(file).map_err(|error| {
+        let what = format!("cannot use the secret in {}: {error}", file.display());
+        Problem::usage(what).hint(match error.kind() {
+            ErrorKind::NotFound => "to create one: raft secret",
+            // Only this library's own errors have a payload; a file that is no text is another mistake.
+            ErrorKind::InvalidData if error.get_ref().is_some() => {
+                "delete the file, then create a new one: raft secret"
+            }
+            _ => "it must be a text file that this user can read",
+        })
+    })
 }
 
 /// Returns the file for the addresses of the members, which belongs to this file with a secret.

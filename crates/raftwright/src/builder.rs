@@ -22,6 +22,7 @@ use raftwright_server::{Hosted, StateMachine};
 use crate::budget::Budget;
 use crate::handle::NodeParts;
 use crate::health::Checks;
+use crate::join::{Join, prepare_secret};
 use crate::net::handshake_threads::HandshakeThreads;
 use crate::net::listen::ListenAddress;
 use crate::runtime::context::NodeContext;
@@ -38,7 +39,7 @@ use crate::security::secret::Secret;
 use crate::security::tls;
 use crate::security::tls::TlsKey;
 use crate::workers::output::Lines;
-use crate::{Failure, FailureClass, Node};
+use crate::{Failure, FailureClass, JoinToken, Node};
 
 /// Default election timeout.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -53,6 +54,7 @@ pub struct Builder {
     election_timeout: Duration,
     snapshots: SnapshotLimits,
     security: Security,
+    join: Option<Join>,
     moved: bool,
     member_data: MemberData,
     lines: Lines,
@@ -77,6 +79,7 @@ pub fn node(dir: impl Into<PathBuf>) -> Builder {
         election_timeout: ELECTION_TIMEOUT,
         snapshots: SnapshotLimits::default(),
         security: Security::default(),
+        join: None,
         moved: false,
         member_data: MemberData::new(),
         lines: Box::new(|_| Ok(())),
@@ -153,14 +156,36 @@ impl Builder {
         self
     }
 
-    /// Names the file from which [`Self::secret`] was read. The node reads it again within a second when it changes.
-    /// If a secret is no longer in it, all clients have to connect again.
+    /// Names the file with the [secret](Self::secret), which must be outside of the data directory. If it is missing,
+    /// a new node creates it: with [`Self::join`], or as the only initial member. Only this user can read it then.
+    ///
+    /// The node reads the file again within a second when it changes. If a secret is no longer in it, all clients
+    /// have to connect again.
     ///
     /// To change the secret without an interruption, change the files of all members three times: to the old and
     /// the new one, to the new and the old one, and to the new one alone.
     #[must_use]
     pub fn secret_file(mut self, file: impl Into<PathBuf>) -> Self {
         self.security.secret_file = Some(file.into());
+        self
+    }
+
+    /// Joins the cluster of the member that [created this join token](Node::create_join_token). The start gets the
+    /// secret, and stores it in the [`Self::secret_file`]; for that it waits until that member answers. Then the node
+    /// asks to be added, until it is a member. It never creates a cluster.
+    ///
+    /// The join token may stay for later starts. A node that was removed does not add itself again. One that has lost
+    /// its data waits for [`Admin::replace_member`](crate::Admin::replace_member).
+    #[must_use]
+    pub fn join(mut self, token: JoinToken) -> Self {
+        self.join = Some(Join { token, as_learner: false });
+        self
+    }
+
+    /// Like [`Self::join`], but the node gets no vote before [`Admin::promote`](crate::Admin::promote).
+    #[must_use]
+    pub fn join_as_learner(mut self, token: JoinToken) -> Self {
+        self.join = Some(Join { token, as_learner: true });
         self
     }
 
@@ -238,13 +263,13 @@ impl Builder {
     /// restored into a new one, while another one is in use.
     ///
     /// # Errors
-    /// Nothing was changed, except that a new directory may have been created.
+    /// Nothing was changed, except that a new directory and the file of the secret may have been created.
     pub fn start<M: StateMachine>(
         self,
         create: impl Fn() -> M + Send + Sync + 'static,
     ) -> Result<Node<M>, Failure> {
-        let address = self.checked_address()?;
         check_state_machine_name(M::NAME)?;
+        let address = self.checked_address()?;
         stopping::wait_for(&self.dir);
         let disk =
             Arc::new(RealDisk::open(&self.dir).map_err(|error| disk_failure(&self.dir, &error))?);
@@ -267,7 +292,10 @@ impl Builder {
             address,
             bind: self.bind,
             cluster: self.cluster,
-            cluster_state: self.cluster_state,
+            cluster_state: self
+                .join
+                .as_ref()
+                .map_or(self.cluster_state, |_| Some(ClusterState::Existing)),
             election_timeout: timeout,
             moved: self.moved,
             member_data: self.member_data,
@@ -301,10 +329,16 @@ impl Builder {
         let running = runs::run(context, resources, listen_address);
         let end = node_threads::start(jobs, heartbeat, running);
         let end = end.map_err(|error| thread_failure(&error))?;
-        Ok(Node::new(NodeParts { events, security, address, observed, budget, checks }, end, state))
+        let node = Node::new(
+            NodeParts { events, security, address, observed, budget, checks },
+            end,
+            state,
+        );
+        self.join.into_iter().for_each(|join| node.join_cluster(join));
+        Ok(node)
     }
 
-    /// Returns the node's own address. Checks first that the node may listen beyond this machine,
+    /// Returns the node's own address. First gets the secret, and checks that the node may listen beyond this machine,
     /// if it is to, and that the election timeout is long enough.
     fn checked_address(&self) -> Result<Address, Failure> {
         let usage = |what: String| Failure { class: FailureClass::Usage, what };
@@ -312,6 +346,14 @@ impl Builder {
             .listen
             .clone()
             .ok_or_else(|| usage("a node needs an address to listen at".into()))?;
+        if !self.security.secret.user().is_root() {
+            let what = "this is the secret of a user; a node needs that of the cluster";
+            return Err(usage(what.into()));
+        }
+        let is_alone = matches!(&self.cluster[..], [only] if only.is_same_address(&address))
+            && self.cluster_state != Some(ClusterState::Existing);
+        let is_new = !self.dir.join("NODE").exists();
+        prepare_secret(&self.security, self.join.as_ref(), is_new, is_alone)?;
         let open = self.bind.as_ref().unwrap_or(&address);
         let lacks_secret =
             matches!(self.security.peers, PeerTrust::Secret) && self.security.secret.is_empty();
@@ -325,10 +367,6 @@ impl Builder {
             let what =
                 "no user of this machine may connect without the secret, and no secret is set";
             return Err(Failure { class: FailureClass::Exposed, what: what.into() });
-        }
-        if !self.security.secret.user().is_root() {
-            let what = "this is the secret of a user; a node needs that of the cluster";
-            return Err(usage(what.into()));
         }
         if member_data_bytes(&self.member_data) > MEMBER_DATA_BYTES_MAX {
             return Err(usage(format!(

@@ -21,8 +21,9 @@ use crate::clients::admin::{Admin, PROGRAM, take};
 use crate::clients::batch;
 use crate::clients::driver::Submission;
 use crate::clients::pending::Pending;
-use crate::clients::remote_client::{Written, written_from};
+use crate::clients::remote_client::{ClientOptions, Written, written_from};
 use crate::health::Checks;
+use crate::join::Join;
 use crate::runtime::incoming::{NodeRequest, ReactorEvent};
 use crate::runtime::node_threads::End;
 use crate::runtime::observe::Observed;
@@ -284,7 +285,7 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Returns a join token with which this many other machines or people can get the secret of the cluster,
-    /// for a limited time: see [`redeem_join_token`](crate::client::redeem_join_token). It ends with this node.
+    /// for a limited time: see [`Builder::join`](crate::Builder::join). It ends with this node.
     /// Returns `None` if the node has no secret.
     #[must_use]
     pub fn create_join_token(&self, uses: u16, valid: Duration) -> Option<String> {
@@ -371,6 +372,18 @@ impl<M: StateMachine> Node<M> {
     /// Waits until the state machine has reached the index of a read, without reading.
     pub(crate) fn reach(&self, consistency: Consistency) -> Pending<()> {
         self.send(barrier(consistency), |_| Some(()))
+    }
+
+    /// Lets this node ask to be added. The task holds no handle, so it does not keep the node running.
+    pub(crate) fn join_cluster(&self, join: Join) {
+        let SharedHandle { security, address, checks, .. } = &*self.shared;
+        let options = ClientOptions {
+            cluster_secret: security.secret.clone(),
+            insecure: security.insecure,
+            peers: security.peers.clone(),
+            ..ClientOptions::default()
+        };
+        checks.runtime.spawn(join.ask_to_be_added(address.clone(), options, self.membership()));
     }
 
     pub(crate) fn checks(&self) -> &Checks {

@@ -23,7 +23,7 @@ const UNANSWERED_MAX: usize = 64;
 #[derive(Debug)]
 pub(crate) struct Checks {
     /// Keeps their time. It is neither the event loop's nor the program's, which may have none.
-    runtime: Handle,
+    pub(crate) runtime: Handle,
     questions: Arc<Semaphore>,
     /// Reads that wait for a quorum must not take the places of questions for the status.
     reads: Arc<Semaphore>,

@@ -56,6 +56,7 @@ mod changes;
 mod clients;
 mod handle;
 mod health;
+mod join;
 pub mod metrics;
 mod net;
 mod runtime;
@@ -84,6 +85,7 @@ pub use runtime::faults::Faults;
 pub use security::certificates::{
     CertificateFiles, ServerCertificates, common_name_in_certificate, name_in_certificate,
 };
+pub use security::join_tokens::JoinToken;
 pub use security::local_users::LocalUsers;
 pub use security::peers::{AllowedPeers, PeerCertificates, PeerTrust};
 pub use security::secret::{Secret, new_secret_advice};
@@ -134,6 +136,12 @@ pub enum FailureClass {
     Usage,
     /// Other machines can reach the address to listen at, and there is no [`Builder::secret`].
     Exposed,
+    /// The [file of the secret](Builder::secret_file) cannot be read or created.
+    SecretFile,
+    /// The join token is used up or has expired, or its server has restarted. A new one helps.
+    JoinToken,
+    /// The node has the secret of another cluster than that of its join token.
+    OtherSecret,
     /// The node cannot listen at its address, because of an error of this kind.
     Address(io::ErrorKind),
     /// The data is damaged. Another start does not help.

@@ -5,7 +5,7 @@ use raftwright::client::create_join_token;
 use raftwright_protocol::Address;
 use serde_json::json;
 
-use super::join_token::{JOIN_TOKEN_VALID, wait_for};
+use super::join_token::JOIN_TOKEN_VALID;
 use crate::client::ClientArgs;
 use crate::context::Context;
 use crate::errors::Problem;
@@ -24,8 +24,7 @@ pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> 
     let created = config.client(output)?.init().wait();
     let cluster = created.map_err(|error| config.problem(&error, "created"))?;
     let options = secret::client_options();
-    let join_token =
-        wait_for(create_join_token(server, &options, UserId::ROOT, JOINERS, JOIN_TOKEN_VALID));
+    let join_token = create_join_token(server, &options, UserId::ROOT, JOINERS, JOIN_TOKEN_VALID);
     let mut text = format!("created cluster {:016x} at {server}", cluster >> 64);
     if let Ok(join_token) = &join_token {
         text += &describe_join(join_token, server);

@@ -7,8 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use raftwright::client::{ClientOptions, create_join_token, redeem_join_token};
 use raftwright::users::CERTIFICATE_PREFIX;
-use raftwright::{Secret, UserId};
-use raftwright_protocol::Address;
+use raftwright::{JoinToken, UserId};
 use serde_json::json;
 
 use super::users;
@@ -18,41 +17,13 @@ use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::output::Printer;
 use crate::secret;
-use crate::values::{address, duration};
+use crate::values::duration;
 
 /// Default time for which a join token is valid.
 pub(crate) const JOIN_TOKEN_VALID: Duration = Duration::from_secs(3600);
 
-/// A join token from the command line.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct JoinToken {
-    pub(crate) text: String,
-    /// Server that created it, which is a member of the cluster.
-    pub(crate) server: Address,
-}
-
-impl JoinToken {
-    /// Parses a join token such as `9e0c…@a:9990`.
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let server = text.trim().split_once('@').and_then(|(_, server)| address(server).ok());
-        let server =
-            server.ok_or("a join token has 32 digits and an address, such as 7c0d…@a:9990")?;
-        Ok(Self { text: text.trim().to_owned(), server })
-    }
-}
-
-/// Runs an operation that needs a runtime.
-pub(super) fn wait_for<T>(operation: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
-    let result = runtime.block_on(operation);
-    // A host name lookup that is under way must not keep the program from ending.
-    runtime.shutdown_background();
-    result
-}
-
 /// Describes why a join token could not be used.
-pub(super) fn join_token_problem(error: &io::Error) -> Problem {
+fn join_token_problem(error: io::Error) -> Problem {
     let (exit, hint) = match error.kind() {
         ErrorKind::InvalidInput => (Exit::Usage, "copy the whole join token, in quotes"),
         ErrorKind::PermissionDenied => {
@@ -106,7 +77,7 @@ impl JoinTokenArgs {
         };
         let mut failures = Vec::new();
         for server in &config.endpoints {
-            match wait_for(create_join_token(server, &client, id, uses, valid)) {
+            match create_join_token(server, &client, id, uses, valid) {
                 Ok(join_token) => {
                     output.write_line(
                         &join_token,
@@ -155,13 +126,10 @@ impl LoginArgs {
                    file of each: --secret-file FILE",
             ));
         }
-        let (text, server) =
-            wait_for(redeem_join_token(join_token)).map_err(|error| join_token_problem(&error))?;
-        secret::create_file(&file, &text)
-            .map_err(|error| secret::creation_problem(&file, &error))?;
-        let cluster_secret = Secret::parse(&text).map_err(|why| {
-            Problem::new(Exit::NotSent, format!("{server} sent no secret: {why}"))
-        })?;
+        let join_token: JoinToken = join_token.parse().map_err(join_token_problem)?;
+        let (cluster_secret, server) =
+            (redeem_join_token(&join_token).map_err(join_token_problem)?, join_token.server());
+        cluster_secret.save(&file).map_err(|error| secret::creation_problem(&file, &error))?;
         let options = ClientOptions { cluster_secret, one_shot: true, ..ClientOptions::default() };
         // Without a leader, the server of the join token is the only one that is known.
         let members = raftwright::client::Client::new([server.clone()], options)

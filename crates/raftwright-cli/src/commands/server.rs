@@ -10,7 +10,6 @@ pub(crate) mod peers;
 mod show;
 mod stdin;
 mod systemd;
-mod unused_secret;
 
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
@@ -105,8 +104,7 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
     let is_new = !dir.join("NODE").exists();
     let peers = args.tuning.peers.trust(selection.address())?;
     let peers = secret::PEERS.get_or_init(|| peers).clone();
-    let unused_secret =
-        joining::prepare_secret(args, context.secret_file.as_deref(), is_new, notices)?;
+    let secret_file = joining::load_secret(args, context.secret_file.as_deref(), is_new)?;
     if is_new && joining::is_alone(args) && !joining::is_reachable(args) {
         notices.note(format!("a cluster of one, because {} is not given", args.flags.cluster));
     }
@@ -123,7 +121,7 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
     let problem = |failure| server_problem(&failure, &args.tuning, selection.address(), &others);
     let limits = store_limits(&args.tuning, notices, output);
     let store = move || Store::new(limits);
-    let mut builder = node_builder(args, &selection, &dir, context).peers(peers);
+    let mut builder = node_builder(args, &selection, &dir, secret_file, context).peers(peers);
     if let Some(certificates) = &certificates {
         builder = builder.certificates(Arc::clone(certificates));
     }
@@ -144,13 +142,6 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
     let mut on_stop = stop.lock().unwrap_or_else(PoisonError::into_inner);
     *on_stop = Some((node.clone(), with_default(notices.clone(), serve)?));
     drop(on_stop);
-    if let Some(secret) = unused_secret {
-        joining::keep_secret_once_member(&node, secret, notices.clone())?;
-    }
-    if let Some(join_token) = args.join.clone() {
-        let own = selection.address().clone();
-        joining::ask_to_be_added(node.clone(), join_token.server, own, notices.clone())?;
-    }
     if args.tuning.etcd.is_some() {
         as_etcd::note_when_ready(node.clone(), notices.clone())?;
     }
@@ -301,6 +292,7 @@ fn node_builder(
     args: &ServerArgs,
     selection: &Selection,
     dir: &Path,
+    secret_file: Option<PathBuf>,
     context: &Context,
 ) -> Builder {
     let (address, initial_members) = match (selection, &args.cluster) {
@@ -322,8 +314,11 @@ fn node_builder(
         .budget(Budget::of_process(args.tuning.client_memory))
         .commands_version(COMMANDS_VERSION)
         .lines(Box::new(move |line| show::show_line(&line, &output)));
-    if let Some(file) = secret::file_in_use(context.secret_file.as_deref()) {
+    if let Some(file) = secret_file {
         builder = builder.secret_file(file);
+    }
+    if let Some(join_token) = &args.join {
+        builder = builder.join(join_token.clone());
     }
     if let Some(address) = &args.tuning.bind {
         builder = builder.bind(address.clone());

@@ -127,6 +127,11 @@ pub(super) fn hint_after_server_failure(
             "create one, and copy it to each machine of the cluster: raft secret; or use an address \
              without a host for this machine only"
         }
+        FailureClass::SecretFile => "choose another place for the secret: --secret-file FILE",
+        FailureClass::JoinToken => "create a new join token on a server: raft join-token",
+        FailureClass::OtherSecret => {
+            "choose another file for the secret of this one: --secret-file FILE"
+        }
         FailureClass::Address(error) => return hint_cannot_listen(error, address.port()),
         FailureClass::Damaged => return hint_after_damage(address, others),
         FailureClass::Directory => {

@@ -110,9 +110,12 @@ impl HandshakeThreads {
         self.security.insecure || matches!(self.security.peers, PeerTrust::Everybody)
     }
 
-    /// Sets the cluster of which this server is a member, for the next handshakes.
+    /// Sets the cluster of which this server is a member, for the next handshakes. The secret is then that of a cluster.
     pub(crate) fn set_cluster(&self, cluster: Option<u128>) {
         *self.security.cluster.lock().unwrap_or_else(PoisonError::into_inner) = cluster;
+        if let Some(file) = cluster.and(self.security.secret_file.as_deref()) {
+            crate::join::mark_as_used(file);
+        }
     }
 
     /// Returns the seconds until the first certificate of this server expires; `None` without one.

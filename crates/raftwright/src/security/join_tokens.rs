@@ -4,14 +4,17 @@
 //! has to know how often it was used.
 
 use std::io::{self, ErrorKind};
+use std::str::FromStr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use raftwright_protocol::{Address, UserId};
+use tokio::runtime::Builder;
 use tokio::time::timeout;
 
 use crate::clients::remote_client::ClientOptions;
 use crate::net::dial;
+use crate::runtime::notice;
 use crate::security::policy::{Purpose, Security};
 use crate::security::secret::{Proof, Secret};
 use crate::security::tls::KeyHash;
@@ -25,12 +28,43 @@ const JOIN_TOKENS_MAX: usize = 100;
 /// Longest time for which a join token is valid: a year.
 const VALID_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
+/// A join token, parsed from its text: 32 digits and an address, such as `7c0d…@a:9990`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JoinToken {
+    secret: Secret,
+    server: Address,
+}
+
+impl JoinToken {
+    /// Returns the address of the member that created it.
+    #[must_use]
+    pub const fn server(&self) -> &Address {
+        &self.server
+    }
+}
+
+impl FromStr for JoinToken {
+    type Err = io::Error;
+
+    fn from_str(text: &str) -> io::Result<Self> {
+        let is_whole = |secret: &str| {
+            secret.len() == 32 && secret.bytes().all(|byte| byte.is_ascii_hexdigit())
+        };
+        let parts = text.trim().split_once('@').filter(|(secret, _)| is_whole(secret));
+        let parsed = parts.and_then(|(secret, server)| {
+            Some(Self { secret: Secret::single(secret), server: server.parse().ok()? })
+        });
+        let what = "a join token has 32 digits and an address, such as 7c0d…@a:9990";
+        parsed.ok_or_else(|| io::Error::new(ErrorKind::InvalidInput, what))
+    }
+}
+
 /// Join tokens that a server created.
 #[derive(Debug, Default)]
-pub(crate) struct JoinTokens(Mutex<Vec<JoinToken>>);
+pub(crate) struct JoinTokens(Mutex<Vec<Issued>>);
 
 #[derive(Debug)]
-struct JoinToken {
+struct Issued {
     secret: Secret,
     /// Secret of the cluster that its creator knows. While the secret is being changed, a join token must not
     /// lead from the old one to the new one.
@@ -41,7 +75,7 @@ struct JoinToken {
 }
 
 impl JoinTokens {
-    fn lock(&self) -> MutexGuard<'_, Vec<JoinToken>> {
+    fn lock(&self) -> MutexGuard<'_, Vec<Issued>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -54,7 +88,7 @@ impl JoinTokens {
             join_tokens.remove(0);
         }
         let until = now + valid.min(VALID_MAX);
-        join_tokens.push(JoinToken { secret: Secret::single(&text), gives, uses, until });
+        join_tokens.push(Issued { secret: Secret::single(&text), gives, uses, until });
         text
     }
 
@@ -76,12 +110,11 @@ impl JoinTokens {
 }
 
 /// Asks a server for a join token with which this many machines or people can get the secret of a user.
-/// A server needs the secret of the cluster, which is that of [`UserId::ROOT`]. Must be called within a tokio
-/// runtime with I/O and time.
+/// A server needs the secret of the cluster, which is that of [`UserId::ROOT`]. Blocks for up to five seconds.
 ///
 /// # Errors
 /// The server cannot be reached, does not accept this user, or has no secret itself.
-pub async fn create_join_token(
+pub fn create_join_token(
     server: &Address,
     options: &ClientOptions,
     user: UserId,
@@ -94,48 +127,42 @@ pub async fn create_join_token(
         insecure: options.insecure,
         ..Security::default()
     };
-    let join_token =
-        exchange(server, &security, Purpose::CreateJoinToken { uses, seconds }, user).await?;
+    let join_token = exchange(server, security, Purpose::CreateJoinToken { uses, seconds }, user)?;
     if join_token.is_empty() {
         return Err(io::Error::other("this server has no secret"));
     }
     Ok(join_token)
 }
 
-/// Uses a join token at the server that created it. Returns the secret of the cluster, as text for
-/// [`Secret::parse`], and the address of the server. Needs a tokio runtime with I/O and time.
+/// Uses a join token at the server that created it, and returns the secret that it gives. Blocks for up to five
+/// seconds. A node needs only [`Builder::join`](crate::Builder::join).
 ///
 /// # Errors
-/// The text is no join token (`InvalidInput`), the join token is not valid any more (`PermissionDenied`), or the
-/// server cannot be reached.
-pub async fn redeem_join_token(join_token: &str) -> io::Result<(String, Address)> {
-    let invalid = || {
-        io::Error::new(
-            ErrorKind::InvalidInput,
-            "a join token has 32 digits and an address, such as 7c0d…@a:9990",
-        )
-    };
-    let (secret, address) = join_token.trim().split_once('@').ok_or_else(invalid)?;
-    let address: Address = address.parse().map_err(|_| invalid())?;
-    let is_whole = secret.len() == 32 && secret.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let secret = Secret::parse(secret).ok().filter(|_| is_whole).ok_or_else(invalid)?;
-    let security = Security { secret, ..Security::default() };
-    let text = exchange(&address, &security, Purpose::RedeemJoinToken, UserId::ROOT).await?;
-    Secret::parse(&text).map_err(|why| io::Error::new(ErrorKind::InvalidData, why))?;
-    Ok((text, address))
+/// The join token is not valid any more (`PermissionDenied`), or the server cannot be reached.
+pub fn redeem_join_token(join_token: &JoinToken) -> io::Result<Secret> {
+    let security = Security { secret: join_token.secret.clone(), ..Security::default() };
+    let text = exchange(&join_token.server, security, Purpose::RedeemJoinToken, UserId::ROOT)?;
+    Secret::parse(&text).map_err(|why| io::Error::new(ErrorKind::InvalidData, why))
 }
 
-async fn exchange(
+/// Asks a server for a text. It has a thread of its own, because the caller may be inside of a runtime.
+fn exchange(
     server: &Address,
-    security: &Security,
+    security: Security,
     about: Purpose,
     user: UserId,
 ) -> io::Result<String> {
-    let talk = async {
-        let stream = dial::connect(&server.to_string()).await?;
-        security.ask_for_text(&stream, about, user).await
-    };
-    timeout(TIMEOUT, talk).await.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
+    let server = server.to_string();
+    let talk =
+        async move { security.ask_for_text(&dial::connect(&server).await?, about, user).await };
+    let thread = notice::spawn("raft-token", || {
+        let runtime = Builder::new_current_thread().enable_io().enable_time().build()?;
+        let text = runtime.block_on(async { timeout(TIMEOUT, talk).await });
+        // A host name lookup that is under way must not delay the result.
+        runtime.shutdown_background();
+        text.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
+    })?;
+    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 #[cfg(test)]

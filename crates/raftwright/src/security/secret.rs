@@ -1,6 +1,9 @@
 //! The secret that all servers and clients of a cluster share, and the secrets of its users.
 
-use std::path::PathBuf;
+use std::fs::{DirBuilder, File, OpenOptions};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fmt, fs, mem};
@@ -74,6 +77,43 @@ impl Secret {
         Ok(Self::new(lines.into_iter().map(str::to_owned).collect(), user))
     }
 
+    /// Reads the secret in a file.
+    ///
+    /// # Errors
+    /// The file cannot be read, or [has no secret](Self::parse) (`InvalidData`).
+    pub fn read(file: impl AsRef<Path>) -> io::Result<Self> {
+        Self::parse(&fs::read_to_string(file)?)
+            .map_err(|why| io::Error::new(ErrorKind::InvalidData, why))
+    }
+
+    /// Creates a file with a new random secret.
+    ///
+    /// # Errors
+    /// The same as for [`Self::save`].
+    pub fn create_file(file: impl AsRef<Path>) -> io::Result<()> {
+        Self::single(&Self::create()).save(file)
+    }
+
+    /// Creates a file with this secret that only this user can read, and the directories above it.
+    ///
+    /// # Errors
+    /// The file cannot be written, or exists (`AlreadyExists`): a cluster may use the secret in it.
+    pub fn save(&self, file: impl AsRef<Path>) -> io::Result<()> {
+        let file = file.as_ref();
+        let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty());
+        let parent = parent.unwrap_or(Path::new("."));
+        DirBuilder::new().recursive(true).mode(0o700).create(parent)?;
+        // It gets its name when it is complete.
+        let next = file.with_extension(format!("new-{:x}", rand::random::<u64>()));
+        let mut created =
+            OpenOptions::new().write(true).create_new(true).mode(0o600).open(&next)?;
+        let written = writeln!(created, "{}", self.text()).and_then(|()| created.sync_all());
+        let linked = written.and_then(|()| fs::hard_link(&next, file));
+        fs::remove_file(&next)?;
+        linked?;
+        File::open(parent)?.sync_all()
+    }
+
     fn new(texts: Vec<String>, user: UserId) -> Self {
         Self { texts: Arc::new(Mutex::new(texts)), user }
     }
@@ -89,9 +129,7 @@ impl Secret {
         loop {
             sleep(RELOAD_INTERVAL).await;
             let path = file.clone();
-            let Ok(text) = spawn_blocking(move || fs::read_to_string(path)).await else { return };
-            let read =
-                text.map_err(|error| error.to_string()).and_then(|text| Self::parse_root(&text));
+            let Ok(read) = spawn_blocking(move || Self::read_root(&path)).await else { return };
             if read == last {
                 continue;
             }
@@ -111,7 +149,9 @@ impl Secret {
         }
     }
 
-    fn parse_root(text: &str) -> Result<Self, String> {
+    /// Reads the secret of a cluster.
+    pub(crate) fn read_root(file: &Path) -> Result<Self, String> {
+        let text = &fs::read_to_string(file).map_err(|error| error.to_string())?;
         let secret = Some(Self::parse(text)?).filter(|secret| secret.user.is_root());
         secret
             .filter(|_| !ClientCertificate::is_in(text))
@@ -119,10 +159,16 @@ impl Secret {
     }
 
     /// Takes over the secrets of another one. Returns `true` if one of the present ones is not among them.
-    fn replace_texts(&self, newer: &Self) -> bool {
+    pub(crate) fn replace_texts(&self, newer: &Self) -> bool {
         let newer = newer.texts().clone();
         let older = mem::replace(&mut *self.texts(), newer.clone());
         older.iter().any(|text| !newer.contains(text))
+    }
+
+    /// Returns `true` if the secret that `other` uses is one of these.
+    pub(crate) fn accepts(&self, other: &Self) -> bool {
+        let used = other.texts().first().cloned();
+        used.is_some_and(|used| self.texts().contains(&used))
     }
 
     /// Creates a new random secret, as text for [`Self::parse`].

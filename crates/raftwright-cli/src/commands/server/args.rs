@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use raftwright::JoinToken;
 use raftwright::LocalUsers;
 use raftwright_http::{EtcdUrl, HttpAddress};
 use raftwright_protocol::Address;
 use raftwright_store::Retention;
 
 use super::peers::PeerArgs;
-use crate::commands::join_token::JoinToken;
 use crate::commands::server::log::{LogFormat, LogLevel};
 use crate::errors::Problem;
 use crate::host::environment::{is_on, or_variable};
@@ -39,8 +39,7 @@ pub(crate) struct ServerArgs {
         value_name = "TOKEN",
         env = "RAFT_JOIN",
         conflicts_with = "cluster",
-        hide_env_values = true,
-        value_parser = JoinToken::parse
+        hide_env_values = true
     )]
     pub(crate) join: Option<JoinToken>,
     #[command(flatten)]

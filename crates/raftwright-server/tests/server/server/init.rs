@@ -41,7 +41,7 @@ pub(super) fn ask(net: &mut Net, address: &str, request: Request) -> Answer {
     ask_as(net, address, UserId::ROOT, request)
 }
 
-fn status(net: &mut Net, address: &str) -> NodeStatus {
+pub(super) fn status(net: &mut Net, address: &str) -> NodeStatus {
     match ask(net, address, Request::STATUS) {
         Answer::Report(report) => report.status,
         other => panic!("{other:?}"),

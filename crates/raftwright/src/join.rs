@@ -1,0 +1,192 @@
+//! How a node gets the secret of its cluster, and joins it with a join token.
+//!
+//! A node that other machines can reach needs a secret before it is known whether it will create a cluster or join
+//! one. A join token may replace such a secret, but never that of a cluster. So a copy next to the file marks the
+//! secret as unused, until a node becomes a member with it.
+
+use std::fmt::Display;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, mem, thread};
+
+use raftwright_protocol::{Address, MembershipState};
+use raftwright_server::notice::Notice;
+use tokio::time::sleep;
+
+use crate::client::{Client, ClientOptions, redeem_join_token};
+use crate::runtime::notice;
+use crate::security::policy::Security;
+use crate::{Changes, Failure, FailureClass, JoinToken, Membership, Secret};
+
+/// Pause between two attempts to use a join token, or to be added.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// Time limit for one attempt to be added.
+const ADD_MAX: Duration = Duration::from_secs(30);
+
+/// How a node is to join a cluster.
+#[derive(Debug)]
+pub(crate) struct Join {
+    pub(crate) token: JoinToken,
+    pub(crate) as_learner: bool,
+}
+
+/// Fills the secret of a node from its file or with its join token. `is_new` says that it has no data yet, and
+/// `is_alone` that it is the only initial member: then it creates a secret if the file is missing.
+pub(crate) fn prepare_secret(
+    security: &Security,
+    join: Option<&Join>,
+    is_new: bool,
+    is_alone: bool,
+) -> Result<(), Failure> {
+    let (secret, file) = (&security.secret, security.secret_file.as_deref());
+    if let Some(file) = file.filter(|file| file.exists() || (join.is_none() && secret.is_empty())) {
+        if is_new && is_alone && !file.exists() {
+            create_unused_secret(file).map_err(|error| file_failure("create", file, error))?;
+            notice::emit(&Notice::Fact(format!("created a secret in {}", file.display())));
+        }
+        read_into(secret, file)?;
+    }
+    let Some(Join { token, .. }) = join else { return Ok(()) };
+    let given = match file {
+        Some(file) if secret.is_empty() || is_unused(file) => {
+            let given = redeem(token)?;
+            store(&given, file).map_err(|error| file_failure("create", file, error))?;
+            read_into(secret, file)?;
+            Some(given)
+        }
+        None if secret.is_empty() => {
+            let what = "a node with a join token needs a file for the secret of the cluster".into();
+            return Err(Failure { class: FailureClass::Usage, what });
+        }
+        // The join token may have been used before.
+        _ => is_new.then(|| redeem(token).ok()).flatten(),
+    };
+    if given.is_some_and(|given| !secret.accepts(&given)) {
+        let what = "this user has the secret of another cluster than that of the join token".into();
+        return Err(Failure { class: FailureClass::OtherSecret, what });
+    }
+    Ok(())
+}
+
+/// Changes a secret in place, because the program may have a clone for its clients.
+fn read_into(secret: &Secret, file: &Path) -> Result<(), Failure> {
+    let read =
+        Secret::read_root(file).map_err(|why| file_failure("use the secret in", file, why))?;
+    secret.replace_texts(&read);
+    Ok(())
+}
+
+/// Stores the secret that a join token gave, unless the file has that of a cluster by now: nodes may share it.
+fn store(given: &Secret, file: &Path) -> io::Result<()> {
+    if is_unused(file) {
+        remove(file)?;
+        remove(&mark_of(file))?;
+    }
+    let stored = format!("the secret of the cluster is now in {}", file.display());
+    match given.save(file) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
+        saved => saved.map(|()| notice::emit(&Notice::Fact(stored))),
+    }
+}
+
+fn is_unused(file: &Path) -> bool {
+    matches!((Secret::read(mark_of(file)), Secret::read(file)), (Ok(mark), Ok(secret)) if mark == secret)
+}
+
+/// Makes the secret in this file that of a cluster, which no join token replaces.
+pub(crate) fn mark_as_used(file: &Path) {
+    if let Err(error) = remove(&mark_of(file)) {
+        notice::emit(&Notice::Warning(format!("the secret is still marked as unused: {error}")));
+    }
+}
+
+fn create_unused_secret(file: &Path) -> io::Result<()> {
+    let (secret, mark) = (Secret::single(&Secret::create()), mark_of(file));
+    // The mark comes first, so that a crash leaves no secret without it.
+    remove(&mark)?;
+    secret.save(&mark)?;
+    secret.save(file)
+}
+
+fn mark_of(file: &Path) -> PathBuf {
+    file.with_added_extension("unused")
+}
+
+/// Removes a file, if it exists. Without one, the file system may be read-only.
+fn remove(file: &Path) -> io::Result<()> {
+    if file.exists() { fs::remove_file(file) } else { Ok(()) }
+}
+
+fn file_failure(action: &str, file: &Path, why: impl Display) -> Failure {
+    let what = format!("cannot {action} {}: {why}", file.display());
+    Failure { class: FailureClass::SecretFile, what }
+}
+
+/// Uses a join token, as soon as its server can be reached. Returns the secret of the cluster.
+fn redeem(token: &JoinToken) -> Result<Secret, Failure> {
+    let mut is_told = false;
+    let why = loop {
+        match redeem_join_token(token) {
+            Ok(secret) if secret.user().is_root() => return Ok(secret),
+            Ok(_) => break "it is for a user, and not for a server".into(),
+            Err(error)
+                if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unsupported) =>
+            {
+                break error.to_string();
+            }
+            Err(error) if !mem::replace(&mut is_told, true) => notice::emit(&Notice::Fact(
+                format!("waiting for {}, which created the join token: {error}", token.server()),
+            )),
+            Err(_) => {}
+        }
+        thread::sleep(RETRY);
+    };
+    Err(Failure {
+        class: FailureClass::JoinToken,
+        what: format!("cannot use the join token: {why}"),
+    })
+}
+
+impl Join {
+    /// Asks the server of the join token to add the node at `own`, for as long as that node is new. So one that was
+    /// removed is not added again.
+    pub(crate) async fn ask_to_be_added(
+        self,
+        own: Address,
+        options: ClientOptions,
+        mut changes: Changes<Membership>,
+    ) {
+        // The first one comes when the node listens.
+        if changes.next().await.is_none_or(|first| first.state != MembershipState::New) {
+            return;
+        }
+        let options = ClientOptions { timeout: ADD_MAX, ..options };
+        let (client, driver) = Client::local([self.token.server().clone()], options);
+        let ask = async {
+            let mut told = String::new();
+            loop {
+                let added = if self.as_learner {
+                    client.add_learner(&own)
+                } else {
+                    client.add_member(&own)
+                };
+                if let Err(error) = added.await
+                    && error.what != told
+                {
+                    notice::emit(&Notice::Fact(format!("not added yet: {}", error.what)));
+                    told = error.what;
+                }
+                sleep(RETRY).await;
+            }
+        };
+        // The leader goes on with a change that has begun.
+        tokio::select! {
+            biased;
+            _ = changes.next() => {}
+            () = ask => {}
+            () = driver => {}
+        }
+    }
+}
