@@ -132,7 +132,7 @@ fn redeem(token: &JoinToken) -> Result<Secret, Failure> {
             Ok(secret) if secret.user().is_root() => return Ok(secret),
             Ok(_) => break "it is for a user, and not for a server".into(),
             Err(error)
-                if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unsupported) =>
+                if error.kind() == ErrorKind::PermissionDenied =>
             {
                 break error.to_string();
             }

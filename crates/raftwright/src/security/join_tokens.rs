@@ -16,8 +16,7 @@ use crate::clients::remote_client::ClientOptions;
 use crate::net::dial;
 use crate::runtime::notice;
 use crate::security::policy::{Purpose, Security};
-use crate::security::secret::{Proof, Secret};
-use crate::security::tls::KeyHash;
+use crate::security::secret::{KeyHash, Proof, Secret};
 
 /// Time for an exchange about a join token, at most.
 const TIMEOUT: Duration = Duration::from_secs(5);
