@@ -131,9 +131,7 @@ fn redeem(token: &JoinToken) -> Result<Secret, Failure> {
         match redeem_join_token(token) {
             Ok(secret) if secret.user().is_root() => return Ok(secret),
             Ok(_) => break "it is for a user, and not for a server".into(),
-            Err(error)
-                if error.kind() == ErrorKind::PermissionDenied =>
-            {
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => {
                 break error.to_string();
             }
             Err(error) if !mem::replace(&mut is_told, true) => notice::emit(&Notice::Fact(

@@ -139,6 +139,9 @@ fn failures() -> Vec<Failure> {
         FailureClass::InitialMembers,
         FailureClass::TooNew,
         FailureClass::StateMachine,
+        FailureClass::SecretFile,
+        FailureClass::JoinToken,
+        FailureClass::OtherSecret,
     ];
     classes.map(|class| Failure { class, what: "it failed".into() }).into()
 }

@@ -145,6 +145,17 @@ fn input_of_a_newer_version_is_distinguished_from_damage() {
     assert_eq!(decode(&forged(11, 0, 0, &ping, &[])), Ok(Some(Frame::Ping { nonce: 5 })));
 }
 
+#[test]
+fn the_data_of_a_member_is_bounded() {
+    for (bytes, is_valid) in [(2047, true), (2048, false)] {
+        let data = [("a".into(), "x".repeat(bytes))].into();
+        let refuser = PeerIdentity { data, ..PeerIdentity::default() };
+        let refusal =
+            HelloRefused { reason: HelloReason::New, refuser, refused: PeerIdentity::default() };
+        assert_eq!(decode(&bytes_of(&Frame::Refused(Box::new(refusal)))).is_ok(), is_valid);
+    }
+}
+
 /// The text of a refusal is the same for a receiver that does not know the reason.
 #[test]
 fn a_refused_connection_with_an_unknown_reason_keeps_its_text() {

@@ -41,7 +41,7 @@ pub(super) fn ask(net: &mut Net, address: &str, request: Request) -> Answer {
     ask_as(net, address, UserId::ROOT, request)
 }
 
-pub(super) fn status(net: &mut Net, address: &str) -> NodeStatus {
+fn status(net: &mut Net, address: &str) -> NodeStatus {
     match ask(net, address, Request::STATUS) {
         Answer::Report(report) => report.status,
         other => panic!("{other:?}"),
@@ -70,6 +70,23 @@ pub(super) fn grown() -> Net {
         change(&mut net, A, MemberChange::Add(address.into()));
     }
     net
+}
+
+#[test]
+fn members_keep_the_last_data_of_each_other() {
+    let mut net = Net::default();
+    for (incarnation, address) in (1..).zip([A, B, C]) {
+        let member_data = [("at".into(), address.into())].into();
+        net.start(Settings { member_data, ..settings(address, &[A, B, C]) }, incarnation);
+    }
+    net.run(LONG);
+    [A, B].into_iter().for_each(|other| net.part(C, other));
+    net.servers.remove(C);
+    net.run(LONG);
+    for address in [A, B] {
+        let members = status(&mut net, address).members;
+        assert!(members.len() == 3 && members.iter().all(|it| it.data["at"] == it.address));
+    }
 }
 
 /// Starts a server again, with an empty directory and this list of initial members.
