@@ -34,7 +34,7 @@ pub struct Hello {
     #[prost(message, optional, tag = "6")]
     pub protocol: ::core::option::Option<Protocols>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Welcome {
     #[prost(uint32, tag = "1")]
     pub protocol: u32,
@@ -54,7 +54,7 @@ pub struct Protocols {
     #[prost(uint32, tag = "2")]
     pub max: u32,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PeerIdentity {
     #[prost(bytes = "bytes", optional, tag = "1")]
     pub cluster: ::core::option::Option<::prost::bytes::Bytes>,
@@ -156,7 +156,7 @@ pub struct Admit {
     #[prost(uint64, tag = "6")]
     pub at: u64,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Refused {
     #[prost(message, optional, tag = "1")]
     pub refuser: ::core::option::Option<PeerIdentity>,

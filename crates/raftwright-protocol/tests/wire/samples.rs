@@ -122,11 +122,8 @@ fn handshakes() -> Vec<(&'static str, Frame)> {
         has_start: None,
     };
     let client = Hello { role: Role::Client, from: PeerIdentity::default(), ..hello.clone() };
-    let from = PeerIdentity {
-        state_machine: "counter".into(),
-        data: [("http".into(), ":80".into())].into(),
-        ..party(1)
-    };
+    let data = [("http".into(), ":80".into())].into();
+    let from = PeerIdentity { state_machine: "counter".into(), data, ..party(1) };
     let named = Hello { from, ..hello.clone() };
     let mut frames = vec![
         ("hello", Frame::Hello(hello)),

@@ -215,8 +215,7 @@ mod tests {
         data.set_identity(NodeState::Member(identity)).unwrap();
         let log = data.open_log(raftwright_log::Options::default()).unwrap();
         let wake = Arc::new(Notify::new());
-        let wal =
-            Wal::start(log.writer, Arc::clone(&wake), Observed::new(Default::default())).unwrap();
+        let wal = Wal::start(log.writer, Arc::clone(&wake), Observed::new(".".as_ref())).unwrap();
         // An entry that cannot follow the empty log.
         let entry = encode_entry(Index(5), Term(1), Kind::NOOP, &[]);
         let write = Write { first: Index(5), count: 1, entries: vec![entry], ..Write::default() };
