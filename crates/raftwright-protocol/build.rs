@@ -7,6 +7,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     #[cfg(feature = "generate")]
     prost_build::Config::new()
         .bytes(["."])
+        .btree_map(["."])
         .disable_comments(["."])
         .compile_fds(protox::compile(["raft.proto"], ["proto"])?)?;
     Ok(())

@@ -8,9 +8,10 @@ use std::time::Duration;
 use raftwright_log::{
     DataDir, Disk, LockHolder, NodeState, OpenError, RealDisk, SnapshotError, is_state_machine_name,
 };
-use raftwright_protocol::Address;
 use raftwright_protocol::format::newest_format;
+use raftwright_protocol::status::{MEMBER_DATA_BYTES_MAX, member_data_bytes};
 use raftwright_protocol::wire::FRAME_BYTES_MAX;
+use raftwright_protocol::{Address, MemberData};
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::{ClientLimits, Limits, SnapshotLimits, Unusable};
 use raftwright_server::server::{ClusterState, Settings};
@@ -18,20 +19,24 @@ use raftwright_server::storage::database::{self, LoadError};
 use raftwright_server::{DiskStateMachine, DynStateMachine, Hosted, StateMachine, StateView};
 
 use crate::budget::Budget;
+use crate::handle::NodeParts;
+use crate::health::Checks;
+use crate::join::{Join, prepare_secret};
 use crate::net::handshake_threads::HandshakeThreads;
 use crate::net::listen::ListenAddress;
 use crate::runtime::context::NodeContext;
 use crate::runtime::node_threads;
 use crate::runtime::notice;
-use crate::runtime::observe::{Labels, Observed};
+use crate::runtime::observe::Observed;
 use crate::runtime::runs::{self, NodeResources};
+use crate::runtime::stopping;
 use crate::security::certificates::ServerCertificates;
 use crate::security::local_users::LocalUsers;
 use crate::security::policy::{PeerTrust, Security};
 use crate::security::secret::Secret;
 use crate::security::tls::TlsKey;
 use crate::workers::output::Lines;
-use crate::{Failure, FailureClass, Node};
+use crate::{Failure, FailureClass, JoinToken, Node};
 
 /// Default election timeout.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -46,8 +51,9 @@ pub struct Builder {
     election_timeout: Duration,
     snapshots: SnapshotLimits,
     security: Security,
+    join: Option<Join>,
     moved: bool,
-    labels: Labels,
+    member_data: MemberData,
     lines: Lines,
     budget: Option<Arc<Budget>>,
     commands_version: u32,
@@ -70,8 +76,9 @@ pub fn node(dir: impl Into<PathBuf>) -> Builder {
         election_timeout: ELECTION_TIMEOUT,
         snapshots: SnapshotLimits::default(),
         security: Security::default(),
+        join: None,
         moved: false,
-        labels: Labels::default(),
+        member_data: MemberData::new(),
         lines: Box::new(|_| Ok(())),
         budget: None,
         commands_version: 0,
@@ -146,14 +153,36 @@ impl Builder {
         self
     }
 
-    /// Names the file from which [`Self::secret`] was read. The node reads it again within a second when it changes.
-    /// If a secret is no longer in it, all clients have to connect again.
+    /// Names the file with the [secret](Self::secret), which must be outside of the data directory. If it is missing,
+    /// a new node creates it: with [`Self::join`], or as the only initial member. Only this user can read it then.
+    ///
+    /// The node reads the file again within a second when it changes. If a secret is no longer in it, all clients
+    /// have to connect again.
     ///
     /// To change the secret without an interruption, change the files of all members three times: to the old and
     /// the new one, to the new and the old one, and to the new one alone.
     #[must_use]
     pub fn secret_file(mut self, file: impl Into<PathBuf>) -> Self {
         self.security.secret_file = Some(file.into());
+        self
+    }
+
+    /// Joins the cluster of the member that [created this join token](Node::create_join_token). The start gets the
+    /// secret, and stores it in the [`Self::secret_file`]; for that it waits until that member answers. Then the node
+    /// asks to be added, until it is a member. It never creates a cluster.
+    ///
+    /// The join token may stay for later starts. A node that was removed does not add itself again. One that has lost
+    /// its data waits for [`Admin::replace_member`](crate::Admin::replace_member).
+    #[must_use]
+    pub fn join(mut self, token: JoinToken) -> Self {
+        self.join = Some(Join { token, as_learner: false });
+        self
+    }
+
+    /// Like [`Self::join`], but the node gets no vote before [`Admin::promote`](crate::Admin::promote).
+    #[must_use]
+    pub fn join_as_learner(mut self, token: JoinToken) -> Self {
+        self.join = Some(Join { token, as_learner: true });
         self
     }
 
@@ -198,25 +227,14 @@ impl Builder {
         self
     }
 
-    /// Sets the address at which this program serves HTTP, which is then part of the node's status.
-    /// The node itself does not use it.
+    /// Publishes a text under a name, such as the address at which this program serves HTTP. All names and values
+    /// together may have 2,048 bytes. Every client can read them.
+    ///
+    /// Each other member learns them when it connects with this one, and keeps them until it ends. They are in
+    /// [`Node::membership`] and in the members of [`Admin::status`](crate::Admin::status).
     #[must_use]
-    pub fn http(mut self, address: &Address) -> Self {
-        self.labels.http = address.to_string();
-        self
-    }
-
-    /// Sets the URL at which clients reach that address, which is then part of the node's status.
-    #[must_use]
-    pub fn client_url(mut self, url: impl Into<String>) -> Self {
-        self.labels.client_url = url.into();
-        self
-    }
-
-    /// Sets a name for people, which is then part of the node's status. It identifies nothing.
-    #[must_use]
-    pub fn name(mut self, name: impl Into<String>) -> Self {
-        self.labels.name = name.into();
+    pub fn member_data(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+        self.member_data.insert(name.into(), value.into());
         self
     }
 
@@ -242,7 +260,7 @@ impl Builder {
     /// restores, while another one is in use.
     ///
     /// # Errors
-    /// Nothing was changed, except that a new directory may have been created.
+    /// Nothing was changed, except that a new directory and the file of the secret may have been created.
     pub fn start<M: StateMachine>(
         self,
         create: impl Fn() -> M + Send + Sync + 'static,
@@ -261,8 +279,9 @@ impl Builder {
     }
 
     fn start_hosted<M: StateMachine>(self, machine: Hosted<M>) -> Result<Node<M>, Failure> {
-        let address = self.checked_address()?;
         check_state_machine_name(M::NAME)?;
+        let address = self.checked_address()?;
+        stopping::wait_for(&self.dir);
         let disk =
             Arc::new(RealDisk::open(&self.dir).map_err(|error| disk_failure(&self.dir, &error))?);
         let holder = LockHolder { pid: std::process::id(), address: address.to_string() };
@@ -285,21 +304,26 @@ impl Builder {
             address,
             bind: self.bind,
             cluster: self.cluster,
-            cluster_state: self.cluster_state,
+            cluster_state: self
+                .join
+                .as_ref()
+                .map_or(self.cluster_state, |_| Some(ClusterState::Existing)),
             election_timeout: timeout,
             moved: self.moved,
+            member_data: self.member_data,
             state_machine: M::NAME,
             newest_format: newest_format(self.commands_version),
         };
         let budget = self.budget.unwrap_or_else(|| Budget::of_process(None));
-        let observed = Observed::new(self.labels);
+        let observed = Observed::new(&self.dir);
         let security = Arc::new(Security { key: Some(key), ..self.security });
         let address = settings.address.clone();
         let handshakes = HandshakeThreads::start(Arc::clone(&security), &address.to_string());
         let handshakes = handshakes.map_err(|error| thread_failure(&error))?;
         let context =
             NodeContext::new(settings, handshakes, Arc::clone(&observed), Arc::clone(&budget));
-        let events = context.outside_sender();
+        let (events, checks) =
+            (context.outside_sender(), Checks::new(context.handshakes.runtime().clone()));
         // The longest answer must always be possible.
         let unread_bytes_max = (budget.bytes_max() / 4).max(FRAME_BYTES_MAX);
         let clients = ClientLimits { unread_bytes_max, ..ClientLimits::default() };
@@ -322,10 +346,16 @@ impl Builder {
         };
         let end = node_threads::start(jobs, heartbeat, running);
         let end = end.map_err(|error| thread_failure(&error))?;
-        Ok(Node::new(events, end, security, address, observed, state, budget))
+        let node = Node::new(
+            NodeParts { events, security, address, observed, budget, checks },
+            end,
+            state,
+        );
+        self.join.into_iter().for_each(|join| node.join_cluster(join));
+        Ok(node)
     }
 
-    /// Returns the node's own address. Checks first that the node may listen beyond this machine,
+    /// Returns the node's own address. First gets the secret, and checks that the node may listen beyond this machine,
     /// if it is to, and that the election timeout is long enough.
     fn checked_address(&self) -> Result<Address, Failure> {
         let usage = |what: String| Failure { class: FailureClass::Usage, what };
@@ -333,9 +363,17 @@ impl Builder {
             .listen
             .clone()
             .ok_or_else(|| usage("a node needs an address to listen at".into()))?;
+        if !self.security.secret.user().is_root() {
+            let what = "this is the secret of a user; a node needs that of the cluster";
+            return Err(usage(what.into()));
+        }
         let open = self.bind.as_ref().unwrap_or(&address);
         #[cfg(not(feature = "tls"))]
         self.security.check_without_tls(open)?;
+        let is_alone = matches!(&self.cluster[..], [only] if only.is_same_address(&address))
+            && self.cluster_state != Some(ClusterState::Existing);
+        let is_new = !self.dir.join("NODE").exists();
+        prepare_secret(&self.security, self.join.as_ref(), is_new, is_alone)?;
         let lacks_secret =
             matches!(self.security.peers, PeerTrust::Secret) && self.security.secret.is_empty();
         if !open.is_loopback() && !self.security.insecure && lacks_secret {
@@ -349,9 +387,10 @@ impl Builder {
                 "no user of this machine may connect without the secret, and no secret is set";
             return Err(Failure { class: FailureClass::Exposed, what: what.into() });
         }
-        if !self.security.secret.user().is_root() {
-            let what = "this is the secret of a user; a node needs that of the cluster";
-            return Err(usage(what.into()));
+        if member_data_bytes(&self.member_data) > MEMBER_DATA_BYTES_MAX {
+            return Err(usage(format!(
+                "a member can publish {MEMBER_DATA_BYTES_MAX} bytes at most"
+            )));
         }
         if self.election_timeout < Duration::from_millis(50) {
             return Err(usage(format!(
@@ -410,6 +449,12 @@ fn disk_failure(dir: &std::path::Path, error: &std::io::Error) -> Failure {
 impl From<OpenError> for Failure {
     fn from(error: OpenError) -> Self {
         let class = match &error {
+            OpenError::Locked { pid, .. } if *pid == Some(std::process::id()) => {
+                let what = format!(
+                    "{error}; if that is a node of this program, call its `shutdown` first"
+                );
+                return Self { class: FailureClass::Locked, what };
+            }
             OpenError::Damaged { .. } => FailureClass::Damaged,
             OpenError::Io { source, .. } if source.kind() == ErrorKind::PermissionDenied => {
                 FailureClass::Directory
