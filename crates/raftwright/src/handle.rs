@@ -21,13 +21,16 @@ use crate::clients::admin::{Admin, PROGRAM, take};
 use crate::clients::batch;
 use crate::clients::driver::Submission;
 use crate::clients::pending::{Pending, block_on};
-use crate::clients::remote_client::{Written, written_from};
+use crate::clients::remote_client::{ClientOptions, Written, written_from};
+use crate::health::Checks;
+use crate::join::Join;
 use crate::runtime::incoming::{NodeRequest, ReactorEvent};
 use crate::runtime::node_threads::End;
 use crate::runtime::observe::Observed;
+use crate::runtime::stopping;
 use crate::security::policy::Security;
 use crate::workers::readers::Readers;
-use crate::{Failure, Faults, PeerTrust};
+use crate::{Changes, Failure, Faults, Membership, PeerTrust};
 
 /// A running member of a cluster. Clones are cheap and refer to the same node.
 ///
@@ -36,7 +39,7 @@ use crate::{Failure, Faults, PeerTrust};
 ///
 /// [`Admin`] has its requests about the cluster itself, such as the status and changes of members.
 ///
-/// When the last clone is dropped, the node ends like after [`Node::stop`].
+/// When the last clone is dropped, the node ends like after [`Node::stop`]. A start with its directory waits for that.
 pub struct Node<M> {
     shared: Arc<SharedHandle>,
     state: StateView<M>,
@@ -51,8 +54,19 @@ struct SharedHandle {
     address: Address,
     observed: Arc<Observed>,
     budget: Arc<Budget>,
+    checks: Checks,
     last_client: AtomicU64,
     readers: Readers,
+}
+
+/// What a handle shares with its node.
+pub(crate) struct NodeParts {
+    pub(crate) events: mpsc::UnboundedSender<ReactorEvent>,
+    pub(crate) security: Arc<Security>,
+    pub(crate) address: Address,
+    pub(crate) observed: Arc<Observed>,
+    pub(crate) budget: Arc<Budget>,
+    pub(crate) checks: Checks,
 }
 
 /// Role of a node, and the leader that it knows.
@@ -74,28 +88,9 @@ pub enum Leadership {
     Unknown,
 }
 
-/// Changes of a node's [`Leadership`], in order and without gaps. The first one is the state at the
-/// call of [`Node::leadership`], or later when the node begins to listen.
-#[derive(Debug)]
-pub struct LeadershipChanges(mpsc::UnboundedReceiver<Leadership>);
-
-impl LeadershipChanges {
-    /// Waits for the next change. Returns `None` when the node has ended.
-    pub async fn next(&mut self) -> Option<Leadership> {
-        self.0.recv().await
-    }
-}
-
 impl<M: StateMachine> Node<M> {
-    pub(crate) fn new(
-        events: mpsc::UnboundedSender<ReactorEvent>,
-        end: watch::Receiver<End>,
-        security: Arc<Security>,
-        address: Address,
-        observed: Arc<Observed>,
-        state: StateView<M>,
-        budget: Arc<Budget>,
-    ) -> Self {
+    pub(crate) fn new(parts: NodeParts, end: watch::Receiver<End>, state: StateView<M>) -> Self {
+        let NodeParts { events, security, address, observed, budget, checks } = parts;
         let last_client = AtomicU64::new(PROGRAM);
         let shared = Arc::new(SharedHandle {
             events,
@@ -104,6 +99,7 @@ impl<M: StateMachine> Node<M> {
             address,
             observed,
             budget,
+            checks,
             last_client,
             readers: Readers::default(),
         });
@@ -322,7 +318,7 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Returns a join token with which this many other machines or people can get the secret of the cluster,
-    /// for a limited time: see [`redeem_join_token`](crate::client::redeem_join_token). It ends with this node.
+    /// for a limited time: see [`Builder::join`](crate::Builder::join). It ends with this node.
     /// Returns `None` if the node has no secret.
     #[must_use]
     pub fn create_join_token(&self, uses: u16, valid: Duration) -> Option<String> {
@@ -348,12 +344,21 @@ impl<M: StateMachine> Node<M> {
         self.shared.send(NodeRequest::SetFaults(faults));
     }
 
-    /// Returns the changes of this node's role, and of the leader that it knows.
+    /// Returns the changes of this node's role, and of the leader that it knows, without gaps.
     #[must_use]
-    pub fn leadership(&self) -> LeadershipChanges {
+    pub fn leadership(&self) -> Changes<Leadership> {
         let (changes, receiver) = mpsc::unbounded_channel();
         self.shared.send(NodeRequest::WatchLeadership(changes));
-        LeadershipChanges(receiver)
+        Changes(receiver)
+    }
+
+    /// Returns the changes of the members and of their [data](crate::Builder::member_data), and this node's own removal.
+    /// All are committed. Those that are applied together arrive as one.
+    #[must_use]
+    pub fn membership(&self) -> Changes<Membership> {
+        let (changes, receiver) = mpsc::unbounded_channel();
+        self.shared.send(NodeRequest::WatchMembership(changes));
+        Changes(receiver)
     }
 
     /// Waits until a leader is known and this node has applied everything that was committed before.
@@ -398,8 +403,24 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Waits until the state machine has reached the index of a read, without reading.
-    async fn reach(&self, consistency: Consistency) -> Result<(), ClientError> {
-        self.send(barrier(consistency), |_| Some(())).await
+    pub(crate) fn reach(&self, consistency: Consistency) -> Pending<()> {
+        self.send(barrier(consistency), |_| Some(()))
+    }
+
+    /// Lets this node ask to be added. The task holds no handle, so it does not keep the node running.
+    pub(crate) fn join_cluster(&self, join: Join) {
+        let SharedHandle { security, address, checks, .. } = &*self.shared;
+        let options = ClientOptions {
+            cluster_secret: security.secret.clone(),
+            insecure: security.insecure,
+            peers: security.peers.clone(),
+            ..ClientOptions::default()
+        };
+        checks.runtime.spawn(join.ask_to_be_added(address.clone(), options, self.membership()));
+    }
+
+    pub(crate) fn checks(&self) -> &Checks {
+        &self.shared.checks
     }
 }
 
@@ -455,6 +476,7 @@ impl SharedHandle {
     }
 
     fn stop(&self) {
+        stopping::add(&self.observed.dir, &self.end);
         self.send(NodeRequest::Stop);
     }
 }

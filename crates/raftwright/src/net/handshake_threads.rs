@@ -100,14 +100,22 @@ impl HandshakeThreads {
         Ok(Self { accepting, dialling, security, address: address.into() })
     }
 
+    /// Returns a runtime for small tasks that end with the node, and do not depend on its event loop.
+    pub(crate) const fn runtime(&self) -> &Handle {
+        &self.dialling.runtime
+    }
+
     /// Returns `true` if other machines may connect without a secret or a certificate.
     pub(crate) fn is_insecure(&self) -> bool {
         self.security.insecure || matches!(self.security.peers, PeerTrust::Everybody)
     }
 
-    /// Sets the cluster of which this server is a member, for the next handshakes.
+    /// Sets the cluster of which this server is a member, for the next handshakes. The secret is then that of a cluster.
     pub(crate) fn set_cluster(&self, cluster: Option<u128>) {
         *self.security.cluster.lock().unwrap_or_else(PoisonError::into_inner) = cluster;
+        if let Some(file) = cluster.and(self.security.secret_file.as_deref()) {
+            crate::join::mark_as_used(file);
+        }
     }
 
     /// Returns the seconds until the first certificate of this server expires; `None` without one.
