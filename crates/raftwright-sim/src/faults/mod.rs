@@ -358,8 +358,7 @@ impl RunSettings {
             snapshots.entries = snapshots.entries.min(20);
             settings.shared_rot_one_in = 3;
         }
-        let random = &mut random_stream(plan.seed, "database", 0);
-        settings.commit_interval = (random.below(5) == 0).then(|| pick(random, [30, 200, 1000]));
+        settings.draw_database(plan);
         settings.draw_machine_delay(plan.seed);
         settings.limit_to_rare_combination(plan.seed);
         settings.initial_members = plan.members.unwrap_or(settings.initial_members);
@@ -465,6 +464,18 @@ impl RunSettings {
         let hangs = matches!(self.schedule, Schedule::SlowLeaderDisk | Schedule::FullWindow);
         self.fault_phase = if hangs { 4 * self.t } else { self.t };
         self.events_min = EVENTS_MIN;
+    }
+
+    /// Draws if the store is a state machine on disk. Such runs keep little log, and their faults last longer, so
+    /// that some hit a member that installs a snapshot.
+    fn draw_database(&mut self, plan: &Plan) {
+        let random = &mut random_stream(plan.seed, "database", 0);
+        if random.below(5) > 0 {
+            return;
+        }
+        self.commit_interval = Some(pick(random, [30, 200, 1000]));
+        self.snapshots.iter_mut().for_each(|snapshots| snapshots.keep_bytes = 0);
+        self.fault_phase += if plan.short { 0 } else { 6 * self.t };
     }
 
     /// Draws the limits that decide when servers take snapshots, which some runs never do.

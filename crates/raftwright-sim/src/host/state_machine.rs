@@ -94,9 +94,11 @@ impl Process {
         job: MachineJob,
         fills: bool,
     ) -> Option<MachineResult> {
-        // The other schedules make claims about leaders.
-        let may_crash = world.settings.schedule == Schedule::Random && !world.faults_ended;
-        let result = match may_crash && world.random.below(if fills { 3 } else { 40 }) == 0 {
+        // These schedules define what must happen to leaders.
+        let is_exact =
+            matches!(world.settings.schedule, Schedule::SlowLeaderDisk | Schedule::FullWindow);
+        let may_crash = !is_exact && !world.faults_ended;
+        let result = match may_crash && world.random.below(if fills { 2 } else { 100 }) == 0 {
             true => {
                 self.sim_disk.with_crash_point(world.random.below(COMMIT_OPERATIONS), || job.run())
             }
