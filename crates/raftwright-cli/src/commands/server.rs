@@ -10,7 +10,6 @@ pub(crate) mod peers;
 mod show;
 mod stdin;
 mod systemd;
-mod unused_secret;
 
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
@@ -108,8 +107,7 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
     let is_new = !dir.join("NODE").exists();
     let peers = args.tuning.peers.trust(selection.address())?;
     let peers = secret::PEERS.get_or_init(|| peers).clone();
-    let unused_secret =
-        joining::prepare_secret(args, context.secret_file.as_deref(), is_new, notices)?;
+    let secret_file = joining::load_secret(args, context.secret_file.as_deref(), is_new)?;
     if is_new && joining::is_alone(args) && !joining::is_reachable(args) {
         notices.note(format!("a cluster of one, because {} is not given", args.flags.cluster));
     }
@@ -126,7 +124,7 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
     let problem = |failure| server_problem(&failure, &args.tuning, selection.address(), &others);
     let limits = store_limits(&args.tuning, notices, output);
     let store = move || Store::new(limits);
-    let mut builder = node_builder(args, &selection, &dir, context).peers(peers);
+    let mut builder = node_builder(args, &selection, &dir, secret_file, context).peers(peers);
     if let Some(certificates) = &certificates {
         builder = builder.certificates(Arc::clone(certificates));
     }
@@ -136,7 +134,10 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
         of_http.min_by_key(|http| http.address().tcp().map_or(2, |tcp| u8::from(tcp.is_loopback())))
     {
         let own = || http.client_url(selection.address());
-        builder = builder.client_url(args.tuning.client_url.clone().unwrap_or_else(own));
+        builder = builder.member_data(
+            http::MEMBER_CLIENT_URLS,
+            args.tuning.client_url.clone().unwrap_or_else(own),
+        );
     }
     let node = with_default(notices.clone(), || builder.start(store)).map_err(problem)?;
     faults.inspect(|faults| stdin::give_faults_to(faults, &node));
@@ -144,13 +145,6 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
     let mut on_stop = stop.lock().unwrap_or_else(PoisonError::into_inner);
     *on_stop = Some((node.clone(), with_default(notices.clone(), serve)?));
     drop(on_stop);
-    if let Some(secret) = unused_secret {
-        joining::keep_secret_once_member(&node, secret, notices.clone())?;
-    }
-    if let Some(join_token) = args.join.clone() {
-        let own = selection.address().clone();
-        joining::ask_to_be_added(node.clone(), join_token.server, own, notices.clone())?;
-    }
     if args.tuning.etcd.is_some() {
         as_etcd::note_when_ready(node.clone(), notices.clone())?;
     }
@@ -301,6 +295,7 @@ fn node_builder(
     args: &ServerArgs,
     selection: &Selection,
     dir: &Path,
+    secret_file: Option<PathBuf>,
     context: &Context,
 ) -> Builder {
     let (address, initial_members) = match (selection, &args.cluster) {
@@ -318,14 +313,16 @@ fn node_builder(
         .secret(secret::cluster_secret())
         .local_users(args.tuning.local_users.clone().unwrap_or_default())
         .insecure(args.tuning.insecure)
-        .name(args.tuning.name.clone().unwrap_or_default())
         .moved(args.tuning.moved)
         .budget(Budget::of_process(args.tuning.client_memory))
         .commands_version(COMMANDS_VERSION)
         .verify_interval(args.tuning.verify_interval.unwrap_or(VERIFY_INTERVAL))
         .lines(Box::new(move |line| show::show_line(&line, &output)));
-    if let Some(file) = secret::file_in_use(context.secret_file.as_deref()) {
+    if let Some(file) = secret_file {
         builder = builder.secret_file(file);
+    }
+    if let Some(join_token) = &args.join {
+        builder = builder.join(join_token.clone());
     }
     if let Some(address) = &args.tuning.bind {
         builder = builder.bind(address.clone());
@@ -334,7 +331,10 @@ fn node_builder(
         builder = builder.election_timeout(timeout);
     }
     if let Some(http) = args.tuning.http.iter().flatten().find_map(HttpAddress::tcp) {
-        builder = builder.http(http);
+        builder = builder.member_data("http", http.to_string());
+    }
+    if let Some(name) = &args.tuning.name {
+        builder = builder.member_data(http::MEMBER_NAME, name);
     }
     let bytes = args.tuning.snapshot_bytes;
     let mut snapshots = bytes.map_or_else(SnapshotLimits::default, SnapshotLimits::every);

@@ -45,6 +45,7 @@ fn party(id: u64) -> PeerIdentity {
         address: format!(":999{id}"),
         state_machine: String::new(),
         moved: false,
+        data: Default::default(),
     }
 }
 
@@ -122,7 +123,8 @@ fn handshakes() -> Vec<(&'static str, Frame)> {
         has_start: None,
     };
     let client = Hello { role: Role::Client, from: PeerIdentity::default(), ..hello.clone() };
-    let from = PeerIdentity { state_machine: "counter".into(), ..party(1) };
+    let data = [("http".into(), ":80".into())].into();
+    let from = PeerIdentity { state_machine: "counter".into(), data, ..party(1) };
     let named = Hello { from, ..hello.clone() };
     let mut frames = vec![
         ("hello", Frame::Hello(hello)),
@@ -350,7 +352,8 @@ fn requests() -> Vec<(&'static str, Frame)> {
         MemberChange::Replace { old: id, new: address.clone() },
         MemberChange::Update { member: named, address: address.clone() },
         MemberChange::Invite { address: address.clone(), is_learner: false },
-        MemberChange::Invite { address, is_learner: true },
+        MemberChange::Invite { address: address.clone(), is_learner: true },
+        MemberChange::AddLearner(address),
     ];
     let changes = changes.map(|change| Request::Change { request, change });
     for request in requests.into_iter().chain(changes) {
@@ -467,7 +470,7 @@ fn recent() -> ServerReport {
 /// The same for a server that voted and that serves HTTP.
 fn voted() -> ServerReport {
     let mut recent = recent();
-    recent.status.stats.http = ":19991".into();
+    recent.status.stats.member_data = [("http".into(), ":19991".into())].into();
     for event in &mut recent.events {
         (event.voted_for, event.vote_term) = (Some(3), Some(7));
     }
