@@ -338,12 +338,7 @@ impl Builder {
         let jobs = Arc::clone(&context.jobs);
         // As in `runs::create_member`.
         let heartbeat = self.election_timeout / 10;
-        let running = async move {
-            let end = runs::run(context, resources, listen_address).await;
-            // A handle that the program still has must not keep the database open.
-            database.inspect(StateView::close);
-            end
-        };
+        let running = close_after(runs::run(context, resources, listen_address), database);
         let end = node_threads::start(jobs, heartbeat, running);
         let end = end.map_err(|error| thread_failure(&error))?;
         let node = Node::new(
@@ -400,6 +395,13 @@ impl Builder {
         }
         Ok(address)
     }
+}
+
+/// Runs a node, and then closes its database, which a handle of the program would otherwise keep open.
+async fn close_after<M, T>(run: impl Future<Output = T>, database: Option<StateView<M>>) -> T {
+    let end = run.await;
+    database.inspect(StateView::close);
+    end
 }
 
 fn check_state_machine_name(name: &str) -> Result<(), Failure> {
