@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use raftwright::client::{Client, ClientOptions, Served};
 use raftwright_protocol::client_core::{ClientError, ClientNotice};
-use raftwright_protocol::{Address, MemberName, MemberRow, MembersView, RequestToken};
+use raftwright_protocol::{Address, MemberName, MemberRow, MembersView};
 
 use crate::context::Context;
 use crate::errors::{Problem, READ};
@@ -83,15 +83,6 @@ impl ClientConfig {
             }
         };
         self.client_from(ClientOptions { notices: Some(Box::new(notice)), ..options })
-    }
-
-    /// Creates a client with the identity of the one that made an earlier request, to ask for its
-    /// outcome.
-    pub(crate) fn client_of_request(&self, request: &RequestToken) -> Result<Client, Problem> {
-        self.client_from(ClientOptions {
-            session_secret: Some(request.secret),
-            ..secret::client_options()
-        })
     }
 
     /// Returns the cluster's members, before a membership change. If there is no leader, this fails

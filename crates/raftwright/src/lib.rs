@@ -86,8 +86,8 @@ pub use security::secret::{Secret, new_secret_advice};
 /// Clients in other processes, which connect to the members of a cluster.
 pub mod client {
     pub use raftwright_protocol::{
-        Changed, MemberChange, MemberName, MembersView, ReadAnswer, Reason, RequestName, Sections,
-        ServerReport, WaitCondition, WriteResult,
+        Changed, MemberChange, MemberName, MembersView, ReadAnswer, Reason, RequestName,
+        RequestToken, Sections, ServerReport, WaitCondition, WriteResult,
     };
 
     pub use crate::clients::admin::Served;

@@ -31,10 +31,10 @@ impl ResultArgs {
         let token = self.request;
         let request = token.name;
         let client = config
-            .client_of_request(&token)
+            .client_without_notices()
             .map_err(|problem| problem.with_unknown_outcome(token))?;
         let answer = client
-            .result(request)
+            .result(&token)
             .wait()
             .map_err(|error| outcome_unknown_problem(config, token, &error))?;
         let (write_result, served) = answer;

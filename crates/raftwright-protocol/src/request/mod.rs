@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::diagnosis::Asked;
 use crate::report::{Sections, ServerReport};
-use crate::session::{RequestName, WriteResult};
+use crate::session::{RequestToken, WriteResult};
 use crate::status::MembersView;
 use crate::users::{AdminCommand, UsersView};
 
@@ -69,7 +69,7 @@ pub enum Request {
     /// Returns the status of the contacted server, and these other sections of its report.
     Report(Sections),
     /// Returns the outcome of a write. If the write is not applied yet, it never will be.
-    Result(RequestName),
+    Result(RequestToken),
     /// Switches the cluster to the newest format version, which every member must understand.
     FinishUpgrade,
     /// Changes the users and roles. Numbered like a write, so it takes effect once.

@@ -142,7 +142,7 @@ pub(super) fn decode_request(
             Request::Report(Sections { events_after, tail, diagnosis })
         }
         RequestVariant::Init(Empty {}) => Request::Init,
-        RequestVariant::Result(name) => Request::Result(name.into()),
+        RequestVariant::Result(token) => Request::Result(token.validate(fields)?),
         RequestVariant::FinishUpgrade(Empty {}) => Request::FinishUpgrade,
         RequestVariant::Administer(write) => {
             let trailer = fields.checked_trailer(trailer, write.command_crc, DAMAGED_COMMAND)?;

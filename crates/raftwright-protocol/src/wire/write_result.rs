@@ -3,20 +3,23 @@
 use bytes::Bytes;
 
 use super::WireError;
-use super::body::Fields;
+use super::body::{Fields, encode_u128};
 use super::client::DAMAGED_RESPONSE;
 use super::pb::{self};
-use crate::session::{RequestName, WriteResult};
+use crate::session::{RequestName, RequestToken, WriteResult};
 
-impl From<RequestName> for pb::RequestName {
-    fn from(RequestName { session, sequence }: RequestName) -> Self {
-        Self { session, sequence }
+impl From<RequestToken> for pb::RequestToken {
+    fn from(RequestToken { name, secret }: RequestToken) -> Self {
+        let secret = (secret != 0).then(|| encode_u128(secret));
+        Self { session: name.session, sequence: name.sequence, secret }
     }
 }
 
-impl From<pb::RequestName> for RequestName {
-    fn from(pb::RequestName { session, sequence }: pb::RequestName) -> Self {
-        Self { session, sequence }
+impl pb::RequestToken {
+    pub(super) fn validate(self, fields: Fields) -> Result<RequestToken, WireError> {
+        let Self { session, sequence, secret } = self;
+        let secret = secret.map_or(Ok(0), |secret| fields.decode_u128(&secret))?;
+        Ok(RequestToken { name: RequestName { session, sequence }, secret })
     }
 }
 

@@ -27,8 +27,8 @@ use raftwright_protocol::wire::{
 use raftwright_protocol::{
     AddressClaim, Answer, Changed, ClientId, Consistency, InitObstacle, KnownMember, MemberChange,
     MemberName, MemberProblem, MemberRow, MembersView, MembershipState, NodeStatus, ProblemKind,
-    ReadAnswer, Reason, Refusal, Reply, Request, RequestName, Sections, ServerReport, ServerRole,
-    WaitCondition, WriteResult,
+    ReadAnswer, Reason, Refusal, Reply, Request, RequestName, RequestToken, Sections, ServerReport,
+    ServerRole, WaitCondition, WriteResult,
 };
 
 /// The size of the smallest entry.
@@ -574,7 +574,8 @@ fn reasons_asked_for() -> Vec<(&'static str, Frame)> {
 
 /// Frames about the result of a write.
 fn fates() -> Vec<(&'static str, Frame)> {
-    let request = Request::Result(RequestName { session: 7, sequence: 2 });
+    let name = RequestName { session: 7, sequence: 2 };
+    let request = Request::Result(RequestToken { name, secret: 5 });
     let at = LogId::new(9, 2);
     let fates = [
         WriteResult::Applied { at, response: Bytes::from_static(b"done") },

@@ -7,7 +7,8 @@ use raftwright_protocol::diagnosis::Asked;
 use raftwright_protocol::users::AdminCommand;
 use raftwright_protocol::wire::encode_admin_command;
 use raftwright_protocol::{
-    Answer, InitObstacle, Outcome, Reason, Reply, Request, RequestName, Rules, WriteResult,
+    Answer, ClientId, InitObstacle, Outcome, Reason, Reply, Request, RequestToken, Rules,
+    WriteResult,
 };
 
 use super::members::ChangeRequest;
@@ -120,7 +121,7 @@ impl Replica {
                 }
             }
             Request::Users { audit_records } => self.list_users(origin, audit_records),
-            Request::Result(name) => self.answer_write_result(origin, name),
+            Request::Result(token) => self.answer_write_result(origin, token),
             Request::Change { request, change } => {
                 self.change_members(now, ChangeRequest { origin, request, change });
             }
@@ -218,9 +219,10 @@ impl Replica {
         true
     }
 
-    /// Answers a client's question about the outcome of one of its earlier writes.
-    fn answer_write_result(&mut self, origin: Origin, name: RequestName) {
-        match self.check_session_owner(origin, name.session) {
+    /// Answers a client's question about the outcome of a write: its own, or one whose secret it knows.
+    fn answer_write_result(&mut self, origin: Origin, RequestToken { name, secret }: RequestToken) {
+        let owner = if secret == 0 { origin.owner } else { ClientId::of_secret(secret) };
+        match self.check_session_owner(Origin { owner, ..origin }, name.session) {
             // An expired session applies no further writes.
             Ok(()) | Err(Reason::SessionExpired { .. }) => {}
             Err(Reason::LeaderNotReady) if self.is_current() => {

@@ -15,7 +15,7 @@ use raftwright_protocol::client_core::{
 use raftwright_protocol::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role};
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{
-    Answer, Changed, Consistency, Outcome, ReadAnswer, Reason, Refusal, Request, RequestName,
+    Answer, Changed, Consistency, Outcome, ReadAnswer, Reason, Refusal, Request, RequestToken,
     WaitCondition, WriteResult,
 };
 use raftwright_store::{COUNT, Keys, PRINT, Watch};
@@ -201,7 +201,7 @@ impl VirtualClient {
     }
 
     /// Asks the servers for the outcome of a write whose answer was lost.
-    fn look_up_outcome(&mut self, world: &mut World, request: RequestName, doubt: UncertainWrite) {
+    fn look_up_outcome(&mut self, world: &mut World, request: RequestToken, doubt: UncertainWrite) {
         self.doubts.insert(OpId(self.last_op + 1), doubt);
         self.submit(world, Op::Send(Request::Result(request)));
     }
@@ -441,9 +441,9 @@ impl VirtualClient {
 
 /// Returns the name of a write without an answer, if the user asks for its outcome. The user does
 /// so for every other write, and not at random, so that no random number is drawn.
-fn write_to_look_up(result: &Result<Box<Success>, ClientError>) -> Option<RequestName> {
-    let request = result.as_ref().err().and_then(|error| Some(error.request.as_ref()?.name));
-    request.filter(|request| (request.session + request.sequence).is_multiple_of(2))
+fn write_to_look_up(result: &Result<Box<Success>, ClientError>) -> Option<RequestToken> {
+    let request = result.as_ref().err().and_then(|error| error.request.as_deref().copied());
+    request.filter(|token| (token.name.session + token.name.sequence).is_multiple_of(2))
 }
 
 /// Reports to the checkers the outcome of a write that the client asked for later.

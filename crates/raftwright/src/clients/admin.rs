@@ -9,8 +9,8 @@ use raftwright_core::LogId;
 use raftwright_protocol::client_core::{Op, OpId, Success};
 use raftwright_protocol::users::{AdminCommand, UsersView};
 use raftwright_protocol::{
-    Address, Answer, Changed, MemberChange, MemberName, MembersView, NodeStatus, Request, Sections,
-    ServerReport, UserId,
+    Address, Answer, Changed, MemberChange, MemberName, MembersView, NodeStatus, Request,
+    RequestToken, Sections, ServerReport, UserId, WriteResult,
 };
 use raftwright_server::server::Operation;
 use tokio::sync::{mpsc, oneshot};
@@ -128,6 +128,19 @@ impl Admin {
     pub fn snapshot(&self) -> Pending<(LogId, u64, Served)> {
         let take = take!(Answer::Snapshot { at, bytes }, served => (at, bytes, served));
         self.send(Request::Snapshot, take)
+    }
+
+    /// Returns the result of a write whose outcome is unknown. If it is not applied yet, it never will be. Any node
+    /// or client may ask, with the token in [`ClientError::request`](crate::ClientError::request). That token opens
+    /// the responses to all writes of the same sender, so keep it from untrusted clients.
+    ///
+    /// The result is [`WriteResult::Forgotten`] once the sender has sent later writes in the same session.
+    ///
+    /// # Errors
+    /// Whatever the error says, the outcome of the write is still unknown.
+    pub fn result(&self, request: &RequestToken) -> Pending<(WriteResult, Served)> {
+        let take = take!(Answer::WriteResult(result), served => (result, served));
+        self.send(Request::Result(*request), take)
     }
 
     /// Lets the cluster use the newest format version, and with it the newest version of the commands.

@@ -10,9 +10,7 @@ use bytes::Bytes;
 use raftwright_core::LogId;
 use raftwright_protocol::client_core::{ClientNotice, Op, Settings, Success};
 use raftwright_protocol::wire::COMMAND_BYTES_MAX;
-use raftwright_protocol::{
-    Address, Answer, Consistency, ReadAnswer, Request, RequestName, WaitCondition, WriteResult,
-};
+use raftwright_protocol::{Address, Answer, Consistency, ReadAnswer, Request, WaitCondition};
 use rand::RngExt;
 use tokio::sync::mpsc;
 
@@ -36,9 +34,6 @@ pub struct ClientOptions {
     pub fail_fast: bool,
     /// Function that receives notices for the user while operations run.
     pub notices: Option<Box<dyn FnMut(ClientNotice) + Send>>,
-    /// Secret of an earlier client, to ask for the results of its requests: see
-    /// [`raftwright_protocol::RequestToken`]. By default the client creates a new secret.
-    pub session_secret: Option<u128>,
     /// Secret of the cluster or of a user, for servers on other machines.
     pub cluster_secret: Secret,
     /// Certificate with which the client logs in, instead of a secret.
@@ -60,7 +55,6 @@ impl Default for ClientOptions {
             one_shot: false,
             fail_fast: false,
             notices: None,
-            session_secret: None,
             cluster_secret: Secret::default(),
             certificate: None,
             insecure: false,
@@ -142,7 +136,7 @@ impl Client {
         endpoints: impl IntoIterator<Item = Address>,
         options: ClientOptions,
     ) -> (mpsc::UnboundedSender<Submission>, Driver) {
-        let ClientOptions { timeout, one_shot, notices, session_secret, .. } = options;
+        let ClientOptions { timeout, one_shot, notices, .. } = options;
         let security = Security {
             secret: options.cluster_secret,
             login: options.certificate,
@@ -156,7 +150,7 @@ impl Client {
             one_shot,
             command_bytes_max: COMMAND_BYTES_MAX,
             seed: rand::rng().random(),
-            secret: session_secret.unwrap_or_else(|| rand::rng().random()),
+            secret: rand::rng().random(),
         };
         let (submit, submissions) = mpsc::unbounded_channel();
         let mut driver =
@@ -194,13 +188,6 @@ impl Client {
         let (query, consistency) = (query.into(), Consistency::Linearizable);
         let request = Request::Read { query, consistency, wait: Some(wait) };
         self.send(request, take!(Answer::Read(answer), served => (answer, served)))
-    }
-
-    /// Returns the result of an earlier write whose outcome is unknown. If the write is not applied
-    /// yet, it never will be: copies of it that arrive later are refused.
-    pub fn result(&self, request: RequestName) -> Pending<(WriteResult, Served)> {
-        let take = take!(Answer::WriteResult(result), served => (result, served));
-        self.send(Request::Result(request), take)
     }
 
     /// Ends the client's session, so that the cluster no longer keeps answers for it. To be called

@@ -5,7 +5,7 @@ use raftwright_core::{Index, LogId, Term};
 use raftwright_log::Kind;
 use raftwright_protocol::format::{FORMAT_OLDEST, FormatChange, newest_format};
 use raftwright_protocol::wire::LogDigest;
-use raftwright_protocol::{Answer, ClientId, Outcome, Reason, Request, RequestName};
+use raftwright_protocol::{Answer, ClientId, Outcome, Reason, Request, RequestName, RequestToken};
 use raftwright_server::replica::{Limits, Origin};
 
 use super::bench::{Bench, N2, N3, asked_by, call, link, write};
@@ -117,6 +117,10 @@ fn a_format_of_a_newer_program_stops_a_member_and_names_the_program() {
     assert_eq!(bench.replica.applied_index(), Index(1));
 }
 
+fn first_result(session: u64, secret: u128) -> Request {
+    Request::Result(RequestToken { name: RequestName { session, sequence: 1 }, secret })
+}
+
 #[test]
 fn only_its_owner_uses_a_session() {
     let mut bench = Bench::leading();
@@ -124,9 +128,13 @@ fn only_its_owner_uses_a_session() {
     let origin = bench.ask_as(owner, Request::Register { one_shot: false });
     bench.commit_last();
     let Some(Answer::Registered { session }) = bench.answer(origin) else { panic!("no session") };
-    let result = Request::Result(RequestName { session, sequence: 1 });
     for client in [other, ClientId::default()] {
-        for request in [write(session, 1, b"x"), Request::EndSession { session }, result.clone()] {
+        for request in [
+            write(session, 1, b"x"),
+            Request::EndSession { session },
+            first_result(session, 0),
+            first_result(session, 2),
+        ] {
             let origin = bench.ask_as(client, request);
             let refusal = bench.refusal(origin);
             assert_eq!(refusal.reason, Reason::OtherClient { session });
@@ -142,6 +150,8 @@ fn only_its_owner_uses_a_session() {
         Reason::OtherClient { session },
         "another client does not receive its answers"
     );
+    let origin = bench.ask_as(other, first_result(session, 1));
+    assert!(matches!(bench.answer(origin), Some(Answer::WriteResult(_))), "it knows the secret");
 }
 
 #[test]
@@ -150,7 +160,7 @@ fn a_write_to_a_session_that_is_not_open_is_refused() {
     let next = bench.replica.raft().last_log_id().index.0 + 1;
     let origin = bench.ask(write(next, 1, b"x"));
     assert_eq!(bench.refusal(origin).reason, Reason::LeaderNotReady);
-    let origin = bench.ask(Request::Result(RequestName { session: next, sequence: 1 }));
+    let origin = bench.ask(first_result(next, 0));
     assert!(matches!(bench.refusal(origin).reason, Reason::Invalid(_)));
     assert_eq!(bench.replica.raft().last_log_id().index.0 + 1, next, "nothing was appended");
 }

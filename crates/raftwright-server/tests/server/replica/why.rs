@@ -5,7 +5,8 @@ use raftwright_core::{Index, LogId};
 use raftwright_log::Kind;
 use raftwright_protocol::diagnosis::{Asked, RefusedItem};
 use raftwright_protocol::{
-    Answer, Reason, Refusal, Request, RequestName, Sections, ServerReport, WriteResult,
+    Answer, Reason, Refusal, Request, RequestName, RequestToken, Sections, ServerReport,
+    WriteResult,
 };
 use raftwright_server::replica::Origin;
 
@@ -77,7 +78,7 @@ fn a_leader_reports_the_connection_and_log_of_each_peer() {
 }
 
 fn result(session: u64, sequence: u64) -> Request {
-    Request::Result(RequestName { session, sequence })
+    Request::Result(RequestToken { name: RequestName { session, sequence }, secret: 0 })
 }
 
 /// Commits the log and returns the answer.
