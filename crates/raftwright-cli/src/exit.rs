@@ -81,6 +81,8 @@ impl Exit {
             FailureClass::Damaged | FailureClass::StateMachine => Self::Damaged,
             FailureClass::Disk | FailureClass::Directory | FailureClass::Address(_) => Self::Io,
             FailureClass::Locked => Self::Locked,
+            FailureClass::NotFound => Self::NotFound,
+            FailureClass::Refused => Self::Refused,
             FailureClass::Identity
             | FailureClass::OtherStateMachine
             | FailureClass::OtherAddress

@@ -3,6 +3,5 @@
 pub mod datadir;
 pub(crate) mod environment;
 pub mod machine;
-pub(crate) mod owner;
 pub(crate) mod select;
 pub mod signals;

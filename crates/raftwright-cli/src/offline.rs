@@ -2,6 +2,6 @@
 //! and `raft recover` share.
 
 pub(crate) mod etcd_file;
-pub(crate) mod new_data_dir;
 pub(crate) mod open;
+pub(crate) mod revisions;
 pub(crate) mod snapshots;

@@ -15,7 +15,7 @@ use raftwright_server::replica::{
     Chunk, Limits, Machine, Origin, OutgoingMessage, Ready, Replica, initial_membership, recovered,
 };
 use raftwright_server::storage::recovery::{
-    self, InitialMembers, Revisions, create_member_directory,
+    self, FirstState, InitialMembers, Revisions, create_member_directory,
 };
 use raftwright_server::storage::snapshots;
 use raftwright_server::{Hosted, StateView};
@@ -166,8 +166,16 @@ impl Cluster {
             let disk = SimulatedDisk::new(random.next_u64());
             let members =
                 InitialMembers::of(address, &addresses, "new", &origin).expect("a member");
-            create_member_directory(disk.mount(), holder(), &members, machine, at, Term(0))
-                .expect("created");
+            create_member_directory(
+                disk.mount(),
+                holder(),
+                &members,
+                machine,
+                at,
+                Term(0),
+                FirstState::Snapshot,
+            )
+            .expect("created");
             disk.cut_power();
             let date = DATES[random.below(DATES.len() as u64) as usize];
             Member { disk, date, process: None, inbox: VecDeque::new() }

@@ -16,6 +16,7 @@ use raftwright_protocol::wire::FRAME_BYTES_MAX;
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::{ClientLimits, Limits, SnapshotLimits, Unusable};
 use raftwright_server::server::{ClusterState, Settings};
+use raftwright_server::storage::recovery::Revisions;
 use raftwright_server::{Hosted, StateMachine};
 
 use crate::budget::Budget;
@@ -41,10 +42,10 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Settings of a node that is not started yet. See [`node`].
 pub struct Builder {
-    dir: PathBuf,
-    listen: Option<Address>,
+    pub(crate) dir: PathBuf,
+    pub(crate) listen: Option<Address>,
     bind: Option<Address>,
-    cluster: Vec<Address>,
+    pub(crate) cluster: Vec<Address>,
     cluster_state: Option<ClusterState>,
     election_timeout: Duration,
     snapshots: SnapshotLimits,
@@ -53,7 +54,8 @@ pub struct Builder {
     labels: Labels,
     lines: Lines,
     budget: Option<Arc<Budget>>,
-    commands_version: u32,
+    pub(crate) commands_version: u32,
+    pub(crate) revisions: Revisions,
 }
 
 impl std::fmt::Debug for Builder {
@@ -78,6 +80,7 @@ pub fn node(dir: impl Into<PathBuf>) -> Builder {
         lines: Box::new(|_| Ok(())),
         budget: None,
         commands_version: 0,
+        revisions: Revisions::Bump,
     }
 }
 
@@ -354,7 +357,7 @@ fn check_state_machine_name(name: &str) -> Result<(), Failure> {
     Err(Failure { class: FailureClass::Usage, what })
 }
 
-fn thread_failure(error: &std::io::Error) -> Failure {
+pub(crate) fn thread_failure(error: &std::io::Error) -> Failure {
     Failure { class: FailureClass::Disk, what: format!("cannot start a thread: {error}") }
 }
 

@@ -50,6 +50,7 @@
 //! node is started. The node waits for its subscriber: one that can block needs a queue, such as
 //! that of `tracing_appender::non_blocking`.
 
+pub mod backup;
 pub mod budget;
 mod builder;
 mod clients;
@@ -112,7 +113,7 @@ pub mod state_machine {
     pub use crate::workers::output::{Line, Lines};
 }
 
-/// Reason why a node could not start, or had to end.
+/// Reason why a node could not start or had to end, or why a [backup] could not be made or used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// Kind of failure, which decides what an operator has to do.
@@ -153,6 +154,10 @@ pub enum FailureClass {
     /// The state machine returned an error or panicked. Nothing is lost: the command is applied again at
     /// the next start, which may need a repaired program.
     StateMachine,
+    /// The file or directory for a [backup] or a recovery does not exist.
+    NotFound,
+    /// A [backup] or a recovery was refused, and nothing was changed.
+    Refused,
 }
 
 impl Failure {

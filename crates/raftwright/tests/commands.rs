@@ -2,6 +2,7 @@
 //! functions of the node answer. A failed one stops the member, and a repaired program applies it.
 #![allow(missing_docs)]
 
+mod backup;
 mod support;
 
 use std::io::{self, Read};
@@ -9,9 +10,10 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftwright::client::{Client, ClientOptions, Reason, RequestToken, WriteResult};
 use raftwright::{
-    Address, Consistency, Entry, FailureClass, Leadership, Node, Outcome, ServerRole, Snapshot,
-    StateMachine, block_on, node,
+    Address, Admin, Codec, Consistency, Entry, FailureClass, Leadership, Node, Outcome, ServerRole,
+    Snapshot, StateMachine, block_on, node,
 };
 use support::{TIMEOUT, free_port};
 use tempfile::TempDir;
@@ -192,4 +194,40 @@ fn a_repaired_program_applies_the_command_that_failed() {
     let count = block_on(repaired.read(Consistency::Linearizable, |counter| counter.count));
     assert_eq!(count.ok(), Some(2));
     assert_eq!(block_on(repaired.shutdown()), Ok(()));
+}
+
+#[test]
+fn the_result_of_a_write_that_timed_out_is_known_to_all_who_have_its_token() {
+    let (address, gate) = (backup::new_address(), Gate::default());
+    let directory = tempfile::tempdir().expect("a directory");
+    let start = || {
+        let gate = gate.clone();
+        let started = node(directory.path())
+            .listen(address.clone())
+            .cluster([address.clone()])
+            .start(move || Counter { count: 0, gate: gate.clone(), is_repaired: true });
+        started.expect("a node").with_timeout(TIMEOUT)
+    };
+    let first = start();
+    assert_eq!(first.write("one".into()).wait().ok(), Some(1));
+    let slow = first.with_timeout(Duration::from_secs(2)).write("wait".into());
+    let token = *slow.wait().expect_err("the gate is closed").request.expect("a token");
+    gate.wait_for(1);
+    gate.open();
+    let check = |admin: &Admin| {
+        let (result, _) = admin.result(&token).wait().expect("an answer");
+        let WriteResult::Applied { response, .. } = result else { panic!("{result:?}") };
+        assert_eq!(u64::decode(&response), Some(2));
+    };
+    check(&first);
+    assert_eq!(block_on(first.shutdown()), Ok(()));
+
+    let again = start();
+    check(&again);
+    let options = ClientOptions { timeout: TIMEOUT, ..ClientOptions::default() };
+    check(&Client::new([address.clone()], options).expect("a client"));
+    let guess = RequestToken { secret: !token.secret, ..token };
+    let error = again.result(&guess).wait().expect_err("another secret");
+    assert!(matches!(error.reason, Some(Reason::OtherClient { .. })), "{error:?}");
+    assert_eq!(block_on(again.shutdown()), Ok(()));
 }

@@ -3,11 +3,11 @@
 use std::io::ErrorKind;
 
 use raftwright::Secret;
+use raftwright::backup::AsOwner;
 use serde_json::json;
 
 use crate::context::Context;
 use crate::errors::Problem;
-use crate::host::owner::AsOwner;
 use crate::secret;
 
 /// Creates the file, unless it exists. It is never overwritten: the cluster may use the secret.

@@ -6,16 +6,14 @@ mod restore;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use raftwright_log::RealDisk;
+use raftwright::FailureClass;
+use raftwright::backup::{Saved, save_newest_snapshot};
 use serde_json::{Value, json};
 
 use crate::client::{ClientArgs, ClientConfig};
 use crate::context::Context;
 use crate::errors::{Problem, READ};
-use crate::exit::Exit;
-use crate::offline::open::{
-    no_snapshot_problem, open_snapshots, snapshot_problem, split_file_path,
-};
+use crate::offline::open::{no_snapshot_problem, open_snapshots, snapshot_problem, with_data_dirs};
 use crate::offline::snapshots::{snapshot_object, snapshot_table};
 use crate::output::Printer;
 use crate::output::progress_line::ProgressLine;
@@ -88,7 +86,7 @@ fn list_snapshots(dir: &Path, output: &Printer) -> Result<(), Problem> {
     let snapshots = open_snapshots(dir)?;
     // The listing includes all snapshots, because only an inspection of the log shows which one it
     // continues from.
-    let found = snapshots.inspect_all(|_| true).map_err(|error| snapshot_problem(&error))?;
+    let found = snapshots.inspect_all(|_| true).map_err(snapshot_problem)?;
     if found.is_empty() {
         return Err(no_snapshot_problem(dir));
     }
@@ -97,19 +95,17 @@ fn list_snapshots(dir: &Path, output: &Printer) -> Result<(), Problem> {
 }
 
 fn save_snapshot(dir: &Path, file: &Path, force: bool, output: &Printer) -> Result<(), Problem> {
-    let snapshots = open_snapshots(dir)?;
-    let (disk, name) = open_parent(file)?;
-    if !force && file.symlink_metadata().is_ok() {
-        let what = format!("{} already exists", file.display());
-        return Err(Problem::new(Exit::Refused, what)
-            .hint("use another file name, or overwrite it with --force"));
-    }
     let mut meter = ProgressLine::new("saving");
-    let saved = snapshots.save(&disk, &name, &mut |progress| meter.show(progress));
+    let saved = save_newest_snapshot(dir, file, force, &mut |progress| meter.show(progress));
     meter.clear();
-    let (id, faults) =
-        saved.map_err(|error| snapshot_problem(&error))?.ok_or_else(|| no_snapshot_problem(dir))?;
-    for fault in &faults {
+    let saved = saved.map_err(|failure| match failure.class {
+        FailureClass::Refused => {
+            Problem::from(failure).hint("use another file name, or overwrite it with --force")
+        }
+        _ => with_data_dirs(failure.into(), dir),
+    });
+    let Saved { at: id, skipped, .. } = saved?.ok_or_else(|| no_snapshot_problem(dir))?;
+    for fault in &skipped {
         output.write_note(&format!("skipped a newer snapshot, which is unusable: {fault}"));
     }
     let bytes = file.metadata().map_or(0, |file| file.len());
@@ -126,19 +122,4 @@ fn save_snapshot(dir: &Path, file: &Path, force: bool, output: &Printer) -> Resu
         id.index
     ));
     Ok(())
-}
-
-/// Opens the directory in which a snapshot is to be saved. Also returns the file's name in it.
-fn open_parent(file: &Path) -> Result<(RealDisk, String), Problem> {
-    let (parent, name) = split_file_path(file)?;
-    if !parent.is_dir() {
-        let what = format!("{}: no such directory", parent.display());
-        return Err(
-            Problem::new(Exit::NotFound, what).hint("create it first, or use another file name")
-        );
-    }
-    let disk = RealDisk::open(parent).map_err(|error| {
-        Problem::new(Exit::Io, format!("{}: cannot open: {error}", parent.display()))
-    })?;
-    Ok((disk, name))
 }

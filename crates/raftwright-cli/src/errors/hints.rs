@@ -122,7 +122,9 @@ pub(super) fn hint_after_server_failure(
     others: &[Address],
 ) -> String {
     let text = match class {
-        FailureClass::Usage => "raft server -h describes the options",
+        FailureClass::Usage | FailureClass::NotFound | FailureClass::Refused => {
+            "raft server -h describes the options"
+        }
         FailureClass::Exposed => {
             "create one, and copy it to each machine of the cluster: raft secret; or use an address \
              without a host for this machine only"

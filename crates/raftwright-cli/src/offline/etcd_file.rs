@@ -4,15 +4,8 @@ use std::fs::{File, TryLockError};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use bytes::Buf;
 use raftwright_etcd::{Imported, is_database, read_database};
-use raftwright_protocol::LogId;
-use raftwright_server::Hosted;
-use raftwright_server::replica::Machine;
-use raftwright_server::storage::recovery::{Origin, Revisions};
-use raftwright_store::Store;
 
-use super::open::machine_of;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::output::Printer;
@@ -28,7 +21,7 @@ pub(crate) fn open_etcd_file(path: &Path) -> Option<File> {
 pub(crate) fn read_etcd_file(
     file: File,
     path: &Path,
-    revisions: Revisions,
+    keeps_history: bool,
     quota: u64,
     output: &Printer,
 ) -> Result<Imported, Problem> {
@@ -41,7 +34,7 @@ pub(crate) fn read_etcd_file(
     let size = format_size(file.metadata().map_or(0, |file| file.len()));
     let mut meter = ProgressLine::new("reading");
     let mut progress = |done, total| meter.show_count(done, total, &size);
-    let read = read_database(file, revisions == Revisions::Keep, quota, &mut progress);
+    let read = read_database(file, keeps_history, quota, &mut progress);
     meter.clear();
     let imported = read.map_err(|error| import_problem(path, &error))?;
     if imported.has_corrupt_alarm {
@@ -56,13 +49,6 @@ pub(crate) fn read_etcd_file(
         );
     }
     Ok(imported)
-}
-
-/// Returns the state in a file of etcd as that of a first log entry.
-pub(crate) fn into_machine(imported: Imported, revisions: Revisions) -> (Machine, Origin) {
-    let Imported { store, users, mut file, .. } = imported;
-    let origin = Origin { cluster: 0, at: LogId::new(1, 1), mark: file.hash.get_u128(), revisions };
-    (machine_of(Hosted::new(Store::default).with_state(store)).with_users(users), origin)
 }
 
 fn import_problem(path: &Path, error: &io::Error) -> Problem {

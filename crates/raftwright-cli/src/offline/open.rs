@@ -4,6 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::{fmt, fs, io};
 
+use bytes::Bytes;
+use raftwright::{Failure, FailureClass};
 use raftwright_log::{
     Disk, InspectError, Inspection, RealDisk, SnapshotError, SnapshotReader, Snapshots, inspect,
     snapshots_of,
@@ -44,12 +46,19 @@ pub(crate) fn missing_log_problem(dir: &Path, error: &InspectError) -> Problem {
         InspectError::Refused(refusal) => Problem::of_log(refusal),
         InspectError::New { .. } => Problem::new(Exit::NotFound, error.to_string()),
         InspectError::Absent { .. } => {
-            let problem = Problem::new(Exit::NotFound, error.to_string());
-            match data_dirs_in(dir) {
-                None => problem.hint("the default data directory is ~/.goraft/HOSTNAME_PORT"),
-                Some(dirs) => problem.hint(format!("data directories in it: {dirs}")),
-            }
+            with_data_dirs(Problem::new(Exit::NotFound, error.to_string()), dir)
         }
+    }
+}
+
+/// Says where a data directory may be, if `dir` was not found to be one.
+pub(crate) fn with_data_dirs(problem: Problem, dir: &Path) -> Problem {
+    if problem.exit != Exit::NotFound || dir.join("NODE").exists() {
+        return problem;
+    }
+    match data_dirs_in(dir) {
+        None => problem.hint("the default data directory is ~/.goraft/HOSTNAME_PORT"),
+        Some(dirs) => problem.hint(format!("data directories in it: {dirs}")),
     }
 }
 
@@ -78,59 +87,54 @@ pub(crate) fn no_snapshot_problem(dir: &Path) -> Problem {
         .hint("to take one: raft snapshot now --endpoints 'ITS ADDRESS'")
 }
 
-pub(crate) fn split_file_path(file: &Path) -> Result<(&Path, String), Problem> {
-    let name = file.file_name().and_then(|name| name.to_str());
-    let Some(name) = name.filter(|_| !file.is_dir()) else {
-        return Err(Problem::usage(format!("'{}' is not a file name", file.display())));
-    };
-    let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty());
-    Ok((parent.unwrap_or(Path::new(".")), name.to_owned()))
-}
-
 /// Opens a saved snapshot.
 pub(crate) fn open_saved(file: &Path) -> Result<SnapshotReader, Problem> {
-    let (parent, name) = split_file_path(file)?;
-    let absent = |error| {
-        let what = format!("{}: no snapshot there: {error}", file.display());
-        Problem::new(Exit::NotFound, what)
-    };
-    file.metadata().map_err(absent)?;
-    let disk: Arc<dyn Disk> = Arc::new(RealDisk::open_read_only(parent).map_err(absent)?);
-    Snapshots::open_saved(disk, &name).map_err(|error| snapshot_problem(&error))
+    let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty());
+    let disk =
+        file.metadata().and_then(|_| RealDisk::open_read_only(parent.unwrap_or(Path::new("."))));
+    let disk = disk.map_err(|error| {
+        Problem::new(Exit::NotFound, format!("{}: no snapshot there: {error}", file.display()))
+    })?;
+    let name = file.file_name().unwrap_or_default().to_string_lossy();
+    Snapshots::open_saved(Arc::new(disk), &name).map_err(snapshot_problem)
 }
 
 /// Describes an error of a snapshot file, with the next step.
-pub(crate) fn snapshot_problem(error: &SnapshotError) -> Problem {
-    let (exit, hint) = match error {
-        SnapshotError::Damaged { .. } => (
-            Exit::Damaged,
-            "use another copy of the snapshot; to list those in a data directory: raft snapshot ls \
-             DIR",
-        ),
-        SnapshotError::TooOld { .. } => (Exit::TooNew, TOO_OLD_HINT),
-        SnapshotError::TooNew { .. } | SnapshotError::Unusable { .. } => {
-            (Exit::TooNew, "use the program version that wrote it, or a newer one")
-        }
-        SnapshotError::OtherCluster { .. } => {
-            (Exit::Identity, "remove this file: it belongs to another data directory")
-        }
-        SnapshotError::OtherStateMachine(_) => (Exit::Identity, OTHER_STATE_MACHINE_HINT),
-        SnapshotError::NoSpace { .. } => (Exit::Io, "free some disk space, or use another disk"),
-        SnapshotError::Io { .. } => (Exit::Io, "check that it exists, and its permissions"),
-    };
-    Problem::new(exit, error.to_string()).hint(hint)
+pub(crate) fn snapshot_problem(error: SnapshotError) -> Problem {
+    Failure::from(error).into()
 }
 
-/// Returns a state machine that has applied no entry, and shows no lines.
-pub(crate) fn machine_of(store: Hosted<Store>) -> Machine {
-    Machine::new(Box::new(store), Index(u64::MAX), Membership::default())
-        .with_newest_format(newest_format(COMMANDS_VERSION))
+/// Describes why work with a backup or a data directory failed. Commands add the hints that only they know.
+impl From<Failure> for Problem {
+    fn from(Failure { class, what, .. }: Failure) -> Self {
+        let problem = Self::new(Exit::of_server(class), what);
+        let hint = match class {
+            FailureClass::Damaged => {
+                "use another copy of the snapshot; to list those in a data directory: raft snapshot ls DIR"
+            }
+            FailureClass::TooOld => TOO_OLD_HINT,
+            FailureClass::TooNew | FailureClass::StateMachine => {
+                "nothing was changed; use the program version that wrote the data, or a newer one"
+            }
+            FailureClass::OtherStateMachine => OTHER_STATE_MACHINE_HINT,
+            FailureClass::Disk => {
+                "check the permissions, the disk and its free space, then try again"
+            }
+            FailureClass::Directory => {
+                "check the owner and permissions of the directory, and of its parent"
+            }
+            _ => return problem,
+        };
+        problem.hint(hint)
+    }
 }
 
 /// Reads a whole snapshot into a new state machine.
 pub(crate) fn load_state_machine(reader: &SnapshotReader) -> Result<Machine, Problem> {
-    let mut machine = machine_of(Hosted::new(Store::default));
-    restore_from_reader(reader, &mut machine).map_err(|error| snapshot_problem(&error))?;
+    let store = Box::new(Hosted::new(Store::default));
+    let mut machine = Machine::new(store, Index(u64::MAX), Membership::default())
+        .with_newest_format(newest_format(COMMANDS_VERSION));
+    restore_from_reader(reader, &mut machine).map_err(snapshot_problem)?;
     Ok(machine)
 }
 
@@ -140,12 +144,12 @@ pub(crate) struct ItemCounts {
     pub(crate) messages: u64,
     pub(crate) keys: u64,
     pub(crate) revision: u64,
-    pub(crate) sessions: usize,
 }
 
 impl ItemCounts {
-    pub(crate) fn of(machine: &Machine) -> Self {
-        let ask = |query: Query| Answer::decode(&machine.query(&query.encode()));
+    /// `ask` answers queries of the store.
+    pub(crate) fn of(ask: impl Fn(&[u8]) -> Bytes) -> Self {
+        let ask = |query: Query| Answer::decode(&ask(&query.encode()));
         let messages = match ask(Query::Count) {
             Ok(Answer::Count(count)) => count,
             _ => 0,
@@ -156,7 +160,7 @@ impl ItemCounts {
             Ok(Answer::Range { revision, found }) => (found.count, revision),
             _ => (0, 0),
         };
-        Self { messages, keys, revision, sessions: machine.sessions().count() }
+        Self { messages, keys, revision }
     }
 }
 

@@ -13,12 +13,13 @@
 //!
 //! All functions here require that no server runs in the directory.
 
+use std::io::{self, Read};
 use std::sync::Arc;
 
 use raftwright_core::{HardState, Index, LogId, NodeId, Term};
 use raftwright_log::{
     DataDir, Disk, Inspection, LockHolder, MemberIdentity, NewIdentity, NodeState, OpenError,
-    Options, SnapshotError, SnapshotReader, Snapshots, Write, WriteError,
+    Options, SnapshotError, SnapshotPart, SnapshotReader, Snapshots, Write, WriteError,
 };
 use raftwright_protocol::bootstrap::InitialMember;
 use thiserror::Error;
@@ -63,6 +64,14 @@ pub enum Revisions {
     Keep,
 }
 
+/// Source of the state machine's own data for a new cluster.
+pub enum FirstState<'a> {
+    /// A snapshot of the machine.
+    Snapshot,
+    /// The contents of a snapshot that the machine has not loaded.
+    Copy(&'a mut dyn Read),
+}
+
 /// Reason why a new cluster could not be created from the data of an old one.
 #[derive(Debug, Error)]
 pub enum RecoveryError {
@@ -77,13 +86,13 @@ pub enum RecoveryError {
     Log(#[from] WriteError),
     /// The file NODE could not be written.
     #[error("cannot write NODE: {0}")]
-    Node(std::io::Error),
+    Node(io::Error),
     /// An entry cannot be applied.
     #[error(transparent)]
     Entry(#[from] Halt),
     /// The state machine could not be copied.
     #[error("cannot copy the state machine: {0}")]
-    StateMachine(std::io::Error),
+    StateMachine(io::Error),
     /// An entry is missing in the log.
     #[error("entry {index} is missing in the log")]
     Missing {
@@ -168,6 +177,7 @@ pub fn create_member_directory(
     machine: &Machine,
     at: LogId,
     term: Term,
+    state: FirstState<'_>,
 ) -> Result<(), RecoveryError> {
     // A start ignores a snapshot at index 0, which the survivor with an empty log would write.
     let at = if at.index == Index(0) { LogId::new(1, 1) } else { at };
@@ -182,7 +192,15 @@ pub fn create_member_directory(
     dir.set_identity(NodeState::Member(me.clone())).map_err(RecoveryError::Node)?;
     let mut log = dir.open_log(Options::default())?;
     let frozen = machine.freeze_for_new_cluster(at, initial_membership(me), *revisions);
-    write(&log.snapshots, &frozen.map_err(RecoveryError::StateMachine)?)?;
+    let frozen = frozen.map_err(RecoveryError::StateMachine)?;
+    match state {
+        FirstState::Snapshot => write(&log.snapshots, &frozen)?,
+        FirstState::Copy(from) => {
+            let mut writer = log.snapshots.write(at, &frozen.own())?;
+            writer.part(SnapshotPart::Changing, |to| io::copy(from, to).map(drop))?;
+            writer.finish()?
+        }
+    };
     let hard_state = HardState { term, voted_for: None };
     log.writer.write(&[Write {
         hard_state: Some(hard_state),

@@ -14,7 +14,7 @@ use raftwright_protocol::Answer;
 use raftwright_server::replica::{Machine, initial_membership, recovered};
 use raftwright_server::server::bootstrap::cluster_id;
 use raftwright_server::storage::recovery::{
-    InitialMembers, Origin, Revisions, apply_whole_log, create_member_directory,
+    FirstState, InitialMembers, Origin, Revisions, apply_whole_log, create_member_directory,
 };
 use raftwright_server::storage::snapshots::restore_newest_snapshot;
 use raftwright_server::{Codec, Entry, Hosted, Output, Snapshot, StateMachine};
@@ -130,8 +130,16 @@ fn a_new_cluster_starts_with_all_entries_of_the_old_log() {
         apply_whole_log(&inspection, &dir.snapshots().unwrap(), machine(&me)).expect("applied");
     assert_eq!((survived.applied(), survived.query(b"")), (Index(4), 7_u64.encode()));
     let last = inspection.last();
-    create_member_directory(disk(new.path()), holder(), &alone(), &survived, last, Term(4))
-        .expect("begun");
+    create_member_directory(
+        disk(new.path()),
+        holder(),
+        &alone(),
+        &survived,
+        last,
+        Term(4),
+        FirstState::Snapshot,
+    )
+    .expect("begun");
 
     // Opens the directory like a starting server.
     let mut dir = DataDir::open(disk(new.path()), holder()).expect("a directory");
@@ -172,8 +180,16 @@ fn a_new_cluster_begins_in_a_low_term() {
             apply_whole_log(&inspection, &snapshots, machine(&me)).expect("applied");
         let ends = (inspection.last(), Term(vote));
         assert_eq!(ends.0, LogId::new(5, entry));
-        create_member_directory(disk(new.path()), holder(), &alone(), &survived, ends.0, ends.1)
-            .expect("begun");
+        create_member_directory(
+            disk(new.path()),
+            holder(),
+            &alone(),
+            &survived,
+            ends.0,
+            ends.1,
+            FirstState::Snapshot,
+        )
+        .expect("begun");
 
         let mut dir = DataDir::open(disk(new.path()), holder()).expect("a directory");
         let log = dir.open_log(Options::default()).expect("a log");

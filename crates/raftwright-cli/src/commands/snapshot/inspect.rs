@@ -8,7 +8,6 @@ use raftwright_etcd::Imported;
 use raftwright_log::SnapshotReader;
 use raftwright_server::StateMachine;
 use raftwright_server::replica::Machine;
-use raftwright_server::storage::recovery::Revisions;
 use raftwright_store::Store;
 use serde_json::{Value, json};
 
@@ -23,7 +22,7 @@ use crate::output::{Format, Printer};
 
 pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
     if let Some(file) = open_etcd_file(path) {
-        let imported = read_etcd_file(file, path, Revisions::Keep, u64::MAX, output)?;
+        let imported = read_etcd_file(file, path, true, u64::MAX, output)?;
         return show_etcd_file(path, &imported, output);
     }
     let (reader, machine) = if path.is_dir() {
@@ -33,11 +32,11 @@ pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
         let machine = load_state_machine(&reader)?;
         (reader, machine)
     };
-    let (info, holding) = (reader.info(), ItemCounts::of(&machine));
+    let (info, holding) = (reader.info(), ItemCounts::of(|query| machine.query(query)));
     let cluster = format!("{:032x}", reader.cluster());
     let members = machine.restored_snapshot().map(|base| format_members(&base.membership));
     let members = members.unwrap_or_default();
-    let parts = reader.parts().len();
+    let (parts, sessions) = (reader.parts().len(), machine.sessions().count());
     let object = json!({
         "path": path.display().to_string(),
         "state_machine": machine.name(),
@@ -48,7 +47,7 @@ pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
         "messages": holding.messages,
         "keys": holding.keys,
         "revision": holding.revision,
-        "sessions": holding.sessions,
+        "sessions": sessions,
         "bytes": info.bytes,
         "parts": parts,
     });
@@ -60,7 +59,7 @@ pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
         ("members", members.join(", ")),
         ("messages", holding.messages.to_string()),
         ("keys", format!("{}, revision {}", holding.keys, holding.revision)),
-        ("sessions", holding.sessions.to_string()),
+        ("sessions", sessions.to_string()),
         ("size", format!("{} bytes, {}", info.bytes, format_count(parts, "part"))),
         ("checksums", "ok for the whole file".into()),
     ];
@@ -122,8 +121,8 @@ fn open_newest_snapshot(
 ) -> Result<(SnapshotReader, Machine), Problem> {
     let snapshots = open_snapshots(dir)?;
     let mut first = None;
-    for id in snapshots.list().map_err(|error| snapshot_problem(&error))? {
-        let opened = snapshots.open(id).map_err(|error| snapshot_problem(&error));
+    for id in snapshots.list().map_err(snapshot_problem)? {
+        let opened = snapshots.open(id).map_err(snapshot_problem);
         match opened.and_then(|reader| Ok((load_state_machine(&reader)?, reader))) {
             Ok((machine, reader)) => return Ok((reader, machine)),
             Err(problem) => {

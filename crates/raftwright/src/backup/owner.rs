@@ -8,10 +8,10 @@ use std::path::Path;
 use nix::unistd::{Gid, Uid, getegid, geteuid, setegid, seteuid};
 use rustix::fs::{Mode, OFlags, open};
 
-/// Root acts as another user until this value is dropped. Unlike a later `chown`, this gives a user who changes
+/// Root acts as another user until this value is dropped, in all threads of the process. Unlike a later `chown`, this gives a user who changes
 /// the directory meanwhile no way to other people's files.
 #[derive(Debug)]
-pub(crate) struct AsOwner {
+pub struct AsOwner {
     /// Group to return to.
     group: Gid,
 }
@@ -19,7 +19,10 @@ pub(crate) struct AsOwner {
 impl AsOwner {
     /// Acts as the owner of `path`, or of the nearest directory above it that exists. That user first gets the
     /// directory `gift`. Does nothing unless this process is root, and the owner is not.
-    pub(crate) fn of(path: &Path, gift: Option<&Path>) -> io::Result<Option<Self>> {
+    ///
+    /// # Errors
+    /// The system refuses the change.
+    pub fn of(path: &Path, gift: Option<&Path>) -> io::Result<Option<Self>> {
         let found = std::path::absolute(path)?.ancestors().find_map(|path| path.metadata().ok());
         let Some(owned) = found.filter(|found| geteuid().is_root() && found.uid() != 0) else {
             return Ok(None);

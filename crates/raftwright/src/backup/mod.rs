@@ -1,0 +1,130 @@
+//! Backups, and new clusters from the data of lost ones.
+//!
+//! | to | use |
+//! |---|---|
+//! | make a backup | [`Node::save_snapshot`](crate::Node::save_snapshot); without a node, [`save_newest_snapshot`] |
+//! | start again from a backup | [`Builder::restore`] on each new member |
+//! | go on with the last member of a cluster | [`Builder::recover`] |
+//! | move in from another system | [`Builder::import`] |
+//!
+//! The result is always a new cluster with another id, so that members of the old one can never join it. The
+//! first step only reads and checks. The second creates the data directory beside its final path, and renames it:
+//! the parent must be writable, and the directory no mount point. Both steps block.
+//!
+//! If root does this in a directory of another user, the process acts as that user meanwhile: see [`AsOwner`].
+
+mod new_dir;
+mod owner;
+mod recover;
+mod restore;
+pub(crate) mod save;
+
+use std::fmt;
+use std::path::PathBuf;
+
+use raftwright_core::{Index, LogId, Membership};
+use raftwright_protocol::format::newest_format;
+use raftwright_server::DynStateMachine;
+use raftwright_server::replica::{Halt, Machine};
+use raftwright_server::storage::recovery::{InitialMembers, RecoveryError, Revisions};
+
+use crate::{Builder, Failure, FailureClass};
+
+pub use owner::AsOwner;
+pub use raftwright_log::ReadProgress;
+pub use recover::Recovery;
+pub use restore::Restore;
+pub use save::{Saved, save_newest_snapshot};
+
+/// The cluster that a [`Restore`] or a [`Recovery`] creates, and one of its members.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NewCluster {
+    /// Id of the cluster. All its members must show the same one.
+    pub id: u128,
+    /// Addresses of its initial members.
+    pub members: Vec<String>,
+    /// Last entry that is taken from the old cluster.
+    pub at: LogId,
+    /// `false` if the cluster begins with [`StateMachine::bump_revision`](crate::StateMachine::bump_revision).
+    pub keeps_revisions: bool,
+    /// Id of this member.
+    pub member_id: u64,
+    /// Address of this member.
+    pub address: String,
+    /// Data directory of this member.
+    pub dir: PathBuf,
+}
+
+impl NewCluster {
+    fn of(initial_members: &InitialMembers, at: LogId, dir: PathBuf) -> Self {
+        let me = initial_members.me();
+        Self {
+            id: me.cluster,
+            members: me.initial_members.iter().map(|member| member.address.clone()).collect(),
+            at,
+            keeps_revisions: initial_members.revisions() == Revisions::Keep,
+            member_id: me.id.0,
+            address: me.address.clone(),
+            dir,
+        }
+    }
+}
+
+impl fmt::Display for NewCluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { id, member_id, address, .. } = self;
+        write!(f, "member n{member_id} {address} of the new cluster {id:032x}")
+    }
+}
+
+impl Builder {
+    /// Lets a restored or recovered cluster go on with the numbers that its state has, without
+    /// [`StateMachine::bump_revision`](crate::StateMachine::bump_revision). This is right only if no write is
+    /// missing, as in a planned move.
+    #[must_use]
+    pub const fn keep_revisions(mut self, keep: bool) -> Self {
+        self.revisions = if keep { Revisions::Keep } else { Revisions::Bump };
+        self
+    }
+
+    /// Returns the data directory with its own name and its parent, which a path such as `.` lacks.
+    fn whole_dir(&self) -> PathBuf {
+        self.dir.canonicalize().unwrap_or_else(|_| self.dir.clone())
+    }
+
+    /// Returns a machine that has applied no entry, and shows no lines.
+    fn offline_machine(
+        &self,
+        state: impl DynStateMachine + 'static,
+        initial: Membership,
+    ) -> Machine {
+        Machine::new(Box::new(state), Index(u64::MAX), initial)
+            .with_newest_format(newest_format(self.commands_version))
+    }
+}
+
+/// Returns a token for a cluster of one, whose id no other member has to derive.
+fn random_token() -> String {
+    rand::random::<u128>().to_string()
+}
+
+const fn failure(class: FailureClass, what: String) -> Failure {
+    Failure { class, what }
+}
+
+impl From<RecoveryError> for Failure {
+    fn from(error: RecoveryError) -> Self {
+        let class = match error {
+            RecoveryError::Snapshot(error) => return error.into(),
+            RecoveryError::Directory(error) => return error.into(),
+            RecoveryError::Log(_) | RecoveryError::Node(_) => FailureClass::Disk,
+            RecoveryError::Entry(Halt::TooNew(_)) => FailureClass::TooNew,
+            RecoveryError::Entry(Halt::StateMachine(_)) | RecoveryError::StateMachine(_) => {
+                FailureClass::StateMachine
+            }
+            RecoveryError::Missing { .. } => FailureClass::Damaged,
+        };
+        failure(class, error.to_string())
+    }
+}

@@ -1,0 +1,100 @@
+//! A new data directory under a temporary name, so that no node ever starts with an incomplete one.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{io, mem, process};
+
+use raftwright_log::{Disk, LockHolder, RealDisk};
+use raftwright_server::storage::recovery::RecoveryError;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+
+use super::{AsOwner, NewCluster, failure};
+use crate::{Failure, FailureClass};
+
+/// A complete data directory beside its final path. It is removed on drop, unless it was put there.
+pub(super) struct NewDataDir<'a> {
+    temporary: PathBuf,
+    path: &'a Path,
+}
+
+impl<'a> NewDataDir<'a> {
+    /// Creates the directory, and lets `fill` write it. If root does this, it belongs to the owner of the final
+    /// path, or else of its parent.
+    pub(super) fn make(
+        new: &'a NewCluster,
+        fill: impl FnOnce(Arc<dyn Disk>, LockHolder) -> Result<(), RecoveryError>,
+    ) -> Result<Self, Failure> {
+        let temporary = path_beside(&new.dir, &format!("making-{}", rand::random::<u32>()));
+        let made = Self { temporary, path: &new.dir };
+        let opened = RealDisk::open(&made.temporary)
+            .and_then(|disk| Ok((disk, AsOwner::of(made.path, Some(&made.temporary))?)));
+        let (disk, _as_owner) = opened.map_err(|error| cannot("create", made.path, &error))?;
+        fill(Arc::new(disk), LockHolder { pid: process::id(), address: new.address.clone() })?;
+        Ok(made)
+    }
+
+    /// Gives the directory its final path, where there must be nothing but an empty one.
+    pub(super) fn put_in_place(self) -> Result<(), Failure> {
+        let put = fs::rename(&self.temporary, self.path).and_then(|()| sync_parent(self.path));
+        put.map_err(|error| cannot("create", self.path, &error))
+    }
+
+    /// Replaces the old directory in a single step, because a node that found none would start as a new one.
+    /// Returns the path where the old one is kept.
+    pub(super) fn replace_old(mut self) -> Result<PathBuf, Failure> {
+        let path = self.path;
+        let failed = |error| cannot("replace", path, &error);
+        exchange(&self.temporary, path).map_err(failed)?;
+        // From here on this is the only copy of the old data, and must never be removed.
+        let old = mem::take(&mut self.temporary);
+        let kept = free_path_for_old_dir(path);
+        let kept = if fs::rename(&old, &kept).is_ok() { kept } else { old };
+        sync_parent(path).map_err(failed)?;
+        Ok(kept)
+    }
+}
+
+impl Drop for NewDataDir<'_> {
+    fn drop(&mut self) {
+        // Nothing needs the directory, and it is gone already if it was put in place.
+        drop(fs::remove_dir_all(&self.temporary));
+    }
+}
+
+/// Returns the failure of an action on a data directory.
+pub(super) fn cannot(action: &str, dir: &Path, error: &io::Error) -> Failure {
+    let what = format!("cannot {action} the data directory {}: {error}", dir.display());
+    failure(FailureClass::Directory, what)
+}
+
+fn exchange(one: &Path, other: &Path) -> io::Result<()> {
+    Ok(renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE)?)
+}
+
+/// Returns a path next to `dir`: `data` and `making-7` become `data.making-7`.
+fn path_beside(dir: &Path, what: &str) -> PathBuf {
+    let mut name = dir.file_name().unwrap_or(dir.as_os_str()).to_owned();
+    name.push(format!(".{what}"));
+    dir.with_file_name(name)
+}
+
+fn free_path_for_old_dir(dir: &Path) -> PathBuf {
+    let mut path = path_beside(dir, "before-recovery");
+    let mut number = 1;
+    while path.symlink_metadata().is_ok() {
+        number += 1;
+        path = path_beside(dir, &format!("before-recovery-{number}"));
+    }
+    path
+}
+
+/// Returns the directory that contains `path`.
+pub(super) fn parent_of(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// Makes the name of a directory durable.
+fn sync_parent(dir: &Path) -> io::Result<()> {
+    File::open(parent_of(dir))?.sync_all()
+}

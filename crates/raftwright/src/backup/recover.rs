@@ -1,0 +1,248 @@
+//! A new cluster from one member of a cluster that lost its majority for good.
+//!
+//! The new cluster keeps all entries in that member's log, even those not known to be committed, because the members
+//! that could confirm them are gone.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fmt, process};
+
+use bytes::Bytes;
+use raftwright_core::{Index, Term};
+use raftwright_log::{DataDir, Inspection, LockHolder, NewIdentity, RealDisk, inspect};
+use raftwright_server::notice::Notice;
+use raftwright_server::replica::{Machine, initial_membership};
+use raftwright_server::storage::recovery::{
+    FirstState, InitialMembers, Origin, apply_whole_log, create_member_directory,
+};
+use raftwright_server::{DynStateMachine, Hosted};
+
+use super::new_dir::{NewDataDir, cannot};
+use super::save::open_member_dir;
+use super::{AsOwner, NewCluster, ReadProgress, failure, random_token};
+use crate::{Builder, DiskStateMachine, Failure, FailureClass, StateMachine};
+
+/// Hexadecimal digits of a cluster's id that confirm a recovery; a node shows as many at its start.
+const ID_DIGITS_MIN: usize = 16;
+
+/// All that the survivor of a cluster has. Its directory is locked, and nothing is changed yet. It is displayed as
+/// its warnings.
+#[derive(Debug)]
+#[must_use = "nothing is recovered before `confirm`"]
+pub struct Recovery {
+    /// The cluster that [`Self::confirm`] makes.
+    pub new: NewCluster,
+    /// Id of the lost cluster.
+    pub old_id: u128,
+    /// Addresses of its other voters.
+    pub other_voters: Vec<String>,
+    /// Index up to which the entries are known to be committed.
+    pub committed: Index,
+    /// What an operator must know before the confirmation: whose data this is, what is lost, and what must not be done.
+    pub warnings: Vec<String>,
+    initial_members: InitialMembers,
+    machine: Machine,
+    term: Term,
+    _locked: DataDir,
+}
+
+impl Builder {
+    /// Reads the data directory of a stopped member, to make it the only voter of a new cluster, at the same address.
+    /// This is for a cluster that has lost its majority for good. [`Recovery::confirm`] then replaces the directory,
+    /// the node starts as usual, and the others join it without their data.
+    ///
+    /// Recover only one member, the one with the longest log. Writes that only the others had are lost.
+    ///
+    /// # Errors
+    /// [`FailureClass::Locked`] if the node runs; the directory is missing, damaged, of a removed member or of another
+    /// state machine; a command fails. Nothing was changed.
+    pub fn recover<M: StateMachine>(
+        &self,
+        create: impl Fn() -> M + Send + Sync + 'static,
+    ) -> Result<Recovery, Failure> {
+        self.recover_with_progress(create, &mut |_| {})
+    }
+
+    /// Like [`Self::recover`], and reports how much of the log was read.
+    ///
+    /// # Errors
+    /// The same as for [`Self::recover`].
+    pub fn recover_with_progress<M: StateMachine>(
+        &self,
+        create: impl Fn() -> M + Send + Sync + 'static,
+        progress: &mut dyn FnMut(ReadProgress),
+    ) -> Result<Recovery, Failure> {
+        self.read_survivor(Hosted::new(create), progress)
+    }
+
+    fn read_survivor(
+        &self,
+        state: impl DynStateMachine + 'static,
+        progress: &mut dyn FnMut(ReadProgress),
+    ) -> Result<Recovery, Failure> {
+        let dir = self.whole_dir();
+        let (locked, _as_owner) = lock_member_dir(&dir, state.name())?;
+        let absent = || failure(FailureClass::NotFound, format!("{}: no member", dir.display()));
+        let snapshots = locked.snapshots().ok_or_else(absent)?;
+        let inspection = inspect_survivor(&dir, &locked, progress)?;
+        let (old, at) = (&inspection.identity, inspection.last());
+        let machine = self.offline_machine(state, initial_membership(old));
+        let (machine, notices) = apply_whole_log(&inspection, &snapshots, machine)?;
+
+        let revisions = machine.revisions_of_new_cluster(self.revisions);
+        let origin = Origin { cluster: old.cluster, at, mark: old.incarnation, revisions };
+        let alone = std::slice::from_ref(&old.address);
+        let initial_members = InitialMembers::of(&old.address, alone, &random_token(), &origin);
+        let initial_members = initial_members.ok_or_else(absent)?;
+        let (_, membership) = machine.final_membership();
+        let others = membership.members.iter();
+        let others = others.filter(|(id, _)| **id != old.id && membership.voters.contains(id));
+        Ok(Recovery {
+            new: NewCluster::of(&initial_members, at, dir),
+            old_id: old.cluster,
+            other_voters: others.map(|(_, member)| member.address.clone()).collect(),
+            committed: inspection.log.commit_hint,
+            warnings: warnings(&inspection, &machine, &notices),
+            initial_members,
+            machine,
+            term: inspection.log.hard_state.term,
+            _locked: locked,
+        })
+    }
+}
+
+impl Recovery {
+    /// Asks the recovered state: see [`StateMachine::query`].
+    #[must_use]
+    pub fn query(&self, query: &[u8]) -> Bytes {
+        self.machine.query(query)
+    }
+
+    /// Replaces the data directory, and returns the path where the old one is kept, such as `DIR.before-recovery`.
+    ///
+    /// `old_id` is the id of the lost cluster in hexadecimal digits, at least the first 16. Let the operator supply it:
+    /// then a setting that is left behind cannot split the recovered cluster at a later start.
+    ///
+    /// # Errors
+    /// [`FailureClass::Refused`] for another id; the new directory cannot be written. The old one is never changed.
+    pub fn confirm(self, old_id: &str) -> Result<PathBuf, Failure> {
+        let Self { new, initial_members, machine, term, .. } = &self;
+        let id = format!("{:032x}", self.old_id);
+        if old_id.len() < ID_DIGITS_MIN || !id.starts_with(old_id) {
+            let what = format!(
+                "{}: belongs to the cluster {id}, not {old_id:?}; nothing was changed. It may be recovered \
+                 already. Name that id only if this cluster has lost its majority for good",
+                new.dir.display()
+            );
+            return Err(failure(FailureClass::Refused, what));
+        }
+        let made = NewDataDir::make(new, |disk, holder| {
+            create_member_directory(
+                disk,
+                holder,
+                initial_members,
+                machine,
+                new.at,
+                *term,
+                FirstState::Snapshot,
+            )
+        });
+        made?.replace_old()
+    }
+}
+
+impl fmt::Display for Recovery {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.warnings.join("\n"))
+    }
+}
+
+/// Locks a member's directory. Only its owner can use it, so root acts as this user.
+fn lock_member_dir(dir: &Path, name: &'static str) -> Result<(DataDir, Option<AsOwner>), Failure> {
+    // Opening for writing changes the directory: first make sure that it is a member's.
+    let (me, _) = open_member_dir(dir)?;
+    let opened = RealDisk::open(dir).and_then(|disk| Ok((disk, AsOwner::of(dir, None)?)));
+    let (disk, as_owner) = opened.map_err(|error| cannot("open", dir, &error))?;
+    let holder = LockHolder { pid: process::id(), address: me.address };
+    let expected =
+        NewIdentity { incarnation: me.incarnation, private_key: None, state_machine: Some(name) };
+    Ok((DataDir::open_with(Arc::new(disk), holder, expected)?, as_owner))
+}
+
+/// Reads a log, and checks that it is fit to begin a cluster.
+fn inspect_survivor(
+    dir: &Path,
+    locked: &DataDir,
+    progress: &mut dyn FnMut(ReadProgress),
+) -> Result<Inspection, Failure> {
+    let mut inspection = inspect(locked.disk(), progress)?;
+    if let Some(at) = inspection.removed_at {
+        let what = format!(
+            "{}: was removed from its cluster at index {at}, and lacks all later entries",
+            dir.display()
+        );
+        return Err(failure(FailureClass::Identity, what));
+    }
+    let damage = inspection.damages.drain(..).next();
+    damage.map_or(Ok(inspection), |damage| Err(damage.into()))
+}
+
+fn warnings(inspection: &Inspection, machine: &Machine, notices: &[Notice]) -> Vec<String> {
+    let (me, (_, membership)) = (&inspection.identity, machine.final_membership());
+    let last = inspection.last().index;
+    let members = membership.members.iter().map(|(id, member)| {
+        let role = if membership.voters.contains(id) { "" } else { " (no vote)" };
+        format!("{id} {}{role}", member.address.escape_debug())
+    });
+    let members = members.collect::<Vec<_>>().join(", ");
+    let mut facts = vec![
+        format!("{} {} of cluster {:032x}, members: {members}", me.id, me.address, me.cluster),
+        describe_uncertain_entries(inspection.log.commit_hint, last),
+        format!("lost: all writes that the other members acknowledged after index {last}"),
+    ];
+    if !membership.voters.contains(&me.id) {
+        facts.push("it is a learner, which may lack more writes than a voter".into());
+    }
+    facts.extend(notices.iter().map(Notice::to_string));
+    facts.push(
+        "continue only if a majority of the members is permanently lost. Never start the other \
+         members again with their old data directories: a majority of them would continue the old \
+         cluster"
+            .into(),
+    );
+    facts
+}
+
+/// Describes the entries that are not known to be committed. Their clients may have received no
+/// answer, or one that the outcome is unknown.
+fn describe_uncertain_entries(committed: Index, last: Index) -> String {
+    match last.0.saturating_sub(committed.0) {
+        0 => "all its entries are known to be committed".into(),
+        1 => format!("not known to be committed: entry {last}. The new cluster keeps it"),
+        _ => format!(
+            "not known to be committed: entries {} to {last}. The new cluster keeps them",
+            committed.next()
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_may_not_be_committed_is_named_by_index() {
+        let told = [(120, 120), (119, 120), (118, 120), (0, 2)];
+        let told =
+            told.map(|(committed, last)| describe_uncertain_entries(Index(committed), Index(last)));
+        assert_eq!(
+            told,
+            [
+                "all its entries are known to be committed",
+                "not known to be committed: entry 120. The new cluster keeps it",
+                "not known to be committed: entries 119 to 120. The new cluster keeps them",
+                "not known to be committed: entries 1 to 2. The new cluster keeps them",
+            ]
+        );
+    }
+}

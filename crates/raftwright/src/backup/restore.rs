@@ -1,0 +1,223 @@
+//! A new cluster from a saved snapshot, or from the state of another system.
+
+use std::fs;
+use std::io::{self, Read};
+use std::marker::PhantomData;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftwright_core::{LogId, Membership};
+use raftwright_log::{RealDisk, SnapshotReader, Snapshots};
+use raftwright_server::replica::Machine;
+use raftwright_server::storage::recovery::{
+    FirstState, InitialMembers, Origin, create_member_directory,
+};
+use raftwright_server::storage::snapshots::restore_from_reader;
+use raftwright_server::{DynStateMachine, Hosted};
+
+use super::new_dir::{NewDataDir, cannot, parent_of};
+use super::save::file_name;
+use super::{NewCluster, failure, random_token};
+use crate::users::Users;
+use crate::{
+    Address, AddressList, Builder, DiskStateMachine, Entry, Failure, FailureClass, Snapshot,
+    StateMachine,
+};
+
+/// A state that was read and checked, for a member of a new cluster. Nothing is written yet.
+#[derive(Debug)]
+#[must_use = "nothing is restored before `create`"]
+pub struct Restore {
+    /// The cluster that [`Self::create`] makes.
+    pub new: NewCluster,
+    initial_members: InitialMembers,
+    machine: Machine,
+    /// File from which the state is copied, if the machine has not loaded it.
+    source: Option<SnapshotReader>,
+}
+
+impl Builder {
+    /// Reads and checks a [backup](crate::Node::save_snapshot), to make this node a member of a new cluster with that
+    /// state. [`Restore::create`] then writes the data directory, and the node starts as usual.
+    ///
+    /// Do this on each member in [`Self::cluster`], with the same file, list and `token`. Members that differ in one
+    /// of them refuse each other. The token is any word that no other restore has used, such as the date. Without
+    /// a list, this node is the only member, and the token is ignored.
+    ///
+    /// Restore when an operator asks for it, never at each start. A member that has lost its data while its cluster
+    /// works is replaced, not restored.
+    ///
+    /// # Errors
+    /// [`FailureClass::Identity`] if the directory is not empty; the file is missing, damaged, too new or of another
+    /// state machine; the list lacks this node, or the token is empty. Nothing was changed.
+    pub fn restore<M: StateMachine>(
+        &self,
+        file: impl AsRef<Path>,
+        token: &str,
+        create: impl Fn() -> M + Send + Sync + 'static,
+    ) -> Result<Restore, Failure> {
+        Ok(self.read_backup(file.as_ref(), token, Hosted::new(create))?.0)
+    }
+
+    /// Like [`Self::restore`], for [`Self::start_on_disk`]. The state is copied, and never held in memory. The first
+    /// start restores the database from that copy.
+    ///
+    /// # Errors
+    /// The same as for [`Self::restore`]; [`FailureClass::Identity`] if the database is not new.
+    pub fn restore_on_disk<M: DiskStateMachine>(
+        &self,
+        file: impl AsRef<Path>,
+        token: &str,
+        machine: &M,
+    ) -> Result<Restore, Failure> {
+        let unreadable = |error| {
+            failure(FailureClass::StateMachine, format!("cannot read the database: {error}"))
+        };
+        if machine.committed().map_err(unreadable)?.is_some() {
+            let what =
+                "the database has data, and a restored member needs a new one; nothing was changed";
+            return Err(failure(FailureClass::Identity, what.into()));
+        }
+        let skipper = Hosted::new(|| Skipper::<M>(PhantomData));
+        let (restore, source) = self.read_backup(file.as_ref(), token, skipper)?;
+        Ok(Restore { source: Some(source), ..restore })
+    }
+
+    /// Like [`Self::restore`], for a state from another system. `load` returns it with its users, and with a hash of
+    /// its source, so that members with different states refuse each other.
+    ///
+    /// # Errors
+    /// The same as for [`Self::restore`], before `load` is called; any error of `load`.
+    pub fn import<M: StateMachine + Default, E: From<Failure>>(
+        &self,
+        token: &str,
+        load: impl FnOnce() -> Result<(M, Users, u128), E>,
+    ) -> Result<Restore, E> {
+        let finish = self.begin_restore(token)?;
+        let (state, users, mark) = load()?;
+        let machine =
+            self.offline_machine(Hosted::new(M::default).with_state(state), Membership::default());
+        let origin = Origin { cluster: 0, at: LogId::new(1, 1), mark, revisions: self.revisions };
+        Ok(finish(machine.with_users(users), origin)?)
+    }
+
+    fn read_backup(
+        &self,
+        file: &Path,
+        token: &str,
+        state: impl DynStateMachine + 'static,
+    ) -> Result<(Restore, SnapshotReader), Failure> {
+        let finish = self.begin_restore(token)?;
+        let (reader, mut machine) =
+            (open_saved(file)?, self.offline_machine(state, Membership::default()));
+        restore_from_reader(&reader, &mut machine)?;
+        let origin = Origin::of(&reader, machine.revisions_of_new_cluster(self.revisions));
+        Ok((finish(machine, origin)?, reader))
+    }
+
+    /// Checks all that needs no state, because reading one takes long. Returns the function that adds the state.
+    fn begin_restore(
+        &self,
+        token: &str,
+    ) -> Result<impl FnOnce(Machine, Origin) -> Result<Restore, Failure>, Failure> {
+        let usage = |what: &str| failure(FailureClass::Usage, what.into());
+        let not_listed = move || usage("the initial members must include the address to listen at");
+        let own =
+            self.listen.as_ref().ok_or_else(|| usage("a node needs an address to listen at"))?;
+        let all = if self.cluster.is_empty() { vec![own.clone()] } else { self.cluster.clone() };
+        let all = AddressList::new(all).map_err(|error| usage(&error.to_string()))?.into_vec();
+        let own = all.iter().find(|one| one.is_same_address(own)).ok_or_else(not_listed)?;
+        let token = match (all.len(), token) {
+            (1, _) => random_token(),
+            (_, "") => {
+                return Err(usage("several members need a token: a new word, the same for all"));
+            }
+            _ => token.to_owned(),
+        };
+        let dir = self.whole_dir();
+        check_unused(&dir)?;
+        let (own, all): (_, Vec<_>) =
+            (own.to_string(), all.iter().map(Address::to_string).collect());
+        Ok(move |machine, origin: Origin| {
+            let initial_members =
+                InitialMembers::of(&own, &all, &token, &origin).ok_or_else(not_listed)?;
+            let new = NewCluster::of(&initial_members, origin.at, dir);
+            Ok(Restore { new, initial_members, machine, source: None })
+        })
+    }
+}
+
+impl Restore {
+    /// Asks the state that was read: see [`StateMachine::query`]. The answer is empty for a state on disk.
+    #[must_use]
+    pub fn query(&self, query: &[u8]) -> Bytes {
+        self.machine.query(query)
+    }
+
+    /// Creates the data directory.
+    ///
+    /// # Errors
+    /// The directory cannot be written, or is no longer empty. It has not appeared then, or is complete.
+    pub fn create(self) -> Result<NewCluster, Failure> {
+        let Self { new, initial_members, machine, source } = self;
+        // It is opened now, because the owner of the directory may have no access to it.
+        let mut source = source.as_ref().map(SnapshotReader::contents).transpose()?;
+        let state = source.as_mut().map_or(FirstState::Snapshot, |from| FirstState::Copy(from));
+        let made = NewDataDir::make(&new, |disk, holder| {
+            create_member_directory(
+                disk,
+                holder,
+                &initial_members,
+                &machine,
+                new.at,
+                new.at.term,
+                state,
+            )
+        });
+        made?.put_in_place()?;
+        Ok(new)
+    }
+}
+
+fn open_saved(file: &Path) -> Result<SnapshotReader, Failure> {
+    let name = file_name(file)?;
+    let disk = file.metadata().and_then(|_| RealDisk::open_read_only(parent_of(file)));
+    let disk = disk.map_err(|error| {
+        failure(FailureClass::NotFound, format!("{}: no snapshot there: {error}", file.display()))
+    })?;
+    Ok(Snapshots::open_saved(Arc::new(disk), name)?)
+}
+
+/// Returns an error if the directory exists and is not empty.
+fn check_unused(dir: &Path) -> Result<(), Failure> {
+    match fs::read_dir(dir).map(|mut names| names.next()) {
+        Ok(Some(_)) => {
+            let what = format!("{}: not empty; nothing was changed", dir.display());
+            Err(failure(FailureClass::Identity, what))
+        }
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(cannot("create", dir, &error)),
+        _ => Ok(()),
+    }
+}
+
+/// Takes the place of `M` to check a snapshot without loading its state.
+struct Skipper<M>(PhantomData<fn() -> M>);
+
+impl<M: StateMachine> StateMachine for Skipper<M> {
+    const NAME: &'static str = M::NAME;
+    type Command = ();
+    type Response = ();
+
+    fn apply(&mut self, _: Entry<'_, ()>) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(Bytes::new()))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        io::copy(from, &mut io::sink()).map(drop)
+    }
+}

@@ -1,0 +1,128 @@
+//! Saving a snapshot as a single file.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::{fs, thread};
+
+use raftwright_core::LogId;
+use raftwright_log::{Disk, InspectError, MemberIdentity, RealDisk, Snapshots, snapshots_of};
+use tokio::sync::oneshot;
+
+use super::new_dir::parent_of;
+use super::{ReadProgress, failure};
+use crate::builder::thread_failure;
+use crate::{ClientError, Failure, FailureClass, Node, StateMachine};
+
+/// A snapshot that was saved.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Saved {
+    /// Last entry that it contains.
+    pub at: LogId,
+    /// Reasons why newer snapshots were unusable.
+    pub skipped: Vec<String>,
+}
+
+/// Copies the newest intact snapshot of a data directory to a file, also while its node runs. The file gets its name
+/// when it is complete and durable. Returns `None` if the directory has no snapshot.
+///
+/// # Errors
+/// [`FailureClass::Refused`] if the file exists, and `overwrite` is not set. No file was changed.
+pub fn save_newest_snapshot(
+    dir: &Path,
+    file: &Path,
+    overwrite: bool,
+    progress: &mut dyn FnMut(ReadProgress),
+) -> Result<Option<Saved>, Failure> {
+    let (_, snapshots) = open_member_dir(dir)?;
+    let (disk, name) = open_target(file, overwrite)?;
+    let saved = snapshots.save(&disk, name, progress)?;
+    Ok(saved.map(|(at, faults)| Saved {
+        at,
+        skipped: faults.iter().map(ToString::to_string).collect(),
+    }))
+}
+
+impl<M: StateMachine> Node<M> {
+    /// Saves a backup for [`Builder::restore`](crate::Builder::restore), and returns its last entry. It contains all
+    /// writes that were acknowledged before the call, on any member. The file gets its name when it is complete and
+    /// durable. Commands go on meanwhile, and the time limit does not count the writing.
+    ///
+    /// # Errors
+    /// [`FailureClass::Refused`]: the file exists, there is no majority, the node's disk is full, or this handle acts
+    /// for a user who is no administrator. No backup was made, and the node goes on.
+    pub async fn save_snapshot(&self, file: impl Into<PathBuf>) -> Result<LogId, Failure> {
+        let file = file.into();
+        let refused = |error: ClientError| {
+            failure(FailureClass::Refused, format!("no backup was made: {}", error.what))
+        };
+        self.ready().await.map_err(refused)?;
+        let (at, ..) = self.snapshot().await.map_err(refused)?;
+        let (dir, (done, result)) = (Arc::clone(self.dir()), oneshot::channel());
+        let save = move || done.send(save_at_least(at, &dir, &file));
+        let started = thread::Builder::new().name("raft-backup".into()).spawn(save);
+        started.map_err(|error| thread_failure(&error))?;
+        result.await.unwrap_or_else(|_| Err(Failure::for_panicked_thread()))
+    }
+}
+
+/// Saves a snapshot that contains the entry `at`. The lock keeps two calls from writing the same file.
+fn save_at_least(at: LogId, dir: &Mutex<PathBuf>, file: &Path) -> Result<LogId, Failure> {
+    let dir = dir.lock().unwrap_or_else(PoisonError::into_inner);
+    let why = match save_newest_snapshot(&dir, file, false, &mut |_| {})? {
+        Some(saved) if saved.at.index >= at.index => return Ok(saved.at),
+        Some(older) => {
+            // Its name would promise writes that it lacks.
+            drop(fs::remove_file(file));
+            older.skipped.join("; ")
+        }
+        None => "it is gone".into(),
+    };
+    Err(failure(FailureClass::Damaged, format!("the snapshot at {at} was not saved: {why}")))
+}
+
+/// Opens the data directory of a present or former member, read-only.
+pub(super) fn open_member_dir(dir: &Path) -> Result<(MemberIdentity, Snapshots), Failure> {
+    let disk: Arc<dyn Disk> = Arc::new(RealDisk::open_read_only(dir).map_err(|error| {
+        let class = match error.kind() {
+            ErrorKind::NotFound | ErrorKind::NotADirectory => FailureClass::NotFound,
+            _ => FailureClass::Directory,
+        };
+        failure(class, format!("{}: no log there: {error}", dir.display()))
+    })?);
+    Ok(snapshots_of(&disk)?)
+}
+
+/// Opens the directory in which a file is to be saved. Also returns the file's name in it.
+fn open_target(file: &Path, overwrite: bool) -> Result<(RealDisk, &str), Failure> {
+    let (parent, name) = (parent_of(file), file_name(file)?);
+    if !parent.is_dir() {
+        let what = format!("{}: no such directory; create it first", parent.display());
+        return Err(failure(FailureClass::NotFound, what));
+    }
+    if !overwrite && file.symlink_metadata().is_ok() {
+        return Err(failure(FailureClass::Refused, format!("{} already exists", file.display())));
+    }
+    let disk = RealDisk::open(parent).map_err(|error| {
+        failure(FailureClass::Directory, format!("{}: cannot open: {error}", parent.display()))
+    })?;
+    Ok((disk, name))
+}
+
+/// Returns the name of a file in its directory.
+pub(super) fn file_name(file: &Path) -> Result<&str, Failure> {
+    let name = file.file_name().and_then(|name| name.to_str()).filter(|_| !file.is_dir());
+    name.ok_or_else(|| {
+        failure(FailureClass::Usage, format!("'{}' is not a file name", file.display()))
+    })
+}
+
+impl From<InspectError> for Failure {
+    fn from(error: InspectError) -> Self {
+        match error {
+            InspectError::Refused(refusal) => refusal.into(),
+            absent => failure(FailureClass::NotFound, absent.to_string()),
+        }
+    }
+}

@@ -1,0 +1,327 @@
+//! Backups and recovery, for a state in memory and for one on disk.
+
+use std::fs;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU16, Ordering};
+
+use bytes::Bytes;
+use raftwright::backup::{Recovery, Restore};
+use raftwright::{
+    Address, Builder, Codec, Consistency, DiskStateMachine, Entry, Failure, FailureClass, Node,
+    Snapshot, StateMachine, block_on,
+};
+
+use crate::support::{Echo, TIMEOUT};
+
+/// What a bump adds to the sum.
+const BUMP: u64 = 1000;
+
+#[derive(Clone, Copy, PartialEq)]
+enum State {
+    InMemory,
+    OnDisk,
+}
+
+/// A sum. On disk, a file has the committed sum and the checkpoint.
+#[derive(Default)]
+struct Sum {
+    sum: u64,
+    database: Option<PathBuf>,
+}
+
+/// The files and the address of a member.
+struct Member {
+    state: State,
+    address: Address,
+    home: tempfile::TempDir,
+}
+
+impl Sum {
+    fn read_database(&self) -> Option<(u64, Bytes)> {
+        let bytes = Bytes::from(fs::read(self.database.as_ref()?).ok()?);
+        Some((u64::from_be_bytes(*bytes.first_chunk()?), bytes.slice(8..)))
+    }
+
+    fn committed_sum(&self) -> u64 {
+        self.read_database().map_or(0, |(sum, _)| sum)
+    }
+}
+
+impl StateMachine for Sum {
+    const NAME: &str = "sum";
+    type Command = u64;
+    type Response = u64;
+
+    fn apply(&mut self, entry: Entry<'_, u64>) -> io::Result<u64> {
+        self.sum += entry.command;
+        Ok(self.sum)
+    }
+
+    fn bump_revision(&mut self, _: u64) {
+        self.sum += BUMP;
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        // Like a read transaction, a snapshot on disk lacks what is not committed.
+        Ok(Box::new(if self.database.is_some() { self.committed_sum() } else { self.sum }.encode()))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        self.sum = u64::read_from(from)?;
+        Ok(())
+    }
+}
+
+impl DiskStateMachine for Sum {
+    fn committed(&self) -> io::Result<Option<Bytes>> {
+        Ok(self.read_database().map(|(_, checkpoint)| checkpoint))
+    }
+
+    fn commit(&mut self, checkpoint: &[u8]) -> io::Result<()> {
+        let database = self.database.as_ref().expect("on disk");
+        fs::write(database, [&self.sum.to_be_bytes(), checkpoint].concat())
+    }
+}
+
+/// Returns an address that nobody else uses: the host follows from the id of this process.
+pub(crate) fn new_address() -> Address {
+    static NEXT_PORT: AtomicU16 = AtomicU16::new(6100);
+    let [_, high, middle, low] = std::process::id().to_be_bytes();
+    let port = NEXT_PORT.fetch_add(1, Ordering::Relaxed);
+    format!("127.{}.{middle}.{low}:{port}", high + 100).parse().expect("an address")
+}
+
+impl Member {
+    fn new(state: State) -> Self {
+        Self { state, address: new_address(), home: tempfile::tempdir().expect("a directory") }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.home.path().join(name)
+    }
+
+    /// Returns the names in this member's home.
+    fn names(&self) -> Vec<String> {
+        let entries = fs::read_dir(self.home.path()).expect("listed").flatten();
+        entries.map(|entry| entry.file_name().to_string_lossy().into()).collect()
+    }
+
+    fn builder(&self, cluster: &[&Self]) -> Builder {
+        raftwright::node(self.path("data"))
+            .listen(self.address.clone())
+            .cluster(cluster.iter().map(|member| member.address.clone()))
+    }
+
+    fn open_database(&self) -> Sum {
+        let empty = Sum { sum: 0, database: Some(self.path("database")) };
+        Sum { sum: empty.committed_sum(), ..empty }
+    }
+
+    fn start(&self, cluster: &[&Self]) -> Node<Sum> {
+        let started = match self.state {
+            State::InMemory => self.builder(cluster).start(Sum::default),
+            State::OnDisk => self.builder(cluster).start_on_disk(self.open_database()),
+        };
+        started.expect("a node").with_timeout(TIMEOUT)
+    }
+
+    fn restore(&self, file: &Path, cluster: &[&Self], token: &str) -> Result<Restore, Failure> {
+        let builder = self.builder(cluster);
+        match self.state {
+            State::InMemory => builder.restore(file, token, Sum::default),
+            State::OnDisk => builder.restore_on_disk(file, token, &self.open_database()),
+        }
+    }
+
+    fn recover(&self) -> Result<Recovery, Failure> {
+        match self.state {
+            State::InMemory => self.builder(&[]).recover(Sum::default),
+            State::OnDisk => self.builder(&[]).recover_on_disk(self.open_database()),
+        }
+    }
+
+    /// Runs a cluster of this member alone, and returns a backup with the sum 7.
+    fn back_up(&self) -> PathBuf {
+        let node = self.start(&[self]);
+        add(&node, 7);
+        block_on(node.save_snapshot(self.path("backup"))).expect("saved");
+        stop([node]);
+        self.path("backup")
+    }
+}
+
+#[track_caller]
+fn add(node: &Node<Sum>, number: u64) -> u64 {
+    node.write(number).wait().expect("written")
+}
+
+#[track_caller]
+fn sum(node: &Node<Sum>) -> u64 {
+    block_on(node.read(Consistency::Linearizable, |state| state.sum)).expect("read")
+}
+
+#[track_caller]
+fn stop(nodes: impl IntoIterator<Item = Node<Sum>>) {
+    for node in nodes {
+        assert_eq!(block_on(node.shutdown()), Ok(()));
+    }
+}
+
+#[track_caller]
+fn refusal<T>(result: Result<T, Failure>) -> FailureClass {
+    result.map(drop).expect_err("refused").class
+}
+
+/// Runs a test for both kinds of state.
+macro_rules! for_both {
+    ($($test:ident),*) => {$(
+        mod $test {
+            #[test]
+            fn in_memory() {
+                super::$test(super::State::InMemory);
+            }
+
+            #[test]
+            fn on_disk() {
+                super::$test(super::State::OnDisk);
+            }
+        }
+    )*};
+}
+
+for_both!(
+    three_members_are_restored_from_one_backup,
+    a_restore_that_could_do_harm_is_refused,
+    one_survivor_is_recovered_and_another_member_joins,
+    a_recovery_that_could_do_harm_is_refused
+);
+
+fn three_members_are_restored_from_one_backup(state: State) {
+    let old = [(); 2].map(|()| Member::new(state));
+    let nodes = old.each_ref().map(|member| member.start(&old.each_ref()));
+    let safe = tempfile::tempdir().expect("a directory");
+    let file = |number: usize| safe.path().join(number.to_string());
+    // One of the two is a follower.
+    for (number, (writer, saver)) in nodes.iter().zip(nodes.iter().rev()).enumerate() {
+        add(writer, 5);
+        block_on(saver.save_snapshot(file(number))).expect("saved");
+    }
+    add(&nodes[0], 1);
+    assert_eq!(refusal(block_on(nodes[0].save_snapshot(file(1)))), FailureClass::Refused);
+    stop(nodes);
+    drop(old);
+
+    let new = [(); 3].map(|()| Member::new(state));
+    let all = new.each_ref();
+    let id = |number, cluster: &[&Member], token| {
+        new[0].restore(&file(number), cluster, token).expect("checked").new.id
+    };
+    let others = [id(0, &all, "monday"), id(1, &all[..2], "monday"), id(1, &all, "friday")];
+    assert!(new[0].names().is_empty(), "nothing is written before `create`");
+    let ids = all.map(|member| {
+        member.restore(&file(1), &all, "monday").and_then(Restore::create).expect("restored").id
+    });
+    assert!(ids == [ids[0]; 3] && !others.contains(&ids[0]), "{ids:?} {others:?}");
+    for expected in [BUMP + 11, BUMP + 12] {
+        let nodes = all.map(|member| member.start(&all));
+        assert_eq!(add(&nodes[0], 1), expected);
+        assert_eq!(nodes.each_ref().map(sum), [expected; 3]);
+        stop(nodes);
+    }
+}
+
+fn a_restore_that_could_do_harm_is_refused(state: State) {
+    let (old, new, other) = (Member::new(state), Member::new(state), Member::new(state));
+    let file = old.back_up();
+    assert_eq!(refusal(old.restore(&file, &[], "")), FailureClass::Identity);
+    assert_eq!(refusal(new.restore(&old.path("absent"), &[], "")), FailureClass::NotFound);
+    assert_eq!(refusal(new.restore(&file, &[&new, &other], "")), FailureClass::Usage);
+    assert_eq!(refusal(new.restore(&file, &[&old, &other], "token")), FailureClass::Usage);
+    assert_eq!(refusal(new.restore(&file, &[&new, &new], "token")), FailureClass::Usage);
+    let echo = new.builder(&[]).restore(&file, "", || Echo);
+    assert_eq!(refusal(echo), FailureClass::OtherStateMachine);
+    let bytes = fs::read(&file).expect("read");
+    for place in (0..bytes.len()).step_by(7) {
+        let mut damaged = bytes.clone();
+        damaged[place] ^= 1;
+        fs::write(old.path("damaged"), damaged).expect("written");
+        assert!(new.restore(&old.path("damaged"), &[], "").is_err(), "byte {place}");
+    }
+    if state == State::OnDisk {
+        let used = new.builder(&[]).restore_on_disk(&file, "", &old.open_database());
+        assert_eq!(refusal(used), FailureClass::Identity);
+    }
+    assert!(new.names().is_empty());
+
+    // A directory that is filled between the two steps stays, too.
+    let late = new.restore(&file, &[], "").expect("checked");
+    new.restore(&file, &[], "").and_then(Restore::create).expect("restored");
+    assert_eq!(refusal(late.create()), FailureClass::Directory);
+    assert_eq!(new.names(), ["data"]);
+    let node = new.start(&[]);
+    assert_eq!(sum(&node), BUMP + 7);
+    stop([node]);
+}
+
+fn one_survivor_is_recovered_and_another_member_joins(state: State) {
+    // With two members, each has all acknowledged writes.
+    let (survivor, lost) = (Member::new(state), Member::new(state));
+    let both = [&survivor, &lost];
+    let run = |number| {
+        let nodes = both.map(|member| member.start(&both));
+        add(&nodes[0], number);
+        sum(&nodes[0]);
+        stop(nodes);
+    };
+    run(5);
+    let database = fs::read(survivor.path("database"));
+    run(2);
+    if state == State::OnDisk {
+        // As after a crash, the last write is only in the log.
+        fs::write(survivor.path("database"), database.expect("read")).expect("written");
+    }
+
+    let recovery = survivor.recover().expect("read");
+    assert_eq!(recovery.other_voters, [lost.address.to_string()]);
+    let old_id = format!("{:032x}", recovery.old_id);
+    assert!(recovery.to_string().contains(&old_id));
+    let kept = recovery.confirm(&old_id).expect("recovered");
+    assert!(kept.ends_with("data.before-recovery") && kept.join("NODE").exists());
+    let first = survivor.start(&both);
+    assert_eq!(add(&first, 1), BUMP + 8);
+    let joiner = Member::new(state);
+    let second = joiner.start(&[]);
+    first.add_member(&joiner.address).wait().expect("added");
+    assert_eq!(sum(&second), BUMP + 8);
+    stop([first, second]);
+
+    let again = survivor.recover().and_then(|recovery| recovery.confirm(&old_id));
+    assert_eq!(refusal(again), FailureClass::Refused, "a setting that was left behind");
+    let nodes = [survivor.start(&both), joiner.start(&[])];
+    assert_eq!(add(&nodes[1], 1), BUMP + 9);
+    stop(nodes);
+}
+
+fn a_recovery_that_could_do_harm_is_refused(state: State) {
+    let (member, other) = (Member::new(state), Member::new(state));
+    assert_eq!(refusal(member.recover()), FailureClass::NotFound);
+    assert!(member.names().is_empty());
+    let node = member.start(&[&member]);
+    add(&node, 3);
+    assert_eq!(refusal(member.recover()), FailureClass::Locked);
+    stop([node]);
+    let echo = member.builder(&[]).recover(|| Echo);
+    assert_eq!(refusal(echo), FailureClass::OtherStateMachine);
+    let unconfirmed = member.recover().and_then(|recovery| recovery.confirm(""));
+    assert_eq!(refusal(unconfirmed), FailureClass::Refused);
+    if state == State::OnDisk {
+        other.back_up();
+        let mixed = member.builder(&[]).recover_on_disk(other.open_database());
+        assert_eq!(refusal(mixed), FailureClass::Identity);
+    }
+    assert!(!member.names().iter().any(|name| name.starts_with("data.")));
+    let node = member.start(&[&member]);
+    assert_eq!(sum(&node), 3);
+    stop([node]);
+}
