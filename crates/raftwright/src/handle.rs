@@ -364,6 +364,13 @@ impl<M: StateMachine> Node<M> {
         ended.ok().and_then(|end| end.clone()).unwrap_or(Ok(()))
     }
 
+    /// Returns the snapshots in the data directory; `None` if the node has ended, or never was a member.
+    pub(crate) async fn snapshot_files(&self) -> Option<raftwright_log::Snapshots> {
+        let (answer, snapshots) = tokio::sync::oneshot::channel();
+        self.shared.send(NodeRequest::Snapshots(answer));
+        snapshots.await.ok()?
+    }
+
     /// Waits until the state machine has reached the index of a read, without reading.
     async fn reach(&self, consistency: Consistency) -> Result<(), ClientError> {
         self.send(barrier(consistency), |_| Some(())).await

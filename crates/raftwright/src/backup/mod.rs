@@ -17,7 +17,7 @@ mod new_dir;
 mod owner;
 mod recover;
 mod restore;
-pub(crate) mod save;
+mod save;
 
 use std::fmt;
 use std::path::PathBuf;
@@ -118,6 +118,7 @@ impl From<RecoveryError> for Failure {
         let class = match error {
             RecoveryError::Snapshot(error) => return error.into(),
             RecoveryError::Directory(error) => return error.into(),
+            RecoveryError::Database(error) => return error.into(),
             RecoveryError::Log(_) | RecoveryError::Node(_) => FailureClass::Disk,
             RecoveryError::Entry(Halt::TooNew(_)) => FailureClass::TooNew,
             RecoveryError::Entry(Halt::StateMachine(_)) | RecoveryError::StateMachine(_) => {

@@ -75,6 +75,16 @@ impl Builder {
         self.read_survivor(Hosted::new(create), progress)
     }
 
+    /// Like [`Self::recover`], for [`Self::start_on_disk`]. The end of the log is applied to the database, and
+    /// [`Recovery::confirm`] commits that: copy the database first if you want a way back to the old cluster. It then
+    /// writes a snapshot, from which the first start fills the database again. Open the database anew for that start.
+    ///
+    /// # Errors
+    /// The same as for [`Self::recover`]; [`FailureClass::OtherDatabase`] if the database does not fit the directory.
+    pub fn recover_on_disk<M: DiskStateMachine>(&self, machine: M) -> Result<Recovery, Failure> {
+        self.read_survivor(Hosted::on_disk(machine), &mut |_| {})
+    }
+
     fn read_survivor(
         &self,
         state: impl DynStateMachine + 'static,
@@ -124,7 +134,8 @@ impl Recovery {
     /// then a setting that is left behind cannot split the recovered cluster at a later start.
     ///
     /// # Errors
-    /// [`FailureClass::Refused`] for another id; the new directory cannot be written. The old one is never changed.
+    /// [`FailureClass::Refused`] for another id; the new directory cannot be written. The old one is never changed, and
+    /// the recovery can be repeated.
     pub fn confirm(self, old_id: &str) -> Result<PathBuf, Failure> {
         let Self { new, initial_members, machine, term, .. } = &self;
         let id = format!("{:032x}", self.old_id);

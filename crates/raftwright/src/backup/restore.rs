@@ -64,7 +64,7 @@ impl Builder {
     /// start restores the database from that copy.
     ///
     /// # Errors
-    /// The same as for [`Self::restore`]; [`FailureClass::Identity`] if the database is not new.
+    /// The same as for [`Self::restore`]; [`FailureClass::OtherDatabase`] if the database is not new.
     pub fn restore_on_disk<M: DiskStateMachine>(
         &self,
         file: impl AsRef<Path>,
@@ -77,7 +77,7 @@ impl Builder {
         if machine.committed().map_err(unreadable)?.is_some() {
             let what =
                 "the database has data, and a restored member needs a new one; nothing was changed";
-            return Err(failure(FailureClass::Identity, what.into()));
+            return Err(failure(FailureClass::OtherDatabase, what.into()));
         }
         let skipper = Hosted::new(|| Skipper::<M>(PhantomData));
         let (restore, source) = self.read_backup(file.as_ref(), token, skipper)?;

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use super::new_dir::parent_of;
 use super::{ReadProgress, failure};
 use crate::builder::thread_failure;
-use crate::{ClientError, Failure, FailureClass, Node, StateMachine};
+use crate::{Failure, FailureClass, Node, StateMachine};
 
 /// A snapshot that was saved.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +36,18 @@ pub fn save_newest_snapshot(
     progress: &mut dyn FnMut(ReadProgress),
 ) -> Result<Option<Saved>, Failure> {
     let (_, snapshots) = open_member_dir(dir)?;
+    save(&snapshots, file, overwrite, progress)
+}
+
+fn save(
+    snapshots: &Snapshots,
+    file: &Path,
+    overwrite: bool,
+    progress: &mut dyn FnMut(ReadProgress),
+) -> Result<Option<Saved>, Failure> {
+    // Two calls for the same file would share its temporary name.
+    static SAVING: Mutex<()> = Mutex::new(());
+    let _alone = SAVING.lock().unwrap_or_else(PoisonError::into_inner);
     let (disk, name) = open_target(file, overwrite)?;
     let saved = snapshots.save(&disk, name, progress)?;
     Ok(saved.map(|(at, faults)| Saved {
@@ -54,23 +66,24 @@ impl<M: StateMachine> Node<M> {
     /// for a user who is no administrator. No backup was made, and the node goes on.
     pub async fn save_snapshot(&self, file: impl Into<PathBuf>) -> Result<LogId, Failure> {
         let file = file.into();
-        let refused = |error: ClientError| {
-            failure(FailureClass::Refused, format!("no backup was made: {}", error.what))
-        };
-        self.ready().await.map_err(refused)?;
-        let (at, ..) = self.snapshot().await.map_err(refused)?;
-        let (dir, (done, result)) = (Arc::clone(self.dir()), oneshot::channel());
-        let save = move || done.send(save_at_least(at, &dir, &file));
+        let refused =
+            |why: &str| failure(FailureClass::Refused, format!("no backup was made: {why}"));
+        self.ready().await.map_err(|error| refused(&error.what))?;
+        let (at, ..) = self.snapshot().await.map_err(|error| refused(&error.what))?;
+        let snapshots = self.snapshot_files().await.ok_or_else(|| refused("the node has ended"))?;
+        let (done, result) = oneshot::channel();
+        let save = move || done.send(save_at_least(at, &snapshots, &file));
         let started = thread::Builder::new().name("raft-backup".into()).spawn(save);
         started.map_err(|error| thread_failure(&error))?;
         result.await.unwrap_or_else(|_| Err(Failure::for_panicked_thread()))
     }
 }
 
-/// Saves a snapshot that contains the entry `at`. The lock keeps two calls from writing the same file.
-fn save_at_least(at: LogId, dir: &Mutex<PathBuf>, file: &Path) -> Result<LogId, Failure> {
-    let dir = dir.lock().unwrap_or_else(PoisonError::into_inner);
-    let why = match save_newest_snapshot(&dir, file, false, &mut |_| {})? {
+/// Saves a snapshot that contains the entry `at`.
+fn save_at_least(at: LogId, snapshots: &Snapshots, file: &Path) -> Result<LogId, Failure> {
+    // The node does not remove an open snapshot.
+    let _kept = snapshots.open(at);
+    let why = match save(snapshots, file, false, &mut |_| {})? {
         Some(saved) if saved.at.index >= at.index => return Ok(saved.at),
         Some(older) => {
             // Its name would promise writes that it lacks.

@@ -79,6 +79,8 @@ pub(crate) enum NodeRequest {
     SetFaults(Faults),
     /// Send a probe to each other member.
     Probe,
+    /// Return the snapshots in the data directory.
+    Snapshots(tokio::sync::oneshot::Sender<Option<raftwright_log::Snapshots>>),
     /// Hand leadership over.
     HandOver,
     /// Hand leadership over, then end.

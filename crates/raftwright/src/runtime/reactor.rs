@@ -414,6 +414,7 @@ impl<'a> Reactor<'a> {
                     self.prober.send(context.observed.now_us(), member, &mut self.sockets);
                 }
             }
+            NodeRequest::Snapshots(answer) => drop(answer.send(self.dir.snapshots())),
             NodeRequest::HandOver => {
                 self.server.member_mut().into_iter().for_each(|member| member.hand_over(now));
             }

@@ -250,7 +250,7 @@ fn a_restore_that_could_do_harm_is_refused(state: State) {
     }
     if state == State::OnDisk {
         let used = new.builder(&[]).restore_on_disk(&file, "", &old.open_database());
-        assert_eq!(refusal(used), FailureClass::Identity);
+        assert_eq!(refusal(used), FailureClass::OtherDatabase);
     }
     assert!(new.names().is_empty());
 
@@ -318,7 +318,7 @@ fn a_recovery_that_could_do_harm_is_refused(state: State) {
     if state == State::OnDisk {
         other.back_up();
         let mixed = member.builder(&[]).recover_on_disk(other.open_database());
-        assert_eq!(refusal(mixed), FailureClass::Identity);
+        assert_eq!(refusal(mixed), FailureClass::OtherDatabase);
     }
     assert!(!member.names().iter().any(|name| name.starts_with("data.")));
     let node = member.start(&[&member]);
