@@ -451,7 +451,7 @@ pub mod request {
         #[prost(message, tag = "15")]
         UpdateMember(super::Change),
         #[prost(message, tag = "21")]
-        Result(super::RequestName),
+        Result(super::RequestToken),
         #[prost(message, tag = "22")]
         FinishUpgrade(super::Empty),
         #[prost(message, tag = "23")]
@@ -604,12 +604,14 @@ pub struct Changed {
     #[prost(string, tag = "5")]
     pub old_address: ::prost::alloc::string::String,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RequestName {
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RequestToken {
     #[prost(uint64, tag = "1")]
     pub session: u64,
     #[prost(uint64, tag = "2")]
     pub sequence: u64,
+    #[prost(bytes = "bytes", optional, tag = "3")]
+    pub secret: ::core::option::Option<::prost::bytes::Bytes>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WriteResult {
