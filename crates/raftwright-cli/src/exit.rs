@@ -85,6 +85,7 @@ impl Exit {
             FailureClass::Refused => Self::Refused,
             FailureClass::Identity
             | FailureClass::OtherStateMachine
+            | FailureClass::OtherDatabase
             | FailureClass::OtherAddress
             | FailureClass::InitialMembers => Self::Identity,
             FailureClass::TooOld | FailureClass::TooNew => Self::TooNew,

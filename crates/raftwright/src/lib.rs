@@ -82,7 +82,7 @@ pub use raftwright_protocol::{
 pub use raftwright_server::json_codec;
 pub use raftwright_server::replica::SnapshotLimits;
 pub use raftwright_server::server::ClusterState;
-pub use raftwright_server::{Codec, Entry, Snapshot, StateMachine};
+pub use raftwright_server::{Codec, DiskStateMachine, Entry, Snapshot, StateMachine};
 pub use runtime::faults::Faults;
 pub use security::certificates::ServerCertificates;
 pub use security::local_users::LocalUsers;
@@ -154,6 +154,9 @@ pub enum FailureClass {
     Identity,
     /// The directory holds the data of a state machine with another [`StateMachine::NAME`].
     OtherStateMachine,
+    /// The database of a [`DiskStateMachine`] does not belong to the data directory: it is of another cluster, or
+    /// does not fit the log.
+    OtherDatabase,
     /// The directory belongs to a member that has another address than the node.
     OtherAddress,
     /// The initial members were started with different lists, or with the same address.

@@ -1,6 +1,7 @@
 //! A new data directory under a temporary name, so that no node ever starts with an incomplete one.
 
 use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{io, mem, process};
@@ -30,6 +31,12 @@ impl<'a> NewDataDir<'a> {
         let opened = RealDisk::open(&made.temporary)
             .and_then(|disk| Ok((disk, AsOwner::of(made.path, Some(&made.temporary))?)));
         let (disk, _as_owner) = opened.map_err(|error| cannot("create", made.path, &error))?;
+        // The rename would fail, after a recovery has changed the database.
+        let device = |path: &Path| Some(path.metadata().ok()?.dev());
+        if device(made.path).is_some_and(|own| Some(own) != device(&made.temporary)) {
+            let why = io::Error::other("it is a mount point; use a directory below it");
+            return Err(cannot("replace", made.path, &why));
+        }
         fill(Arc::new(disk), LockHolder { pid: process::id(), address: new.address.clone() })?;
         Ok(made)
     }

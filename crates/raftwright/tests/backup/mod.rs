@@ -234,7 +234,8 @@ fn three_members_are_restored_from_one_backup(state: State) {
 fn a_restore_that_could_do_harm_is_refused(state: State) {
     let (old, new, other) = (Member::new(state), Member::new(state), Member::new(state));
     let file = old.back_up();
-    assert_eq!(refusal(old.restore(&file, &[], "")), FailureClass::Identity);
+    let used = old.builder(&[]).restore(&file, "", Sum::default);
+    assert_eq!(refusal(used), FailureClass::Identity);
     assert_eq!(refusal(new.restore(&old.path("absent"), &[], "")), FailureClass::NotFound);
     assert_eq!(refusal(new.restore(&file, &[&new, &other], "")), FailureClass::Usage);
     assert_eq!(refusal(new.restore(&file, &[&old, &other], "token")), FailureClass::Usage);
