@@ -79,7 +79,11 @@ impl Exit {
         match class {
             // A restart would fail in the same way.
             FailureClass::Damaged | FailureClass::StateMachine => Self::Damaged,
-            FailureClass::Disk | FailureClass::Directory | FailureClass::Address(_) => Self::Io,
+            FailureClass::JoinToken => Self::Denied,
+            FailureClass::Disk
+            | FailureClass::Directory
+            | FailureClass::SecretFile
+            | FailureClass::Address(_) => Self::Io,
             FailureClass::Locked => Self::Locked,
             FailureClass::NotFound => Self::NotFound,
             FailureClass::Refused => Self::Refused,
@@ -87,6 +91,7 @@ impl Exit {
             | FailureClass::OtherStateMachine
             | FailureClass::OtherDatabase
             | FailureClass::OtherAddress
+            | FailureClass::OtherSecret
             | FailureClass::InitialMembers => Self::Identity,
             FailureClass::TooOld | FailureClass::TooNew => Self::TooNew,
             FailureClass::Usage | FailureClass::Exposed => Self::Usage,

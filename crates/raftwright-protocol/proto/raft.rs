@@ -34,7 +34,7 @@ pub struct Hello {
     #[prost(message, optional, tag = "6")]
     pub protocol: ::core::option::Option<Protocols>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Welcome {
     #[prost(uint32, tag = "1")]
     pub protocol: u32,
@@ -54,7 +54,7 @@ pub struct Protocols {
     #[prost(uint32, tag = "2")]
     pub max: u32,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PeerIdentity {
     #[prost(bytes = "bytes", optional, tag = "1")]
     pub cluster: ::core::option::Option<::prost::bytes::Bytes>,
@@ -72,6 +72,8 @@ pub struct PeerIdentity {
     pub moved: bool,
     #[prost(string, tag = "8")]
     pub state_machine: ::prost::alloc::string::String,
+    #[prost(btree_map = "string, string", tag = "9")]
+    pub data: ::prost::alloc::collections::BTreeMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExpectedIdentity {
@@ -154,7 +156,7 @@ pub struct Admit {
     #[prost(uint64, tag = "6")]
     pub at: u64,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Refused {
     #[prost(message, optional, tag = "1")]
     pub refuser: ::core::option::Option<PeerIdentity>,
@@ -417,7 +419,7 @@ pub struct Request {
     pub owner: ::core::option::Option<::prost::bytes::Bytes>,
     #[prost(bytes = "bytes", optional, tag = "32")]
     pub user: ::core::option::Option<::prost::bytes::Bytes>,
-    #[prost(oneof = "request::Ask", tags = "2, 3, 4, 5, 6, 7, 8, 9, 11, 12, 13, 14, 15, 21, 22, 23, 24, 25, 26, 27")]
+    #[prost(oneof = "request::Ask", tags = "2, 3, 4, 5, 6, 7, 8, 9, 11, 12, 13, 14, 15, 21, 22, 23, 24, 25, 26, 27, 29")]
     pub ask: ::core::option::Option<request::Ask>,
 }
 /// Nested message and enum types in `Request`.
@@ -464,6 +466,8 @@ pub mod request {
         InviteVoter(super::Change),
         #[prost(message, tag = "27")]
         InviteLearner(super::Change),
+        #[prost(message, tag = "29")]
+        AddLearner(super::Change),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -20,22 +20,26 @@ use crate::budget::Budget;
 use crate::clients::admin::{Admin, PROGRAM, take};
 use crate::clients::batch;
 use crate::clients::driver::Submission;
-use crate::clients::pending::Pending;
-use crate::clients::remote_client::{Written, written_from};
+use crate::clients::pending::{Pending, block_on};
+use crate::clients::remote_client::{ClientOptions, Written, written_from};
+use crate::health::Checks;
+use crate::join::Join;
 use crate::runtime::incoming::{NodeRequest, ReactorEvent};
 use crate::runtime::node_threads::End;
 use crate::runtime::observe::Observed;
+use crate::runtime::stopping;
 use crate::security::policy::Security;
-use crate::{Failure, Faults, PeerTrust};
+use crate::workers::readers::Readers;
+use crate::{Changes, Failure, Faults, Membership, PeerTrust};
 
 /// A running member of a cluster. Clones are cheap and refer to the same node.
 ///
 /// All functions may be called in any thread, inside and outside of a runtime, and never block it.
-/// Outside, use [`Pending::wait`] and [`block_on`](crate::block_on).
+/// Outside, use [`Pending::wait`] and [`block_on`].
 ///
 /// [`Admin`] has its requests about the cluster itself, such as the status and changes of members.
 ///
-/// When the last clone is dropped, the node ends like after [`Node::stop`].
+/// When the last clone is dropped, the node ends like after [`Node::stop`]. A start with its directory waits for that.
 pub struct Node<M> {
     shared: Arc<SharedHandle>,
     state: StateView<M>,
@@ -50,7 +54,19 @@ struct SharedHandle {
     address: Address,
     observed: Arc<Observed>,
     budget: Arc<Budget>,
+    checks: Checks,
     last_client: AtomicU64,
+    readers: Readers,
+}
+
+/// What a handle shares with its node.
+pub(crate) struct NodeParts {
+    pub(crate) events: mpsc::UnboundedSender<ReactorEvent>,
+    pub(crate) security: Arc<Security>,
+    pub(crate) address: Address,
+    pub(crate) observed: Arc<Observed>,
+    pub(crate) budget: Arc<Budget>,
+    pub(crate) checks: Checks,
 }
 
 /// Role of a node, and the leader that it knows.
@@ -72,28 +88,9 @@ pub enum Leadership {
     Unknown,
 }
 
-/// Changes of a node's [`Leadership`], in order and without gaps. The first one is the state at the
-/// call of [`Node::leadership`], or later when the node begins to listen.
-#[derive(Debug)]
-pub struct LeadershipChanges(mpsc::UnboundedReceiver<Leadership>);
-
-impl LeadershipChanges {
-    /// Waits for the next change. Returns `None` when the node has ended.
-    pub async fn next(&mut self) -> Option<Leadership> {
-        self.0.recv().await
-    }
-}
-
 impl<M: StateMachine> Node<M> {
-    pub(crate) fn new(
-        events: mpsc::UnboundedSender<ReactorEvent>,
-        end: watch::Receiver<End>,
-        security: Arc<Security>,
-        address: Address,
-        observed: Arc<Observed>,
-        state: StateView<M>,
-        budget: Arc<Budget>,
-    ) -> Self {
+    pub(crate) fn new(parts: NodeParts, end: watch::Receiver<End>, state: StateView<M>) -> Self {
+        let NodeParts { events, security, address, observed, budget, checks } = parts;
         let last_client = AtomicU64::new(PROGRAM);
         let shared = Arc::new(SharedHandle {
             events,
@@ -102,7 +99,9 @@ impl<M: StateMachine> Node<M> {
             address,
             observed,
             budget,
+            checks,
             last_client,
+            readers: Readers::default(),
         });
         let node = Arc::clone(&shared);
         Self { shared, state, admin: Admin::new(move |submission| node.submit(submission)) }
@@ -213,35 +212,65 @@ impl<M: StateMachine> Node<M> {
 
     /// Reads the state of this node. A linearizable read sees every write that was acknowledged before
     /// the call, on any member. A local one sees the current state of this node, which may be old; it
-    /// takes no message. `read` runs on this thread, and delays commands that are to be applied.
+    /// takes no message.
+    ///
+    /// `read` runs on a reader thread of the node, beside other reads. Up to 32 run at a time; further ones wait,
+    /// without a time limit. The next command waits for the reads that have begun, and later reads wait for that
+    /// command. So for a long scan, return a read transaction or an `Arc`.
     ///
     /// # Errors
     /// The time limit has passed, or the node has ended: `read` was not called. Or the handle acts for a user who
-    /// may not read all keys: see [`Node::read_if`].
-    pub async fn read<T>(
+    /// may not read all keys: see [`Node::read_inline`].
+    ///
+    /// # Panics
+    /// `read` has panicked. The node goes on.
+    pub async fn read<T: Send + 'static>(
         &self,
         consistency: Consistency,
-        read: impl FnOnce(&M) -> T,
+        read: impl FnOnce(&M) -> T + Send + 'static,
     ) -> Result<T, ClientError> {
+        let until = self.begin_read(consistency).await?;
         let permits = |user: &Permissions, _: &T| user.allow(Access::Read, &Scope::all_keys());
-        self.read_if(consistency, read, permits).await
+        let node = self.clone();
+        let read = move || block_on(node.finish_read(until, read, permits));
+        let result = self.shared.readers.run(read).await;
+        result.unwrap_or_else(|| Err(ended_error("the node has ended")))
     }
 
-    /// Like [`Node::read`], for a part of the state. `permits` tells if a user with limited permissions may see the
-    /// result. Those permissions are never older than the state that was read.
+    /// Like [`Node::read`], but `read` runs on this thread, which saves two switches between threads. It blocks the
+    /// caller's runtime, so it should take only microseconds, like cloning an `Arc`.
+    ///
+    /// `permits` tells if a user with limited permissions may see the result. Those permissions are never older than
+    /// the state that was read.
     ///
     /// # Errors
     /// The same as for [`Node::read`]; [`Reason::Denied`](crate::client::Reason::Denied) without the permission.
-    pub async fn read_if<T>(
+    pub async fn read_inline<T>(
         &self,
         consistency: Consistency,
-        mut read: impl FnOnce(&M) -> T,
+        read: impl FnOnce(&M) -> T,
         permits: impl FnOnce(&Permissions, &T) -> bool,
     ) -> Result<T, ClientError> {
+        let until = self.begin_read(consistency).await?;
+        self.finish_read(until, read, permits).await
+    }
+
+    /// Waits for the turn of a read, and for the writes that it must see. Returns the end of its time limit.
+    async fn begin_read(&self, consistency: Consistency) -> Result<Instant, ClientError> {
         let until = Instant::now() + self.timeout;
         if consistency == Consistency::Linearizable || ![PROGRAM, URGENT].contains(&self.client) {
             self.reach(consistency).await?;
         }
+        Ok(until)
+    }
+
+    /// Calls `read` as soon as the state can be read, and checks the user's permission for the result.
+    async fn finish_read<T>(
+        &self,
+        until: Instant,
+        mut read: impl FnOnce(&M) -> T,
+        permits: impl FnOnce(&Permissions, &T) -> bool,
+    ) -> Result<T, ClientError> {
         let result = loop {
             match self.state.try_read(read) {
                 Ok(result) => break result,
@@ -289,7 +318,7 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Returns a join token with which this many other machines or people can get the secret of the cluster,
-    /// for a limited time: see [`redeem_join_token`](crate::client::redeem_join_token). It ends with this node.
+    /// for a limited time: see [`Builder::join`](crate::Builder::join). It ends with this node.
     /// Returns `None` if the node has no secret.
     #[must_use]
     pub fn create_join_token(&self, uses: u16, valid: Duration) -> Option<String> {
@@ -315,12 +344,21 @@ impl<M: StateMachine> Node<M> {
         self.shared.send(NodeRequest::SetFaults(faults));
     }
 
-    /// Returns the changes of this node's role, and of the leader that it knows.
+    /// Returns the changes of this node's role, and of the leader that it knows, without gaps.
     #[must_use]
-    pub fn leadership(&self) -> LeadershipChanges {
+    pub fn leadership(&self) -> Changes<Leadership> {
         let (changes, receiver) = mpsc::unbounded_channel();
         self.shared.send(NodeRequest::WatchLeadership(changes));
-        LeadershipChanges(receiver)
+        Changes(receiver)
+    }
+
+    /// Returns the changes of the members and of their [data](crate::Builder::member_data), and this node's own removal.
+    /// All are committed. Those that are applied together arrive as one.
+    #[must_use]
+    pub fn membership(&self) -> Changes<Membership> {
+        let (changes, receiver) = mpsc::unbounded_channel();
+        self.shared.send(NodeRequest::WatchMembership(changes));
+        Changes(receiver)
     }
 
     /// Waits until a leader is known and this node has applied everything that was committed before.
@@ -372,8 +410,51 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Waits until the state machine has reached the index of a read, without reading.
-    async fn reach(&self, consistency: Consistency) -> Result<(), ClientError> {
-        self.send(barrier(consistency), |_| Some(())).await
+    pub(crate) fn reach(&self, consistency: Consistency) -> Pending<()> {
+        self.send(barrier(consistency), |_| Some(()))
+    }
+
+    /// Lets this node ask to be added. The task holds no handle, so it does not keep the node running.
+    pub(crate) fn join_cluster(&self, join: Join) {
+        let SharedHandle { security, address, checks, .. } = &*self.shared;
+        let options = ClientOptions {
+            cluster_secret: security.secret.clone(),
+            insecure: security.insecure,
+            peers: security.peers.clone(),
+            ..ClientOptions::default()
+        };
+        checks.runtime.spawn(join.ask_to_be_added(address.clone(), options, self.membership()));
+    }
+
+    pub(crate) fn checks(&self) -> &Checks {
+        &self.shared.checks
+    }
+}
+
+/// The levers of [`Cluster`](crate::testing::Cluster).
+#[cfg(feature = "testing")]
+impl<M> Node<M> {
+    /// Lets the node end as after a failure of its disk: without any step of a clean stop.
+    pub(crate) fn crash(&self) {
+        let what = "the test has crashed this node".into();
+        let failure = Failure { class: crate::FailureClass::Disk, what };
+        // The node may have ended.
+        let _sent = self.shared.events.send(ReactorEvent::WorkFailed { failure });
+    }
+
+    /// Waits until the node has ended, and none of its threads uses the state machine.
+    pub(crate) async fn threads_ended(&self) {
+        let mut end = self.shared.end.clone();
+        // The threads own the sender.
+        while end.changed().await.is_ok() {}
+        self.shared.readers.finish().await;
+    }
+
+    /// Lets a leader's cluster time jump forward. Returns the time of the last applied entry, unless the node has ended.
+    pub(crate) async fn skip_time_to(&self, time: u64) -> Option<u64> {
+        let (applied, answer) = tokio::sync::oneshot::channel();
+        self.shared.send(NodeRequest::SkipTimeTo(time, applied));
+        answer.await.ok()
     }
 }
 
@@ -402,6 +483,7 @@ impl SharedHandle {
     }
 
     fn stop(&self) {
+        stopping::add(&self.observed.dir, &self.end);
         self.send(NodeRequest::Stop);
     }
 }

@@ -56,27 +56,36 @@
 //!   Without it, a node works on loopback or with [`Builder::insecure`]. It refuses to start with a secret, a join
 //!   token, or a data directory that was created with `tls`. A directory that was created without `tls` works with both.
 //! - `serde`: `json_codec!`, which encodes commands and responses as JSON.
+//! - `testing`: the module `testing`, which checks a state machine and runs a cluster in a test.
 
 pub mod backup;
 pub mod budget;
 mod builder;
+mod changes;
 mod clients;
 mod handle;
+mod health;
+mod join;
+pub mod metrics;
 mod net;
 mod runtime;
 mod security;
+#[cfg(feature = "testing")]
+pub mod testing;
 mod workers;
 
 use std::{fmt, io};
 
 pub use builder::{Builder, node};
 pub use bytes::Bytes;
+pub use changes::{Changes, Membership};
 pub use clients::admin::Admin;
 pub use clients::pending::{Pending, block_on};
-pub use handle::{Leadership, LeadershipChanges, Node};
+pub use handle::{Leadership, Node};
 pub use raftwright_protocol::client_core::ClientError;
 pub use raftwright_protocol::{
-    Address, AddressList, Consistency, LogId, NodeStatus, Outcome, ServerRole, UserId,
+    Address, AddressList, Consistency, KnownMember, LogId, MemberData, MembershipState, NodeStatus,
+    Outcome, ServerRole, UserId,
 };
 #[cfg(feature = "serde")]
 pub use raftwright_server::json_codec;
@@ -85,6 +94,7 @@ pub use raftwright_server::server::ClusterState;
 pub use raftwright_server::{Codec, DiskStateMachine, Entry, Snapshot, StateMachine};
 pub use runtime::faults::Faults;
 pub use security::certificates::ServerCertificates;
+pub use security::join_tokens::JoinToken;
 pub use security::local_users::LocalUsers;
 pub use security::peers::PeerCertificates;
 pub use security::policy::PeerTrust;
@@ -104,6 +114,7 @@ pub mod client {
 
     pub use crate::clients::admin::Served;
     pub use crate::clients::remote_client::{Client, ClientOptions, Written};
+    pub use crate::health::answer_within;
     pub use crate::security::certificates::ClientCertificate;
     pub use crate::security::join_tokens::{create_join_token, redeem_join_token};
 }
@@ -140,6 +151,12 @@ pub enum FailureClass {
     Usage,
     /// Other machines can reach the address to listen at, and there is no [`Builder::secret`].
     Exposed,
+    /// The [file of the secret](Builder::secret_file) cannot be read or created.
+    SecretFile,
+    /// The join token is used up or has expired, or its server has restarted. A new one helps.
+    JoinToken,
+    /// The node has the secret of another cluster than that of its join token.
+    OtherSecret,
     /// The node cannot listen at its address, because of an error of this kind.
     Address(io::ErrorKind),
     /// The data is damaged. Another start does not help.

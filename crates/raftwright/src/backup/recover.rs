@@ -20,6 +20,7 @@ use raftwright_server::{DynStateMachine, Hosted};
 use super::new_dir::{NewDataDir, cannot};
 use super::save::open_member_dir;
 use super::{AsOwner, NewCluster, ReadProgress, failure, random_token};
+use crate::runtime::stopping;
 use crate::{Builder, DiskStateMachine, Failure, FailureClass, StateMachine};
 
 /// Hexadecimal digits of a cluster's id that confirm a recovery; a node shows as many at its start.
@@ -90,6 +91,7 @@ impl Builder {
         state: impl DynStateMachine + 'static,
         progress: &mut dyn FnMut(ReadProgress),
     ) -> Result<Recovery, Failure> {
+        stopping::wait_for(&self.dir);
         let dir = self.whole_dir();
         let (locked, _as_owner) = lock_member_dir(&dir, state.name())?;
         let absent = || failure(FailureClass::NotFound, format!("{}: no member", dir.display()));

@@ -72,6 +72,23 @@ pub(super) fn grown() -> Net {
     net
 }
 
+#[test]
+fn members_keep_the_last_data_of_each_other() {
+    let mut net = Net::default();
+    for (incarnation, address) in (1..).zip([A, B, C]) {
+        let member_data = [("at".into(), address.into())].into();
+        net.start(Settings { member_data, ..settings(address, &[A, B, C]) }, incarnation);
+    }
+    net.run(LONG);
+    [A, B].into_iter().for_each(|other| net.part(C, other));
+    net.servers.remove(C);
+    net.run(LONG);
+    for address in [A, B] {
+        let members = status(&mut net, address).members;
+        assert!(members.len() == 3 && members.iter().all(|it| it.data["at"] == it.address));
+    }
+}
+
 /// Starts a server again, with an empty directory and this list of initial members.
 fn lose_data(net: &mut Net, address: &str, list: &[&str]) {
     [A, B, C].into_iter().for_each(|other| net.part(address, other));

@@ -3,16 +3,16 @@
 use std::fs;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU16, Ordering};
 
 use bytes::Bytes;
 use raftwright::backup::{Recovery, Restore};
+use raftwright::testing::FreePort;
 use raftwright::{
-    Address, Builder, Codec, Consistency, DiskStateMachine, Entry, Failure, FailureClass, Node,
-    Snapshot, StateMachine, block_on,
+    Builder, Codec, Consistency, DiskStateMachine, Entry, Failure, FailureClass, Node, Snapshot,
+    StateMachine, block_on,
 };
 
-use crate::support::{Echo, TIMEOUT};
+use crate::TIMEOUT;
 
 /// What a bump adds to the sum.
 const BUMP: u64 = 1000;
@@ -30,10 +30,13 @@ struct Sum {
     database: Option<PathBuf>,
 }
 
+/// A state machine that would understand the commands and snapshots of [`Sum`].
+struct Other;
+
 /// The files and the address of a member.
 struct Member {
     state: State,
-    address: Address,
+    port: FreePort,
     home: tempfile::TempDir,
 }
 
@@ -84,17 +87,31 @@ impl DiskStateMachine for Sum {
     }
 }
 
-/// Returns an address that nobody else uses: the host follows from the id of this process.
-pub(crate) fn new_address() -> Address {
-    static NEXT_PORT: AtomicU16 = AtomicU16::new(6100);
-    let [_, high, middle, low] = std::process::id().to_be_bytes();
-    let port = NEXT_PORT.fetch_add(1, Ordering::Relaxed);
-    format!("127.{}.{middle}.{low}:{port}", high + 100).parse().expect("an address")
+impl StateMachine for Other {
+    const NAME: &str = "other";
+    type Command = u64;
+    type Response = ();
+
+    fn apply(&mut self, _: Entry<'_, u64>) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(Bytes::new()))
+    }
+
+    fn restore(&mut self, _: &mut dyn Read) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 impl Member {
     fn new(state: State) -> Self {
-        Self { state, address: new_address(), home: tempfile::tempdir().expect("a directory") }
+        Self {
+            state,
+            port: FreePort::new().expect("a port"),
+            home: tempfile::tempdir().expect("a directory"),
+        }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -109,8 +126,8 @@ impl Member {
 
     fn builder(&self, cluster: &[&Self]) -> Builder {
         raftwright::node(self.path("data"))
-            .listen(self.address.clone())
-            .cluster(cluster.iter().map(|member| member.address.clone()))
+            .listen(self.port.address().clone())
+            .cluster(cluster.iter().map(|member| member.port.address().clone()))
     }
 
     fn open_database(&self) -> Sum {
@@ -240,8 +257,8 @@ fn a_restore_that_could_do_harm_is_refused(state: State) {
     assert_eq!(refusal(new.restore(&file, &[&new, &other], "")), FailureClass::Usage);
     assert_eq!(refusal(new.restore(&file, &[&old, &other], "token")), FailureClass::Usage);
     assert_eq!(refusal(new.restore(&file, &[&new, &new], "token")), FailureClass::Usage);
-    let echo = new.builder(&[]).restore(&file, "", || Echo);
-    assert_eq!(refusal(echo), FailureClass::OtherStateMachine);
+    let foreign = new.builder(&[]).restore(&file, "", || Other);
+    assert_eq!(refusal(foreign), FailureClass::OtherStateMachine);
     let bytes = fs::read(&file).expect("read");
     for place in (0..bytes.len()).step_by(7) {
         let mut damaged = bytes.clone();
@@ -284,7 +301,7 @@ fn one_survivor_is_recovered_and_another_member_joins(state: State) {
     }
 
     let recovery = survivor.recover().expect("read");
-    assert_eq!(recovery.other_voters, [lost.address.to_string()]);
+    assert_eq!(recovery.other_voters, [lost.port.address().to_string()]);
     let old_id = format!("{:032x}", recovery.old_id);
     assert!(recovery.to_string().contains(&old_id));
     let kept = recovery.confirm(&old_id).expect("recovered");
@@ -293,7 +310,7 @@ fn one_survivor_is_recovered_and_another_member_joins(state: State) {
     assert_eq!(add(&first, 1), BUMP + 8);
     let joiner = Member::new(state);
     let second = joiner.start(&[]);
-    first.add_member(&joiner.address).wait().expect("added");
+    first.add_member(joiner.port.address()).wait().expect("added");
     assert_eq!(sum(&second), BUMP + 8);
     stop([first, second]);
 
@@ -312,8 +329,8 @@ fn a_recovery_that_could_do_harm_is_refused(state: State) {
     add(&node, 3);
     assert_eq!(refusal(member.recover()), FailureClass::Locked);
     stop([node]);
-    let echo = member.builder(&[]).recover(|| Echo);
-    assert_eq!(refusal(echo), FailureClass::OtherStateMachine);
+    let foreign = member.builder(&[]).recover(|| Other);
+    assert_eq!(refusal(foreign), FailureClass::OtherStateMachine);
     let unconfirmed = member.recover().and_then(|recovery| recovery.confirm(""));
     assert_eq!(refusal(unconfirmed), FailureClass::Refused);
     if state == State::OnDisk {
