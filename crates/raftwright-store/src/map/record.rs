@@ -1,7 +1,8 @@
 //! A key with its value and revisions: the same bytes in memory, in answers and in snapshots.
 
 use std::fmt;
-use std::sync::Arc;
+
+use triomphe::ThinArc;
 
 /// Bytes of a record before key and value: `create_revision u64 | mod_revision u64 | version u64 |
 /// lease u64 | length of the key u32`, little-endian.
@@ -12,10 +13,15 @@ pub const RECORD_BYTES: usize = 36;
 const SCRATCH_BYTES: usize = 256 * 1024;
 
 /// A state of one key. A deleted key has version 0, `create_revision` 0, and no value.
+// Tree and history hold three pointers for each put, so thin ones save 24 bytes.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Record(Arc<[u8]>);
+pub struct Record(ThinArc<(), u8>);
 
 impl Record {
+    fn copy_of(bytes: &[u8]) -> Self {
+        Self(ThinArc::from_header_and_slice((), bytes))
+    }
+
     /// Builds a record in `scratch`, which must be empty, so that memory is allocated only once. The
     /// numbers are the revisions that created and changed it, its version, and its lease.
     pub(crate) fn new(scratch: &mut Vec<u8>, key: &[u8], value: &[u8], numbers: [u64; 4]) -> Self {
@@ -25,7 +31,7 @@ impl Record {
         scratch.extend_from_slice(&(key.len() as u32).to_le_bytes());
         scratch.extend_from_slice(key);
         scratch.extend_from_slice(value);
-        let record = Self(scratch.as_slice().into());
+        let record = Self::copy_of(scratch);
         scratch.clear();
         // Large records are rare.
         scratch.shrink_to(SCRATCH_BYTES);
@@ -50,7 +56,7 @@ impl Record {
         if length == 0 || length > bytes.len() - RECORD_BYTES {
             return None;
         }
-        let record = Self(bytes.into());
+        let record = Self::copy_of(bytes);
         let (created, modified) = (record.create_revision(), record.mod_revision());
         let plausible = if record.is_deleted() {
             created == 0 && record.value().is_empty()
@@ -63,19 +69,19 @@ impl Record {
     /// Returns the encoded record.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
-        &self.0
+        &self.0.slice
     }
 
     /// Returns the key.
     #[must_use]
     pub fn key(&self) -> &[u8] {
-        &self.0[RECORD_BYTES..self.value_at()]
+        &self.as_bytes()[RECORD_BYTES..self.value_at()]
     }
 
     /// Returns the value.
     #[must_use]
     pub fn value(&self) -> &[u8] {
-        &self.0[self.value_at()..]
+        &self.as_bytes()[self.value_at()..]
     }
 
     /// Returns the revision that created the key; 0 for a deletion.
@@ -110,22 +116,23 @@ impl Record {
 
     /// Returns a copy without the value.
     pub(crate) fn without_value(&self) -> Self {
-        Self(self.0[..self.value_at()].into())
+        Self::copy_of(&self.as_bytes()[..self.value_at()])
     }
 
     /// Returns the size in bytes that counts towards limits.
     pub(crate) fn size(&self) -> u64 {
-        self.0.len() as u64
+        self.as_bytes().len() as u64
     }
 
     fn value_at(&self) -> usize {
-        let length = [self.0[32], self.0[33], self.0[34], self.0[35]];
+        let bytes = self.as_bytes();
+        let length = [bytes[32], bytes[33], bytes[34], bytes[35]];
         RECORD_BYTES + u32::from_le_bytes(length) as usize
     }
 
     fn number(&self, at: usize) -> u64 {
         let mut bytes = [0; 8];
-        bytes.copy_from_slice(&self.0[at..at + 8]);
+        bytes.copy_from_slice(&self.as_bytes()[at..at + 8]);
         u64::from_le_bytes(bytes)
     }
 }
