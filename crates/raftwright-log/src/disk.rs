@@ -132,6 +132,12 @@ static ZEROS: Zeros = Zeros([0; ZERO_STEP_BYTES]);
 /// Highest number of parts that the kernel takes in one call.
 const PARTS_MAX: usize = 1024;
 
+/// Leaves the disk to the log for a moment. A sync also flushes what a snapshot has written since the last one.
+#[expect(clippy::disallowed_methods, reason = "only the real disk waits")]
+fn pause() {
+    std::thread::sleep(std::time::Duration::from_micros(200));
+}
+
 impl RealDisk {
     /// Opens the directory; creates it and its parents if they do not exist.
     pub fn open(root: impl Into<PathBuf>) -> io::Result<Self> {
@@ -428,7 +434,8 @@ impl DiskFile for RealFile {
         if let Some(direct) = &self.direct {
             let places = (offset..).step_by(SMALL_STEP_BYTES);
             let mut steps = bytes.chunks(SMALL_STEP_BYTES).zip(places);
-            match steps.try_for_each(|(step, offset)| direct.write_all_at(step, offset)) {
+            let write = |(step, offset)| direct.write_all_at(step, offset).map(|()| pause());
+            match steps.try_for_each(write) {
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
                 written => return written,
             }
