@@ -5,9 +5,11 @@ use std::path::Path;
 
 use rustix::process::{Resource, getrlimit};
 
-/// File descriptors that are kept free of connections, because the log needs two for each segment,
-/// and snapshots and dials need some.
-pub const KEPT: usize = 128;
+/// Returns how many of `files` descriptors are kept free of connections. The log needs two for each segment, so that of
+/// a large store needs hundreds. Snapshots and dials need some.
+pub(super) fn kept_files(files: usize) -> usize {
+    (files / 16).max(128)
+}
 
 /// Further file descriptors that are kept free of clients. Without connections to the other
 /// members, a member drops out of the cluster, however many clients it serves.

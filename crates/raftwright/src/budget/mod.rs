@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::Semaphore;
 
-pub use limits::{KEPT, KEPT_FOR_MEMBERS, available_memory};
+pub use limits::{KEPT_FOR_MEMBERS, available_memory};
 pub use memory::{Account, Charge, OverBudget};
 pub use places::{Crowded, Place};
 

@@ -11,7 +11,8 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::{Instant, timeout_at};
 
-use super::{Account, Budget, KEPT, KEPT_FOR_MEMBERS};
+use super::limits::kept_files;
+use super::{Account, Budget, KEPT_FOR_MEMBERS};
 
 /// Memory that a stranger's connection may take, with its buffers, its TLS handshake and its charges.
 const STRANGER_BYTES: usize = 128 * 1024;
@@ -74,7 +75,7 @@ impl Budget {
         bytes: usize,
     ) -> Option<Place> {
         // The system assigns the lowest free number, so all lower ones are in use.
-        if socket.as_raw_fd() as usize + KEPT >= self.files {
+        if socket.as_raw_fd() as usize + kept_files(self.files) >= self.files {
             return None;
         }
         let _permit = self.wait_for_stranger_place().await;
@@ -157,7 +158,8 @@ impl Connections {
 
     /// Returns `true` if the connection may get the place of a client. All connections may take half of the memory.
     fn has_room(&self, place: &Place, budget: &Budget) -> bool {
-        let files = budget.files.saturating_sub(KEPT + KEPT_FOR_MEMBERS + budget.strangers_max);
+        let kept = kept_files(budget.files) + KEPT_FOR_MEMBERS + budget.strangers_max;
+        let files = budget.files.saturating_sub(kept);
         let by_memory =
             (budget.bytes_max / 2).saturating_sub(self.client_bytes) / place.bytes.max(1);
         let free = files.saturating_sub(self.client_count).min(by_memory);
@@ -267,6 +269,6 @@ mod tests {
             }
             assert!(clients.len() > before, "machine {machine} is locked out");
         }
-        assert!(clients.len() + budget.strangers_max + KEPT + KEPT_FOR_MEMBERS <= 1024);
+        assert!(clients.len() + budget.strangers_max + kept_files(1024) + KEPT_FOR_MEMBERS <= 1024);
     }
 }
