@@ -256,6 +256,7 @@ impl Builder {
             Arc::new(RealDisk::open(&self.dir).map_err(|error| disk_failure(&self.dir, &error))?);
         let holder = LockHolder { pid: std::process::id(), address: address.to_string() };
         let (dir, key) = open_data_dir(disk, holder, M::NAME)?;
+        refuse_fenced(&dir, &self.dir)?;
         let listen_address = ListenAddress::open(&address, self.bind.clone())?;
         notice::emit(&Notice::Fact(format!("data in {}", self.dir.display())));
         if self.security.insecure {
@@ -352,6 +353,19 @@ fn check_state_machine_name(name: &str) -> Result<(), Failure> {
         "{name:?} cannot name a state machine: use 1 to 64 printable ASCII characters, without spaces"
     );
     Err(Failure { class: FailureClass::Usage, what })
+}
+
+/// Refuses a member that has found itself in a second cluster: see [`ClusterState::New`].
+fn refuse_fenced(dir: &DataDir, path: &std::path::Path) -> Result<(), Failure> {
+    let Some(file) = dir.fence_file().map_err(|error| disk_failure(path, &error))? else {
+        return Ok(());
+    };
+    let what = format!(
+        "this server has stopped serving, because an older cluster has a member at its address; only if that \
+         cluster is obsolete, stop its members and remove {}",
+        file.display()
+    );
+    Err(Failure { class: FailureClass::Identity, what })
 }
 
 fn thread_failure(error: &std::io::Error) -> Failure {

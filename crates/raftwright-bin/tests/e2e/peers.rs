@@ -77,6 +77,8 @@ fn a_first_server_that_lost_its_data_stops_serving_when_a_former_peer_dials() {
     let again = a.start(&scene, "empty", &[a], NEW);
     again.wait_err("this server stops serving");
     assert_eq!(get(a.http, "/readyz").status, 503);
+    again.kill();
+    a.start(&scene, "empty", &[a], NEW).wait_err("FENCED");
 }
 
 #[test]

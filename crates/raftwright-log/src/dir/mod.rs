@@ -22,6 +22,8 @@ const NODE_NAME: &str = "NODE";
 /// Private key of the server.
 const KEY_NAME: &str = "KEY";
 const NODE_TEMPORARY_NAME: &str = "NODE.tmp";
+/// Empty file that keeps a server from starting.
+const FENCED_NAME: &str = "FENCED";
 const LOCK_NAME: &str = "LOCK";
 /// Size of LOCK in bytes. It is fixed, so that a shorter text leaves nothing of a longer one.
 const LOCK_BYTES: usize = 512;
@@ -153,6 +155,18 @@ impl DataDir {
         write_node(&*self.disk, &node)?;
         self.node = node;
         Ok(())
+    }
+
+    /// Durably records that this member must not serve again.
+    pub fn fence(&self) -> io::Result<()> {
+        self.disk.create(FENCED_NAME)?;
+        self.disk.sync_dir(".")
+    }
+
+    /// Returns the path of the file that [`Self::fence`] has created, if it exists.
+    pub fn fence_file(&self) -> io::Result<Option<std::path::PathBuf>> {
+        let is_fenced = self.disk.list(".")?.iter().any(|name| name == FENCED_NAME);
+        Ok(is_fenced.then(|| self.disk.path(FENCED_NAME)))
     }
 
     /// Reads the private key of the server; returns `None` if the directory has none.

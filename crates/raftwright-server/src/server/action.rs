@@ -108,6 +108,8 @@ pub enum Action {
     LookAtDisk,
     /// Write this node state into the data directory, durably, before any later action.
     Store(NodeState),
+    /// Durably record in the data directory that this member must not be started again.
+    Fence,
     /// Show lines of the state machine at this server.
     Show {
         /// Index of the entry that produced the lines.

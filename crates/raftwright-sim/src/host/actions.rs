@@ -199,6 +199,7 @@ impl Process {
             }
             Action::Snapshot(job) => self.queue_snapshot(world, job),
             Action::Compact(compaction) => self.queue_compaction(world, compaction),
+            Action::Fence => unreachable!("no simulated server has the cluster state `new`"),
             // These have no effect here: the result of a cancelled dial is ignored, and wires have no
             // socket options.
             Action::AllowLargeFrames(_) | Action::SetUserTimeout(_) | Action::CancelDial(_) => {}

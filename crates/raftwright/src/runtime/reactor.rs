@@ -14,7 +14,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use std::{io, thread};
 
 use raftwright_core::Time;
-use raftwright_log::{DataDir, NodeState, SpareMaker};
+use raftwright_log::{DataDir, SpareMaker};
 use raftwright_protocol::stats::complete_status;
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Answer, Reply};
@@ -468,7 +468,8 @@ impl<'a> Reactor<'a> {
             Action::LookAtDisk => {
                 self.with_workers(|workers| workers.helper.submit(HelperJob::Disk))
             }
-            Action::Store(state) => self.store_node_state(state),
+            Action::Store(state) => self.store_identity(|dir| dir.set_identity(state)),
+            Action::Fence => self.store_identity(|dir| dir.fence()),
             Action::Show { index, lines } => {
                 if let Some(output) = self.output {
                     output.show(index, lines);
@@ -514,9 +515,9 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Writes the state of the node into the data directory.
-    fn store_node_state(&mut self, state: NodeState) {
-        if let Err(error) = self.dir.set_identity(state) {
+    /// Writes into the data directory who this server is. The node ends if that fails.
+    fn store_identity(&mut self, write: impl FnOnce(&mut DataDir) -> io::Result<()>) {
+        if let Err(error) = write(self.dir) {
             self.failure = Some(Failure {
                 class: FailureClass::Disk,
                 what: format!(

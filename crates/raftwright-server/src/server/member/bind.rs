@@ -100,7 +100,7 @@ impl Member {
     }
 
     /// Stops serving if this member has created a cluster without a request, and is still alone in it: `peer` shows
-    /// that its address belongs to an older one. The process goes on, because a restart would serve again.
+    /// that its address belongs to an older one. The fence keeps a restart from serving again.
     fn yield_to_former_cluster(&mut self, now: Time, peer: &PeerIdentity) {
         // A directory without a key was restored, so the operator has decided against the former cluster.
         let is_own_creation = self.settings.creates_alone()
@@ -109,7 +109,7 @@ impl Member {
         if is_own_creation && self.members().members.len() == 1 && !self.replica.is_stopping() {
             self.replica.hand_over(now);
             let notice = former_cluster_notice("stops serving", &peer.address);
-            self.actions.push(Action::Tell(notice));
+            self.actions.extend([Action::Fence, Action::Tell(notice)]);
         }
     }
 
