@@ -85,6 +85,8 @@ impl Exit {
             | FailureClass::SecretFile
             | FailureClass::Address(_) => Self::Io,
             FailureClass::Locked => Self::Locked,
+            FailureClass::NotFound => Self::NotFound,
+            FailureClass::Refused => Self::Refused,
             FailureClass::Identity
             | FailureClass::OtherStateMachine
             | FailureClass::OtherDatabase

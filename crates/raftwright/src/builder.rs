@@ -16,6 +16,7 @@ use raftwright_server::notice::Notice;
 use raftwright_server::replica::{ClientLimits, Limits, SnapshotLimits, Unusable};
 use raftwright_server::server::{ClusterState, Settings};
 use raftwright_server::storage::database::{self, LoadError};
+use raftwright_server::storage::recovery::Revisions;
 use raftwright_server::{DiskStateMachine, DynStateMachine, Hosted, StateMachine, StateView};
 
 use crate::budget::Budget;
@@ -43,10 +44,10 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Settings of a node that is not started yet. See [`node`].
 pub struct Builder {
-    dir: PathBuf,
-    listen: Option<Address>,
+    pub(crate) dir: PathBuf,
+    pub(crate) listen: Option<Address>,
     bind: Option<Address>,
-    cluster: Vec<Address>,
+    pub(crate) cluster: Vec<Address>,
     cluster_state: Option<ClusterState>,
     election_timeout: Duration,
     snapshots: SnapshotLimits,
@@ -56,7 +57,8 @@ pub struct Builder {
     member_data: MemberData,
     lines: Lines,
     budget: Option<Arc<Budget>>,
-    commands_version: u32,
+    pub(crate) commands_version: u32,
+    pub(crate) revisions: Revisions,
 }
 
 impl std::fmt::Debug for Builder {
@@ -82,6 +84,7 @@ pub fn node(dir: impl Into<PathBuf>) -> Builder {
         lines: Box::new(|_| Ok(())),
         budget: None,
         commands_version: 0,
+        revisions: Revisions::Bump,
     }
 }
 
@@ -286,6 +289,7 @@ impl Builder {
             Arc::new(RealDisk::open(&self.dir).map_err(|error| disk_failure(&self.dir, &error))?);
         let holder = LockHolder { pid: std::process::id(), address: address.to_string() };
         let (mut dir, key) = open_data_dir(disk, holder, M::NAME)?;
+        refuse_fenced(&dir, &self.dir)?;
         database::attach(&mut dir, &machine)?;
         let listen_address = ListenAddress::open(&address, self.bind.clone())?;
         notice::emit(&Notice::Fact(format!("data in {}", self.dir.display())));
@@ -414,7 +418,20 @@ fn check_state_machine_name(name: &str) -> Result<(), Failure> {
     Err(Failure { class: FailureClass::Usage, what })
 }
 
-fn thread_failure(error: &std::io::Error) -> Failure {
+/// Refuses a member that has found itself in a second cluster: see [`ClusterState::New`].
+fn refuse_fenced(dir: &DataDir, path: &std::path::Path) -> Result<(), Failure> {
+    let Some(file) = dir.fence_file().map_err(|error| disk_failure(path, &error))? else {
+        return Ok(());
+    };
+    let what = format!(
+        "this server has stopped serving, because an older cluster has a member at its address; only if that \
+         cluster is obsolete, stop its members and remove {}",
+        file.display()
+    );
+    Err(Failure { class: FailureClass::Identity, what })
+}
+
+pub(crate) fn thread_failure(error: &std::io::Error) -> Failure {
     Failure { class: FailureClass::Disk, what: format!("cannot start a thread: {error}") }
 }
 
