@@ -16,6 +16,7 @@ use raftwright_server::notice::Notice;
 use raftwright_server::replica::{ClientLimits, Limits, SnapshotLimits, Unusable};
 use raftwright_server::server::{ClusterState, Settings};
 use raftwright_server::storage::database::{self, LoadError};
+use raftwright_server::storage::recovery::Revisions;
 use raftwright_server::{DiskStateMachine, DynStateMachine, Hosted, StateMachine, StateView};
 
 use crate::budget::Budget;
@@ -44,10 +45,10 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Settings of a node that is not started yet. See [`node`].
 pub struct Builder {
-    dir: PathBuf,
-    listen: Option<Address>,
+    pub(crate) dir: PathBuf,
+    pub(crate) listen: Option<Address>,
     bind: Option<Address>,
-    cluster: Vec<Address>,
+    pub(crate) cluster: Vec<Address>,
     cluster_state: Option<ClusterState>,
     election_timeout: Duration,
     snapshots: SnapshotLimits,
@@ -58,7 +59,8 @@ pub struct Builder {
     member_data: MemberData,
     lines: Lines,
     budget: Option<Arc<Budget>>,
-    commands_version: u32,
+    pub(crate) commands_version: u32,
+    pub(crate) revisions: Revisions,
 }
 
 impl std::fmt::Debug for Builder {
@@ -85,6 +87,7 @@ pub fn node(dir: impl Into<PathBuf>) -> Builder {
         lines: Box::new(|_| Ok(())),
         budget: None,
         commands_version: 0,
+        revisions: Revisions::Bump,
     }
 }
 
@@ -297,19 +300,11 @@ impl Builder {
             Arc::new(RealDisk::open(&self.dir).map_err(|error| disk_failure(&self.dir, &error))?);
         let holder = LockHolder { pid: std::process::id(), address: address.to_string() };
         let (mut dir, key) = open_data_dir(disk, holder, M::NAME)?;
+        refuse_fenced(&dir, &self.dir)?;
         database::attach(&mut dir, &machine)?;
         let listen_address = ListenAddress::open(&address, self.bind.clone())?;
         notice::emit(&Notice::Fact(format!("data in {}", self.dir.display())));
-        if self.security.insecure {
-            let what = "everybody who reaches this server can read and change all data (insecure)";
-            notice::emit(&Notice::Warning(what.into()));
-        }
-        if matches!(self.security.peers, PeerTrust::Everybody) {
-            let what = format!(
-                "everybody who reaches {address} can act as a member, and so read and change all data (insecure)"
-            );
-            notice::emit(&Notice::Warning(what));
-        }
+        self.warn_if_insecure(&address);
         let timeout = u64::try_from(self.election_timeout.as_millis()).unwrap_or(u64::MAX);
         let settings = Settings {
             address,
@@ -351,12 +346,7 @@ impl Builder {
         let jobs = Arc::clone(&context.jobs);
         // As in `runs::create_member`.
         let heartbeat = self.election_timeout / 10;
-        let running = async move {
-            let end = runs::run(context, resources, listen_address).await;
-            // A handle that the program still has must not keep the database open.
-            database.inspect(StateView::close);
-            end
-        };
+        let running = close_after(runs::run(context, resources, listen_address), database);
         let end = node_threads::start(jobs, heartbeat, running);
         let end = end.map_err(|error| thread_failure(&error))?;
         let node = Node::new(
@@ -366,6 +356,19 @@ impl Builder {
         );
         self.join.into_iter().for_each(|join| node.join_cluster(join));
         Ok(node)
+    }
+
+    fn warn_if_insecure(&self, address: &Address) {
+        if self.security.insecure {
+            let what = "everybody who reaches this server can read and change all data (insecure)";
+            notice::emit(&Notice::Warning(what.into()));
+        }
+        if matches!(self.security.peers, PeerTrust::Everybody) {
+            let what = format!(
+                "everybody who reaches {address} can act as a member, and so read and change all data (insecure)"
+            );
+            notice::emit(&Notice::Warning(what));
+        }
     }
 
     /// Returns the node's own address. First gets the secret, and checks that the node may listen beyond this machine,
@@ -415,6 +418,13 @@ impl Builder {
     }
 }
 
+/// Runs a node, and then closes its database, which a handle of the program would otherwise keep open.
+async fn close_after<M, T>(run: impl Future<Output = T>, database: Option<StateView<M>>) -> T {
+    let end = run.await;
+    database.inspect(StateView::close);
+    end
+}
+
 fn check_state_machine_name(name: &str) -> Result<(), Failure> {
     if is_state_machine_name(name) {
         return Ok(());
@@ -425,7 +435,20 @@ fn check_state_machine_name(name: &str) -> Result<(), Failure> {
     Err(Failure { class: FailureClass::Usage, what })
 }
 
-fn thread_failure(error: &std::io::Error) -> Failure {
+/// Refuses a member that has found itself in a second cluster: see [`ClusterState::New`].
+fn refuse_fenced(dir: &DataDir, path: &std::path::Path) -> Result<(), Failure> {
+    let Some(file) = dir.fence_file().map_err(|error| disk_failure(path, &error))? else {
+        return Ok(());
+    };
+    let what = format!(
+        "this server has stopped serving, because an older cluster has a member at its address; only if that \
+         cluster is obsolete, stop its members and remove {}",
+        file.display()
+    );
+    Err(Failure { class: FailureClass::Identity, what })
+}
+
+pub(crate) fn thread_failure(error: &std::io::Error) -> Failure {
     Failure { class: FailureClass::Disk, what: format!("cannot start a thread: {error}") }
 }
 

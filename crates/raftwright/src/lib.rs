@@ -58,6 +58,7 @@
 //! - `serde`: `json_codec!`, which encodes commands and responses as JSON.
 //! - `testing`: the module `testing`, which checks a state machine and runs a cluster in a test.
 
+pub mod backup;
 pub mod budget;
 mod builder;
 mod changes;
@@ -108,8 +109,8 @@ pub use security::{
 /// Clients in other processes, which connect to the members of a cluster.
 pub mod client {
     pub use raftwright_protocol::{
-        Changed, MemberChange, MemberName, MembersView, ReadAnswer, Reason, RequestName, Sections,
-        ServerReport, WaitCondition, WriteResult,
+        Changed, MemberChange, MemberName, MembersView, ReadAnswer, Reason, RequestName,
+        RequestToken, Sections, ServerReport, WaitCondition, WriteResult,
     };
 
     pub use crate::clients::admin::Served;
@@ -135,7 +136,7 @@ pub mod state_machine {
     pub use crate::workers::output::{Line, Lines};
 }
 
-/// Reason why a node could not start, or had to end.
+/// Reason why a node could not start or had to end, or why a [backup] could not be made or used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// Kind of failure, which decides what an operator has to do.
@@ -185,6 +186,10 @@ pub enum FailureClass {
     /// The state machine returned an error or panicked. Nothing is lost: the command is applied again at
     /// the next start, which may need a repaired program.
     StateMachine,
+    /// The file or directory for a [backup] or a recovery does not exist.
+    NotFound,
+    /// A [backup] or a recovery was refused, and nothing was changed.
+    Refused,
 }
 
 impl Failure {

@@ -102,6 +102,13 @@ pub(super) fn decode_request(
     let owner = body.owner.map(|owner| fields.decode_u128(&owner)).transpose()?;
     let user = body.user.map(|user| fields.decode_u128(&user)).transpose()?;
     let ask = fields.require_known(body.ask, "a request")?;
+    let request = decode_ask(fields, ask, trailer)?;
+    let owner = owner.map_or_else(ClientId::default, ClientId);
+    let user = user.map_or(UserId::ROOT, UserId);
+    Ok((body.id, Sender { client: body.client, owner, user }, request))
+}
+
+fn decode_ask(fields: Fields, ask: RequestVariant, trailer: Bytes) -> Result<Request, WireError> {
     let has_trailer = matches!(
         ask,
         RequestVariant::Write(_) | RequestVariant::Read(_) | RequestVariant::Administer(_)
@@ -109,7 +116,7 @@ pub(super) fn decode_request(
     if !has_trailer {
         fields.no_trailer(&trailer)?;
     }
-    let request = match ask {
+    Ok(match ask {
         RequestVariant::Register(pb::Register { one_shot }) => Request::Register { one_shot },
         RequestVariant::Write(write) => Request::Write {
             session: write.session,
@@ -154,7 +161,7 @@ pub(super) fn decode_request(
         RequestVariant::Refill(member) => {
             Request::Refill { member: fields.client_given_address(member)? }
         }
-        RequestVariant::Result(name) => Request::Result(name.into()),
+        RequestVariant::Result(token) => Request::Result(token.validate(fields)?),
         RequestVariant::FinishUpgrade(Empty {}) => Request::FinishUpgrade,
         RequestVariant::Administer(write) => {
             let trailer = fields.checked_trailer(trailer, write.command_crc, DAMAGED_COMMAND)?;
@@ -167,10 +174,7 @@ pub(super) fn decode_request(
             }
         }
         RequestVariant::Users(audit_records) => Request::Users { audit_records },
-    };
-    let owner = owner.map_or_else(ClientId::default, ClientId);
-    let user = user.map_or(UserId::ROOT, UserId);
-    Ok((body.id, Sender { client: body.client, owner, user }, request))
+    })
 }
 
 /// Encodes a server's reply to a client as a frame of this kind. A large response is not copied.

@@ -84,6 +84,8 @@ pub(crate) enum NodeRequest {
     SkipTimeTo(u64, tokio::sync::oneshot::Sender<u64>),
     /// Send a probe to each other member.
     Probe,
+    /// Return the snapshots in the data directory.
+    Snapshots(tokio::sync::oneshot::Sender<Option<raftwright_log::Snapshots>>),
     /// Hand leadership over.
     HandOver,
     /// Hand leadership over, then end.

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use std::{io, thread};
 
 use raftwright_core::Time;
-use raftwright_log::{DataDir, NodeState, SpareMaker};
+use raftwright_log::{DataDir, SpareMaker};
 use raftwright_protocol::stats::complete_status;
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Answer, MembershipState, Reply};
@@ -425,6 +425,7 @@ impl<'a> Reactor<'a> {
                     self.prober.send(context.observed.now_us(), member, &mut self.sockets);
                 }
             }
+            NodeRequest::Snapshots(answer) => drop(answer.send(self.dir.snapshots())),
             NodeRequest::HandOver => {
                 self.server.member_mut().into_iter().for_each(|member| member.hand_over(now));
             }
@@ -479,7 +480,8 @@ impl<'a> Reactor<'a> {
             Action::LookAtDisk => {
                 self.with_workers(|workers| workers.helper.submit(HelperJob::Disk))
             }
-            Action::Store(state) => self.store_node_state(state),
+            Action::Store(state) => self.store_identity(|dir| dir.set_identity(state)),
+            Action::Fence => self.store_identity(|dir| dir.fence()),
             Action::Show { index, lines } => {
                 if let Some(output) = self.output {
                     output.show(index, lines);
@@ -525,9 +527,9 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Writes the state of the node into the data directory.
-    fn store_node_state(&mut self, state: NodeState) {
-        if let Err(error) = self.dir.set_identity(state) {
+    /// Writes into the data directory who this server is. The node ends if that fails.
+    fn store_identity(&mut self, write: impl FnOnce(&mut DataDir) -> io::Result<()>) {
+        if let Err(error) = write(self.dir) {
             self.failure = Some(Failure {
                 class: FailureClass::Disk,
                 what: format!(
