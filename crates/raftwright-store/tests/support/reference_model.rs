@@ -90,7 +90,8 @@ impl ReferenceModel {
     /// The history is compacted in steps of a tenth.
     fn forget(&mut self) {
         let step = (self.kept / 10).max(1);
-        self.oldest = (self.revision.saturating_sub(self.kept) / step * step).max(1);
+        // A watch from the first kept revision needs the one before it.
+        self.oldest = (self.revision.saturating_sub(self.kept) / step * step).max(2) - 1;
     }
 
     /// Bytes of the former states that the history must keep.
