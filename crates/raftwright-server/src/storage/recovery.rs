@@ -13,12 +13,13 @@
 //!
 //! All functions here require that no server runs in the directory.
 
+use std::io::{self, Read};
 use std::sync::Arc;
 
 use raftwright_core::{HardState, Index, LogId, NodeId, Term};
 use raftwright_log::{
     DataDir, Disk, Inspection, LockHolder, MemberIdentity, NewIdentity, NodeState, OpenError,
-    Options, SnapshotError, SnapshotReader, Snapshots, Write, WriteError,
+    Options, SnapshotError, SnapshotPart, SnapshotReader, Snapshots, Write, WriteError,
 };
 use raftwright_protocol::bootstrap::InitialMember;
 use thiserror::Error;
@@ -64,6 +65,14 @@ pub enum Revisions {
     Keep,
 }
 
+/// Source of the state machine's own data for a new cluster.
+pub enum FirstState<'a> {
+    /// A snapshot of the machine.
+    Snapshot,
+    /// The contents of a snapshot that the machine has not loaded.
+    Copy(&'a mut dyn Read),
+}
+
 /// Reason why a new cluster could not be created from the data of an old one.
 #[derive(Debug, Error)]
 pub enum RecoveryError {
@@ -81,13 +90,13 @@ pub enum RecoveryError {
     Log(#[from] WriteError),
     /// The file NODE could not be written.
     #[error("cannot write NODE: {0}")]
-    Node(std::io::Error),
+    Node(io::Error),
     /// An entry cannot be applied.
     #[error(transparent)]
     Entry(#[from] Halt),
     /// The state machine could not be copied.
     #[error("cannot copy the state machine: {0}")]
-    StateMachine(std::io::Error),
+    StateMachine(io::Error),
     /// An entry is missing in the log.
     #[error("entry {index} is missing in the log")]
     Missing {
@@ -175,6 +184,7 @@ pub fn create_member_directory(
     machine: &Machine,
     at: LogId,
     term: Term,
+    state: FirstState<'_>,
 ) -> Result<(), RecoveryError> {
     let supersedes = machine.commit_as_recovered(at).map_err(RecoveryError::StateMachine)?;
     // A start ignores a snapshot at index 0, which the survivor with an empty log would write.
@@ -192,7 +202,14 @@ pub fn create_member_directory(
     let frozen = machine.freeze_for_new_cluster(at, initial_membership(me), *revisions);
     let mut frozen = frozen.map_err(RecoveryError::StateMachine)?;
     frozen.supersedes = supersedes;
-    write(&log.snapshots, &frozen)?;
+    match state {
+        FirstState::Snapshot => write(&log.snapshots, &frozen)?,
+        FirstState::Copy(from) => {
+            let mut writer = log.snapshots.write(at, &frozen.own())?;
+            writer.part(SnapshotPart::Changing, |to| io::copy(from, to).map(drop))?;
+            writer.finish()?
+        }
+    };
     let hard_state = HardState { term, voted_for: None };
     log.writer.write(&[Write {
         hard_state: Some(hard_state),

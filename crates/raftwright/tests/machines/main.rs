@@ -1,5 +1,6 @@
 //! State machines of a program: their commands and reads in real nodes, and the module `testing`.
 
+mod backup;
 mod check;
 mod cluster;
 mod commands;
