@@ -289,6 +289,7 @@ impl Builder {
             Arc::new(RealDisk::open(&self.dir).map_err(|error| disk_failure(&self.dir, &error))?);
         let holder = LockHolder { pid: std::process::id(), address: address.to_string() };
         let (mut dir, key) = open_data_dir(disk, holder, M::NAME)?;
+        refuse_fenced(&dir, &self.dir)?;
         database::attach(&mut dir, &machine)?;
         let listen_address = ListenAddress::open(&address, self.bind.clone())?;
         notice::emit(&Notice::Fact(format!("data in {}", self.dir.display())));
@@ -341,12 +342,7 @@ impl Builder {
         let jobs = Arc::clone(&context.jobs);
         // As in `runs::create_member`.
         let heartbeat = self.election_timeout / 10;
-        let running = async move {
-            let end = runs::run(context, resources, listen_address).await;
-            // A handle that the program still has must not keep the database open.
-            database.inspect(StateView::close);
-            end
-        };
+        let running = close_after(runs::run(context, resources, listen_address), database);
         let end = node_threads::start(jobs, heartbeat, running);
         let end = end.map_err(|error| thread_failure(&error))?;
         let node = Node::new(
@@ -405,6 +401,13 @@ impl Builder {
     }
 }
 
+/// Runs a node, and then closes its database, which a handle of the program would otherwise keep open.
+async fn close_after<M, T>(run: impl Future<Output = T>, database: Option<StateView<M>>) -> T {
+    let end = run.await;
+    database.inspect(StateView::close);
+    end
+}
+
 fn check_state_machine_name(name: &str) -> Result<(), Failure> {
     if is_state_machine_name(name) {
         return Ok(());
@@ -413,6 +416,19 @@ fn check_state_machine_name(name: &str) -> Result<(), Failure> {
         "{name:?} cannot name a state machine: use 1 to 64 printable ASCII characters, without spaces"
     );
     Err(Failure { class: FailureClass::Usage, what })
+}
+
+/// Refuses a member that has found itself in a second cluster: see [`ClusterState::New`].
+fn refuse_fenced(dir: &DataDir, path: &std::path::Path) -> Result<(), Failure> {
+    let Some(file) = dir.fence_file().map_err(|error| disk_failure(path, &error))? else {
+        return Ok(());
+    };
+    let what = format!(
+        "this server has stopped serving, because an older cluster has a member at its address; only if that \
+         cluster is obsolete, stop its members and remove {}",
+        file.display()
+    );
+    Err(Failure { class: FailureClass::Identity, what })
 }
 
 pub(crate) fn thread_failure(error: &std::io::Error) -> Failure {
