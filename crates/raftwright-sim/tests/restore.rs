@@ -14,6 +14,7 @@ use raftwright_protocol::{Answer, Consistency, Request};
 use raftwright_server::replica::{
     Chunk, Limits, Machine, Origin, OutgoingMessage, Ready, Replica, initial_membership, recovered,
 };
+use raftwright_server::storage::database::load_state;
 use raftwright_server::storage::recovery::{
     self, FirstState, InitialMembers, Revisions, create_member_directory,
 };
@@ -111,7 +112,7 @@ impl Process {
         let view = hosted.view();
         let machine = empty_machine(hosted, initial_membership(&me));
         let (machine, damaged) =
-            snapshots::restore_newest_snapshot(&log, machine).expect("a snapshot");
+            load_state(&log.recovered, &log.snapshots, machine).expect("a snapshot");
         assert!(damaged.is_empty(), "{damaged:?}");
         let start = recovered(&me, &log.recovered, machine.restored_snapshot()).expect("a start");
         let mut replica =

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, NodeId};
 use raftwright_log::{
-    Log, OtherStateMachine, RecoveredLog, SnapshotError, SnapshotInfo, SnapshotPart,
-    SnapshotReader, SnapshotReceiver, Snapshots, StateReader,
+    OtherStateMachine, RecoveredLog, SnapshotError, SnapshotInfo, SnapshotPart, SnapshotReader,
+    SnapshotReceiver, Snapshots, StateReader,
 };
 use raftwright_protocol::wire::SnapshotAnswer;
 
@@ -265,14 +265,7 @@ pub fn write(snapshots: &Snapshots, frozen: &FrozenState) -> Result<SnapshotInfo
 ///
 /// # Errors
 /// No snapshot can be used, and the log does not go back to its first entry.
-pub fn restore_newest_snapshot(
-    log: &Log,
-    machine: Machine,
-) -> Result<(Machine, Vec<Notice>), SnapshotError> {
-    restore_first_usable_snapshot(&log.recovered, &log.snapshots, machine)
-}
-
-pub(crate) fn restore_first_usable_snapshot(
+pub(super) fn restore_first_usable_snapshot(
     recovered: &RecoveredLog,
     snapshots: &Snapshots,
     machine: Machine,

@@ -12,10 +12,9 @@ use raftwright_log::{
 };
 use raftwright_server::Hosted;
 use raftwright_server::replica::{Machine, initial_membership};
+use raftwright_server::storage::database::{LoadError, load_state};
 use raftwright_server::storage::recovery::Revisions;
-use raftwright_server::storage::snapshots::{
-    SnapshotDone, SnapshotJob, SnapshotWorker, restore_newest_snapshot, write,
-};
+use raftwright_server::storage::snapshots::{SnapshotDone, SnapshotJob, SnapshotWorker, write};
 
 use crate::Echo;
 
@@ -65,8 +64,8 @@ fn a_start_skips_an_unreadable_snapshot() {
     let temp = tempfile::tempdir().expect("a directory");
     let (_dir, mut log, machine) = two(temp.path());
     let begins = |log: &Log| {
-        let (machine, notices) = restore_newest_snapshot(log, machine.fresh())?;
-        Ok::<_, SnapshotError>((machine.applied(), notices.len()))
+        let (machine, notices) = load_state(&log.recovered, &log.snapshots, machine.fresh())?;
+        Ok::<_, LoadError>((machine.applied(), notices.len()))
     };
     assert_eq!(begins(&log).expect("the newest snapshot is used"), (Index(2), 0));
     lose(temp.path(), NEWEST);
@@ -76,7 +75,7 @@ fn a_start_skips_an_unreadable_snapshot() {
     // The log needs a snapshot. The start fails, because a later start may be able to read one.
     log.recovered.start = OLDER;
     let error = begins(&log).expect_err("no snapshot is left");
-    assert!(matches!(error, SnapshotError::Io { .. }), "{error}");
+    assert!(matches!(error, LoadError::Snapshot(SnapshotError::Io { .. })), "{error}");
 }
 
 /// The log and the state in memory are intact, so a new snapshot will be written.

@@ -18,7 +18,7 @@ use raftwright_protocol::wire::{Admit, EncodedFrame, Frame};
 use raftwright_server::replica::{Machine, initial_membership};
 use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{self, Action, LogSpace, Member, Server};
-use raftwright_server::storage::snapshots::restore_newest_snapshot;
+use raftwright_server::storage::database::load_state;
 
 use crate::cluster::Cluster;
 use crate::host::observed_store::ObservedStore;
@@ -188,7 +188,7 @@ impl Cluster {
                 config: self.world.settings.core_config(me.id),
                 limits: self.world.settings.replica_limits(),
                 me,
-                machine: restore_newest_snapshot(&log, machine).ok()?.0,
+                machine: load_state(&log.recovered, &log.snapshots, machine).ok()?.0,
                 room: LogSpace::of(&log.spares),
                 log: &log.recovered,
                 earlier_starts: log.earlier_starts,
