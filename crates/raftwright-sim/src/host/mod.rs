@@ -407,7 +407,9 @@ impl Process {
         if self.server.has_work() || self.sockets.has_changed_sockets() || clients.has_requests() {
             return Some(now);
         }
-        self.server.next_deadline().into_iter().chain(clients.next_deadline()).min()
+        let deadline = self.server.next_deadline().into_iter().chain(clients.next_deadline()).min();
+        // A deadline may have passed, and the time of the events must not go back.
+        deadline.map(|deadline| deadline.max(now))
     }
 
     /// Handles all inputs, runs one step, carries out all actions, and flushes each socket once.
