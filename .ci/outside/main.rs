@@ -93,6 +93,8 @@ fn refusals() -> Result {
     assert_refused(alone().secret(secret.clone()), FailureClass::Usage);
     assert_refused(alone().secret(secret.clone()).insecure(true), FailureClass::Usage);
     assert_refused(alone().secret_file("secret"), FailureClass::Usage);
+    let token = format!("{}@{}", Secret::create(), all[1]);
+    assert_refused(alone().join(token.parse()?), FailureClass::Usage);
     assert_refused(alone().bind("0.0.0.0:9990".parse()?), FailureClass::Exposed);
     assert!(!std::fs::exists("alone-0")? && !std::fs::exists("secret")?);
 

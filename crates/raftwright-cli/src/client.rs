@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use raftwright::client::{Client, ClientOptions, Served};
 use raftwright_protocol::client_core::{ClientError, ClientNotice};
-use raftwright_protocol::{Address, MemberName, MemberRow, MembersView};
+use raftwright_protocol::{Address, MemberName, MemberRow, MembersView, fill};
 
 use crate::context::Context;
 use crate::errors::{Problem, READ};
@@ -82,7 +82,7 @@ impl ClientConfig {
                 notes.write_note(&text);
             }
         };
-        self.client_from(ClientOptions { notices: Some(Box::new(notice)), ..options })
+        self.client_from(fill!(ClientOptions { notices: Some(Box::new(notice)), ..options }))
     }
 
     /// Returns the cluster's members, before a membership change. If there is no leader, this fails
@@ -103,7 +103,7 @@ impl ClientConfig {
 
     fn client_from(&self, options: ClientOptions) -> Result<Client, Problem> {
         let timeout = self.timeout.unwrap_or(TIMEOUT);
-        let options = ClientOptions { timeout, one_shot: true, ..options };
+        let options = fill!(ClientOptions { timeout, one_shot: true, ..options });
         Client::new(self.endpoints.clone(), options)
             .map_err(|error| Problem::new(Exit::NotSent, format!("cannot start a client: {error}")))
     }
@@ -137,7 +137,7 @@ pub(crate) fn addresses_of(members: &MembersView) -> String {
 /// Notes on standard error that the request was forwarded to another server. In the JSON formats
 /// the result contains this.
 pub(crate) fn note_forwarded(served: &Served, output: &Printer) {
-    let Served { contacted, forwarded_to } = served;
+    let Served { contacted, forwarded_to, .. } = served;
     if let Some(to) = forwarded_to.as_ref().filter(|_| !output.format.is_json()) {
         output.write_note(&format!("{contacted} is not the leader, forwarded to {to}"));
     }

@@ -104,7 +104,7 @@ impl Problem {
     /// Describes why the server at `address` could not start or had to stop. `others` are the
     /// cluster's other servers by its command line.
     pub fn of_server(failure: &Failure, address: &Address, others: &[Address]) -> Self {
-        let Failure { class, what } = failure;
+        let Failure { class, what, .. } = failure;
         let hint = hints::hint_after_server_failure(*class, address, others);
         Self::new(Exit::of_server(*class), what).hint(hint)
     }

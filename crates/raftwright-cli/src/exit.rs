@@ -75,6 +75,7 @@ impl Exit {
     }
 
     /// Returns the exit code for a server that could not start, or had to stop.
+    #[warn(clippy::wildcard_enum_match_arm)]
     pub(crate) const fn of_server(class: FailureClass) -> Self {
         match class {
             // A restart would fail in the same way.
@@ -95,6 +96,7 @@ impl Exit {
             | FailureClass::InitialMembers => Self::Identity,
             FailureClass::TooOld | FailureClass::TooNew => Self::TooNew,
             FailureClass::Usage | FailureClass::Exposed => Self::Usage,
+            _ => Self::Io,
         }
     }
 

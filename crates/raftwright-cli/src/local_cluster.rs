@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 use std::{env, fs, io};
 
 use raftwright::Faults;
-use raftwright_protocol::Address;
+use raftwright_protocol::{Address, fill};
 use serde::{Deserialize, Serialize};
 
 use crate::host::machine;
@@ -125,7 +125,7 @@ pub fn encode_faults(faults: Faults) -> u8 {
 /// Decodes a byte from the standard input of a server.
 pub(crate) fn decode_faults(byte: u8) -> Option<Faults> {
     matches!(byte, b'0'..=b'3')
-        .then_some(Faults { is_cut_off: byte & 1 != 0, is_slow: byte & 2 != 0 })
+        .then_some(fill!(Faults { is_cut_off: byte & 1 != 0, is_slow: byte & 2 != 0 }))
 }
 
 /// Returns those default ports on which a server listens, or else the server at the name of this

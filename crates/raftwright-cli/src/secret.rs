@@ -9,7 +9,7 @@ use std::{env, fs};
 
 use raftwright::client::{ClientCertificate, ClientOptions};
 use raftwright::{PeerTrust, Secret, StateMachine};
-use raftwright_protocol::Address;
+use raftwright_protocol::{Address, fill};
 use raftwright_store::Store;
 
 use crate::errors::Problem;
@@ -180,10 +180,10 @@ pub(crate) fn client_options() -> ClientOptions {
     let certificate = LOGIN.get().and_then(|login| login.certificate.clone());
     let cluster_secret = cluster_secret();
     let peers = PEERS.get().cloned().unwrap_or_default();
-    ClientOptions { cluster_secret, certificate, insecure, peers, ..ClientOptions::default() }
+    fill!(ClientOptions { cluster_secret, certificate, insecure, peers })
 }
 
 /// Returns the options of a client that sends commands or queries of the built-in store.
 pub fn store_client_options() -> ClientOptions {
-    ClientOptions { state_machine: Some(Store::NAME), ..client_options() }
+    fill!(ClientOptions { state_machine: Some(Store::NAME), ..client_options() })
 }

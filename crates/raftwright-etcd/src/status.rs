@@ -261,7 +261,7 @@ mod tests {
     use super::*;
 
     fn status(outcome: Outcome, reason: Option<Reason>) -> Status {
-        ClientError { outcome, reason, what: "it failed".into(), request: None }.into()
+        ClientError::new(outcome, reason, "it failed").into()
     }
 
     #[test]

@@ -109,7 +109,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use raftwright_protocol::stats::{Counters, Durations, Probes, Stats, Usage};
-    use raftwright_protocol::{Index, LogId, MembershipState, NodeId, ServerRole, Term};
+    use raftwright_protocol::{Index, LogId, MembershipState, NodeId, ServerRole, Term, fill};
 
     use super::*;
 
@@ -118,7 +118,7 @@ mod tests {
     }
 
     fn example_status() -> NodeStatus {
-        NodeStatus {
+        fill!(NodeStatus {
             id: Some(NodeId(2)),
             address: "a\"b\\:9990".into(),
             cluster: Some(7),
@@ -137,7 +137,7 @@ mod tests {
             diverged_at: None,
             awaits_init: false,
             claims: Vec::new(),
-            stats: Box::new(Stats {
+            stats: Box::new(fill!(Stats {
                 uptime_ms: 1_500,
                 sync_durations: Durations {
                     buckets: [0, 3, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1],
@@ -148,11 +148,10 @@ mod tests {
                 usage: ["text log", Store::MAP]
                     .map(|what| Usage { what: what.into(), bytes: 7, bytes_max: 9 })
                     .into(),
-                certificate_seconds: Some(86_400),
-                ..Stats::default()
-            }),
+                certificate_seconds: Some(86_400)
+            })),
             members: Vec::new(),
-        }
+        })
     }
 
     /// Parses metrics, and returns each sample with the kind of its family. Panics on anything that

@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::Router;
 use raftwright::client::{Client, ClientOptions};
 use raftwright::{Admin, Node};
-use raftwright_protocol::Address;
+use raftwright_protocol::{Address, fill};
 use raftwright_store::Store;
 
 use crate::connection::Tls;
@@ -83,5 +83,5 @@ pub(crate) fn create_client(
     asked: Vec<Address>,
     timeout: Duration,
 ) -> io::Result<Client> {
-    Client::new(asked, ClientOptions { timeout, ..options() })
+    Client::new(asked, fill!(ClientOptions { timeout, ..options() }))
 }

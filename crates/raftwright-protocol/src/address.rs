@@ -28,6 +28,7 @@ pub struct AddressList(Vec<Address>);
 /// Error in an address or in a list of addresses. The text tells the user what is wrong, why, and
 /// what to write instead.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum AddressError {
     /// The text is empty.
     #[error("an empty address: write a port like 9990, or host:9990")]

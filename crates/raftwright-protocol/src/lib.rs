@@ -8,6 +8,7 @@
 
 pub mod address;
 pub mod client_core;
+mod fill;
 pub mod format;
 mod handshake;
 pub mod payload;

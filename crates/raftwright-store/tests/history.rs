@@ -19,7 +19,8 @@ fn store(history: Retention, map_bytes_max: u64) -> Store {
 
 fn apply(store: &mut Store, time_ms: u64, command: Bytes) {
     let mut output = Output::default();
-    let entry = Entry { time_ms, ..Entry::new(LogId::new(1, 1), command, &mut output) };
+    let mut entry = Entry::new(LogId::new(1, 1), command, &mut output);
+    entry.time_ms = time_ms;
     store.apply(entry).expect("no error");
 }
 

@@ -14,13 +14,15 @@ use raftwright_store::{
 /// Applies a command at this cluster time.
 fn at(store: &mut Store, time_ms: u64, command: Command) -> Answer {
     let (id, mut output) = (LogId::new(1, 1), Output::default());
-    let entry = Entry { time_ms, ..Entry::new(id, command.encode(), &mut output) };
+    let mut entry = Entry::new(id, command.encode(), &mut output);
+    entry.time_ms = time_ms;
     Answer::decode(&store.apply(entry).expect("no error")).expect("an answer")
 }
 
 fn wake(store: &mut Store, time_ms: u64) {
     let mut output = Output::default();
-    let entry = Entry { time_ms, ..Entry::new(LogId::new(1, 1), (), &mut output) };
+    let mut entry = Entry::new(LogId::new(1, 1), (), &mut output);
+    entry.time_ms = time_ms;
     store.wake(entry).expect("no error");
 }
 

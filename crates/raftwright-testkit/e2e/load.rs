@@ -7,7 +7,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use raftwright::client::{Client, ClientOptions};
-use raftwright_protocol::{Address, Outcome};
+use raftwright_protocol::{Address, Outcome, fill};
 
 use super::TIMEOUT;
 
@@ -136,7 +136,7 @@ fn write(
     progress: &Progress,
 ) -> Report {
     let address = |port: &u16| format!(":{port}").parse::<Address>().expect("an address");
-    let options = ClientOptions { timeout: Duration::from_secs(20), ..ClientOptions::default() };
+    let options = fill!(ClientOptions { timeout: Duration::from_secs(20) });
     let endpoints: Vec<_> = ports.iter().map(address).collect();
     let client = Client::new(endpoints, options).expect("a client");
     let mut report = Report::default();

@@ -132,8 +132,8 @@ impl Builder {
         self
     }
 
-    /// Sets the election timeout T, one second by default. Heartbeats are sent every T / 10. All
-    /// members should use the same value.
+    /// Sets the election timeout T, one second by default and at least 50 ms. Heartbeats are sent every
+    /// T / 10. All members should use the same value.
     #[must_use]
     pub const fn election_timeout(mut self, timeout: Duration) -> Self {
         self.election_timeout = timeout;
@@ -373,7 +373,7 @@ impl Builder {
         }
         let open = self.bind.as_ref().unwrap_or(&address);
         #[cfg(not(feature = "tls"))]
-        self.security.check_without_tls(open)?;
+        self.security.check_without_tls(open, self.join.is_some())?;
         let is_alone = matches!(&self.cluster[..], [only] if only.is_same_address(&address))
             && self.cluster_state != Some(ClusterState::Existing);
         let is_new = !self.dir.join("NODE").exists();

@@ -71,6 +71,7 @@ pub(crate) struct NodeParts {
 
 /// Role of a node, and the leader that it knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Leadership {
     /// This node leads.
     Leader {
@@ -191,7 +192,8 @@ impl<M: StateMachine> Node<M> {
 
     /// Sends a command to the leader, which may be this node. Completes with the response of the state
     /// machine, when a majority has the command on disk and the leader has applied it. The command
-    /// takes effect once, however often it had to be sent. Dropping the result does not cancel it.
+    /// takes effect once, however often it had to be sent. Dropping the result does not cancel it. An
+    /// encoded command may have 16 MiB.
     ///
     /// # Errors
     /// [`ClientError::outcome`] says if the command may have been applied.
@@ -476,9 +478,9 @@ impl SharedHandle {
             refused,
         )))) = self.events.send(request)
         {
-            let error = ended_error("the node has ended");
+            let error = ClientError::new(Outcome::NotSent, None, "the node has ended");
             // The requester may have stopped waiting.
-            let _told = refused.done.send(Err(ClientError { outcome: Outcome::NotSent, ..error }));
+            let _told = refused.done.send(Err(error));
         }
     }
 
@@ -528,7 +530,7 @@ impl Leadership {
 /// Returns the error of an operation whose node or client has ended.
 pub(crate) fn ended_error(what: &str) -> ClientError {
     let what = what.to_owned();
-    ClientError { outcome: Outcome::Unknown, reason: None, what, request: None }
+    ClientError::new(Outcome::Unknown, None, what)
 }
 
 #[cfg(test)]

@@ -135,7 +135,7 @@ where
         return answer;
     }
     let what = format!("no answer within {} ms", limit.as_millis());
-    Err(ClientError { outcome: Outcome::NotApplied, reason: None, what, request: None })
+    Err(ClientError::new(Outcome::NotApplied, None, what))
 }
 
 #[cfg(test)]

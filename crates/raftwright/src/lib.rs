@@ -58,6 +58,8 @@
 //! - `serde`: `json_codec!`, which encodes commands and responses as JSON.
 //! - `testing`: the module `testing`, which checks a state machine and runs a cluster in a test.
 
+#![warn(clippy::missing_errors_doc)]
+
 pub mod backup;
 pub mod budget;
 mod builder;
@@ -84,8 +86,8 @@ pub use clients::pending::{Pending, block_on};
 pub use handle::{Leadership, Node};
 pub use raftwright_protocol::client_core::ClientError;
 pub use raftwright_protocol::{
-    Address, AddressList, Consistency, KnownMember, LogId, MemberData, MembershipState, NodeStatus,
-    Outcome, ServerRole, UserId,
+    Address, AddressError, AddressList, Consistency, KnownMember, LogId, MemberData,
+    MembershipState, NodeId, NodeStatus, Outcome, ServerRole, Term, UserId,
 };
 #[cfg(feature = "serde")]
 pub use raftwright_server::json_codec;
@@ -93,6 +95,8 @@ pub use raftwright_server::replica::SnapshotLimits;
 pub use raftwright_server::server::ClusterState;
 pub use raftwright_server::{Codec, DiskStateMachine, Entry, Snapshot, StateMachine};
 pub use runtime::faults::Faults;
+#[cfg(feature = "tls")]
+pub use rustls;
 pub use security::certificates::ServerCertificates;
 pub use security::join_tokens::JoinToken;
 pub use security::local_users::LocalUsers;
@@ -107,9 +111,10 @@ pub use security::{
 
 /// Clients in other processes, which connect to the members of a cluster.
 pub mod client {
+    pub use raftwright_protocol::client_core::ClientNotice;
     pub use raftwright_protocol::{
-        Changed, MemberChange, MemberName, MembersView, ReadAnswer, Reason, RequestName,
-        RequestToken, Sections, ServerReport, WaitCondition, WriteResult,
+        Changed, ClientId, InitObstacle, MemberChange, MemberName, MembersView, ReadAnswer, Reason,
+        Refusal, RequestName, RequestToken, Sections, ServerReport, WaitCondition, WriteResult,
     };
 
     pub use crate::clients::admin::Served;
@@ -117,6 +122,19 @@ pub mod client {
     pub use crate::health::answer_within;
     pub use crate::security::certificates::ClientCertificate;
     pub use crate::security::join_tokens::{create_join_token, redeem_join_token};
+}
+
+/// The parts of a [`NodeStatus`], a [`MembersView`](client::MembersView) and a [`ServerReport`](client::ServerReport).
+pub mod report {
+    pub use raftwright_protocol::diagnosis::{
+        AppendResult, Asked, ChangeView, PastRefusal, PeerView, ReadRefused, RefusedItem,
+        RefusedRequest, RequestVote, StateAtRefusal, VoteRefusal,
+    };
+    pub use raftwright_protocol::report::{RecentEvent, TailEntry, TailKind};
+    pub use raftwright_protocol::stats::{BUCKETS_US, Counters, Durations, Probes, Stats};
+    pub use raftwright_protocol::{
+        AddressClaim, MemberProblem, MemberRow, ProblemKind, SnapshotTransfer, SnapshotsView,
+    };
 }
 
 /// Users and roles, for [`Admin::administer`] and for the permissions of state machines.
@@ -137,6 +155,7 @@ pub mod state_machine {
 
 /// Reason why a node could not start or had to end, or why a [backup] could not be made or used.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Failure {
     /// Kind of failure, which decides what an operator has to do.
     pub class: FailureClass,
@@ -146,6 +165,7 @@ pub struct Failure {
 
 /// Classes of node failures, by what an operator has to do about them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum FailureClass {
     /// The settings make no sense.
     Usage,
@@ -192,6 +212,12 @@ pub enum FailureClass {
 }
 
 impl Failure {
+    /// Creates a failure of this class.
+    #[must_use]
+    pub fn new(class: FailureClass, what: impl Into<String>) -> Self {
+        Self { class, what: what.into() }
+    }
+
     /// Returns the failure of a node whose thread panicked.
     fn for_panicked_thread() -> Self {
         Self {

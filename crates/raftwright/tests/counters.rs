@@ -15,6 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftwright::client::{Client, ClientOptions};
 use raftwright::{Builder, Node, testing};
+use raftwright_protocol::fill;
 use raftwright_protocol::stats::Stats;
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 
@@ -50,7 +51,7 @@ impl Cluster {
         let (mut nodes, leader) = (Vec::from_iter(running.nodes().cloned()), running.leader());
         nodes.swap(0, leader);
         let leader = running.address(leader).clone();
-        let options = ClientOptions { timeout: TIMEOUT, ..ClientOptions::default() };
+        let options = fill!(ClientOptions { timeout: TIMEOUT });
         let client = Client::new([leader], options).expect("a client");
         Self { nodes, client, _running: running }
     }

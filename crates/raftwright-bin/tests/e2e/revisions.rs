@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{BufRead, Read};
 
 use raftwright::client::{Client, ClientOptions};
-use raftwright_protocol::Consistency;
+use raftwright_protocol::{Consistency, fill};
 use raftwright_store::{Command, Query, Txn};
 use serde_json::{Value, json};
 
@@ -219,7 +219,7 @@ fn recovery_bumps_the_revision_unless_it_is_kept() {
 fn a_client_whose_session_was_lost_continues() {
     let mut disaster = Disaster::new(1);
     let endpoint = disaster.cluster.servers[0].address().parse().expect("an address");
-    let options = ClientOptions { timeout: TIMEOUT, ..ClientOptions::default() };
+    let options = fill!(ClientOptions { timeout: TIMEOUT });
     let client = Client::new([endpoint], options).expect("a client");
     let put = || client.write(Command::from(Txn::put("config", "mine")).encode()).wait();
     put().expect("written");

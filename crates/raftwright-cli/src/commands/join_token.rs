@@ -8,6 +8,7 @@ use clap::Args;
 use raftwright::client::{ClientOptions, create_join_token, redeem_join_token};
 use raftwright::users::CERTIFICATE_PREFIX;
 use raftwright::{JoinToken, UserId};
+use raftwright_protocol::fill;
 use serde_json::json;
 
 use super::users;
@@ -130,7 +131,7 @@ impl LoginArgs {
         let (cluster_secret, server) =
             (redeem_join_token(&join_token).map_err(join_token_problem)?, join_token.server());
         cluster_secret.save(&file).map_err(|error| secret::creation_problem(&file, &error))?;
-        let options = ClientOptions { cluster_secret, one_shot: true, ..ClientOptions::default() };
+        let options = fill!(ClientOptions { cluster_secret, one_shot: true });
         // Without a leader, the server of the join token is the only one that is known.
         let members = raftwright::client::Client::new([server.clone()], options)
             .ok()

@@ -307,7 +307,7 @@ mod tests {
         let told = |outcome| {
             let (address, error) = (":9993".into(), "connection refused".into());
             let reason = Some(Reason::Unreachable { address, error });
-            let error = ClientError { outcome, reason, what: "it failed".into(), request: None };
+            let error = ClientError::new(outcome, reason, "it failed");
             change_failed_problem(&config, &change, &error, &members)
         };
         let certain = told(Outcome::NotApplied);

@@ -181,8 +181,7 @@ mod tests {
         ];
         for reason in reasons {
             for outcome in [Outcome::NotApplied, Outcome::NotSent, Outcome::Unknown] {
-                let (reason, what) = (reason.clone(), "it failed".into());
-                let error = ClientError { outcome, reason, what, request: None };
+                let error = ClientError::new(outcome, reason.clone(), "it failed");
                 let problem = outcome_unknown_problem(
                     &config,
                     RequestToken { name: NAME, secret: 0 },

@@ -24,7 +24,7 @@ use raftwright::{
 use raftwright_http::{
     self as http, AccessError, BindError, HttpAddress, HttpListeners, HttpServer,
 };
-use raftwright_protocol::Address;
+use raftwright_protocol::{Address, fill};
 use raftwright_server::replica::SnapshotLimits;
 use raftwright_store::{COMMANDS_VERSION, Limits, Store};
 use tracing::subscriber::with_default;
@@ -227,7 +227,7 @@ fn load_certificates(tuning: &Tuning) -> Result<Option<Arc<ServerCertificates>>,
         (Some(certificate), Some(key), client_ca) => {
             let client_crl = tuning.client_crl.clone();
             let tls12_suites = tuning.etcd.as_ref().and_then(|etcd| etcd.tls12_suites.clone());
-            CertificateFiles { certificate, key, client_ca, client_crl, tls12_suites }
+            fill!(CertificateFiles { certificate, key, client_ca, client_crl, tls12_suites })
         }
         _ => {
             return Err(Problem::usage("--cert and --key belong together")

@@ -47,6 +47,7 @@ pub(super) fn hint_without_leader(endpoints: &str) -> String {
 
 /// Returns the next step for the user after a refused request. `action` is the effect of the
 /// request, and `endpoints` are the servers that were asked.
+#[warn(clippy::wildcard_enum_match_arm)]
 pub(super) fn hint_after_refusal(reason: &Reason, action: &str, endpoints: &str) -> String {
     let status = format!("raft status --endpoints '{endpoints}'");
     let list = format!("raft member list --endpoints '{endpoints}'");
@@ -110,12 +111,14 @@ pub(super) fn hint_after_refusal(reason: &Reason, action: &str, endpoints: &str)
             return format!("check that all members run and are up to date: {status}");
         }
         Reason::Invalid(_) => "raft -h describes the commands",
+        _ => return format!("check the cluster: {status}"),
     };
     text.into()
 }
 
 /// Returns the next step for the user after the failure of the server at `address`. `others` are
 /// the cluster's other servers by its command line.
+#[warn(clippy::wildcard_enum_match_arm)]
 pub(super) fn hint_after_server_failure(
     class: FailureClass,
     address: &Address,
@@ -165,11 +168,13 @@ pub(super) fn hint_after_server_failure(
         FailureClass::StateMachine => {
             "nothing was lost; start a repaired program, which continues at the same entry"
         }
+        _ => "raft server -h describes the options",
     };
     text.into()
 }
 
 /// Returns the next step if a server creates no cluster. `status` is the command that shows its state.
+#[warn(clippy::wildcard_enum_match_arm)]
 fn hint_cannot_init(obstacle: &InitObstacle, status: &str) -> String {
     match obstacle {
         InitObstacle::HasCluster => {
@@ -185,6 +190,7 @@ fn hint_cannot_init(obstacle: &InitObstacle, status: &str) -> String {
             "this server has lost its data: put it back into that cluster, as {status} says. To give \
              that cluster up instead, stop all its servers first"
         ),
+        _ => format!("check the server: {status}"),
     }
 }
 

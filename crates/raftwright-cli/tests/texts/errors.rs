@@ -65,6 +65,7 @@ fn reasons() -> Vec<Reason> {
 }
 
 /// Lists the reasons that have an example in [`reasons`].
+#[warn(clippy::wildcard_enum_match_arm)]
 const fn has_example(reason: &Reason) {
     match reason {
         Reason::NoLeader
@@ -97,6 +98,7 @@ const fn has_example(reason: &Reason) {
         | Reason::CannotInit(_)
         | Reason::Invalid(_)
         | Reason::ShuttingDown => {}
+        _ => panic!("a reason has no example"),
     }
 }
 
@@ -111,7 +113,7 @@ fn error(outcome: Outcome, reason: Option<Reason>) -> ClientError {
         (None, Outcome::NotApplied) => "no answer within 5 s".into(),
         (None, Outcome::Unknown) => "the connection was lost".into(),
     };
-    ClientError { outcome, reason, what, request: None }
+    ClientError::new(outcome, reason, what)
 }
 
 fn all_reasons() -> Vec<Option<Reason>> {
@@ -143,7 +145,7 @@ fn failures() -> Vec<Failure> {
         FailureClass::JoinToken,
         FailureClass::OtherSecret,
     ];
-    classes.map(|class| Failure { class, what: "it failed".into() }).into()
+    classes.map(|class| Failure::new(class, "it failed")).into()
 }
 
 fn of_server(failure: &Failure, others: &[&str]) -> Problem {
@@ -176,7 +178,7 @@ fn table() -> String {
     for failure in failures() {
         add(format!("server, {:?}", failure.class), &of_server(&failure, &[":9990"]));
     }
-    let damaged = Failure { class: FailureClass::Damaged, what: "it failed".into() };
+    let damaged = Failure::new(FailureClass::Damaged, "it failed");
     add("server, Damaged, no other members".into(), &of_server(&damaged, &[]));
     table
 }
@@ -250,7 +252,8 @@ fn an_unknown_outcome_is_never_sold_as_a_refusal() {
 fn an_unknown_outcome_has_a_name_to_ask_by() {
     let name = RequestName { session: 17, sequence: 1 };
     let request = Some(Box::new(RequestToken { name, secret: 0 }));
-    let error = ClientError { request, ..error(Outcome::Unknown, None) };
+    let error =
+        raftwright_protocol::fill!(ClientError { request, ..error(Outcome::Unknown, None) });
     let problem = Problem::of_request(&error, "appended", ENDPOINTS);
     let hint = "it may have been appended, now or later; to find out: raft result 17/1 \
                 --endpoints ':9990,:9991'";

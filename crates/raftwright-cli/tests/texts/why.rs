@@ -17,7 +17,7 @@ use raftwright_protocol::diagnosis::{
 use raftwright_protocol::stats::Stats;
 use raftwright_protocol::{
     Address, Index, KnownMember, LogId, MemberProblem, MembershipState, NodeId, NodeStatus,
-    ProblemKind, Reason, Refusal, Sections, ServerReport, ServerRole, SnapshotTransfer, Term,
+    ProblemKind, Reason, Refusal, Sections, ServerReport, ServerRole, SnapshotTransfer, Term, fill,
 };
 use serde_json::Value;
 
@@ -31,12 +31,12 @@ type Heard = Vec<SurveyedServer>;
 
 fn example_member(id: u64) -> KnownMember {
     let address = format!(":{}", 9989 + id);
-    KnownMember { id: Some(NodeId(id)), address, voter: true, ..KnownMember::default() }
+    fill!(KnownMember { id: Some(NodeId(id)), address, voter: true })
 }
 
 /// Returns the test status of one of three members. n1 leads term 7.
 fn example_status(id: u64) -> NodeStatus {
-    NodeStatus {
+    fill!(NodeStatus {
         id: Some(NodeId(id)),
         address: example_member(id).address,
         cluster: Some(OURS),
@@ -55,9 +55,9 @@ fn example_status(id: u64) -> NodeStatus {
         diverged_at: None,
         awaits_init: false,
         claims: Vec::new(),
-        stats: Box::new(Stats { data_dir: format!("/var/lib/raft/n{id}"), ..Stats::default() }),
+        stats: Box::new(fill!(Stats { data_dir: format!("/var/lib/raft/n{id}") })),
         members: vec![example_member(1), example_member(2), example_member(3)],
-    }
+    })
 }
 
 fn example_peer_view(id: u64) -> PeerView {
@@ -73,11 +73,11 @@ fn example_peer_view(id: u64) -> PeerView {
 
 fn diagnosis(id: u64) -> ServerReport {
     let others = || (1..=3).filter(move |other| *other != id);
-    ServerReport {
+    fill!(ServerReport {
         peers: if id == 1 { others().map(example_peer_view).collect() } else { Vec::new() },
         reaches: others().map(NodeId).collect(),
         ..ServerReport::of(example_status(id), Sections::DIAGNOSIS)
-    }
+    })
 }
 
 /// Returns the test answer of a member that knows no leader.
@@ -138,7 +138,7 @@ fn change_that_adds_member(joint: bool) -> ChangeView {
 
 /// Adds n16 at :10005 to a test answer, as a member that is being added.
 fn with_joining_member(mut said: ServerReport, joint: bool) -> ServerReport {
-    said.status.members.push(KnownMember { voter: joint, ..example_member(16) });
+    said.status.members.push(fill!(KnownMember { voter: joint, ..example_member(16) }));
     said.change = Some(change_that_adds_member(joint));
     said
 }
@@ -181,7 +181,7 @@ fn clusters_without_leader() -> Vec<(&'static str, Heard)> {
         vec![refused_vote(1, VoteRefusal::AlreadyVoted { candidate: NodeId(2) }, 1_200)];
     let mut old = leaderless(2);
     old.refused = vec![refused_vote(1, VoteRefusal::StaleTerm, 3_600_000)];
-    let apart = |id| ServerReport { reaches: Vec::new(), ..leaderless(id) };
+    let apart = |id| fill!(ServerReport { reaches: Vec::new(), ..leaderless(id) });
     let mut hangs = leaderless(2);
     hangs.status.stats.problems.push(MemberProblem::new(
         ProblemKind::DiskHangs,
@@ -190,7 +190,7 @@ fn clusters_without_leader() -> Vec<(&'static str, Heard)> {
     ));
     let mut half = leaderless(1);
     half.reaches = vec![NodeId(2)];
-    let deaf = ServerReport { reaches: vec![NodeId(1)], ..leaderless(2) };
+    let deaf = fill!(ServerReport { reaches: vec![NodeId(1)], ..leaderless(2) });
     let mut joint = leaderless(1);
     for known in &mut joint.status.members {
         known.old_voter = known.id != Some(NodeId(3));
@@ -320,7 +320,7 @@ fn clusters_with_membership_changes() -> Vec<(&'static str, Heard)> {
     let gone = PeerView { connected: false, ..newcomer };
     let mut slow = with_joining_member(diagnosis(1), false);
     slow.peers.push(newcomer);
-    let mut learner = ServerReport { reaches: Vec::new(), ..diagnosis(3) };
+    let mut learner = fill!(ServerReport { reaches: Vec::new(), ..diagnosis(3) });
     (learner.status.id, learner.status.address) = (Some(NodeId(16)), example_member(16).address);
     let mut stopped = with_joining_member(diagnosis(1), false);
     stopped.peers.push(gone);

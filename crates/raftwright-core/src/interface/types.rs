@@ -11,7 +11,7 @@ pub const NUMBER_MAX: u64 = 1 << 62;
 
 /// Id of a member. Initial members have the ids 1 to n, later members higher ones. An id is never
 /// reused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct NodeId(pub u64);
 

@@ -245,7 +245,7 @@ fn log_entry_object(entry: &TailEntry) -> Value {
 mod tests {
     use raftwright_protocol::report::RecentEvent;
     use raftwright_protocol::stats::Stats;
-    use raftwright_protocol::{Index, MembershipState, NodeId, ServerRole, Term};
+    use raftwright_protocol::{Index, MembershipState, NodeId, ServerRole, Term, fill};
 
     use super::*;
 
@@ -266,18 +266,17 @@ mod tests {
             text: raftwright_store::message(&"I like caf\u{e9}".as_bytes()[..11]).into(),
             size: 36,
         };
-        let status = NodeStatus {
+        let status = fill!(NodeStatus {
             id: Some(NodeId(1)),
             address: ":9990".into(),
             cluster: Some(7),
             membership_state: MembershipState::Member,
             role: ServerRole::Leader,
-            stats: Box::new(Stats { uptime_ms, ..Stats::default() }),
-            ..NodeStatus::default()
-        };
+            stats: Box::new(fill!(Stats { uptime_ms }))
+        });
         let events = events.iter().map(event).collect();
         let tail = tail.iter().map(entry).collect();
-        let answer = Ok(Box::new(ServerReport { status, events, tail, ..ServerReport::default() }));
+        let answer = Ok(Box::new(fill!(ServerReport { status, events, tail })));
         StateUpdate::Member { address: ":9990".into(), answer }
     }
 

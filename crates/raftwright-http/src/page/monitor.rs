@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use raftwright::Admin;
 use raftwright::client::answer_within;
 use raftwright::client::{Client, ClientOptions};
-use raftwright_protocol::Sections;
+use raftwright_protocol::{Sections, fill};
 use tokio::sync::{broadcast, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval};
@@ -133,7 +133,7 @@ impl ClusterMonitor {
             return Some(self.asked.clone());
         }
         let options =
-            ClientOptions { timeout: TIMEOUT, fail_fast: true, ..(self.client_options)() };
+            fill!(ClientOptions { timeout: TIMEOUT, fail_fast: true, ..(self.client_options)() });
         Client::new([address.parse().ok()?], options).ok().as_deref().cloned()
     }
 
@@ -145,7 +145,8 @@ impl ClusterMonitor {
         let (mut after, mut uptime) = (0, 0);
         loop {
             ticks.tick().await;
-            let sections = Sections { events_after: Some(after), tail: TAIL, diagnosis: false };
+            let sections =
+                fill!(Sections { events_after: Some(after), tail: TAIL, diagnosis: false });
             let answer = answer_within(TIMEOUT, || member.report(sections)).await;
             if let Ok(report) = &answer {
                 let now = report.status.stats.uptime_ms;

@@ -15,7 +15,7 @@ use raftwright::client::{Client, ClientOptions};
 use raftwright_cli::client::ClientConfig;
 use raftwright_cli::secret::store_client_options;
 use raftwright_protocol::client_core::ClientError;
-use raftwright_protocol::{Address, Consistency, Outcome};
+use raftwright_protocol::{Address, Consistency, Outcome, fill};
 use tokio::runtime::Builder;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{JoinError, JoinSet, LocalSet};
@@ -119,13 +119,13 @@ fn flatten_put_result(
 }
 
 fn not_sent_error(what: String) -> ClientError {
-    ClientError { outcome: Outcome::NotSent, what, reason: None, request: None }
+    ClientError::new(Outcome::NotSent, None, what)
 }
 
 /// Returns a client with a session of its own, connected to the first member that can be reached.
 /// The task that drives it is added to `drivers`.
 fn connect(members: Vec<Address>, timeout: Duration, drivers: &mut JoinSet<()>) -> Client {
-    let options = ClientOptions { timeout, one_shot: false, ..store_client_options() };
+    let options = fill!(ClientOptions { timeout, one_shot: false, ..store_client_options() });
     let (client, driver) = Client::local(members, options);
     drivers.spawn_local(driver);
     client

@@ -162,12 +162,7 @@ mod tests {
         let due = Instant::now();
         tally.record_end_of_request(early, None);
         tally.record_end_of_request(due, None);
-        let error = ClientError {
-            outcome: Outcome::Unknown,
-            what: "lost".into(),
-            reason: None,
-            request: None,
-        };
+        let error = ClientError::new(Outcome::Unknown, None, "lost");
         tally.record_end_of_request(due, Some(&error));
         assert!(tally.is_running());
         tally.end_now();

@@ -18,6 +18,7 @@ pub struct Success {
 
 /// Reason why a client's operation did not succeed, and whether it may have been applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ClientError {
     /// Outcome of the operation.
     pub outcome: Outcome,
@@ -31,6 +32,7 @@ pub struct ClientError {
 
 /// Message to the client's user about a server that is unreachable, slow or busy.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum ClientNotice {
     /// An endpoint cannot be reached.
     Unreachable {
@@ -68,6 +70,12 @@ pub enum ClientNotice {
 }
 
 impl ClientError {
+    /// Creates an error without the token of a write.
+    #[must_use]
+    pub fn new(outcome: Outcome, reason: Option<Reason>, what: impl Into<String>) -> Self {
+        Self { outcome, reason, what: what.into(), request: None }
+    }
+
     /// Creates the error of an operation that was refused, and so not applied.
     #[must_use]
     pub fn refused(reason: Reason) -> Self {

@@ -20,6 +20,7 @@ pub const TAIL_TEXT_BYTES: usize = 64;
 
 /// Parts of a [`ServerReport`] that a client asks for, beside the status. The default is none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Sections {
     /// The events after the one with this number.
     pub events_after: Option<u64>,
@@ -39,6 +40,7 @@ impl Sections {
 /// Report of one server. Sections that were not asked for are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
+#[non_exhaustive]
 pub struct ServerReport {
     /// Status of the server.
     pub status: NodeStatus,
@@ -104,6 +106,7 @@ pub struct TailEntry {
 /// Kind of a [`TailEntry`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum TailKind {
     /// First entry of a leader.
     Noop,

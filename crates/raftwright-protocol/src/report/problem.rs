@@ -17,6 +17,7 @@ const CERTIFICATE_SECONDS_LOW: i64 = 30 * 86_400;
 /// A problem of a member. Programs decide by its kind. The server writes the texts, so that a client
 /// also shows problems that it does not know.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct MemberProblem {
     /// Kind of the problem.
     pub kind: ProblemKind,
@@ -29,6 +30,7 @@ pub struct MemberProblem {
 /// Kind of a [`MemberProblem`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum ProblemKind {
     /// Another cluster has a member at the address of a member of this one.
     TwoClusters,

@@ -102,6 +102,7 @@ counters! {
 /// problems. The field names are public: the JSON of `raft status` has them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
+#[non_exhaustive]
 pub struct Stats {
     /// Milliseconds since the node started.
     pub uptime_ms: u64,

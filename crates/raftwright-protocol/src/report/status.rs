@@ -13,6 +13,7 @@ use crate::stats::Stats;
 /// change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
+#[non_exhaustive]
 pub struct MembersView {
     /// Leader that the answering member knows.
     pub leader: Option<NodeId>,
@@ -34,7 +35,8 @@ pub struct MembersView {
 }
 
 /// One member of a [`MembersView`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct MemberRow {
     /// Its id.
     pub id: NodeId,
@@ -55,6 +57,7 @@ pub struct MemberRow {
 /// Status of one server, as reported by itself. The default describes a server in no cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
+#[non_exhaustive]
 pub struct NodeStatus {
     /// Id of the server; `None` before it belongs to a cluster.
     pub id: Option<NodeId>,
@@ -224,6 +227,7 @@ pub struct SnapshotTransfer {
 /// A member of a cluster as another member knows it. A client finds the other members by this list,
 /// even if there is no leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct KnownMember {
     /// Its id; `None` before the cluster is created.
     pub id: Option<NodeId>,

@@ -331,6 +331,7 @@ pub struct Refusal {
 /// Reason why a server refused a client's request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum Reason {
     /// No leader is known at the moment.
     NoLeader,
@@ -465,6 +466,7 @@ pub enum Reason {
 /// Reason why a server refuses [`Request::Init`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum InitObstacle {
     /// Its data directory belongs to a cluster already.
     HasCluster,

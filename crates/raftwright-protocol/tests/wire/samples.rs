@@ -28,7 +28,7 @@ use raftwright_protocol::{
     AddressClaim, Answer, Changed, ClientId, Consistency, InitObstacle, KnownMember, MemberChange,
     MemberName, MemberProblem, MemberRow, MembersView, MembershipState, NodeStatus, ProblemKind,
     ReadAnswer, Reason, Refusal, Reply, Request, RequestName, RequestToken, Sections, ServerReport,
-    ServerRole, WaitCondition, WriteResult,
+    ServerRole, WaitCondition, WriteResult, fill,
 };
 
 /// The size of the smallest entry.
@@ -320,7 +320,7 @@ fn requests() -> Vec<(&'static str, Frame)> {
         Request::Transfer { to: None },
         Request::Transfer { to: Some(address.clone()) },
         Request::STATUS,
-        Request::Report(Sections { events_after: Some(3), tail: 20, diagnosis: false }),
+        Request::Report(fill!(Sections { events_after: Some(3), tail: 20, diagnosis: false })),
         Request::Users { audit_records: 5 },
         Request::Administer {
             session: 7,
@@ -388,7 +388,7 @@ fn reasons() -> Vec<Reason> {
 }
 
 fn status() -> NodeStatus {
-    NodeStatus {
+    fill!(NodeStatus {
         id: Some(NodeId(1)),
         address: ":9991".into(),
         cluster: Some(0xc1),
@@ -412,19 +412,14 @@ fn status() -> NodeStatus {
             by: ":9991".into(),
             member: Some(NodeId(1)),
         }],
-        stats: Box::new(Stats {
-            syncs: 3,
-            probes: [(2, Default::default())].into(),
-            ..Stats::default()
-        }),
-        members: vec![KnownMember {
+        stats: Box::new(fill!(Stats { syncs: 3, probes: [(2, Default::default())].into() })),
+        members: vec![fill!(KnownMember {
             id: Some(NodeId(1)),
             address: ":9991".into(),
             voter: true,
-            old_voter: true,
-            ..KnownMember::default()
-        }],
-    }
+            old_voter: true
+        })],
+    })
 }
 
 /// Recent events of a server.
@@ -445,13 +440,7 @@ fn recent() -> ServerReport {
         size: 28,
     };
     let (events, tail) = (vec![event], vec![entry]);
-    ServerReport {
-        status: status(),
-        events_after: Some(4),
-        events,
-        tail,
-        ..ServerReport::default()
-    }
+    fill!(ServerReport { status: status(), events_after: Some(4), events, tail })
 }
 
 /// The same for a server that voted and that serves HTTP.
@@ -465,7 +454,7 @@ fn voted() -> ServerReport {
 }
 
 fn replies() -> Vec<(&'static str, Frame)> {
-    let row = MemberRow {
+    let row = fill!(MemberRow {
         id: NodeId(1),
         address: ":9991".into(),
         voter: true,
@@ -473,8 +462,8 @@ fn replies() -> Vec<(&'static str, Frame)> {
         leader: true,
         match_index: Some(Index(9)),
         connected: true,
-    };
-    let view = MembersView {
+    });
+    let view = fill!(MembersView {
         leader: Some(NodeId(1)),
         joint: true,
         job: Some("adding :9993".into()),
@@ -483,7 +472,7 @@ fn replies() -> Vec<(&'static str, Frame)> {
         answered_by: ":9991".into(),
         is_leader: true,
         out_of_space: Vec::new(),
-    };
+    });
     let status = status();
     let mut filled = status.clone();
     filled.stats.usage = vec![Usage { what: "text log".into(), bytes: 7, bytes_max: 9 }];
@@ -546,7 +535,7 @@ fn reasons_asked_for() -> Vec<(&'static str, Frame)> {
     let knew = StateAtRefusal { term: Term(7), last_log_id: LogId::new(12, 6), leader: Some(from) };
     let past = |what| PastRefusal { what, count: 3, first_ms: 60_000, last_ms: 1_000, knew };
     let what = "adding n9".to_owned();
-    let diagnosis = ServerReport {
+    let diagnosis = fill!(ServerReport {
         status: status(),
         refused: things.map(past).into(),
         peers: vec![PeerView {
@@ -565,9 +554,8 @@ fn reasons_asked_for() -> Vec<(&'static str, Frame)> {
             joint: true,
             stuck_ms: Some(40),
         }),
-        write_out_ms: Some(5),
-        ..ServerReport::default()
-    };
+        write_out_ms: Some(5)
+    });
     let answer = Answer::Report(Box::new(diagnosis));
     vec![
         ("request", Frame::Request { id: 1, request: Request::Report(Sections::DIAGNOSIS) }),

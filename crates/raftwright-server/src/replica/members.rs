@@ -12,7 +12,7 @@ use raftwright_protocol::diagnosis::Asked;
 use raftwright_protocol::format::FormatChange;
 use raftwright_protocol::{
     Address, Answer, Changed, MemberChange, MemberName, MemberRow, MembersView, Outcome, Reason,
-    Refusal,
+    Refusal, fill,
 };
 
 use super::proposals::{EntryHeader, QueuedRequest};
@@ -477,7 +477,7 @@ impl Replica {
             let own = leads && *id == me;
             // The match index of a peer is only valid while it is connected.
             let match_index = peer.filter(|peer| peer.connected).map(|peer| peer.match_index);
-            MemberRow {
+            fill!(MemberRow {
                 id: *id,
                 address: member.address.clone(),
                 voter: membership.voters.contains(id),
@@ -486,9 +486,9 @@ impl Replica {
                 leader: status.leader == Some(*id),
                 match_index: match_index.or(own.then_some(status.durable_index)),
                 connected: own || peer.is_some_and(|peer| peer.connected),
-            }
+            })
         };
-        MembersView {
+        fill!(MembersView {
             leader: status.leader,
             joint: membership.old_voters.is_some(),
             job: membership.pending_change.as_ref().map(|change| describe_change(change.kind).0),
@@ -497,7 +497,7 @@ impl Replica {
             answered_by: self.address_of(me).unwrap_or_default().to_owned(),
             is_leader: leads,
             out_of_space: self.members_out_of_space(),
-        }
+        })
     }
 
     /// Handles a client's request to switch the cluster to the newest format version. Every member,

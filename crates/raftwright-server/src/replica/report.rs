@@ -15,7 +15,7 @@ use raftwright_protocol::payload::{COMMAND_HEADER_BYTES, Payload, USER_COMMAND_H
 use raftwright_protocol::report::{TAIL_TEXT_BYTES, TailEntry, TailKind};
 use raftwright_protocol::stats::Stats;
 use raftwright_protocol::{
-    Answer, KnownMember, MembershipState, NodeStatus, Sections, ServerReport, SnapshotsView,
+    Answer, KnownMember, MembershipState, NodeStatus, Sections, ServerReport, SnapshotsView, fill,
 };
 
 use super::disk_space::byte_count;
@@ -47,7 +47,7 @@ impl Replica {
         // The stand-in of a state machine that works is empty.
         let usage = if self.is_machine_busy() { Vec::new() } else { self.machine.usage() };
         let named = |id| (id, self.address_of(id).unwrap_or_default().to_owned());
-        NodeStatus {
+        fill!(NodeStatus {
             id: Some(status.id),
             address: named(status.id).1,
             membership_state: MembershipState::Member,
@@ -60,11 +60,7 @@ impl Replica {
             applied_index: self.machine.applied(),
             version: env!("CARGO_PKG_VERSION").into(),
             cluster: None,
-            stats: Box::new(Stats {
-                usage,
-                cluster_time_ms: self.clock.time(),
-                ..Stats::default()
-            }),
+            stats: Box::new(fill!(Stats { usage, cluster_time_ms: self.clock.time() })),
             members: known_members(self.membership()),
             snapshots: Box::new(SnapshotsView {
                 log_start: status.log_start.index,
@@ -76,7 +72,7 @@ impl Replica {
             diverged_at: self.diverged_at,
             awaits_init: false,
             claims: Vec::new(),
-        }
+        })
     }
 
     /// Records the refusals among the replies since the last call, for diagnosis. They concern
@@ -124,7 +120,7 @@ impl Replica {
     /// Returns the report of this member. The server and the runtime add what only they know.
     pub(super) fn report(&self, now: Time, sections: Sections) -> ServerReport {
         let tail = self.last_entries(sections.tail);
-        let report = ServerReport { tail, ..ServerReport::of(self.status(), sections) };
+        let report = fill!(ServerReport { tail, ..ServerReport::of(self.status(), sections) });
         if !sections.diagnosis {
             return report;
         }
@@ -138,14 +134,14 @@ impl Replica {
             connected: peer.connected,
             answered_ms: peer.answered.map(ago),
         };
-        ServerReport {
+        fill!(ServerReport {
             refused: self.past_refusals(now),
             peers: core.peers.iter().map(peer).collect(),
             reaches: self.peers.linked().collect(),
             change: self.change_view(core.catching_up.map(|(_, since)| ago(since))),
             write_out_ms: core.write_out_since.map(ago),
             ..report
-        }
+        })
     }
 
     /// Returns the last entries of the log that are still in memory, for display.
@@ -216,14 +212,15 @@ impl Replica {
 
 /// Returns the members in a configuration, as they are shown to clients.
 pub(crate) fn known_members(membership: &Membership) -> Vec<KnownMember> {
-    let known = |(id, member): (&NodeId, &Member)| KnownMember {
-        id: Some(*id),
-        address: member.address.clone(),
-        voter: membership.voters.contains(id),
-        old_voter: membership.old_voters.as_ref().is_some_and(|old| old.contains(id)),
-        stays_learner: membership.stays_learner(*id),
-        invited: member.is_invited(),
-        ..KnownMember::default()
+    let known = |(id, member): (&NodeId, &Member)| {
+        fill!(KnownMember {
+            id: Some(*id),
+            address: member.address.clone(),
+            voter: membership.voters.contains(id),
+            old_voter: membership.old_voters.as_ref().is_some_and(|old| old.contains(id)),
+            stays_learner: membership.stays_learner(*id),
+            invited: member.is_invited()
+        })
     };
     membership.members.iter().map(known).collect()
 }

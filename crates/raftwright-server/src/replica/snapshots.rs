@@ -31,6 +31,7 @@ const SCARCE_SHARE: u64 = 16;
 
 /// Limits for taking snapshots and compacting the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct SnapshotLimits {
     /// Bytes of new log after which a snapshot is taken. Up to four times as many if the last
     /// snapshot was large, and half of what it had above 1 GiB; fewer if the disk is nearly full.

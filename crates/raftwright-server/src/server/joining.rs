@@ -14,7 +14,7 @@ use raftwright_protocol::hello::{
 use raftwright_protocol::wire::{Admit, FRAME_BYTES_MAX, Frame};
 use raftwright_protocol::{
     Address, AddressClaim, Answer, InitObstacle, KnownMember, MembershipState, NodeStatus, Reason,
-    Refusal, Reply, Request, ServerReport, ServerRole, UserId,
+    Refusal, Reply, Request, ServerReport, ServerRole, UserId, fill,
 };
 
 use super::action::{Action, DialId, DialResult, WriteStatus};
@@ -314,7 +314,7 @@ impl Joining {
 
     /// Returns the status of this server, which is no member of a cluster.
     fn status(&self) -> NodeStatus {
-        NodeStatus {
+        fill!(NodeStatus {
             address: self.own.address.clone(),
             cluster: self.own.cluster,
             membership_state: self.membership_state,
@@ -326,9 +326,8 @@ impl Joining {
             members: self.initial_members(),
             newest_format: self.settings.newest_format,
             awaits_init: self.awaits_init(),
-            claims: self.claims.iter().cloned().collect(),
-            ..NodeStatus::default()
-        }
+            claims: self.claims.iter().cloned().collect()
+        })
     }
 
     /// Returns the initial members that this server was started with, if it is one of them.
@@ -338,14 +337,15 @@ impl Joining {
         if self.bootstrap.is_none() || !is_listed {
             return Vec::new();
         }
-        let known = |address: &Address| KnownMember {
-            address: address.to_string(),
-            voter: true,
-            data: match address.is_same_address(&self.settings.address) {
-                true => self.settings.member_data.clone(),
-                false => BTreeMap::new(),
-            },
-            ..KnownMember::default()
+        let known = |address: &Address| {
+            fill!(KnownMember {
+                address: address.to_string(),
+                voter: true,
+                data: match address.is_same_address(&self.settings.address) {
+                    true => self.settings.member_data.clone(),
+                    false => BTreeMap::new(),
+                }
+            })
         };
         self.settings.cluster.iter().map(known).collect()
     }

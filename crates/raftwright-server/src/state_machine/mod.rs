@@ -250,6 +250,7 @@ pub trait DiskStateMachine: StateMachine {
 
 /// A committed command, with its position in the log. [`StateMachine::wake`] gets one without a command.
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct Entry<'a, C = Bytes> {
     /// Position of the command in the log.
     pub id: LogId,
@@ -305,6 +306,7 @@ impl Output {
 /// Reason why a command may not be proposed. Each text tells a person what happened, why, and what
 /// to do next.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum NotAdmitted {
     /// The state has no room for it.
     Full(String),

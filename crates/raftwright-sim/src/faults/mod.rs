@@ -6,6 +6,7 @@ mod limits;
 pub(crate) mod unknown_peer;
 
 use raftwright_core::Random;
+use raftwright_protocol::fill;
 use raftwright_server::replica::SnapshotLimits;
 
 use crate::network::Delays;
@@ -474,13 +475,13 @@ impl RunSettings {
         let fast = (512 * 1024, 1 << 30);
         let (segments, (chunk_bytes, rate)) =
             pick(random, [(2, fast), (8, fast), (8, slow), (1024, slow), (1024, slow)]);
-        let limits = SnapshotLimits {
+        let limits = fill!(SnapshotLimits {
             bytes: pick(random, [2000, 20_000, 200_000, u64::MAX]),
             entries: pick(random, [5, 20, 60, 200]),
             keep_bytes: pick(random, [0, 0, 1, 2]) * SEGMENT_BYTES_MIN,
             log_bytes_max: segments * SEGMENT_BYTES_MIN,
             rate,
-        };
+        });
         self.chunk_bytes = chunk_bytes;
         self.snapshots = (random.below(5) > 0).then_some(limits);
     }

@@ -150,5 +150,5 @@ impl Process {
 
 /// Returns the error of an operation whose process does not run.
 pub(crate) fn no_process(outcome: Outcome) -> ClientError {
-    ClientError { outcome, reason: None, what: "the process has ended".into(), request: None }
+    ClientError::new(outcome, None, "the process has ended")
 }

@@ -1,6 +1,7 @@
 //! Adapts the random settings of a run to the aim of its schedule.
 
 use raftwright_core::Random;
+use raftwright_protocol::fill;
 use raftwright_server::replica::SnapshotLimits;
 
 use super::{PartitionShape, Schedule};
@@ -100,12 +101,12 @@ impl RunSettings {
         (self.tight, self.byzantine, self.sync_hangs_one_in) = (false, None, 0);
         (self.clients, self.think_every, self.sync) = (4, 100, 3);
         self.segment_bytes_max = SEGMENT_BYTES_MIN;
-        self.snapshots = Some(SnapshotLimits {
+        self.snapshots = Some(fill!(SnapshotLimits {
             bytes: u64::MAX,
             entries: pick(random, [20, 60]),
             keep_bytes: 0,
             ..snapshots
-        });
+        }));
         (self.fault_phase, self.fault_every) = (self.fault_phase + 4 * self.t, 2 * self.t);
     }
 

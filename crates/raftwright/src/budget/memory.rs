@@ -35,6 +35,7 @@ pub struct Charge {
 
 /// A connection asked for more than its share of the memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct OverBudget {
     held: usize,
     wanted: usize,

@@ -37,6 +37,7 @@ pub struct Place {
 
 /// There is no place for another client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Crowded {
     clients: usize,
     files: usize,

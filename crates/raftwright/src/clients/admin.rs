@@ -47,7 +47,8 @@ pub struct Admin {
 }
 
 /// Servers that handled a client's request.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Served {
     /// Endpoint that received the request.
     pub contacted: String,

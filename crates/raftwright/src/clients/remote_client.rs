@@ -21,7 +21,8 @@ use crate::security::certificates::ClientCertificate;
 use crate::security::policy::{PeerTrust, Security};
 use crate::security::secret::Secret;
 
-/// Settings of a [`Client`].
+/// Settings of a [`Client`]. Begin with the default, and assign the fields that differ.
+#[non_exhaustive]
 pub struct ClientOptions {
     /// Time limit of an operation, including all its attempts. Five seconds by default.
     pub timeout: Duration,
@@ -83,7 +84,8 @@ struct DriverHandle {
 }
 
 /// Result of a client's write that was carried out.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Written {
     /// Position of the write in the log.
     pub at: LogId,
@@ -160,13 +162,19 @@ impl Client {
         (submit, driver)
     }
 
-    /// Appends a command to the log. Completes when the command is committed and applied.
+    /// Appends a command to the log. Completes when the command is committed and applied. It may have 16 MiB.
+    ///
+    /// # Errors
+    /// [`ClientError::outcome`](crate::ClientError::outcome) says if the command may have been applied.
     pub fn write(&self, command: impl Into<Bytes>) -> Pending<Written> {
         self.submit(Op::Write(command.into()), written_from)
     }
 
     /// Sends a query to the state machine. Any member may answer. [`Consistency`] defines how fresh
     /// the answer is.
+    ///
+    /// # Errors
+    /// The time limit has passed, or the user may not ask this query.
     pub fn read(
         &self,
         query: impl Into<Bytes>,

@@ -21,6 +21,7 @@ const SLOW_DELAY: Duration = Duration::from_millis(250);
 
 /// Faults that a program gives its own node, to see how the cluster reacts. The default has none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Faults {
     /// The node has no connections to other members. Clients still reach it.
     pub is_cut_off: bool,

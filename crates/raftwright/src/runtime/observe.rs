@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 use raftwright_core::{NodeId, Term};
+use raftwright_protocol::fill;
 use raftwright_protocol::report::RecentEvent;
 use raftwright_protocol::stats::{Counters, Durations, Stats};
 
@@ -240,7 +241,7 @@ impl Observed {
             0 => 0,
             since => self.now_us().saturating_sub(since) / 1000,
         };
-        Stats {
+        fill!(Stats {
             uptime_ms: self.now_us() / 1000,
             counters: self.counters.map(read),
             syncs: sync_durations.buckets.iter().sum(),
@@ -256,9 +257,8 @@ impl Observed {
             disk_free: Some(read(&self.disk_free)).filter(|free| *free < u64::MAX).unwrap_or(0),
             log_write_ms,
             data_dir: self.dir.display().to_string(),
-            gauges: self.gauges.lock().unwrap_or_else(PoisonError::into_inner).clone(),
-            ..Stats::default()
-        }
+            gauges: self.gauges.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        })
     }
 }
 

@@ -51,7 +51,8 @@ const CRL_NUMBER: &[u8] = &[6, 3, 0x55, 0x1d, 20];
 const TEXT_TAGS: [u8; 3] = [0x0c, 0x13, 0x16];
 
 /// Files with certificates, in the format PEM.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct CertificateFiles {
     /// Certificate of the server, followed by those of its issuers.
     pub certificate: PathBuf,

@@ -41,6 +41,7 @@ pub struct PeerCertificates {
 
 /// Names of which the certificate of each member must have one. Without any, the issuer is enough.
 #[derive(Clone, Debug, Default)]
+#[non_exhaustive]
 pub struct AllowedPeers {
     /// Common names of the subject.
     pub common_names: Vec<String>,

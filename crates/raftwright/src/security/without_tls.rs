@@ -47,8 +47,11 @@ fn needs_tls(what: &str) -> String {
 }
 
 impl Security {
-    /// Checks that a node that listens at this address needs no TLS.
-    pub(crate) fn check_without_tls(&self, open: &Address) -> Result<(), Failure> {
+    /// Checks that a node that listens at this address, and perhaps `joins` with a token, needs no TLS.
+    pub(crate) fn check_without_tls(&self, open: &Address, joins: bool) -> Result<(), Failure> {
+        if joins {
+            return Err(Failure { class: FailureClass::Usage, what: needs_tls("a join token") });
+        }
         if !self.secret.is_empty() || self.secret_file.is_some() {
             return Err(Failure { class: FailureClass::Usage, what: needs_tls("a secret") });
         }

@@ -12,6 +12,7 @@ use raftwright::{
     Address, Admin, Codec, Consistency, Entry, FailureClass, Leadership, Outcome, ServerRole,
     Snapshot, StateMachine, block_on, node,
 };
+use raftwright_protocol::fill;
 
 use crate::TIMEOUT;
 
@@ -201,7 +202,7 @@ fn the_result_of_a_write_that_timed_out_is_known_to_all_who_have_its_token() {
 
     let again = start();
     check(&again);
-    let options = ClientOptions { timeout: TIMEOUT, ..ClientOptions::default() };
+    let options = fill!(ClientOptions { timeout: TIMEOUT });
     check(&Client::new([address.clone()], options).expect("a client"));
     let guess = RequestToken { secret: !token.secret, ..token };
     let error = again.result(&guess).wait().expect_err("another secret");

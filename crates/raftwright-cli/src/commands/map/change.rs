@@ -291,16 +291,14 @@ fn describe_key_count(count: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raftwright::client::Served;
-    use raftwright_protocol::LogId;
+    use raftwright_protocol::fill;
 
     use super::*;
 
     #[test]
     fn an_answer_that_is_not_understood_is_no_refusal() {
         let exit = |response: Vec<u8>| {
-            let served = Served { contacted: ":9990".into(), forwarded_to: None };
-            let written = Written { at: LogId::new(7, 2), response: response.into(), served };
+            let written = fill!(Written { response: response.into() });
             decode_transaction_outcome(written)
                 .map(|outcome| outcome.revision)
                 .map_err(|problem| problem.exit)

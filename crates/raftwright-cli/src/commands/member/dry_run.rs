@@ -238,23 +238,25 @@ fn count_answering(half: &BTreeSet<Voter>) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use raftwright_protocol::NodeId;
+    use raftwright_protocol::{NodeId, fill};
 
     use super::*;
 
     /// Returns a cluster with the voters `:1 :2 :3` and a learner at `:4`. Those in `silent` do not
     /// answer.
     fn members(silent: &[u64]) -> MembersView {
-        let row = |id: u64| MemberRow {
-            id: NodeId(id),
-            address: format!(":{id}"),
-            voter: id < 4,
-            outgoing: false,
-            leader: id == 1,
-            match_index: None,
-            connected: !silent.contains(&id),
+        let row = |id: u64| {
+            fill!(MemberRow {
+                id: NodeId(id),
+                address: format!(":{id}"),
+                voter: id < 4,
+                outgoing: false,
+                leader: id == 1,
+                match_index: None,
+                connected: !silent.contains(&id),
+            })
         };
-        MembersView { members: (1..=4).map(row).collect(), ..MembersView::default() }
+        fill!(MembersView { members: (1..=4).map(row).collect() })
     }
 
     /// Returns the table that a dry run of a membership change shows, one line for each phase. The

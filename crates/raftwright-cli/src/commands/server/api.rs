@@ -15,7 +15,7 @@ use raftwright::client::{Client, ClientOptions};
 use raftwright::{Admin, Node, UserId};
 use raftwright_http::{HttpListeners, HttpServer, HttpSource, cross_site_refusal};
 use raftwright_protocol::client_core::ClientError;
-use raftwright_protocol::{Address, Outcome, Reason};
+use raftwright_protocol::{Address, Outcome, Reason, fill};
 use raftwright_store::Store;
 use serde_json::Value;
 use tokio::sync::Semaphore;
@@ -79,7 +79,7 @@ fn routes(source: &HttpSource<'_>) -> io::Result<Router> {
             Some(own) => Writer::Node(own.node.with_timeout(MESSAGE_TIMEOUT)),
             None => {
                 let options =
-                    ClientOptions { timeout: MESSAGE_TIMEOUT, ..(source.client_options)() };
+                    fill!(ClientOptions { timeout: MESSAGE_TIMEOUT, ..(source.client_options)() });
                 Writer::Client(Client::new(source.known.to_vec(), options)?)
             }
         },
@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     fn error(outcome: Outcome, reason: Option<Reason>) -> ClientError {
-        ClientError { outcome, reason, what: "it failed".into(), request: None }
+        ClientError::new(outcome, reason, "it failed")
     }
 
     #[test]

@@ -7,6 +7,7 @@ use clap::Args;
 use raftwright::{
     Address, AllowedPeers, CertificateFiles, ClusterState, PeerCertificates, PeerTrust,
 };
+use raftwright_protocol::fill;
 
 use crate::errors::Problem;
 use crate::host::environment::is_on;
@@ -66,15 +67,15 @@ impl PeerArgs {
                 Ok(if is_plaintext { PeerTrust::Everybody } else { PeerTrust::Secret })
             }
             (Some(certificate), Some(key), client_ca @ Some(_)) if !is_plaintext => {
-                let files = CertificateFiles {
+                let files = fill!(CertificateFiles {
                     certificate,
                     key,
                     client_ca,
                     client_crl: None,
                     tls12_suites: None,
-                };
+                });
                 let loaded =
-                    PeerCertificates::load(files, AllowedPeers { common_names, hosts }, own);
+                    PeerCertificates::load(files, fill!(AllowedPeers { common_names, hosts }), own);
                 loaded.map(PeerTrust::Certificates).map_err(|why| {
                     Problem::usage(format!("cannot use the peer certificates: {why}"))
                 })

@@ -5,7 +5,7 @@ use std::{fmt, io};
 
 use raftwright::client::{Client, ClientOptions};
 use raftwright_protocol::client_core::ClientError;
-use raftwright_protocol::{Address, NodeStatus, Reason, Sections, ServerReport};
+use raftwright_protocol::{Address, NodeStatus, Reason, Sections, ServerReport, fill};
 
 use crate::client::ClientConfig;
 use crate::errors::Problem;
@@ -134,7 +134,7 @@ fn ask_all_servers(
 ) -> io::Result<Vec<SurveyedServer>> {
     let mut asked = Vec::new();
     for address in targets {
-        let options = ClientOptions { timeout, fail_fast: true, ..secret::client_options() };
+        let options = fill!(ClientOptions { timeout, fail_fast: true, ..secret::client_options() });
         let client = Client::new([address.clone()], options)?;
         asked.push((address.clone(), client.report(sections), client));
     }

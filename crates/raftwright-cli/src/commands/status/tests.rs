@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftwright_protocol::stats::Stats;
 use raftwright_protocol::{
     Address, Index, KnownMember, LogId, MemberProblem, MembershipState, NodeId, NodeStatus,
-    ProblemKind, Sections, ServerReport, ServerRole, SnapshotTransfer, Term,
+    ProblemKind, Sections, ServerReport, ServerRole, SnapshotTransfer, Term, fill,
 };
 use serde_json::Value;
 
@@ -23,12 +23,12 @@ fn address(text: &str) -> Address {
 
 fn example_member(id: u64) -> KnownMember {
     let address = format!(":{}", 9989 + id);
-    KnownMember { id: Some(NodeId(id)), address, voter: true, ..KnownMember::default() }
+    fill!(KnownMember { id: Some(NodeId(id)), address, voter: true })
 }
 
 /// Returns the test status of one of three members. n1 leads.
 fn example_status(id: u64) -> NodeStatus {
-    NodeStatus {
+    fill!(NodeStatus {
         id: Some(NodeId(id)),
         address: example_member(id).address,
         cluster: Some(OURS),
@@ -47,32 +47,31 @@ fn example_status(id: u64) -> NodeStatus {
         diverged_at: None,
         awaits_init: false,
         claims: Vec::new(),
-        stats: Box::new(Stats {
+        stats: Box::new(fill!(Stats {
             sync_p99_us: 1_250,
             disk_used: 64 << 20,
-            disk_free: (12 << 30) + (512 << 20),
-            ..Stats::default()
-        }),
+            disk_free: (12 << 30) + (512 << 20)
+        })),
         members: vec![example_member(1), example_member(2), example_member(3)],
-    }
+    })
 }
 
 fn status_without_leader(id: u64) -> NodeStatus {
-    let mut status = NodeStatus { leader: None, role: ServerRole::Candidate, ..example_status(id) };
+    let mut status =
+        fill!(NodeStatus { leader: None, role: ServerRole::Candidate, ..example_status(id) });
     status.stats.problems = vec![MemberProblem::new(ProblemKind::NoLeader, "no leader", "")];
     status
 }
 
 fn status_of_new_server(port: u16, initial_members: &[KnownMember]) -> NodeStatus {
-    NodeStatus {
+    fill!(NodeStatus {
         address: format!(":{port}"),
         role: ServerRole::Waiting,
         members: initial_members.to_vec(),
         version: "0.1.0".into(),
         format: 2,
-        newest_format: 2,
-        ..NodeStatus::default()
-    }
+        newest_format: 2
+    })
 }
 
 fn answered_server(status: NodeStatus) -> SurveyedServer {
@@ -144,12 +143,12 @@ fn whatever_is_not_well_stands_below_the_table() {
     let mut learner = example_status(3);
     slow.members[2].voter = false;
     learner.durable_index = Index(20_017);
-    let unknown_peer = NodeStatus { cluster: Some(0xbeef << 64), ..example_status(4) };
-    let removed = NodeStatus {
+    let unknown_peer = fill!(NodeStatus { cluster: Some(0xbeef << 64), ..example_status(4) });
+    let removed = fill!(NodeStatus {
         membership_state: MembershipState::Removed { at: Index(9) },
         role: ServerRole::Removed,
         ..example_status(5)
-    };
+    });
     let report = StatusReport::of(vec![
         answered_server(slow),
         answered_server(far),
@@ -157,7 +156,7 @@ fn whatever_is_not_well_stands_below_the_table() {
         answered_server(unknown_peer),
         answered_server(removed),
         answered_server(status_of_new_server(9995, &[])),
-        answered_server(NodeStatus { leader: None, ..example_status(7) }),
+        answered_server(fill!(NodeStatus { leader: None, ..example_status(7) })),
     ]);
     assert_eq!(
         report_text(&report),
@@ -265,7 +264,7 @@ fn without_a_majority_the_advice_is_to_recover() {
     let one = hint(vec![answered_server(left.clone()), second, silent_server(9992)]);
     assert!(one.starts_with("start :9992, or check"), "{one}");
     // The member with the newest log starts the new cluster.
-    let newer = NodeStatus { last_log_id: LogId::new(18, 2), ..status_without_leader(2) };
+    let newer = fill!(NodeStatus { last_log_id: LogId::new(18, 2), ..status_without_leader(2) });
     let five = |mut status: NodeStatus| {
         status.members = (1..=5).map(example_member).collect();
         answered_server(status)
@@ -307,12 +306,12 @@ fn why_nobody_leads() {
         "no leader is known: no server answers"
     );
     // A removed member reports no other members.
-    let removed = NodeStatus {
+    let removed = fill!(NodeStatus {
         membership_state: MembershipState::Removed { at: Index(9) },
         role: ServerRole::Removed,
         ..status_without_leader(1)
-    };
-    let removed = NodeStatus { members: vec![], ..removed };
+    });
+    let removed = fill!(NodeStatus { members: vec![], ..removed });
     assert_eq!(
         missing_leader_reason(vec![answered_server(removed)]),
         "no leader is known: the servers that answer were removed from the cluster; contact a \
@@ -322,7 +321,8 @@ fn why_nobody_leads() {
 
 #[test]
 fn both_halves_of_a_joint_configuration_have_to_elect() {
-    let mut status = NodeStatus { last_log_id: LogId::new(18, 2), ..status_without_leader(1) };
+    let mut status =
+        fill!(NodeStatus { last_log_id: LogId::new(18, 2), ..status_without_leader(1) });
     status.members = (1..=4).map(example_member).collect();
     for member in &mut status.members {
         member.old_voter = member.id != Some(NodeId(4));
@@ -355,7 +355,7 @@ fn both_halves_of_a_joint_configuration_have_to_elect() {
 #[test]
 fn a_cluster_that_is_not_bootstrapped_yet() {
     let initial_members: Vec<KnownMember> =
-        (1..=3).map(|id| KnownMember { id: None, ..example_member(id) }).collect();
+        (1..=3).map(|id| fill!(KnownMember { id: None, ..example_member(id) })).collect();
     let bootstrap = "no cluster yet: :9990, :9991 and :9992 must all run to create it";
     let [first, second, third] = [9990, 9991, 9992]
         .map(|port| answered_server(status_of_new_server(port, &initial_members)));
@@ -383,7 +383,7 @@ fn members_that_nobody_named_are_asked() {
     assert_eq!(members_not_asked(&[one.clone()]), [Address::local(9991), Address::local(9992)]);
     assert_eq!(members_not_asked(&[one.clone(), silent_server(9991)]), [Address::local(9992)]);
     // Members of another cluster are not asked.
-    let mut foreign = NodeStatus { cluster: Some(7), ..example_status(4) };
+    let mut foreign = fill!(NodeStatus { cluster: Some(7), ..example_status(4) });
     foreign.members = vec![example_member(8)];
     assert_eq!(
         members_not_asked(&[

@@ -1,7 +1,7 @@
 //! Output of the status report: a table and lines for people, one document for programs.
 
 use anstyle::{AnsiColor, Style};
-use raftwright_protocol::{Index, MembershipState, NodeStatus, ServerRole};
+use raftwright_protocol::{Index, MembershipState, NodeStatus, ServerRole, fill};
 use serde_json::{Map, Value, json};
 
 use super::report::{IssueKind, ServerRow, StatusReport};
@@ -168,7 +168,7 @@ pub(in crate::commands) fn status_object(status: Option<&NodeStatus>, more: Valu
     let fields = |object| if let Value::Object(fields) = object { fields } else { Map::new() };
     // The status of a removed server has all keys.
     let membership_state = MembershipState::Removed { at: Index(0) };
-    let mut object = fields(json!(NodeStatus { membership_state, ..NodeStatus::default() }));
+    let mut object = fields(json!(fill!(NodeStatus { membership_state })));
     object.values_mut().for_each(|value| *value = Value::Null);
     object.extend(fields(json!(status)).into_iter().chain(fields(more)));
     // The document that contains this object lists the members.

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use raftwright_core::{Index, Input, LogId, NodeId, Term};
 use raftwright_log::{Kind, SnapshotInfo};
 use raftwright_protocol::wire::SnapshotAnswer;
-use raftwright_protocol::{Answer, Consistency, Reason, Refusal, Request};
+use raftwright_protocol::{Answer, Consistency, Reason, Refusal, Request, fill};
 use raftwright_server::replica::{Compaction, InstalledSnapshot, Limits, Machine, SnapshotLimits};
 
 use super::bench::{Bench, Call, N2, N3, call, link, persisted, told};
@@ -140,8 +140,8 @@ pub(super) fn came(from: NodeId, term: u64) -> Call {
 
 #[test]
 fn a_snapshot_is_due_after_a_number_of_entries_or_bytes() {
-    let entries = SnapshotLimits { entries: 3, ..SnapshotLimits::default() };
-    let bytes = SnapshotLimits { bytes: 3 * PAGE, ..SnapshotLimits::default() };
+    let entries = fill!(SnapshotLimits { entries: 3 });
+    let bytes = fill!(SnapshotLimits { bytes: 3 * PAGE });
     for limits in [entries, bytes] {
         let mut bench = holding(with(limits), 6);
         for index in 1..=2 {
@@ -166,7 +166,7 @@ fn a_snapshot_is_due_after_a_number_of_entries_or_bytes() {
 fn large_snapshots_are_written_less_often() {
     let bytes = 2 * PAGE;
     for (last, entries) in [(PAGE / 4, 2), (PAGE, 4), (100 * PAGE, 8)] {
-        let mut bench = holding(with(SnapshotLimits { bytes, ..SnapshotLimits::default() }), 12);
+        let mut bench = holding(with(fill!(SnapshotLimits { bytes })), 12);
         assert_eq!(bench.commit_pages(2, u64::MAX), Some(LogId::new(2, 2)));
         bench.written(Ok(last));
         assert_eq!(bench.commit_pages(2 + entries - 1, u64::MAX), None, "after {last} bytes");
@@ -182,7 +182,7 @@ fn large_snapshots_are_written_less_often() {
 #[test]
 fn a_snapshot_is_written_before_the_disk_is_full() {
     let bytes = 64 * PAGE;
-    let mut bench = holding(with(SnapshotLimits { bytes, ..SnapshotLimits::default() }), 30);
+    let mut bench = holding(with(fill!(SnapshotLimits { bytes })), 30);
     assert_eq!(bench.commit_pages(20, 21 * PAGE), None);
     assert_eq!(bench.commit_pages(21, 21 * PAGE), Some(LogId::new(21, 2)));
     bench.written(Ok(2 * PAGE));
@@ -197,7 +197,7 @@ fn a_snapshot_is_written_before_the_disk_is_full() {
 
 #[test]
 fn only_one_snapshot_is_written_at_a_time() {
-    let mut bench = holding(with(SnapshotLimits { entries: 1, ..SnapshotLimits::default() }), 2);
+    let mut bench = holding(with(fill!(SnapshotLimits { entries: 1 })), 2);
     bench.commit(1);
     bench.step(vec![]);
     assert_eq!(bench.begun(), Some(LogId::new(1, 2)));
@@ -227,7 +227,7 @@ fn a_requested_snapshot_is_answered_when_it_is_durable() {
 /// contain them: a power cut would remove them from the log.
 #[test]
 fn a_snapshot_waits_until_its_entries_are_durable() {
-    let mut bench = with(SnapshotLimits { entries: 2, ..SnapshotLimits::default() });
+    let mut bench = with(fill!(SnapshotLimits { entries: 2 }));
     bench.lead();
     for index in 2..=3 {
         bench.ask(Request::Register { one_shot: false });

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use raftwright_core::{Index, LogId};
 use raftwright_log::Kind;
 use raftwright_protocol::users::{AdminCommand, Permission, Scope};
-use raftwright_protocol::{Answer, Consistency, Outcome, Reason, Request, Sections, UserId};
+use raftwright_protocol::{Answer, Consistency, Outcome, Reason, Request, Sections, UserId, fill};
 use raftwright_server::replica::Origin;
 
 use super::bench::{Bench, asked_by, read, write};
@@ -130,7 +130,7 @@ fn only_administrators_administer() {
         Request::Snapshot,
         Request::Transfer { to: None },
         Request::FinishUpgrade,
-        Request::Report(Sections { tail: 9, ..Sections::STATUS }),
+        Request::Report(fill!(Sections { tail: 9, ..Sections::STATUS })),
         users.clone(),
     ];
     for request in others.into_iter().chain([administer.clone()]) {

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use raftwright_core::{Index, LogId, Term};
 use raftwright_log::Kind;
 use raftwright_protocol::stats::{Stats, Usage, complete_status};
-use raftwright_protocol::{Answer, Outcome, Reason, Refusal, Request};
+use raftwright_protocol::{Answer, Outcome, Reason, Refusal, Request, fill};
 use raftwright_server::replica::{Limits, Replica};
 
 use super::bench::{Bench, N2, call, write};
@@ -125,7 +125,7 @@ fn the_status_says_how_full_the_state_machine_is() {
     let fill = |bytes| vec![Usage { what: "counter".into(), bytes, bytes_max: 9 }];
     let mut status = bench.replica.status();
     assert_eq!(status.stats.usage, fill(1));
-    complete_status(&mut status, Stats { syncs: 7, ..Stats::default() }, 1000);
+    complete_status(&mut status, fill!(Stats { syncs: 7 }), 1000);
     assert_eq!((status.stats.syncs, &status.stats.usage), (7, &fill(1)));
     assert_eq!(status.stats.problems, []);
     status.stats.usage[0].bytes_max = 1;
