@@ -135,6 +135,7 @@ mod tests {
             format: 2,
             newest_format: 2,
             diverged_at: None,
+            state_differs_at: None,
             awaits_init: false,
             claims: Vec::new(),
             stats: Box::new(fill!(Stats {

@@ -249,6 +249,7 @@ fn entry_payload() {
                     assert_eq!(payload[0], u8::from(one_shot));
                     "register"
                 }
+                Payload::Verification(_) => "verification",
                 Payload::Format(change) => {
                     assert_eq!(payload, change.encode());
                     "format"

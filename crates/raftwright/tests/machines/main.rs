@@ -7,6 +7,7 @@ mod commands;
 mod leases;
 mod on_disk;
 mod reads;
+mod verification;
 
 use std::time::Duration;
 

@@ -1,0 +1,113 @@
+//! A member whose state differs is found, stops, and is refilled.
+
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use raftwright::testing::Cluster;
+use raftwright::{
+    Builder, Bytes, Codec, Consistency, DiskStateMachine, Entry, Node, Snapshot, StateMachine,
+    Verdict, block_on,
+};
+
+/// A sum to which a faulty member adds too much. On disk, it is a file with the sum and the checkpoint.
+struct Sum {
+    sum: u64,
+    error: u64,
+    file: PathBuf,
+}
+
+impl StateMachine for Sum {
+    const NAME: &str = "sum";
+    type Command = u64;
+    type Response = ();
+
+    fn apply(&mut self, entry: Entry<'_, u64>) -> io::Result<()> {
+        self.sum += entry.command + self.error;
+        Ok(())
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(self.sum.encode()))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        self.sum = u64::read_from(from)?;
+        Ok(())
+    }
+}
+
+impl DiskStateMachine for Sum {
+    fn committed(&self) -> io::Result<Option<Bytes>> {
+        Ok(fs::read(&self.file).ok().map(|bytes| Bytes::from(bytes).slice(8..)))
+    }
+
+    fn commit(&mut self, checkpoint: &[u8]) -> io::Result<()> {
+        fs::write(&self.file, [&self.sum.to_le_bytes(), checkpoint].concat())
+    }
+}
+
+/// Calls `is_reached` until it returns `true`. A member learns of a committed entry after the leader.
+fn wait_until(mut is_reached: impl FnMut() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !is_reached() {
+        assert!(Instant::now() < deadline, "not within a minute");
+        thread::yield_now();
+    }
+}
+
+fn has_stopped(node: &Node<Sum>) -> bool {
+    node.status().wait().expect("a status").diverged_at.is_some()
+}
+
+fn sum(node: &Node<Sum>, consistency: Consistency) -> Option<u64> {
+    block_on(node.read(consistency, |state| state.sum)).ok()
+}
+
+fn a_wrong_state_stops_until_its_refill(start: fn(Builder, &Path, u64) -> Node<Sum>) {
+    // Only the third member is restarted.
+    let starts = AtomicUsize::new(0);
+    let mut cluster = Cluster::start_with(3, move |builder, dir| {
+        let error = u64::from(starts.fetch_add(1, Ordering::Relaxed) >= 2);
+        io::Result::Ok(start(builder.verify_interval(Duration::from_millis(200)), dir, error))
+    });
+    cluster.node(0).write(7).wait().expect("written");
+    wait_until(|| has_stopped(cluster.node(2)));
+    let impatient = cluster.node(2).with_timeout(Duration::from_millis(50));
+    assert_eq!(sum(&impatient, Consistency::Local), None);
+
+    cluster.restart(2);
+    wait_until(|| has_stopped(cluster.node(2)));
+
+    // The leader may not be connected to the member yet.
+    wait_until(|| {
+        cluster.node(0).refill(cluster.address(2)).wait().is_ok() || !has_stopped(cluster.node(2))
+    });
+    assert_eq!(sum(cluster.node(2), Consistency::Linearizable), Some(7));
+
+    cluster.restart(2);
+    assert_eq!(sum(cluster.node(2), Consistency::Linearizable), Some(7));
+    wait_until(|| {
+        let result = cluster.node(2).verify().wait().expect("a result");
+        result.members.iter().all(|member| member.verdict == Verdict::Agrees)
+    });
+}
+
+#[test]
+fn in_memory() {
+    a_wrong_state_stops_until_its_refill(|builder, _, error| {
+        builder.start(move || Sum { sum: 0, error, file: PathBuf::new() }).expect("a node")
+    });
+}
+
+#[test]
+fn on_disk() {
+    a_wrong_state_stops_until_its_refill(|builder, dir, error| {
+        let file = dir.join("sum");
+        let stored = fs::read(&file).ok().and_then(|bytes| bytes.first_chunk().copied());
+        let sum = stored.map_or(0, u64::from_le_bytes);
+        builder.start_on_disk(Sum { sum, error, file }).expect("a node")
+    });
+}
