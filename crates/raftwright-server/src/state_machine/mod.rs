@@ -232,7 +232,8 @@ pub trait StateMachine: Send + Sync + 'static {
 ///
 /// `apply`, `wake`, `bump_revision` and `restore` write into one open transaction. Reads see these changes at
 /// once, and a crash or a drop undoes them until `commit` has stored them. `snapshot` is called directly after
-/// `commit`, so a read transaction is enough for it. `restore` must first remove all that the database holds.
+/// `commit`, so a read transaction is enough for it. `restore` must first remove all that the database holds;
+/// `commit` follows it, before any command, read or snapshot.
 pub trait DiskStateMachine: StateMachine {
     /// Returns the argument of the last [`Self::commit`]; `None` for a new database.
     ///
@@ -321,8 +322,10 @@ pub enum NotAdmitted {
 /// every later snapshot and on every member, so a member that has a part of that name need not
 /// write it again.
 pub trait Snapshot: Send {
-    /// Lists the parts, in order.
-    fn parts(&self) -> Vec<Part>;
+    /// Lists the parts, in order. By default there is one.
+    fn parts(&self) -> Vec<Part> {
+        vec![Part::Changing]
+    }
 
     /// Writes the snapshot's part at this position in the list; writes nothing if there is none.
     /// The caller may skip parts, and may write a part more than once.
@@ -340,10 +343,6 @@ impl fmt::Debug for dyn Snapshot {
 
 /// Snapshot of a small state that is already encoded, as a single part.
 impl Snapshot for Bytes {
-    fn parts(&self) -> Vec<Part> {
-        vec![Part::Changing]
-    }
-
     fn write(&self, part: usize, to: &mut dyn Write) -> io::Result<()> {
         if part == 0 { to.write_all(self) } else { Ok(()) }
     }
