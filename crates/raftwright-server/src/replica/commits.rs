@@ -25,6 +25,8 @@ pub(super) struct Commits {
     pub(super) at: LogId,
     /// Time of the next commit; `None` if there are no changes.
     due: Option<Time>,
+    /// Bytes of the entries that were given to the state machine since the last commit.
+    pub(super) bytes: u64,
     /// The member stops: nothing is applied any more.
     pub(super) is_final: bool,
     /// Snapshot file that this member wrote, while it is kept.
@@ -80,11 +82,13 @@ impl Replica {
         let has_committed = database.at.index > commits.at.index;
         if has_committed {
             (commits.at, commits.due, commits.has_files) = (database.at, None, true);
+            commits.bytes = 0;
         }
         if self.machine.applied() > commits.at.index {
             let intervals = 1 + database.checkpoint_bytes / CHECKPOINT_BYTES_PER_INTERVAL;
-            let pause = if commits.is_final { 0 } else { intervals * self.limits.commit_interval };
-            commits.due.get_or_insert(now + pause);
+            let is_urgent = commits.is_final || commits.bytes >= self.limits.commit_bytes;
+            let due = if is_urgent { now } else { now + intervals * self.limits.commit_interval };
+            commits.due = Some(commits.due.map_or(due, |planned| planned.min(due)));
         }
         if has_committed {
             self.snapshots.note_commit(database.at);

@@ -267,6 +267,9 @@ impl Replica {
         reads: Vec<(u64, PendingRead)>,
         snapshot: Option<Snapshot>,
     ) {
+        if let Some(commits) = &mut self.commits {
+            commits.bytes += entries.iter().map(|entry| entry.payload.len() as u64).sum::<u64>();
+        }
         self.jobs.last_number += 1;
         let number = self.jobs.last_number;
         self.jobs.is_working = true;

@@ -68,6 +68,8 @@ pub struct Limits {
     pub snapshots: SnapshotLimits,
     /// Milliseconds from a change of a state machine on disk to its commit; more if the sessions are large.
     pub commit_interval: u64,
+    /// Bytes of applied entries after which it commits at once, because its changes may be in memory until then.
+    pub commit_bytes: u64,
 }
 
 impl Default for Limits {
@@ -86,6 +88,7 @@ impl Default for Limits {
             clients: ClientLimits::default(),
             snapshots: SnapshotLimits::default(),
             commit_interval: 1000,
+            commit_bytes: 64 * 1024 * 1024,
         }
     }
 }

@@ -161,6 +161,22 @@ fn committed_leader() -> (Data, Bench) {
 }
 
 #[test]
+fn many_bytes_are_committed_before_the_second_is_over() {
+    let data = Data::of_cluster(9);
+    let machine = data.load(&RecoveredLog::default()).expect("a new database");
+    let mut bench = Bench::of(machine, Limits { commit_bytes: 1500, ..Limits::default() });
+    bench.lead();
+    let session = bench.session();
+    for (number, committed) in [(1, None), (2, Some(2)), (3, Some(2)), (4, Some(4))] {
+        bench.ask(write(session, number, &[0; 1000]));
+        bench.persisted();
+        bench.matched(N2, 2 + number);
+        bench.pass(1);
+        assert_eq!(data.tally.last_commit().map(|(_, count)| count), committed);
+    }
+}
+
+#[test]
 fn changes_are_committed_after_a_second_and_the_log_is_compacted_behind_them() {
     let (data, mut bench) = leader();
     bench.pass(999);
