@@ -51,7 +51,7 @@ pub struct Builder {
     cluster_state: Option<ClusterState>,
     election_timeout: Duration,
     snapshots: SnapshotLimits,
-    security: Security,
+    pub(crate) security: Security,
     join: Option<Join>,
     moved: bool,
     member_data: MemberData,

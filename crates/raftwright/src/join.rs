@@ -119,7 +119,7 @@ fn remove(file: &Path) -> io::Result<()> {
     if file.exists() { fs::remove_file(file) } else { Ok(()) }
 }
 
-fn file_failure(action: &str, file: &Path, why: impl Display) -> Failure {
+pub(crate) fn file_failure(action: &str, file: &Path, why: impl Display) -> Failure {
     let what = format!("cannot {action} {}: {why}", file.display());
     Failure { class: FailureClass::SecretFile, what }
 }

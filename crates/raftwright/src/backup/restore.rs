@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::{self, Read};
 use std::marker::PhantomData;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -18,11 +18,12 @@ use raftwright_server::{DynStateMachine, Hosted};
 
 use super::new_dir::{NewDataDir, cannot, parent_of};
 use super::save::file_name;
-use super::{NewCluster, failure, random_token};
+use super::{AsOwner, NewCluster, failure, random_token};
+use crate::join::file_failure;
 use crate::users::Users;
 use crate::{
-    Address, AddressList, Builder, DiskStateMachine, Entry, Failure, FailureClass, Snapshot,
-    StateMachine,
+    Address, AddressList, Builder, DiskStateMachine, Entry, Failure, FailureClass, Secret,
+    Snapshot, StateMachine,
 };
 
 /// A state that was read and checked, for a member of a new cluster. Nothing is written yet.
@@ -35,6 +36,8 @@ pub struct Restore {
     machine: Machine,
     /// File from which the state is copied, if the machine has not loaded it.
     source: Option<SnapshotReader>,
+    /// File for a new secret. A member that has data never creates one at its start.
+    secret_file: Option<PathBuf>,
 }
 
 impl Builder {
@@ -135,6 +138,9 @@ impl Builder {
             }
             _ => token.to_owned(),
         };
+        let is_needed =
+            |file: &PathBuf| all.len() == 1 && self.security.secret.is_empty() && !file.exists();
+        let secret_file = self.security.secret_file.clone().filter(is_needed);
         let dir = self.whole_dir();
         check_unused(&dir)?;
         let (own, all): (_, Vec<_>) =
@@ -143,7 +149,7 @@ impl Builder {
             let initial_members =
                 InitialMembers::of(&own, &all, &token, &origin).ok_or_else(not_listed)?;
             let new = NewCluster::of(&initial_members, origin.at, dir);
-            Ok(Restore { new, initial_members, machine, source: None })
+            Ok(Restore { new, initial_members, machine, source: None, secret_file })
         })
     }
 }
@@ -155,12 +161,12 @@ impl Restore {
         self.machine.query(query)
     }
 
-    /// Creates the data directory.
+    /// Creates the data directory. For the only member of a cluster, also creates a missing [`Builder::secret_file`].
     ///
     /// # Errors
     /// The directory cannot be written, or is no longer empty. It has not appeared then, or is complete.
     pub fn create(self) -> Result<NewCluster, Failure> {
-        let Self { new, initial_members, machine, source } = self;
+        let Self { new, initial_members, machine, source, secret_file } = self;
         // It is opened now, because the owner of the directory may have no access to it.
         let mut source = source.as_ref().map(SnapshotReader::contents).transpose()?;
         let state = source.as_mut().map_or(FirstState::Snapshot, |from| FirstState::Copy(from));
@@ -175,7 +181,13 @@ impl Restore {
                 state,
             )
         });
-        made?.put_in_place()?;
+        let made = made?;
+        if let Some(file) = secret_file {
+            let create = |_as_owner| Secret::create_file(&file);
+            let created = AsOwner::of(&new.dir, None).and_then(create);
+            created.map_err(|error| file_failure("create", &file, error))?;
+        }
+        made.put_in_place()?;
         Ok(new)
     }
 }
