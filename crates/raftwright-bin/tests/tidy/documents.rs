@@ -7,6 +7,9 @@ use crate::tree::{Finding, Tree, has_extension};
 
 const README: &str = "README.md";
 const EXAMPLE: &str = "crates/raftwright/examples/counter.rs";
+const GUIDE: &str = "docs/embedding.md";
+const SERVICE: &str = "crates/notes/main.rs";
+const SERVICE_LINES_MAX: usize = 300;
 const PAPER_TO_CODE: &str = "docs/paper-to-code.md";
 
 /// A link in a Markdown document.
@@ -158,6 +161,37 @@ pub(crate) fn the_readme_shows_the_example(tree: &Tree) -> Vec<Finding> {
     }
     let same = shown.iter().zip(&example).take_while(|(shown, is)| shown == is).count();
     vec![finding(fence + 2 + same, &format!("the block differs from {EXAMPLE}"))]
+}
+
+/// Each block of Rust in the guide to the library is a piece of an example, and the large example stays short.
+pub(crate) fn the_guide_shows_the_examples(tree: &Tree) -> Vec<Finding> {
+    let unindented = |text: &str| text.lines().map(str::trim_start).collect::<Vec<_>>().join("\n");
+    let [counter, service] = [EXAMPLE, SERVICE].map(|path| tree.text(path).unwrap_or_default());
+    let code = unindented(&[counter, service].concat());
+    let guide = tree.text(GUIDE).unwrap_or_default();
+    let mut findings = Vec::new();
+    for (at, fence) in guide.match_indices("```rust\n") {
+        let block = guide[at + fence.len()..].split("```").next().unwrap_or_default();
+        if !code.contains(&unindented(block)) {
+            findings.push(Finding {
+                path: GUIDE.to_owned(),
+                line: guide[..at].lines().count() + 1,
+                what: "the block is in no example".to_owned(),
+                why: "readers copy this code, so it must compile",
+                remedy: format!("copy it from {SERVICE} or {EXAMPLE}"),
+            });
+        }
+    }
+    if service.lines().count() > SERVICE_LINES_MAX {
+        findings.push(Finding {
+            path: SERVICE.to_owned(),
+            line: SERVICE_LINES_MAX + 1,
+            what: format!("the example has more than {SERVICE_LINES_MAX} lines"),
+            why: "it shows how little a service needs",
+            remedy: "shorten it, or make the library easier to use".to_owned(),
+        });
+    }
+    findings
 }
 
 /// The environment variables, tests and paths of crates that documents name exist.

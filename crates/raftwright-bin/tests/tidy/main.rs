@@ -73,6 +73,11 @@ fn the_readme_shows_the_example() {
 }
 
 #[test]
+fn the_guide_shows_the_examples() {
+    holds(documents::the_guide_shows_the_examples);
+}
+
+#[test]
 fn documented_commands_exist() {
     holds(documents::documented_commands_exist);
 }
