@@ -20,6 +20,7 @@ use raftwright_server::storage::recovery::Revisions;
 use raftwright_server::{DiskStateMachine, DynStateMachine, Hosted, StateMachine, StateView};
 
 use crate::budget::Budget;
+use crate::clients::admin::timeout_ms;
 use crate::handle::NodeParts;
 use crate::health::Checks;
 use crate::join::{Join, prepare_secret};
@@ -52,6 +53,7 @@ pub struct Builder {
     election_timeout: Duration,
     snapshots: SnapshotLimits,
     pub(crate) security: Security,
+    verify_interval: Duration,
     join: Option<Join>,
     moved: bool,
     member_data: MemberData,
@@ -77,6 +79,7 @@ pub fn node(dir: impl Into<PathBuf>) -> Builder {
         cluster_state: None,
         election_timeout: ELECTION_TIMEOUT,
         snapshots: SnapshotLimits::default(),
+        verify_interval: Duration::ZERO,
         security: Security::default(),
         join: None,
         moved: false,
@@ -145,6 +148,14 @@ impl Builder {
     #[must_use]
     pub const fn snapshots(mut self, limits: SnapshotLimits) -> Self {
         self.snapshots = limits;
+        self
+    }
+
+    /// Lets this node call [`Admin::verify`](crate::Admin::verify) at this interval while it leads. By default,
+    /// and with zero, it never does. Equal states must have equal snapshots, byte for byte.
+    #[must_use]
+    pub const fn verify_interval(mut self, interval: Duration) -> Self {
+        self.verify_interval = interval;
         self
     }
 
@@ -293,16 +304,7 @@ impl Builder {
         database::attach(&mut dir, &machine)?;
         let listen_address = ListenAddress::open(&address, self.bind.clone())?;
         notice::emit(&Notice::Fact(format!("data in {}", self.dir.display())));
-        if self.security.insecure {
-            let what = "everybody who reaches this server can read and change all data (insecure)";
-            notice::emit(&Notice::Warning(what.into()));
-        }
-        if matches!(self.security.peers, PeerTrust::Everybody) {
-            let what = format!(
-                "everybody who reaches {address} can act as a member, and so read and change all data (insecure)"
-            );
-            notice::emit(&Notice::Warning(what));
-        }
+        self.warn_if_insecure(&address);
         let timeout = u64::try_from(self.election_timeout.as_millis()).unwrap_or(u64::MAX);
         let settings = Settings {
             address,
@@ -331,7 +333,9 @@ impl Builder {
         // The longest answer must always be possible.
         let unread_bytes_max = (budget.bytes_max() / 4).max(FRAME_BYTES_MAX);
         let clients = ClientLimits { unread_bytes_max, ..ClientLimits::default() };
-        let limits = Limits { clients, snapshots: self.snapshots, ..Limits::default() };
+        let verify_interval = Some(timeout_ms(self.verify_interval)).filter(|ms| *ms > 0);
+        let limits =
+            Limits { clients, snapshots: self.snapshots, verify_interval, ..Limits::default() };
         if matches!(dir.identity(), NodeState::Member(_)) {
             machine.hide_until_loaded();
         }
@@ -342,12 +346,7 @@ impl Builder {
         let jobs = Arc::clone(&context.jobs);
         // As in `runs::create_member`.
         let heartbeat = self.election_timeout / 10;
-        let running = async move {
-            let end = runs::run(context, resources, listen_address).await;
-            // A handle that the program still has must not keep the database open.
-            database.inspect(StateView::close);
-            end
-        };
+        let running = close_after(runs::run(context, resources, listen_address), database);
         let end = node_threads::start(jobs, heartbeat, running);
         let end = end.map_err(|error| thread_failure(&error))?;
         let node = Node::new(
@@ -357,6 +356,19 @@ impl Builder {
         );
         self.join.into_iter().for_each(|join| node.join_cluster(join));
         Ok(node)
+    }
+
+    fn warn_if_insecure(&self, address: &Address) {
+        if self.security.insecure {
+            let what = "everybody who reaches this server can read and change all data (insecure)";
+            notice::emit(&Notice::Warning(what.into()));
+        }
+        if matches!(self.security.peers, PeerTrust::Everybody) {
+            let what = format!(
+                "everybody who reaches {address} can act as a member, and so read and change all data (insecure)"
+            );
+            notice::emit(&Notice::Warning(what));
+        }
     }
 
     /// Returns the node's own address. First gets the secret, and checks that the node may listen beyond this machine,
@@ -404,6 +416,13 @@ impl Builder {
         }
         Ok(address)
     }
+}
+
+/// Runs a node, and then closes its database, which a handle of the program would otherwise keep open.
+async fn close_after<M, T>(run: impl Future<Output = T>, database: Option<StateView<M>>) -> T {
+    let end = run.await;
+    database.inspect(StateView::close);
+    end
 }
 
 fn check_state_machine_name(name: &str) -> Result<(), Failure> {

@@ -71,6 +71,9 @@ pub(super) fn encode_request(
             RequestVariant::Report(pb::Sections { events_after, tail, diagnosis })
         }
         Request::Init => RequestVariant::Init(Empty {}),
+        Request::Verify => RequestVariant::Verify(Empty {}),
+        Request::Hash { at } => RequestVariant::Hash(at.0),
+        Request::Refill { member } => RequestVariant::Refill(member.clone()),
         Request::Result(request) => RequestVariant::Result((*request).into()),
         Request::FinishUpgrade => RequestVariant::FinishUpgrade(Empty {}),
         Request::Administer { session, sequence, lowest_unacknowledged, command } => {
@@ -99,6 +102,13 @@ pub(super) fn decode_request(
     let owner = body.owner.map(|owner| fields.decode_u128(&owner)).transpose()?;
     let user = body.user.map(|user| fields.decode_u128(&user)).transpose()?;
     let ask = fields.require_known(body.ask, "a request")?;
+    let request = decode_ask(fields, ask, trailer)?;
+    let owner = owner.map_or_else(ClientId::default, ClientId);
+    let user = user.map_or(UserId::ROOT, UserId);
+    Ok((body.id, Sender { client: body.client, owner, user }, request))
+}
+
+fn decode_ask(fields: Fields, ask: RequestVariant, trailer: Bytes) -> Result<Request, WireError> {
     let has_trailer = matches!(
         ask,
         RequestVariant::Write(_) | RequestVariant::Read(_) | RequestVariant::Administer(_)
@@ -106,7 +116,7 @@ pub(super) fn decode_request(
     if !has_trailer {
         fields.no_trailer(&trailer)?;
     }
-    let request = match ask {
+    Ok(match ask {
         RequestVariant::Register(pb::Register { one_shot }) => Request::Register { one_shot },
         RequestVariant::Write(write) => Request::Write {
             session: write.session,
@@ -146,6 +156,11 @@ pub(super) fn decode_request(
             Request::Report(Sections { events_after, tail, diagnosis })
         }
         RequestVariant::Init(Empty {}) => Request::Init,
+        RequestVariant::Verify(Empty {}) => Request::Verify,
+        RequestVariant::Hash(at) => Request::Hash { at: fields.index(at)? },
+        RequestVariant::Refill(member) => {
+            Request::Refill { member: fields.client_given_address(member)? }
+        }
         RequestVariant::Result(token) => Request::Result(token.validate(fields)?),
         RequestVariant::FinishUpgrade(Empty {}) => Request::FinishUpgrade,
         RequestVariant::Administer(write) => {
@@ -159,10 +174,7 @@ pub(super) fn decode_request(
             }
         }
         RequestVariant::Users(audit_records) => Request::Users { audit_records },
-    };
-    let owner = owner.map_or_else(ClientId::default, ClientId);
-    let user = user.map_or(UserId::ROOT, UserId);
-    Ok((body.id, Sender { client: body.client, owner, user }, request))
+    })
 }
 
 /// Encodes a server's reply to a client as a frame of this kind. A large response is not copied.
@@ -199,6 +211,9 @@ pub(super) fn encode_reply(kind: Kind, id: u64, reply: &Reply) -> EncodedFrame {
             AnswerVariant::Users(crc32c::crc32c(&trailer))
         }
         Answer::Initialized { cluster } => AnswerVariant::Initialized(encode_u128(*cluster)),
+        Answer::Verified(result) => AnswerVariant::Verified(encode_report(result, &mut trailer)),
+        Answer::Hash(state) => AnswerVariant::Hash(encode_report(state, &mut trailer)),
+        Answer::Refilled { at } => AnswerVariant::Refilled((*at).into()),
         Answer::Refused(refusal) => AnswerVariant::Refused(refusal.into()),
     };
     let forwarded_to = reply.forwarded_to.clone();
@@ -226,6 +241,8 @@ pub(super) fn decode_reply(
             | AnswerVariant::Users(_)
             | AnswerVariant::Members(_)
             | AnswerVariant::Report(_)
+            | AnswerVariant::Verified(_)
+            | AnswerVariant::Hash(_)
     ) {
         fields.no_trailer(&trailer)?;
     }
@@ -257,6 +274,9 @@ pub(super) fn decode_reply(
         AnswerVariant::Initialized(cluster) => {
             Answer::Initialized { cluster: fields.decode_u128(&cluster)? }
         }
+        AnswerVariant::Verified(crc) => Answer::Verified(fields.report(trailer, crc)?),
+        AnswerVariant::Hash(crc) => Answer::Hash(fields.report(trailer, crc)?),
+        AnswerVariant::Refilled(at) => Answer::Refilled { at: fields.log_id(Some(at))? },
         AnswerVariant::Refused(refusal) => Answer::Refused(refusal.validate(fields)?),
     };
     Ok((body.id, Reply { answer, forwarded_to: body.forwarded_to }))

@@ -31,7 +31,7 @@ pub struct MachineJob {
     entries: Vec<Entry>,
     reads: Vec<(u64, PendingRead)>,
     snapshot: Option<Snapshot>,
-    /// That snapshot is to be written. Otherwise a database only commits there.
+    /// That snapshot is to be written or hashed. Otherwise a database only commits there.
     wants_file: bool,
     /// Time at which the job was created.
     now: Time,
@@ -218,11 +218,14 @@ impl Replica {
     #[must_use]
     pub fn has_backlog(&self) -> bool {
         let is_stopped = self.jobs.halted || self.diverged_at.is_some();
-        let waits =
-            self.log.is_reading_ahead() || self.snapshots.holds() || self.is_last_commit_begun();
+        let waits = self.log.is_reading_ahead()
+            || self.snapshots.holds()
+            || self.is_last_commit_begun()
+            || self.is_at_wanted_hash();
         let has_work = !self.is_machine_busy()
             && (self.is_behind() && !waits
                 || self.queries.has_backlog(&self.machine)
+                || self.has_verification_work()
                 || !self.postponed.is_empty());
         !is_stopped && (has_work || self.can_fill_database())
     }
@@ -245,7 +248,7 @@ impl Replica {
             return;
         }
         self.queries.wake_waiting_reads(now, &self.machine, self.limits.change_checks_max);
-        let snapshot = self.snapshot_to_take(now);
+        let snapshot = self.state_to_hash(now).or_else(|| self.snapshot_to_take(now));
         let entries = match snapshot {
             Some(_) => Vec::new(),
             None => self.entries_to_apply(now),
@@ -285,7 +288,7 @@ impl Replica {
             entries,
             reads,
             snapshot,
-            wants_file: self.commits.is_none() || is_file_due,
+            wants_file: self.commits.is_none() || is_file_due || self.verifier.capturing.is_some(),
             now,
             answer_bytes_max: self.limits.answer_bytes_max,
         }));
@@ -294,6 +297,7 @@ impl Replica {
     /// Returns the next committed entries for the state machine.
     fn entries_to_apply(&mut self, now: Time) -> Vec<Entry> {
         let (applied, bound) = (self.machine.applied(), self.apply_bound(now));
+        let bound = self.verifier.wanted.map_or(bound, |(wanted, _)| wanted.min(bound));
         let bytes_max = self.limits.apply_bytes_max;
         self.log.entries_to_apply(applied, bound, bytes_max, &self.raft, &mut self.ready)
     }
@@ -314,9 +318,13 @@ impl Replica {
         }
         let before = self.machine.applied();
         self.jobs.stand_in = Some(std::mem::replace(&mut self.machine, machine));
-        for entry in applied {
+        for mut entry in applied {
+            let verified = entry.answer.take_if(|it| matches!(it, Answer::Verified(_)));
             self.proposals.answer(entry.index, entry.term, entry.answer, &mut self.ready);
             self.compare_digests(entry.index, entry.digest);
+            if let (Some(Answer::Verified(result)), None) = (verified, self.diverged_at) {
+                self.apply_verification(now, &result);
+            }
             if self.diverged_at.is_some() {
                 break;
             }
@@ -332,7 +340,7 @@ impl Replica {
         self.queries.finish_reads(reads, self.diverged_at, &mut self.ready);
         self.note_refusals(now, Asked::Read);
         if let Some(frozen) = frozen {
-            self.write_snapshot(frozen);
+            self.use_frozen_state(frozen);
         }
         self.follow_commits(now);
         self.take_ready(now, ready);

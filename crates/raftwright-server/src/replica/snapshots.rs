@@ -178,7 +178,7 @@ impl ReplicaSnapshots {
         self.newest = self.newest.max(at);
     }
 
-    /// Orders a snapshot file of a database for a peer, unless one is being written.
+    /// Orders a snapshot file for a peer, unless one is being written.
     pub(super) const fn want_file(&mut self) {
         self.wanted |= self.writing.is_none();
     }
@@ -270,6 +270,12 @@ impl Replica {
             }
             return None;
         }
+        self.applied_position()
+    }
+
+    /// Returns the last applied entry, and the configuration at it.
+    pub(super) fn applied_position(&self) -> Option<Snapshot> {
+        let applied = self.machine.applied();
         let term = self.raft.term_at(applied).ok()?;
         let (membership_index, membership) = self.raft.membership_at(applied)?;
         let (at, membership) = (LogId { term, index: applied }, membership.clone());
@@ -291,9 +297,7 @@ impl Replica {
     /// Handles the result of writing a snapshot: the snapshot on disk, or the reason why there was
     /// no room for it.
     pub fn snapshot_written(&mut self, now: Time, result: Result<SnapshotInfo, String>) {
-        if !self.begin_call(now) {
-            return;
-        }
+        self.begin_call(now);
         let Some(at) = self.snapshots.writing.take() else { return };
         let waiting = std::mem::take(&mut self.snapshots.waiting);
         match result {
@@ -321,6 +325,7 @@ impl Replica {
                     None => (RETRY, true),
                 };
                 (self.snapshots.not_before, self.snapshots.wanted) = (now + pause, wanted);
+                self.refuse_refills();
                 for origin in waiting {
                     self.ready.refuse(origin, Outcome::NotApplied, Reason::DiskFull);
                 }
@@ -360,7 +365,8 @@ impl Replica {
 
     /// Handles a finished compaction: the log on disk now begins after `start`.
     pub fn compacted(&mut self, now: Time, start: LogId) {
-        if self.begin_call(now) && start.index > self.raft.log_start().index {
+        self.begin_call(now);
+        if start.index > self.raft.log_start().index {
             self.step_core(now, Input::Compacted { through: start });
         }
     }
@@ -369,12 +375,12 @@ impl Replica {
 
     /// Handles a snapshot that could not be sent to a peer.
     pub fn snapshot_failed(&mut self, now: Time, peer: NodeId) {
-        if self.begin_call(now) {
-            self.snapshots.sent.remove(&peer);
-            let until = self.keep_file_until(now);
-            self.commits.iter_mut().for_each(|commits| commits.peer_until = until);
-            self.step_core(now, Input::SnapshotFailed { peer });
-        }
+        self.begin_call(now);
+        self.snapshots.sent.remove(&peer);
+        self.end_refill(peer, None);
+        let until = self.keep_file_until(now);
+        self.commits.iter_mut().for_each(|commits| commits.peer_until = until);
+        self.step_core(now, Input::SnapshotFailed { peer });
     }
 
     /// Handles a peer's final answer to the snapshot that this member sent. `through` is the last
@@ -386,10 +392,9 @@ impl Replica {
         through: LogId,
         answer: &SnapshotAnswer,
     ) {
-        if !self.begin_call(now) {
-            return;
-        }
+        self.begin_call(now);
         self.snapshots.sent.remove(&peer);
+        self.end_refill(peer, Some((through, answer)));
         let until = self.keep_file_until(now);
         let input = match answer {
             SnapshotAnswer::Installed => Input::SnapshotSent { peer, through: through.index },
@@ -421,8 +426,11 @@ impl Replica {
     /// Handles a snapshot that is verified and durable, from a member that claims to lead in `term`.
     /// `machine` was restored from it. A database is filled later, when the log continues from the snapshot.
     pub fn receive_snapshot(&mut self, now: Time, from: NodeId, term: Term, machine: Machine) {
-        if !self.begin_call(now) {
-            return;
+        self.begin_call(now);
+        if self.diverged_at.is_some() && self.verifier.differs_at.is_none() {
+            // The operator must decide which history is right.
+            let answer = SnapshotAnswer::Useless("its log has another history".into());
+            return self.ready.snapshot_answer = Some((from, answer));
         }
         let Some(snapshot) = machine.restored_snapshot().cloned() else { return };
         self.snapshots.arrived = Some(ReceivedSnapshot { from, machine });
@@ -439,6 +447,7 @@ impl Replica {
         machine.suppress_output_until(self.machine.shown_index());
         let skipped = at.index.0.saturating_sub(self.machine.applied().0);
         *self.machine = machine;
+        (self.diverged_at, self.verifier.differs_at) = (None, None);
         self.jobs.note_replacement();
         if self.machine.unloaded.is_none() {
             self.machine.make_current();

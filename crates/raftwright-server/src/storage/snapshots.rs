@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, NodeId};
 use raftwright_log::{
-    Log, OtherStateMachine, RecoveredLog, SnapshotError, SnapshotInfo, SnapshotPart,
-    SnapshotReader, SnapshotReceiver, Snapshots, StateReader,
+    OtherStateMachine, RecoveredLog, SnapshotError, SnapshotInfo, SnapshotPart, SnapshotReader,
+    SnapshotReceiver, Snapshots, StateReader,
 };
 use raftwright_protocol::wire::SnapshotAnswer;
 
@@ -23,6 +23,8 @@ pub const CHUNK_BYTES: usize = 512 * 1024;
 pub enum SnapshotJob {
     /// Writes a state as a new snapshot.
     Write(Box<FrozenState>),
+    /// Hashes a state, without a file.
+    Hash(Box<FrozenState>),
     /// Opens the newest snapshot, to send it.
     Open {
         /// Receiver of the snapshot.
@@ -73,6 +75,8 @@ pub enum SnapshotJob {
 pub enum SnapshotDone {
     /// Result of `Write`: the snapshot on disk, or the reason why there is no room.
     Written(Result<SnapshotInfo, String>),
+    /// Result of `Hash`: the hash, or the error of the state machine.
+    Hashed(Result<u64, String>),
     /// Result of `Open`.
     Opened {
         /// Receiver of the snapshot.
@@ -129,6 +133,9 @@ impl SnapshotWorker {
     pub fn run(&mut self, job: SnapshotJob) -> Result<Option<SnapshotDone>, SnapshotError> {
         Ok(Some(match job {
             SnapshotJob::Write(frozen) => SnapshotDone::Written(self.write(&frozen)?),
+            SnapshotJob::Hash(frozen) => {
+                SnapshotDone::Hashed(frozen.hash().map_err(|error| error.to_string()))
+            }
             SnapshotJob::Open { peer, transfer } => {
                 SnapshotDone::Opened { peer, transfer, info: self.open_for_peer(peer) }
             }
@@ -265,14 +272,7 @@ pub fn write(snapshots: &Snapshots, frozen: &FrozenState) -> Result<SnapshotInfo
 ///
 /// # Errors
 /// No snapshot can be used, and the log does not go back to its first entry.
-pub fn restore_newest_snapshot(
-    log: &Log,
-    machine: Machine,
-) -> Result<(Machine, Vec<Notice>), SnapshotError> {
-    restore_first_usable_snapshot(&log.recovered, &log.snapshots, machine)
-}
-
-pub(crate) fn restore_first_usable_snapshot(
+pub(super) fn restore_first_usable_snapshot(
     recovered: &RecoveredLog,
     snapshots: &Snapshots,
     machine: Machine,

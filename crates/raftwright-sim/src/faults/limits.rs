@@ -36,7 +36,8 @@ impl RunSettings {
     pub fn replica_limits(&self) -> Limits {
         let snapshots = self.snapshots.unwrap_or_default();
         let commit_interval = self.commit_interval.unwrap_or_default();
-        let usual = Limits { snapshots, commit_interval, ..Limits::default() };
+        let verify_interval = self.verify_interval;
+        let usual = Limits { snapshots, commit_interval, verify_interval, ..Limits::default() };
         if !self.tight {
             return usual;
         }
