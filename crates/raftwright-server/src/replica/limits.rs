@@ -70,6 +70,8 @@ pub struct Limits {
     pub verify_interval: Option<u64>,
     /// Milliseconds from a change of a state machine on disk to its commit; more if the sessions are large.
     pub commit_interval: u64,
+    /// Bytes of applied entries after which it commits at once, because its changes may be in memory until then.
+    pub commit_bytes: u64,
 }
 
 impl Default for Limits {
@@ -89,6 +91,7 @@ impl Default for Limits {
             snapshots: SnapshotLimits::default(),
             verify_interval: None,
             commit_interval: 1000,
+            commit_bytes: 64 * 1024 * 1024,
         }
     }
 }
