@@ -245,7 +245,7 @@ async fn main() -> anyhow::Result<()> {
         Some(Repair::Recover { id }) => {
             let recovery = builder.recover_on_disk(notes)?;
             println!("{recovery}");
-            recovery.confirm(&id.unwrap_or_default())?;
+            println!("recovered, and kept {:?}", recovery.confirm(&id.unwrap_or_default())?);
         }
     }
     Ok(())

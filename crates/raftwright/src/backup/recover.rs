@@ -142,9 +142,14 @@ impl Recovery {
         let Self { new, initial_members, machine, term, .. } = &self;
         let id = format!("{:032x}", self.old_id);
         if old_id.len() < ID_DIGITS_MIN || !id.starts_with(old_id) {
+            let other = if old_id.is_empty() {
+                ""
+            } else {
+                ", not the named one, and may be recovered already"
+            };
             let what = format!(
-                "{}: belongs to the cluster {id}, not {old_id:?}; nothing was changed. It may be recovered \
-                 already. Name that id only if this cluster has lost its majority for good",
+                "{}: belongs to the cluster {id}{other}; nothing was changed. To recover it, name that id, \
+                 but only if this cluster has lost its majority for good",
                 new.dir.display()
             );
             return Err(failure(FailureClass::Refused, what));
