@@ -98,6 +98,8 @@ pub struct Ready {
     pub to_hash: Option<Box<FrozenState>>,
     /// The log durably continues from this snapshot. Of the snapshots before it, keep one.
     pub pruned: Option<LogId>,
+    /// The state before that snapshot. Freeing a large one takes seconds, so consensus must not do it.
+    pub replaced: Option<Box<super::Machine>>,
     /// The database has all entries up to this index, and nobody needs the snapshot files up to there.
     pub discarded: Option<Index>,
     /// Answer to the leader that sent a snapshot.

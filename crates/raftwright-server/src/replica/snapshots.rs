@@ -128,6 +128,8 @@ pub(super) struct ReplicaSnapshots {
     installing: Option<(NodeId, LogId, WriteId)>,
     /// Snapshot that the current call delivered.
     arrived: Option<ReceivedSnapshot>,
+    /// State that an installed snapshot has replaced. It is freed with the older snapshots.
+    replaced: Option<Box<Machine>>,
 }
 
 /// Snapshot received from a leader.
@@ -447,7 +449,7 @@ impl Replica {
         };
         machine.suppress_output_until(self.machine.shown_index());
         let skipped = at.index.0.saturating_sub(self.machine.applied().0);
-        *self.machine = machine;
+        self.snapshots.replaced = Some(std::mem::replace(&mut self.machine, Box::new(machine)));
         (self.diverged_at, self.verifier.differs_at) = (None, None);
         self.jobs.note_replacement();
         if self.machine.unloaded.is_none() {
@@ -476,7 +478,7 @@ impl Replica {
 
     /// Removes the snapshots before an installed one, and answers the leader.
     fn report_installed(&mut self, to: NodeId, at: LogId) {
-        self.ready.pruned = Some(at);
+        (self.ready.pruned, self.ready.replaced) = (Some(at), self.snapshots.replaced.take());
         self.ready.snapshot_answer = Some((to, SnapshotAnswer::Installed));
     }
 

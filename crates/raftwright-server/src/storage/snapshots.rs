@@ -64,8 +64,8 @@ pub enum SnapshotJob {
     /// again.
     Abandon,
     /// Removes old snapshots, because the log now durably starts from this one. One older snapshot
-    /// is kept.
-    Prune(LogId),
+    /// is kept. Also frees the state that this one has replaced.
+    Prune(LogId, Option<Box<Machine>>),
     /// Removes the snapshots up to this index, which the database has reached.
     Discard(Index),
 }
@@ -172,7 +172,7 @@ impl SnapshotWorker {
                 self.received = None;
                 return Ok(None);
             }
-            SnapshotJob::Prune(newest) => {
+            SnapshotJob::Prune(newest, _replaced) => {
                 self.snapshots.prune(newest)?;
                 return Ok(None);
             }

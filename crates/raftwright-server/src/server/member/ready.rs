@@ -32,6 +32,7 @@ impl Member {
             frozen,
             to_hash,
             pruned,
+            replaced,
             discarded,
             snapshot_answer,
             snapshot_receivers,
@@ -66,7 +67,8 @@ impl Member {
             Action::ReadLog { request, first, last, bytes_max }
         }));
         let new_snapshot = frozen.take().map(SnapshotJob::Write);
-        let jobs = new_snapshot.into_iter().chain(pruned.take().map(SnapshotJob::Prune));
+        let prune = pruned.take().map(|at| SnapshotJob::Prune(at, replaced.take()));
+        let jobs = new_snapshot.into_iter().chain(prune);
         let jobs = jobs.chain(discarded.take().map(SnapshotJob::Discard));
         self.actions.extend(jobs.map(Action::Snapshot));
         self.actions.extend(to_hash.take().map(SnapshotJob::Hash).map(Action::Snapshot));
