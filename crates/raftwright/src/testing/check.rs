@@ -196,6 +196,10 @@ impl<M: StateMachine> Script<'_, M> {
                 Disturbance::Restore => {
                     jump = (*at..self.steps.len()).find(is_saved);
                     *at = jump.unwrap_or(*at);
+                    if jump.is_some() && self.kind.disk.is_some() {
+                        // A database that is refilled may have keys that the snapshot lacks, even if none is ever deleted.
+                        second.restore(&self.last_snapshot)?;
+                    }
                     jump.map_or(Ok(()), |to| second.restore(&self.steps[to].1.snapshot))?;
                 }
                 Disturbance::Crash => {
@@ -250,6 +254,14 @@ impl<M: StateMachine> Script<'_, M> {
         }
     }
 
+    /// Returns a line about the entries before this position after which no snapshots were compared.
+    fn suspects(&self, at: usize) -> String {
+        match self.steps[..at].iter().rev().take_while(|(step, _)| !step.is_saved).count() {
+            0 => String::new(),
+            count => format!("\n  the cause may be any entry from {} on", at + 1 - count),
+        }
+    }
+
     /// Returns the text that says what differs.
     fn describe(&self, difference: &Difference, disturbance: Disturbance) -> String {
         let (step, first) = &self.steps[difference.at];
@@ -262,12 +274,15 @@ impl<M: StateMachine> Script<'_, M> {
                 let [first, second] = [first, second].map(|seen| format!("{:?}", seen.next_wake));
                 compare("results of next_wake", first.as_bytes(), second.as_bytes())
             }
-            Ok(second) => compare("snapshots", &first.snapshot, &second.snapshot),
+            Ok(second) => {
+                compare("snapshots", &first.snapshot, &second.snapshot)
+                    + &self.suspects(difference.at)
+            }
         };
         let event = match disturbance {
             Disturbance::Restore => "was restored from a snapshot",
             Disturbance::Tidy => "was tidied",
-            Disturbance::Crash => "crashed",
+            Disturbance::Crash => "crashed, and went back to its last commit,",
             Disturbance::Pause | Disturbance::None => "waited for a second",
         };
         let last =

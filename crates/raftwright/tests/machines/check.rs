@@ -75,6 +75,7 @@ fn a_panic_is_reported_with_its_entry() {
 fn the_flaws_of_a_database_are_found() {
     for (flaw, cause) in [
         (Flaw::RestoreKeepsKeys, Cause::Restore),
+        (Flaw::RestoreKeepsHigherToken, Cause::Restore),
         (Flaw::RestoreStores, Cause::Reopen),
         (Flaw::ApplyStores, Cause::Reopen),
     ] {

@@ -37,6 +37,8 @@ pub(crate) enum Flaw {
     Tidy,
     Panic,
     RestoreKeepsKeys,
+    /// Shows only if a later state is replaced by an earlier one.
+    RestoreKeepsHigherToken,
     RestoreStores,
     ApplyStores,
 }
@@ -156,7 +158,8 @@ impl StateMachine for Leases {
             self.state.ends.clear();
         }
         self.state.ends.extend(ends);
-        self.state.token = token;
+        let keeps = self.flaw == Some(Flaw::RestoreKeepsHigherToken);
+        self.state.token = if keeps { token.max(self.state.token) } else { token };
         self.store_if(self.flaw == Some(Flaw::RestoreStores))
     }
 }
