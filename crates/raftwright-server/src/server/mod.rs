@@ -193,7 +193,9 @@ impl Settings {
         // A restored directory has joined nobody.
         let joins =
             self.cluster_state == Some(ClusterState::Existing) && !is_restored(me.incarnation);
-        let ignored = (!self.cluster.is_empty() && !is_same && !joins).then(|| {
+        // A program may name only itself whenever it has no join token.
+        let names_others = self.cluster.iter().any(|other| !other.is_same_address(&self.address));
+        let ignored = (names_others && !is_same && !joins).then(|| {
             Notice::Warning(format!(
                 "the given list of initial members is ignored: this directory belongs to a cluster \
                  that was created by {}",
