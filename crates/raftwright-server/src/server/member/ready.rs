@@ -8,7 +8,8 @@ use super::moves::OWN;
 use super::{Action, Connections, End, Member, events};
 use crate::notice::{Notice, Remedy};
 use crate::replica::{
-    Divergence, Forward, InstalledSnapshot, LogRead, Origin, OutgoingMessage, Ready, URGENT,
+    Divergence, Forward, InstalledSnapshot, LogRead, Origin, OutgoingMessage, Ready, RoleChange,
+    URGENT,
 };
 use crate::server::dials::DialPurpose;
 use crate::server::{LOCAL, REPLY_BYTES_MAX};
@@ -45,12 +46,7 @@ impl Member {
             divergence,
             halt,
         } = ready;
-        for change in role_changes.drain(..) {
-            let members = self.replica.raft().membership();
-            let has_leader = change.leader.is_some();
-            let is_new = self.elections.role_changed(change, members, &mut self.actions);
-            self.counts.leader_changes += u64::from(is_new && has_leader);
-        }
+        role_changes.drain(..).for_each(|change| self.note_role_change(change));
         for membership in memberships.drain(..) {
             self.membership_changed(now, &membership);
         }
@@ -62,16 +58,16 @@ impl Member {
         if let Some((write_id, write)) = write.take() {
             self.actions.push(Action::Write { write_id: Some(write_id), write });
         }
-        let log_reads = log_reads.drain(..);
-        self.actions.extend(log_reads.map(|LogRead { request, first, last, bytes_max }| {
-            Action::ReadLog { request, first, last, bytes_max }
-        }));
-        let new_snapshot = frozen.take().map(SnapshotJob::Write);
-        let prune = pruned.take().map(|at| SnapshotJob::Prune(at, replaced.take()));
-        let jobs = new_snapshot.into_iter().chain(prune);
-        let jobs = jobs.chain(discarded.take().map(SnapshotJob::Discard));
-        self.actions.extend(jobs.map(Action::Snapshot));
-        self.actions.extend(to_hash.take().map(SnapshotJob::Hash).map(Action::Snapshot));
+        for LogRead { request, first, last, bytes_max } in log_reads.drain(..) {
+            self.actions.push(Action::ReadLog { request, first, last, bytes_max });
+        }
+        let jobs = [
+            frozen.take().map(SnapshotJob::Write),
+            pruned.take().map(|at| SnapshotJob::Prune(at, replaced.take())),
+            discarded.take().map(SnapshotJob::Discard),
+            to_hash.take().map(SnapshotJob::Hash),
+        ];
+        self.actions.extend(jobs.into_iter().flatten().map(Action::Snapshot));
         if let Some((_, answer)) = snapshot_answer.take() {
             self.answer_snapshot(answer);
         }
@@ -92,6 +88,13 @@ impl Member {
         if let Some(why) = halt.take() {
             self.end_with(End::Halted(why));
         }
+    }
+
+    fn note_role_change(&mut self, change: RoleChange) {
+        let members = self.replica.raft().membership();
+        let has_leader = change.leader.is_some();
+        let is_new = self.elections.role_changed(change, members, &mut self.actions);
+        self.counts.leader_changes += u64::from(is_new && has_leader);
     }
 
     /// Closes the connections of a peer that sent an invalid message.
