@@ -199,6 +199,7 @@ impl<M: StateMachine> Script<'_, M> {
                     if jump.is_some() && self.kind.disk.is_some() {
                         // A database that is refilled may have keys that the snapshot lacks, even if none is ever deleted.
                         second.restore(&self.last_snapshot)?;
+                        second.look(&self.steps[*at].0)?;
                     }
                     jump.map_or(Ok(()), |to| second.restore(&self.steps[to].1.snapshot))?;
                 }
