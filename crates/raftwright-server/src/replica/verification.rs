@@ -181,8 +181,11 @@ impl Replica {
         let is_due = self.verification_deadline().is_some_and(|deadline| deadline <= now);
         if self.verifier.round.is_some() {
             self.end_round(is_due);
-        } else if is_due || !self.verifier.asked.is_empty() {
+        } else if !self.verifier.asked.is_empty() || is_due && self.membership().members.len() > 1 {
             self.begin_round(now);
+        } else if is_due {
+            // A single member would hash its whole state, and compare it with nothing.
+            self.verifier.last = now;
         }
         self.continue_refills();
     }

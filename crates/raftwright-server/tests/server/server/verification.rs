@@ -212,6 +212,14 @@ fn the_leader_compares_by_itself() {
 }
 
 #[test]
+fn a_single_member_does_not_compare_by_itself() {
+    let mut cluster = Cluster::start(&[7], Some(30 * T));
+    let before = cluster.status(":1").last_log_id;
+    cluster.net.run(90 * T);
+    assert_eq!(cluster.status(":1").last_log_id, before);
+}
+
+#[test]
 fn only_equal_programs_are_compared_and_learners_have_no_vote() {
     // Each member has a version of the commands and a hash. The first three are the voters.
     let verdicts = |members: &[(u32, &str)]| {
