@@ -124,9 +124,9 @@ pub trait DynStateMachine: Send {
     fn fresh(&self) -> Box<dyn DynStateMachine>;
 
     /// Makes this the state machine that the program reads, with these users. A server has several in turn,
-    /// because each snapshot is restored into an empty one. If `awaits_bump`, the program cannot read it before
-    /// [`Self::bump_revision`].
-    fn make_current(&self, users: &Arc<Users>, awaits_bump: bool);
+    /// because each snapshot is restored into an empty one. If `is_hidden`, the program cannot read it before
+    /// [`Self::bump_revision`] or the next call.
+    fn make_current(&self, users: &Arc<Users>, is_hidden: bool);
 
     /// Tells the program that the users have changed, if it reads this state machine.
     fn set_users(&self, users: &Arc<Users>);
@@ -156,7 +156,7 @@ struct Current<M> {
     /// `None` after [`StateView::close`].
     state: Option<Arc<StateLock<M>>>,
     users: Arc<Users>,
-    /// The state must not be read yet: clients may have seen a higher revision than its own.
+    /// The state must not be read: it is not loaded, awaits a bump of its revision, or has diverged.
     is_hidden: bool,
 }
 
@@ -412,9 +412,9 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         Box::new(self.beside(Arc::new(StateLock::new(create()))))
     }
 
-    fn make_current(&self, users: &Arc<Users>, awaits_bump: bool) {
+    fn make_current(&self, users: &Arc<Users>, is_hidden: bool) {
         let (state, users) = (Some(Arc::clone(&self.state)), Arc::clone(users));
-        *lock(&self.view.0) = Current { state, users, is_hidden: awaits_bump };
+        *lock(&self.view.0) = Current { state, users, is_hidden };
     }
 
     fn set_users(&self, users: &Arc<Users>) {
