@@ -1,8 +1,9 @@
 //! Tests of what one client of etcd's API can make a server hold or do.
 
 use raftwright_testkit::e2e::health::{get, metric, wait_for_metric};
-use raftwright_testkit::e2e::http2::{DATA, Frame, Http2, PING, field};
-use raftwright_testkit::e2e::{Cluster, http};
+use raftwright_testkit::e2e::http2::{DATA, Frame, Http2, PING, RST_STREAM, field};
+use raftwright_testkit::e2e::{Cluster, Signal, http};
+use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 
 use crate::etcd_logins::require_logins;
 
@@ -159,6 +160,48 @@ fn a_read_only_transaction_needs_no_log_entry() {
     let txn = [field(1, compare).repeat(100), field(2, field(1, range))].concat();
     assert!(client.ask("KV/Txn", &txn).len() > 4_000_000);
     assert_eq!(metric(port, "raft_last_index"), before);
+}
+
+#[test]
+fn writes_that_wait_for_their_turn_are_dropped_with_their_calls() {
+    let mut cluster = Cluster::new(3);
+    let ports = cluster.add_http_addresses();
+    for server in &mut cluster.servers {
+        server.add_arguments(&["--http-threads", "1"]);
+        // A leader that steps down would give the waiting writes their turn.
+        server.set_election_timeout("20s");
+    }
+    cluster.start_all();
+    let leader = cluster.leader();
+    let mut client = Http2::open(ports[leader], WIDE);
+    client.ask("KV/Put", &put("a", 1));
+    let followers = || (0..3).filter(|at| *at != leader).map(|at| cluster.servers[at].process());
+    for follower in followers() {
+        follower.signal(Signal::STOP);
+        let id = WaitId::Pid(Pid::from_raw(follower.pid() as i32).expect("a process"));
+        waitid(id, WaitIdOptions::STOPPED).expect("it stops");
+    }
+    // Only 1,024 can be in progress. Calls that arrive together may overtake each other, so the last one comes later.
+    (0..1100).for_each(|_| _ = client.call("KV/Put", &put("a", 1)));
+    client.flush();
+    wait_for_metric(ports[leader], "etcd_server_proposals_pending", |pending| pending == 1024);
+    let last = client.call("KV/Put", &put("last", 1));
+    // The calls of one thread reach the server in order, so this read follows all that was sent before.
+    let reach_server = |client: &mut Http2| {
+        synchronise(client);
+        let serializable = [field(1, "a"), vec![7 << 3, 1]].concat();
+        Http2::open(ports[leader], WIDE).ask("KV/Range", &serializable);
+    };
+    reach_server(&mut client);
+    client.frame(RST_STREAM, 0, last, &8_u32.to_be_bytes());
+    reach_server(&mut client);
+    followers().for_each(|follower| follower.signal(Signal::CONT));
+    client.finish(1100);
+    // This write follows all earlier ones of the connection.
+    client.ask("KV/Put", &put("a", 1));
+    let port = ports[cluster.leader()];
+    let found = Http2::open(port, WIDE).ask("KV/Range", &field(1, "last"));
+    assert!(!found.windows(4).any(|bytes| bytes == b"last"));
 }
 
 #[test]
