@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
+use raftwright::metrics::MetricsPage;
 use raftwright::testing::Cluster;
 use raftwright::{
     Builder, Bytes, Codec, Consistency, DiskStateMachine, Entry, Node, Snapshot, StateMachine,
@@ -77,6 +78,14 @@ fn a_wrong_state_stops_until_its_refill(start: fn(Builder, &Path, u64) -> Node<S
     wait_until(|| has_stopped(cluster.node(2)));
     let impatient = cluster.node(2).with_timeout(Duration::from_millis(50));
     assert_eq!(sum(&impatient, Consistency::Local), None);
+    let status = cluster.node(2).status().wait().expect("a status");
+    let problems = &status.stats.problems;
+    assert!(
+        problems.iter().any(|it| it.to_string().contains("raft member refill")),
+        "{problems:?}"
+    );
+    let metrics = String::from(MetricsPage::of_node(&status, cluster.node(2).budget()));
+    assert!(metrics.contains("\nraft_diverged 1\n"), "{metrics}");
 
     cluster.restart(2);
     wait_until(|| has_stopped(cluster.node(2)));
