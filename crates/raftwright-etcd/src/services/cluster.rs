@@ -80,11 +80,21 @@ pub(crate) fn is_learner(status: &NodeStatus) -> bool {
 impl Etcd {
     /// Refuses a call if this member is a learner. etcd's Go client then tries another endpoint.
     pub(crate) async fn check_not_learner(&self) -> Result<(), Status> {
-        if self.has_vote.load(Ordering::Relaxed) || !is_learner(&Box::pin(self.own.status()).await?)
-        {
+        if self.has_vote.load(Ordering::Relaxed) {
             return Ok(());
         }
-        Err(precondition("rpc not supported for learner"))
+        let status = Box::pin(self.own.status()).await?;
+        self.note_vote(&status);
+        match is_learner(&status) {
+            true => Err(precondition("rpc not supported for learner")),
+            false => Ok(()),
+        }
+    }
+
+    /// Remembers if this member has a vote, so that calls need not ask for its status.
+    pub(super) fn note_vote(&self, status: &NodeStatus) {
+        let has_vote = status.members.iter().any(|member| member.id == status.id && member.voter);
+        self.has_vote.store(has_vote, Ordering::Relaxed);
     }
 
     /// Returns the URL for the address of a member. A URL needs a host.

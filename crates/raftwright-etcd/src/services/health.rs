@@ -59,8 +59,7 @@ impl Etcd {
                 }
                 status = look => if let Ok(status) = status {
                     has_obstacle = status.obstacle().is_some();
-                    let has_vote = status.members.iter().any(|it| it.id == status.id && it.voter);
-                    self.has_vote.store(has_vote, Ordering::Relaxed);
+                    self.note_vote(&status);
                     self.set_removed(matches!(status.membership_state, MembershipState::Removed { .. }));
                 }
             }
