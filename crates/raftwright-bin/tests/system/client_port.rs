@@ -6,7 +6,7 @@ use raftwright_testkit::e2e::etcd::{ask, etcdctl, start_raft};
 use raftwright_testkit::e2e::health::{Watched, get};
 use raftwright_testkit::e2e::http2::{Http2, field};
 use raftwright_testkit::e2e::{
-    Cluster, Process, Scene, Seen, Signal, Tracer, append, clean, free_ports, require, run,
+    Cluster, Process, Scene, Signal, Tracer, append, clean, free_ports, require, run,
 };
 
 #[test]
@@ -19,26 +19,16 @@ fn calls_share_socket_writes_and_wake_ups() {
     let put = [field(1, "/registry/pods/web"), field(2, [b'x'; 1024])].concat();
     clients.iter_mut().for_each(|client| drop(client.ask("KV/Put", &put)));
     for (call, request) in [("KV/Put", put), ("KV/Range", field(1, "/registry/pods/web"))] {
-        let mut strace = clean("strace");
-        strace.args(["-f", "-y", "-e", "trace=write,writev,sendto,sendmsg"]);
+        let (mut strace, record) = (clean("strace"), scene.record("calls"));
+        strace.args(["-f", "-y", "-e", "trace=write,writev,sendto,sendmsg", "-o"]).arg(&record);
         strace.args(["-p", &server.process().pid().to_string()]);
         let strace = Process::spawn(strace, "strace", &scene.record("strace"));
         strace.wait_err(" attached");
-        let count = |seen: &Seen, text| seen.err.iter().filter(|line| line.contains(text)).count();
         for _ in 0..ROUNDS {
-            // The server waits until all 256 calls are open. Otherwise the counts depend on the speed of this client.
-            let stops = strace.wait("its output", |seen| Some(count(seen, "--- SIGSTOP")));
-            server.process().signal(Signal::STOP);
-            strace.wait("the stop", |seen| {
-                let mut after =
-                    seen.err.split(|line| line.contains("--- SIGSTOP")).nth(stops + 1)?.iter();
-                after.any(|line| line.contains("stopped by SIGSTOP")).then_some(())
-            });
             for client in &mut clients {
                 (0..32).for_each(|_| _ = client.call(call, &request));
             }
             clients.iter_mut().for_each(Http2::flush);
-            server.process().signal(Signal::CONT);
             assert!(
                 clients
                     .iter_mut()
@@ -47,9 +37,10 @@ fn calls_share_socket_writes_and_wake_ups() {
             );
         }
         strace.signal(Signal::TERM);
-        let seen = strace.wait_end();
-        let (writes, wake_ups) = (count(&seen, "<socket:"), count(&seen, "[eventfd]"));
-        let all = ROUNDS * 8 * 32;
+        strace.wait_end();
+        let calls = fs::read_to_string(record).expect("the calls");
+        let count = |file| calls.lines().filter(|line| line.contains(file)).count();
+        let (writes, wake_ups, all) = (count("<socket:"), count("[eventfd]"), ROUNDS * 8 * 32);
         eprintln!("{call}: {writes} socket writes and {wake_ups} wake-ups for {all} calls");
         assert!(writes >= 8 * ROUNDS && 4 * writes <= all && wake_ups > 0 && 10 * wake_ups <= all);
     }
