@@ -8,8 +8,13 @@ use raftwright_etcd::{Imported, is_database, read_database};
 use raftwright_store::{Keys, Store};
 use raftwright_testkit::fuzz::{Cap, Random, within};
 
-const SNAPSHOTS: [&[u8]; 2] =
-    [include_bytes!("files/etcd-3.4.db"), include_bytes!("files/etcd-3.7.db")];
+const SNAPSHOTS: [&[u8]; 4] = [
+    include_bytes!("files/etcd-3.4.db"),
+    include_bytes!("files/etcd-3.5.db"),
+    include_bytes!("files/etcd-3.6.db"),
+    NEWEST,
+];
+const NEWEST: &[u8] = include_bytes!("files/etcd-3.7.db");
 
 const PAGE: usize = 4096;
 
@@ -77,7 +82,7 @@ fn keys_history_leases_and_users_are_read() {
 
 #[test]
 fn a_snapshot_that_is_cut_short_or_changed_is_refused() {
-    let snapshot = SNAPSHOTS[1];
+    let snapshot = NEWEST;
     let pages = snapshot.len() - 32;
     let ends_of_pages = (0..pages).step_by(PAGE).flat_map(|end| [end, end + 32]);
     for at in (0..pages).step_by(61).chain(ends_of_pages).chain(pages + 1..snapshot.len()) {
@@ -90,7 +95,7 @@ fn a_snapshot_that_is_cut_short_or_changed_is_refused() {
 
 #[test]
 fn what_this_server_cannot_take_is_named() {
-    let snapshot = SNAPSHOTS[1];
+    let snapshot = NEWEST;
     for (old, new, kind, text) in [
         ("storageVersion3.7", "storageVersion3.8", ErrorKind::Unsupported, "etcd 3.8.0"),
         ("$2a$04$", "$2a$20$", ErrorKind::InvalidInput, "\"alice\": the password's hash has"),
@@ -107,7 +112,7 @@ fn what_this_server_cannot_take_is_named() {
 
 #[test]
 fn a_branch_that_leads_to_itself_or_has_a_wrong_count_is_refused() {
-    let file = without_hash(SNAPSHOTS[1]);
+    let file = without_hash(NEWEST);
     let change_branches = |change: &dyn Fn(&mut [u8])| {
         let mut file = file.clone();
         file.chunks_mut(PAGE).filter(|page| page[8..10] == [1, 0]).for_each(change);
@@ -148,7 +153,7 @@ fn random_damage_causes_no_panic_no_great_work_and_no_invalid_state() {
     let runs = if raftwright_testkit::is_long() { 400_000 } else { 4000 };
     let mut accepted = 0;
     for seed in 0..runs {
-        let mut file = without_hash(SNAPSHOTS[seed as usize % 2]);
+        let mut file = without_hash(SNAPSHOTS[seed as usize % SNAPSHOTS.len()]);
         damage(&mut file, &mut Random::new(seed));
         let cap = Cap { base: 64 << 10, each: 8 };
         let store = match within(cap, file.len(), || read(&file)) {
