@@ -58,7 +58,7 @@ fn keys_history_leases_and_users_are_read() {
         assert_eq!((store.oldest_revision(), store.revision()), (5, 9));
         let view = store.read_view(5);
         assert_eq!(view.count(&Keys::prefix("")), 33);
-        assert_eq!(view.scan(&Keys::prefix(""), 5).unwrap().flatten().count(), 41);
+        assert_eq!(view.scan(&Keys::prefix(""), 6).unwrap().flatten().count(), 41);
         let (changes, _) = store.changes(&Keys::One("beer".into()), 5, u64::MAX).unwrap();
         assert_eq!(
             format!("{:?}", (&changes[0].before, &changes[0].record)),

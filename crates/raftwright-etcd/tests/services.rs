@@ -131,14 +131,17 @@ async fn kv_gives_a_read_only_transaction_the_answer_of_the_log() {
 async fn kv_refuses_a_compacted_revision_in_a_transaction_with_writes() {
     let server = Server::start().await;
     server.fill(4).await;
-    server.call("kv/compaction", json!({ "revision": 5 })).await;
     let txn = |revision: u64| {
         let range = json!({ "request_range": { "key": bytes("a"), "revision": revision } });
         json!({ "success": [{ "request_put": { "key": bytes("b") } }, range] })
     };
-    let refusal = server.call("kv/txn", txn(4)).await.to_string();
-    assert!(refusal.contains("required revision has been compacted"), "{refusal}");
-    assert_eq!(server.call("kv/txn", txn(5)).await["header"]["revision"], "6");
+    // The first compaction removes nothing.
+    for (revision, next) in [(2, "6"), (5, "7")] {
+        server.call("kv/compaction", json!({ "revision": revision })).await;
+        let refusal = server.call("kv/txn", txn(revision - 1)).await.to_string();
+        assert!(refusal.contains("required revision has been compacted"), "{refusal}");
+        assert_eq!(server.call("kv/txn", txn(revision)).await["header"]["revision"], next);
+    }
 }
 
 #[tokio::test]

@@ -30,8 +30,8 @@
 
 #![warn(clippy::disallowed_types, clippy::disallowed_methods)]
 
+mod alarms;
 mod command;
-mod flags;
 mod map;
 mod permissions;
 mod retention;
@@ -48,9 +48,9 @@ use raftwright_server::{
     Entry, Index, NotAdmitted, Output, Permissions, Show, Snapshot, StateMachine, Usage,
 };
 
+use alarms::Alarms;
 use command::answer::encode_txn;
 use command::parse_single_put;
-use flags::Flags;
 use map::VersionedMap;
 use map::cost::{scanning_txn, txn_in};
 use retention::RevisionTimes;
@@ -98,7 +98,7 @@ pub struct Store {
     limits: Limits,
     messages: Messages,
     map: VersionedMap,
-    flags: Flags,
+    alarms: Alarms,
     /// Cluster time of the last command.
     time_ms: u64,
     /// Bytes that the last command to grow the map wanted to add, if this member refused it; else 0.
@@ -182,7 +182,7 @@ impl Store {
         self.time_ms
     }
 
-    /// Returns the oldest revision of the map that can be read.
+    /// Returns the revision after which the history has all changes.
     #[must_use]
     pub const fn oldest_revision(&self) -> u64 {
         self.map.oldest()
@@ -234,7 +234,7 @@ impl Store {
 
     /// Returns the members for which a client has set an alarm.
     pub fn alarms(&self) -> impl Iterator<Item = u64> {
-        self.flags.alarms.iter().copied()
+        self.alarms.0.iter().copied()
     }
 
     /// Answers a query.
@@ -358,11 +358,11 @@ impl StateMachine for Store {
                 self.map.compact(revision)
             }
             Ok(Command::MarkCompacted(revision)) => {
-                self.flags.compacted = self.flags.compacted.max(revision);
+                self.map.marked = self.map.marked.max(revision);
                 Answer::Changed { revision: self.revision() }
             }
             Ok(Command::SetAlarm { member, is_on }) => {
-                self.flags.set_alarm(member, is_on);
+                self.alarms.set(member, is_on);
                 Answer::Changed { revision: self.revision() }
             }
             // A newer version has sent this command, and may have changed its state.
@@ -454,7 +454,7 @@ impl StateMachine for Store {
     /// Checks the limits. Far from a limit, which is the usual case, a put is not even decoded.
     fn admits(&self, command: &Bytes, ahead: u64) -> Result<(), NotAdmitted> {
         scanning_txn(command).map_or(Ok(()), |txn| self.map.check_scans(&txn, ahead))?;
-        if !self.flags.alarms.is_empty()
+        if !self.alarms.0.is_empty()
             && Command::decode(command).is_ok_and(|command| added_map_bytes(&command) > 0)
         {
             let why = "a client has set the alarm NOSPACE; to clear it: etcdctl alarm disarm";
@@ -528,12 +528,12 @@ impl StateMachine for Store {
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        let (messages, flags) = (self.messages.clone(), self.flags.clone());
-        Ok(Box::new(StoreSnapshot { messages, map: self.map.view(), flags }))
+        let (messages, alarms) = (self.messages.clone(), self.alarms.clone());
+        Ok(Box::new(StoreSnapshot { messages, map: self.map.view(), alarms }))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        (self.messages, self.map, self.flags) = snapshot::read_snapshot(from)?;
+        (self.messages, self.map, self.alarms) = snapshot::read_snapshot(from)?;
         self.revision_times = RevisionTimes::default();
         Ok(())
     }

@@ -3,7 +3,7 @@
 //! | part | bytes |
 //! |---|---|
 //! | a segment | `1 u8`, format u8, number of the segment u64, number of messages u64, the messages |
-//! | the rest | `2 u8`, format u8, number of sealed segments u64, number of messages u64, the messages, the map, the [`Flags`] |
+//! | the rest | `2 u8`, format u8, number of sealed segments u64, number of messages u64, the messages, the map, its marked revision u64, the [`Alarms`] |
 //!
 //! Each message is preceded by its length, u32. All numbers are little-endian. A sealed segment is
 //! identified by its number, counted from 0.
@@ -13,7 +13,7 @@ use std::io::{self, BufReader, Read, Write};
 use bytes::Bytes;
 use raftwright_server::{Part, Snapshot};
 
-use crate::flags::Flags;
+use crate::alarms::Alarms;
 use crate::map::{MapView, VersionedMap};
 use crate::text_log::{Messages, Segment};
 
@@ -31,7 +31,7 @@ const BUFFER_BYTES: usize = 64 * 1024;
 pub(crate) struct StoreSnapshot {
     pub(crate) messages: Messages,
     pub(crate) map: MapView,
-    pub(crate) flags: Flags,
+    pub(crate) alarms: Alarms,
 }
 
 impl Snapshot for StoreSnapshot {
@@ -47,7 +47,8 @@ impl Snapshot for StoreSnapshot {
         } else if part == sealed.len() {
             write_messages(REST, part, open, to)?;
             self.map.write(to)?;
-            self.flags.write(to)?;
+            to.write_all(&self.map.marked.to_le_bytes())?;
+            self.alarms.write(to)?;
         }
         Ok(())
     }
@@ -65,8 +66,8 @@ fn write_messages(
     segment.iter().try_for_each(|message| write_piece(to, message))
 }
 
-/// Reads text log, map and flags from a snapshot of the store.
-pub(crate) fn read_snapshot(from: &mut dyn Read) -> io::Result<(Messages, VersionedMap, Flags)> {
+/// Reads text log, map and alarms from a snapshot of the store.
+pub(crate) fn read_snapshot(from: &mut dyn Read) -> io::Result<(Messages, VersionedMap, Alarms)> {
     let from = &mut SnapshotReader(BufReader::with_capacity(BUFFER_BYTES, from), Vec::new());
     let mut messages = Messages::default();
     loop {
@@ -94,9 +95,11 @@ pub(crate) fn read_snapshot(from: &mut dyn Read) -> io::Result<(Messages, Versio
             break;
         }
     }
-    let (map, flags) = (VersionedMap::read(from)?, Flags::read(from)?);
+    let mut map = VersionedMap::read(from)?;
+    map.marked = from.u64()?;
+    let alarms = Alarms::read(from)?;
     from.end()?;
-    Ok((messages, map, flags))
+    Ok((messages, map, alarms))
 }
 
 /// Writes a byte string, preceded by its length.

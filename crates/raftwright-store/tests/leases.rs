@@ -141,8 +141,8 @@ fn compaction_removes_older_revisions() {
     assert_eq!(at(&mut store, 0, Command::Compact(6)), Answer::Refused(future));
     let read =
         |revision| store.ask(&Query::Range(Range { revision, ..Range::of(Keys::One("a".into())) }));
-    assert_eq!(read(3), Answer::Refused(compacted));
-    assert!(matches!(read(4), Answer::Range { found, .. } if found.records[0].value() == b"3"));
+    assert_eq!([read(3), read(4)], [Answer::Refused(compacted), Answer::Refused(compacted)]);
+    assert!(matches!(read(5), Answer::Range { found, .. } if found.records[0].value() == b"4"));
 }
 
 #[test]

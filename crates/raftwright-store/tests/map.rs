@@ -109,7 +109,7 @@ fn full_transactions() {
         let mut chance = Chance::new(seed, 20);
         let (mut store, mut reference_model) = (keeping(kept), ReferenceModel::new(kept));
         for step in 0..150 {
-            let txn = chance.full_txn(reference_model.oldest, reference_model.revision);
+            let txn = chance.full_txn(reference_model.oldest_readable(), reference_model.revision);
             let expected = reference_model.apply(&txn);
             let answer = apply(&mut store, &Command::Txn(txn.clone()).encode());
             let answer = Answer::decode(&answer).expect("an answer");

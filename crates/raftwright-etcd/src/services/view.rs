@@ -7,7 +7,7 @@ use raftwright::budget::Charge;
 use raftwright::users::{Access, Permissions, Users};
 use raftwright_protocol::Consistency;
 use raftwright_store::watcher::compacted_revision;
-use raftwright_store::{Keys, ReadView, Record, Refusal, Store};
+use raftwright_store::{Keys, ReadView, Record, Store};
 use tokio::time::Instant;
 
 use crate::services::Etcd;
@@ -30,7 +30,6 @@ const VIEW_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct View<'a> {
     etcd: &'a Etcd,
     map: ReadView,
-    compacted: u64,
     /// Never older than `map`.
     users: Arc<Users>,
     memory: ViewMemory,
@@ -55,15 +54,15 @@ impl Etcd {
         if consistency == Consistency::Local {
             self.apply_own_writes().await?;
         }
-        let read = |store: &Store| (store.read_view(oldest_wanted), compacted_revision(store));
+        let read = |store: &Store| store.read_view(oldest_wanted);
         // Each read of the view checks its keys.
-        let (map, compacted) = self.node.read_inline(consistency, read, |_, _| true).await?;
+        let map = self.node.read_inline(consistency, read, |_, _| true).await?;
         let charge = self.caller.account.empty_charge();
         let memory = ViewMemory { charge, visited: 0, paused: None };
-        Ok(View { etcd: self, map, compacted, users: self.node.users(), memory })
+        Ok(View { etcd: self, map, users: self.node.users(), memory })
     }
 
-    /// Returns the newest revision, the oldest one that can be read, and the compacted one.
+    /// Returns the newest revision, the one after which the history begins, and the compacted one.
     pub(crate) async fn revisions(&self, consistency: Consistency) -> Result<[u64; 3], Status> {
         let read =
             |store: &Store| [store.revision(), store.oldest_revision(), compacted_revision(store)];
@@ -78,7 +77,7 @@ impl View<'_> {
 
     /// Returns the revision up to which the history is compacted; 0 if it is not.
     pub(crate) const fn compacted(&self) -> u64 {
-        self.compacted
+        self.map.compacted()
     }
 
     /// Checks that the user has the permissions that `permits` needs.
@@ -110,10 +109,6 @@ impl View<'_> {
         {
             self.map.get(key).map(visit);
             return Ok(());
-        }
-        // The newest revision can always be read, even if the history has no changes any more.
-        if !is_newest && revision < self.compacted.min(self.revision()) {
-            return Err(Refusal::Compacted { oldest: self.compacted }.into());
         }
         let records = self.map.scan(keys, revision)?;
         if !is_newest {

@@ -61,7 +61,7 @@ impl MapModel {
         EMPTY + self.made.partition_point(|at| *at <= applied) as u64
     }
 
-    /// Returns the oldest revision that can be read after a log entry.
+    /// Returns the revision after which the history begins, after a log entry.
     pub(super) fn oldest_revision(&self, applied: Index) -> u64 {
         let compacted = self.compactions.range(..=applied).next_back();
         compacted.map_or(EMPTY, |(_, revision)| *revision)
@@ -148,7 +148,7 @@ impl MapModel {
         self.times.push(self.time_ms);
     }
 
-    /// Removes the history before a revision. Returns the expected answer.
+    /// Removes the history up to a revision. Returns the expected answer.
     fn compact(&mut self, at: Index, revision: u64) -> Answer {
         let (oldest, newest) = (self.oldest_revision(at), self.revision());
         if revision > newest {
@@ -299,7 +299,9 @@ impl MapModel {
                 revision if revision > newest => {
                     Answer::Refused(Refusal::Future { revision: newest })
                 }
-                revision if (1..oldest).contains(&revision) => compacted,
+                revision @ 1.. if oldest > EMPTY && revision <= oldest && revision < newest => {
+                    compacted
+                }
                 revision => {
                     let revision = if revision == 0 { newest } else { revision };
                     let found = select_records(range, self.records_at(&range.keys, revision));

@@ -17,7 +17,7 @@ impl fmt::Display for Command {
                 write!(f, "renew leases {}", ids.join(", "))
             }
             Self::RevokeLease(id) => write!(f, "revoke lease {id:x}"),
-            Self::Compact(revision) => write!(f, "compact before revision {revision}"),
+            Self::Compact(revision) => write!(f, "compact up to revision {revision}"),
             Self::MarkCompacted(revision) => write!(f, "mark revision {revision} as compacted"),
             Self::SetAlarm { member, is_on: true } => write!(f, "set the alarm of {member:x}"),
             Self::SetAlarm { member, is_on: false } => write!(f, "clear the alarm of {member:x}"),

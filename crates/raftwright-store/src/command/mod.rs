@@ -50,7 +50,7 @@ pub enum Command {
     RenewLeases(Vec<u64>),
     /// Ends a lease now.
     RevokeLease(u64),
-    /// Removes the history before this revision, which can still be read.
+    /// Removes the history up to this revision. It can only be read while it is the newest.
     Compact(u64),
     /// Records a compaction of etcd's API at revision 1 or 2, before which there is no history.
     MarkCompacted(u64),

@@ -36,7 +36,7 @@ pub enum Refusal {
     LeaseExists,
     /// The revision is older than the history.
     Compacted {
-        /// Oldest revision that can be read.
+        /// Revision after which the history begins.
         oldest: u64,
     },
     /// The revision does not exist yet.
@@ -108,7 +108,7 @@ impl fmt::Display for Refusal {
             Self::LeaseNotFound => f.write_str("the lease does not exist, or not any more"),
             Self::LeaseExists => f.write_str("the lease exists already"),
             Self::Compacted { oldest } => {
-                write!(f, "the history begins at revision {oldest}")
+                write!(f, "the history begins after revision {oldest}")
             }
             Self::Future { revision } => write!(f, "the newest revision is {revision}"),
         }

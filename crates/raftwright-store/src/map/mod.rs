@@ -41,8 +41,10 @@ pub use view::ReadView;
 #[derive(Debug)]
 pub(crate) struct VersionedMap {
     revision: u64,
-    /// Oldest revision that can be read.
+    /// Revision after which the history has all changes.
     oldest: u64,
+    /// Highest revision of a compaction that removed nothing, because the first change has revision 2.
+    pub(crate) marked: u64,
     /// Revision up to which the changes may be freed. It follows `oldest`, but not beyond `held`.
     released: u64,
     /// Revision after which the watchers of this member still need the changes.
@@ -61,6 +63,7 @@ pub(crate) struct VersionedMap {
 pub struct MapView {
     pub(crate) revision: u64,
     pub(crate) oldest: u64,
+    pub(crate) marked: u64,
     current: Tree,
     history: ChangeHistory,
     /// Id, duration and end of each lease.
@@ -90,6 +93,7 @@ impl Default for VersionedMap {
         Self {
             revision: 1,
             oldest: 1,
+            marked: 0,
             released: 1,
             held: AtomicU64::new(u64::MAX),
             current: Tree::default(),
@@ -125,15 +129,26 @@ impl VersionedMap {
         &self.leases
     }
 
-    /// Returns the oldest revision that can be read.
+    /// Returns the revision after which the history has all changes.
     pub(crate) const fn oldest(&self) -> u64 {
         self.oldest
+    }
+
+    /// Returns the first revision whose changes were not compacted; 0 before the first compaction.
+    pub(crate) const fn compacted(&self) -> u64 {
+        if self.oldest == 1 { self.marked } else { self.oldest + 1 }
+    }
+
+    /// Returns the oldest revision that can be read. As in etcd, a compacted one cannot, unless it is the newest.
+    fn oldest_readable(&self) -> u64 {
+        self.compacted().clamp(1, self.revision)
     }
 
     pub(crate) fn view(&self) -> MapView {
         MapView {
             revision: self.revision,
             oldest: self.oldest,
+            marked: self.marked,
             current: self.current.clone(),
             history: self.history.copy_after(self.oldest),
             leases: self
@@ -188,7 +203,7 @@ impl VersionedMap {
         }
     }
 
-    /// Removes the history before a revision, which can still be read.
+    /// Removes the history up to a revision.
     pub(crate) fn compact(&mut self, revision: u64) -> Answer {
         if revision > self.revision {
             return Answer::Refused(Refusal::Future { revision: self.revision });

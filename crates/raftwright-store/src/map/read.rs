@@ -105,7 +105,9 @@ impl VersionedMap {
         match revision {
             0 => Ok(()),
             _ if revision > self.revision => Err(Refusal::Future { revision: self.revision }),
-            _ if revision < self.oldest => Err(Refusal::Compacted { oldest: self.oldest }),
+            _ if revision < self.oldest_readable() => {
+                Err(Refusal::Compacted { oldest: self.oldest })
+            }
             _ => Ok(()),
         }
     }

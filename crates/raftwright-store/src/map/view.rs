@@ -15,6 +15,7 @@ pub struct ReadView {
     revision: u64,
     /// Oldest revision that can be read.
     oldest: u64,
+    compacted: u64,
     current: Tree,
     /// Only a view for older revisions has the history, which costs a pointer for each chunk since then.
     history: Option<ChangeHistory>,
@@ -22,9 +23,10 @@ pub struct ReadView {
 
 impl VersionedMap {
     pub(crate) fn read_view(&self, oldest_wanted: u64) -> ReadView {
-        let oldest = oldest_wanted.clamp(self.oldest, self.revision);
+        let oldest = oldest_wanted.clamp(self.oldest_readable(), self.revision);
         let history = (oldest < self.revision).then(|| self.history.copy_after(oldest));
-        ReadView { revision: self.revision, oldest, current: self.current.clone(), history }
+        let (revision, compacted) = (self.revision, self.compacted());
+        ReadView { revision, oldest, compacted, current: self.current.clone(), history }
     }
 }
 
@@ -33,6 +35,12 @@ impl ReadView {
     #[must_use]
     pub const fn revision(&self) -> u64 {
         self.revision
+    }
+
+    /// Returns the [compacted revision](crate::watcher::compacted_revision).
+    #[must_use]
+    pub const fn compacted(&self) -> u64 {
+        self.compacted
     }
 
     /// Returns the record of a key at the newest revision.

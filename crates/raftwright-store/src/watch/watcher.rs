@@ -55,10 +55,7 @@ pub struct RecentChanges {
 /// Returns the compacted revision, as etcd counts it: the oldest one whose changes can be watched.
 #[must_use]
 pub const fn compacted_revision(store: &Store) -> u64 {
-    match store.oldest_revision() {
-        1 => store.flags.compacted,
-        oldest => oldest + 1,
-    }
+    store.map.compacted()
 }
 
 /// Returns `true` if a client may be told that it has all changes up to the revision `through`. It must have

@@ -140,12 +140,17 @@ impl ReferenceModel {
         }
     }
 
+    /// Revision 1 is the empty store, so a history that begins after it was never compacted.
+    pub fn oldest_readable(&self) -> u64 {
+        if self.oldest == 1 { 1 } else { self.revision.min(self.oldest + 1) }
+    }
+
     pub fn range(&self, range: &Range) -> Result<(Vec<Row>, u64, bool), Refusal> {
         let revision = if range.revision == 0 { self.revision } else { range.revision };
         if revision > self.revision {
             return Err(Refusal::Future { revision: self.revision });
         }
-        if revision < self.oldest {
+        if revision < self.oldest_readable() {
             return Err(Refusal::Compacted { oldest: self.oldest });
         }
         Ok(self.cut(range, self.all(&range.keys, revision)))

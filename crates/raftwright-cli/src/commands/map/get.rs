@@ -277,7 +277,7 @@ mod tests {
         assert_eq!(gone.exit, Exit::NotFound);
         let problem = incomplete_range_problem(gone, 7, 255, 388);
         assert_eq!(problem.exit, Exit::Refused);
-        let what = "incomplete, 255 of 388 keys at revision 7 were read: the history begins at \
+        let what = "incomplete, 255 of 388 keys at revision 7 were read: the history begins after \
                     revision 9";
         assert_eq!(problem.what, what);
         let lost = incomplete_range_problem(Problem::new(Exit::NotSent, "no answer"), 7, 255, 388);

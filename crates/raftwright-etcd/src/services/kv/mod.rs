@@ -114,7 +114,6 @@ impl Etcd {
         if wanted > newest {
             return Err(Refusal::Future { revision: newest }.into());
         }
-        // A watch from `wanted` needs the values before it, so the store keeps one more revision than etcd names.
         let command = if wanted <= compacted {
             return Err(Refusal::Compacted { oldest: compacted }.into());
         } else if wanted > 2 {

@@ -3,7 +3,6 @@
 use std::vec;
 
 use bytes::Bytes;
-use raftwright::Consistency;
 use raftwright_store::{Command, Compare, Done, Found, Is, OPS_MAX, Op, Range, Refusal, Test, Txn};
 
 use crate::message::{Message, Records};
@@ -244,31 +243,13 @@ impl Results {
 
 impl Etcd {
     pub(crate) async fn txn(&self, request: TxnRequest) -> Result<Message, Status> {
-        let mut txn = txn_of(&request)?;
+        let txn = txn_of(&request)?;
         if is_read_only(&request) {
             return Box::pin(self.read_only_txn(&request, &txn)).await;
-        }
-        let mut past = Vec::new();
-        find_past_revisions(&mut txn, &mut past);
-        if !past.is_empty() {
-            // The store keeps one revision more than etcd's clients may read. It refuses the first one in its place.
-            let [.., compacted] = Box::pin(self.revisions(Consistency::Linearizable)).await?;
-            past.into_iter().filter(|at| **at < compacted).for_each(|at| *at = 1);
         }
         let (revision, succeeded, mut results) = self.run(Command::Txn(txn)).await?;
         let is_new = results.0.as_slice().iter().any(has_changed);
         let mut revisions = Revisions { current: revision - u64::from(is_new), last: revision };
         results.txn(&request, self.header(revision).await?, succeeded, &mut revisions)
-    }
-}
-
-/// Collects the revisions that the ranges of a transaction name.
-fn find_past_revisions<'a>(txn: &'a mut Txn, found: &mut Vec<&'a mut u64>) {
-    for op in txn.success.iter_mut().chain(&mut txn.failure) {
-        match op {
-            Op::Get(range) if range.revision != 0 => found.push(&mut range.revision),
-            Op::Txn(inner) => find_past_revisions(inner, found),
-            _ => {}
-        }
     }
 }

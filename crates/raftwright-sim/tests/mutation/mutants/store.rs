@@ -44,8 +44,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "reads",
         edits: &[Edit {
             file: READ,
-            find: "            _ if revision < self.oldest =>",
-            replace: "            _ if revision < self.oldest && !MUTATED =>",
+            find: "            _ if revision < self.oldest_readable() =>",
+            replace: "            _ if revision < self.oldest_readable() && !MUTATED =>",
         }],
     },
     Mutant {
