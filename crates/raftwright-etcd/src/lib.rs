@@ -30,7 +30,7 @@ pub use refusal_log::log_refusal;
 pub use services::auth::login::Client;
 pub use services::auth::password::hash_password;
 pub use services::cluster::{MEMBER_CLIENT_URLS, MEMBER_NAME};
-pub use services::health::Phase;
+pub use services::health::{Phase, READY_CHECKS};
 pub use services::maintenance::ETCD_VERSION;
 pub use services::watch::PROGRESS_INTERVAL;
 pub use services::{Counts, Etcd};

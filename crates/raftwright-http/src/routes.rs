@@ -13,7 +13,7 @@ use axum::routing::get;
 use axum::{Extension, Router};
 use futures_util::stream::{self, Stream};
 use raftwright::budget::Budget;
-use raftwright_etcd::Etcd;
+use raftwright_etcd::{Etcd, READY_CHECKS};
 use serde_json::json;
 
 use crate::backups::BackupDir;
@@ -25,8 +25,11 @@ use crate::{metrics, page};
 /// Delay before a page that lost its connection reconnects.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Paths that need no user.
-pub(crate) const HEALTH: [&str; 4] = ["/livez", "/readyz", "/health", "/metrics"];
+/// Returns `true` for the paths that need no user.
+pub(crate) fn is_health_path(path: &str) -> bool {
+    ["/livez", "/readyz", "/health", "/metrics"].contains(&path)
+        || ["/livez/", "/readyz/"].iter().any(|probe| path.starts_with(probe))
+}
 
 /// State shared by all HTTP requests.
 pub(crate) struct App {
@@ -60,8 +63,10 @@ pub(crate) fn router(app: Arc<App>, content: Content) -> Router {
     if let Some(etcd) = &app.etcd {
         router = router
             .route("/metrics", get(get_metrics))
-            .route("/livez", get(get_livez))
-            .route("/readyz", get(get_readyz))
+            .route("/livez", get(get_probe))
+            .route("/livez/{check}", get(get_probe))
+            .route("/readyz", get(get_probe))
+            .route("/readyz/{check}", get(get_probe))
             .route("/health", get(get_health))
             .layer(Extension(Arc::clone(etcd)));
     }
@@ -102,31 +107,39 @@ async fn get_metrics(
     }
 }
 
-/// Answers the liveness probe, which fails if the process should be restarted.
-async fn get_livez(Extension(etcd): Extension<Arc<Etcd>>) -> Response {
-    match etcd.own_status().await {
-        Ok(_) => text_response(StatusCode::OK, "live"),
-        Err(what) => text_response(StatusCode::SERVICE_UNAVAILABLE, &format!("not live: {what}")),
-    }
-}
-
-/// Answers the readiness probe, which fails if the server should receive no client requests.
-/// The text ends with the problems of this server, one a line.
-async fn get_readyz(Extension(etcd): Extension<Arc<Etcd>>) -> Response {
-    let (ready, problems) = match etcd.own_status().await {
-        Ok(status) => (etcd.readiness(&status).await, status.stats.problems),
-        Err(why) => (Err(why), Vec::new()),
+/// Answers `/livez`, which fails if the process should be restarted, and `/readyz`, which fails if the server should
+/// receive no client requests. The text is etcd's; the long form also has the problems of this server.
+async fn get_probe(Extension(etcd): Extension<Arc<Etcd>>, uri: Uri) -> Response {
+    let parameters = || uri.query().unwrap_or_default().split('&');
+    let only = uri.path().split('/').nth(2);
+    let is_wanted = |name: &&&str| match only {
+        Some(only) => only == **name,
+        None => !parameters().any(|one| one.strip_prefix("exclude=") == Some(**name)),
     };
-    let problems: String = problems.iter().map(|text| format!("\nproblem: {text}")).collect();
-    match ready {
-        Ok(()) => text_response(
-            StatusCode::OK,
-            &format!("ready: all that the leader had committed is applied here{problems}"),
-        ),
-        Err(why) => {
-            text_response(StatusCode::SERVICE_UNAVAILABLE, &format!("not ready: {why}{problems}"))
-        }
+    let all = if uri.path().starts_with("/livez") { &READY_CHECKS[..1] } else { &READY_CHECKS };
+    let names: Vec<&str> = all.iter().filter(is_wanted).copied().collect();
+    if only.is_some() && names.is_empty() {
+        return text_response(StatusCode::NOT_FOUND, "there is no such check");
     }
+    let (status, mut lines, mut is_ok) = (etcd.own_status().await, Vec::new(), true);
+    for name in names {
+        let result = async { etcd.check(name, status.as_ref()?).await }.await;
+        is_ok &= result.is_ok();
+        lines.push(match result {
+            Ok(()) => format!("[+]{name} ok"),
+            Err(why) => format!("[-]{name} failed: {why}"),
+        });
+    }
+    let problems = status.iter().flat_map(|status| &status.stats.problems);
+    lines.extend(problems.map(|problem| format!("problem: {problem}")));
+    if !is_ok {
+        return text_response(StatusCode::SERVICE_UNAVAILABLE, &lines.join("\n"));
+    }
+    if !parameters().any(|one| one.split('=').next() == Some("verbose")) {
+        lines.clear();
+    }
+    lines.push("ok".into());
+    text_response(StatusCode::OK, &lines.join("\n"))
 }
 
 /// Answers etcd's health check.

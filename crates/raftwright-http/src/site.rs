@@ -21,7 +21,7 @@ use crate::access::{Gate, end_when_denied, find_administrator};
 use crate::connection::{Connection, Tls};
 use crate::host_check::{add_security_headers, check_host};
 use crate::listen::{Content, HttpListeners};
-use crate::routes::{self, App, HEALTH};
+use crate::routes::{self, App, is_health_path};
 
 /// Everything that one HTTP address serves.
 pub(crate) struct Site {
@@ -91,7 +91,7 @@ impl Site {
         head: &Parts,
     ) -> Result<Admitted<'a>, Status> {
         let (protocol, etcd) = (Protocol::of(head), self.etcd.as_deref());
-        let is_health = protocol == Protocol::Other && HEALTH.contains(&head.uri.path());
+        let is_health = protocol == Protocol::Other && is_health_path(head.uri.path());
         // A reverse proxy sends any host. A browser sends `Origin` with each call, and health checks show no data.
         if protocol == Protocol::Other && !is_health || head.headers.contains_key(header::ORIGIN) {
             check_host(self.own_host.as_deref(), &head.headers)?;

@@ -69,7 +69,7 @@ impl Watched {
             let (code, problems) = self.status();
             let (why_code, why) = self.why();
             let (_, metrics) = get(self.http, "/metrics");
-            let (ready_code, ready) = get(self.http, "/readyz");
+            let (ready_code, ready) = get(self.http, "/readyz?verbose");
             if self.status().1 != problems {
                 assert!(Instant::now() < deadline, "the problems keep changing");
                 continue;

@@ -12,11 +12,18 @@ fn metrics_health_and_status_are_available() {
     assert_eq!(http::get(first, "/livez").status, 200);
     let early = http::get(first, "/readyz");
     assert_eq!(
-        (early.status, early.body.starts_with("not ready: ")),
+        (early.status, early.body.contains("\n[-]linearizable_read failed: ")),
         (503, true),
         "{}",
         early.body
     );
+    for path in ["/livez", "/readyz?exclude=linearizable_read", "/readyz/non_learner"] {
+        assert_eq!(http::get(first, path).body, "ok\n", "{path}");
+    }
+    let long = http::get(first, "/livez?verbose").body;
+    assert!(long.starts_with("[+]serializable_read ok\n") && long.ends_with("\nok\n"), "{long}");
+    let single = ["/readyz/linearizable_read", "/livez/linearizable_read"];
+    assert_eq!(single.map(|path| http::get(first, path).status), [503, 404]);
     assert!(http::get(first, "/metrics").body.contains("\netcd_server_has_leader 0\n"));
     assert_eq!(http::get(first, "/v1/status").json()["membership_state"], "new");
 

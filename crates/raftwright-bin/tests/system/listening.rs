@@ -59,7 +59,9 @@ fn other_machines_may_ask_for_health_and_nothing_else() {
     let server = Isolated::start(&scene, &command);
     server.0.wait_err(&format!("health checks and metrics are at http://{address}/"));
     server.0.wait_err(" leads in term ");
-    for (path, text) in [("/livez", "live"), ("/readyz", "ready: "), ("/metrics", "raft_term ")] {
+    for (path, text) in
+        [("/livez", "ok"), ("/readyz?verbose", "[+]non_learner ok"), ("/metrics", "raft_term ")]
+    {
         let (code, answer) = server.ask(&scene, health, &format!("GET {path}"));
         assert!(code == 200 && answer.contains(text), "{path}: {answer}");
     }

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftwright::Leadership;
-use raftwright_protocol::{MembershipState, NodeStatus};
+use raftwright_protocol::{MembershipState, NodeStatus, ProblemKind};
 use tokio::time::{sleep, timeout};
 
 use crate::messages::health_check_response::ServingStatus;
@@ -17,6 +17,10 @@ use crate::status::{Code, Status};
 
 /// The only call that JSON does not have.
 pub(crate) const HEALTH_CHECK: &str = "Health/Check";
+
+/// Names that etcd gives the checks of `/readyz`. `/livez` has the first one.
+pub const READY_CHECKS: [&str; 4] =
+    ["serializable_read", "data_corruption", "non_learner", "linearizable_read"];
 
 /// Maximum time to wait for the next leader.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -138,15 +142,29 @@ impl Etcd {
     /// # Errors
     /// The reason, for people.
     pub async fn readiness(&self, status: &NodeStatus) -> Result<(), String> {
-        if is_learner(status) {
-            return Err(
-                "this server is a learner, which serves few calls until it is promoted".into()
-            );
+        for name in READY_CHECKS {
+            self.check(name, status).await?;
         }
-        self.check_reads().await
+        Ok(())
     }
 
-    /// The same, except that a learner passes.
+    /// Runs one of [`READY_CHECKS`] for a server with this status.
+    ///
+    /// # Errors
+    /// The reason, for people.
+    pub async fn check(&self, name: &str, status: &NodeStatus) -> Result<(), String> {
+        match (name, status.stats.problem(ProblemKind::Diverged)) {
+            ("data_corruption", Some(problem)) => Err(problem.to_string()),
+            ("non_learner", _) if is_learner(status) => {
+                Err("this server is a learner, which serves few calls until it is promoted".into())
+            }
+            ("linearizable_read", _) => self.check_reads().await,
+            // A server that tells its status is live. A restored one must not be restarted for want of a read.
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks all that readiness needs, except that a learner passes.
     async fn check_reads(&self) -> Result<(), String> {
         if self.phase() == Phase::Stopping {
             return Err("this server is stopping".into());
