@@ -10,7 +10,7 @@ use std::{future, io, thread};
 
 use raftwright::Node;
 use raftwright::budget::Budget;
-use raftwright_etcd::{Etcd, log_refusal};
+use raftwright_etcd::{Etcd, Phase, log_refusal};
 use raftwright_store::Store;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{Notify, mpsc};
@@ -145,12 +145,14 @@ pub fn serve(addresses: Vec<HttpListeners>, source: &HttpSource<'_>) -> io::Resu
     }
     drop(entered);
     let stop = Arc::<Notify>::default();
-    spawn_thread("http", runtime, run(Arc::clone(&stop), node.zip(etcd), acceptors, closed))?;
+    let main = run(Arc::clone(&stop), source.stops_when_removed, node.zip(etcd), acceptors, closed);
+    spawn_thread("http", runtime, main)?;
     Ok(HttpServer { stop })
 }
 
 async fn run(
     stop: Arc<Notify>,
+    stops_when_removed: bool,
     own: Option<(Node<Store>, Arc<Etcd>)>,
     mut acceptors: JoinSet<()>,
     mut closed: mpsc::Receiver<()>,
@@ -158,6 +160,9 @@ async fn run(
     let Some((node, etcd)) = own else { return future::pending().await };
     tokio::select! {
         () = stop.notified() => {}
+        () = etcd.reach_phase(|phase| phase == Phase::Removed), if stops_when_removed => {
+            tracing::warn!(target: "raft", "stopping, because this server was removed from its cluster");
+        }
         _ = node.ended() => return,
     }
     etcd.hand_over().await;

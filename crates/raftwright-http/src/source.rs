@@ -30,6 +30,8 @@ pub struct HttpSource<'a> {
     pub threads: Option<NonZero<usize>>,
     /// Interval at which idle watchers are told the revision, if they ask for it; by default ten minutes.
     pub progress_interval: Option<Duration>,
+    /// The server [stops](crate::HttpServer::stop) when it is removed from its cluster.
+    pub stops_when_removed: bool,
     /// Options, such as the secret, for requests to the members.
     pub client_options: fn() -> ClientOptions,
     /// More routes, which only administrators may use. Their requests have the extension
@@ -55,6 +57,7 @@ impl Default for HttpSource<'_> {
             tls: None,
             threads: None,
             progress_interval: None,
+            stops_when_removed: false,
             client_options: ClientOptions::default,
             routes: Router::new(),
         }

@@ -2,12 +2,13 @@
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
+use std::time::Instant;
 
 use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::as_etcd::{READY, command, start};
 use raftwright_testkit::e2e::etcd::ask;
-use raftwright_testkit::e2e::{Process, Scene, free_ports, http, raft, run};
+use raftwright_testkit::e2e::{Process, Scene, TIMEOUT, free_ports, http, raft, run};
 
 /// Flags for the URLs of a server. It advertises the default peer URL.
 fn urls(peer: u16, client: u16) -> String {
@@ -64,7 +65,7 @@ fn the_flags_of_envtest_work_in_a_directory_that_was_made_for_etcd() {
 }
 
 #[test]
-fn members_with_flags_variables_and_a_file_form_a_cluster() {
+fn members_with_flags_variables_and_a_file_form_a_cluster_and_exit_when_removed() {
     let (scene, [a, b, c], clients) = (Scene::new(), free_ports(), free_ports::<3>());
     let url = |port: u16| format!("http://localhost:{port}");
     let cluster = format!("a={},b={},c={}", url(a), url(b), url(c));
@@ -104,6 +105,18 @@ fn members_with_flags_variables_and_a_file_form_a_cluster() {
         assert_eq!(own["clientURLs"], json!([url(client), format!("http://{name}:1")]));
         assert_eq!(members.len(), 3);
     }
+
+    // A leader refuses changes at the beginning of its term.
+    let id = ask(clients[0], "maintenance/status", "{}")["header"]["member_id"].clone();
+    let (removal, until) = (json!({ "ID": id }).to_string(), Instant::now() + TIMEOUT);
+    while ask(clients[1], "cluster/member/list", "{}")["members"][2] != Value::Null {
+        let answer = ask(clients[1], "cluster/member/remove", &removal);
+        assert!(Instant::now() < until, "{answer}");
+    }
+    let [removed, _others @ ..] = servers;
+    removed.wait_err("stopping, because this server was removed");
+    assert_eq!(removed.wait().code, Some(0));
+    run(&scene, command(&scene, &flags.join(" "))).exits(0).says(["was removed"]);
 }
 
 #[test]

@@ -214,6 +214,7 @@ fn serve_http(
         tls: certificates.map(|certificates| http::Tls { certificates, common_name_users }),
         threads: tuning.http_threads,
         progress_interval: tuning.watch_progress_interval,
+        stops_when_removed: tuning.etcd.is_some(),
         client_options: secret::client_options,
         ..http::HttpSource::default()
     };
