@@ -1,7 +1,7 @@
 //! The service Cluster: the list of members, and its changes.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use raftwright::{ClientError, PeerTrust, new_secret_advice};
 use raftwright_protocol::{
@@ -72,6 +72,9 @@ fn name_of(member: &KnownMember) -> MemberName {
     member.id.map_or_else(|| MemberName::Address(member.address.clone()), MemberName::Id)
 }
 
+/// Time for which the calls at a member without a vote rely on one status.
+const LEARNER_INTERVAL: Duration = Duration::from_millis(5);
+
 /// Returns `true` if this server is a learner, and not just on its way to a vote.
 pub(crate) fn is_learner(status: &NodeStatus) -> bool {
     status.members.iter().any(|member| member.id == status.id && member.stays_learner)
@@ -83,12 +86,21 @@ impl Etcd {
         if self.has_vote.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let status = Box::pin(self.own.status()).await?;
-        self.note_vote(&status);
-        match is_learner(&status) {
+        match Box::pin(self.is_learner_now()).await? {
             true => Err(precondition("rpc not supported for learner")),
             false => Ok(()),
         }
+    }
+
+    /// A status is costly and takes no turn, so the calls of a short time share one.
+    async fn is_learner_now(&self) -> Result<bool, Status> {
+        let mut last = self.was_learner.lock().await;
+        if let Some((_, was)) = last.filter(|(at, _)| at.elapsed() < LEARNER_INTERVAL) {
+            return Ok(was);
+        }
+        let status = self.own.status().await?;
+        self.note_vote(&status);
+        Ok(last.insert((Instant::now(), is_learner(&status))).1)
     }
 
     /// Remembers if this member has a vote, so that calls need not ask for its status.

@@ -16,7 +16,7 @@ use std::io;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raftwright::Node;
@@ -109,6 +109,8 @@ pub struct Shared {
     pub(crate) is_current: AtomicBool,
     /// This member had a vote at the last look, so calls need not ask if it is a learner.
     has_vote: AtomicBool,
+    /// Time at which a call last asked that, and the answer.
+    was_learner: tokio::sync::Mutex<Option<(Instant, bool)>>,
     pub(crate) snapshots: Arc<Semaphore>,
     pub(crate) long_responses: LongResponses,
     pub(crate) all_counters: Mutex<Vec<Arc<CallCounters>>>,
@@ -165,6 +167,7 @@ impl Etcd {
             used_tokens: Mutex::default(),
             is_current: AtomicBool::new(false),
             has_vote: AtomicBool::new(false),
+            was_learner: None.into(),
             snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
             long_responses: LongResponses::default(),
             all_counters: Mutex::new(vec![Arc::clone(&counters)]),
