@@ -6,11 +6,13 @@ use std::io;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use axum::extract::Request;
-use axum::http::header;
 use axum::http::request::Parts;
-use http_body_util::BodyExt;
+use axum::http::{Version, header};
+use futures_util::StreamExt;
+use http_body_util::{BodyExt, StreamBody};
+use hyper::body::Frame;
 use raftwright::UserId;
 use raftwright_etcd::{
     Api, Call, Chunk, Code, Etcd, Protocol, Response, Status, error_response, log_refusal, refuse,
@@ -22,6 +24,9 @@ use crate::connection::{Connection, Tls};
 use crate::host_check::{add_security_headers, check_host};
 use crate::listen::{Content, HttpListeners};
 use crate::routes::{self, App, is_health_path};
+
+/// Room that a connection needs for a piece of a page, whatever its size: metrics may be above the share of a stranger.
+const ROOM_BYTES: usize = 1024;
 
 /// Everything that one HTTP address serves.
 pub(crate) struct Site {
@@ -67,7 +72,9 @@ impl Site {
                 }
                 response
             }
-            Ok(Admitted::Other(user)) => Box::pin(self.answer_other(&head, body, user)).await,
+            Ok(Admitted::Other(user)) => {
+                Box::pin(self.answer_other(connection, &head, body, user)).await
+            }
             Err(status) => Box::pin(self.refuse(connection, &head, body, status)).await,
         };
         finish(connection, &head, response)
@@ -141,18 +148,31 @@ impl Site {
         refuse(head, body, status).await
     }
 
-    async fn answer_other(&self, head: &Parts, body: Body, user: UserId) -> Response {
+    async fn answer_other(
+        &self,
+        connection: &Connection,
+        head: &Parts,
+        body: Body,
+        user: UserId,
+    ) -> Response {
         let mut request = Request::from_parts(head.clone(), body);
         request.extensions_mut().insert(user);
         let Ok(mut response) = self.routes.clone().call(request).await;
         if let Some(etcd) = &self.etcd {
             response = end_when_denied(response, Arc::clone(etcd), user);
         }
-        response.map(|body| {
-            body.map_frame(|frame| frame.map_data(Chunk::from))
-                .map_err(io::Error::other)
-                .boxed_unsync()
-        })
+        let (account, version) = (Arc::clone(connection.place.account()), head.version);
+        let charged = move |piece: Result<Bytes, axum::Error>| {
+            let piece = piece.map_err(io::Error::other)?;
+            // HTTP/1 has one response at a time. With HTTP/2, a connection above its share gets no further piece.
+            let wanted = if version == Version::HTTP_2 { ROOM_BYTES } else { 0 };
+            let mut charge = account.charge(wanted).map_err(io::Error::other)?;
+            charge.set(ROOM_BYTES + piece.len());
+            let mut chunk = Chunk::from(piece);
+            chunk.charge = Some(charge);
+            Ok(Frame::data(chunk))
+        };
+        response.map(|body| StreamBody::new(body.into_data_stream().map(charged)).boxed_unsync())
     }
 }
 

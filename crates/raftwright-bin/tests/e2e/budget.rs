@@ -1,7 +1,9 @@
 //! Tests of what one client of etcd's API can make a server hold or do.
 
+use std::collections::BTreeSet;
+
 use raftwright_testkit::e2e::health::{get, metric, wait_for_metric};
-use raftwright_testkit::e2e::http2::{DATA, Frame, Http2, PING, RST_STREAM, field};
+use raftwright_testkit::e2e::http2::{DATA, Frame, HEADERS, Http2, PING, RST_STREAM, field};
 use raftwright_testkit::e2e::{Cluster, Signal, http};
 use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 
@@ -98,6 +100,20 @@ fn unread_responses_to_writes_take_only_the_share_of_their_connection() {
     let mut greedy = Http2::open(port, 0);
     (0..60).for_each(|_| _ = greedy.call("KV/Txn", &txn));
     assert!(greedy.finish(40).iter().all(Vec::is_empty), "applied, but dropped");
+    check_others_are_served(port);
+}
+
+#[test]
+fn unread_metrics_take_only_the_share_of_their_connection() {
+    let (_cluster, port) = start(1);
+    let mut greedy = Http2::open(port, 0);
+    let mut open: BTreeSet<u32> = (1..2000).step_by(2).collect();
+    // GET, http, and the path; the flags end the headers and the request.
+    open.iter().for_each(|stream| greedy.frame(HEADERS, 5, *stream, b"\x82\x86\x04\x08/metrics"));
+    while !open.is_empty() {
+        open.remove(&greedy.read().expect("an open connection").stream);
+    }
+    assert!(metric(port, MEMORY) < BUDGET / 2 + (1 << 20));
     check_others_are_served(port);
 }
 

@@ -109,13 +109,15 @@ fn members_with_flags_variables_and_a_file_form_a_cluster_and_exit_when_removed(
     // A leader refuses changes at the beginning of its term.
     let id = ask(clients[0], "maintenance/status", "{}")["header"]["member_id"].clone();
     let (removal, until) = (json!({ "ID": id }).to_string(), Instant::now() + TIMEOUT);
-    while ask(clients[1], "cluster/member/list", "{}")["members"][2] != Value::Null {
+    while ask(clients[1], "cluster/member/list", "{}")["members"].as_array().map(Vec::len)
+        != Some(2)
+    {
         let answer = ask(clients[1], "cluster/member/remove", &removal);
         assert!(Instant::now() < until, "{answer}");
     }
     let [removed, _others @ ..] = servers;
     removed.wait_err("stopping, because this server was removed");
-    assert_eq!(removed.wait().code, Some(0));
+    assert_eq!(removed.wait_end().code(), Some(0));
     run(&scene, command(&scene, &flags.join(" "))).exits(0).says(["was removed"]);
 }
 
