@@ -226,7 +226,8 @@ impl Connections {
         self.unread >= self.unread_max
     }
 
-    /// Takes a client's request, and adds it to `begun` at once if it need not wait for its turn.
+    /// Takes a client's request, and adds it to `begun` at once if it need not wait for its turn. Returns `false` if
+    /// too many requests wait already.
     pub(super) fn admit(
         &mut self,
         now: Time,
@@ -234,25 +235,23 @@ impl Connections {
         request: Request,
         command_cost: Option<u32>,
         begun: &mut Begun,
-    ) {
+    ) -> bool {
         let is_crowded = self.is_crowded();
-        let Some(connection) = self.all.get_mut(&ConnectionId(origin.connection)) else { return };
+        let Some(connection) = self.all.get_mut(&ConnectionId(origin.connection)) else {
+            return true;
+        };
         let takes_answers = connection.takes_answers(is_crowded);
         let account = connection.client_account(origin.client);
+        if origin.connection == LOCAL && account.waiting_count() >= LOCAL_WAITING_MAX {
+            return false;
+        }
         origin.units =
             origin.units.max(request_cost(&request) + account.command_units(command_cost));
         if takes_answers {
-            self.turns.ask(now, account, origin, request, begun);
-        } else {
-            account.keep_for_later_turn(origin, request);
+            return self.turns.ask(now, account, origin, request, begun);
         }
-    }
-
-    /// Returns `true` if a client inside this process has so many waiting requests that it gets no more.
-    pub(super) fn has_long_queue(&self, origin: Origin) -> bool {
-        let local = self.all.get(&ConnectionId(LOCAL)).filter(|_| origin.connection == LOCAL);
-        let account = local.and_then(|local| local.passed_on.get(&origin.client));
-        account.is_some_and(|account| account.waiting_count() >= LOCAL_WAITING_MAX)
+        account.keep_for_later_turn(origin, request);
+        true
     }
 
     /// Drops a request if it waits for its turn.

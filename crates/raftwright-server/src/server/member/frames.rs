@@ -158,13 +158,12 @@ impl Member {
         if origin.is_urgent() || matches!(request, Request::Read { wait: Some(_), .. }) {
             return self.requests.push((origin, request));
         }
-        if self.connections.has_long_queue(origin) {
-            let what = "too many requests of this client wait for their turn".into();
-            let answer = Refusal::not_applied(Reason::Busy { what }).into();
-            return self.actions.push(Action::reply(origin, Reply { answer, forwarded_to: None }));
-        }
         let command_cost = self.replica.command_cost(&request);
-        self.connections.admit(now, origin, request, command_cost, &mut self.requests);
+        if !self.connections.admit(now, origin, request, command_cost, &mut self.requests) {
+            let what = "too many requests wait for their turn".into();
+            let answer = Refusal::not_applied(Reason::Busy { what }).into();
+            self.actions.push(Action::reply(origin, Reply { answer, forwarded_to: None }));
+        }
     }
 
     /// Drops a request whose caller has gone, if it still waits for its turn.

@@ -47,8 +47,8 @@ const ROUND_MAX: u64 = 1000;
 /// keep the whole read buffer in memory.
 const COPIED_BYTES_MAX: usize = 16 * 1024;
 
-/// Units that may wait for one forwarded client, because its member cannot be trusted to keep
-/// a limit. Requests beyond that go to the replica, which refuses what is too much.
+/// Units by size of all forwarded requests that wait: 64 MiB. The limits of a follower do not bound them, because it
+/// forgets the requests of a client that leaves.
 const FORWARDED_UNITS_MAX: u64 = 16 * 1024;
 
 /// Key of a client: its connection, and its number there if another member forwards its requests.
@@ -93,6 +93,8 @@ pub(super) struct ClientScheduler {
     others_until: Time,
     /// Clients whose requests wait, in the order of their turns.
     queue: VecDeque<ClientKey>,
+    /// Units by size of the forwarded requests that wait.
+    forwarded: u64,
 }
 
 /// Units of work that busy clients began in the current round, and those of earlier rounds that are
@@ -115,6 +117,10 @@ pub(super) fn request_cost(request: &Request) -> u32 {
         Request::Report(_) => REPORT_UNITS,
         _ => 1,
     }
+}
+
+fn forwarded_units(origin: &Origin, request: &Request) -> u64 {
+    if origin.forwarded { request_cost(request).into() } else { 0 }
 }
 
 impl ClientAccount {
@@ -171,10 +177,12 @@ impl ClientScheduler {
             light: None,
             others_until: Time(0),
             queue: VecDeque::new(),
+            forwarded: 0,
         }
     }
 
-    /// Takes a client's request, and carries it out at once if it need not wait.
+    /// Takes a client's request, and carries it out at once if it need not wait. Returns `false` if it would have to
+    /// wait, and there is no room for that.
     pub(super) fn ask(
         &mut self,
         now: Time,
@@ -182,7 +190,7 @@ impl ClientScheduler {
         origin: Origin,
         request: Request,
         begun: &mut Begun,
-    ) {
+    ) -> bool {
         let client = (ConnectionId(origin.connection), origin.client);
         self.update_busy(now, account, origin.units);
         if !account.is_busy && !matches!(request, Request::Report(_)) {
@@ -199,14 +207,17 @@ impl ClientScheduler {
             // The client turned out to be busy.
             (self.light, self.light_until) = (None, self.others_until);
         }
-        let is_next = !account.has_waiting() && self.has_room(now, account);
-        if is_next || origin.forwarded && account.waiting_units > FORWARDED_UNITS_MAX {
+        if !account.has_waiting() && self.has_room(now, account) {
             self.add_started_work(now, account, origin);
             begun.push((origin, request));
+        } else if origin.forwarded && self.forwarded >= FORWARDED_UNITS_MAX {
+            return false;
         } else {
+            self.forwarded += forwarded_units(&origin, &request);
             account.keep_for_later_turn(origin, request);
             self.queue_client(client, account);
         }
+        true
     }
 
     /// Carries out as many waiting requests of a client as its turn allows.
@@ -224,6 +235,7 @@ impl ClientScheduler {
             && let Some((origin, request)) = account.waiting.pop_front()
         {
             account.waiting_units -= u64::from(origin.units);
+            self.forwarded -= forwarded_units(&origin, &request);
             self.add_started_work(now, account, origin);
             begun.push((origin, request));
         }
@@ -278,6 +290,9 @@ impl ClientScheduler {
     pub(super) fn drop_account(&mut self, account: &mut ClientAccount) {
         self.stop_counting_as_busy(account);
         self.all -= account.under_way;
+        for (origin, request) in &account.waiting {
+            self.forwarded -= forwarded_units(origin, request);
+        }
         *account = ClientAccount::default();
     }
 

@@ -255,23 +255,44 @@ fn busy_clients_continue_when_the_others_are_silent() {
     }
 }
 
-#[test]
-fn clients_whose_requests_are_forwarded_are_limited_separately() {
-    let mut leader = Leader::leading(ClientLimits { busy_max: 64, ..ClientLimits::default() });
-    let follower = ConnectionId(5);
+fn connect_follower(leader: &mut Leader, id: u64) -> ConnectionId {
+    let follower = ConnectionId(id);
     leader.server.handle_inbound_connection(leader.now, follower, NO_KEY);
     let from = PeerIdentity { id: Some(NodeId(2)), incarnation: 2, ..PeerIdentity::default() };
     let from = PeerIdentity { cluster: Some(77), epoch: 1, address: ":2".into(), ..from };
     leader.server.handle_frames(leader.now, follower, vec![hello(Role::Peer, from)], 0);
-    let forward = |client| {
-        move |id| Frame::Forward {
-            id,
-            client,
-            owner: ClientId::default(),
-            user: UserId::ROOT,
-            request: write(),
-        }
-    };
+    follower
+}
+
+fn forward(client: u64) -> impl Fn(u64) -> Frame {
+    let (owner, user) = (ClientId::default(), UserId::ROOT);
+    move |id| Frame::Forward { id, client, owner, user, request: write() }
+}
+
+#[test]
+fn forwarded_requests_of_many_clients_have_a_common_limit() {
+    let mut leader = Leader::leading(ClientLimits { busy_max: 64, ..ClientLimits::default() });
+    let now = leader.now;
+    // Those of a lost connection do not count any more.
+    for id in [5, 6] {
+        let follower = connect_follower(&mut leader, id);
+        leader.step();
+        leader.read();
+        let frames = (0..20_000).map(|id| forward(1 + id / 1000)(id)).collect();
+        leader.server.handle_frames(now, follower, frames, 0);
+        let begun = leader.step().len();
+        let refused = leader.unread.iter().filter(|(to, _)| *to == follower).count();
+        assert_eq!(begun + refused, 20_000 - 16_384);
+        leader.server.handle_frames(now, follower, vec![forward(99)(20_000)], 0);
+        assert_eq!(leader.step().len(), 1, "a client with little work is served");
+        leader.server.handle_closed_connection(now, follower, None);
+    }
+}
+
+#[test]
+fn clients_whose_requests_are_forwarded_are_limited_separately() {
+    let mut leader = Leader::leading(ClientLimits { busy_max: 64, ..ClientLimits::default() });
+    let follower = connect_follower(&mut leader, 5);
     let now = leader.now;
     leader.server.handle_frames(now, follower, (0..1).map(forward(8)).collect(), 0);
     leader.server.handle_frames(now, follower, (1..1000).map(forward(7)).collect(), 0);
