@@ -66,7 +66,7 @@ impl MembershipChangeChecker {
     }
 
     /// Checks that the difference between two successive final configurations is one change: one
-    /// that a client requested, or the new address of a member that moved.
+    /// that a client requested, the new address of a member that moved, or an accepted invitation.
     fn check_change(&mut self, at: Index, old: &Membership, new: &Membership) -> CheckResult {
         let difference = Difference::between(old, new);
         let newest = new.outcomes.last().map(|(request, _)| *request);
@@ -75,7 +75,9 @@ impl MembershipChangeChecker {
                 member: MemberName::Id(*id),
                 address: address.clone(),
             });
-            if moves.any(|change| difference.matches_request(&change, old, new)) {
+            if moves.any(|change| difference.matches_request(&change, old, new))
+                || difference.is_acceptance(old)
+            {
                 return Ok(());
             }
             return Err(format!("entry {at} changes {old} to {new}, and nobody asked for that"));
@@ -145,6 +147,8 @@ struct Difference {
     gone: Vec<NodeId>,
     come: Vec<NodeId>,
     moved: Vec<NodeId>,
+    /// Invited members that got their data directory.
+    started: Vec<NodeId>,
     /// Members that gained a vote, and members that lost it.
     gained: Vec<NodeId>,
     lost: Vec<NodeId>,
@@ -161,18 +165,35 @@ impl Difference {
         };
         let differs =
             |(id, member): &(&NodeId, &Member)| new.members.get(id).is_some_and(|m| m != *member);
+        let changed = old.members.iter().filter(differs).map(|(id, _)| *id);
+        let (started, moved) = changed.partition(|id| {
+            let (old, new) = (&old.members[id], &new.members[id]);
+            old.is_invited() && !new.is_invited() && old.address == new.address
+        });
         Self {
             gone: less(&old.members, &new.members),
             come: less(&new.members, &old.members),
-            moved: old.members.iter().filter(differs).map(|(id, _)| *id).collect(),
+            moved,
+            started,
             gained: votes(&new.voters, &old.voters),
             lost: votes(&old.voters, &new.voters),
         }
     }
 
+    /// Returns `true` if one invited server has started, and has no vote unless it was invited for one.
+    fn is_acceptance(&self, old: &Membership) -> bool {
+        let Self { gone, come, moved, started, gained, lost } = self;
+        let may_vote = |id: &NodeId| started.contains(id) && !old.stays_learner(*id);
+        started.len() == 1
+            && gained.iter().all(may_vote)
+            && [gone, come, moved, lost].iter().all(|ids| ids.is_empty())
+    }
+
     /// Returns `true` if the difference between two configurations is exactly the requested change.
     fn matches_request(&self, change: &MemberChange, old: &Membership, new: &Membership) -> bool {
-        let Self { gone, come, moved, gained, lost } = self;
+        let Self { gone, come, moved, started, gained, lost } = self;
+        let is_at =
+            |id: &NodeId, at: &String| new.members.get(id).is_some_and(|m| m.address == *at);
         let is_named = |id: &NodeId, name: &MemberName| match name {
             MemberName::Id(named) => id == named,
             MemberName::Address(address) => {
@@ -182,20 +203,20 @@ impl Difference {
         let only = |ids: &[NodeId], name| matches!(ids, [id] if is_named(id, name));
         // A learner that is already a member may be known by another address.
         let votes_at = |ids: &[NodeId], address: &String| match ids {
-            [id] => {
-                old.members.contains_key(id)
-                    || new.members.get(id).is_some_and(|member| member.address == *address)
-            }
+            [id] => old.members.contains_key(id) || is_at(id, address),
             _ => false,
         };
         let same = [gone, come, moved, gained, lost].iter().all(|ids| ids.is_empty());
         let stays = gone.is_empty() && lost.is_empty();
+        let is_added = |id| matches!(change, MemberChange::Add(at) | MemberChange::Replace { new: at, .. } if is_at(id, at));
         match change {
+            _ if !started.iter().all(is_added) => false,
             // If the new server makes no progress, all members stay as they were.
             MemberChange::Add(_) | MemberChange::Replace { .. } if same => true,
             MemberChange::Add(address) => stays && moved.is_empty() && votes_at(gained, address),
-            MemberChange::AddLearner(_) | MemberChange::Invite { .. } => {
-                stays && moved.is_empty() && gained.is_empty()
+            MemberChange::AddLearner(address) | MemberChange::Invite { address, .. } => {
+                let has_come = matches!(&come[..], [id] if is_at(id, address));
+                has_come && stays && moved.is_empty() && gained.is_empty()
             }
             MemberChange::Remove(name) => {
                 only(gone, name) && come.is_empty() && moved.is_empty() && gained.is_empty()
@@ -205,8 +226,7 @@ impl Difference {
                 only(gone, name) && moved.is_empty() && votes_at(gained, address)
             }
             MemberChange::Update { member, address } => {
-                let is_there =
-                    |id: &NodeId| new.members.get(id).is_some_and(|m| m.address == *address);
+                let is_there = |id| is_at(id, address);
                 only(moved, member) && moved.iter().all(is_there) && stays && gained.is_empty()
             }
         }

@@ -350,6 +350,14 @@ impl Cluster {
         let add = |host: u64| MemberChange::Add(address(host as usize));
         let may_remove_host = self.world.damage_plan.may_remove_host(at as usize);
         Op::Change(match what {
+            2 | 3 if self.world.settings.has_invitations => {
+                // Mostly a server that waits to be added.
+                let address = address(at.max(random.below(hosts)) as usize);
+                match random.below(3) {
+                    0 => MemberChange::AddLearner(address),
+                    kind => MemberChange::Invite { address, is_learner: kind == 1 },
+                }
+            }
             0..=2 if hosts > initial_members => {
                 add(initial_members + random.below(hosts - initial_members))
             }

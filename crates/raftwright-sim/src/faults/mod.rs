@@ -311,6 +311,8 @@ pub struct RunSettings {
     pub has_leases: bool,
     /// `true` if clients compact the history of the map.
     pub has_compactions: bool,
+    /// `true` if administrators also add learners, and invite servers.
+    pub has_invitations: bool,
     /// Milliseconds between two comparisons of the members' states, if there are any.
     pub verify_interval: Option<u64>,
 }
@@ -379,6 +381,7 @@ impl RunSettings {
         settings.slow_down_machine_for_leases(plan.seed);
         let compacts = random_stream(plan.seed, "compactions", 0).below(COMPACTIONS_ONE_IN) == 0;
         settings.has_compactions = compacts || settings.mixed_versions;
+        settings.has_invitations = random_stream(plan.seed, "invitations", 0).below(4) == 0;
         let random = &mut random_stream(plan.seed, "verify", 0);
         settings.verify_interval = pick(random, [None, None, None, None, Some(t / 4), Some(2 * t)]);
         if settings.storage == Storage::Exceeded {
@@ -461,6 +464,7 @@ impl RunSettings {
             has_users: false,
             has_leases: false,
             has_compactions: false,
+            has_invitations: false,
             verify_interval: None,
         }
     }

@@ -161,7 +161,8 @@ impl Cluster {
             return Err(format!("a change goes on: {membership}"));
         }
         let mut agreed = Vec::new();
-        for (id, peer) in &membership.members {
+        // An invited server need not exist.
+        for (id, peer) in membership.members.iter().filter(|(_, peer)| !peer.is_invited()) {
             let found = self.running_members().find(|(_, member)| member.identity().id == *id);
             let Some((host, member)) = found else {
                 let at = self.host_at(&peer.address);
