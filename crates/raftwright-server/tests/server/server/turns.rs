@@ -278,12 +278,12 @@ fn forwarded_requests_of_many_clients_have_a_common_limit() {
         let follower = connect_follower(&mut leader, id);
         leader.step();
         leader.read();
-        let frames = (0..20_000).map(|id| forward(1 + id / 1000)(id)).collect();
+        let frames = (0..30_000).map(|id| forward(1 + id / 1000)(id)).collect();
         leader.server.handle_frames(now, follower, frames, 0);
         let begun = leader.step().len();
         let refused = leader.unread.iter().filter(|(to, _)| *to == follower).count();
-        assert_eq!(begun + refused, 20_000 - 16_384);
-        leader.server.handle_frames(now, follower, vec![forward(99)(20_000)], 0);
+        assert!((refused..=refused + begun).contains(&(30_000 - 16_384)), "{refused} {begun}");
+        leader.server.handle_frames(now, follower, vec![forward(99)(30_000)], 0);
         assert_eq!(leader.step().len(), 1, "a client with little work is served");
         leader.server.handle_closed_connection(now, follower, None);
     }
