@@ -99,7 +99,7 @@ impl MessageHistory {
                 OperationOutcome::Unknown => Known::Unknown,
                 OperationOutcome::Failed { .. } => Known::Failed,
                 OperationOutcome::Ok { at, output } => {
-                    Known::Done { at: at.position, place: output.at, after: None }
+                    Known::Done { at: at.position, place: output.at }
                 }
             };
             let write = ClientWrite { serial: serial.clone(), called: one.called.position, known };

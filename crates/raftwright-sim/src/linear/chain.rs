@@ -9,15 +9,13 @@ use std::fmt;
 
 /// Outcome of a write, as its client knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Known<S> {
+pub enum Known {
     /// The write took effect.
     Done {
         /// Time of the answer.
         at: u64,
         /// Number of its place. Numbers rise from place to place.
         place: Option<u64>,
-        /// Serial right before it.
-        after: Option<S>,
     },
     /// The write surely has no effect.
     Failed,
@@ -33,7 +31,7 @@ pub struct ClientWrite<S> {
     /// Time of the call, on the clock of [`Known::Done::at`].
     pub called: u64,
     /// Outcome, as the client knows it.
-    pub known: Known<S>,
+    pub known: Known,
 }
 
 /// Reason why the writes cannot have taken effect in this order.
@@ -49,13 +47,6 @@ pub enum Broken<S> {
     Failed(S),
     /// The write is not in the order, but its client was told that it took effect.
     Lost(S),
-    /// The client was told that another write stands right before this one.
-    Misplaced {
-        /// Serial of the write.
-        serial: S,
-        /// Serial right before it in the order.
-        after: Option<S>,
-    },
     /// The number of the write's place is not higher than that of an earlier one.
     PlaceFalls {
         /// Serial of the write.
@@ -108,15 +99,12 @@ pub fn check<S: Ord + Clone>(
 
 /// Checks the places that clients were told.
 fn places<S: Ord + Clone>(order: &[ClientWrite<S>]) -> Result<(), Broken<S>> {
-    let (mut last, mut highest) = (None, None);
+    let mut highest = None;
     for ClientWrite { serial, known, .. } in order {
         match known {
             Known::Failed => return Err(Broken::Failed(serial.clone())),
             Known::Unknown => {}
-            Known::Done { place, after, .. } => {
-                if after.is_some() && after.as_ref() != last {
-                    return Err(Broken::Misplaced { serial: serial.clone(), after: last.cloned() });
-                }
+            Known::Done { place, .. } => {
                 if let (Some(place), Some(before)) = (*place, highest)
                     && place <= before
                 {
@@ -125,7 +113,6 @@ fn places<S: Ord + Clone>(order: &[ClientWrite<S>]) -> Result<(), Broken<S>> {
                 highest = place.or(highest);
             }
         }
-        last = Some(serial);
     }
     Ok(())
 }
@@ -158,12 +145,6 @@ impl<S: fmt::Display> fmt::Display for Broken<S> {
                 write!(f, "{serial} took effect, and its client was told that it surely does not")
             }
             Self::Lost(serial) => write!(f, "{serial} was acknowledged and is lost"),
-            Self::Misplaced { serial, after: Some(after) } => {
-                write!(f, "{serial} stands right behind {after}, and its client was told otherwise")
-            }
-            Self::Misplaced { serial, after: None } => {
-                write!(f, "{serial} is the first, and its client was told otherwise")
-            }
             Self::PlaceFalls { serial, place, before } => {
                 write!(f, "{serial} is at {place}, behind something that is at {before}")
             }

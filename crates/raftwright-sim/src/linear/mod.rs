@@ -2,8 +2,8 @@
 //! and its answer. Works for histories of any [`Model`].
 //!
 //! An operation is answered, surely failed (then it has no effect), or unknown (then it takes
-//! effect at any time after its call, or never). [`check`] splits the history into independent
-//! parts, searches an order for each, and reduces a part that has none to a small counter-example.
+//! effect at any time after its call, or never). [`check`] searches an order, and reduces a
+//! history that has none to a small counter-example.
 //! A search that takes too long ends with [`Verdict::Undecided`]. If the order is known, [`chain`]
 //! checks any number of writes without a search.
 //!
@@ -33,13 +33,11 @@ mod search;
 mod shrink;
 mod timeline;
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 pub use history::{History, Moment, Operation, OperationOutcome};
 pub use models::{
-    HistoryOf, KeyOperation, List, ListInput, Map, MapInput, MapOutput, Model, Place, Register,
-    RegisterInput, RegisterOutput,
+    HistoryOf, List, ListInput, Model, Place, Register, RegisterInput, RegisterOutput,
 };
 pub use search::{SearchLimits, SearchOutcome, search};
 pub use shrink::minimal;
@@ -61,60 +59,37 @@ pub enum Verdict {
     Legal,
     /// The history is not linearizable.
     Illegal(CounterExample),
-    /// No part was found to be illegal, but the search of at least one reached its limit.
+    /// The search reached its limit.
     Undecided,
 }
 
 /// A few operations of a history that no order explains.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CounterExample {
-    /// Key of the part that the operations are about.
-    pub key: String,
-    /// Number of operations in the history of that part.
+    /// Number of operations in the whole history.
     pub of: usize,
     /// The operations that no order explains.
     pub timeline: Timeline,
 }
 
-/// Checks whether a history is linearizable. The limits apply to each of its parts.
+/// Checks whether a history is linearizable.
 pub fn check<M: Model>(model: &M, history: &HistoryOf<M>, limits: SearchLimits) -> Checked {
-    let mut checked = Checked { verdict: Verdict::Legal, steps: 0 };
-    for (key, part) in by_key(model, history) {
-        let (found, steps) = search(model, &part, limits);
-        checked.steps += steps;
-        match found {
-            SearchOutcome::Order(_) => {}
-            SearchOutcome::Undecided => checked.verdict = Verdict::Undecided,
-            SearchOutcome::Nothing => {
-                let of = part.len();
-                let few = minimal(model, part, limits);
-                let timeline = Timeline::of(model, &few, shrink::unexplained::<M>(&few));
-                let example = CounterExample { key: format!("{key:?}"), of, timeline };
-                return Checked { verdict: Verdict::Illegal(example), ..checked };
-            }
+    let (found, steps) = search(model, history, limits);
+    let verdict = match found {
+        SearchOutcome::Order(_) => Verdict::Legal,
+        SearchOutcome::Undecided => Verdict::Undecided,
+        SearchOutcome::Nothing => {
+            let few = minimal(model, history.clone(), limits);
+            let timeline = Timeline::of(model, &few, shrink::unexplained::<M>(&few));
+            Verdict::Illegal(CounterExample { of: history.len(), timeline })
         }
-    }
-    checked
-}
-
-/// Returns the history of every part, by its key. A history is linearizable if and only if the history of
-/// each part is (Herlihy and Wing call that locality).
-#[must_use]
-pub fn by_key<M: Model>(model: &M, history: &HistoryOf<M>) -> BTreeMap<M::Key, HistoryOf<M>> {
-    let mut parts: BTreeMap<M::Key, Vec<_>> = BTreeMap::new();
-    for operation in history.operations() {
-        parts.entry(model.key(&operation.input)).or_default().push(operation.clone());
-    }
-    parts.into_iter().map(|(key, operations)| (key, History::of(operations))).collect()
+    };
+    Checked { verdict, steps }
 }
 
 impl fmt::Display for CounterExample {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let few = self.timeline.bars.len();
-        write!(f, "no order explains these {few} of {} operations", self.of)?;
-        if self.key != "()" {
-            write!(f, " on {}", self.key)?;
-        }
-        write!(f, ":\n{}", self.timeline)
+        write!(f, "no order explains these {few} of {} operations:\n{}", self.of, self.timeline)
     }
 }

@@ -43,8 +43,8 @@ impl Default for SearchLimits {
     }
 }
 
-/// Searches an order in which each operation takes effect between its call and its answer. All
-/// operations must be on the same part of the model. Also returns the number of steps.
+/// Searches an order in which each operation takes effect between its call and its answer.
+/// Also returns the number of steps.
 pub fn search<M: Model>(
     model: &M,
     history: &HistoryOf<M>,
@@ -81,7 +81,7 @@ struct Item<'h, M: Model> {
     /// outcome is unknown.
     bit: usize,
     /// Previous item with the same input, if both outcomes are unknown.
-    reference_model: Option<usize>,
+    twin: Option<usize>,
 }
 
 /// Configuration of the search for a linearization: the operations that have their place in the
@@ -100,8 +100,6 @@ struct Configuration<S> {
 struct SearchStep<S> {
     item: usize,
     before: Configuration<S>,
-    /// Other possible states of the model after this step.
-    others: Vec<S>,
     /// `true` if no other place can be better for this item.
     is_sure: bool,
 }
@@ -122,13 +120,13 @@ impl<'h, M: Model> OrderSearch<'h, M> {
                     Some(output)
                 }
             };
-            items.push(Item { number, input, output, called, bit: 0, reference_model: None });
+            items.push(Item { number, input, output, called, bit: 0, twin: None });
         }
         answers.sort_unstable();
         assign_bits(&mut items, &answers);
-        let mut reference_models = BTreeMap::new();
+        let mut twins = BTreeMap::new();
         for (place, item) in items.iter_mut().enumerate().filter(|(_, it)| it.output.is_none()) {
-            item.reference_model = reference_models.insert(item.input, place);
+            item.twin = twins.insert(item.input, place);
         }
         let must: Vec<bool> = items.iter().map(|item| item.output.is_some()).collect();
         let state = model.initial();
@@ -149,13 +147,10 @@ impl<'h, M: Model> OrderSearch<'h, M> {
 
     fn run(&mut self) -> SearchOutcome {
         let mut tried = None;
-        let mut next = Vec::new();
         while let Some((horizon, _)) = self.answers.get(self.now.answers) {
             let Some(item) = self.next_candidate(tried, *horizon) else {
-                match self.backtrack() {
-                    Some(item) => tried = item,
-                    None => return SearchOutcome::Nothing,
-                }
+                let Some(item) = self.backtrack() else { return SearchOutcome::Nothing };
+                tried = Some(item);
                 continue;
             };
             if self.steps == self.limits.steps {
@@ -163,11 +158,10 @@ impl<'h, M: Model> OrderSearch<'h, M> {
             }
             self.steps += 1;
             let Item { input, output, .. } = self.items[item];
-            self.model.step(&self.now.state, input, output, &mut next);
-            if output.is_none() {
-                next.retain(|state| *state != self.now.state);
-            }
-            tried = Some(item).filter(|_| !self.place_operation(item, std::mem::take(&mut next)));
+            let next = self.model.step(&self.now.state, input, output);
+            let next = next.filter(|state| output.is_some() || *state != self.now.state);
+            let is_placed = next.is_some_and(|state| self.place_operation(item, state));
+            tried = (!is_placed).then_some(item);
         }
         SearchOutcome::Order(self.path.iter().map(|step| self.items[step.item].number).collect())
     }
@@ -185,11 +179,7 @@ impl<'h, M: Model> OrderSearch<'h, M> {
             }
             next = self.calls.next[self.calls.unknown()];
         }
-        let is_first = |item: usize| {
-            self.items[item]
-                .reference_model
-                .is_none_or(|reference_model| self.placed[reference_model])
-        };
+        let is_first = |item: usize| self.items[item].twin.is_none_or(|twin| self.placed[twin]);
         while called(&next) {
             if is_first(next) {
                 return Some(next);
@@ -201,11 +191,9 @@ impl<'h, M: Model> OrderSearch<'h, M> {
 
     /// Gives an operation the next place in the order. Returns `false`, and undoes it, if that
     /// leads to no new configuration.
-    fn place_operation(&mut self, item: usize, others: Vec<M::State>) -> bool {
-        if others.is_empty() {
-            return false;
-        }
+    fn place_operation(&mut self, item: usize, state: M::State) -> bool {
         let before = self.now.clone();
+        self.now.state = state;
         self.calls.unlink(item);
         self.placed[item] = true;
         let Item { input, output, bit, .. } = self.items[item];
@@ -215,15 +203,12 @@ impl<'h, M: Model> OrderSearch<'h, M> {
             self.now.early.set(bit, true);
             self.pass_answers();
         }
-        let is_sure = others.len() == 1 && self.model.is_read(input);
-        self.path.push(SearchStep { item, before, others, is_sure });
-        if self.take_another_state() {
-            return true;
+        if !self.is_new() {
+            self.undo(item, before);
+            return false;
         }
-        if let Some(step) = self.path.pop() {
-            self.undo(step.item, step.before);
-        }
-        false
+        self.path.push(SearchStep { item, before, is_sure: self.model.is_read(input) });
+        true
     }
 
     fn pass_answers(&mut self) {
@@ -233,18 +218,6 @@ impl<'h, M: Model> OrderSearch<'h, M> {
             self.now.early.set(self.items[*item].bit, false);
             self.now.answers += 1;
         }
-    }
-
-    /// Takes another possible state after the last step. Returns `false` if no new configuration is
-    /// left.
-    fn take_another_state(&mut self) -> bool {
-        while let Some(state) = self.path.last_mut().and_then(|step| step.others.pop()) {
-            self.now.state = state;
-            if self.is_new() {
-                return true;
-            }
-        }
-        false
     }
 
     /// Returns `true` if the search has entered neither this configuration nor one that is as good.
@@ -266,17 +239,13 @@ impl<'h, M: Model> OrderSearch<'h, M> {
         true
     }
 
-    /// Takes back the last choice of the search. Returns `None` if there is none. The inner value
-    /// is the operation after which the search goes on, or `None` to begin with the first one.
-    fn backtrack(&mut self) -> Option<Option<usize>> {
+    /// Takes back the last choice of the search, and returns its operation. Returns `None` if there is none.
+    fn backtrack(&mut self) -> Option<usize> {
         loop {
-            if self.take_another_state() {
-                return Some(None);
-            }
-            let SearchStep { item, before, is_sure, .. } = self.path.pop()?;
+            let SearchStep { item, before, is_sure } = self.path.pop()?;
             self.undo(item, before);
             if !is_sure {
-                return Some(Some(item));
+                return Some(item);
             }
         }
     }

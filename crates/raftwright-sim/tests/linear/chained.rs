@@ -10,11 +10,11 @@ use raftwright_sim::linear::{
 use crate::world::{history, mutated};
 
 fn done(serial: u64, called: u64, at: u64) -> ClientWrite<u64> {
-    ClientWrite { serial, called, known: Known::Done { at, place: None, after: None } }
+    ClientWrite { serial, called, known: Known::Done { at, place: None } }
 }
 
-fn told(serial: u64, place: u64, after: Option<u64>) -> ClientWrite<u64> {
-    ClientWrite { serial, called: 0, known: Known::Done { at: 9, place: Some(place), after } }
+fn told(serial: u64, place: u64) -> ClientWrite<u64> {
+    ClientWrite { serial, called: 0, known: Known::Done { at: 9, place: Some(place) } }
 }
 
 #[test]
@@ -22,7 +22,7 @@ fn every_violation_is_reported() {
     let failed = ClientWrite { serial: 1, called: 0, known: Known::Failed };
     let unknown = ClientWrite { serial: 1, called: 7, known: Known::Unknown };
     assert_eq!(check([done(1, 0, 3), done(2, 2, 4)], &[2, 1]), Ok(()));
-    assert_eq!(check([told(1, 5, None), told(2, 8, Some(1))], &[1, 2]), Ok(()));
+    assert_eq!(check([told(1, 5), told(2, 8)], &[1, 2]), Ok(()));
     assert_eq!(check([unknown], &[]), Ok(()));
     assert_eq!(check([failed], &[]), Ok(()));
 
@@ -35,11 +35,8 @@ fn every_violation_is_reported() {
     assert_eq!(check([done(1, 0, 3), done(2, 4, 5)], &[2, 1]), Err(late));
     let late = Broken::TooEarly { serial: 1, later: 2 };
     assert_eq!(check([unknown, done(2, 4, 5)], &[1, 2]), Err(late));
-    let misplaced = Broken::Misplaced { serial: 2, after: Some(3) };
-    let three = [told(1, 1, None), told(3, 2, Some(1)), told(2, 3, Some(1))];
-    assert_eq!(check(three, &[1, 3, 2]), Err(misplaced));
     let falls = Broken::PlaceFalls { serial: 2, place: 4, before: 5 };
-    assert_eq!(check([told(1, 5, None), told(2, 4, None)], &[1, 2]), Err(falls));
+    assert_eq!(check([told(1, 5), told(2, 4)], &[1, 2]), Err(falls));
 }
 
 /// For a list of unique values that is read at the end, this check and the general search agree.
@@ -63,7 +60,7 @@ fn the_check_agrees_with_the_search() {
             let place = one.answer().and_then(|(_, place)| place.at);
             order.extend(place.or((serial % 2 == 0).then_some(u64::MAX)).map(|at| (at, serial)));
             let known = match one.answer() {
-                Some((at, place)) => Known::Done { at: at.position, place: place.at, after: None },
+                Some((at, place)) => Known::Done { at: at.position, place: place.at },
                 None if one.has_failed() => Known::Failed,
                 None => Known::Unknown,
             };

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use raftwright_sim::linear::{
-    self, HistoryOf, KeyOperation, Map, MapInput, MapOutput, Model, Register, RegisterInput,
-    RegisterOutput, SearchLimits, Verdict,
+    self, Checked, HistoryOf, Model, Register, RegisterInput, RegisterOutput, SearchLimits, Verdict,
 };
 
+use crate::map::{self, KeyOperation, Map, MapInput, MapOutput};
 use crate::other;
 
 const REGISTERS: &str = include_str!("../corpus/registers.txt");
@@ -106,10 +106,9 @@ fn map(events: &[&str]) -> HistoryOf<Map<u64, String>> {
     })
 }
 
-/// Checks a history and its counterexample. Returns the steps of the search and the size of the
+/// Checks the verdict on a history. Returns the steps of the search and the size of the
 /// counterexample.
-fn judge<M: Model>(name: &str, model: &M, history: &HistoryOf<M>, legal: bool) -> (u64, usize) {
-    let checked = linear::check(model, history, SearchLimits::default());
+fn judge(name: &str, checked: Checked, legal: bool) -> (u64, usize) {
     match &checked.verdict {
         Verdict::Legal => assert!(legal, "{name} is illegal"),
         Verdict::Undecided => panic!("{name} is undecided after {} steps", checked.steps),
@@ -132,7 +131,8 @@ fn registers() {
     let (mut steps, mut most, mut longest) = (0, 0, 0);
     for (name, legal, events) in histories {
         let history = register(&events);
-        let (took, few) = judge(name, &Register::default(), &history, legal);
+        let checked = linear::check(&Register::default(), &history, SearchLimits::default());
+        let (took, few) = judge(name, checked, legal);
         assert_eq!(other::is_legal(&history), legal, "{name}, by the other checker");
         (steps, most, longest) = (steps + took, most.max(took), longest.max(few));
     }
@@ -146,7 +146,7 @@ fn maps() {
     assert_eq!(histories.len(), 6);
     let mut steps = 0;
     for (name, legal, events) in histories {
-        steps += judge(name, &Map::default(), &map(&events), legal).0;
+        steps += judge(name, map::check(&map(&events)), legal).0;
     }
     println!("{steps} steps");
     assert!(steps < 200_000, "the search takes too many steps: {steps}");

@@ -12,6 +12,7 @@
 mod chained;
 mod corpus;
 mod drawn;
+mod map;
 mod naive;
 mod other;
 mod reference_models;

@@ -1,8 +1,8 @@
 //! A brute-force checker of linearizability: it tries every order of all operations.
 
-use raftwright_sim::linear::{
-    HistoryOf, KeyOperation, ListInput, MapInput, MapOutput, Model, OperationOutcome, Place,
-};
+use raftwright_sim::linear::{HistoryOf, ListInput, Model, OperationOutcome, Place};
+
+use crate::map::{KeyOperation, MapInput, MapOutput};
 
 /// Returns true if some order explains the history. Only fast enough for a few operations.
 pub(crate) fn is_legal<M: Model>(model: &M, history: &HistoryOf<M>) -> bool {
@@ -26,12 +26,9 @@ fn is_legal_from<M: Model>(
             OperationOutcome::Unknown => None,
             OperationOutcome::Ok { output, .. } => Some(output),
         };
-        let mut next = Vec::new();
-        if one.called < first {
-            model.step(state, &one.input, output, &mut next);
-        }
+        let next = model.step(state, &one.input, output).filter(|_| one.called < first);
         let left: Vec<usize> = left.iter().copied().filter(|other| other != number).collect();
-        next.iter().any(|state| is_legal_from(model, history, state, &left))
+        next.is_some_and(|state| is_legal_from(model, history, &state, &left))
     })
 }
 
@@ -40,7 +37,7 @@ fn is_legal_from<M: Model>(
 pub(crate) fn proves<M: Model>(model: &M, history: &HistoryOf<M>, order: &[usize]) -> bool {
     let operations = history.operations();
     let answered = |number: &usize| operations[*number].answer().is_some();
-    let mut states = vec![model.initial()];
+    let mut state = Some(model.initial());
     for (place, number) in order.iter().enumerate() {
         let one = &operations[*number];
         let late = order[place..].iter().filter_map(|later| operations[*later].answer());
@@ -48,14 +45,10 @@ pub(crate) fn proves<M: Model>(model: &M, history: &HistoryOf<M>, order: &[usize
             return false;
         }
         let output = one.answer().map(|(_, output)| output);
-        let mut next = Vec::new();
-        for state in &states {
-            model.step(state, &one.input, output, &mut next);
-        }
-        states = next;
+        state = state.and_then(|state| model.step(&state, &one.input, output));
     }
     let missing = (0..operations.len()).filter(answered).find(|number| !order.contains(number));
-    missing.is_none() && !states.is_empty() && !order.iter().any(|n| operations[*n].has_failed())
+    missing.is_none() && state.is_some() && !order.iter().any(|n| operations[*n].has_failed())
 }
 
 /// A list whose state is the complete list. It uses no knowledge about later reads.
@@ -63,12 +56,9 @@ pub(crate) fn proves<M: Model>(model: &M, history: &HistoryOf<M>, order: &[usize
 pub(crate) struct WholeList;
 
 impl Model for WholeList {
-    type Key = ();
     type State = (Vec<u64>, u64);
     type Input = ListInput<u64>;
     type Output = Place<u64>;
-
-    fn key(&self, _: &Self::Input) {}
 
     fn initial(&self) -> Self::State {
         (Vec::new(), 0)
@@ -79,19 +69,16 @@ impl Model for WholeList {
         (list, last): &Self::State,
         input: &Self::Input,
         output: Option<&Self::Output>,
-        next: &mut Vec<Self::State>,
-    ) {
+    ) -> Option<Self::State> {
         let mut list = list.clone();
         if let ListInput::Append(value) = input {
             list.push(*value);
         }
         let told = output.cloned().unwrap_or_default();
-        if told.at.is_none_or(|at| at > *last)
+        let fits = told.at.is_none_or(|at| at > *last)
             && told.count.is_none_or(|count| count == list.len() as u64)
-            && told.list.is_none_or(|told| told == list)
-        {
-            next.push((list, told.at.unwrap_or(*last)));
-        }
+            && told.list.is_none_or(|told| told == list);
+        fits.then_some((list, told.at.unwrap_or(*last)))
     }
 
     fn is_read(&self, _: &Self::Input) -> bool {
@@ -112,14 +99,9 @@ impl Model for WholeList {
 pub(crate) struct WholeMap;
 
 impl Model for WholeMap {
-    type Key = u64;
     type State = Vec<u64>;
     type Input = MapInput<u64, u64>;
     type Output = MapOutput<u64>;
-
-    fn key(&self, input: &Self::Input) -> u64 {
-        input.key
-    }
 
     fn initial(&self) -> Vec<u64> {
         Vec::new()
@@ -130,16 +112,13 @@ impl Model for WholeMap {
         text: &Vec<u64>,
         input: &Self::Input,
         output: Option<&Self::Output>,
-        next: &mut Vec<Vec<u64>>,
-    ) {
+    ) -> Option<Vec<u64>> {
         let (right, text) = match &input.change {
             KeyOperation::Get => (MapOutput::Text(text.clone()), text.clone()),
             KeyOperation::Put(piece) => (MapOutput::Done, vec![*piece]),
             KeyOperation::Append(piece) => (MapOutput::Done, [&text[..], &[*piece]].concat()),
         };
-        if output.is_none_or(|output| *output == right) {
-            next.push(text);
-        }
+        output.is_none_or(|output| *output == right).then_some(text)
     }
 
     fn is_read(&self, _: &Self::Input) -> bool {
@@ -152,68 +131,5 @@ impl Model for WholeMap {
 
     fn describe(&self, input: &Self::Input, output: Option<&Self::Output>) -> String {
         format!("{input:?} {output:?}")
-    }
-}
-
-/// A coin. A throw has a random result that only a later look reveals, so one step can lead to
-/// several states.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Coin;
-
-impl Model for Coin {
-    type Key = ();
-    type State = bool;
-    /// True to throw the coin, false to look at it.
-    type Input = bool;
-    /// The side that a look reveals.
-    type Output = Option<bool>;
-
-    fn key(&self, _: &bool) {}
-
-    fn initial(&self) -> bool {
-        false
-    }
-
-    fn step(
-        &self,
-        state: &bool,
-        throw: &bool,
-        output: Option<&Option<bool>>,
-        next: &mut Vec<bool>,
-    ) {
-        if *throw {
-            next.extend([true, false]);
-        } else if output.is_none_or(|seen| seen.is_none_or(|seen| seen == *state)) {
-            next.push(*state);
-        }
-    }
-
-    fn is_read(&self, throw: &bool) -> bool {
-        !throw
-    }
-
-    fn without(&self, history: &HistoryOf<Self>, _: &[usize]) -> HistoryOf<Self> {
-        history.clone()
-    }
-
-    fn describe(&self, throw: &bool, _: Option<&Option<bool>>) -> String {
-        if *throw { "throw" } else { "look" }.into()
-    }
-}
-
-impl crate::world::Thing for Coin {
-    type Real = (bool, u64);
-
-    fn ask(random: &mut raftwright_core::Random, _: u64) -> bool {
-        random.below(5) == 0
-    }
-
-    fn act((side, throws): &mut (bool, u64), throw: &bool) -> Option<bool> {
-        if *throw {
-            *throws += 1;
-            *side = !throws.is_multiple_of(3);
-            return None;
-        }
-        Some(*side)
     }
 }

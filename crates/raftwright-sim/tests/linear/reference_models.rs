@@ -2,10 +2,10 @@
 
 use raftwright_core::Random;
 use raftwright_sim::linear::{
-    self, HistoryOf, List, Map, Model, Register, SearchLimits, SearchOutcome, Timeline, minimal,
-    search,
+    HistoryOf, List, Model, Register, SearchLimits, SearchOutcome, Timeline, minimal, search,
 };
 
+use crate::map::Map;
 use crate::world::{Thing, history, mutated};
 use crate::{naive, other};
 
@@ -55,7 +55,7 @@ where
     for seed in seeds(count) {
         let why = replay(seed, test);
         let whole = draw::<T>(seed, 4, 7);
-        for part in linear::by_key(&T::default(), &whole).into_values() {
+        for part in T::parts(&whole) {
             let ours = verdict(&T::default(), &part, &why);
             assert_eq!(
                 ours,
@@ -90,11 +90,6 @@ fn small_maps() {
 }
 
 #[test]
-fn small_coins() {
-    agree::<naive::Coin, _>(&naive::Coin, 3000, "small_coins");
-}
-
-#[test]
 fn the_other_checker_agrees_on_registers() {
     let mut legal = [0; 2];
     for seed in seeds(4000) {
@@ -122,7 +117,7 @@ fn stays_legal<T: Thing>(count: u64, test: &str) {
         let why = replay(seed, test);
         let whole = draw::<T>(2 * seed, 5, 14);
         let mut random = Random::new(seed);
-        for part in linear::by_key(&T::default(), &whole).into_values() {
+        for part in T::parts(&whole) {
             let gone: Vec<usize> = (0..part.len()).filter(|_| random.below(3) == 0).collect();
             let left = T::default().without(&part, &gone);
             let legal = verdict(&T::default(), &left, &why);
@@ -137,7 +132,7 @@ fn is_minimal<T: Thing>(count: u64, test: &str) {
     for seed in seeds(count) {
         let why = replay(seed, test);
         let whole = draw::<T>(2 * seed + 1, 5, 20);
-        for part in linear::by_key(&T::default(), &whole).into_values() {
+        for part in T::parts(&whole) {
             if verdict(&T::default(), &part, &why) {
                 continue;
             }

@@ -4,8 +4,9 @@ use std::time::Instant;
 
 use raftwright_core::Random;
 use raftwright_sim::linear::chain::{self, ClientWrite, Known};
-use raftwright_sim::linear::{self, HistoryOf, Map, SearchLimits, Verdict};
+use raftwright_sim::linear::{HistoryOf, Verdict};
 
+use crate::map::{self, KeyOperation, Map};
 use crate::world::Thing;
 
 const MILLION: u64 = 1_000_000;
@@ -25,8 +26,8 @@ fn history() -> HistoryOf<Map<u64, u64>> {
         *slot = match slot.take() {
             None => {
                 let mut input = Map::ask(&mut random, step);
-                if let linear::KeyOperation::Append(piece) = input.change {
-                    input.change = linear::KeyOperation::Put(piece);
+                if let KeyOperation::Append(piece) = input.change {
+                    input.change = KeyOperation::Put(piece);
                 }
                 input.key = random.below(4000);
                 let output = Map::act(&mut real, &input);
@@ -47,7 +48,7 @@ fn history() -> HistoryOf<Map<u64, u64>> {
 fn a_million_operations_on_many_keys() {
     let history = history();
     let start = Instant::now();
-    let checked = linear::check(&Map::default(), &history, SearchLimits::default());
+    let checked = map::check(&history);
     println!("{MILLION} operations: {} steps in {:?}", checked.steps, start.elapsed());
     assert_eq!(checked.verdict, Verdict::Legal);
     assert!(checked.steps < 2 * MILLION, "{} steps", checked.steps);
@@ -61,11 +62,7 @@ fn a_million_writes_whose_order_is_known() {
         called: 10 * serial,
         known: match random.below(50) {
             0 => Known::Unknown,
-            more => Known::Done {
-                at: 10 * serial + 1 + more,
-                place: Some(2 * serial),
-                after: serial.checked_sub(1),
-            },
+            more => Known::Done { at: 10 * serial + 1 + more, place: Some(2 * serial) },
         },
     };
     let writes: Vec<ClientWrite<u64>> = (0..MILLION).map(write).collect();

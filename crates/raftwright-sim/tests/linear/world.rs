@@ -2,9 +2,11 @@
 
 use raftwright_core::Random;
 use raftwright_sim::linear::{
-    HistoryOf, KeyOperation, List, ListInput, Map, MapInput, MapOutput, Model, Operation,
-    OperationOutcome, Place, Register, RegisterInput, RegisterOutput,
+    HistoryOf, List, ListInput, Model, Operation, OperationOutcome, Place, Register, RegisterInput,
+    RegisterOutput,
 };
+
+use crate::map::{KeyOperation, Map, MapInput, MapOutput, by_key};
 
 /// A model with a real implementation, from which random histories are made.
 pub(crate) trait Thing: Model + Default {
@@ -16,6 +18,11 @@ pub(crate) trait Thing: Model + Default {
 
     /// Executes the input.
     fn act(real: &mut Self::Real, input: &Self::Input) -> Self::Output;
+
+    /// Splits a history into parts that are independent of each other.
+    fn parts(history: &HistoryOf<Self>) -> Vec<HistoryOf<Self>> {
+        Vec::from_iter((!history.is_empty()).then(|| history.clone()))
+    }
 }
 
 /// An operation in progress.
@@ -139,6 +146,10 @@ impl Thing for List<u64> {
 
 impl Thing for Map<u64, u64> {
     type Real = std::collections::BTreeMap<u64, Vec<u64>>;
+
+    fn parts(history: &HistoryOf<Self>) -> Vec<HistoryOf<Self>> {
+        by_key(history)
+    }
 
     fn ask(random: &mut Random, number: u64) -> Self::Input {
         let change = match random.below(5) {

@@ -56,12 +56,9 @@ pub struct ListEnd {
 }
 
 impl<V: Ord + Clone + Display> Model for List<V> {
-    type Key = ();
     type State = ListEnd;
     type Input = ListInput<V>;
     type Output = Place<V>;
-
-    fn key(&self, _: &Self::Input) {}
 
     fn initial(&self) -> ListEnd {
         ListEnd::default()
@@ -72,13 +69,12 @@ impl<V: Ord + Clone + Display> Model for List<V> {
         state: &ListEnd,
         input: &Self::Input,
         output: Option<&Self::Output>,
-        next: &mut Vec<ListEnd>,
-    ) {
+    ) -> Option<ListEnd> {
         let mut end = *state;
         if let Append(value) = input {
             let foreseen = usize::try_from(end.count).ok().and_then(|at| self.longest.get(at));
             if foreseen.is_some_and(|foreseen| foreseen != value) {
-                return;
+                return None;
             }
             end.count += 1;
         }
@@ -87,11 +83,11 @@ impl<V: Ord + Clone + Display> Model for List<V> {
                 || count.is_some_and(|count| count != end.count)
                 || list.as_ref().is_some_and(|list| !self.is_expected_list(list, end.count))
             {
-                return;
+                return None;
             }
             end.last = at.unwrap_or(end.last);
         }
-        next.push(end);
+        Some(end)
     }
 
     fn is_read(&self, input: &Self::Input) -> bool {

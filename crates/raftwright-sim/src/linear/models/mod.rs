@@ -1,13 +1,9 @@
 //! Sequential models: the answers of a single copy that does one operation after another.
 
 mod list;
-mod map;
 mod register;
 
-use std::fmt::Debug;
-
 pub use list::{List, ListInput, Place};
-pub use map::{KeyOperation, Map, MapInput, MapOutput};
 pub use register::{Register, RegisterInput, RegisterOutput};
 
 use super::history::History;
@@ -16,33 +12,25 @@ use super::history::History;
 pub type HistoryOf<M> = History<<M as Model>::Input, <M as Model>::Output>;
 
 /// Sequential model that does one operation after another.
-///
-/// Inputs with different keys must be independent of each other, because each key is judged alone.
 pub trait Model: Clone {
-    /// Name of an independent part; `()` if there is only one.
-    type Key: Ord + Clone + Debug;
-    /// State of one part.
+    /// State between two operations.
     type State: Clone + Ord;
     /// Operation that a client asks for.
     type Input: Clone + Ord;
     /// Answer to an operation.
     type Output: Clone;
 
-    /// Returns the part that an input is about.
-    fn key(&self, input: &Self::Input) -> Self::Key;
-
-    /// Returns the initial state of every part.
+    /// Returns the initial state.
     fn initial(&self) -> Self::State;
 
-    /// Adds to `next` every possible state after this operation, if it can have this output.
+    /// Returns the state after this operation, or `None` if it cannot have this output.
     /// Without an output, any answer is possible.
     fn step(
         &self,
         state: &Self::State,
         input: &Self::Input,
         output: Option<&Self::Output>,
-        next: &mut Vec<Self::State>,
-    );
+    ) -> Option<Self::State>;
 
     /// Returns `true` if this operation changes no state. The search need not try such an operation
     /// at more than one place.

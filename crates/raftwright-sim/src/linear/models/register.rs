@@ -42,12 +42,9 @@ use RegisterInput::{Cas, Read, Write};
 use RegisterOutput::{Swapped, Value, Written};
 
 impl<V: Ord + Clone + Display> Model for Register<V> {
-    type Key = ();
     type State = Option<V>;
     type Input = RegisterInput<V>;
     type Output = RegisterOutput<V>;
-
-    fn key(&self, _: &Self::Input) {}
 
     fn initial(&self) -> Option<V> {
         None
@@ -58,19 +55,17 @@ impl<V: Ord + Clone + Display> Model for Register<V> {
         state: &Option<V>,
         input: &Self::Input,
         output: Option<&Self::Output>,
-        next: &mut Vec<Option<V>>,
-    ) {
+    ) -> Option<Option<V>> {
         match (input, output) {
-            (Read, None) => next.push(state.clone()),
-            (Read, Some(Value(value))) if value == state => next.push(state.clone()),
-            (Write(value), None | Some(Written)) => next.push(Some(value.clone())),
+            (Read, None) => Some(state.clone()),
+            (Read, Some(Value(value))) if value == state => Some(state.clone()),
+            (Write(value), None | Some(Written)) => Some(Some(value.clone())),
             (Cas { from, to }, None | Some(Swapped(_))) => {
                 let swaps = state.as_ref() == Some(from);
-                if output.is_none_or(|output| *output == Swapped(swaps)) {
-                    next.push(if swaps { Some(to.clone()) } else { state.clone() });
-                }
+                let fits = output.is_none_or(|output| *output == Swapped(swaps));
+                fits.then(|| if swaps { Some(to.clone()) } else { state.clone() })
             }
-            _ => {}
+            _ => None,
         }
     }
 

@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Debug, Display};
 use std::marker::PhantomData;
 
-use super::{HistoryOf, Model, keep, marks};
-use crate::linear::history::{Operation, OperationOutcome};
+use raftwright_sim::linear::{
+    self, Checked, History, HistoryOf, Model, Operation, OperationOutcome, SearchLimits, Verdict,
+};
 
-/// Map whose values are empty at first.
+/// One key of a map, whose value is empty at first.
 #[derive(Clone, Debug)]
-pub struct Map<K, P> {
+pub(crate) struct Map<K, P> {
     /// All texts that answers contain, as a tree: for each text, the longer text that each piece
     /// makes of it. Other texts are not distinguished, because no answer contains them or anything
     /// that they grow to.
@@ -22,16 +23,16 @@ const EMPTY: usize = 0;
 
 /// Operation on a map.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct MapInput<K, P> {
+pub(crate) struct MapInput<K, P> {
     /// Key that the operation is about.
-    pub key: K,
+    pub(crate) key: K,
     /// Operation on that key.
-    pub change: KeyOperation<P>,
+    pub(crate) change: KeyOperation<P>,
 }
 
 /// Operation on a key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum KeyOperation<P> {
+pub(crate) enum KeyOperation<P> {
     /// Reads the text.
     Get,
     /// Replaces the text by one piece.
@@ -42,7 +43,7 @@ pub enum KeyOperation<P> {
 
 /// Answer of a map.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MapOutput<P> {
+pub(crate) enum MapOutput<P> {
     /// Answer to a get: all pieces.
     Text(Vec<P>),
     /// Answer to a put or an append.
@@ -59,15 +60,10 @@ impl<K, P> Default for Map<K, P> {
 }
 
 impl<K: Ord + Clone + Debug, P: Ord + Clone + Display> Model for Map<K, P> {
-    type Key = K;
     /// Number of a text in the tree `Map::read`, or `None` for any other text.
     type State = Option<usize>;
     type Input = MapInput<K, P>;
     type Output = MapOutput<P>;
-
-    fn key(&self, input: &Self::Input) -> K {
-        input.key.clone()
-    }
 
     fn initial(&self) -> Option<usize> {
         Some(EMPTY)
@@ -78,16 +74,15 @@ impl<K: Ord + Clone + Debug, P: Ord + Clone + Display> Model for Map<K, P> {
         state: &Option<usize>,
         input: &Self::Input,
         output: Option<&Self::Output>,
-        next: &mut Vec<Option<usize>>,
-    ) {
+    ) -> Option<Option<usize>> {
         match (&input.change, output) {
-            (Get, None) => next.push(*state),
+            (Get, None) => Some(*state),
             (Get, Some(Text(text))) if state.is_some() && self.number_of_text(text) == *state => {
-                next.push(*state);
+                Some(*state)
             }
-            (Put(piece), None | Some(Done)) => next.push(self.text_with_piece(Some(EMPTY), piece)),
-            (Append(piece), None | Some(Done)) => next.push(self.text_with_piece(*state, piece)),
-            _ => {}
+            (Put(piece), None | Some(Done)) => Some(self.text_with_piece(Some(EMPTY), piece)),
+            (Append(piece), None | Some(Done)) => Some(self.text_with_piece(*state, piece)),
+            _ => None,
         }
     }
 
@@ -99,7 +94,8 @@ impl<K: Ord + Clone + Debug, P: Ord + Clone + Display> Model for Map<K, P> {
     /// only if no remaining text begins with its piece.
     fn without(&self, history: &HistoryOf<Self>, gone: &[usize]) -> HistoryOf<Self> {
         let operations = history.operations();
-        let mut gone = marks(operations.len(), gone);
+        let mut gone: Vec<bool> =
+            (0..operations.len()).map(|number| gone.contains(&number)).collect();
         let stays = |gone: &bool| !*gone;
         let begins = operations.iter().zip(&gone).filter(|(_, gone)| stays(gone));
         let begins: BTreeSet<P> =
@@ -119,7 +115,8 @@ impl<K: Ord + Clone + Debug, P: Ord + Clone + Display> Model for Map<K, P> {
         for (one, gone) in operations.iter().zip(&mut gone) {
             *gone |= matches!(&one.input.change, Append(piece) if erased.contains(piece));
         }
-        let mut left = keep(history, &gone).operations().to_vec();
+        let left = operations.iter().zip(&gone).filter(|(_, gone)| stays(gone));
+        let mut left: Vec<_> = left.map(|(one, _)| one.clone()).collect();
         for one in &mut left {
             if let OperationOutcome::Ok { output: Text(text), .. } = &mut one.outcome {
                 text.retain(|piece| !erased.contains(piece));
@@ -187,4 +184,28 @@ const fn put_value<K, P>(one: &MapOperation<K, P>) -> Option<&P> {
         Put(piece) => Some(piece),
         Get | Append(_) => None,
     }
+}
+
+/// Returns the history of every key. A history is linearizable if and only if that of each key is.
+pub(crate) fn by_key<K: Ord + Clone, P: Clone>(
+    history: &History<MapInput<K, P>, MapOutput<P>>,
+) -> Vec<History<MapInput<K, P>, MapOutput<P>>> {
+    let mut keys: BTreeMap<K, Vec<_>> = BTreeMap::new();
+    for operation in history.operations() {
+        keys.entry(operation.input.key.clone()).or_default().push(operation.clone());
+    }
+    keys.into_values().map(History::of).collect()
+}
+
+/// Checks one key after the other, up to the first one that is not legal.
+pub(crate) fn check<P: Ord + Clone + Display>(history: &HistoryOf<Map<u64, P>>) -> Checked {
+    let mut all = Checked { verdict: Verdict::Legal, steps: 0 };
+    for part in by_key(history) {
+        let one = linear::check(&Map::default(), &part, SearchLimits::default());
+        all = Checked { verdict: one.verdict, steps: all.steps + one.steps };
+        if all.verdict != Verdict::Legal {
+            break;
+        }
+    }
+    all
 }
