@@ -15,8 +15,6 @@ pub mod checkers;
 pub mod client;
 pub mod cluster;
 pub mod disk;
-#[cfg(feature = "model-check")]
-pub mod explore;
 pub mod faults;
 pub mod host;
 pub mod linear;
@@ -30,6 +28,8 @@ pub mod story;
 pub mod trace;
 pub mod world;
 
+pub use checkers::{Violation, is_quorum};
+pub use network::Participant;
 pub use plan::{Plan, Reach, Storage};
 pub use probes::Probe;
 pub use run::shrink::{Shrunk, shrink};

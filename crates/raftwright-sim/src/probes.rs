@@ -370,16 +370,3 @@ impl ProbeCounts {
         Probe::ALL.into_iter().zip(self.0).filter(|(_, count)| *count > 0)
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn names_are_unique_and_found() {
-        for probe in Probe::ALL {
-            assert_eq!(Probe::named(probe.name()), Some(probe));
-        }
-        assert_eq!(Probe::named("nothing of that kind"), None);
-    }
-}

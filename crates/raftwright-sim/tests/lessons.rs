@@ -123,3 +123,8 @@ fn stories_of_random_runs_have_all_kinds_of_events() {
     }
     panic!("no story has {missing:?}");
 }
+
+#[test]
+fn the_table_is_in_the_order_of_the_rules() {
+    assert!(Rule::all().enumerate().all(|(place, rule)| rule as usize == place));
+}

@@ -196,7 +196,7 @@ impl CommitChecker {
 
 /// Returns `true` if `holds` is true for a quorum: a majority of the voters, or of both halves in a
 /// joint configuration. Does not use the consensus core's own count.
-pub(crate) fn is_quorum(membership: &Membership, holds: impl Fn(NodeId) -> bool) -> bool {
+pub fn is_quorum(membership: &Membership, holds: impl Fn(NodeId) -> bool) -> bool {
     let halves = [Some(&membership.voters), membership.old_voters.as_ref()];
     halves.into_iter().flatten().all(|half| {
         let holders = half.iter().filter(|id| holds(**id)).count();

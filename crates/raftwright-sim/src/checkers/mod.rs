@@ -47,7 +47,7 @@ use crate::observer::Observer;
 use crate::trace::TraceEvent;
 
 pub use clients::{StartedRead, StartedWrite, WatchProgress};
-pub(crate) use commits::is_quorum;
+pub use commits::is_quorum;
 pub(crate) use disks::error_of_start;
 pub use watches::{WatchEvent, WatchHistory};
 

@@ -109,13 +109,3 @@ impl Rule {
         matches!(self, Self::Append | Self::Commit | Self::Answer)
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_table_is_in_the_order_of_the_rules() {
-        assert!(Rule::all().enumerate().all(|(place, rule)| rule as usize == place));
-    }
-}

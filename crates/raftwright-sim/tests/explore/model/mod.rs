@@ -38,51 +38,51 @@ mod search;
 mod table;
 mod world;
 
-pub use report::{Closure, RuleViolation, SearchProgress};
+pub(crate) use report::{Closure, RuleViolation, SearchProgress};
 
 /// Limits of the model.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Bounds {
+pub(crate) struct Bounds {
     /// Number of members, at most seven.
-    pub members: usize,
+    pub(crate) members: usize,
     /// Last term. A member that has reached it does not campaign.
-    pub terms: u64,
+    pub(crate) terms: u64,
     /// Maximum number of campaigns by all members; of pre-vote rounds if `pre_votes` is set.
-    pub campaigns: u8,
+    pub(crate) campaigns: u8,
     /// Maximum number of client commands. Each term adds its no-op.
-    pub proposals: u8,
+    pub(crate) proposals: u8,
     /// Maximum number of crashes, each followed by a restart.
-    pub crashes: u8,
+    pub(crate) crashes: u8,
     /// Maximum number of times that all connections of a pair break and are made again.
-    pub reconnects: u8,
+    pub(crate) reconnects: u8,
     /// Maximum number of requests to remove a member.
-    pub removals: u8,
+    pub(crate) removals: u8,
     /// If `true`, leaders send heartbeats at any time; otherwise they send only what is new.
-    pub heartbeats: bool,
+    pub(crate) heartbeats: bool,
     /// If `true`, pre-votes are messages; otherwise they are granted at once.
-    pub pre_votes: bool,
+    pub(crate) pre_votes: bool,
     /// If `true`, a message carries at most one entry.
-    pub one_entry_a_message: bool,
+    pub(crate) one_entry_a_message: bool,
     /// If `true`, members keep no entry in memory that is durable and applied, and the log reads of
     /// a leader finish at any later time. Otherwise all entries stay in memory until a crash, and
     /// reads finish at once.
-    pub slow_reads: bool,
+    pub(crate) slow_reads: bool,
     /// If `true`, messages keep the fields that their receiver must ignore, to check that it does:
     /// [`raftwright_core::Message::normalize`].
-    pub whole_messages: bool,
+    pub(crate) whole_messages: bool,
     /// If `true`, states that differ only in the names of members count as one. Ignored with
     /// removals or pre-votes, because the successor of a removed leader, and the pre-candidate that
     /// gives way, depend on the names.
-    pub symmetry: bool,
+    pub(crate) symmetry: bool,
     /// Fault of the driver, to check that the search finds it.
-    pub fault: Option<Fault>,
+    pub(crate) fault: Option<Fault>,
     /// Number of states after which the search gives up.
-    pub states_max: u64,
+    pub(crate) states_max: u64,
 }
 
 /// Mutant in the code around the consensus core, which the search must find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Fault {
+pub(crate) enum Fault {
     /// Confirms a write when it begins.
     ConfirmsEarly,
     /// Does only the newest write, and confirms all of them.
@@ -95,6 +95,6 @@ pub enum Fault {
 
 /// Visits every state within the bounds, or stops at the first violation. Calls `progress` after
 /// every depth.
-pub fn explore(bounds: &Bounds, progress: &mut dyn FnMut(&SearchProgress)) -> Closure {
+pub(crate) fn explore(bounds: &Bounds, progress: &mut dyn FnMut(&SearchProgress)) -> Closure {
     search::search(bounds, progress)
 }

@@ -1,14 +1,16 @@
 //! Exhaustive searches of small clusters: each test visits every reachable state (see
-//! `raftwright_sim::explore`). Those named `large_` take up to minutes and gigabytes of memory, so only
+//! `model`). Those named `large_` take up to minutes and gigabytes of memory, so only
 //! `.ci/run --long` runs them. This command runs one search
 //! and prints its number of states:
 //! `cargo test -p raftwright-sim --test explore reconnect -- --nocapture`.
 
 #![allow(clippy::print_stdout, reason = "the tests print the number of states")]
 
+mod model;
+
 use std::time::Instant;
 
-use raftwright_sim::explore::{Bounds, Closure, Fault, explore};
+use model::{Bounds, Closure, Fault, explore};
 
 /// Two terms, so that a new leader finds entries of an old one, and two campaigns.
 const TWO_TERMS: Bounds = Bounds { terms: 2, campaigns: 2, ..ONE_TERM };

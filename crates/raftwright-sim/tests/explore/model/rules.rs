@@ -3,9 +3,9 @@
 //! core reports about itself.
 
 use raftwright_core::{AppendResult, Message, NodeId, Term};
+use raftwright_sim::is_quorum;
 
 use super::member::{EntryCreator, EntryWithCreator, Envelope, MemberState, last_log_id};
-use crate::checkers::is_quorum;
 
 type RuleResult = Result<(), String>;
 

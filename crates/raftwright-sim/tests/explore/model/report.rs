@@ -6,46 +6,46 @@ use super::Bounds;
 
 /// Result of a search.
 #[derive(Clone, Debug, Default)]
-pub struct Closure {
+pub(crate) struct Closure {
     /// Number of distinct states.
-    pub states: u64,
+    pub(crate) states: u64,
     /// Number of events that led from one state to another.
-    pub transitions: u64,
+    pub(crate) transitions: u64,
     /// Number of events on the way to the state that is furthest from the start.
-    pub deepest: u32,
+    pub(crate) deepest: u32,
     /// `true` if the search visited every state within the bounds.
-    pub closed: bool,
+    pub(crate) closed: bool,
     /// Number of distinct states of a single member. The core ran once for each of them and each
     /// event that can happen to it.
-    pub member_states: u64,
+    pub(crate) member_states: u64,
     /// Number of distinct messages.
-    pub messages: u64,
+    pub(crate) messages: u64,
     /// Approximate memory use at the end, in bytes.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
     /// First rule that was broken, if any.
-    pub violation: Option<RuleViolation>,
+    pub(crate) violation: Option<RuleViolation>,
 }
 
 /// Broken rule, with the events that led to it.
 #[derive(Clone, Debug)]
-pub struct RuleViolation {
+pub(crate) struct RuleViolation {
     /// Description of the broken rule.
-    pub what: String,
+    pub(crate) what: String,
     /// Number of events that led to it. No shorter sequence does.
-    pub events: usize,
+    pub(crate) events: usize,
     /// Events as a golden script.
-    pub script: Vec<String>,
+    pub(crate) script: Vec<String>,
 }
 
 /// Progress of a search.
 #[derive(Clone, Copy, Debug)]
-pub struct SearchProgress {
+pub(crate) struct SearchProgress {
     /// Number of events from the start.
-    pub depth: u32,
+    pub(crate) depth: u32,
     /// Number of distinct states so far.
-    pub states: u64,
+    pub(crate) states: u64,
     /// Number of transitions so far.
-    pub transitions: u64,
+    pub(crate) transitions: u64,
 }
 
 impl fmt::Display for Bounds {

@@ -1,0 +1,32 @@
+//! The choice of the disks that may be damaged.
+
+use std::collections::BTreeSet;
+
+use raftwright_core::Random;
+use raftwright_sim::Storage;
+use raftwright_sim::disk::DamagePlan;
+
+#[test]
+fn with_tolerated_storage_a_majority_keeps_its_disks() {
+    let mut sizes = BTreeSet::new();
+    for seed in 0..500 {
+        let mut random = Random::new(seed);
+        let (initial_members, joiners) = (1 + seed as usize % 5, seed as usize % 3);
+        let damage_plan =
+            DamagePlan::draw(Storage::Tolerated, initial_members, joiners, &mut random);
+        let stay = (0..initial_members).filter(|host| !damage_plan.may_remove_host(*host)).count();
+        sizes.insert(damage_plan.hosts().len());
+        assert!(
+            damage_plan.hosts().is_empty() || stay > damage_plan.hosts().len(),
+            "{damage_plan:?}"
+        );
+    }
+    assert_eq!(sizes.into_iter().collect::<Vec<_>>(), [0, 1, 2, 3]);
+}
+
+#[test]
+fn with_exceeded_storage_any_disk_may_be_damaged() {
+    let damage_plan = DamagePlan::draw(Storage::Exceeded, 2, 1, &mut Random::new(1));
+    assert_eq!(damage_plan.hosts().len(), 3);
+    assert!((0..3).all(|host| damage_plan.may_remove_host(host)));
+}

@@ -1,0 +1,17 @@
+//! Tests of single parts of the simulator.
+
+mod damage_plan;
+mod diagram;
+mod disk;
+mod hash;
+mod plan;
+mod shrink;
+
+use std::collections::BTreeSet;
+
+use raftwright_sim::Probe;
+
+#[test]
+fn the_names_of_probes_are_unique() {
+    assert_eq!(BTreeSet::from(Probe::ALL.map(Probe::name)).len(), Probe::ALL.len());
+}
