@@ -208,7 +208,10 @@ impl Difference {
         };
         let same = [gone, come, moved, gained, lost].iter().all(|ids| ids.is_empty());
         let stays = gone.is_empty() && lost.is_empty();
-        let is_added = |id| matches!(change, MemberChange::Add(at) | MemberChange::Replace { new: at, .. } if is_at(id, at));
+        let is_added = |id| match change {
+            MemberChange::Add(at) | MemberChange::Replace { new: at, .. } => is_at(id, at),
+            _ => false,
+        };
         match change {
             _ if !started.iter().all(is_added) => false,
             // If the new server makes no progress, all members stay as they were.
