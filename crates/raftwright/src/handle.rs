@@ -165,6 +165,15 @@ impl<M: StateMachine> Node<M> {
         node
     }
 
+    /// Returns a handle for callers that never use [`Admin::result`]. Its errors have no [`ClientError::request`],
+    /// so a write with an unknown outcome costs no new session.
+    #[must_use]
+    pub fn without_request_tokens(&self) -> Self {
+        let mut node = self.clone();
+        node.admin.wants_token = false;
+        node
+    }
+
     /// Returns the budget for the clients of this node. A program charges its own listeners to it.
     #[must_use]
     pub fn budget(&self) -> &Arc<Budget> {

@@ -147,7 +147,7 @@ impl Etcd {
         progress_interval: Duration,
         connect: impl Fn(Address) -> io::Result<Client> + Send + Sync + 'static,
     ) -> Arc<Self> {
-        let node = node.with_timeout(REQUEST_TIMEOUT);
+        let node = node.with_timeout(REQUEST_TIMEOUT).without_request_tokens();
         let counters = CallCounters::new();
         let shared = Arc::new(Shared {
             own: node.urgent(),

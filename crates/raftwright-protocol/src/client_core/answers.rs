@@ -4,8 +4,10 @@ use raftwright_core::Time;
 
 use super::link::backoff;
 use super::operation::AnswerVerdict;
-use super::{ClientCore, ClientError, ClientNotice, Op, OpId, Output, Session, Success};
-use crate::request::{Answer, Outcome, Reason, Refusal, Reply};
+use super::{
+    ClientCore, ClientError, ClientNotice, LEFT_SESSIONS_MAX, Op, OpId, Output, Session, Success,
+};
+use crate::request::{Answer, Outcome, Reason, Refusal, Reply, Request};
 use crate::session::{RequestName, RequestToken};
 
 impl ClientCore {
@@ -19,6 +21,13 @@ impl ClientCore {
         match answer {
             Answer::Registered { session } => {
                 (self.session, self.next_sequence) = (Session::Open(session), 1);
+                if self.left_sessions.len() > LEFT_SESSIONS_MAX
+                    && let Some(session) = self.left_sessions.pop_front()
+                {
+                    // If this is lost, the session expires by the limits of the servers.
+                    let (request, body) = (self.take_request(), Request::EndSession { session });
+                    out.push(Output::Send { request, body, op: None });
+                }
             }
             Answer::Refused(refusal) if self.is_worth_retrying(&refusal.reason) => {
                 let from = self.wait_for(now, attempts, refusal.reason, out);
@@ -133,12 +142,15 @@ impl ClientCore {
     ) {
         if let Err(error) = &mut result
             && error.outcome == Outcome::Unknown
+            && let Some(op) = self.ops.get(&id).filter(|op| op.wants_token)
+            && let Some((session, sequence)) = op.slot
         {
-            let slot = self.ops.get(&id).and_then(|op| op.slot);
-            error.request = slot.map(|(session, sequence)| {
-                let name = RequestName { session, sequence };
-                Box::new(RequestToken { name, secret: self.settings.secret })
-            });
+            let name = RequestName { session, sequence };
+            error.request = Some(Box::new(RequestToken { name, secret: self.settings.secret }));
+            if self.session == Session::Open(session) {
+                self.session = Session::None;
+                self.left_sessions.push_back(session);
+            }
         }
         self.free_write_slot(id);
         self.end_server_time_limit(id);

@@ -5,6 +5,8 @@
 //! - A write keeps its session and sequence number in every attempt, so it takes effect once. When
 //!   a connection ends, the requests in flight are sent to the next endpoint unchanged.
 //! - A session ends with its cluster: see [`ClientCore::set_cluster`].
+//! - A later write in the same session would let the servers delete the answer to a write that ended as
+//!   unknown. So the client leaves that session to those who ask for the result, and opens another.
 //! - Reads are repeated freely, and sent to the next endpoint if one does not answer soon.
 //! - Membership changes carry a request id that is the same in every attempt. A transfer without a
 //!   named target is not repeated after an attempt with an unknown outcome.
@@ -48,6 +50,9 @@ pub use self::outcome::{ClientError, ClientNotice, Success};
 /// Maximum bytes of commands in flight. A single larger command is sent alone.
 pub const WINDOW_BYTES_MAX: usize = 8 * 1024 * 1024;
 
+/// Maximum number of sessions that a client has left, and keeps for their results. It ends the older ones.
+pub const LEFT_SESSIONS_MAX: usize = 64;
+
 /// Id of a client's operation, chosen by its submitter. Ids are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OpId(pub u64);
@@ -84,7 +89,7 @@ pub enum Output {
         request: u64,
         /// The request.
         body: Request,
-        /// The operation that needs it; `None` for a request that opens a session.
+        /// The operation that needs it; `None` for a request that opens a session, or ends one that was left.
         op: Option<OpId>,
     },
     /// Send a ping with this nonce. Report the answer with [`ClientCore::heard`].
@@ -105,6 +110,8 @@ pub struct ClientCore {
     /// Cluster of the last server, to which the session belongs.
     cluster: Option<u128>,
     session: Session,
+    /// Sessions that the client has left after an unknown outcome, the oldest first.
+    left_sessions: VecDeque<u64>,
     /// The next sequence number of the open session.
     next_sequence: u64,
     ops: BTreeMap<OpId, PendingOperation>,
@@ -148,6 +155,7 @@ impl ClientCore {
             settings,
             cluster: None,
             session: Session::None,
+            left_sessions: VecDeque::new(),
             next_sequence: 1,
             ops: BTreeMap::new(),
             fresh: VecDeque::new(),
@@ -243,8 +251,14 @@ impl ClientCore {
         self.send_pending_operations(now, out);
     }
 
-    /// Ends an operation now, as its timeout would.
+    /// Says that nobody will ask for the result of a write: its error has no token, and its session stays in use.
+    pub fn waive_token(&mut self, id: OpId) {
+        self.ops.entry(id).and_modify(|op| op.wants_token = false);
+    }
+
+    /// Ends an operation whose caller has gone, as its timeout would.
     pub fn cancel(&mut self, now: Time, id: OpId, out: &mut Vec<Output>) {
+        self.waive_token(id);
         self.time_out_operation(id, out);
         self.send_pending_operations(now, out);
     }
@@ -258,7 +272,9 @@ impl ClientCore {
             return;
         }
         self.session = Session::None;
+        self.left_sessions.clear();
         for id in self.slots.values().copied().collect::<Vec<_>>() {
+            self.waive_token(id);
             let is_unknown = self.ops.get(&id).is_some_and(|op| op.unknown);
             let outcome = if is_unknown { Outcome::Unknown } else { Outcome::NotApplied };
             let what =
@@ -525,8 +541,13 @@ impl ClientCore {
             self.fresh.push_front(id);
             return;
         }
-        let slot_session = op.slot.map(|(session, _)| session);
-        let lowest = slot_session.map_or(0, |session| self.lowest_unacknowledged(session));
+        let lowest = match op.slot {
+            Some((session, _)) if open == Session::Open(session) => {
+                self.lowest_unacknowledged(session)
+            }
+            // In a session that was left, it acknowledges only what the window demands.
+            slot => slot.map_or(0, |(_, sequence)| sequence.saturating_sub(WINDOW_MAX - 1)),
+        };
         let request = self.take_request();
         let Some(op) = self.ops.get_mut(&id) else { return };
         let Some(body) = op.to_request(lowest, open) else {

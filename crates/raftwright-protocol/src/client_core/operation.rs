@@ -56,6 +56,8 @@ pub(super) struct PendingOperation {
     pub(super) sent: bool,
     /// `true` if an attempt ended with an unknown outcome.
     pub(super) unknown: bool,
+    /// `true` if the caller may ask for the result after an unknown outcome.
+    pub(super) wants_token: bool,
     /// Number of refusals.
     pub(super) attempts: u32,
     pub(super) last_reason: Option<Reason>,
@@ -87,6 +89,7 @@ impl PendingOperation {
             request: None,
             sent: false,
             unknown: false,
+            wants_token: true,
             attempts: 0,
             last_reason: None,
             share_end: None,

@@ -46,6 +46,8 @@ pub struct Operation {
     pub timeout: u64,
     /// Units of work that the client is going to do outside of the server, when this operation is answered.
     pub units: u32,
+    /// `true` if the client may ask for the result of a write after an unknown outcome.
+    pub wants_token: bool,
 }
 
 /// Runs the operations of the clients inside a process. Each has a token `T`, which comes back with its result.
@@ -95,7 +97,7 @@ impl<T> LocalClients<T> {
 
     /// Begins an operation.
     pub fn submit(&mut self, now: Time, operation: Operation, token: T) {
-        let Operation { id, op, client, user, timeout, units } = operation;
+        let Operation { id, op, client, user, timeout, units, wants_token } = operation;
         let lane = match op {
             _ if client == URGENT => URGENT_LANE,
             Op::Write(_) | Op::Administer(_) => self.borrow_lane(client),
@@ -104,6 +106,9 @@ impl<T> LocalClients<T> {
         let origin = Origin { client, user, units, ..self.origin() };
         self.open.insert(id, Open { token, lane, origin });
         self.in_lane(now, lane, |core, out| core.submit_within(now, timeout, id, op, out));
+        if !wants_token {
+            self.lanes[lane].waive_token(id);
+        }
     }
 
     /// Ends an operation whose caller has gone. It is not carried out if it still waits for its turn.
@@ -277,7 +282,8 @@ mod tests {
         fn write(&mut self, client: u64) -> OpId {
             self.1 += 1;
             let (id, op) = (OpId(self.1), Op::Write(Bytes::from_static(b"beer")));
-            let write = Operation { id, op, client, user: UserId::ROOT, timeout: 5000, units: 0 };
+            let (user, wants_token) = (UserId::ROOT, true);
+            let write = Operation { id, op, client, user, timeout: 5000, units: 0, wants_token };
             self.0.submit(Time(0), write, ());
             id
         }

@@ -129,7 +129,7 @@ impl SessionClass {
                 kept.insert(sequence, LogId::new(index, term), response);
             }
             for WithdrawnBody { sequence, index, term } in withdrawn {
-                if !keeps(sequence) || kept.get(sequence).is_some() {
+                if sequence < lowest_unacknowledged || kept.get(sequence).is_some() {
                     return Err("a withdrawn request that its session does not keep");
                 }
                 answer_bytes += ANSWER_OVERHEAD_BYTES;

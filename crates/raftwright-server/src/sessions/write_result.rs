@@ -10,7 +10,7 @@
 use raftwright_core::LogId;
 use raftwright_protocol::{RequestName, WriteResult};
 
-use super::{ANSWER_OVERHEAD_BYTES, SessionClass, Sessions, WINDOW_MAX};
+use super::{ANSWER_OVERHEAD_BYTES, SessionClass, Sessions};
 
 impl Sessions {
     /// Decides the outcome of a client's earlier write, and returns it: if the write is not applied
@@ -50,9 +50,7 @@ impl SessionClass {
         if let Some(at) = session.withdrawn.get(&sequence) {
             return Ok(WriteResult::Withdrawn { at: *at });
         }
-        if sequence - session.lowest_unacknowledged >= WINDOW_MAX {
-            return Err("it is beyond what its session may have under way");
-        }
+        // It may be beyond the window: the write that would have moved the window may be the lost one.
         session.withdrawn.insert(sequence, at);
         session.answer_bytes += ANSWER_OVERHEAD_BYTES;
         self.answer_bytes += ANSWER_OVERHEAD_BYTES;

@@ -198,7 +198,7 @@ impl ReferenceModel {
         let Some(s) = self.sessions.iter_mut().find(|s| s.0 == session) else {
             return Some(WriteResult::Expired);
         };
-        if sequence == 0 || sequence >= s.3 + WINDOW_MAX {
+        if sequence == 0 {
             return None;
         }
         if sequence < s.3 {

@@ -465,7 +465,10 @@ fn report_looked_up_outcome(
         Some(WriteResult::Withdrawn { .. }) => {
             world.checkers.check_failed_write(write, now, command, Outcome::NotApplied);
         }
-        Some(WriteResult::Forgotten | WriteResult::Expired) | None => {
+        Some(WriteResult::Forgotten) => {
+            world.checkers.fail("sessions kept", format!("the result of {command:?} is forgotten"));
+        }
+        Some(WriteResult::Expired) | None => {
             world.checkers.check_failed_write(write, now, command, Outcome::Unknown);
         }
     }

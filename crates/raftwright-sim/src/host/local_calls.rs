@@ -77,7 +77,8 @@ impl Process {
         local.last_id += 1;
         let key = OpId(local.last_id);
         local.open.insert(key, OpenCall { caller, id, query });
-        let operation = Operation { id: key, op, client: number, user, timeout, units: 0 };
+        let (client, wants_token) = (number, number.is_multiple_of(2));
+        let operation = Operation { id: key, op, client, user, timeout, units: 0, wants_token };
         local.clients.submit(world.now(), operation, key);
         self.due = Some(world.now());
     }

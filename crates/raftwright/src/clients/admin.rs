@@ -45,6 +45,7 @@ pub struct Admin {
     pub(crate) user: UserId,
     /// Number of the client at the node's own server.
     pub(crate) client: u64,
+    pub(crate) wants_token: bool,
 }
 
 /// Servers that handled a client's request.
@@ -197,7 +198,8 @@ impl Admin {
     /// or client may ask, with the token in [`ClientError::request`](crate::ClientError::request). That token opens
     /// the responses to all writes of the same sender, so keep it from untrusted clients.
     ///
-    /// The result is [`WriteResult::Forgotten`] once the sender has sent later writes in the same session.
+    /// The sender may go on writing: it leaves the session of that write, and opens another. The result is
+    /// [`WriteResult::Expired`] once it has left 64 more, or the cluster has 16,384 newer sessions or 64 MiB of responses.
     ///
     /// # Errors
     /// Whatever the error says, the outcome of the write is still unknown.
@@ -233,7 +235,14 @@ impl Admin {
     /// Creates a handle that passes its operations to `submit`.
     pub(crate) fn new(submit: impl Fn(Submission) + Send + Sync + 'static) -> Self {
         let (submit, timeout) = (Arc::new(submit), DEFAULT_TIMEOUT);
-        Self { submit, batches: None, timeout, user: UserId::ROOT, client: PROGRAM }
+        Self {
+            submit,
+            batches: None,
+            timeout,
+            user: UserId::ROOT,
+            client: PROGRAM,
+            wants_token: true,
+        }
     }
 
     pub(crate) fn send<T>(&self, request: Request, take: fn(Success) -> Option<T>) -> Pending<T> {
@@ -257,8 +266,8 @@ impl Admin {
         // A change of members must go on, even if its caller does not wait for the end.
         let may_cancel = matches!(op, Op::Write(_) | Op::Send(Request::Read { .. }));
         let (client, user, timeout) = (self.client, self.user, timeout_ms(self.timeout));
-        let (done, result) = oneshot::channel();
-        let operation = Operation { id, op, client, user, timeout, units };
+        let ((done, result), wants_token) = (oneshot::channel(), self.wants_token);
+        let operation = Operation { id, op, client, user, timeout, units, wants_token };
         let submission = Submission { operation, done };
         let Some(batches) = &self.batches else {
             (self.submit)(submission);

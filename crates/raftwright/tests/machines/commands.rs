@@ -192,6 +192,9 @@ fn the_result_of_a_write_that_timed_out_is_known_to_all_who_have_its_token() {
     let token = *slow.wait().expect_err("the gate is closed").request.expect("a token");
     gate.wait_for(1);
     gate.open();
+    for count in 3..6 {
+        assert_eq!(first.write("later".into()).wait().ok(), Some(count));
+    }
     let check = |admin: &Admin| {
         let (result, _) = admin.result(&token).wait().expect("an answer");
         let WriteResult::Applied { response, .. } = result else { panic!("{result:?}") };
@@ -208,4 +211,26 @@ fn the_result_of_a_write_that_timed_out_is_known_to_all_who_have_its_token() {
     let error = again.result(&guess).wait().expect_err("another secret");
     assert!(matches!(error.reason, Some(Reason::OtherClient { .. })), "{error:?}");
     assert_eq!(block_on(again.shutdown()), Ok(()));
+}
+
+#[test]
+fn a_client_gets_the_result_of_a_write_after_later_ones() {
+    let gate = Gate::default();
+    let theirs = gate.clone();
+    let cluster = Cluster::start_with(1, move |builder, _| {
+        let gate = theirs.clone();
+        builder.start(move || Counter { count: 0, gate: gate.clone(), is_repaired: true })
+    });
+    // One write has to reach this limit, and all others must stay below it on a busy machine.
+    let options = fill!(ClientOptions { timeout: Duration::from_secs(15) });
+    let client = Client::new([cluster.address(0).clone()], options).expect("a client");
+    let token = *client.write("wait").wait().expect_err("a closed gate").request.expect("a token");
+    gate.wait_for(1);
+    gate.open();
+    for _ in 0..3 {
+        client.write("later").wait().expect("written");
+    }
+    let (result, _) = client.result(&token).wait().expect("an answer");
+    let WriteResult::Applied { response, .. } = result else { panic!("{result:?}") };
+    assert_eq!(u64::decode(&response), Some(1));
 }

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use raftwright_core::Index;
+use raftwright_protocol::WINDOW_MAX;
 
 use super::super::{Admission, Limits};
 use super::*;
@@ -66,12 +67,13 @@ fn a_session_that_may_still_be_opened_has_no_result() {
 }
 
 #[test]
-fn requests_beyond_the_window_cannot_be_withdrawn() {
+fn the_write_that_would_move_the_window_can_be_withdrawn() {
     let mut sessions = table();
     assert!(write_result(&mut sessions, 5, 0).is_err());
-    assert!(write_result(&mut sessions, 5, 1 + WINDOW_MAX).is_err());
-    let fence = write_result(&mut sessions, 5, WINDOW_MAX);
-    assert_eq!(fence, Ok(WriteResult::Withdrawn { at: LogId::new(5, 1) }));
+    let (next, at) = (1 + WINDOW_MAX, LogId::new(5, 1));
+    assert_eq!(write_result(&mut sessions, 5, next), Ok(WriteResult::Withdrawn { at }));
+    let mut restored = sessions.decode_sessions(sessions.encode_sessions()).expect("a table");
+    assert_eq!(restored.begin_write(Index(6), 3, next, next), Admission::Withdrawn { at });
 }
 
 #[test]

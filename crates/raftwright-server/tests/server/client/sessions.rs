@@ -1,7 +1,9 @@
 //! Tests of the sessions of a client: registration, numbering, repetition, replacement and end.
 
 use bytes::Bytes;
-use raftwright_protocol::client_core::{ClientCore, ClientNotice, Op, Settings, WINDOW_BYTES_MAX};
+use raftwright_protocol::client_core::{
+    ClientCore, ClientNotice, LEFT_SESSIONS_MAX, Op, OpId, Settings, WINDOW_BYTES_MAX,
+};
 use raftwright_protocol::{Answer, Outcome, Reason, Request, WINDOW_MAX};
 
 use super::bench::{Bench, TIMEOUT, name_of, settings, written};
@@ -153,4 +155,61 @@ fn a_session_is_not_used_in_a_restored_cluster() {
     bench.write(2);
     assert!(matches!(bench.answer(Answer::Registered { session: 7 }), Request::Register { .. }));
     assert_eq!(bench.sent.len(), 1);
+}
+
+#[test]
+fn no_later_request_acknowledges_a_write_with_an_unknown_outcome() {
+    let mut bench = Bench::writing(1, &[1]);
+    bench.wait_heard(1000);
+    bench.write(2);
+    bench.wait_heard(TIMEOUT - 1000);
+    assert_eq!(bench.outcome(1), Some(Outcome::Unknown));
+    bench.disconnect();
+    bench.wait(500);
+    bench.connect();
+    // The second write may have been applied too, so it stays in its session.
+    assert_eq!(name_of(&bench.answer(written(9))), (7, 2, 0));
+    bench.write(3);
+    bench.answer(Answer::Registered { session: 20 });
+    assert_eq!(name_of(&bench.sent[0].1), (20, 1, 1));
+}
+
+#[test]
+fn an_outage_costs_one_session_however_many_writes_fail() {
+    let ids: Vec<u64> = (1..=3 * WINDOW_MAX).collect();
+    let mut bench = Bench::writing(1, &ids);
+    for id in 1..=20 {
+        bench.wait_heard(TIMEOUT / 2);
+        bench.write(3 * WINDOW_MAX + id);
+    }
+    let is_unknown = |id: &&u64| bench.outcome(**id) == Some(Outcome::Unknown);
+    assert_eq!(bench.done.keys().filter(is_unknown).count() as u64, WINDOW_MAX);
+    assert_eq!(bench.sent.len() as u64, WINDOW_MAX + 1);
+    assert_eq!(bench.sent.pop().expect("a request").1, Request::Register { one_shot: false });
+}
+
+#[test]
+fn a_client_ends_the_oldest_session_that_it_has_left() {
+    let mut bench = Bench::writing(1, &[7]);
+    for session in 8..=8 + LEFT_SESSIONS_MAX as u64 {
+        assert_eq!(bench.sent.len(), 1);
+        bench.wait_heard(TIMEOUT);
+        bench.sent.clear();
+        bench.write(session);
+        bench.answer(Answer::Registered { session });
+    }
+    assert_eq!(bench.answer(Answer::SessionEnded), Request::EndSession { session: 7 });
+    assert_eq!(name_of(&bench.answer(written(99))), (8 + LEFT_SESSIONS_MAX as u64, 1, 1));
+    assert_eq!(bench.client.pending(), 0);
+}
+
+#[test]
+fn a_write_without_a_token_costs_no_session() {
+    let mut bench = Bench::writing(1, &[1]);
+    bench.client.waive_token(OpId(1));
+    bench.wait_heard(TIMEOUT);
+    let error = bench.done[&1].as_ref().expect_err("no answer");
+    assert_eq!((error.outcome, &error.request), (Outcome::Unknown, &None));
+    bench.write(2);
+    assert_eq!(name_of(&bench.sent[1].1), (7, 2, 2));
 }
