@@ -25,7 +25,7 @@ pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> 
     let cluster = created.map_err(|error| config.problem(&error, "created"))?;
     let options = secret::client_options();
     let join_token = create_join_token(server, &options, UserId::ROOT, JOINERS, JOIN_TOKEN_VALID);
-    let mut text = format!("created cluster {:016x} at {server}", cluster >> 64);
+    let mut text = format!("created cluster {cluster:032x} at {server}");
     if let Ok(join_token) = &join_token {
         text += &describe_join(join_token, server);
     }

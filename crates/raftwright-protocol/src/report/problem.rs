@@ -81,9 +81,9 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
         problems.push(MemberProblem::new(kind, summary, details));
     };
     if let Some(AddressClaim { address, cluster, by, .. }) = status.claims.first() {
-        let [own, other] = [status.cluster.unwrap_or_default(), *cluster].map(|id| id >> 64);
+        let own = status.cluster.unwrap_or_default();
         let details = format!(
-            "its cluster ({own:016x}) and the cluster of {by} ({other:016x}) both have a member at \
+            "its cluster ({own:032x}) and the cluster of {by} ({cluster:032x}) both have a member at \
              {address}"
         );
         add(ProblemKind::TwoClusters, "two clusters", &details);

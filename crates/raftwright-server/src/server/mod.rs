@@ -185,8 +185,7 @@ impl Settings {
     /// Returns the notices for the start of a member: its identity, and a warning if the initial
     /// members in these settings differ from those of its cluster.
     pub fn member_start_notices(&self, me: &MemberIdentity) -> impl Iterator<Item = Notice> {
-        let cluster = (me.cluster >> 64) as u64;
-        let identity = Notice::Fact(format!("member {} of cluster {cluster:016x}", me.id));
+        let identity = Notice::Fact(format!("member {} of cluster {:032x}", me.id, me.cluster));
         let initial_members: Vec<&str> = me.initial_members.iter().map(|m| &*m.address).collect();
         let is_same = self.cluster.len() == initial_members.len()
             && self.cluster.iter().all(|address| initial_members.contains(&&*address.to_string()));

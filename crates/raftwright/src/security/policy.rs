@@ -99,10 +99,10 @@ impl DeniedMember {
 
 impl fmt::Display for DeniedMember {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let id = self.cluster >> 64;
+        let id = self.cluster;
         match self.is_etcd {
-            true => write!(f, "it is a member of the etcd cluster {id:x}; {NEVER_SHARED}"),
-            false => write!(f, "it has another secret, and is a member of cluster {id:016x}"),
+            true => write!(f, "it is a member of the etcd cluster {:x}; {NEVER_SHARED}", id >> 64),
+            false => write!(f, "it has another secret, and is a member of cluster {id:032x}"),
         }
     }
 }

@@ -274,8 +274,8 @@ impl ServerRow {
                 "in no cluster: it waits to be added",
             ),
             MembershipState::Member if status.cluster != cluster => {
-                let other = status.cluster.unwrap_or_default() >> 64;
-                let text = format!("a member of another cluster ({other:016x})");
+                let other = status.cluster.unwrap_or_default();
+                let text = format!("a member of another cluster ({other:032x})");
                 let kind = self.voter.map_or(IssueKind::Foreign, |_| IssueKind::TwoClusters);
                 ServerIssue::new(kind, "another cluster", text)
             }

@@ -174,7 +174,7 @@ n7  :9996    follower     2    17      17       17      -    1.2 ms     64 MiB  
 :9990: slow disk: 1 of 100 syncs takes 120 ms
 :9990: disk nearly full: 12 MiB left
 :9991: behind the leader by 20001 entries; it has received 25% of a snapshot of 64 MiB
-:9993: a member of another cluster (000000000000beef)
+:9993: a member of another cluster (000000000000beef0000000000000000)
 :9994: removed from its cluster at index 9
 :9995: in no cluster: it waits to be added
 :9996: not in the configuration of the others: it was removed and does not know, or it has just been added

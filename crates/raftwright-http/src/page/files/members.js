@@ -106,7 +106,7 @@ export function showSummary(state) {
   const cluster = answering.find((member) => member.status.cluster)?.status;
   byId("server-links").hidden = !state.own;
   setText(byId("foot"),
-    `served by ${state.own ?? "raft dev"}${cluster ? ` · cluster ${cluster.cluster.slice(0, 8)} · raft ${cluster.version}` : ""}`);
+    `served by ${state.own ?? "raft dev"}${cluster ? ` · cluster ${cluster.cluster} · raft ${cluster.version}` : ""}`);
 }
 
 function describe({ summary, details }) {
