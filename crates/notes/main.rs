@@ -244,8 +244,8 @@ async fn main() -> anyhow::Result<()> {
         }
         Some(Repair::Recover { id }) => {
             let recovery = builder.recover_on_disk(notes)?;
-            println!("{recovery}");
-            println!("recovered, and kept {:?}", recovery.confirm(&id.unwrap_or_default())?);
+            let Some(id) = id else { anyhow::bail!("nothing was changed: add the id\n{recovery}") };
+            println!("recovered, and kept {:?}", recovery.confirm(&id)?);
         }
     }
     Ok(())

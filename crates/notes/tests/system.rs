@@ -104,7 +104,7 @@ impl Guide {
             let is_printed = lines.any(|line| matches(pattern, line));
             assert!(is_printed, "`{line}` does not print `{pattern}`:\n{printed}");
         }
-        for word in ended.out.split([' ', '\'', ',', '\n']) {
+        for word in printed.split([' ', '\'', ',', '\n']) {
             match word.split_once('@') {
                 Some((secret, _)) if is_id(secret) => word.clone_into(&mut self.join_token),
                 None if is_id(word) => word.clone_into(&mut self.cluster_id),

@@ -23,9 +23,6 @@ use super::{AsOwner, NewCluster, ReadProgress, failure, random_token};
 use crate::runtime::stopping;
 use crate::{Builder, DiskStateMachine, Failure, FailureClass, StateMachine};
 
-/// Hexadecimal digits of a cluster's id that confirm a recovery; a node shows as many at its start.
-const ID_DIGITS_MIN: usize = 16;
-
 /// All that the survivor of a cluster has. Its directory is locked, and nothing is changed yet. It is displayed as
 /// its warnings.
 #[derive(Debug)]
@@ -132,24 +129,19 @@ impl Recovery {
 
     /// Replaces the data directory, and returns the path where the old one is kept, such as `DIR.before-recovery`.
     ///
-    /// `old_id` is the id of the lost cluster in hexadecimal digits, at least the first 16. Let the operator supply it:
-    /// then a setting that is left behind cannot split the recovered cluster at a later start.
+    /// `old_id` is the id of the lost cluster in 32 hexadecimal digits. Let the operator supply it: then a setting
+    /// that is left behind cannot split the recovered cluster at a later start. Show the warnings only to one who has
+    /// named no id yet, because after a recovery they have that of the healthy cluster.
     ///
     /// # Errors
     /// [`FailureClass::Refused`] for another id; the new directory cannot be written. The old one is never changed, and
     /// the recovery can be repeated.
     pub fn confirm(self, old_id: &str) -> Result<PathBuf, Failure> {
         let Self { new, initial_members, machine, term, .. } = &self;
-        let id = format!("{:032x}", self.old_id);
-        if old_id.len() < ID_DIGITS_MIN || !id.starts_with(old_id) {
-            let other = if old_id.is_empty() {
-                ""
-            } else {
-                ", not the named one, and may be recovered already"
-            };
+        if old_id != format!("{:032x}", self.old_id) {
             let what = format!(
-                "{}: belongs to the cluster {id}{other}; nothing was changed. To recover it, name that id, \
-                 but only if this cluster has lost its majority for good",
+                "{}: does not belong to the cluster {old_id:?}; nothing was changed. If it is recovered \
+                 already, start it as usual",
                 new.dir.display()
             );
             return Err(failure(FailureClass::Refused, what));
@@ -220,6 +212,10 @@ fn warnings(inspection: &Inspection, machine: &Machine, notices: &[Notice]) -> V
     ];
     if !membership.voters.contains(&me.id) {
         facts.push("it is a learner, which may lack more writes than a voter".into());
+    } else if membership.members.len() == 1 {
+        facts.push(
+            "it is the only member, so it can start as usual; it may be recovered already".into(),
+        );
     }
     facts.extend(notices.iter().map(Notice::to_string));
     facts.push(

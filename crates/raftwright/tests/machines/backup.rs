@@ -303,6 +303,7 @@ fn one_survivor_is_recovered_and_another_member_joins(state: State) {
     let recovery = survivor.recover().expect("read");
     assert_eq!(recovery.other_voters, [lost.port.address().to_string()]);
     let old_id = format!("{:032x}", recovery.old_id);
+    let new_id = format!("{:032x}", recovery.new.id);
     assert!(recovery.to_string().contains(&old_id));
     let kept = recovery.confirm(&old_id).expect("recovered");
     assert!(kept.ends_with("data.before-recovery") && kept.join("NODE").exists());
@@ -315,7 +316,9 @@ fn one_survivor_is_recovered_and_another_member_joins(state: State) {
     stop([first, second]);
 
     let again = survivor.recover().and_then(|recovery| recovery.confirm(&old_id));
-    assert_eq!(refusal(again), FailureClass::Refused, "a setting that was left behind");
+    let again = again.expect_err("a setting that was left behind");
+    assert_eq!(again.class, FailureClass::Refused);
+    assert!(!again.what.contains(&new_id), "an operator would confirm this one: {again}");
     let nodes = [survivor.start(&both), joiner.start(&[])];
     assert_eq!(add(&nodes[1], 1), BUMP + 9);
     stop(nodes);
