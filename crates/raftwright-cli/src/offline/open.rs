@@ -87,18 +87,6 @@ pub(crate) fn no_snapshot_problem(dir: &Path) -> Problem {
         .hint("to take one: raft snapshot now --endpoints 'ITS ADDRESS'")
 }
 
-/// Opens a saved snapshot.
-pub(crate) fn open_saved(file: &Path) -> Result<SnapshotReader, Problem> {
-    let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty());
-    let disk =
-        file.metadata().and_then(|_| RealDisk::open_read_only(parent.unwrap_or(Path::new("."))));
-    let disk = disk.map_err(|error| {
-        Problem::new(Exit::NotFound, format!("{}: no snapshot there: {error}", file.display()))
-    })?;
-    let name = file.file_name().unwrap_or_default().to_string_lossy();
-    Snapshots::open_saved(Arc::new(disk), &name).map_err(snapshot_problem)
-}
-
 /// Describes an error of a snapshot file, with the next step.
 pub(crate) fn snapshot_problem(error: SnapshotError) -> Problem {
     Failure::from(error).into()

@@ -33,7 +33,7 @@ use crate::{Builder, Failure, FailureClass};
 pub use owner::AsOwner;
 pub use raftwright_log::ReadProgress;
 pub use recover::Recovery;
-pub use restore::Restore;
+pub use restore::{Restore, open_saved};
 pub use save::{Saved, save_newest_snapshot};
 
 /// The cluster that a [`Restore`] or a [`Recovery`] creates, and one of its members.

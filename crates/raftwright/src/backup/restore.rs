@@ -192,7 +192,9 @@ impl Restore {
     }
 }
 
-fn open_saved(file: &Path) -> Result<SnapshotReader, Failure> {
+/// Opens a saved snapshot. It is public only for `raft snapshot inspect`.
+#[doc(hidden)]
+pub fn open_saved(file: &Path) -> Result<SnapshotReader, Failure> {
     let name = file_name(file)?;
     let disk = file.metadata().and_then(|_| RealDisk::open_read_only(parent_of(file)));
     let disk = disk.map_err(|error| {

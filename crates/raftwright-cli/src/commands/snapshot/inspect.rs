@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
+use raftwright::backup::open_saved;
 use raftwright::users::UsersView;
 use raftwright_etcd::Imported;
 use raftwright_log::SnapshotReader;
@@ -14,8 +15,7 @@ use serde_json::{Value, json};
 use crate::errors::Problem;
 use crate::offline::etcd_file::{open_etcd_file, read_etcd_file};
 use crate::offline::open::{
-    ItemCounts, load_state_machine, no_snapshot_problem, open_saved, open_snapshots,
-    snapshot_problem,
+    ItemCounts, load_state_machine, no_snapshot_problem, open_snapshots, snapshot_problem,
 };
 use crate::output::text::{format_count, format_members, format_size};
 use crate::output::{Format, Printer};
