@@ -185,7 +185,7 @@ impl Builder {
     /// secret, and stores it in the [`Self::secret_file`]; for that it waits until that member answers. Then the node
     /// asks to be added, until it is a member. It never creates a cluster.
     ///
-    /// The join token may stay for later starts. A node that was removed does not add itself again. One that has lost
+    /// The join token may stay: a start with data ignores it, and logs that. A node that was removed does not add itself again. One that has lost
     /// its data waits for [`Admin::replace_member`](crate::Admin::replace_member).
     #[must_use]
     pub fn join(mut self, token: JoinToken) -> Self {
@@ -295,6 +295,7 @@ impl Builder {
     fn start_hosted<M: StateMachine>(self, machine: Hosted<M>) -> Result<Node<M>, Failure> {
         check_state_machine_name(M::NAME)?;
         let address = self.checked_address()?;
+        self.obtain_secret(&address)?;
         stopping::wait_for(&self.dir);
         let disk =
             Arc::new(RealDisk::open(&self.dir).map_err(|error| disk_failure(&self.dir, &error))?);
@@ -303,8 +304,7 @@ impl Builder {
         refuse_fenced(&dir, &self.dir)?;
         database::attach(&mut dir, &machine)?;
         let listen_address = ListenAddress::open(&address, self.bind.clone())?;
-        notice::emit(&Notice::Fact(format!("data in {}", self.dir.display())));
-        self.warn_if_insecure(&address);
+        self.report_settings(&address, dir.identity());
         let timeout = u64::try_from(self.election_timeout.as_millis()).unwrap_or(u64::MAX);
         let settings = Settings {
             address,
@@ -358,7 +358,14 @@ impl Builder {
         Ok(node)
     }
 
-    fn warn_if_insecure(&self, address: &Address) {
+    /// Tells the operator where the data is, and which settings are insecure or have no effect.
+    fn report_settings(&self, address: &Address, identity: &NodeState) {
+        notice::emit(&Notice::Fact(format!("data in {}", self.dir.display())));
+        if self.join.is_some() && !matches!(identity, NodeState::New { .. }) {
+            let what = "the join token adds nobody, because this directory has the data of a member; to \
+                        join anew, start without any old data";
+            notice::emit(&Notice::Fact(what.into()));
+        }
         if self.security.insecure {
             let what = "everybody who reaches this server can read and change all data (insecure)";
             notice::emit(&Notice::Warning(what.into()));
@@ -371,8 +378,7 @@ impl Builder {
         }
     }
 
-    /// Returns the node's own address. First gets the secret, and checks that the node may listen beyond this machine,
-    /// if it is to, and that the election timeout is long enough.
+    /// Returns the node's own address, if the settings are valid.
     fn checked_address(&self) -> Result<Address, Failure> {
         let usage = |what: String| Failure { class: FailureClass::Usage, what };
         let address = self
@@ -383,10 +389,27 @@ impl Builder {
             let what = "this is the secret of a user; a node needs that of the cluster";
             return Err(usage(what.into()));
         }
-        let open = self.bind.as_ref().unwrap_or(&address);
+        if member_data_bytes(&self.member_data) > MEMBER_DATA_BYTES_MAX {
+            return Err(usage(format!(
+                "a member can publish {MEMBER_DATA_BYTES_MAX} bytes at most"
+            )));
+        }
+        if self.election_timeout < Duration::from_millis(50) {
+            return Err(usage(format!(
+                "an election timeout of {} ms is too short: it has to be at least 50 ms",
+                self.election_timeout.as_millis()
+            )));
+        }
+        Ok(address)
+    }
+
+    /// Reads, creates or fetches the secret, and checks that the node has one if it needs one. This may use up a
+    /// join token, so the other settings are checked before.
+    fn obtain_secret(&self, address: &Address) -> Result<(), Failure> {
+        let open = self.bind.as_ref().unwrap_or(address);
         #[cfg(not(feature = "tls"))]
         self.security.check_without_tls(open, self.join.is_some())?;
-        let is_alone = matches!(&self.cluster[..], [only] if only.is_same_address(&address))
+        let is_alone = matches!(&self.cluster[..], [only] if only.is_same_address(address))
             && self.cluster_state != Some(ClusterState::Existing);
         let is_new = !self.dir.join("NODE").exists();
         prepare_secret(&self.security, self.join.as_ref(), is_new, is_alone)?;
@@ -403,18 +426,7 @@ impl Builder {
                 "no user of this machine may connect without the secret, and no secret is set";
             return Err(Failure { class: FailureClass::Exposed, what: what.into() });
         }
-        if member_data_bytes(&self.member_data) > MEMBER_DATA_BYTES_MAX {
-            return Err(usage(format!(
-                "a member can publish {MEMBER_DATA_BYTES_MAX} bytes at most"
-            )));
-        }
-        if self.election_timeout < Duration::from_millis(50) {
-            return Err(usage(format!(
-                "an election timeout of {} ms is too short: it has to be at least 50 ms",
-                self.election_timeout.as_millis()
-            )));
-        }
-        Ok(address)
+        Ok(())
     }
 }
 

@@ -10,6 +10,7 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
 use std::path::PathBuf;
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use raftwright::client::{Changed, Reason, redeem_join_token};
@@ -17,7 +18,7 @@ use raftwright::{
     Address, Builder, Bytes, Changes, FailureClass, JoinToken, KnownMember, Membership,
     MembershipState, Node, Secret, block_on, node,
 };
-use support::{Echo, TIMEOUT};
+use support::{Echo, Messages, TIMEOUT};
 use tempfile::TempDir;
 
 /// So long that no member counts as silent on a loaded machine. No test waits for an election.
@@ -132,6 +133,10 @@ fn a_node_joins_with_a_token_that_does_no_harm_later() {
     let [a, b] = [Machine::new(), Machine::new()];
     let first = a.start_first();
     let token = token_of(&first);
+    // A start with a wrong setting does not use the token up.
+    let other = Machine::new();
+    let hasty = other.builder().election_timeout(Duration::ZERO).join(token.clone());
+    assert_eq!(failure_of(hasty), FailureClass::Usage);
     let second = start(b.builder().join(token.clone()));
     wait_for_vote(&second, &b);
     assert_eq!(a.secret(), b.secret());
@@ -151,7 +156,10 @@ fn a_node_joins_with_a_token_that_does_no_harm_later() {
 
     // The start does not even need the member that created the token.
     block_on(first.shutdown()).expect("a clean end");
-    let second = start(b.builder().join(token));
+    let (sender, notices) = mpsc::channel();
+    let again = || start(b.builder().join(token));
+    let second = tracing::subscriber::with_default(Messages(sender), again);
+    assert!(notices.try_iter().any(|line| line.starts_with("the join token adds nobody")));
     assert!(is_removed(&block_on(second.membership().next()).expect("the present state")));
 }
 

@@ -194,7 +194,7 @@ impl Place {
 }
 
 /// Sends the messages of a node's events to the test.
-struct Messages(mpsc::Sender<String>);
+pub struct Messages(pub mpsc::Sender<String>);
 
 impl Subscriber for Messages {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
