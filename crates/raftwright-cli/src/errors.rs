@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::exit::Exit;
 
 pub(crate) use hints::{
-    HOW_TO_JOIN, OTHER_STATE_MACHINE_HINT, TOO_OLD_HINT, add_command, init_or_join, replace_command,
+    OTHER_STATE_MACHINE_HINT, TOO_OLD_HINT, how_to_join, init_or_join, other_program,
 };
 
 /// An error message of the program: the failure, a hint for the user, and the exit code.

@@ -7,7 +7,7 @@ use raftwright_core::Index;
 use raftwright_protocol::hello::{ExpectedIdentity, PeerIdentity};
 use raftwright_protocol::refused::{HelloReason, HelloRefused};
 
-/// A message for the operator. Its text is one line, and names no command of a program.
+/// A message for the operator. Its text is one line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
     /// General information, such as the data directory, this member's identity, or the state found
@@ -98,8 +98,7 @@ pub enum Notice {
     },
 }
 
-/// A membership change that solves the problem in a notice. A program can append the command for it
-/// to the text of the notice, after a colon.
+/// A membership change that solves the problem in a notice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Remedy {
     /// Member to replace, by id or address; `None` if the server is only added.
@@ -167,6 +166,16 @@ impl Notice {
 }
 
 impl Remedy {
+    /// Returns the command for this change. `raft` administers the clusters of all programs.
+    #[must_use]
+    pub fn command(&self) -> String {
+        let (address, member) = (&self.address, self.member.as_deref().unwrap_or("ADDRESS"));
+        match &self.replaces {
+            Some(old) => replace_command(old, address, member),
+            None => add_command(address, member),
+        }
+    }
+
     /// Returns the change that replaces a member by a new server at the same address. `member`
     /// takes the request.
     fn replace_member(old: &PeerIdentity, member: &PeerIdentity) -> Self {
@@ -232,6 +241,19 @@ impl fmt::Display for Notice {
     }
 }
 
+/// Returns the command that adds the server at `address`, sent to the member at `member`.
+#[must_use]
+pub fn add_command(address: &str, member: &str) -> String {
+    format!("raft -C addserver -m '{address}' -S '{member}'")
+}
+
+/// Returns the command that replaces the member `old`, given by id or address, by the server at
+/// `address`. The command is sent to the member at `member`.
+#[must_use]
+pub fn replace_command(old: &str, address: &str, member: &str) -> String {
+    format!("raft member replace '{old}' '{address}' --endpoints '{member}'")
+}
+
 /// Escapes control characters in a text of foreign origin, for a terminal or a log. The text then
 /// stays within its line and has no effect on the text around it.
 #[must_use]
@@ -265,6 +287,7 @@ mod tests {
             address: ":9992".into(),
             member: Some(":9990".into()),
         };
+        assert_eq!(remedy.command(), "raft member replace 'n3' ':9992' --endpoints ':9990'");
         let text = format!("{refusal}; if that is lost, replace the member");
         assert_eq!(Notice::for_refused_connection(&refusal), Notice::ChangeNeeded { text, remedy });
     }

@@ -2,10 +2,9 @@
 
 use raftwright::UserId;
 use raftwright::client::create_join_token;
-use raftwright_protocol::Address;
 use serde_json::json;
 
-use super::join_token::JOIN_TOKEN_VALID;
+use super::join_token::{JOIN_TOKEN_VALID, describe_start};
 use crate::client::ClientArgs;
 use crate::context::Context;
 use crate::errors::Problem;
@@ -27,7 +26,8 @@ pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> 
     let join_token = create_join_token(server, &options, UserId::ROOT, JOINERS, JOIN_TOKEN_VALID);
     let mut text = format!("created cluster {cluster:032x} at {server}");
     if let Ok(join_token) = &join_token {
-        text += &describe_join(join_token, server);
+        text += "\nto add two servers within an hour, start each with:\n  ";
+        text += &describe_start(join_token, server, config);
     }
     let object =
         json!({ "cluster": format!("{cluster:032x}"), "join_token": join_token.as_ref().ok() });
@@ -40,13 +40,4 @@ pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> 
         ));
     }
     Ok(())
-}
-
-/// Returns the lines that say how other machines join the cluster of `server`.
-fn describe_join(join_token: &str, server: &Address) -> String {
-    format!(
-        "\nto add two servers within an hour, start each with:\n  RAFT_JOIN='{join_token}' raft server \
-         --listen HOST:{}",
-        server.port()
-    )
 }

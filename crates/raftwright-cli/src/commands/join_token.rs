@@ -8,13 +8,13 @@ use clap::Args;
 use raftwright::client::{ClientOptions, create_join_token, redeem_join_token};
 use raftwright::users::CERTIFICATE_PREFIX;
 use raftwright::{JoinToken, UserId};
-use raftwright_protocol::fill;
+use raftwright_protocol::{Address, fill};
 use serde_json::json;
 
 use super::users;
 use crate::client::{ClientArgs, ClientConfig, addresses_of};
 use crate::context::Context;
-use crate::errors::Problem;
+use crate::errors::{Problem, other_program};
 use crate::exit::Exit;
 use crate::output::Printer;
 use crate::secret;
@@ -33,6 +33,17 @@ fn join_token_problem(error: io::Error) -> Problem {
         _ => (Exit::NotSent, "the server that created the join token must be running"),
     };
     Problem::new(exit, format!("cannot use the join token: {error}")).hint(hint)
+}
+
+/// Returns how to start a server that joins the cluster of `server`, with the same program.
+pub(super) fn describe_start(join_token: &str, server: &Address, config: &ClientConfig) -> String {
+    let client =
+        ClientConfig { endpoints: vec![server.clone()], ..*config }.client_without_notices();
+    let status = client.ok().and_then(|client| client.status().wait().ok());
+    match status.as_ref().and_then(other_program) {
+        Some(name) => format!("the program of `{name}`, and the join token '{join_token}'"),
+        None => format!("RAFT_JOIN='{join_token}' raft server --listen HOST:{}", server.port()),
+    }
 }
 
 /// Returns the id of a user of the cluster.
@@ -85,12 +96,12 @@ impl JoinTokenArgs {
                         json!({ "join_token": join_token, "uses": uses }),
                     )?;
                     output.write_note(&match user {
-                    Some(user) => format!("for {user}: raft login '{join_token}'"),
-                    None => format!(
-                        "for a server: RAFT_JOIN='{join_token}' raft server --listen HOST:PORT; for a \
-                         person: raft login '{join_token}'"
-                    ),
-                });
+                        Some(user) => format!("for {user}: raft login '{join_token}'"),
+                        None => format!(
+                            "for a server: {}; for a person: raft login '{join_token}'",
+                            describe_start(&join_token, server, config)
+                        ),
+                    });
                     return Ok(());
                 }
                 Err(error) => failures.push((server, error)),

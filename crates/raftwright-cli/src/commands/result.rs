@@ -86,12 +86,12 @@ fn write_result_problem(write_result: &WriteResult) -> Option<Problem> {
         WriteResult::Forgotten => (
             Exit::Unknown,
             "outcome unknown: the answer was deleted, because the client no longer needed it",
-            "check if the write is there before you repeat it: raft print, or raft get KEY",
+            "read the state, to see if the write is there, before you repeat it",
         ),
         WriteResult::Expired => (
             Exit::Unknown,
             "outcome unknown: its session was closed, or expired",
-            "check if the write is there before you repeat it: raft print, or raft get KEY",
+            "read the state, to see if the write is there, before you repeat it",
         ),
     };
     Some(Problem::new(exit, what).hint(hint))

@@ -3,18 +3,28 @@
 
 use std::io;
 
-use raftwright::FailureClass;
+use raftwright::{FailureClass, StateMachine};
 use raftwright_log::OpenError;
-use raftwright_protocol::{Address, InitObstacle, Reason};
+use raftwright_protocol::{Address, InitObstacle, NodeStatus, Reason};
+use raftwright_server::notice::{add_command, replace_command};
+use raftwright_store::Store;
 
-/// How a server that waits gets the secret of an existing cluster, and asks to be added.
-pub(crate) const HOW_TO_JOIN: &str =
-    "run raft join-token on one of its servers, and restart this one with RAFT_JOIN=TOKEN";
+/// Returns the name of a server's state machine, if the server is another program than `raft server`.
+pub(crate) fn other_program(status: &NodeStatus) -> Option<&str> {
+    Some(&*status.stats.state_machine).filter(|name| !["", Store::NAME].contains(name))
+}
+
+/// Returns how a server that waits gets the secret of an existing cluster, and asks to be added.
+pub(crate) fn how_to_join(other_program: Option<&str>) -> String {
+    let token = other_program.map_or("RAFT_JOIN=TOKEN", |_| "that token");
+    format!("run raft join-token on one of its servers, and restart this one with {token}")
+}
 
 /// Returns both ways in which the server at `address`, which waits, gets a cluster.
-pub(crate) fn init_or_join(address: &str) -> String {
+pub(crate) fn init_or_join(address: &str, other_program: Option<&str>) -> String {
+    let join = how_to_join(other_program);
     format!(
-        "to join an existing cluster, {HOW_TO_JOIN}; to create a new one, run once: raft init \
+        "to join an existing cluster, {join}; to create a new one, run once: raft init \
          --endpoints '{address}'"
     )
 }
@@ -26,17 +36,6 @@ pub(crate) const TOO_OLD_HINT: &str = "nothing was changed; read the data with t
 /// Next step for the user of a tool that found the data of another state machine.
 pub(crate) const OTHER_STATE_MACHINE_HINT: &str =
     "nothing was changed; only the program that wrote this data can use it";
-
-/// Returns the command that adds the server at `address`, sent to the member at `member`.
-pub(crate) fn add_command(address: &str, member: &str) -> String {
-    format!("raft -C addserver -m '{address}' -S '{member}'")
-}
-
-/// Returns the command that replaces the member `old`, given by id or address, by the server at
-/// `address`. The command is sent to the member at `member`.
-pub(crate) fn replace_command(old: &str, address: &str, member: &str) -> String {
-    format!("raft member replace '{old}' '{address}' --endpoints '{member}'")
-}
 
 /// Returns the next step for the user if no server answers, or none that leads.
 pub(super) fn hint_without_leader(endpoints: &str) -> String {
@@ -93,12 +92,10 @@ pub(super) fn hint_after_refusal(reason: &Reason, action: &str, endpoints: &str)
             "log in as a user who has permission: run raft join-token on the machine of a server, then raft login \
              TOKEN here; or give the file with the secret of the cluster: --secret-file FILE"
         }
-        Reason::HasData { .. } => {
-            "stop it, start it with an empty data directory (--data-dir), then ask again"
-        }
+        Reason::HasData { .. } => "stop it, start it with an empty data directory, then ask again",
         Reason::Unreachable { .. } => "start the server there, or correct the address",
         Reason::HostlessCluster { .. } => {
-            "create a cluster whose members have addresses with hosts (-c)"
+            "create a cluster whose members have addresses with hosts"
         }
         Reason::Removed { .. } => {
             let own = if endpoints.contains(',') { "ITS ADDRESS" } else { endpoints };
@@ -183,7 +180,7 @@ fn hint_cannot_init(obstacle: &InitObstacle, status: &str) -> String {
             )
         }
         InitObstacle::Joining => {
-            "wait for that; for a cluster of its own, restart it without --cluster and RAFT_JOIN"
+            "wait for that; for a cluster of its own, restart it without other members and a join token"
                 .into()
         }
         InitObstacle::Claimed { .. } => format!(

@@ -132,6 +132,8 @@ pub struct Stats {
     pub probes: BTreeMap<u64, Probes>,
     /// Milliseconds since the start of the write to the log in progress; zero if there is none.
     pub log_write_ms: u64,
+    /// Name of the state machine.
+    pub state_machine: String,
     /// The data directory, as an absolute path.
     pub data_dir: String,
     /// Size of the data directory in bytes.

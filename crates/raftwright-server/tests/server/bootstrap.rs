@@ -439,6 +439,9 @@ fn a_server_outside_the_list_asks_to_be_added() {
     let waiting =
         network.servers[":9993"].running.as_ref().expect("a running server").waiting_notice();
     let remedy = Remedy { replaces: None, address: ":9993".into(), member: Some(":9990".into()) };
+    assert_eq!(remedy.command(), "raft -C addserver -m ':9993' -S ':9990'");
+    let anywhere = Remedy { member: None, ..remedy.clone() };
+    assert_eq!(anywhere.command(), "raft -C addserver -m ':9993' -S 'ADDRESS'");
     let text = "waiting to be added".into();
     assert_eq!(waiting, Some(Notice::ChangeNeeded { text, remedy }));
     network.start(":9990");

@@ -5,7 +5,7 @@ use std::io;
 use std::thread::{self, JoinHandle};
 
 use raftwright_protocol::refused::{HelloReason, HelloRefused};
-use raftwright_server::notice::{Notice, Remedy, escaped};
+use raftwright_server::notice::{Notice, escaped};
 use tracing::subscriber::NoSubscriber;
 use tracing::{Dispatch, debug, dispatcher, error, info, warn};
 
@@ -15,9 +15,9 @@ const REFUSALS_MAX: usize = 256;
 /// Maximum number of other different messages about servers and clients that are reported.
 const MESSAGES_MAX: usize = 64;
 
-/// Emits a notice for the operator as a `tracing` event. Data that a program needs to add a command
-/// or a flag is in the fields `replaces`, `address` and `member`, in `bind`, `init`, `refill` or
-/// `needs_secret`. Changes of the leader have the fields `leader` and `term`.
+/// Emits a notice for the operator as a `tracing` event. The field `remedy` has a command that helps.
+/// With `bind`, `init` and `needs_secret`, a program can name its own settings instead.
+/// Changes of the leader have the fields `leader` and `term`.
 pub(crate) fn emit(notice: &Notice) {
     let text = notice.to_string();
     let text = escaped(&text);
@@ -32,15 +32,20 @@ pub(crate) fn emit(notice: &Notice) {
         | Notice::OutputClosed { .. }
         | Notice::MarkFailed { .. } => warn!(target: "raft", "{text}"),
         Notice::Unreachable { bind, .. } => warn!(target: "raft", bind, "{text}"),
-        Notice::AwaitsInit { address } => warn!(target: "raft", init = address, "{text}"),
+        Notice::AwaitsInit { address } => {
+            let remedy = format!("a join token, or once: raft init --endpoints '{address}'");
+            warn!(target: "raft", init = address, remedy, "{text}");
+        }
         Notice::LacksSecret { .. } => warn!(target: "raft", needs_secret = true, "{text}"),
-        Notice::ChangeNeeded { remedy: Remedy { replaces, address, member }, .. } => {
-            warn!(target: "raft", replaces, address, member, "{text}");
+        Notice::ChangeNeeded { remedy, .. } => {
+            warn!(target: "raft", remedy = remedy.command(), "{text}")
         }
-        Notice::Diverged { remedy: Remedy { replaces, address, member }, .. } => {
-            error!(target: "raft", replaces, address, member, "{text}");
+        Notice::Diverged { remedy, .. } => {
+            error!(target: "raft", remedy = remedy.command(), "{text}")
         }
-        Notice::Outvoted { address, .. } => error!(target: "raft", refill = address, "{text}"),
+        Notice::Outvoted { address, .. } => {
+            error!(target: "raft", remedy = format!("raft member refill '{address}'"), "{text}");
+        }
         Notice::NoSpace { .. } => error!(target: "raft", "{text}"),
     }
 }

@@ -548,6 +548,7 @@ impl<'a> Reactor<'a> {
         }
         let mut stats = observed.stats();
         stats.member_data.clone_from(&self.context.settings.member_data);
+        stats.state_machine = self.context.settings.state_machine.into();
         stats.probes = self.prober.results();
         stats.insecure = self.context.handshakes.is_insecure();
         stats.certificate_seconds = self.context.handshakes.certificate_seconds_left();

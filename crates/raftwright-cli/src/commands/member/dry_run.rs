@@ -107,7 +107,7 @@ fn check_new_server(
     })?;
     check_can_be_added(&status, members).map_err(|what| {
         Problem::new(Exit::Refused, format!("{address} {what}"))
-            .hint("start it there with an empty data directory (--data-dir)")
+            .hint("start it there with an empty data directory")
     })
 }
 

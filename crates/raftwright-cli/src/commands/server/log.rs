@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::commands::server::args::ServerArgs;
-use crate::errors::{HOW_TO_JOIN, Problem, add_command, init_or_join, replace_command};
+use crate::errors::{Problem, how_to_join, init_or_join};
 use crate::local_cluster::LeaderNotice;
 use crate::output::Printer;
 
@@ -123,19 +123,11 @@ impl LogLine {
             return Some(format!("--bind {bind}"));
         }
         if let Some(address) = self.text_of("init") {
-            return Some(init_or_join(address));
-        }
-        if let Some(address) = self.text_of("refill") {
-            return Some(format!("raft member refill '{address}'"));
+            return Some(init_or_join(address, None));
         }
         if self.fields.contains_key("needs_secret") {
-            return Some(HOW_TO_JOIN.into());
+            return Some(how_to_join(None));
         }
-        let (address, member) =
-            (self.text_of("address")?, self.text_of("member").unwrap_or("ADDRESS"));
-        Some(match self.text_of("replaces") {
-            Some(old) => replace_command(old, address, member),
-            None => add_command(address, member),
-        })
+        self.text_of("remedy").map(Into::into)
     }
 }

@@ -185,19 +185,14 @@ mod tests {
             info!(target: "another", "not for the operator");
             debug!(target: "raft", "below the level");
             warn!(target: "raft", bind = "0.0.0.0:9990", "b:9990 cannot reach this server");
-            let (address, member) = (":9993", Some(":9990"));
-            warn!(target: "raft", replaces = None::<&str>, address, member, "waiting to be added");
-            warn!(target: "raft", replaces = Some("n3"), address, member, "it has no data");
-            warn!(target: "raft", address, "removed");
+            warn!(target: "raft", remedy = "raft member refill ':9993'", "it is outvoted");
         };
         assert_eq!(
             lines_after(8, |notices| with_default(notices, emit)),
             [
                 "info: listening at :9990\\n term=2",
                 "warning: b:9990 cannot reach this server: --bind 0.0.0.0:9990",
-                "warning: waiting to be added: raft -C addserver -m ':9993' -S ':9990'",
-                "warning: it has no data: raft member replace 'n3' ':9993' --endpoints ':9990'",
-                "warning: removed: raft -C addserver -m ':9993' -S 'ADDRESS'",
+                "warning: it is outvoted: raft member refill ':9993'",
             ]
         );
     }

@@ -4,10 +4,11 @@
 use raftwright_protocol::{
     KnownMember, MembershipState, NodeId, NodeStatus, ProblemKind, ServerRole, SnapshotsView,
 };
+use raftwright_server::notice::{add_command, replace_command};
 
 use super::survey::{self, NoAnswer, SurveyedServer};
 use crate::commands::recover;
-use crate::errors::{HOW_TO_JOIN, Problem, add_command, init_or_join, replace_command};
+use crate::errors::{Problem, how_to_join, init_or_join, other_program};
 use crate::exit::Exit;
 use crate::output::text::format_size_or_dash;
 use crate::values::address;
@@ -252,7 +253,8 @@ impl ServerRow {
             {
                 let text = format!(
                     "an existing cluster looks for a member here, and the data directory is a new \
-                     one; to return to that cluster, {HOW_TO_JOIN}"
+                     one; to return to that cluster, {}",
+                    how_to_join(other_program(status))
                 );
                 ServerIssue::new(IssueKind::Foreign, "new directory", text)
             }
@@ -531,10 +533,12 @@ fn first_step_hint(report: &StatusReport) -> Option<String> {
     }
     let outside = |row: &&ServerRow| has(row, IssueKind::New) || has(row, IssueKind::Removed);
     let row = rows.iter().find(outside)?;
-    if cluster.is_none() && row.answer.as_ref().is_ok_and(|status| status.awaits_init) {
+    if let Some(status) =
+        row.answer.as_ref().ok().filter(|status| cluster.is_none() && status.awaits_init)
+    {
         // Another of these servers may belong to a cluster that exists.
         let is_claimed = rows.iter().any(|row| has(&row, IssueKind::Foreign));
-        return (!is_claimed).then(|| init_or_join(&row.address));
+        return (!is_claimed).then(|| init_or_join(&row.address, other_program(status)));
     }
     Some(format!("to add {}: {}", row.address, add_command(&row.address, contact?)))
 }
@@ -587,10 +591,10 @@ fn hint_without_majority(report: &StatusReport) -> Option<String> {
 
 /// Describes how to start a new cluster from the data of one member.
 fn describe_recovery(own: &str, status: &NodeStatus, others: &[&str]) -> String {
-    let recover = match status.stats.data_dir.as_str() {
-        // A node in another program may not report its directory.
-        "" => "run `raft recover` on its data directory".to_owned(),
-        dir => format!("run `{}` on its machine", recover::recover_command_line(dir)),
+    let recover = match (other_program(status), status.stats.data_dir.as_str()) {
+        (Some(name), _) => format!("recover it with the program of `{name}`"),
+        (None, "") => "run `raft recover` on its data directory".to_owned(),
+        (None, dir) => format!("run `{}` on its machine", recover::recover_command_line(dir)),
     };
     let add = |other: &&str| format!("`raft member add '{other}' --endpoints '{own}'`");
     let add: Vec<String> = others.iter().map(add).collect();

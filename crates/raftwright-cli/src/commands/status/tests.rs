@@ -235,6 +235,19 @@ fn a_new_directory_at_a_members_address() {
 }
 
 #[test]
+fn advice_for_another_program_names_no_option_of_this_one() {
+    let (mut left, mut waiting) = (status_without_leader(1), status_of_new_server(9990, &[]));
+    left.stats.state_machine = "notes".into();
+    (waiting.stats.state_machine, waiting.awaits_init) = ("notes".into(), true);
+    let hint = |seen| StatusReport::of(seen).problem().expect("not well").hint.expect("a hint");
+    let [second, third] = [9991, 9992].map(|port| answered_server(status_of_new_server(port, &[])));
+    let recover = hint(vec![answered_server(left), second, third]);
+    assert!(recover.contains("stop :9990, recover it with the program of `notes`,"), "{recover}");
+    let join = hint(vec![answered_server(waiting)]);
+    assert!(join.contains("restart this one with that token;"), "{join}");
+}
+
+#[test]
 fn without_a_majority_the_advice_is_to_recover() {
     let mut left = status_without_leader(1);
     left.stats.data_dir = "/var/lib/it's here".into();
@@ -432,7 +445,7 @@ fn one_document_with_all_of_it() {
         "appends_received appends_sent apply_durations certificate_seconds cluster_time_ms data_dir disk_free disk_used entries_sent \
          free_log_bytes gauges insecure leader_changes log_bytes log_write_ms log_writes member_data \
          peer_bytes_received peer_bytes_sent probes problems processor_us refused request_p50_us \
-         request_p99_us requests socket_reads socket_writes sync_durations sync_max_us sync_p50_us \
+         request_p99_us requests socket_reads socket_writes state_machine sync_durations sync_max_us sync_p50_us \
          sync_p99_us syncs uptime_ms usage wakeups"
     );
     assert_eq!(members[0]["stats"]["sync_durations"]["total_us"], 3);
