@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::fmt;
 
 use raftwright_core::Index;
-use raftwright_protocol::hello::{ExpectedIdentity, PeerIdentity};
+use raftwright_protocol::hello::ExpectedIdentity;
 use raftwright_protocol::refused::{HelloReason, HelloRefused};
 
 /// A message for the operator. Its text is one line.
@@ -19,8 +19,8 @@ pub enum Notice {
     ChangeNeeded {
         /// Description of the problem.
         text: String,
-        /// The change.
-        remedy: Remedy,
+        /// Command for the change. `raft` administers the clusters of all programs.
+        remedy: String,
     },
     /// This server has no cluster. It creates one on request, or joins one.
     AwaitsInit {
@@ -36,8 +36,8 @@ pub enum Notice {
     Diverged {
         /// Committed index at which they differ.
         at: Index,
-        /// The replacement of this member.
-        remedy: Remedy,
+        /// Command that replaces this member.
+        remedy: String,
     },
     /// This member's state differs from that of a majority.
     Outvoted {
@@ -98,22 +98,13 @@ pub enum Notice {
     },
 }
 
-/// A membership change that solves the problem in a notice.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Remedy {
-    /// Member to replace, by id or address; `None` if the server is only added.
-    pub replaces: Option<String>,
-    /// Address of the server to add.
-    pub address: String,
-    /// Address of a member that takes the request, or several with commas; `None` if none is known.
-    pub member: Option<String>,
-}
-
 impl Notice {
     /// Returns the notice that tells the operator why a connection was refused, with advice.
     #[must_use]
     pub fn for_refused_connection(refusal: &HelloRefused) -> Self {
         let HelloRefused { reason, refuser, refused } = refusal;
+        let name = refused.id.map_or_else(|| refused.address.clone(), |id| id.to_string());
+        let replace = Some(replace_command(&name, &refused.address, &refuser.address));
         let (advice, remedy) = match reason {
             HelloReason::Unsupported { .. } => ("upgrade the older one", None),
             HelloReason::OtherStateMachine => {
@@ -123,11 +114,7 @@ impl Notice {
             HelloReason::WrongNode { believed: ExpectedIdentity { id: Some(id), address, .. } }
                 if refuser.id.is_none() && refuser.cluster.is_none() =>
             {
-                let remedy = Remedy {
-                    replaces: Some(id.to_string()),
-                    address: address.clone(),
-                    member: Some(refused.address.clone()),
-                };
+                let remedy = replace_command(&id.to_string(), address, &refused.address);
                 ("if that is lost, replace the member", Some(remedy))
             }
             HelloReason::WrongNode { .. } if refusal.is_between_clusters() => {
@@ -136,17 +123,15 @@ impl Notice {
             HelloReason::WrongNode { .. } => ("find out which of them listens there", None),
             HelloReason::Itself => ("give every member its own address", None),
             HelloReason::Removed { .. } => {
-                let remedy = Remedy { replaces: None, ..Remedy::replace_member(refused, refuser) };
-                ("it can be added again", Some(remedy))
+                ("it can be added again", Some(add_command(&refused.address, &refuser.address)))
             }
             HelloReason::IncarnationMismatch { .. } => (
                 "start it with the member's directory, or with an empty one and replace the member",
-                Some(Remedy::replace_member(refused, refuser)),
+                replace,
             ),
-            HelloReason::EpochRegressed { .. } | HelloReason::Copied { .. } => (
-                "stop it, start it with an empty directory, and replace the member",
-                Some(Remedy::replace_member(refused, refuser)),
-            ),
+            HelloReason::EpochRegressed { .. } | HelloReason::Copied { .. } => {
+                ("stop it, start it with an empty directory, and replace the member", replace)
+            }
             HelloReason::DuplicateIdentity { .. } => {
                 ("stop the process that runs on a copy of the data directory", None)
             }
@@ -161,28 +146,6 @@ impl Notice {
         match remedy {
             Some(remedy) => Self::ChangeNeeded { text, remedy },
             None => Self::Warning(text),
-        }
-    }
-}
-
-impl Remedy {
-    /// Returns the command for this change. `raft` administers the clusters of all programs.
-    #[must_use]
-    pub fn command(&self) -> String {
-        let (address, member) = (&self.address, self.member.as_deref().unwrap_or("ADDRESS"));
-        match &self.replaces {
-            Some(old) => replace_command(old, address, member),
-            None => add_command(address, member),
-        }
-    }
-
-    /// Returns the change that replaces a member by a new server at the same address. `member`
-    /// takes the request.
-    fn replace_member(old: &PeerIdentity, member: &PeerIdentity) -> Self {
-        Self {
-            replaces: Some(old.id.map_or_else(|| old.address.clone(), |id| id.to_string())),
-            address: old.address.clone(),
-            member: Some(member.address.clone()),
         }
     }
 }
@@ -272,6 +235,7 @@ pub fn escaped(text: &str) -> Cow<'_, str> {
 #[cfg(test)]
 mod tests {
     use raftwright_core::NodeId;
+    use raftwright_protocol::hello::PeerIdentity;
 
     use super::*;
 
@@ -282,12 +246,7 @@ mod tests {
         let believed = ExpectedIdentity { id, address, ..ExpectedIdentity::default() };
         let reason = HelloReason::WrongNode { believed };
         let refusal = HelloRefused { reason, refuser: peer(":9992"), refused: peer(":9990") };
-        let remedy = Remedy {
-            replaces: Some("n3".into()),
-            address: ":9992".into(),
-            member: Some(":9990".into()),
-        };
-        assert_eq!(remedy.command(), "raft member replace 'n3' ':9992' --endpoints ':9990'");
+        let remedy = "raft member replace 'n3' ':9992' --endpoints ':9990'".into();
         let text = format!("{refusal}; if that is lost, replace the member");
         assert_eq!(Notice::for_refused_connection(&refusal), Notice::ChangeNeeded { text, remedy });
     }

@@ -108,13 +108,17 @@ impl<M: StateMachine> Node<M> {
         Self { shared, state, admin: Admin::new(move |submission| node.submit(submission)) }
     }
 
+    fn with(&self, change: impl FnOnce(&mut Admin)) -> Self {
+        let mut node = self.clone();
+        change(&mut node.admin);
+        node
+    }
+
     /// Returns a handle whose operations have this time limit, with all their attempts. Without it, the
     /// limit is five seconds.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
-        let mut node = self.clone();
-        node.admin.timeout = timeout;
-        node
+        self.with(|admin| admin.timeout = timeout)
     }
 
     /// Returns a handle for small writes that must arrive before a cluster time, such as renewals of leases.
@@ -122,18 +126,15 @@ impl<M: StateMachine> Node<M> {
     /// also accepts them if [`StateMachine::admits`] is undecided.
     #[must_use]
     pub fn urgent(&self) -> Self {
-        let mut node = self.clone();
-        node.admin.client = URGENT;
-        node
+        self.with(|admin| admin.client = URGENT)
     }
 
     /// Returns a handle for another client of this program, such as a connection to its own port. The server gives
     /// turns to clients, so that one with much work does not delay the others. Its local reads take turns, too.
     #[must_use]
     pub fn for_new_client(&self) -> Self {
-        let mut node = self.clone();
-        node.admin.client = self.shared.last_client.fetch_add(1, Ordering::Relaxed) + 1;
-        node
+        let client = self.shared.last_client.fetch_add(1, Ordering::Relaxed) + 1;
+        self.with(|admin| admin.client = client)
     }
 
     /// Returns a handle for the tasks of one thread, and a future that must run there as a task of its own.
@@ -160,18 +161,14 @@ impl<M: StateMachine> Node<M> {
     /// Returns a handle that acts for this user: its operations need the user's permissions.
     #[must_use]
     pub fn as_user(&self, user: UserId) -> Self {
-        let mut node = self.clone();
-        node.admin.user = user;
-        node
+        self.with(|admin| admin.user = user)
     }
 
     /// Returns a handle for callers that never use [`Admin::result`]. Its errors have no [`ClientError::request`],
     /// so a write with an unknown outcome costs no new session.
     #[must_use]
     pub fn without_request_tokens(&self) -> Self {
-        let mut node = self.clone();
-        node.admin.wants_token = false;
-        node
+        self.with(|admin| admin.wants_token = false)
     }
 
     /// Returns the budget for the clients of this node. A program charges its own listeners to it.

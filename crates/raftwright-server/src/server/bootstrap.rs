@@ -21,7 +21,7 @@ use raftwright_core::Index;
 use raftwright_protocol::bootstrap::{AddressUse, Formed, InitialMember, Report, View};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::notice::{Notice, Remedy};
+use crate::notice::{Notice, add_command, replace_command};
 use crate::server::binding::ConnectionId;
 
 /// Domain of this hash: separates it from other hashes, and from other versions of itself.
@@ -184,16 +184,14 @@ impl Bootstrap {
         if let Some((_, obstacle)) = &self.left_out
             && let Some(remedy) = obstacle.suggested_membership_change()
         {
-            let done = if remedy.replaces.is_some() { "replaced" } else { "added" };
+            let done =
+                if matches!(obstacle, Obstacle::Replaced { .. }) { "replaced" } else { "added" };
             return Some(Notice::ChangeNeeded { text: format!("waiting to be {done}"), remedy });
         }
         if !self.list.contains_key(&self.own.address) {
             let list: Vec<&str> = self.list.keys().map(String::as_str).collect();
-            let remedy = Remedy {
-                replaces: None,
-                address: self.own.address.clone(),
-                member: (!list.is_empty()).then(|| list.join(",")),
-            };
+            let members = if list.is_empty() { "ADDRESS".into() } else { list.join(",") };
+            let remedy = add_command(&self.own.address, &members);
             return Some(Notice::ChangeNeeded { text: "waiting to be added".into(), remedy });
         }
         let count = self.list.len();
@@ -382,7 +380,7 @@ impl Obstacle {
         let Some(remedy) = self.suggested_membership_change() else {
             return Notice::Warning(self.to_string());
         };
-        let text = if remedy.replaces.is_some() {
+        let text = if matches!(self, Self::Replaced { .. }) {
             format!("{self}; start it with that directory, or, if that is lost, replace the member")
         } else {
             format!("{self}; it waits to be added")
@@ -390,16 +388,15 @@ impl Obstacle {
         Notice::ChangeNeeded { text, remedy }
     }
 
-    /// Returns the change that makes this server a member of a cluster that was formed without it.
-    fn suggested_membership_change(&self) -> Option<Remedy> {
-        let (replaces, address, member) = match self {
-            Self::Replaced { address, member } => (Some(address.clone()), address, member),
-            Self::NotMember { address, member } => (None, address, member),
+    /// Returns the command that makes this server a member of a cluster that was formed without it.
+    fn suggested_membership_change(&self) -> Option<String> {
+        match self {
+            Self::Replaced { address, member } => Some(replace_command(address, address, member)),
+            Self::NotMember { address, member } => Some(add_command(address, member)),
             Self::DifferentLists { .. } | Self::AddressClash { .. } | Self::WrongHash { .. } => {
-                return None;
+                None
             }
-        };
-        Some(Remedy { replaces, address: address.clone(), member: Some(member.clone()) })
+        }
     }
 }
 

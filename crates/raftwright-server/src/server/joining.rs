@@ -21,7 +21,7 @@ use super::action::{Action, DialId, DialResult, WriteStatus};
 use super::claims::{Claims, former_cluster_notice};
 use super::dials::{DialOutcome, Dials, redial_time_max};
 use super::{End, REPLY_BYTES_MAX, Settings, limit_request_of_peer};
-use crate::notice::{Notice, Remedy};
+use crate::notice::{Notice, add_command, replace_command};
 use crate::replica::Origin;
 use crate::server::binding::ConnectionId;
 use crate::server::bootstrap::{Bootstrap, Obstacle, Output, cluster_id};
@@ -523,11 +523,10 @@ impl Joining {
             (Some(bootstrap), _) => bootstrap.waiting_notice(),
             (None, MembershipState::Removed { at }) => Some(Notice::ChangeNeeded {
                 text: format!("removed from its cluster at index {at}; it can be added again"),
-                remedy: Remedy {
-                    replaces: None,
-                    address: self.own.address.clone(),
-                    member: self.other_initial_member.clone(),
-                },
+                remedy: add_command(
+                    &self.own.address,
+                    self.other_initial_member.as_deref().unwrap_or("ADDRESS"),
+                ),
             }),
             (None, _) => None,
         };
@@ -549,11 +548,7 @@ impl Joining {
                     "waiting to be replaced: {by} looks for its member {id} at this address, and \
                      this server does not have the data of {id}"
                 ),
-                remedy: Remedy {
-                    replaces: Some(id.to_string()),
-                    address,
-                    member: Some(by.clone()),
-                },
+                remedy: replace_command(&id.to_string(), &address, by),
             }),
             Some(AddressClaim { by, .. }) => Some(Notice::LacksSecret { by: by.clone() }),
             None if self.awaits_init() => Some(Notice::AwaitsInit { address }),

@@ -235,14 +235,8 @@ impl Admin {
     /// Creates a handle that passes its operations to `submit`.
     pub(crate) fn new(submit: impl Fn(Submission) + Send + Sync + 'static) -> Self {
         let (submit, timeout) = (Arc::new(submit), DEFAULT_TIMEOUT);
-        Self {
-            submit,
-            batches: None,
-            timeout,
-            user: UserId::ROOT,
-            client: PROGRAM,
-            wants_token: true,
-        }
+        let (user, client) = (UserId::ROOT, PROGRAM);
+        Self { submit, batches: None, timeout, user, client, wants_token: true }
     }
 
     pub(crate) fn send<T>(&self, request: Request, take: fn(Success) -> Option<T>) -> Pending<T> {
@@ -265,8 +259,8 @@ impl Admin {
         let id = OpId(LAST_ID.fetch_add(1, Ordering::Relaxed) + 1);
         // A change of members must go on, even if its caller does not wait for the end.
         let may_cancel = matches!(op, Op::Write(_) | Op::Send(Request::Read { .. }));
-        let (client, user, timeout) = (self.client, self.user, timeout_ms(self.timeout));
-        let ((done, result), wants_token) = (oneshot::channel(), self.wants_token);
+        let Self { client, user, wants_token, .. } = *self;
+        let (timeout, (done, result)) = (timeout_ms(self.timeout), oneshot::channel());
         let operation = Operation { id, op, client, user, timeout, units, wants_token };
         let submission = Submission { operation, done };
         let Some(batches) = &self.batches else {

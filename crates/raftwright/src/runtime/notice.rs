@@ -37,12 +37,8 @@ pub(crate) fn emit(notice: &Notice) {
             warn!(target: "raft", init = address, remedy, "{text}");
         }
         Notice::LacksSecret { .. } => warn!(target: "raft", needs_secret = true, "{text}"),
-        Notice::ChangeNeeded { remedy, .. } => {
-            warn!(target: "raft", remedy = remedy.command(), "{text}")
-        }
-        Notice::Diverged { remedy, .. } => {
-            error!(target: "raft", remedy = remedy.command(), "{text}")
-        }
+        Notice::ChangeNeeded { remedy, .. } => warn!(target: "raft", remedy, "{text}"),
+        Notice::Diverged { remedy, .. } => error!(target: "raft", remedy, "{text}"),
         Notice::Outvoted { address, .. } => {
             error!(target: "raft", remedy = format!("raft member refill '{address}'"), "{text}");
         }

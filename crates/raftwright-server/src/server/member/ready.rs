@@ -6,7 +6,7 @@ use raftwright_protocol::{Answer, Reason, Refusal, Reply};
 
 use super::moves::OWN;
 use super::{Action, Connections, End, Member, events};
-use crate::notice::{Notice, Remedy};
+use crate::notice::{Notice, replace_command};
 use crate::replica::{
     Divergence, Forward, InstalledSnapshot, LogRead, Origin, OutgoingMessage, Ready, RoleChange,
     URGENT,
@@ -204,14 +204,11 @@ impl Member {
 
     /// Reports that this member differs from others.
     fn report_divergence(&mut self, divergence: Divergence) {
-        let remedy = Remedy {
-            replaces: Some(self.me.id.to_string()),
-            address: self.me.address.clone(),
-            member: self.elections.leader().map(|id| self.address_or_id(id)),
-        };
+        let leader = self.elections.leader().map_or("ADDRESS".into(), |id| self.address_or_id(id));
+        let remedy = replace_command(&self.me.id.to_string(), &self.me.address, &leader);
         let notice = match divergence {
             Divergence::Log(at) => Notice::Diverged { at, remedy },
-            Divergence::State(at) => Notice::Outvoted { at, address: remedy.address },
+            Divergence::State(at) => Notice::Outvoted { at, address: self.me.address.clone() },
             Divergence::Undecided(at) => Notice::Warning(format!(
                 "the members have different states at index {at}, and no state has a majority"
             )),

@@ -6,7 +6,7 @@ use raftwright_protocol::credential::incarnation_of_key;
 use raftwright_protocol::{
     Answer, InitObstacle, MemberChange, MemberName, NodeStatus, Reason, Refusal, Request, UserId,
 };
-use raftwright_server::notice::{Notice, Remedy};
+use raftwright_server::notice::Notice;
 use raftwright_server::replica::Origin;
 use raftwright_server::server::{ClusterState, LOCAL, Settings};
 
@@ -98,7 +98,7 @@ fn lose_data(net: &mut Net, address: &str, list: &[&str]) {
 }
 
 /// Returns the membership changes that a server has asked for, in order.
-fn remedies(net: &Net, server: &str) -> Vec<Remedy> {
+fn remedies(net: &Net, server: &str) -> Vec<String> {
     let remedy = |(address, notice): &(String, Notice)| match notice {
         Notice::ChangeNeeded { remedy, .. } if address == server => Some(remedy.clone()),
         _ => None,
@@ -160,7 +160,7 @@ fn a_first_server_that_lost_its_data_creates_no_second_cluster() {
     assert!(claimed.contains(&answer), "{answer:?}");
     net.run(LONG);
     assert!(!net.stored.contains_key(A));
-    let remedy = Remedy { replaces: Some("n1".into()), address: A.into(), member: Some(B.into()) };
+    let remedy = format!("raft member replace 'n1' '{A}' --endpoints '{B}'");
     assert_eq!(remedies(&net, A).last(), Some(&remedy));
     change(&mut net, B, MemberChange::Replace { old: MemberName::Id(NodeId(1)), new: A.into() });
     assert_eq!(net.stored[A].cluster(), net.stored[B].cluster());
@@ -202,10 +202,11 @@ fn an_empty_server_is_advised_by_the_current_members() {
     // It was no initial member, and it is a member now.
     lose_data(&mut net, C, &[A, B]);
     net.run(LONG);
-    assert!(remedies(&net, C).iter().all(|remedy| remedy.replaces.as_deref() == Some(C)));
+    let replace = format!("raft member replace '{C}' ");
+    assert!(remedies(&net, C).iter().all(|remedy| remedy.starts_with(&replace)));
     change(&mut net, A, MemberChange::Remove(MemberName::Address(C.into())));
     net.run(LONG);
-    assert_eq!(remedies(&net, C).last().expect("advice").replaces, None);
+    assert!(remedies(&net, C).last().expect("advice").starts_with("raft -C addserver "));
 }
 
 /// Starts a server with an empty directory and a key, which is told to create a cluster of one.
