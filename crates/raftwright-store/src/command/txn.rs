@@ -360,7 +360,8 @@ impl<'a> ChangedKeys<'a> {
     }
 
     fn add(&mut self, mut more: Self) {
-        self.put.append(&mut more.put);
+        // `append` would rebuild the whole set for each operation.
+        self.put.extend(more.put);
         self.deleted.append(&mut more.deleted);
     }
 }
