@@ -108,11 +108,10 @@ impl<T: Keyed> SortedList<T> {
         found.map(|at| from + at).map_err(|at| from + at)
     }
 
-    /// Inserts an item. If the list is full, it is split and the second half returned. When the new
+    /// Inserts an item. If the list is full, it is split and the second part returned. When the new
     /// item belongs at the end, the list stays full and a new one begins, because keys often arrive
     /// in order.
     pub(super) fn insert(&mut self, at: usize, item: T) -> Option<Self> {
-        const HALF: usize = LIST_MAX / 2;
         if self.items.len() < LIST_MAX {
             self.insert_without_split(at, item);
             return None;
@@ -120,17 +119,26 @@ impl<T: Keyed> SortedList<T> {
         if at == self.items.len() {
             return Some(Self::of(vec![item]));
         }
-        let mut right = Self::of(self.items.split_off(HALF));
-        // A new allocation: the allocator would keep the whole old one, and the half may never grow.
-        let mut left = Vec::with_capacity(HALF);
+        let split = self.split_position();
+        let mut right = Self::of(self.items.split_off(split));
+        // A new allocation: the allocator would keep the whole old one, and this part may never grow.
+        let mut left = Vec::with_capacity(split);
         left.append(&mut self.items);
         *self = Self::of(left);
-        if at <= HALF {
+        if at <= split {
             self.insert_without_split(at, item);
         } else {
-            right.insert_without_split(at - HALF, item);
+            right.insert_without_split(at - split, item);
         }
         Some(right)
+    }
+
+    /// Returns the position nearest to the middle of a full list at which the head changes. Keys with equal heads,
+    /// such as those of one directory, so get a list of their own, in which their heads differ.
+    fn split_position(&self) -> usize {
+        const MIDDLE: usize = LIST_MAX / 2;
+        let changes = (T::SKIP + 1..LIST_MAX).filter(|at| self.heads[at - 1] != self.heads[*at]);
+        changes.min_by_key(|at| at.abs_diff(MIDDLE)).unwrap_or(MIDDLE)
     }
 
     /// Inserts an item into a list that is not full.
@@ -182,4 +190,26 @@ fn key_head(key: &[u8], skip: usize) -> u64 {
 /// Returns `true` if the head contains all of the key after the common prefix.
 const fn contains_rest(head: u64) -> bool {
     head as u8 as usize <= HEAD_BYTES
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl Keyed for String {
+        const SKIP: usize = 0;
+
+        fn key(&self) -> &[u8] {
+            self.as_bytes()
+        }
+    }
+
+    #[test]
+    fn a_full_list_is_split_between_directories() {
+        let key = |at: usize| format!("/pods/{}/web-7c5ddbdf54-{at:03}", at / 120);
+        let mut list = SortedList::of((0..LIST_MAX).map(|at| key(2 * at)).collect());
+        let right = list.insert(1, key(1)).expect("a split");
+        assert_eq!((list.len(), right.len()), (61, 4));
+        assert!(list.heads[..61].iter().all(|head| contains_rest(*head)));
+    }
 }

@@ -40,7 +40,7 @@ impl Record {
 
     /// Creates the record of a deletion.
     pub(crate) fn deleted(key: &[u8], modified: u64) -> Self {
-        Self::new(&mut Vec::new(), key, b"", [0, modified, 0, 0])
+        Self::new(&mut Vec::with_capacity(RECORD_BYTES + key.len()), key, b"", [0, modified, 0, 0])
     }
 
     /// Creates the record that stands for a key that did not exist: all numbers are zero.
