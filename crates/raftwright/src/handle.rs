@@ -139,7 +139,8 @@ impl<M: StateMachine> Node<M> {
     /// Returns a handle for the tasks of one thread, and a future that must run there as a task of its own.
     ///
     /// All operations that these tasks begin in one go reach the node with one wake-up, and their results come back
-    /// with one. Dropping the result of a write or a read cancels it, unless its turn has come.
+    /// with one. Reads of one client share their wait for the server. Dropping the result of a write or a read cancels it,
+    /// unless its turn has come.
     pub fn batched(&self) -> (Self, impl Future<Output = ()> + Send + use<M>) {
         let (mut node, shared) = (self.clone(), Arc::clone(&self.shared));
         let (batches, calls) = mpsc::unbounded_channel();

@@ -31,6 +31,8 @@ pub struct Origin {
     pub client: u64,
     /// Units of work charged to the client for this request.
     pub units: u32,
+    /// Number of further reads of the client that share this one. Each counts as a request, and costs a unit.
+    pub sharers: u32,
     /// Time of arrival in microseconds, for measurements. The replica only passes it back.
     pub since_us: u64,
     /// Id of the client, derived from the secret of its connection. Sessions belong to this id.
@@ -47,6 +49,7 @@ impl Origin {
         forwarded: false,
         client: 0,
         units: 0,
+        sharers: 0,
         since_us: 0,
         owner: ClientId(0),
         user: UserId::ROOT,

@@ -46,6 +46,8 @@ pub struct Operation {
     pub timeout: u64,
     /// Units of work that the client is going to do outside of the server, when this operation is answered.
     pub units: u32,
+    /// Number of further reads of the client that share this one.
+    pub sharers: u32,
 }
 
 /// Runs the operations of the clients inside a process. Each has a token `T`, which comes back with its result.
@@ -95,13 +97,13 @@ impl<T> LocalClients<T> {
 
     /// Begins an operation.
     pub fn submit(&mut self, now: Time, operation: Operation, token: T) {
-        let Operation { id, op, client, user, timeout, units } = operation;
+        let Operation { id, op, client, user, timeout, units, sharers } = operation;
         let lane = match op {
             _ if client == URGENT => URGENT_LANE,
             Op::Write(_) | Op::Administer(_) => self.borrow_lane(client),
             _ => READ_LANE,
         };
-        let origin = Origin { client, user, units, ..self.origin() };
+        let origin = Origin { client, user, units, sharers, ..self.origin() };
         self.open.insert(id, Open { token, lane, origin });
         self.in_lane(now, lane, |core, out| core.submit_within(now, timeout, id, op, out));
     }
@@ -277,7 +279,15 @@ mod tests {
         fn write(&mut self, client: u64) -> OpId {
             self.1 += 1;
             let (id, op) = (OpId(self.1), Op::Write(Bytes::from_static(b"beer")));
-            let write = Operation { id, op, client, user: UserId::ROOT, timeout: 5000, units: 0 };
+            let write = Operation {
+                id,
+                op,
+                client,
+                user: UserId::ROOT,
+                timeout: 5000,
+                units: 0,
+                sharers: 0,
+            };
             self.0.submit(Time(0), write, ());
             id
         }

@@ -77,7 +77,8 @@ impl Process {
         local.last_id += 1;
         let key = OpId(local.last_id);
         local.open.insert(key, OpenCall { caller, id, query });
-        let operation = Operation { id: key, op, client: number, user, timeout, units: 0 };
+        let operation =
+            Operation { id: key, op, client: number, user, timeout, units: 0, sharers: 0 };
         local.clients.submit(world.now(), operation, key);
         self.due = Some(world.now());
     }

@@ -252,20 +252,19 @@ impl Admin {
         units: u32,
         take: fn(Success) -> Option<T>,
     ) -> Pending<T> {
-        static LAST_ID: AtomicU64 = AtomicU64::new(0);
-        let id = OpId(LAST_ID.fetch_add(1, Ordering::Relaxed) + 1);
+        let id = next_id();
         // A change of members must go on, even if its caller does not wait for the end.
         let may_cancel = matches!(op, Op::Write(_) | Op::Send(Request::Read { .. }));
         let (client, user, timeout) = (self.client, self.user, timeout_ms(self.timeout));
         let (done, result) = oneshot::channel();
-        let operation = Operation { id, op, client, user, timeout, units };
+        let operation = Operation { id, op, client, user, timeout, units, sharers: 0 };
         let submission = Submission { operation, done };
         let Some(batches) = &self.batches else {
             (self.submit)(submission);
             return Pending::new(result, take, None);
         };
         // If the thread has ended, the channel for the result is closed.
-        let _sent = batches.send(Call::Submit(submission));
+        let _sent = batches.send(Call::Submit(submission, Vec::new()));
         Pending::new(result, take, may_cancel.then(|| (id, batches.clone())))
     }
 }
@@ -274,6 +273,12 @@ impl fmt::Debug for Admin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Admin")
     }
+}
+
+/// Returns a number that no other operation of this process has.
+pub(crate) fn next_id() -> OpId {
+    static LAST: AtomicU64 = AtomicU64::new(0);
+    OpId(LAST.fetch_add(1, Ordering::Relaxed) + 1)
 }
 
 /// Converts a timeout to milliseconds.

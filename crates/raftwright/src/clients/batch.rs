@@ -1,25 +1,35 @@
 //! The way of an operation from its caller to the event loop, and of its result back.
 //!
 //! Each crossing may wake a thread. So a thread with many callers collects their operations, and gets their results
-//! together.
+//! together. The reads that one client has begun for a batch share one barrier.
 
 use std::mem;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use raftwright_protocol::client_core::{ClientError, OpId, Success};
+use raftwright_protocol::Request;
+use raftwright_protocol::client_core::{ClientError, Op, OpId, Success};
+use raftwright_server::server::Operation;
 use tokio::sync::{Notify, mpsc, oneshot};
 
+use crate::clients::admin::next_id;
 use crate::clients::driver::Submission;
 
 /// Maximum number of operations in one batch.
 const BATCH_MAX: usize = 4096;
 
+/// Maximum number of reads that join another one. Together they are less than a turn.
+const SHARERS_MAX: usize = 31;
+
 type Outcome = Result<Success, ClientError>;
+
+/// A result, after its caller and those who share it.
+type Delivery = (oneshot::Sender<Outcome>, Vec<oneshot::Sender<Outcome>>, Outcome);
 
 /// A change of the operations of a thread.
 #[derive(Debug)]
 pub(crate) enum Call {
-    Submit(Submission),
+    /// An operation, and the other callers who get its result.
+    Submit(Submission, Vec<oneshot::Sender<Outcome>>),
     /// The caller has gone.
     Cancel(OpId),
 }
@@ -27,7 +37,7 @@ pub(crate) enum Call {
 /// Results that wait for one thread.
 #[derive(Debug, Default)]
 pub(crate) struct Inbox {
-    results: Mutex<Vec<(oneshot::Sender<Outcome>, Outcome)>>,
+    results: Mutex<Vec<Delivery>>,
     filled: Notify,
 }
 
@@ -35,12 +45,14 @@ pub(crate) struct Inbox {
 #[derive(Debug)]
 pub(crate) struct Caller {
     pub(crate) done: oneshot::Sender<Outcome>,
+    /// Callers of the same thread who share the operation.
+    pub(crate) sharers: Vec<oneshot::Sender<Outcome>>,
     /// Inbox of the caller's thread, if it has one.
     pub(crate) inbox: Option<Arc<Inbox>>,
 }
 
 impl Inbox {
-    fn results(&self) -> MutexGuard<'_, Vec<(oneshot::Sender<Outcome>, Outcome)>> {
+    fn results(&self) -> MutexGuard<'_, Vec<Delivery>> {
         self.results.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -48,7 +60,7 @@ impl Inbox {
 /// Gives results to their callers. Wakes each thread with an inbox once, after the last result.
 pub(crate) fn deliver(results: impl Iterator<Item = (Caller, Outcome)>) {
     let mut filled = Vec::new();
-    for (Caller { done, inbox }, result) in results {
+    for (Caller { done, sharers, inbox }, result) in results {
         let Some(inbox) = inbox else {
             // The caller may have stopped waiting.
             let _told = done.send(result);
@@ -56,7 +68,7 @@ pub(crate) fn deliver(results: impl Iterator<Item = (Caller, Outcome)>) {
         };
         let mut results = inbox.results();
         let was_empty = results.is_empty();
-        results.push((done, result));
+        results.push((done, sharers, result));
         drop(results);
         filled.extend(was_empty.then_some(inbox));
     }
@@ -74,13 +86,47 @@ pub(crate) async fn carry(
         tokio::select! {
             count = calls.recv_many(&mut batch, BATCH_MAX) => match count {
                 0 => return,
-                _ => send(mem::take(&mut batch), Arc::clone(&inbox)),
+                _ => send(share_barriers(batch.drain(..)), Arc::clone(&inbox)),
             },
             () = inbox.filled.notified() => {
                 mem::swap(&mut *inbox.results(), &mut results);
-                // The caller may have stopped waiting.
-                results.drain(..).for_each(|(done, result)| drop(done.send(result)));
+                for (done, sharers, result) in results.drain(..) {
+                    // A caller may have stopped waiting.
+                    sharers.into_iter().for_each(|done| drop(done.send(result.clone())));
+                    let _told = done.send(result);
+                }
             }
         }
     }
+}
+
+/// Joins equal barriers that follow each other. All were asked for before the batch is sent, so the read index that
+/// the first gets is new enough for each.
+fn share_barriers(calls: impl Iterator<Item = Call>) -> Vec<Call> {
+    let mut batch = Vec::new();
+    for call in calls {
+        match (batch.last_mut(), call) {
+            (Some(Call::Submit(first, sharers)), Call::Submit(next, _))
+                if sharers.len() < SHARERS_MAX && may_share(&first.operation, &next.operation) =>
+            {
+                if sharers.is_empty() {
+                    // The first caller must not cancel the barrier of the others.
+                    first.operation.id = next_id();
+                }
+                first.operation.sharers += 1;
+                sharers.push(next.done);
+            }
+            (_, call) => batch.push(call),
+        }
+    }
+    batch
+}
+
+fn may_share(first: &Operation, next: &Operation) -> bool {
+    let terms = |of: &Operation| (of.client, of.user, of.timeout, of.units);
+    // An operation with units is a turn.
+    matches!(first.op, Op::Send(Request::Read { wait: None, .. }))
+        && first.units == 0
+        && terms(first) == terms(next)
+        && first.op == next.op
 }

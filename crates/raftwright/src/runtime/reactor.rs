@@ -397,14 +397,15 @@ impl<'a> Reactor<'a> {
         let (now, context) = (self.context.now(), &mut *self.context);
         match request {
             NodeRequest::Submit(Submission { operation, done }) => {
-                context.clients.submit(now, operation, Caller { done, inbox: None });
+                let caller = Caller { done, sharers: Vec::new(), inbox: None };
+                context.clients.submit(now, operation, caller);
             }
             NodeRequest::Batch(calls, inbox) => {
                 for call in calls {
                     match call {
-                        Call::Submit(Submission { operation, done }) => {
+                        Call::Submit(Submission { operation, done }, sharers) => {
                             let inbox = Some(Arc::clone(&inbox));
-                            context.clients.submit(now, operation, Caller { done, inbox });
+                            context.clients.submit(now, operation, Caller { done, sharers, inbox });
                         }
                         Call::Cancel(id) => context.clients.cancel(now, id),
                     }

@@ -2,12 +2,14 @@
 
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::Pin;
 use std::sync::{Arc, Condvar, Mutex, mpsc};
+use std::task::{Context, Waker};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use raftwright::testing::Cluster;
-use raftwright::{Consistency, Node, block_on};
+use raftwright::{ClientError, Consistency, Node, block_on};
 use tokio::task::JoinSet;
 
 use crate::TIMEOUT;
@@ -131,4 +133,40 @@ fn commands_are_committed_while_all_members_are_read() {
     }
     drop(long);
     assert_eq!(write.wait().ok(), Some(2));
+}
+
+type Read<'a> = Pin<Box<dyn Future<Output = Result<(), ClientError>> + 'a>>;
+
+/// Begins a read of a batched node. It reaches the server when the test waits for the next time.
+fn begin_read(node: &Node<Leases>, consistency: Consistency) -> Read<'_> {
+    let mut read = Box::pin(node.read_inline(consistency, |_| (), |_, _| true));
+    assert!(read.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    read
+}
+
+#[tokio::test]
+async fn reads_that_share_a_barrier_are_counted_and_outlive_the_first() {
+    let cluster = lone_member();
+    let (node, batches) = cluster.node(0).for_new_client().batched();
+    tokio::spawn(batches);
+    node.ready().await.expect("a leader");
+    let requests = async || node.status().await.expect("a status").stats.counters.requests;
+    let before = requests().await;
+    let reads = Vec::from_iter((0..40).map(|_| begin_read(&node, Consistency::Linearizable)));
+    for read in reads.into_iter().skip(1) {
+        assert_eq!(read.await, Ok(()));
+    }
+    assert!(requests().await - before >= 40);
+}
+
+#[tokio::test]
+async fn a_linearizable_read_does_not_share_the_barrier_of_a_local_one() {
+    let mut cluster = Cluster::start(Leases::correct);
+    let follower = (cluster.leader() + 1) % 3;
+    cluster.partition(follower);
+    let node = cluster.node(follower).for_new_client().with_timeout(Duration::from_millis(300));
+    let (node, batches) = node.batched();
+    tokio::spawn(batches);
+    let _local = begin_read(&node, Consistency::Local);
+    assert!(begin_read(&node, Consistency::Linearizable).await.is_err());
 }

@@ -239,8 +239,8 @@ impl Connections {
         let Some(connection) = self.all.get_mut(&ConnectionId(origin.connection)) else { return };
         let takes_answers = connection.takes_answers(is_crowded);
         let account = connection.client_account(origin.client);
-        origin.units =
-            origin.units.max(request_cost(&request) + account.command_units(command_cost));
+        let cost = request_cost(&request) + account.command_units(command_cost) + origin.sharers;
+        origin.units = origin.units.max(cost);
         if takes_answers {
             self.turns.ask(now, account, origin, request, begun);
         } else {

@@ -152,7 +152,9 @@ impl Member {
     pub fn handle_request(&mut self, now: Time, origin: Origin, request: Request) {
         // Turns and the process's own questions are no calls of a client.
         let is_own = origin.is_urgent() && !matches!(request, Request::Write { .. });
-        self.counts.requests += u64::from(origin.units == 0 && !is_own);
+        if origin.units == 0 && !is_own {
+            self.counts.requests += 1 + u64::from(origin.sharers);
+        }
         // Reads that wait for changes do not count as work: the replica limits their size. The member
         // that forwards urgent requests limits those.
         if origin.is_urgent() || matches!(request, Request::Read { wait: Some(_), .. }) {

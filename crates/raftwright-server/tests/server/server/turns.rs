@@ -413,7 +413,7 @@ impl Inside {
     fn write(&mut self, client: u64, command: &'static str) -> OpId {
         self.last_op += 1;
         let (id, op, user) = (OpId(self.last_op), Op::Write(command.into()), UserId::ROOT);
-        let write = Operation { id, op, client, user, timeout: 60_000, units: 0 };
+        let write = Operation { id, op, client, user, timeout: 60_000, units: 0, sharers: 0 };
         self.clients.submit(self.leader.now, write, ());
         id
     }
