@@ -48,6 +48,8 @@ pub struct Operation {
     pub units: u32,
     /// `true` if the client may ask for the result of a write after an unknown outcome.
     pub wants_token: bool,
+    /// Number of further reads of the client that share this one.
+    pub sharers: u32,
 }
 
 /// Runs the operations of the clients inside a process. Each has a token `T`, which comes back with its result.
@@ -97,13 +99,13 @@ impl<T> LocalClients<T> {
 
     /// Begins an operation.
     pub fn submit(&mut self, now: Time, operation: Operation, token: T) {
-        let Operation { id, op, client, user, timeout, units, wants_token } = operation;
+        let Operation { id, op, client, user, timeout, units, wants_token, sharers } = operation;
         let lane = match op {
             _ if client == URGENT => URGENT_LANE,
             Op::Write(_) | Op::Administer(_) => self.borrow_lane(client),
             _ => READ_LANE,
         };
-        let origin = Origin { client, user, units, ..self.origin() };
+        let origin = Origin { client, user, units, sharers, ..self.origin() };
         self.open.insert(id, Open { token, lane, origin });
         self.in_lane(now, lane, |core, out| core.submit_within(now, timeout, id, op, out));
         if !wants_token {
@@ -283,7 +285,16 @@ mod tests {
             self.1 += 1;
             let (id, op) = (OpId(self.1), Op::Write(Bytes::from_static(b"beer")));
             let (user, wants_token) = (UserId::ROOT, true);
-            let write = Operation { id, op, client, user, timeout: 5000, units: 0, wants_token };
+            let write = Operation {
+                id,
+                op,
+                client,
+                user,
+                timeout: 5000,
+                units: 0,
+                wants_token,
+                sharers: 0,
+            };
             self.0.submit(Time(0), write, ());
             id
         }
