@@ -77,7 +77,9 @@ impl Process {
         local.last_id += 1;
         let key = OpId(local.last_id);
         local.open.insert(key, OpenCall { caller, id, query });
-        let operation = Operation { id: key, op, client: number, user, timeout, units: 0 };
+        let (client, wants_token) = (number, number.is_multiple_of(2));
+        let operation =
+            Operation { id: key, op, client, user, timeout, units: 0, wants_token, sharers: 0 };
         local.clients.submit(world.now(), operation, key);
         self.due = Some(world.now());
     }

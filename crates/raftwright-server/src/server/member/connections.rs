@@ -245,8 +245,8 @@ impl Connections {
         if origin.connection == LOCAL && account.waiting_count() >= LOCAL_WAITING_MAX {
             return false;
         }
-        origin.units =
-            origin.units.max(request_cost(&request) + account.command_units(command_cost));
+        let cost = request_cost(&request) + account.command_units(command_cost) + origin.sharers;
+        origin.units = origin.units.max(cost);
         if takes_answers {
             return self.turns.ask(now, account, origin, request, begun);
         }
