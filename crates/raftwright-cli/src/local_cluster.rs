@@ -160,17 +160,4 @@ mod tests {
         assert_eq!(text(&["b:9990"]), "b:9990");
         assert_eq!(text(&[":9991", ":9992", ":9993"]), ":9991,:9992");
     }
-
-    #[test]
-    fn a_list_is_replaced_and_removed_with_its_socket() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let socket = dir.path().join("7.sock");
-        for servers in [vec![Address::local(1)], vec![Address::local(1), Address::local(2)]] {
-            write_endpoints_file(&socket, &servers).expect("written");
-            let text = fs::read_to_string(dir.path().join("7.servers")).expect("read");
-            assert_eq!(addresses(text.trim()), Ok(servers));
-        }
-        remove_socket_and_endpoints(&socket);
-        assert_eq!(fs::read_dir(dir.path()).expect("listed").count(), 0);
-    }
 }

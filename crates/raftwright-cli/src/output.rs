@@ -303,25 +303,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_is_aligned() {
-        let mut table = Table::new(&["id", "address", "match"]);
-        table.add_row(vec!["n1".into(), ":9990".into(), "7".into()]);
-        table.add_row(vec!["n12".into(), "host:9991".into(), "-".into()]);
-        table.add_row(vec!["n13".into(), "ü:1".into(), "123456".into()]);
-        let text = anstream::adapter::strip_str(&table.format_aligned()).to_string();
-        let lines: Vec<&str> = text.lines().collect();
-        assert_eq!(
-            lines,
-            [
-                "id   address     match",
-                "n1   :9990           7",
-                "n12  host:9991       -",
-                "n13  ü:1        123456",
-            ]
-        );
-    }
-
-    #[test]
     fn quantities_stand_to_the_right_and_colours_take_no_room() {
         let mut table = Table::new(&["who", "size", "what"]);
         table.set_column_colour("who", |_| AnsiColor::Red.on_default());
@@ -337,23 +318,5 @@ mod tests {
         ];
         assert_eq!(table.format_aligned(), lines.join("\n") + "\n");
         assert_eq!(table.format_plain(), "a\t12 MiB\t-\nbcd\t-\t0.1.0\ne\t85 µs\t-\n");
-    }
-
-    #[test]
-    fn bytes_come_exactly_and_readable() {
-        let mut object = Map::new();
-        insert_text_and_base64("text", b"a\xff", &mut object);
-        assert_eq!(Value::from(object), json!({ "text": "a\u{fffd}", "text_base64": "Yf8=" }));
-    }
-
-    #[test]
-    fn the_format_of_a_line_that_does_not_parse() {
-        let format = |line: &str| Format::of_unparsed(line.split(' ').map(OsString::from));
-        assert_eq!(format("raft apend x -o json"), Some(Format::Json));
-        assert_eq!(format("raft apend x --output=jsonl"), Some(Format::Jsonl));
-        assert_eq!(format("raft apend -ojson"), Some(Format::Json));
-        assert_eq!(format("raft apend -o=plain"), Some(Format::Plain));
-        assert_eq!(format("raft apend json"), None);
-        assert_eq!(format("raft apend -o"), None);
     }
 }

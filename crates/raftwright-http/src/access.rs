@@ -221,10 +221,4 @@ mod tests {
             assert!(choose(address, AccessOptions { allows_plaintext: true, ..options }).is_err());
         }
     }
-
-    #[test]
-    fn beyond_this_machine_only_when_asked_for() {
-        let error = choose("0.0.0.0:19990", AccessOptions::default()).expect_err("refused");
-        assert!(matches!(error, AccessError::Exposed(_)));
-    }
 }

@@ -303,15 +303,6 @@ mod tests {
     }
 
     #[test]
-    fn a_taken_port_is_named() {
-        let taken = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
-        let port = taken.local_addr().expect("bound").port();
-        let error = bind(Address::local(port), AccessOptions::default()).expect_err("taken");
-        assert!(matches!(error, BindError::Listen(..)));
-        assert!(error.to_string().contains(&format!(":{port}")), "{error}");
-    }
-
-    #[test]
     fn urls_for_people() {
         let listeners = |text, gate| HttpListeners {
             address: address(text),

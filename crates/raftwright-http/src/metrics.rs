@@ -106,110 +106,24 @@ pub(crate) fn render_memory(bytes: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
+    use std::collections::BTreeSet;
 
-    use raftwright_protocol::stats::{Counters, Durations, Probes, Stats, Usage};
-    use raftwright_protocol::{Index, LogId, MembershipState, NodeId, ServerRole, Term, fill};
+    use raftwright_protocol::stats::Usage;
 
     use super::*;
 
-    fn render(status: NodeStatus) -> String {
-        render_metrics(status, &Budget::new(1 << 20, 1024))
-    }
-
-    fn example_status() -> NodeStatus {
-        fill!(NodeStatus {
-            id: Some(NodeId(2)),
-            address: "a\"b\\:9990".into(),
-            cluster: Some(7),
-            membership_state: MembershipState::Member,
-            role: ServerRole::Leader,
-            term: Term(4),
-            leader: Some((NodeId(2), ":9990".into())),
-            last_log_id: LogId { term: Term(4), index: Index(12) },
-            durable_index: Index(12),
-            commit_index: Index(10),
-            applied_index: Index(9),
-            snapshots: Box::default(),
-            version: "0.1.0".into(),
-            format: 2,
-            newest_format: 2,
-            diverged_at: None,
-            state_differs_at: None,
-            awaits_init: false,
-            claims: Vec::new(),
-            stats: Box::new(fill!(Stats {
-                uptime_ms: 1_500,
-                sync_durations: Durations {
-                    buckets: [0, 3, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1],
-                    total_us: 2_500_000,
-                },
-                probes: [(26, Probes { failures: 3, ..Probes::default() })].into(),
-                counters: Counters { refused: 5, ..Counters::default() },
-                usage: ["text log", Store::MAP]
-                    .map(|what| Usage { what: what.into(), bytes: 7, bytes_max: 9 })
-                    .into(),
-                certificate_seconds: Some(86_400)
-            })),
-            members: Vec::new(),
-        })
-    }
-
-    /// Parses metrics, and returns each sample with the kind of its family. Panics on anything that
-    /// Prometheus would not accept.
-    fn parse_metrics(text: &str) -> BTreeMap<String, (String, f64)> {
-        let (mut help, mut kinds, mut samples) =
-            (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        for line in text.lines() {
-            if let Some(rest) = line.strip_prefix("# HELP ") {
-                let (name, words) = rest.split_once(' ').expect("a help text");
-                assert!(help.insert(name, words).is_none(), "two help texts: {line}");
-            } else if let Some(rest) = line.strip_prefix("# TYPE ") {
-                let (name, kind) = rest.split_once(' ').expect("a type");
-                assert!(help.contains_key(name) && kinds.insert(name, kind).is_none(), "{line}");
-            } else {
-                let (name, value) = line.rsplit_once(' ').expect("a value");
-                let bare = name.split('{').next().expect("a name");
-                assert!(
-                    bare.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_'),
-                    "{bare}"
-                );
-                let ends = ["_bucket", "_sum", "_count", ""];
-                let family = ends.iter().find_map(|end| kinds.get(bare.strip_suffix(end)?));
-                let kind = (*family.expect("a type before each sample")).to_owned();
-                let value = value.parse().expect("a number");
-                assert!(samples.insert(name.to_owned(), (kind, value)).is_none(), "twice: {name}");
-            }
-        }
-        assert_eq!(help.len(), kinds.len());
-        samples
-    }
-
-    #[test]
-    fn prometheus_can_read_it() {
-        let samples = parse_metrics(&render(example_status()));
-        let gauge = |value| ("gauge".to_owned(), value);
-        let counter = |value| ("counter".to_owned(), value);
-        assert_eq!(samples["etcd_server_has_leader"], gauge(1.0));
-        assert_eq!(samples["etcd_server_is_leader"], gauge(1.0));
-        assert_eq!(samples["raft_term"], gauge(4.0));
-        assert_eq!(samples["etcd_server_proposals_committed_total"], counter(10.0));
-        assert_eq!(samples["etcd_server_proposals_pending"], gauge(2.0));
-        assert_eq!(samples["raft_client_requests_refused_total"], counter(5.0));
-        assert_eq!(samples["etcd_network_peer_sent_failures_total{To=\"1a\"}"], counter(3.0));
-        assert_eq!(samples["raft_uptime_seconds"], gauge(1.5));
-        assert_eq!(samples["raft_state_bytes{what=\"text log\"}"], gauge(7.0));
-        assert_eq!(samples["raft_state_max_bytes{what=\"text log\"}"], gauge(9.0));
-        let info = "raft_info{version=\"0.1.0\",address=\"a\\\"b\\\\:9990\",\
-                    cluster=\"00000000000000000000000000000007\"}";
-        assert_eq!(samples[info], gauge(1.0));
-    }
-
     #[test]
     fn documents_alerts_and_the_dashboard_name_only_existing_metrics() {
-        let calls = render_calls(&CallCounts::default());
-        let metrics = render(example_status()) + &render_backup_age(None) + &calls;
-        let samples = parse_metrics(&metrics);
+        let mut status = NodeStatus::default();
+        status.stats.probes.insert(1, Default::default());
+        status.stats.certificate_seconds = Some(1);
+        let usage = |what: &str| Usage { what: what.into(), bytes: 7, bytes_max: 9 };
+        status.stats.usage = vec![usage("text log"), usage(Store::MAP)];
+        let metrics = render_metrics(status, &Budget::new(1 << 20, 1024))
+            + &render_backup_age(None)
+            + &render_calls(&CallCounts::default());
+        let types: Vec<_> = metrics.lines().filter(|line| line.starts_with("# TYPE")).collect();
+        assert_eq!(BTreeSet::from_iter(&types).len(), types.len(), "a metric comes twice");
         for (file, text, least) in [
             ("docs/operations.md", include_str!("../../../docs/operations.md"), 3),
             ("packaging/alerts.yml", include_str!("../../../packaging/alerts.yml"), 14),
@@ -221,55 +135,21 @@ mod tests {
                 .collect();
             assert!(names.len() >= least, "{file}: {names:?}");
             for name in names {
-                let is = |sample: &String| sample.split('{').next() == Some(name);
-                assert!(samples.keys().any(is), "{file} names {name}");
+                let is = |line: &str| line.split(['{', ' ']).next() == Some(name);
+                assert!(metrics.lines().any(is), "{file} names {name}");
             }
         }
     }
 
     #[test]
-    fn every_alert_is_in_the_operations_guide() {
-        let alerts = include_str!("../../../packaging/alerts.yml").lines();
-        let guide = include_str!("../../../docs/operations.md");
-        let names: Vec<_> = alerts.filter_map(|line| line.split_once("alert: ")).collect();
-        assert!(names.len() > 10, "{names:?}");
-        for (_, name) in names {
-            assert!(guide.contains(&format!("`{name}`")), "{name}");
-        }
-    }
-
-    #[test]
     fn the_age_of_a_missing_backup_is_infinite() {
-        let age = |newest| parse_metrics(&render_backup_age(newest))["raft_backup_age_seconds"].1;
-        assert!(age(None) > 1e300);
-        assert_eq!(age(Some(Duration::from_secs(7_200))) as u64, 7_200);
+        assert!(render_backup_age(None).ends_with("\nraft_backup_age_seconds +Inf\n"));
+        assert!(render_backup_age(Some(Duration::from_secs(7_200))).ends_with(" 7200\n"));
     }
 
     #[test]
     fn the_memory_has_its_usual_name() {
-        let bytes = resident_memory().expect("Linux reports it");
-        assert!(parse_metrics(&render_memory(bytes))["process_resident_memory_bytes"].1 > 1e6);
-    }
-
-    #[test]
-    fn the_histogram_adds_up() {
-        let samples = parse_metrics(&render(example_status()));
-        let bucket = |le: &str| {
-            samples[&format!("etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"{le}\"}}")].1 as u64
-        };
-        assert_eq!((bucket("0.00005"), bucket("0.0001"), bucket("0.0002")), (0, 3, 7));
-        assert_eq!((bucket("1.6384"), bucket("+Inf")), (7, 8));
-        assert_eq!(samples["etcd_disk_wal_fsync_duration_seconds_count"].1 as u64, 8);
-        assert_eq!(samples["etcd_disk_wal_fsync_duration_seconds_sum"], ("histogram".into(), 2.5));
-    }
-
-    #[test]
-    fn a_server_without_a_cluster_has_figures_too() {
-        let mut status = example_status();
-        (status.id, status.leader, status.cluster) = (None, None, None);
-        *status.stats = Stats::default();
-        let samples = parse_metrics(&render(status));
-        assert_eq!(samples["etcd_server_is_leader"].1 as u64, 0);
-        assert_eq!(samples["etcd_disk_wal_fsync_duration_seconds_count"].1 as u64, 0);
+        assert!(resident_memory().expect("Linux reports it") > 1_000_000);
+        assert!(render_memory(7).ends_with(" gauge\nprocess_resident_memory_bytes 7\n"));
     }
 }

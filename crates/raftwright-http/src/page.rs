@@ -45,33 +45,3 @@ pub(crate) fn add_page_routes<S: Clone + Send + Sync + 'static>(router: Router<S
         router.route(path, get(move || async move { ([(header::CONTENT_TYPE, kind)], text) }))
     })
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_page_loads_nothing_from_elsewhere() {
-        for (path, _, text) in FILES {
-            let foreign = ["https://", "http://", "//cdn", "@import"];
-            let named = |line: &&str| {
-                foreign.iter().any(|mark| line.contains(mark)) && !line.contains("www.w3.org")
-            };
-            assert_eq!(text.lines().find(named), None, "{path}");
-        }
-    }
-
-    #[test]
-    fn every_file_that_a_file_names_is_there() {
-        for (path, _, text) in FILES {
-            for quoted in text.split(['"', '\'']) {
-                let file = quoted.strip_prefix("./").map(|name| format!("/{name}"));
-                let file = file.unwrap_or_else(|| quoted.to_owned());
-                let named =
-                    file.starts_with('/') && (file.ends_with(".js") || file.ends_with(".css"));
-                let known = FILES.iter().any(|(known, ..)| *known == file);
-                assert!(!named || known, "{path} names {file}");
-            }
-        }
-    }
-}

@@ -66,17 +66,3 @@ impl FormatChange {
         is_word.then(|| Self { version: u32::from_le_bytes(*version), program: program.into() })
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_format_change_is_decoded_again() {
-        let change = FormatChange { version: 3, program: "0.3.0".into() };
-        assert_eq!(FormatChange::decode(&change.encode()), Some(change));
-        for wrong in [&b""[..], b"abc", b"\x03\0\0\0a b", b"\x03\0\0\0\xff", &[b'a'; 69]] {
-            assert_eq!(FormatChange::decode(wrong), None, "{wrong:?}");
-        }
-    }
-}

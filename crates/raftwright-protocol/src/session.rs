@@ -141,30 +141,3 @@ impl FromStr for RequestToken {
         Ok(Self { name: name.parse()?, secret })
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn names() {
-        assert_eq!("17/1".parse(), Ok(RequestName { session: 17, sequence: 1 }));
-        assert_eq!(RequestName { session: 17, sequence: 1 }.to_string(), "17/1");
-        for wrong in ["", "17", "17/", "/1", "17/1/1", "-1/1", "n3"] {
-            assert!(wrong.parse::<RequestName>().is_err(), "{wrong}");
-        }
-    }
-
-    #[test]
-    fn tokens() {
-        let name = RequestName { session: 17, sequence: 1 };
-        for secret in [0, 1, u128::MAX] {
-            let token = RequestToken { name, secret };
-            assert_eq!(token.to_string().parse(), Ok(token));
-        }
-        assert_eq!(RequestToken { name, secret: 0 }.to_string(), "17/1");
-        for wrong in ["", "17", "17/1/", "17/1/2", "17/1/2/3"] {
-            assert!(wrong.parse::<RequestToken>().is_err(), "{wrong}");
-        }
-    }
-}

@@ -538,6 +538,3 @@ impl StateMachine for Store {
         Ok(())
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -532,35 +532,3 @@ pub(crate) fn ended_error(what: &str) -> ClientError {
     let what = what.to_owned();
     ClientError::new(Outcome::Unknown, None, what)
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_handle_may_be_shared_by_threads() {
-        const fn is_shared<T: Send + Sync + Clone>() {}
-        const fn is_sent<T: Send>(_: &T) {}
-        struct Machine;
-        impl StateMachine for Machine {
-            const NAME: &str = "machine";
-            type Command = ();
-            type Response = ();
-            fn apply(&mut self, _: raftwright_server::Entry<'_, ()>) -> std::io::Result<()> {
-                Ok(())
-            }
-            fn snapshot(&self) -> std::io::Result<Box<dyn raftwright_server::Snapshot>> {
-                Ok(Box::new(().encode()))
-            }
-            fn restore(&mut self, _: &mut dyn std::io::Read) -> std::io::Result<()> {
-                Ok(())
-            }
-        }
-        is_shared::<Node<Machine>>();
-        let read = |node: Node<Machine>| {
-            let read = async move { node.read(Consistency::Local, |_| ()).await };
-            is_sent(&read);
-        };
-        let _: fn(Node<Machine>) = read;
-    }
-}

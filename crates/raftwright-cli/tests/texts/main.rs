@@ -2,4 +2,5 @@
 
 mod errors;
 mod etcd_flags;
+mod output;
 mod why;

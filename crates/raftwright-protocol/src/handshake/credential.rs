@@ -69,23 +69,3 @@ pub const fn incarnation_without_key(random: u128) -> u128 {
 pub const fn is_restored(incarnation: u128) -> bool {
     !matches!((incarnation >> 96) as u32, KEY_TAG | NO_TLS_TAG)
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_owner_of_the_key_may_have_its_incarnation() {
-        let (own, other) = (incarnation_of_key(&[7; 32]), incarnation_of_key(&[8; 32]));
-        assert!(has_key(own) && own != other);
-        assert!(Credential::of_key(own).allows(own));
-        assert!(!Credential::of_key(other).allows(own));
-        assert!(!Credential::default().allows(own));
-        assert!(Credential::default().allows(5), "no key belongs to it");
-        let plain = incarnation_without_key(u128::MAX);
-        assert!(Credential::default().allows(plain));
-        assert!(is_restored(5) && !is_restored(plain) && !is_restored(own));
-        let user = Credential { user: UserId::of_number(7), ..Credential::default() };
-        assert!(!user.allows(5), "a user with few rights cannot be a server");
-    }
-}

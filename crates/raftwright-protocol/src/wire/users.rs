@@ -169,25 +169,3 @@ impl pb::Users {
         })
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_long_command_is_not_decoded() {
-        let note = |bytes| encode_admin_command(&AdminCommand::Note("x".repeat(bytes)));
-        assert!(decode_admin_command(&note(ADMIN_COMMAND_BYTES_MAX - 4)).is_some());
-        assert!(decode_admin_command(&note(ADMIN_COMMAND_BYTES_MAX - 3)).is_none());
-    }
-
-    #[test]
-    fn users_without_passwords_need_no_fields_for_them() {
-        let bytes = b"\x0a\x0c\x0a\x05alice\x12\x01r\x18\x09";
-        let view = decode_users(&Bytes::from_static(bytes)).unwrap();
-        let alice = User { number: 9, roles: ["r".into()].into(), password_hash: String::new() };
-        assert_eq!(view.users, [("alice".into(), alice)].into());
-        assert_eq!(view.token_key, None);
-        assert_eq!(&encode_users(&view)[..], bytes);
-    }
-}

@@ -181,12 +181,15 @@ mod tests {
     }
 
     #[test]
-    fn an_encoded_table_is_restored() {
-        let sessions = table();
-        assert_eq!(
-            sessions.empty_with_same_limits().decode_sessions(sessions.encode_sessions()),
-            Ok(sessions)
-        );
+    fn a_table_is_restored_with_its_owners_and_fences() {
+        let mut sessions = table();
+        let restore = |table: &Sessions| table.decode_sessions(table.encode_sessions());
+        sessions.set_owner(3, ClientId::of_secret(7));
+        let request = raftwright_protocol::RequestName { session: 4, sequence: 1 };
+        sessions.withdraw(LogId::new(10, 2), request).expect("a fence");
+        assert_eq!(restore(&sessions).as_ref(), Ok(&sessions));
+        sessions.begin_write(Index(11), 4, 2, 2);
+        assert_eq!(restore(&sessions), Ok(sessions), "the fence is acknowledged");
     }
 
     #[test]

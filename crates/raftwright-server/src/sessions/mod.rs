@@ -390,21 +390,4 @@ mod tests {
         assert_eq!(Limits::ONE_SHOTS, limits(4096, 32 << 20));
         assert_eq!((WINDOW_MAX, ANSWER_OVERHEAD_BYTES), (1024, 64));
     }
-
-    #[test]
-    fn a_session_keeps_its_owner_in_a_snapshot() {
-        let mut sessions = Sessions::default();
-        let owner = ClientId::of_secret(7);
-        sessions.register(Index(3), false);
-        assert_eq!(sessions.owner(3), Some(ClientId::default()));
-        sessions.set_owner(3, owner);
-        let restored = sessions
-            .empty_with_same_limits()
-            .decode_sessions(sessions.encode_sessions())
-            .expect("the same table");
-        assert_eq!((restored.owner(3), restored.owner(4)), (Some(owner), None));
-        assert_eq!(restored, sessions);
-        assert!(owner.is_known() && owner != ClientId::of_secret(8));
-        assert!(!ClientId::of_secret(0).is_known());
-    }
 }

@@ -60,6 +60,3 @@ impl SessionClass {
         Ok(WriteResult::Withdrawn { at })
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -142,6 +142,3 @@ impl GroupCommit {
         std::mem::take(&mut self.report)
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -5,16 +5,20 @@
 mod binding;
 mod bootstrap;
 mod client;
+mod group_commit;
+mod hosted;
+mod notices;
 mod recovery;
 mod replica;
 mod server;
 mod sessions;
 mod snapshots;
+mod write_results;
 
 use std::io::{self, Read};
 
 use bytes::Bytes;
-use raftwright_server::{Entry, Snapshot, StateMachine};
+use raftwright_server::{Codec, Entry, Snapshot, StateMachine};
 
 /// A state machine whose response is the command.
 pub struct Echo;
@@ -33,6 +37,34 @@ impl StateMachine for Echo {
     }
 
     fn restore(&mut self, _: &mut dyn Read) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// A state machine that adds up its commands.
+#[derive(Default)]
+pub struct Counter(u64);
+
+impl StateMachine for Counter {
+    const NAME: &str = "counter";
+    type Command = u64;
+    type Response = u64;
+
+    fn apply(&mut self, entry: Entry<'_, u64>) -> io::Result<u64> {
+        self.0 += entry.command;
+        Ok(self.0)
+    }
+
+    fn query(&self, _: &[u8]) -> Bytes {
+        self.0.encode()
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(self.0.encode()))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        self.0 = u64::read_from(from)?;
         Ok(())
     }
 }

@@ -1,6 +1,5 @@
 //! Tests of recovery: a new cluster starts with the log of a member of an old one.
 
-use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -17,7 +16,9 @@ use raftwright_server::storage::database::load_state;
 use raftwright_server::storage::recovery::{
     FirstState, InitialMembers, Origin, Revisions, apply_whole_log, create_member_directory,
 };
-use raftwright_server::{Codec, Entry, Hosted, Output, Snapshot, StateMachine};
+use raftwright_server::{Codec, Hosted, Output};
+
+use crate::Counter;
 
 const ORIGIN: Origin = Origin {
     cluster: 99,
@@ -25,33 +26,6 @@ const ORIGIN: Origin = Origin {
     mark: 7,
     revisions: Revisions::Bump,
 };
-
-#[derive(Default)]
-struct Counter(u64);
-
-impl StateMachine for Counter {
-    const NAME: &str = "counter";
-    type Command = u64;
-    type Response = u64;
-
-    fn apply(&mut self, entry: Entry<'_, u64>) -> io::Result<u64> {
-        self.0 += entry.command;
-        Ok(self.0)
-    }
-
-    fn query(&self, _: &[u8]) -> Bytes {
-        self.0.encode()
-    }
-
-    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        Ok(Box::new(self.0.encode()))
-    }
-
-    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        self.0 = u64::read_from(from)?;
-        Ok(())
-    }
-}
 
 fn machine(me: &MemberIdentity) -> Machine {
     Machine::new(Box::new(Hosted::new(Counter::default)), Index(u64::MAX), initial_membership(me))

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, Random};
-use raftwright_protocol::{RequestName, WINDOW_MAX, WriteResult};
+use raftwright_protocol::{ClientId, RequestName, WINDOW_MAX, WriteResult};
 use raftwright_server::sessions::{Admission, Limits, Sessions};
 
 const SMALL: Limits = Limits { sessions_max: 3, answer_bytes_max: 1000 };
@@ -286,4 +286,16 @@ fn the_table_agrees_with_a_simple_implementation() {
             assert_eq!(sessions.count(), reference_model.sessions.len(), "seed {seed} index {at}");
         }
     }
+}
+
+#[test]
+fn a_session_belongs_to_the_client_with_its_secret() {
+    let mut sessions = Sessions::default();
+    let owner = ClientId::of_secret(7);
+    sessions.register(Index(3), false);
+    assert_eq!(sessions.owner(3), Some(ClientId::default()));
+    sessions.set_owner(3, owner);
+    assert_eq!((sessions.owner(3), sessions.owner(4)), (Some(owner), None));
+    assert!(owner.is_known() && owner != ClientId::of_secret(8));
+    assert!(!ClientId::of_secret(0).is_known());
 }

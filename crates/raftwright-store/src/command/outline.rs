@@ -63,39 +63,3 @@ fn is_cas(start: &Bytes) -> Result<bool, Refusal> {
     };
     Ok(key == changed && matches!(test, Test::Exists(false) | Test::Value(Is::Equal, _)))
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{Command, Keys, Txn, message};
-
-    #[test]
-    fn commands_in_a_few_words() {
-        let txn = |txn: Txn| outline(&Command::from(txn).encode());
-        assert_eq!(outline(&message(b"I like beer.")), "I like beer.");
-        assert_eq!(outline(&message(&"caf\u{e9}".as_bytes()[..4])), "caf");
-        assert_eq!(txn(Txn::put("beer", "cold")), "put beer");
-        assert_eq!(txn(Txn::delete(Keys::One("beer".into()))), "del beer");
-        assert_eq!(txn(Txn::delete(Keys::prefix("b"))), "del b ...");
-        assert_eq!(txn(Txn::cas("beer", Some("cold".into()), "warm")), "cas beer");
-        assert_eq!(txn(Txn::default()), "txn");
-        let mut other = Txn::cas("beer", None, "warm");
-        other.success = vec![Op::Put("wine".into(), "red".into())];
-        assert_eq!(txn(other), "txn beer");
-    }
-
-    /// Only the first bytes of a command may be available.
-    #[test]
-    fn a_command_may_end_anywhere() {
-        let commands = [
-            Txn::put("beer", "cold"),
-            Txn::cas("beer", Some("cold".into()), "warm"),
-            Txn::delete(Keys::prefix("b")),
-        ];
-        for command in commands.map(|txn| Command::from(txn).encode()) {
-            (0..command.len()).for_each(|end| drop(outline(&command.slice(..end))));
-        }
-        let long = Command::from(Txn::put("k".repeat(100), "v")).encode();
-        assert_eq!(outline(&long.slice(..64)), format!("put {}", "k".repeat(50)));
-    }
-}

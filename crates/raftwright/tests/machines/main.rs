@@ -1,10 +1,13 @@
-//! State machines of a program: their commands and reads in real nodes, and the module `testing`.
+//! State machines of a program: their commands and reads in real nodes, and the module `testing`. Also the
+//! budget and the metrics of a node.
 
 mod backup;
+mod budget;
 mod check;
 mod cluster;
 mod commands;
 mod leases;
+mod metrics;
 mod on_disk;
 mod reads;
 mod verification;

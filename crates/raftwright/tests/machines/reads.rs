@@ -132,3 +132,12 @@ fn commands_are_committed_while_all_members_are_read() {
     drop(long);
     assert_eq!(write.wait().ok(), Some(2));
 }
+
+#[test]
+fn a_handle_may_be_shared_by_threads() {
+    const fn is_shared<T: Send + Sync + Clone>() {}
+    const fn is_sent<T: Send>(_: &T) {}
+    is_shared::<Node<Leases>>();
+    let _: fn(Node<Leases>) =
+        |node| is_sent(&async move { node.read(Consistency::Local, |_| ()).await });
+}

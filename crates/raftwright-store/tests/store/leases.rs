@@ -1,7 +1,4 @@
 //! Tests of leases, of the other operations of transactions, and of compaction.
-#![allow(missing_docs)]
-
-mod support;
 
 use bytes::Bytes;
 use raftwright_core::LogId;
@@ -10,6 +7,8 @@ use raftwright_store::{
     Answer, Command, Compare, Done, Is, Keys, Limits, NESTED_OPS_MAX, Only, Op, Query, Range,
     Refusal, Store, Test, Txn,
 };
+
+use crate::support;
 
 /// Applies a command at this cluster time.
 fn at(store: &mut Store, time_ms: u64, command: Command) -> Answer {

@@ -1,12 +1,17 @@
-//! Tests of the store as a whole.
+//! Messages, alarms and limits, and the outlines of commands.
 
-use raftwright_core::LogId;
+use std::io;
 
-use super::*;
+use bytes::Bytes;
+use raftwright_server::{Entry, LogId, NotAdmitted, Output, Show, StateMachine};
+use raftwright_store::{
+    ANSWER_BYTES_MAX, CHANGE_BYTES_MAX, COMMAND_OPS_MAX, Command, KEY_BYTES_MAX, Keys, Limits,
+    OPS_MAX, Op, RECORD_BYTES, Store, Txn, message, outline, watcher,
+};
 
 /// Applies a message. Returns the response and the lines.
 fn apply(store: &mut Store, message: &[u8], is_wanted: bool) -> (Bytes, Vec<String>) {
-    let (id, command) = (LogId::new(1, 1), super::message(message));
+    let (id, command) = (LogId::new(1, 1), raftwright_store::message(message));
     let mut output = Output::new(is_wanted);
     let response = store.apply(Entry::new(id, command, &mut output));
     (response.expect("no error"), shown(&output.into_lines()))
@@ -90,7 +95,6 @@ fn limits_that_are_equal_on_all_members() {
     assert_eq!((OPS_MAX, KEY_BYTES_MAX), (128, 2 << 20));
     assert_eq!((COMMAND_OPS_MAX, CHANGE_BYTES_MAX), (256, 16 << 20));
     assert_eq!((RECORD_BYTES, ANSWER_BYTES_MAX), (36, 16 << 20));
-    assert_eq!(text_log::SEGMENT_BYTES_MAX, 8 << 20);
 }
 
 #[test]
@@ -140,7 +144,36 @@ fn the_store_is_full_while_it_refuses_puts() {
     assert!(store.admits(&put(1000), 0).is_err());
     store.set_limits(Limits::default());
     assert!(!store.is_full(), "the refused put has room now");
-    store.set_limits(Limits { map_bytes_max: 10, ..limits });
-    store.refused_bytes = AtomicU64::new(0);
+    let store = Store::new(Limits { map_bytes_max: 10, ..limits });
     assert!(store.is_full(), "a new leader has refused nothing yet");
+}
+
+#[test]
+fn commands_in_a_few_words() {
+    let txn = |txn: Txn| outline(&Command::from(txn).encode());
+    assert_eq!(outline(&message(b"I like beer.")), "I like beer.");
+    assert_eq!(outline(&message(&"caf\u{e9}".as_bytes()[..4])), "caf");
+    assert_eq!(txn(Txn::put("beer", "cold")), "put beer");
+    assert_eq!(txn(Txn::delete(Keys::One("beer".into()))), "del beer");
+    assert_eq!(txn(Txn::delete(Keys::prefix("b"))), "del b ...");
+    assert_eq!(txn(Txn::cas("beer", Some("cold".into()), "warm")), "cas beer");
+    assert_eq!(txn(Txn::default()), "txn");
+    let mut other = Txn::cas("beer", None, "warm");
+    other.success = vec![Op::Put("wine".into(), "red".into())];
+    assert_eq!(txn(other), "txn beer");
+}
+
+/// Only the first bytes of a command may be available.
+#[test]
+fn a_command_may_end_anywhere() {
+    let commands = [
+        Txn::put("beer", "cold"),
+        Txn::cas("beer", Some("cold".into()), "warm"),
+        Txn::delete(Keys::prefix("b")),
+    ];
+    for command in commands.map(|txn| Command::from(txn).encode()) {
+        (0..command.len()).for_each(|end| drop(outline(&command.slice(..end))));
+    }
+    let long = Command::from(Txn::put("k".repeat(100), "v")).encode();
+    assert_eq!(outline(&long.slice(..64)), format!("put {}", "k".repeat(50)));
 }

@@ -1,9 +1,45 @@
-//! Fuzz targets for the checks of HTTP headers: only names of this machine are accepted, and no
+//! Tests and fuzz targets for the checks of HTTP headers: only names of this machine are accepted, and no
 //! request that a page of another site could send.
 
-use super::*;
-use raftwright_testkit::fuzz::named;
-use raftwright_testkit::fuzz::{Cap, Target, fuzz, within};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
+use raftwright_http::{check_host, cross_site_refusal};
+use raftwright_testkit::fuzz::{Cap, Target, fuzz, named, within};
+
+/// Host of an address for this machine only.
+const OWN: Option<&str> = Some("localhost");
+
+const MESSAGE_TYPE: &str = "application/octet-stream";
+
+fn header_map(list: &[(&'static str, &'static str)]) -> HeaderMap {
+    let pair = |(name, value): &(&'static str, &'static str)| {
+        (HeaderName::from_static(name), HeaderValue::from_static(value))
+    };
+    list.iter().map(pair).collect()
+}
+
+#[test]
+fn names_of_this_machine() {
+    for host in ["localhost:19990", "127.0.0.1:1", "[::1]:19990", "Localhost"] {
+        assert!(check_host(OWN, &header_map(&[("host", host)])).is_ok(), "{host}");
+    }
+    for host in ["example.com", "localhost.example.com:19990", "a.localhost:1", "evil", ""] {
+        assert!(check_host(OWN, &header_map(&[("host", host)])).is_err(), "{host}");
+    }
+}
+
+#[test]
+fn a_form_of_another_site_cannot_write() {
+    for kind in ["text/plain", "application/x-www-form-urlencoded", "multipart/form-data"] {
+        let refused = cross_site_refusal(&header_map(&[("content-type", kind)]));
+        assert_eq!(refused.map(|(status, _)| status.as_u16()), Some(415), "{kind}");
+    }
+    assert!(cross_site_refusal(&header_map(&[])).is_some());
+    let ours = ("content-type", MESSAGE_TYPE);
+    assert_eq!(cross_site_refusal(&header_map(&[ours])), None);
+    assert_eq!(cross_site_refusal(&header_map(&[ours, ("sec-fetch-site", "same-origin")])), None);
+    assert!(cross_site_refusal(&header_map(&[ours, ("sec-fetch-site", "cross-site")])).is_some());
+    assert!(cross_site_refusal(&header_map(&[ours, ("sec-fetch-site", "same-site")])).is_some());
+}
 
 /// Values of the `Host` header.
 const HOSTS: &str = "
@@ -66,11 +102,14 @@ fn host_header() {
         check: |input| {
             let value = HeaderValue::from_bytes(input).map_err(|error| error.to_string())?;
             let headers = HeaderMap::from_iter([(header::HOST, value)]);
-            let cap = Cap { base: 1024, each: 16 };
-            let host = within(cap, input.len(), || requested_host(&headers)).ok_or("no host")?;
-            if !is_safe_host(&host) {
-                return Err("another name".into());
-            }
+            // A refusal repeats the name, with escapes.
+            let cap = Cap { base: 1024, each: 64 };
+            within(cap, input.len(), || check_host(OWN, &headers)).or(Err("another name"))?;
+            let text = String::from_utf8_lossy(input).to_ascii_lowercase();
+            let has_port =
+                |(_, port): &(&str, &str)| port.bytes().all(|byte| byte.is_ascii_digit());
+            let host = text.rsplit_once(':').filter(has_port).map_or(&*text, |(host, _)| host);
+            let host = host.trim_matches(['[', ']']);
             // An IP address or `localhost`. Other machines cannot change the meaning of either.
             let number =
                 host.bytes().all(|byte| byte.is_ascii_hexdigit() || matches!(byte, b'.' | b':'));

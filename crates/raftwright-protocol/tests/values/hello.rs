@@ -1,17 +1,18 @@
 //! Tests of the handshake: the connections that a server accepts, and the reasons for refusals.
-#![allow(missing_docs)]
 
 use std::collections::BTreeMap;
 
 use raftwright_core::{Index, Member, Membership, NodeId};
-use raftwright_protocol::MembershipState;
-use raftwright_protocol::credential::{Credential, incarnation_of_key};
+use raftwright_protocol::credential::{
+    Credential, has_key, incarnation_of_key, incarnation_without_key, is_restored,
+};
 use raftwright_protocol::format::FORMAT_NEWEST;
 use raftwright_protocol::hello::{
     Boot, ExpectedIdentity, HandshakeState, Hello, PeerIdentity, Protocols, Role, Welcome,
     check_hello, check_welcome,
 };
 use raftwright_protocol::refused::HelloReason;
+use raftwright_protocol::{MembershipState, UserId};
 
 const CLUSTER: u128 = 0xc1;
 
@@ -440,4 +441,19 @@ fn servers_and_clients_of_another_state_machine_are_refused() {
         assert_eq!(server().judge(&hello(role, other)), Err(HelloReason::OtherStateMachine));
     }
     assert!(server().judge(&hello(Role::Client, PeerIdentity::default())).is_ok());
+}
+
+#[test]
+fn only_the_owner_of_the_key_may_have_its_incarnation() {
+    let (own, other) = (incarnation_of_key(&[7; 32]), incarnation_of_key(&[8; 32]));
+    assert!(has_key(own) && own != other);
+    assert!(Credential::of_key(own).allows(own));
+    assert!(!Credential::of_key(other).allows(own));
+    assert!(!Credential::default().allows(own));
+    assert!(Credential::default().allows(5), "no key belongs to it");
+    let plain = incarnation_without_key(u128::MAX);
+    assert!(Credential::default().allows(plain));
+    assert!(is_restored(5) && !is_restored(plain) && !is_restored(own));
+    let user = Credential { user: UserId::of_number(7), ..Credential::default() };
+    assert!(!user.allows(5), "a user with few rights cannot be a server");
 }

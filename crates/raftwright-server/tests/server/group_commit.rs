@@ -1,8 +1,11 @@
-//! Tests of the order of tasks, and of what is reported.
+//! Tests of the group commit: the order of its tasks, and what it reports.
 
 use std::io;
 
-use super::*;
+use raftwright_core::{LogId, Time, WriteId};
+use raftwright_log::{Write, WriteError};
+use raftwright_server::replica::Compaction;
+use raftwright_server::storage::group_commit::{CommitReport, GroupCommit, Task};
 
 /// A thread for the log with a simulated disk.
 #[derive(Default)]

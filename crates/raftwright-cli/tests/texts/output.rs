@@ -1,0 +1,84 @@
+//! Tables, JSON, exit codes, and the file with the servers of a local cluster.
+
+use std::ffi::OsString;
+use std::fs;
+
+use raftwright::Address;
+use raftwright_cli::exit::Exit;
+use raftwright_cli::local_cluster::{remove_socket_and_endpoints, write_endpoints_file};
+use raftwright_cli::output::{Format, Table, insert_text_and_base64};
+use raftwright_cli::values::addresses;
+use serde_json::{Map, Value, json};
+
+#[test]
+fn a_table_is_aligned() {
+    let mut table = Table::new(&["id", "address", "match"]);
+    table.add_row(vec!["n1".into(), ":9990".into(), "7".into()]);
+    table.add_row(vec!["n12".into(), "host:9991".into(), "-".into()]);
+    table.add_row(vec!["n13".into(), "ü:1".into(), "123456".into()]);
+    let text = anstream::adapter::strip_str(&table.format_aligned()).to_string();
+    let lines: Vec<&str> = text.lines().collect();
+    assert_eq!(
+        lines,
+        [
+            "id   address     match",
+            "n1   :9990           7",
+            "n12  host:9991       -",
+            "n13  ü:1        123456",
+        ]
+    );
+}
+
+#[test]
+fn bytes_come_exactly_and_readable() {
+    let mut object = Map::new();
+    insert_text_and_base64("text", b"a\xff", &mut object);
+    assert_eq!(Value::from(object), json!({ "text": "a\u{fffd}", "text_base64": "Yf8=" }));
+}
+
+#[test]
+fn the_format_of_a_line_that_does_not_parse() {
+    let format = |line: &str| Format::of_unparsed(line.split(' ').map(OsString::from));
+    assert_eq!(format("raft apend x -o json"), Some(Format::Json));
+    assert_eq!(format("raft apend x --output=jsonl"), Some(Format::Jsonl));
+    assert_eq!(format("raft apend -ojson"), Some(Format::Json));
+    assert_eq!(format("raft apend -o=plain"), Some(Format::Plain));
+    assert_eq!(format("raft apend json"), None);
+    assert_eq!(format("raft apend -o"), None);
+}
+
+#[test]
+fn the_numbers_are_fixed() {
+    let numbers = [
+        (Exit::Refused, 1),
+        (Exit::Usage, 2),
+        (Exit::NotFound, 3),
+        (Exit::NotSent, 4),
+        (Exit::Unknown, 5),
+        (Exit::Denied, 6),
+        (Exit::Damaged, 7),
+        (Exit::Io, 8),
+        (Exit::Locked, 9),
+        (Exit::Identity, 10),
+        (Exit::TooNew, 11),
+        (Exit::Interrupted, 130),
+    ];
+    for (exit, number) in numbers {
+        assert_eq!(exit.code(), number, "{exit:?}");
+        assert_eq!(Exit::of_code(number.into()), Some(exit));
+    }
+    assert_eq!((0..256).filter_map(Exit::of_code).count(), numbers.len());
+}
+
+#[test]
+fn a_list_is_replaced_and_removed_with_its_socket() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let socket = dir.path().join("7.sock");
+    for servers in [vec![Address::local(1)], vec![Address::local(1), Address::local(2)]] {
+        write_endpoints_file(&socket, &servers).expect("written");
+        let text = fs::read_to_string(dir.path().join("7.servers")).expect("read");
+        assert_eq!(addresses(text.trim()), Ok(servers));
+    }
+    remove_socket_and_endpoints(&socket);
+    assert_eq!(fs::read_dir(dir.path()).expect("listed").count(), 0);
+}

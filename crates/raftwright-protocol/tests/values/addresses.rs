@@ -1,0 +1,96 @@
+//! Addresses and lists of them, from text and back.
+
+use raftwright_protocol::{Address, AddressList};
+
+fn address(text: &str) -> Address {
+    text.parse().expect("an address")
+}
+
+fn error(text: &str) -> String {
+    text.parse::<Address>().expect_err("an invalid address").to_string()
+}
+
+fn list_error(text: &str) -> String {
+    text.parse::<AddressList>().expect_err("an invalid list").to_string()
+}
+
+#[test]
+fn addresses_are_shown_as_given() {
+    for (given, shown) in [
+        ("9990", ":9990"),
+        (":9990", ":9990"),
+        (" host:9990 ", "host:9990"),
+        ("10.0.0.1:1", "10.0.0.1:1"),
+        ("node_1.example.org:65535", "node_1.example.org:65535"),
+        ("[::1]:9990", "[::1]:9990"),
+    ] {
+        assert_eq!(address(given).to_string(), shown);
+        assert_eq!(address(shown), address(given));
+    }
+}
+
+#[test]
+fn loopback_addresses_are_recognised_by_their_text() {
+    for text in ["9990", "localhost:1", "LocalHost:1", "127.0.0.9:1", "[::1]:1"] {
+        assert!(address(text).is_loopback(), "{text}");
+    }
+    for text in ["host:1", "10.0.0.1:1", "0.0.0.0:1", "[::]:1"] {
+        assert!(!address(text).is_loopback(), "{text}");
+    }
+    assert!(address("9990").is_hostless() && !address("localhost:9990").is_hostless());
+}
+
+#[test]
+fn errors_contain_the_cause_and_the_remedy() {
+    assert_eq!(error(""), "an empty address: write a port like 9990, or host:9990");
+    assert_eq!(
+        error("host"),
+        "'host' is no address: it names a host but no port; write 'host:9990'"
+    );
+    assert_eq!(
+        error("host:0"),
+        "'host:0' is no address: its port '0' is not a number from 1 to 65535; \
+         write 9990, :9990, host:9990 or [::1]:9990"
+    );
+    assert_eq!(
+        error("::1:9990"),
+        "'::1:9990' can be read in two ways: put an IPv6 address into brackets, \
+         as in [::1]:9990"
+    );
+    assert_eq!(
+        error("a b:1"),
+        "'a b:1' is no address: 'a b' is neither a host name nor an IP address; \
+         write host:9990 or [::1]:9990"
+    );
+    for text in ["65536", ":+1", "host:", "[::1]", "[::1]1", "[::g]:1", "[::1", "a..b:1"] {
+        assert!(text.parse::<Address>().is_err(), "{text}");
+    }
+}
+
+#[test]
+fn a_list_ignores_spaces_and_keeps_the_order() {
+    let list: AddressList = " :9991, 9990 ,:9992".parse().expect("a list");
+    assert_eq!(list.to_string(), ":9991,:9990,:9992");
+    assert_eq!(list.as_slice().len(), 3);
+}
+
+#[test]
+fn lists_that_no_cluster_can_have_are_refused() {
+    assert_eq!(
+        list_error(" "),
+        "an empty list of addresses: name the members of the cluster, as in ':9990,:9991'"
+    );
+    assert_eq!(
+        list_error(":9990,localhost:9990"),
+        "':9990' and 'localhost:9990' are the same place: every member of a cluster needs \
+         an address of its own; name each of them once"
+    );
+    assert_eq!(
+        list_error("a:9990,:9991"),
+        "':9991' has no host and means this machine, which 'a:9990' could not reach by that \
+         name: give every member of the list a host, or none of them"
+    );
+    assert!(":1,,:2".parse::<AddressList>().is_err());
+    assert!(":1,localhost:2,127.0.0.1:3".parse::<AddressList>().is_ok());
+    assert!("127.0.0.1:1,127.0.0.2:1".parse::<AddressList>().is_ok());
+}

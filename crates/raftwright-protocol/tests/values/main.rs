@@ -1,0 +1,7 @@
+//! Tests of the values that members and clients exchange: their texts, their rules and their checks.
+
+mod addresses;
+mod hello;
+mod payloads;
+mod requests;
+mod users;

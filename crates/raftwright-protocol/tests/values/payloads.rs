@@ -1,0 +1,77 @@
+//! The payloads of log entries.
+
+use bytes::Bytes;
+use raftwright_log::Kind;
+use raftwright_protocol::format::FormatChange;
+use raftwright_protocol::payload::{EntryTime, Payload};
+use raftwright_protocol::users::AdminCommand;
+use raftwright_protocol::wire::encode_admin_command;
+use raftwright_protocol::{ClientId, RequestName, UserId};
+
+fn decode(kind: Kind, payload: &[u8]) -> Result<Payload, String> {
+    Payload::decode(kind, &Bytes::copy_from_slice(payload))
+}
+
+#[test]
+fn every_kind() {
+    let bytes = Bytes::from_static(b"beer");
+    let command_of = |user, time| {
+        let (bytes, session, sequence, lowest_unacknowledged) = (bytes.clone(), 3, 1, 1);
+        Payload::Command { session, sequence, lowest_unacknowledged, time, user, bytes }
+    };
+    let timed = [[3_u64, 1, 1, 70, 80].map(u64::to_le_bytes).concat(), b"beer".to_vec()];
+    let time = EntryTime { cluster_ms: 70, date_ms: 80 };
+    assert_eq!(decode(Kind::COMMAND, &timed.concat()), Ok(command_of(UserId::ROOT, time)));
+    let numbers = [3_u64, 1, 1, 70, 80].map(u64::to_le_bytes).concat();
+    let header = [&numbers[..], &9_u128.to_le_bytes()].concat();
+    let of_user = [&header[..], b"beer"].concat();
+    let user = UserId::of_number(9);
+    assert_eq!(decode(Kind::USER_COMMAND, &of_user), Ok(command_of(user, time)));
+    let command = AdminCommand::RemoveUser { name: "alice".into() };
+    let admin = [&header[..], &encode_admin_command(&command)].concat();
+    let (session, sequence, lowest_unacknowledged) = (3, 1, 1);
+    let admin_payload =
+        Payload::Admin { session, sequence, lowest_unacknowledged, time, user, command };
+    assert_eq!(decode(Kind::ADMIN, &admin), Ok(admin_payload));
+    let alone = [70_u64, 80].map(u64::to_le_bytes).concat();
+    assert_eq!(decode(Kind::TIME, &alone), Ok(Payload::Time(time)));
+    assert_eq!(decode(Kind::NOOP, b""), Ok(Payload::Noop));
+    let owner = ClientId::default();
+    assert_eq!(decode(Kind::SESSION, &[1]), Ok(Payload::Register { one_shot: true, owner }));
+    let owned = [&[4][..], &7_u128.to_le_bytes()].concat();
+    let register = Payload::Register { one_shot: false, owner: ClientId(7) };
+    assert_eq!(decode(Kind::SESSION, &owned), Ok(register));
+    let end = [&[2][..], &9_u64.to_le_bytes()].concat();
+    assert_eq!(decode(Kind::SESSION, &end), Ok(Payload::EndSession { session: 9 }));
+    let withdraw = [&[3][..], &9_u64.to_le_bytes(), &2_u64.to_le_bytes()].concat();
+    let request = RequestName { session: 9, sequence: 2 };
+    assert_eq!(decode(Kind::SESSION, &withdraw), Ok(Payload::Withdraw(request)));
+}
+
+#[test]
+fn unknown_payloads_are_named_in_the_error() {
+    let cases = [
+        (Kind::COMMAND, &[0; 39][..], "a command without its header"),
+        (Kind::USER_COMMAND, &[0; 55], "a command without its header"),
+        (Kind::ADMIN, &[0; 56], "a change of the users and roles of unknown form"),
+        (Kind::TIME, &[0; 17], "a time entry of unknown form"),
+        (Kind::SESSION, &[], "a session entry of unknown form"),
+        (Kind::SESSION, &[2, 0], "a session entry of unknown form"),
+        (Kind::SESSION, &[3; 16], "a session entry of unknown form"),
+        (Kind::SESSION, &[4], "a session entry of unknown form"),
+        (Kind(9), &[], "an entry of kind 9"),
+    ];
+    for (kind, payload, what) in cases {
+        assert_eq!(decode(kind, payload), Err(what.into()), "{payload:?}");
+    }
+    assert!(decode(Kind::MEMBERSHIP, b"").is_err());
+}
+
+#[test]
+fn a_format_change_is_decoded_again() {
+    let change = FormatChange { version: 3, program: "0.3.0".into() };
+    assert_eq!(FormatChange::decode(&change.encode()), Some(change));
+    for wrong in [&b""[..], b"abc", b"\x03\0\0\0a b", b"\x03\0\0\0\xff", &[b'a'; 69]] {
+        assert_eq!(FormatChange::decode(wrong), None, "{wrong:?}");
+    }
+}

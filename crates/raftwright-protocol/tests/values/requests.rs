@@ -1,0 +1,88 @@
+//! The names of requests, and the texts and codes of their refusals.
+
+use raftwright_protocol::{Index, InitObstacle, Reason, Refusal, RequestName, RequestToken};
+
+/// Returns one of each reason, with its code. The codes are part of the JSON interface of
+/// programs, and must never change.
+fn reasons() -> [(Reason, &'static str); 31] {
+    let text = || String::from(":9990");
+    [
+        (Reason::NoLeader, "no_leader"),
+        (Reason::NotLeader { leader: Some(text()) }, "not_leader"),
+        (Reason::NotLeader { leader: None }, "not_leader"),
+        (Reason::LeaderLost, "leader_lost"),
+        (Reason::Busy { what: "1024 requests".into() }, "busy"),
+        (Reason::DiskFull, "disk_full"),
+        (Reason::Full { what: "the map is full: 9 bytes, at most 8".into() }, "full"),
+        (Reason::TooLarge { limit: 1, size: 2 }, "too_large"),
+        (Reason::SessionExpired { session: 7 }, "session_expired"),
+        (Reason::AnswerForgotten { session: 7, sequence: 1 }, "answer_forgotten"),
+        (Reason::Withdrawn { at: Index(7) }, "withdrawn"),
+        (Reason::OtherClient { session: 7 }, "other_client"),
+        (Reason::Diverged { at: Index(7) }, "diverged"),
+        (Reason::OtherStateMachine { name: text() }, "other_state_machine"),
+        (Reason::ChangeInProgress, "change_in_progress"),
+        (Reason::LeaderNotReady, "leader_not_ready"),
+        (Reason::HandingOver { to: text() }, "handing_over"),
+        (Reason::NoNewQuorum { silent: vec![text()] }, "no_new_quorum"),
+        (Reason::NotMember { address: text() }, "not_member"),
+        (Reason::NotVoter { address: text() }, "not_voter"),
+        (Reason::LastMember, "last_member"),
+        (Reason::AddressTaken { address: text() }, "address_taken"),
+        (Reason::HasData { address: text() }, "has_data"),
+        (Reason::Denied { what: "user bob may not use it".into() }, "denied"),
+        (Reason::Unreachable { address: text(), error: "refused".into() }, "unreachable"),
+        (Reason::HostlessCluster { address: text() }, "hostless_cluster"),
+        (Reason::Removed { at: Index(7) }, "removed"),
+        (Reason::NotReady, "not_ready"),
+        (Reason::CannotInit(InitObstacle::Claimed { by: text() }), "cannot_init"),
+        (Reason::Invalid("no sequence".into()), "invalid"),
+        (Reason::ShuttingDown, "shutting_down"),
+    ]
+}
+
+#[test]
+fn every_reason_has_a_text_of_one_line() {
+    for (reason, _) in reasons() {
+        let shown = reason.to_string();
+        assert!(shown.len() > 8 && !shown.contains('\n') && !shown.contains("  "), "{shown}");
+    }
+}
+
+#[test]
+fn the_codes_never_change() {
+    for (reason, code) in reasons() {
+        assert_eq!(reason.code(), code, "{reason:?}");
+    }
+}
+
+#[test]
+fn a_refusal_begins_with_the_outcome() {
+    assert_eq!(
+        Refusal::not_applied(Reason::TooLarge { limit: 10, size: 11 }).to_string(),
+        "not applied: the message has 11 bytes and the limit is 10"
+    );
+    assert!(Refusal::unknown(Reason::LeaderLost).to_string().starts_with("outcome unknown: "));
+}
+
+#[test]
+fn names() {
+    assert_eq!("17/1".parse(), Ok(RequestName { session: 17, sequence: 1 }));
+    assert_eq!(RequestName { session: 17, sequence: 1 }.to_string(), "17/1");
+    for wrong in ["", "17", "17/", "/1", "17/1/1", "-1/1", "n3"] {
+        assert!(wrong.parse::<RequestName>().is_err(), "{wrong}");
+    }
+}
+
+#[test]
+fn tokens() {
+    let name = RequestName { session: 17, sequence: 1 };
+    for secret in [0, 1, u128::MAX] {
+        let token = RequestToken { name, secret };
+        assert_eq!(token.to_string().parse(), Ok(token));
+    }
+    assert_eq!(RequestToken { name, secret: 0 }.to_string(), "17/1");
+    for wrong in ["", "17", "17/1/", "17/1/2", "17/1/2/3"] {
+        assert!(wrong.parse::<RequestToken>().is_err(), "{wrong}");
+    }
+}

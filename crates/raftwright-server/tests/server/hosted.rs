@@ -1,0 +1,73 @@
+//! Tests of a state machine in use, and of the view that reads it.
+
+use std::io::{self, Read};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftwright_core::LogId;
+use raftwright_server::state_machine::NotApplied;
+use raftwright_server::{Codec, DynStateMachine, Entry, Hosted, NotAdmitted, Output, StateView};
+
+use crate::Counter;
+
+fn add(counter: &mut dyn DynStateMachine, bytes: &Bytes) -> Result<Bytes, NotApplied> {
+    counter.apply(Entry::new(LogId::new(1, 1), bytes.clone(), &mut Output::default()))
+}
+
+#[test]
+fn a_snapshot_is_restored_into_a_new_state_machine() {
+    let mut counter = Hosted::new(Counter::default);
+    let view = counter.view();
+    assert_eq!(add(&mut counter, &2_u64.encode()).unwrap(), 2_u64.encode());
+    let snapshot = counter.snapshot().unwrap();
+    assert_eq!(add(&mut counter, &1_u64.encode()).unwrap(), 3_u64.encode());
+    let mut bytes = Vec::new();
+    snapshot.write(0, &mut bytes).unwrap();
+    let mut other = counter.fresh();
+    other.restore(&mut &bytes[..]).unwrap();
+    assert!(matches!(view.try_read(|counter| counter.0), Ok(3)));
+    other.make_current(&Arc::default(), false);
+    assert!(matches!(view.try_read(|counter| counter.0), Ok(2)));
+    assert!(other.restore(&mut &bytes[1..]).is_err());
+}
+
+#[test]
+fn an_unknown_command_is_neither_admitted_nor_applied() {
+    let mut counter = Hosted::new(Counter::default);
+    let beer = Bytes::from_static(b"beer");
+    assert!(matches!(counter.admits(&beer, 0, 0), Err(NotAdmitted::Invalid(_))));
+    assert!(matches!(add(&mut counter, &beer), Err(NotApplied::Unknown)));
+}
+
+#[test]
+fn a_state_is_not_read_before_it_is_loaded_and_bumped() {
+    let mut counter = Hosted::new(Counter::default);
+    let view = counter.view();
+    let is_readable = || view.try_read(|counter| counter.0).is_ok();
+    counter.hide_until_loaded();
+    assert!(!is_readable());
+    let mut loaded = counter.fresh();
+    loaded.make_current(&Arc::default(), true);
+    counter.bump_revision(0);
+    assert!(!is_readable(), "that was the replaced state");
+    loaded.bump_revision(0);
+    assert!(is_readable());
+}
+
+/// A snapshot of a counter that tries a read of the state while it is restored.
+struct Spy(StateView<Counter>, &'static [u8]);
+
+impl Read for Spy {
+    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+        assert!(self.0.try_read(|counter| counter.0).is_err());
+        self.1.read(to)
+    }
+}
+
+#[test]
+fn a_state_machine_at_work_is_not_read() {
+    let mut counter = Hosted::new(Counter::default);
+    let view = counter.view();
+    counter.restore(&mut Spy(view.clone(), &[0; 8])).unwrap();
+    assert!(view.try_read(|counter| counter.0).is_ok());
+}

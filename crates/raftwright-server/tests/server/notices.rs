@@ -1,0 +1,28 @@
+//! Tests of the messages for the operator.
+
+use raftwright_core::NodeId;
+use raftwright_protocol::hello::{ExpectedIdentity, HelloReason, HelloRefused, PeerIdentity};
+use raftwright_server::notice::{Notice, Remedy, escaped};
+
+#[test]
+fn a_member_without_its_data_is_to_be_replaced() {
+    let peer = |address: &str| PeerIdentity { address: address.into(), ..Default::default() };
+    let (id, address) = (Some(NodeId(3)), ":9992".to_owned());
+    let believed = ExpectedIdentity { id, address, ..ExpectedIdentity::default() };
+    let reason = HelloReason::WrongNode { believed };
+    let refusal = HelloRefused { reason, refuser: peer(":9992"), refused: peer(":9990") };
+    let remedy = Remedy {
+        replaces: Some("n3".into()),
+        address: ":9992".into(),
+        member: Some(":9990".into()),
+    };
+    let text = format!("{refusal}; if that is lost, replace the member");
+    assert_eq!(Notice::for_refused_connection(&refusal), Notice::ChangeNeeded { text, remedy });
+}
+
+#[test]
+fn foreign_text_stays_in_its_line() {
+    let name = "\nerror: disk failed\u{1b}[2J\u{9b}1m\u{202e}";
+    assert_eq!(escaped(name), "\\nerror: disk failed\\u{1b}[2J\\u{9b}1m\\u{202e}");
+    assert_eq!(escaped("hôte:9990 is 'not' \\ here"), "hôte:9990 is 'not' \\ here");
+}

@@ -1,0 +1,10 @@
+//! Tests of the store as a state machine: its commands, limits and permissions.
+#![allow(missing_docs)]
+
+mod commands;
+mod leases;
+mod permissions;
+#[path = "../support/mod.rs"]
+mod support;
+mod text_log;
+mod watch;
