@@ -76,7 +76,7 @@ mod security;
 pub mod testing;
 mod workers;
 
-use std::{fmt, io};
+use std::io;
 
 pub use builder::{Builder, node};
 pub use bytes::Bytes;
@@ -155,8 +155,9 @@ pub mod state_machine {
 }
 
 /// Reason why a node could not start or had to end, or why a [backup] could not be made or used.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[error("{what}")]
 pub struct Failure {
     /// Kind of failure, which decides what an operator has to do.
     pub class: FailureClass,
@@ -229,11 +230,3 @@ impl Failure {
         }
     }
 }
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.what)
-    }
-}
-
-impl std::error::Error for Failure {}

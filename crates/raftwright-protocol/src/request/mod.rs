@@ -3,11 +3,13 @@
 //! A refusal has two parts: the outcome of the request ([`Outcome`]) and the cause ([`Reason`]).
 
 mod change;
-mod text;
+
+use std::fmt;
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, RequestId, SameKind};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::diagnosis::Asked;
 use crate::report::{Sections, ServerReport};
@@ -348,7 +350,8 @@ pub enum Outcome {
 
 /// A server's refusal of a client's request: the reason, and whether the request may have been
 /// applied.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("{outcome}: {reason}")]
 pub struct Refusal {
     /// Outcome of the request.
     pub outcome: Outcome,
@@ -357,32 +360,39 @@ pub struct Refusal {
 }
 
 /// Reason why a server refused a client's request.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Reason {
     /// No leader is known at the moment.
+    #[error("this server knows no leader at the moment")]
     NoLeader,
     /// The contacted server does not lead and could not pass the request on.
+    #[error("this server does not lead and {}", describe_leader(.leader.as_deref()))]
     NotLeader {
         /// The leader's address, if known.
         leader: Option<String>,
     },
     /// The leader was lost while the request was in progress.
+    #[error("the leader was lost while the request was under way")]
     LeaderLost,
     /// The server has too much work in progress.
+    #[error("too much is under way: {what}")]
     Busy {
         /// The limit that was reached, as text for people.
         what: String,
     },
     /// The disk is full at this server, or at so many members that no majority has room.
+    #[error("no room for the log on the disk of the leader or of a majority")]
     DiskFull,
     /// The state machine does not admit the command, in most cases because it would grow too large.
+    #[error("the state machine does not take this: {what}")]
     Full {
         /// Explanation of the state machine, as text for people.
         what: String,
     },
     /// The command is too large.
+    #[error("the message has {size} bytes and the limit is {limit}")]
     TooLarge {
         /// Maximum size in bytes.
         limit: u64,
@@ -390,12 +400,20 @@ pub enum Reason {
         size: u64,
     },
     /// The session does not exist: it expired after long disuse, was ended, or was never opened.
+    #[error(
+        "session {session} is not known any more: it was ended, or unused while many \
+         others were opened"
+    )]
     SessionExpired {
         /// Id of the session.
         session: u64,
     },
     /// The answer to this request is not stored any more, because the client had declared that it
     /// needs no answer below a later request.
+    #[error(
+        "the answer to request {sequence} of session {session} is not kept any more, \
+         because the client declared that it does not need it"
+    )]
     AnswerForgotten {
         /// Id of the session.
         session: u64,
@@ -404,67 +422,88 @@ pub enum Reason {
     },
     /// The request was withdrawn: a client asked for its outcome before it was applied. It never
     /// will be applied.
+    #[error(
+        "a client asked for the outcome of this request before it was applied, which \
+         withdrew it at index {at}"
+    )]
     Withdrawn {
         /// Index of the entry that withdrew it.
         at: Index,
     },
     /// The session belongs to another client.
+    #[error("session {session} belongs to another client")]
     OtherClient {
         /// Id of the session.
         session: u64,
     },
     /// The log of the contacted server differs from the leader's, or its state from that of a majority.
+    #[error("this server has diverged from the other members at index {at}, and does not serve")]
     Diverged {
         /// Committed index at which the difference was detected.
         at: Index,
     },
     /// The contacted server runs another state machine than the one that the client is made for.
+    #[error("the server runs the state machine {name:?}, and this client is made for another")]
     OtherStateMachine {
         /// Name of the server's state machine.
         name: String,
     },
     /// Another membership change is in progress.
+    #[error("another membership change is under way, and only one is possible at a time")]
     ChangeInProgress,
     /// No entry of the leader's own term is committed yet (thesis 4.1, as amended in 2015).
+    #[error("the leader is new and cannot begin a membership change yet")]
     LeaderNotReady,
     /// Leadership is being transferred.
+    #[error("leadership is being handed over to {to}")]
     HandingOver {
         /// Address of the new leader.
         to: String,
     },
     /// The new configuration would have no majority of members that respond.
+    #[error("the changed cluster would have no majority, because {} did not answer", .silent.join(", "))]
     NoNewQuorum {
         /// Addresses of the members that do not respond.
         silent: Vec<String>,
     },
     /// The cluster has no such member.
+    #[error("the cluster has no member {address}")]
     NotMember {
         /// Address or id that the request named.
         address: String,
     },
     /// The member is a learner: it has no vote that another server could take over.
+    #[error("{address} is a learner and has no vote that another server could take over")]
     NotVoter {
         /// Address or id that the request named.
         address: String,
     },
     /// The last voter can be neither removed nor demoted.
+    #[error("the last voter can be neither removed nor demoted")]
     LastMember,
     /// The address belongs to a member other than the server that the request means.
+    #[error("{address} is the address of a member, and the request means another server")]
     AddressTaken {
         /// The address.
         address: String,
     },
     /// The user may not do this, or the server does not accept the user at all.
+    #[error("{what}")]
     Denied {
         /// Cause, as text for people.
         what: String,
     },
     /// The server to be added has the data of a member, of this cluster or of another one.
+    #[error(
+        "the server at {address} has the data of a member, and only a server without data \
+         can be added"
+    )]
     HasData {
         /// Address of that server.
         address: String,
     },
     /// The server to be added, or the designated leader, cannot be reached.
+    #[error("{address} cannot be reached ({error})")]
     Unreachable {
         /// Address of that server.
         address: String,
@@ -472,39 +511,68 @@ pub enum Reason {
         error: String,
     },
     /// The members' addresses have no hosts, so no server on another machine can join.
+    #[error(
+        "the members of this cluster have addresses without hosts, so {address}, which is \
+         on another machine, could not reach them"
+    )]
     HostlessCluster {
         /// Address of the server on another machine.
         address: String,
     },
     /// The contacted server was removed from its cluster.
+    #[error("this server was removed from its cluster at index {at}")]
     Removed {
         /// Index of the configuration that removed it.
         at: Index,
     },
     /// The contacted server belongs to no cluster yet.
+    #[error("this server belongs to no cluster yet: it waits until one is created, or adds it")]
     NotReady,
     /// The contacted server does not create a cluster.
+    #[error(transparent)]
     CannotInit(InitObstacle),
     /// The request is invalid; the text says why.
+    #[error("{0}")]
     Invalid(String),
     /// The contacted server is stopping.
+    #[error("this server is stopping")]
     ShuttingDown,
 }
 
 /// Reason why a server refuses [`Request::Init`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum InitObstacle {
     /// Its data directory belongs to a cluster already.
+    #[error("the data directory of this server already belongs to a cluster")]
     HasCluster,
     /// It was started to join a cluster, or to create one together with other servers.
+    #[error("this server was started to join a cluster, or to create one with other servers")]
     Joining,
     /// An existing cluster has a member at its address.
+    #[error(
+        "a cluster exists already: {by} looks for one of its members at the address of \
+         this server"
+    )]
     Claimed {
         /// A server of that cluster, as in [`AddressClaim::by`](crate::AddressClaim::by).
         by: String,
     },
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::NotApplied => "not applied",
+            Self::NotSent => "nothing was sent",
+            Self::Unknown => "outcome unknown",
+        })
+    }
+}
+
+fn describe_leader(leader: Option<&str>) -> String {
+    leader.map_or("does not know who does".into(), |at| format!("cannot reach {at}, which does"))
 }
 
 impl Refusal {
@@ -536,38 +604,10 @@ impl SameKind for Reason {
 impl Reason {
     /// Returns a fixed name for the reason of a refused request, which programs can rely on.
     #[must_use]
-    pub const fn code(&self) -> &'static str {
-        match self {
-            Self::NoLeader => "no_leader",
-            Self::NotLeader { .. } => "not_leader",
-            Self::LeaderLost => "leader_lost",
-            Self::Busy { .. } => "busy",
-            Self::DiskFull => "disk_full",
-            Self::Full { .. } => "full",
-            Self::TooLarge { .. } => "too_large",
-            Self::SessionExpired { .. } => "session_expired",
-            Self::AnswerForgotten { .. } => "answer_forgotten",
-            Self::Withdrawn { .. } => "withdrawn",
-            Self::OtherClient { .. } => "other_client",
-            Self::Diverged { .. } => "diverged",
-            Self::OtherStateMachine { .. } => "other_state_machine",
-            Self::ChangeInProgress => "change_in_progress",
-            Self::LeaderNotReady => "leader_not_ready",
-            Self::HandingOver { .. } => "handing_over",
-            Self::NoNewQuorum { .. } => "no_new_quorum",
-            Self::NotMember { .. } => "not_member",
-            Self::NotVoter { .. } => "not_voter",
-            Self::LastMember => "last_member",
-            Self::AddressTaken { .. } => "address_taken",
-            Self::HasData { .. } => "has_data",
-            Self::Denied { .. } => "denied",
-            Self::Unreachable { .. } => "unreachable",
-            Self::HostlessCluster { .. } => "hostless_cluster",
-            Self::Removed { .. } => "removed",
-            Self::NotReady => "not_ready",
-            Self::CannotInit(_) => "cannot_init",
-            Self::Invalid(_) => "invalid",
-            Self::ShuttingDown => "shutting_down",
+    pub fn code(&self) -> String {
+        match serde_json::json!(self) {
+            Value::Object(variant) => variant.keys().cloned().collect(),
+            name => name.as_str().unwrap_or_default().into(),
         }
     }
 

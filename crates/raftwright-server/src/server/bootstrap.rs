@@ -15,7 +15,6 @@
 //! Sans-I/O: connections and reports go in, reports and obstacles come out.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use raftwright_core::Index;
 use raftwright_protocol::bootstrap::{AddressUse, Formed, InitialMember, Report, View};
@@ -40,9 +39,13 @@ pub enum Output {
 }
 
 /// A reason why the initial members cannot form a cluster, or why this server cannot be part of it.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum Obstacle {
     /// An initial member was started with another list.
+    #[error(
+        "{peer} was started with other initial members ({}) than this server ({})",
+        .theirs.join(","), .ours.join(",")
+    )]
     DifferentLists {
         /// Address of that initial member.
         peer: String,
@@ -53,6 +56,10 @@ pub enum Obstacle {
     },
     /// The cluster is formed, and its member at this server's address has another incarnation: this
     /// server does not have that member's data directory.
+    #[error(
+        "the cluster of {member} has a member with another data directory at {address}: \
+         this server does not vote, because it does not have the data of that directory"
+    )]
     Replaced {
         /// Address of this server.
         address: String,
@@ -60,6 +67,7 @@ pub enum Obstacle {
         member: String,
     },
     /// The cluster is formed, and has no member at this server's address. It may have had one.
+    #[error("this server is no member of the cluster of {member}")]
     NotMember {
         /// Address of this server.
         address: String,
@@ -67,12 +75,17 @@ pub enum Obstacle {
         member: String,
     },
     /// Another server has the same address as this one.
+    #[error("another server has the address {address} of this server")]
     AddressClash {
         /// The common address.
         address: String,
     },
     /// The initial members that a member reports do not match its cluster id, so it cannot be
     /// trusted.
+    #[error(
+        "the initial members that {member} names do not belong to the cluster that it \
+         names: its data directory is damaged or from another program"
+    )]
     WrongHash {
         /// Address of that member.
         member: String,
@@ -400,34 +413,5 @@ impl Obstacle {
             }
         };
         Some(Remedy { replaces, address: address.clone(), member: Some(member.clone()) })
-    }
-}
-
-impl fmt::Display for Obstacle {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::DifferentLists { peer, ours, theirs } => write!(
-                f,
-                "{peer} was started with other initial members ({}) than this server ({})",
-                theirs.join(","),
-                ours.join(",")
-            ),
-            Self::Replaced { address, member } => write!(
-                f,
-                "the cluster of {member} has a member with another data directory at {address}: \
-                 this server does not vote, because it does not have the data of that directory"
-            ),
-            Self::NotMember { member, .. } => {
-                write!(f, "this server is no member of the cluster of {member}")
-            }
-            Self::AddressClash { address } => {
-                write!(f, "another server has the address {address} of this server")
-            }
-            Self::WrongHash { member } => write!(
-                f,
-                "the initial members that {member} names do not belong to the cluster that it \
-                 names: its data directory is damaged or from another program"
-            ),
-        }
     }
 }

@@ -1,7 +1,6 @@
 //! Places for connections.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::IpAddr;
 use std::os::fd::AsRawFd;
 use std::sync::atomic::Ordering;
@@ -36,8 +35,12 @@ pub struct Place {
 }
 
 /// There is no place for another client.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[error(
+    "too many connections are open: {clients}, and this process may have {files} open files; let clients \
+     share connections, or raise the limit (ulimit -n) and the memory for clients"
+)]
 pub struct Crowded {
     clients: usize,
     files: usize,
@@ -216,16 +219,3 @@ impl Drop for Place {
         }
     }
 }
-
-impl fmt::Display for Crowded {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { clients, files } = self;
-        write!(
-            f,
-            "too many connections are open: {clients}, and this process may have {files} open files; let clients \
-             share connections, or raise the limit (ulimit -n) and the memory for clients"
-        )
-    }
-}
-
-impl std::error::Error for Crowded {}

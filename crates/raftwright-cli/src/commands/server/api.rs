@@ -169,7 +169,7 @@ fn failed_request_response(error: &ClientError, action: &str, own: &str) -> Resp
 }
 
 /// Returns an HTTP response with an error. `reason` is the code of the reason why a server refused.
-fn error_response(status: StatusCode, problem: &Problem, reason: Option<&str>) -> Response {
+fn error_response(status: StatusCode, problem: &Problem, reason: Option<String>) -> Response {
     let mut document = problem.object();
     document["error"]["reason"] = reason.into();
     json_response(status, document)

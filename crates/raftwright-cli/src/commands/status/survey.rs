@@ -1,7 +1,7 @@
 //! Status requests to all members at once, including those that were not named.
 
+use std::io;
 use std::time::Duration;
-use std::{fmt, io};
 
 use raftwright::client::{Client, ClientOptions};
 use raftwright_protocol::client_core::ClientError;
@@ -29,7 +29,8 @@ pub struct SurveyedServer {
 }
 
 /// Reason why a server did not give its status.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{what}")]
 pub struct NoAnswer {
     pub(in crate::commands) what: String,
     /// The server runs, and does not let this user or machine in.
@@ -52,12 +53,6 @@ impl From<ClientError> for NoAnswer {
             is_wrong_address: matches!(error.reason, Some(Reason::Invalid(_))),
             what: error.what,
         }
-    }
-}
-
-impl fmt::Display for NoAnswer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.what)
     }
 }
 
