@@ -46,13 +46,6 @@ pub enum Notice {
         /// Address of this member.
         address: String,
     },
-    /// The node accepts connections.
-    Listening {
-        /// Listening address, as given by the user.
-        address: String,
-        /// `true` if only this machine can reach the address.
-        loopback: bool,
-    },
     /// The node's host name resolves to a loopback address, and another member cannot reach it.
     Unreachable {
         /// Address of the other member.
@@ -75,21 +68,6 @@ pub enum Notice {
     NoLeader {
         /// Current term.
         term: u64,
-    },
-    /// Lines of output were skipped because they were not read in time.
-    LinesSkipped {
-        /// Number of skipped lines.
-        count: u64,
-    },
-    /// The output is closed, and no more lines are written.
-    OutputClosed {
-        /// Error of the output.
-        error: String,
-    },
-    /// The position of the last shown line could not be stored: lines may repeat after a restart.
-    MarkFailed {
-        /// Error of the write.
-        error: String,
     },
     /// The disk is full, and writes wait.
     NoSpace {
@@ -203,10 +181,6 @@ impl fmt::Display for Notice {
                 "a majority has another state than this member at index {at}, so it serves no more \
                  requests; copy its data directory if you want to find the cause, and refill it"
             ),
-            Self::Listening { address, loopback: true } => {
-                write!(f, "listening at {address}, this machine only")
-            }
-            Self::Listening { address, loopback: false } => write!(f, "listening at {address}"),
             Self::Unreachable { member, host, .. } => write!(
                 f,
                 "{member} cannot reach this server: the host name {host} leads to loopback on this \
@@ -217,16 +191,6 @@ impl fmt::Display for Notice {
                 write!(f, "{address} leads in term {term}")
             }
             Self::NoLeader { term } => write!(f, "no leader in term {term}"),
-            Self::LinesSkipped { count } => {
-                write!(f, "{count} lines were not written: the output was not read in time")
-            }
-            Self::OutputClosed { error } => {
-                write!(f, "no more lines are written: the output is closed ({error})")
-            }
-            Self::MarkFailed { error } => write!(
-                f,
-                "the shown mark could not be written ({error}): lines may repeat after a restart"
-            ),
             Self::NoSpace { what } => f.write_str(what),
         }
     }

@@ -60,7 +60,8 @@ impl ListenAddress {
             listener.local_addr().is_ok_and(|address| address.ip().is_loopback())
         };
         let loopback = listeners.iter().all(is_local);
-        notice::emit(&Notice::Listening { address: address.to_string(), loopback });
+        let only = if loopback { ", this machine only" } else { "" };
+        notice::emit(&Notice::Fact(format!("listening at {address}{only}")));
         if is_bound {
             let own = &context.settings.address;
             notice::emit(&Notice::Fact(format!("other servers and clients dial {own}")));

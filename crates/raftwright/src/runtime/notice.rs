@@ -22,15 +22,12 @@ pub(crate) fn emit(notice: &Notice) {
     let text = notice.to_string();
     let text = escaped(&text);
     match notice {
-        Notice::Fact(_) | Notice::Listening { .. } => info!(target: "raft", "{text}"),
+        Notice::Fact(_) => info!(target: "raft", "{text}"),
         Notice::Leads { address, term, .. } => {
             info!(target: "raft", leader = address, term, "{text}")
         }
         Notice::NoLeader { term } => info!(target: "raft", term, "{text}"),
-        Notice::Warning(_)
-        | Notice::LinesSkipped { .. }
-        | Notice::OutputClosed { .. }
-        | Notice::MarkFailed { .. } => warn!(target: "raft", "{text}"),
+        Notice::Warning(_) => warn!(target: "raft", "{text}"),
         Notice::Unreachable { bind, .. } => warn!(target: "raft", bind, "{text}"),
         Notice::AwaitsInit { address } => warn!(target: "raft", init = address, "{text}"),
         Notice::LacksSecret { .. } => warn!(target: "raft", needs_secret = true, "{text}"),

@@ -135,7 +135,8 @@ fn run(shared: &SharedOutput, mut mark: ShownMark, mut lines: Lines) {
             }
             let count = std::mem::take(&mut queue.skipped);
             drop(queue);
-            notice::emit(&Notice::LinesSkipped { count });
+            let what = format!("{count} lines were not written: the output was not read in time");
+            notice::emit(&Notice::Warning(what));
             continue;
         };
         queue.bytes -= shows.iter().map(counted_bytes).sum::<usize>();
@@ -150,11 +151,15 @@ fn run(shared: &SharedOutput, mut mark: ShownMark, mut lines: Lines) {
 /// written first, so that after a crash at most these lines are missing, and none are repeated.
 fn show(index: Index, shows: Vec<Show>, mark: &mut ShownMark, lines: &mut Lines) -> bool {
     if let Err(error) = mark.advance(index) {
-        notice::emit(&Notice::MarkFailed { error: error.to_string() });
+        let what = format!(
+            "the shown mark could not be written ({error}): lines may repeat after a restart"
+        );
+        notice::emit(&Notice::Warning(what));
     }
     for show in shows {
         if let Err(error) = lines(Line { index, show }) {
-            notice::emit(&Notice::OutputClosed { error: error.to_string() });
+            let what = format!("no more lines are written: the output is closed ({error})");
+            notice::emit(&Notice::Warning(what));
             return false;
         }
     }
