@@ -279,11 +279,8 @@ impl Connection {
     /// fails. By default the system retransmits at growing intervals, and after a minute's
     /// partition it would wait another minute.
     pub(crate) fn set_user_timeout(&self, time_limit: Duration) {
-        #[cfg(target_os = "linux")]
         // An error means that the socket is broken already.
         let _set = self.transport.socket().set_tcp_user_timeout(Some(time_limit));
-        #[cfg(not(target_os = "linux"))]
-        let _ = time_limit;
     }
 
     /// Raises the limit on the size of received frames, once the other end is known.

@@ -145,7 +145,6 @@ impl LocalUsers {
 
 /// Returns the user who owns the socket at `local` that is connected to `remote`. Returns `None` if
 /// that socket is not established any more: the system then names root as its owner, whoever it was.
-#[cfg(target_os = "linux")]
 fn owner_of_socket(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<u32>> {
     use rustix::net::netlink::{SOCK_DIAG, SocketAddrNetlink};
     use rustix::net::{
@@ -172,19 +171,15 @@ fn owner_of_socket(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<u
 }
 
 /// Bytes of a netlink message before its contents.
-#[cfg(target_os = "linux")]
 const HEADER_BYTES: usize = 16;
 
 /// Kind of the question and of its answer.
-#[cfg(target_os = "linux")]
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 
 /// State of a TCP socket whose connection neither end has closed.
-#[cfg(target_os = "linux")]
 const ESTABLISHED: u8 = 1;
 
 /// Returns the netlink message that asks for one TCP socket: `struct inet_diag_req_v2`.
-#[cfg(target_os = "linux")]
 fn socket_question(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
     const REQUEST: u16 = 1;
     const TCP: u8 = 6;
@@ -227,13 +222,7 @@ pub(crate) fn is_local(own: SocketAddr, peer: SocketAddr) -> bool {
     peer.is_loopback() || own == peer
 }
 
-/// Only Linux tells it.
-#[cfg(not(target_os = "linux"))]
-fn owner_of_socket(_local: SocketAddr, _remote: SocketAddr) -> io::Result<Option<u32>> {
-    Err(io::ErrorKind::Unsupported.into())
-}
-
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
 mod tests {
     use std::io::Write;
     use std::net::{Shutdown, TcpListener, TcpStream};
