@@ -214,7 +214,7 @@ mod tests {
             let options = AccessOptions {
                 has_client_ca: true,
                 insecure: true,
-                local_users: LocalUsers::everybody(),
+                local_users: LocalUsers::parse("all").expect("no names"),
                 ..AccessOptions::default()
             };
             assert_eq!(choose(address, options.clone()).ok(), Some(Gate::Certificate));

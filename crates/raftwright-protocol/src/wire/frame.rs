@@ -79,8 +79,6 @@ pub enum Kind {
 pub struct RawFrame {
     /// Kind of the frame.
     pub kind: Kind,
-    /// Raft group. There is only one, with number 0.
-    pub group: u64,
     /// Body, encoded with prost.
     pub body: Bytes,
     /// Raw bytes that carry checksums of their own.
@@ -270,7 +268,7 @@ impl FrameDecoder {
         let mut body = self.buffer.split_to(whole).freeze();
         body.advance(HEADER_BYTES);
         let trailer = body.split_off(header.body_length as usize);
-        Ok(Some(RawFrame { kind, group: header.group, body, trailer }))
+        Ok(Some(RawFrame { kind, body, trailer }))
     }
 }
 

@@ -100,7 +100,7 @@ fn frame(kind: Kind, input: &[u8]) -> Verdict {
     let rest = Bytes::copy_from_slice(rest);
     let body = rest.slice(..usize::from(length).min(rest.len()));
     let trailer = rest.slice(body.len()..);
-    let raw = RawFrame { kind, group: 0, body, trailer };
+    let raw = RawFrame { kind, body, trailer };
     let decoded = within(CAP, input.len(), || raw.decode()).map_err(|error| {
         let said = error.to_string();
         assert!(said.len() < 300, "{said}");
@@ -162,7 +162,7 @@ fn frame_of(kind: Kind, input: &[u8]) -> Option<Frame> {
     let length = usize::from(u16::from_le_bytes([input[0], input[1]]));
     let body = Bytes::copy_from_slice(&input[2..2 + length]);
     let trailer = Bytes::copy_from_slice(&input[2 + length..]);
-    RawFrame { kind, group: 0, body, trailer }.decode().ok()
+    RawFrame { kind, body, trailer }.decode().ok()
 }
 
 /// Declares fuzz targets: name, kind of the frames, and the golden frames for the first inputs.
@@ -271,7 +271,7 @@ fn reports_of_the_smallest_elements_use_little_memory() {
         let list = vec![element; (REPORT_BYTES_MAX - 50) / (element.len() + 1)].join(",");
         let input = Bytes::from(json_reply(tag, format!("{before}[{list}]{after}").as_bytes()));
         let (body, trailer) = (input.slice(2..8), input.slice(8..));
-        let raw = RawFrame { kind: Kind::Reply, group: 0, body, trailer };
+        let raw = RawFrame { kind: Kind::Reply, body, trailer };
         drop(within(Cap { base: 4096, each: 100 }, input.len(), || raw.decode()));
     }
 }
@@ -345,7 +345,7 @@ fn lists_of_the_smallest_elements_use_little_memory() {
             put_varint(&mut outer, bytes.len() as u64);
             bytes = [outer, bytes].concat();
         }
-        let raw = RawFrame { kind, group: 0, body: bytes.into(), trailer: Bytes::new() };
+        let raw = RawFrame { kind, body: bytes.into(), trailer: Bytes::new() };
         let length = raw.body.len();
         drop(within(CAP, length, || raw.decode()));
     }

@@ -65,12 +65,6 @@ impl LocalUsers {
         Ok(found)
     }
 
-    /// Returns the set of all users.
-    #[must_use]
-    pub fn everybody() -> Self {
-        Self { is_everybody: true, ..Self::default() }
-    }
-
     pub(crate) const fn is_nobody(&self) -> bool {
         self.is_nobody
     }

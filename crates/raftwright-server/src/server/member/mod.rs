@@ -200,15 +200,6 @@ impl Member {
         self.answered.drain(..)
     }
 
-    /// Returns `true` if a leader is known and all entries known to be committed are applied.
-    #[must_use]
-    pub fn is_ready(&self) -> bool {
-        let raft = self.replica.raft();
-        raft.leader().is_some()
-            && raft.commit_index() > Index(0)
-            && self.replica.applied_index() >= raft.commit_index()
-    }
-
     /// Returns `true` if [`Self::step`] should be called at once.
     #[must_use]
     pub fn has_work(&self) -> bool {

@@ -84,7 +84,11 @@ impl Leader {
         let server = member_with(&settings(":1", &[":1"]), identity(&[":1"]), machine, Time(0));
         let (unread, resumed) = (Vec::new(), Vec::new());
         let mut leader = Self { server, now: Time(0), write_id: None, unread, resumed };
-        while leader.server.member().is_none_or(|member| !member.is_ready()) {
+        let is_ready = |member: &raftwright_server::server::Member| {
+            let (replica, commit) = (member.replica(), member.replica().raft().commit_index());
+            replica.raft().leader().is_some() && commit.0 > 0 && replica.applied_index() >= commit
+        };
+        while !leader.server.member().is_some_and(is_ready) {
             leader.now = leader.server.next_deadline().map_or(leader.now, |at| at.max(leader.now));
             leader.step();
             leader.persist();
