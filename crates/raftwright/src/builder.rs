@@ -20,8 +20,8 @@ use raftwright_server::storage::recovery::Revisions;
 use raftwright_server::{DiskStateMachine, DynStateMachine, Hosted, StateMachine, StateView};
 
 use crate::budget::Budget;
-use crate::clients::admin::timeout_ms;
-use crate::handle::NodeParts;
+use crate::clients::admin::{PROGRAM, timeout_ms};
+use crate::handle::SharedHandle;
 use crate::health::Checks;
 use crate::join::{Join, prepare_secret};
 use crate::net::handshake_threads::HandshakeThreads;
@@ -349,11 +349,19 @@ impl Builder {
         let running = close_after(runs::run(context, resources, listen_address), database);
         let end = node_threads::start(jobs, heartbeat, running);
         let end = end.map_err(|error| thread_failure(&error))?;
-        let node = Node::new(
-            NodeParts { events, security, address, observed, budget, checks },
+        let (last_client, readers) = (PROGRAM.into(), Default::default());
+        let shared = SharedHandle {
+            events,
             end,
-            state,
-        );
+            security,
+            address,
+            observed,
+            budget,
+            checks,
+            last_client,
+            readers,
+        };
+        let node = Node::new(shared, state);
         self.join.into_iter().for_each(|join| node.join_cluster(join));
         Ok(node)
     }
@@ -393,10 +401,10 @@ impl Builder {
         let lacks_secret =
             matches!(self.security.peers, PeerTrust::Secret) && self.security.secret.is_empty();
         if !open.is_loopback() && !self.security.insecure && lacks_secret {
-            return Err(Failure {
-                class: FailureClass::Exposed,
-                what: format!("{open} can be reached from other machines, and no secret is set"),
-            });
+            return Err(Failure::new(
+                FailureClass::Exposed,
+                format!("{open} can be reached from other machines, and no secret is set"),
+            ));
         }
         if self.security.local_users.is_nobody() && lacks_secret {
             let what =
@@ -476,10 +484,10 @@ fn open_data_dir(
 
 /// Returns the failure of a node whose data directory cannot be created or opened.
 fn disk_failure(dir: &std::path::Path, error: &std::io::Error) -> Failure {
-    Failure {
-        class: FailureClass::Directory,
-        what: format!("cannot use the data directory {}: {error}", dir.display()),
-    }
+    Failure::new(
+        FailureClass::Directory,
+        format!("cannot use the data directory {}: {error}", dir.display()),
+    )
 }
 
 impl From<OpenError> for Failure {

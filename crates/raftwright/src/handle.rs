@@ -46,27 +46,18 @@ pub struct Node<M> {
     admin: Admin,
 }
 
+/// What the handles of a node share with it, and with each other.
 #[derive(Debug)]
-struct SharedHandle {
-    events: mpsc::UnboundedSender<ReactorEvent>,
-    end: watch::Receiver<End>,
-    security: Arc<Security>,
-    address: Address,
-    observed: Arc<Observed>,
-    budget: Arc<Budget>,
-    checks: Checks,
-    last_client: AtomicU64,
-    readers: Readers,
-}
-
-/// What a handle shares with its node.
-pub(crate) struct NodeParts {
+pub(crate) struct SharedHandle {
     pub(crate) events: mpsc::UnboundedSender<ReactorEvent>,
+    pub(crate) end: watch::Receiver<End>,
     pub(crate) security: Arc<Security>,
     pub(crate) address: Address,
     pub(crate) observed: Arc<Observed>,
     pub(crate) budget: Arc<Budget>,
     pub(crate) checks: Checks,
+    pub(crate) last_client: AtomicU64,
+    pub(crate) readers: Readers,
 }
 
 /// Role of a node, and the leader that it knows.
@@ -90,20 +81,8 @@ pub enum Leadership {
 }
 
 impl<M: StateMachine> Node<M> {
-    pub(crate) fn new(parts: NodeParts, end: watch::Receiver<End>, state: StateView<M>) -> Self {
-        let NodeParts { events, security, address, observed, budget, checks } = parts;
-        let last_client = AtomicU64::new(PROGRAM);
-        let shared = Arc::new(SharedHandle {
-            events,
-            end,
-            security,
-            address,
-            observed,
-            budget,
-            checks,
-            last_client,
-            readers: Readers::default(),
-        });
+    pub(crate) fn new(shared: SharedHandle, state: StateView<M>) -> Self {
+        let shared = Arc::new(shared);
         let node = Arc::clone(&shared);
         Self { shared, state, admin: Admin::new(move |submission| node.submit(submission)) }
     }

@@ -109,10 +109,6 @@ fn random_token() -> String {
     rand::random::<u128>().to_string()
 }
 
-const fn failure(class: FailureClass, what: String) -> Failure {
-    Failure { class, what }
-}
-
 impl From<RecoveryError> for Failure {
     fn from(error: RecoveryError) -> Self {
         let class = match error {
@@ -126,6 +122,6 @@ impl From<RecoveryError> for Failure {
             }
             RecoveryError::Missing { .. } => FailureClass::Damaged,
         };
-        failure(class, error.to_string())
+        Failure::new(class, error.to_string())
     }
 }

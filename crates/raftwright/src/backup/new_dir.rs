@@ -10,7 +10,7 @@ use raftwright_log::{Disk, LockHolder, RealDisk};
 use raftwright_server::storage::recovery::RecoveryError;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
-use super::{AsOwner, NewCluster, failure};
+use super::{AsOwner, NewCluster};
 use crate::{Failure, FailureClass};
 
 /// A complete data directory beside its final path. It is removed on drop, unless it was put there.
@@ -72,7 +72,7 @@ impl Drop for NewDataDir<'_> {
 /// Returns the failure of an action on a data directory.
 pub(super) fn cannot(action: &str, dir: &Path, error: &io::Error) -> Failure {
     let what = format!("cannot {action} the data directory {}: {error}", dir.display());
-    failure(FailureClass::Directory, what)
+    Failure::new(FailureClass::Directory, what)
 }
 
 fn exchange(one: &Path, other: &Path) -> io::Result<()> {

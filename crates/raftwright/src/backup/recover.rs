@@ -19,7 +19,7 @@ use raftwright_server::{DynStateMachine, Hosted};
 
 use super::new_dir::{NewDataDir, cannot};
 use super::save::open_member_dir;
-use super::{AsOwner, NewCluster, ReadProgress, failure, random_token};
+use super::{AsOwner, NewCluster, ReadProgress, random_token};
 use crate::runtime::stopping;
 use crate::{Builder, DiskStateMachine, Failure, FailureClass, StateMachine};
 
@@ -94,7 +94,8 @@ impl Builder {
         stopping::wait_for(&self.dir);
         let dir = self.whole_dir();
         let (locked, _as_owner) = lock_member_dir(&dir, state.name())?;
-        let absent = || failure(FailureClass::NotFound, format!("{}: no member", dir.display()));
+        let absent =
+            || Failure::new(FailureClass::NotFound, format!("{}: no member", dir.display()));
         let snapshots = locked.snapshots().ok_or_else(absent)?;
         let inspection = inspect_survivor(&dir, &locked, progress)?;
         let (old, at) = (&inspection.identity, inspection.last());
@@ -152,7 +153,7 @@ impl Recovery {
                  but only if this cluster has lost its majority for good",
                 new.dir.display()
             );
-            return Err(failure(FailureClass::Refused, what));
+            return Err(Failure::new(FailureClass::Refused, what));
         }
         let made = NewDataDir::make(new, |disk, holder| {
             create_member_directory(
@@ -199,7 +200,7 @@ fn inspect_survivor(
             "{}: was removed from its cluster at index {at}, and lacks all later entries",
             dir.display()
         );
-        return Err(failure(FailureClass::Identity, what));
+        return Err(Failure::new(FailureClass::Identity, what));
     }
     let damage = inspection.damages.drain(..).next();
     damage.map_or(Ok(inspection), |damage| Err(damage.into()))

@@ -18,7 +18,7 @@ use raftwright_server::{DynStateMachine, Hosted};
 
 use super::new_dir::{NewDataDir, cannot, parent_of};
 use super::save::file_name;
-use super::{AsOwner, NewCluster, failure, random_token};
+use super::{AsOwner, NewCluster, random_token};
 use crate::join::file_failure;
 use crate::users::Users;
 use crate::{
@@ -75,12 +75,12 @@ impl Builder {
         machine: &M,
     ) -> Result<Restore, Failure> {
         let unreadable = |error| {
-            failure(FailureClass::StateMachine, format!("cannot read the database: {error}"))
+            Failure::new(FailureClass::StateMachine, format!("cannot read the database: {error}"))
         };
         if machine.committed().map_err(unreadable)?.is_some() {
             let what =
                 "the database has data, and a restored member needs a new one; nothing was changed";
-            return Err(failure(FailureClass::OtherDatabase, what.into()));
+            return Err(Failure::new(FailureClass::OtherDatabase, what.into()));
         }
         let skipper = Hosted::new(|| Skipper::<M>(PhantomData));
         let (restore, source) = self.read_backup(file.as_ref(), token, skipper)?;
@@ -124,7 +124,7 @@ impl Builder {
         &self,
         token: &str,
     ) -> Result<impl FnOnce(Machine, Origin) -> Result<Restore, Failure>, Failure> {
-        let usage = |what: &str| failure(FailureClass::Usage, what.into());
+        let usage = |what: &str| Failure::new(FailureClass::Usage, what.into());
         let not_listed = move || usage("the initial members must include the address to listen at");
         let own =
             self.listen.as_ref().ok_or_else(|| usage("a node needs an address to listen at"))?;
@@ -196,7 +196,10 @@ fn open_saved(file: &Path) -> Result<SnapshotReader, Failure> {
     let name = file_name(file)?;
     let disk = file.metadata().and_then(|_| RealDisk::open_read_only(parent_of(file)));
     let disk = disk.map_err(|error| {
-        failure(FailureClass::NotFound, format!("{}: no snapshot there: {error}", file.display()))
+        Failure::new(
+            FailureClass::NotFound,
+            format!("{}: no snapshot there: {error}", file.display()),
+        )
     })?;
     Ok(Snapshots::open_saved(Arc::new(disk), name)?)
 }
@@ -206,7 +209,7 @@ fn check_unused(dir: &Path) -> Result<(), Failure> {
     match fs::read_dir(dir).map(|mut names| names.next()) {
         Ok(Some(_)) => {
             let what = format!("{}: not empty; nothing was changed", dir.display());
-            Err(failure(FailureClass::Identity, what))
+            Err(Failure::new(FailureClass::Identity, what))
         }
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(cannot("create", dir, &error)),
         _ => Ok(()),

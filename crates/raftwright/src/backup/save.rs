@@ -9,8 +9,8 @@ use raftwright_core::LogId;
 use raftwright_log::{Disk, InspectError, MemberIdentity, RealDisk, Snapshots, snapshots_of};
 use tokio::sync::oneshot;
 
+use super::ReadProgress;
 use super::new_dir::parent_of;
-use super::{ReadProgress, failure};
 use crate::builder::thread_failure;
 use crate::{Failure, FailureClass, Node, StateMachine};
 
@@ -67,7 +67,7 @@ impl<M: StateMachine> Node<M> {
     pub async fn save_snapshot(&self, file: impl Into<PathBuf>) -> Result<LogId, Failure> {
         let file = file.into();
         let refused =
-            |why: &str| failure(FailureClass::Refused, format!("no backup was made: {why}"));
+            |why: &str| Failure::new(FailureClass::Refused, format!("no backup was made: {why}"));
         self.ready().await.map_err(|error| refused(&error.what))?;
         let (at, ..) = self.snapshot().await.map_err(|error| refused(&error.what))?;
         let snapshots = self.snapshot_files().await.ok_or_else(|| refused("the node has ended"))?;
@@ -92,7 +92,7 @@ fn save_at_least(at: LogId, snapshots: &Snapshots, file: &Path) -> Result<LogId,
         }
         None => "it is gone".into(),
     };
-    Err(failure(FailureClass::Damaged, format!("the snapshot at {at} was not saved: {why}")))
+    Err(Failure::new(FailureClass::Damaged, format!("the snapshot at {at} was not saved: {why}")))
 }
 
 /// Opens the data directory of a present or former member, read-only.
@@ -102,7 +102,7 @@ pub(super) fn open_member_dir(dir: &Path) -> Result<(MemberIdentity, Snapshots),
             ErrorKind::NotFound | ErrorKind::NotADirectory => FailureClass::NotFound,
             _ => FailureClass::Directory,
         };
-        failure(class, format!("{}: no log there: {error}", dir.display()))
+        Failure::new(class, format!("{}: no log there: {error}", dir.display()))
     })?);
     Ok(snapshots_of(&disk)?)
 }
@@ -112,13 +112,16 @@ fn open_target(file: &Path, overwrite: bool) -> Result<(RealDisk, &str), Failure
     let (parent, name) = (parent_of(file), file_name(file)?);
     if !parent.is_dir() {
         let what = format!("{}: no such directory; create it first", parent.display());
-        return Err(failure(FailureClass::NotFound, what));
+        return Err(Failure::new(FailureClass::NotFound, what));
     }
     if !overwrite && file.symlink_metadata().is_ok() {
-        return Err(failure(FailureClass::Refused, format!("{} already exists", file.display())));
+        return Err(Failure::new(
+            FailureClass::Refused,
+            format!("{} already exists", file.display()),
+        ));
     }
     let disk = RealDisk::open(parent).map_err(|error| {
-        failure(FailureClass::Directory, format!("{}: cannot open: {error}", parent.display()))
+        Failure::new(FailureClass::Directory, format!("{}: cannot open: {error}", parent.display()))
     })?;
     Ok((disk, name))
 }
@@ -127,7 +130,7 @@ fn open_target(file: &Path, overwrite: bool) -> Result<(RealDisk, &str), Failure
 pub(super) fn file_name(file: &Path) -> Result<&str, Failure> {
     let name = file.file_name().and_then(|name| name.to_str()).filter(|_| !file.is_dir());
     name.ok_or_else(|| {
-        failure(FailureClass::Usage, format!("'{}' is not a file name", file.display()))
+        Failure::new(FailureClass::Usage, format!("'{}' is not a file name", file.display()))
     })
 }
 
@@ -135,7 +138,7 @@ impl From<InspectError> for Failure {
     fn from(error: InspectError) -> Self {
         match error {
             InspectError::Refused(refusal) => refusal.into(),
-            absent => failure(FailureClass::NotFound, absent.to_string()),
+            absent => Failure::new(FailureClass::NotFound, absent.to_string()),
         }
     }
 }

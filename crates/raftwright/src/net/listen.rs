@@ -124,9 +124,11 @@ fn warn_of_loopback(context: &NodeContext) {
 /// Listens at an address. Without a host, only this machine can connect, over IPv4 and IPv6.
 /// Returns `None` if the host name does not resolve.
 fn listen(address: &Address) -> Result<Option<Vec<TcpListener>>, Failure> {
-    let failed = |error: io::Error| Failure {
-        class: FailureClass::Address(error.kind()),
-        what: format!("cannot listen at {address}: {error}"),
+    let failed = |error: io::Error| {
+        Failure::new(
+            FailureClass::Address(error.kind()),
+            format!("cannot listen at {address}: {error}"),
+        )
     };
     if !address.is_hostless() {
         let host = address.host().unwrap_or_default();
