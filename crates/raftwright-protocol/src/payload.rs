@@ -10,7 +10,7 @@
 //!
 //! A verification is JSON, like all reports.
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use raftwright_core::Membership;
 use raftwright_log::Kind;
 
@@ -115,12 +115,12 @@ impl Payload {
             Kind::COMMAND | Kind::USER_COMMAND => {
                 decode_command(kind, payload).ok_or_else(|| "a command without its header".into())
             }
-            Kind::ADMIN => decode_admin(payload)
+            Kind::ADMIN => decode_command(kind, payload)
                 .ok_or_else(|| "a change of the users and roles of unknown form".into()),
-            Kind::TIME => {
-                let time = decode_time(payload, 0).filter(|_| payload.len() == 16);
-                time.map(Self::Time).ok_or_else(|| "a time entry of unknown form".into())
-            }
+            Kind::TIME => match take_numbers(&mut &payload[..]).filter(|_| payload.len() == 16) {
+                Some([cluster_ms, date_ms]) => Ok(Self::Time(EntryTime { cluster_ms, date_ms })),
+                None => Err("a time entry of unknown form".into()),
+            },
             Kind::SESSION => {
                 decode_session(payload).ok_or_else(|| "a session entry of unknown form".into())
             }
@@ -132,57 +132,48 @@ impl Payload {
     }
 }
 
+/// Decodes a command for the state machine, or one for the users and roles. Both have the same header.
 fn decode_command(kind: Kind, payload: &Bytes) -> Option<Payload> {
-    let (session, sequence) = (decode_number(payload, 0)?, decode_number(payload, 8)?);
-    let lowest_unacknowledged = decode_number(payload, 16)?;
-    let time = decode_time(payload, 24)?;
-    let (user, header_bytes) = match kind {
-        Kind::USER_COMMAND => (decode_user(payload)?, USER_COMMAND_HEADER_BYTES),
-        _ => (UserId::ROOT, COMMAND_HEADER_BYTES),
+    let mut rest = &payload[..];
+    let [session, sequence, lowest_unacknowledged, cluster_ms, date_ms] = take_numbers(&mut rest)?;
+    let time = EntryTime { cluster_ms, date_ms };
+    let user = match kind {
+        Kind::COMMAND => UserId::ROOT,
+        _ => UserId(rest.try_get_u128_le().ok()?),
     };
-    let bytes = payload.slice(header_bytes..);
-    Some(Payload::Command { session, sequence, lowest_unacknowledged, time, user, bytes })
-}
-
-fn decode_admin(payload: &Bytes) -> Option<Payload> {
-    let (session, sequence) = (decode_number(payload, 0)?, decode_number(payload, 8)?);
-    let (lowest_unacknowledged, user) = (decode_number(payload, 16)?, decode_user(payload)?);
-    let time = decode_time(payload, 24)?;
-    let command = decode_admin_command(&payload.slice(USER_COMMAND_HEADER_BYTES..))?;
+    let bytes = payload.slice(payload.len() - rest.len()..);
+    if kind != Kind::ADMIN {
+        return Some(Payload::Command {
+            session,
+            sequence,
+            lowest_unacknowledged,
+            time,
+            user,
+            bytes,
+        });
+    }
+    let command = decode_admin_command(&bytes)?;
     Some(Payload::Admin { session, sequence, lowest_unacknowledged, time, user, command })
 }
 
-fn decode_user(payload: &Bytes) -> Option<UserId> {
-    let bytes = payload.get(COMMAND_HEADER_BYTES..USER_COMMAND_HEADER_BYTES)?;
-    Some(UserId(u128::from_le_bytes(bytes.try_into().ok()?)))
-}
-
-fn decode_time(payload: &Bytes, from: usize) -> Option<EntryTime> {
-    let (cluster_ms, date_ms) = (decode_number(payload, from)?, decode_number(payload, from + 8)?);
-    Some(EntryTime { cluster_ms, date_ms })
-}
-
-fn decode_session(payload: &Bytes) -> Option<Payload> {
-    match payload.first()? {
+fn decode_session(mut rest: &[u8]) -> Option<Payload> {
+    match rest.try_get_u8().ok()? {
         kind @ (0 | 1) => {
-            Some(Payload::Register { one_shot: *kind == 1, owner: ClientId::default() })
+            Some(Payload::Register { one_shot: kind == 1, owner: ClientId::default() })
         }
         kind @ (4 | 5) => {
-            let owner = payload.get(1..17)?.try_into().ok()?;
-            let owner =
-                Some(ClientId(u128::from_le_bytes(owner))).filter(|owner| owner.is_known())?;
-            Some(Payload::Register { one_shot: *kind == 5, owner })
+            let owner = ClientId(rest.try_get_u128_le().ok()?);
+            owner.is_known().then_some(Payload::Register { one_shot: kind == 5, owner })
         }
-        2 => Some(Payload::EndSession { session: decode_number(payload, 1)? }),
+        2 => take_numbers(&mut rest).map(|[session]| Payload::EndSession { session }),
         3 => {
-            let (session, sequence) = (decode_number(payload, 1)?, decode_number(payload, 9)?);
+            let [session, sequence] = take_numbers(&mut rest)?;
             Some(Payload::Withdraw(RequestName { session, sequence }))
         }
         _ => None,
     }
 }
 
-fn decode_number(payload: &Bytes, from: usize) -> Option<u64> {
-    let bytes = payload.get(from..from + 8)?;
-    Some(u64::from_le_bytes(bytes.try_into().ok()?))
+fn take_numbers<const N: usize>(rest: &mut &[u8]) -> Option<[u64; N]> {
+    (rest.len() >= 8 * N).then(|| std::array::from_fn(|_| rest.get_u64_le()))
 }

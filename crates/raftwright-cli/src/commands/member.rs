@@ -20,7 +20,7 @@ use crate::errors::{Problem, READ};
 use crate::exit::Exit;
 use crate::output::{Printer, Table};
 use crate::values::{address, join_addresses, named, parse_member};
-use dry_run::{existing_member, show_dry_run, unreachable_server_problem};
+use dry_run::{show_dry_run, unreachable_server_problem};
 
 const GOES_ON: &str =
     "interrupted: the cluster continues the change; for its state: raft member list";
@@ -165,8 +165,8 @@ fn change_members(
 ) -> Result<(), Problem> {
     let members =
         config.members_before_change(output).map_err(|problem| add_leader_hint(config, problem))?;
-    if let Some(id @ MemberName::Id(_)) = existing_member(change) {
-        find_member(&members, id)?;
+    if let id @ MemberName::Id(_) = change.subject() {
+        find_member(&members, &id)?;
     }
     if dry_run {
         return show_dry_run(config, change, &members, output);

@@ -39,6 +39,22 @@ pub enum MemberChange {
     },
 }
 
+impl MemberChange {
+    /// Returns the server that is added, or else the member that changes.
+    #[must_use]
+    pub fn subject(&self) -> MemberName {
+        match self {
+            Self::Add(address) | Self::AddLearner(address) | Self::Invite { address, .. } => {
+                MemberName::Address(address.clone())
+            }
+            Self::Remove(name)
+            | Self::Demote(name)
+            | Self::Replace { old: name, .. }
+            | Self::Update { member: name, .. } => name.clone(),
+        }
+    }
+}
+
 impl fmt::Display for MemberChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

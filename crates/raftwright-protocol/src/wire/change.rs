@@ -9,15 +9,11 @@ use crate::request::{Changed, MemberChange, MemberName, Request};
 
 impl pb::Change {
     pub(super) fn of(request: RequestId, change: &MemberChange) -> Self {
-        let (name, to) = match change {
-            MemberChange::Add(address)
-            | MemberChange::AddLearner(address)
-            | MemberChange::Invite { address, .. } => (MemberName::Address(address.clone()), ""),
-            MemberChange::Remove(name) | MemberChange::Demote(name) => (name.clone(), ""),
-            MemberChange::Replace { old, new } => (old.clone(), new.as_str()),
-            MemberChange::Update { member, address } => (member.clone(), address.as_str()),
+        let to = match change {
+            MemberChange::Replace { new: to, .. } | MemberChange::Update { address: to, .. } => to,
+            _ => "",
         };
-        let (address, id) = match name {
+        let (address, id) = match change.subject() {
             MemberName::Id(id) => (String::new(), Some(id.0)),
             MemberName::Address(address) => (address, None),
         };

@@ -336,12 +336,7 @@ impl Replica {
                 Ok(Change::Replace { old: id, new: at(new, met?) })
             }
             // These changes ask no server.
-            MemberChange::Invite { address, .. } => {
-                Err(Reason::NotMember { address: address.clone() })
-            }
-            MemberChange::Remove(name)
-            | MemberChange::Demote(name)
-            | MemberChange::Update { member: name, .. } => Err(not_member_reason(name)),
+            _ => Err(not_member_reason(&change.subject())),
         }
     }
 
@@ -415,10 +410,8 @@ impl Replica {
             ChangeRefused::AlreadyMember { id }
             | ChangeRefused::AddressTaken { id }
             | ChangeRefused::OtherIncarnation { id } => Reason::AddressTaken { address: named(id) },
-            ChangeRefused::NotMember => {
-                Reason::NotMember { address: name_of_changed_member(asked) }
-            }
-            ChangeRefused::NotVoter => Reason::NotVoter { address: name_of_changed_member(asked) },
+            ChangeRefused::NotMember => not_member_reason(&asked.subject()),
+            ChangeRefused::NotVoter => Reason::NotVoter { address: asked.subject().to_string() },
             ChangeRefused::LastMember => Reason::LastMember,
         }
     }
@@ -564,19 +557,6 @@ fn answer_of_outcome(outcome: ChangeOutcome) -> Changed {
 /// Returns the reason to refuse a change of a server that is no member.
 fn not_member_reason(name: &MemberName) -> Reason {
     Reason::NotMember { address: name.to_string() }
-}
-
-/// Returns the name of the member that a change concerns.
-fn name_of_changed_member(change: &MemberChange) -> String {
-    match change {
-        MemberChange::Add(address)
-        | MemberChange::AddLearner(address)
-        | MemberChange::Invite { address, .. } => address.clone(),
-        MemberChange::Remove(name)
-        | MemberChange::Demote(name)
-        | MemberChange::Replace { old: name, .. }
-        | MemberChange::Update { member: name, .. } => name.to_string(),
-    }
 }
 
 /// Describes a change in progress, and returns the member that it is about.

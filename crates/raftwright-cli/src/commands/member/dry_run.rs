@@ -68,17 +68,6 @@ pub(super) fn show_dry_run(
     }
 }
 
-/// Returns the existing member that a membership change is about; `None` if a new one is added.
-pub(super) const fn existing_member(change: &MemberChange) -> Option<&MemberName> {
-    match change {
-        MemberChange::Add(_) | MemberChange::AddLearner(_) | MemberChange::Invite { .. } => None,
-        MemberChange::Remove(member)
-        | MemberChange::Demote(member)
-        | MemberChange::Replace { old: member, .. }
-        | MemberChange::Update { member, .. } => Some(member),
-    }
-}
-
 /// Describes a server that cannot be added because it does not answer. This is the most common
 /// mistake, so the hint is the complete command.
 pub(super) fn unreachable_server_problem(
@@ -132,8 +121,9 @@ fn change_phases(change: &MemberChange, members: &MembersView) -> Result<Vec<Pha
     let rows = || members.members.iter().filter(|row| row.voter);
     let before: BTreeSet<Voter> = rows().map(voter).collect();
     let mut after = before.clone();
-    if let Some(target) =
-        existing_member(change).filter(|_| !matches!(change, MemberChange::Update { .. }))
+    if let MemberChange::Remove(target)
+    | MemberChange::Demote(target)
+    | MemberChange::Replace { old: target, .. } = change
     {
         let gone = find_member(members, target)?;
         if let (MemberChange::Replace { .. }, false) = (change, gone.voter) {
