@@ -119,10 +119,6 @@ pub(crate) fn find_member<'a>(
         MemberName::Id(id) => row.id == *id,
     };
     members.members.iter().find(is).ok_or_else(|| {
-        let name = match name {
-            MemberName::Address(address) => address.clone(),
-            MemberName::Id(id) => id.to_string(),
-        };
         let problem = Problem::new(Exit::NotFound, format!("no member {name} exists"));
         problem.hint(format!("the members are {}", addresses_of(members)))
     })

@@ -8,7 +8,6 @@ pub(crate) mod escaping;
 pub(crate) mod progress_line;
 pub mod terminal;
 pub(crate) mod text;
-pub mod time_format;
 
 use std::ffi::OsString;
 use std::io::{self, ErrorKind, Write};

@@ -15,6 +15,7 @@ use futures_util::stream::{self, Stream};
 use raftwright::budget::Budget;
 use raftwright_etcd::Etcd;
 use serde_json::json;
+use tokio::sync::broadcast::Receiver;
 
 use crate::backups::BackupDir;
 use crate::listen::Content;
@@ -152,15 +153,10 @@ fn stream_pictures(watch: Arc<ClusterMonitor>) -> impl Stream<Item = Result<Even
     stream::unfold(None, move |changes| {
         let watch = Arc::clone(&watch);
         async move {
-            if let Some(mut changes) = changes {
-                let next: Result<Arc<str>, _> =
-                    tokio::sync::broadcast::Receiver::recv(&mut changes).await;
-                if let Ok(text) = next {
-                    return Some((
-                        Ok(Event::default().event("changes").data(&*text)),
-                        Some(changes),
-                    ));
-                }
+            if let Some(mut changes) = changes
+                && let Ok(text) = Receiver::<Arc<str>>::recv(&mut changes).await
+            {
+                return Some((Ok(Event::default().event("changes").data(&*text)), Some(changes)));
             }
             let (whole, changes) = watch.subscribe();
             let event = Event::default().event("whole").retry(RETRY).data(whole);

@@ -16,7 +16,7 @@ use crate::client::{self, ClientArgs, ClientConfig};
 use crate::context::Context;
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
-use crate::output::time_format::format_timestamp;
+use crate::output::text::format_timestamp;
 use crate::output::{Printer, Table};
 
 #[derive(Debug, PartialEq, Subcommand)]

@@ -7,7 +7,7 @@
 use raftwright_protocol::Address;
 
 use crate::errors::Problem;
-use crate::host::machine::{HostLocation, is_loopback, is_wildcard};
+use crate::host::machine::{HostLocation, is_wildcard};
 use crate::values::join_addresses;
 
 /// Names of the flags for the cluster and for the server's own address, which depend on the syntax
@@ -107,8 +107,8 @@ fn select_joining_server(
             listen.port()
         )));
     }
-    let local_cluster = cluster.iter().all(|entry| is_loopback(entry.host().unwrap_or_default()));
-    if local_cluster == is_loopback(listen.host().unwrap_or_default()) {
+    let local_cluster = cluster.iter().all(Address::is_loopback);
+    if local_cluster == listen.is_loopback() {
         return Ok(Selection::Joiner(listen.clone()));
     }
     let list = join_addresses(cluster);
@@ -139,7 +139,7 @@ fn check_initial_members(cluster: &[Address], flags: FlagNames) -> Result<(), Pr
         .hint(format!("use the host that the other members connect to: HOST:{}", entry.port())));
     }
     let hostless = cluster.iter().find(|entry| entry.is_hostless());
-    let remote = cluster.iter().find(|entry| !is_loopback(entry.host().unwrap_or_default()));
+    let remote = cluster.iter().find(|entry| !entry.is_loopback());
     if let (Some(hostless), Some(remote)) = (hostless, remote) {
         return Err(Problem::usage(format!(
             "{} mixes {hostless}, which is reachable only on its own machine, with {remote}",
@@ -153,6 +153,7 @@ fn check_initial_members(cluster: &[Address], flags: FlagNames) -> Result<(), Pr
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::host::machine::is_loopback;
     use crate::values::{address, addresses};
 
     /// Host `a` is this machine, also known as 10.0.0.1; `b` and `c` are others; `x` is unknown.

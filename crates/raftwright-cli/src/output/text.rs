@@ -87,6 +87,11 @@ pub(crate) fn format_count(number: usize, what: &str) -> String {
     if number == 1 { format!("1 {what}") } else { format!("{number} {what}s") }
 }
 
+/// Formats a time as Go's `log` package does: `2024/02/23 18:42:30`.
+pub(crate) fn format_timestamp(time: &jiff::Zoned) -> String {
+    time.strftime("%Y/%m/%d %H:%M:%S").to_string()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -114,6 +119,12 @@ mod tests {
             (format_count(0, "segment"), format_count(1, "segment")),
             ("0 segments".into(), "1 segment".into())
         );
+    }
+
+    #[test]
+    fn the_time_has_the_layout_of_go() {
+        let time = "2025-01-02T03:04:05.999+01:00[+01:00]".parse().expect("a time");
+        assert_eq!(format_timestamp(&time), "2025/01/02 03:04:05");
     }
 
     #[test]

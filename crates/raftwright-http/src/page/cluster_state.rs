@@ -22,6 +22,7 @@ pub(super) enum StateUpdate {
 }
 
 /// State of the cluster that the live page shows, combined from the answers of all members.
+#[derive(Default)]
 pub(super) struct ClusterState {
     /// Address of the server that serves the page, unless the page shows a whole cluster.
     own: Option<String>,
@@ -32,6 +33,7 @@ pub(super) struct ClusterState {
     new_events: usize,
 }
 
+#[derive(Default)]
 struct ObservedMember {
     address: String,
     row: Option<MemberRow>,
@@ -47,13 +49,7 @@ struct ObservedMember {
 impl ClusterState {
     /// Creates the live page's state, without any data except for these addresses.
     pub(super) fn new(own: Option<String>, known: &[String]) -> Self {
-        let mut cluster = Self {
-            own: own.clone(),
-            view: None,
-            members: Vec::new(),
-            events: VecDeque::new(),
-            new_events: 0,
-        };
+        let mut cluster = Self { own: own.clone(), ..Self::default() };
         for address in known.iter().chain(&own) {
             cluster.find_or_add_member(address);
         }
@@ -74,15 +70,9 @@ impl ClusterState {
             }
             StateUpdate::Member { address, answer: Err(error) } => {
                 let Some(member) = self.find_member(&address) else { return };
-                let changes = member.error.is_none();
-                member.error = Some(error.clone());
-                if changes {
-                    self.add_event(
-                        &address,
-                        now,
-                        "watch",
-                        &format!("{address} does not answer: {error}"),
-                    );
+                let text = format!("{address} does not answer: {error}");
+                if member.error.replace(error).is_none() {
+                    self.add_event(&address, now, "watch", &text);
                 }
             }
         }
@@ -90,7 +80,7 @@ impl ClusterState {
 
     fn apply_members(&mut self, view: MembersView) {
         for row in &view.members {
-            self.find_or_add_member(&row.address).row = Some(row.clone());
+            self.find_or_add_member(&row.address);
         }
         let own = self.own.clone();
         let is_in = |member: &ObservedMember| {
@@ -161,15 +151,7 @@ impl ClusterState {
     fn find_or_add_member(&mut self, address: &str) -> &mut ObservedMember {
         let at = self.members.iter().position(|member| member.address == address);
         let at = at.unwrap_or_else(|| {
-            self.members.push(ObservedMember {
-                address: address.to_owned(),
-                row: None,
-                status: None,
-                started: None,
-                error: None,
-                tail: Vec::new(),
-                tail_is_new: false,
-            });
+            self.members.push(ObservedMember { address: address.into(), ..Default::default() });
             self.members.len() - 1
         });
         &mut self.members[at]

@@ -12,7 +12,6 @@ use raftwright_cli::errors::{Problem, READ};
 use raftwright_cli::exit::Exit;
 use raftwright_cli::local_cluster::{LeaderNotice, write_endpoints_file};
 use raftwright_cli::output::Printer;
-use raftwright_cli::output::time_format::format_time_of_day;
 use raftwright_cli::values::address;
 use raftwright_protocol::{Address, Changed, MembersView};
 use serde_json::{Value, json};
@@ -198,7 +197,7 @@ impl DevCluster {
 
     /// Shows an event of the local cluster with the time of day.
     fn show_with_time(&self, what: &str) {
-        self.output.write_note(&format!("{}  {what}", format_time_of_day(&Zoned::now())));
+        self.output.write_note(&format!("{}  {what}", Zoned::now().strftime("%H:%M:%S")));
     }
 
     fn handle_server_exit(&mut self, ended: &ServerExit) -> Result<(), Problem> {

@@ -11,7 +11,7 @@ use raftwright_server::Show;
 
 use crate::output::Printer;
 use crate::output::escaping::{EscapingWriter, incomplete_character_length};
-use crate::output::time_format::format_timestamp;
+use crate::output::text::format_timestamp;
 
 /// Maximum number of a line's bytes that are buffered and written at once.
 const PIECE_BYTES: usize = 64 * 1024;
