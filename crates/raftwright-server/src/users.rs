@@ -341,159 +341,16 @@ fn check_name<T>(what: &str, name: &str, known: &BTreeMap<String, T>) -> Result<
 
 #[cfg(test)]
 mod tests {
-    use raftwright_protocol::users::Access;
-    use raftwright_protocol::wire::{decode_users, encode_users};
-
     use super::*;
 
-    fn set_user(name: &str, roles: &[&str]) -> AdminCommand {
-        let roles = roles.iter().map(|role| (*role).to_owned()).collect();
-        AdminCommand::SetUser { name: name.into(), roles }
-    }
-
-    fn set_role(name: &str, key: &str) -> AdminCommand {
-        let permission = Permission { scope: Scope::key(key.as_bytes()), read: true, write: false };
-        AdminCommand::SetRole { name: name.into(), permissions: vec![permission] }
-    }
-
-    fn reads(users: &Users, user: UserId, key: &str) -> bool {
-        match users.rights(user) {
-            Rights::All => true,
-            Rights::Limited(rights) => rights.allow(Access::Read, &Scope::key(key.as_bytes())),
-            Rights::Unknown => false,
+    #[test]
+    fn the_logins_follow_from_the_view_in_a_snapshot() {
+        let (mut users, roles) = (Users::default(), [ROOT_ROLE.into()].into());
+        let set_user = AdminCommand::SetUser { name: "alice".into(), roles };
+        for command in [set_user, AdminCommand::RequireLogins { token_key: Some("key".into()) }] {
+            users.apply(Index(1), 0, UserId::ROOT, command).unwrap();
         }
-    }
-
-    #[test]
-    fn rights_follow_the_roles() {
-        let mut users = Users::default();
-        let mut apply = |at, command| {
-            let result = users.apply(Index(at), 0, UserId::ROOT, command);
-            (result, users.clone())
-        };
-        let alice = UserId::of_number(UserId::new_number(5, 0, "alice"));
-        assert_eq!(apply(4, set_user("alice", &["r"])).0.unwrap_err(), "there is no role r");
-        apply(4, set_role("r", "beer")).0.unwrap();
-        let (_, now) = apply(5, set_user("alice", &["r"]));
-        assert!(reads(&now, alice, "beer") && !reads(&now, alice, "wine"));
-        assert_eq!(now.rights(UserId::of_certificate("alice")), Rights::Unknown);
-        let (_, later) = apply(5, set_user("cert:alice", &["r"]));
-        assert!(reads(&later, UserId::of_certificate("alice"), "beer"));
-        let (_, now) = apply(6, set_role("r", "wine"));
-        assert!(!reads(&now, alice, "beer") && reads(&now, alice, "wine"));
-        let (_, now) = apply(7, AdminCommand::RemoveRole { name: "r".into() });
-        assert!(!reads(&now, alice, "wine") && now.view(0).users["alice"].roles.is_empty());
-        let (_, now) = apply(8, set_user("alice", &["root"]));
-        assert_eq!(now.rights(alice), Rights::All);
-        assert_eq!(Users::new(now.whole_view().clone()), now, "a snapshot has everything");
-        let (_, now) = apply(9, AdminCommand::RemoveUser { name: "alice".into() });
-        assert_eq!(now.rights(alice), Rights::Unknown);
-        let (_, now) = apply(10, set_user("alice", &[]));
-        assert_eq!(now.rights(alice), Rights::Unknown, "her old login stays invalid");
-        assert_eq!(now.view(2).audit_records.len(), 2);
-        assert_eq!(now.view(100).audit_records.len(), 8, "refused commands are not recorded");
-    }
-
-    #[test]
-    fn a_login_is_required_from_one_command_to_another() {
-        let mut users = Users::default();
-        let mut apply = |at, command| {
-            let result = users.apply(Index(at), 0, UserId::ROOT, command);
-            (result, users.clone())
-        };
-        let key = Some(Bytes::from_static(b"key"));
-        apply(3, set_user("alice", &["root"])).0.unwrap();
-        let set_password = AdminCommand::SetPassword { name: "alice".into(), hash: "$hash".into() };
-        apply(4, set_password.clone()).0.unwrap();
-        let (_, before) = apply(5, AdminCommand::Note("x".into()));
-        assert_eq!(before.rights(UserId::ANONYMOUS), Rights::All);
-        let (_, now) = apply(6, AdminCommand::RequireLogins { token_key: key.clone() });
-        assert_eq!(now.rights(UserId::ANONYMOUS), Rights::Unknown);
-        assert_eq!(now.rights(UserId::ROOT), Rights::All);
-        assert_eq!(Users::new(now.whole_view().clone()), now, "a snapshot has everything");
-
-        let whole = now.whole_view();
-        assert_eq!((&*whole.users["alice"].password_hash, &whole.token_key), ("$hash", &key));
-        let shown = format!("{:?} {:?}", now.view(9), whole.audit_records);
-        assert!(!shown.contains("$hash") && !shown.contains("key\""), "{shown}");
-
-        let (_, now) = apply(7, AdminCommand::RequireLogins { token_key: None });
-        assert_eq!(now.rights(UserId::ANONYMOUS), Rights::All);
-        apply(8, AdminCommand::RemoveUser { name: "alice".into() }).0.unwrap();
-        assert!(apply(9, set_password).0.is_err(), "there is no alice");
-    }
-
-    #[test]
-    fn a_key_that_was_created_before_a_member_left_is_refused() {
-        let mut users = Users::default();
-        users.revoke_tokens(Index(1));
-        assert_eq!(users, Users::default(), "no logins are required");
-        let require = AdminCommand::RequireLogins { token_key: Some("first".into()) };
-        users.apply(Index(2), 0, UserId::ANONYMOUS, require).unwrap();
-        assert_eq!(users.view.audit_records[0].user, "(no login)");
-        users.revoke_tokens(Index(3));
-        users.revoke_tokens(Index(4));
-        assert_eq!(users.rights(UserId::ANONYMOUS), Rights::Unknown);
-        let mut set_key = |since| {
-            let commands = vec![AdminCommand::SetTokenKey("second".into())];
-            let command = AdminCommand::IfUnchanged { since: Index(since), commands };
-            let _result = users.apply(Index(5), 0, UserId::ROOT, command);
-            users.view.token_key.clone()
-        };
-        assert_eq!([3, 4].map(&mut set_key), [Some("".into()), Some("second".into())]);
-        assert!(!format!("{:?}", users.view(9)).contains("second"));
-    }
-
-    #[test]
-    fn a_change_is_refused_after_another_one() {
-        let mut users = Users::default();
-        let mut apply = |at, command| users.apply(Index(at), 0, UserId::ROOT, command);
-        let if_unchanged =
-            |since, commands| AdminCommand::IfUnchanged { since: Index(since), commands };
-        let create_root = vec![set_role("root", "x"), set_user("root", &["root"])];
-        apply(4, if_unchanged(0, create_root.clone())).unwrap();
-        apply(5, AdminCommand::Note("x".into())).unwrap();
-        assert!(apply(6, if_unchanged(0, create_root.clone())).is_err());
-        apply(6, if_unchanged(4, create_root)).unwrap();
-        assert!(apply(7, if_unchanged(6, vec![if_unchanged(6, Vec::new())])).is_err());
-        assert!(apply(7, AdminCommand::RemoveRole { name: "root".into() }).is_err());
-        assert_eq!(users.last_change(), Index(6));
-    }
-
-    #[test]
-    fn the_audit_record_of_a_role_has_only_the_change() {
-        let mut users = Users::default();
-        for (at, keys) in [(1, ["a", "b", "c"]), (2, ["a", "b", "d"])] {
-            let read = |key: &str| Scope::key(key.as_bytes());
-            let read = |key| Permission { scope: read(key), read: true, write: false };
-            let set =
-                AdminCommand::SetRole { name: "r".into(), permissions: keys.map(read).into() };
-            users.apply(Index(at), 0, UserId::ROOT, set).unwrap();
-        }
-        let text = users.view(1).audit_records[0].command.to_string();
-        assert_eq!(text, "change role r, granted: read d; revoked: read c");
-        assert_eq!(users.last_change(), Index(2));
-        assert_eq!(decode_users(&encode_users(&users.view)), Some(users.view));
-    }
-
-    #[test]
-    fn the_newest_audit_records_that_fit_are_listed() {
-        let mut users = Users::default();
-        for at in 1..=40 {
-            let note = AdminCommand::Note("x".repeat(500_000));
-            users.apply(Index(at), 0, UserId::ROOT, note).unwrap();
-        }
-        let listed = users.view(1000).audit_records;
-        assert!(listed.iter().map(|record| record.at.0).eq(25..=40));
-    }
-
-    #[test]
-    fn invalid_names_are_refused() {
-        let mut users = Users::default();
-        for name in ["", "root", "a b", "a\n", &"a".repeat(257)] {
-            assert!(users.apply(Index(1), 0, UserId::ROOT, set_user(name, &[])).is_err(), "{name}");
-            assert!(users.apply(Index(1), 0, UserId::ROOT, set_role(name, "a")).is_err(), "{name}");
-        }
+        assert_eq!(Users::new(users.whole_view().clone()), users);
     }
 
     /// Members of two versions apply the same log, so these limits may only change with the format

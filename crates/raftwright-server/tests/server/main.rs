@@ -13,6 +13,7 @@ mod replica;
 mod server;
 mod sessions;
 mod snapshots;
+mod users;
 mod write_results;
 
 use std::io::{self, Read};

@@ -1,0 +1,229 @@
+//! Tests of the users and roles: the effect of each command on rights and audit records.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftwright_core::{Index, Member, Membership, NodeId, Term};
+use raftwright_log::{Entry, Kind};
+use raftwright_protocol::users::{Access, AdminCommand, Permission, Scope};
+use raftwright_protocol::wire::{
+    decode_users, encode_admin_command, encode_membership, encode_users,
+};
+use raftwright_protocol::{Answer, UserId};
+use raftwright_server::replica::Machine;
+use raftwright_server::sessions::Sessions;
+use raftwright_server::users::Users;
+use raftwright_server::{Hosted, Output, StateView};
+
+use crate::Echo;
+
+/// The replicated state of a member, to which a test applies entries.
+struct History {
+    machine: Machine,
+    view: StateView<Echo>,
+    session: u64,
+    sequence: u64,
+}
+
+fn members(count: u64) -> Membership {
+    let member = |id| (NodeId(id), Member { address: format!(":{id}"), incarnation: 1 });
+    Membership::bootstrap((1..=count).map(member).collect())
+}
+
+impl History {
+    fn new() -> Self {
+        let (echo, mut sessions) = (Hosted::new(|| Echo), Sessions::default());
+        let (view, session) = (echo.view(), sessions.register(Index(1), false));
+        let machine = Machine::new(Box::new(echo), Index(0), members(5)).with_sessions(sessions);
+        Self { machine, view, session, sequence: 0 }
+    }
+
+    fn now(&self) -> Arc<Users> {
+        self.view.users()
+    }
+
+    fn apply_entry(&mut self, at: u64, kind: Kind, payload: Bytes) -> Option<Answer> {
+        let entry = Entry { index: Index(at), term: Term(1), kind, flags: 0, payload };
+        self.machine.apply_entry(&entry, &mut Output::default()).expect("a known entry")
+    }
+
+    fn apply(&mut self, at: u64, command: AdminCommand) -> Result<(), String> {
+        self.apply_as(UserId::ROOT, at, command)
+    }
+
+    fn apply_as(&mut self, user: UserId, at: u64, command: AdminCommand) -> Result<(), String> {
+        self.sequence += 1;
+        let header = [self.session, self.sequence, self.sequence, 0, 0].map(u64::to_le_bytes);
+        let payload =
+            [header.as_flattened(), &user.0.to_le_bytes(), &encode_admin_command(&command)]
+                .concat();
+        match self.apply_entry(at, Kind::ADMIN, payload.into()) {
+            Some(Answer::Written { response, .. }) if response.is_empty() => Ok(()),
+            Some(Answer::Written { response, .. }) => {
+                Err(String::from_utf8_lossy(&response).into())
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn remove_member(&mut self, at: u64) {
+        let left = self.machine.final_membership().1.members.len() as u64 - 1;
+        self.apply_entry(at, Kind::MEMBERSHIP, encode_membership(&members(left)));
+    }
+}
+
+fn reads(users: &Users, user: UserId, key: &str) -> bool {
+    users.check(user, |rights| rights.allow(Access::Read, &Scope::key(key.as_bytes()))).is_ok()
+}
+
+fn may_do_everything(users: &Users, user: UserId) -> bool {
+    users.check(user, |_| false).is_ok()
+}
+
+fn is_unknown(users: &Users, user: UserId) -> bool {
+    users.check(user, |_| true).is_err()
+}
+
+fn set_user(name: &str, roles: &[&str]) -> AdminCommand {
+    let roles = roles.iter().map(|role| (*role).to_owned()).collect();
+    AdminCommand::SetUser { name: name.into(), roles }
+}
+
+fn set_role(name: &str, key: &str) -> AdminCommand {
+    let permission = Permission { scope: Scope::key(key.as_bytes()), read: true, write: false };
+    AdminCommand::SetRole { name: name.into(), permissions: vec![permission] }
+}
+
+#[test]
+fn rights_follow_the_roles() {
+    let mut users = History::new();
+    let mut apply = |at, command| (users.apply(at, command), users.now());
+    let alice = UserId::of_number(UserId::new_number(5, 0, "alice"));
+    assert_eq!(apply(4, set_user("alice", &["r"])).0.unwrap_err(), "there is no role r");
+    apply(4, set_role("r", "beer")).0.unwrap();
+    let (_, now) = apply(5, set_user("alice", &["r"]));
+    assert!(reads(&now, alice, "beer") && !reads(&now, alice, "wine"));
+    assert!(is_unknown(&now, UserId::of_certificate("alice")));
+    let (_, later) = apply(5, set_user("cert:alice", &["r"]));
+    assert!(reads(&later, UserId::of_certificate("alice"), "beer"));
+    let (_, now) = apply(6, set_role("r", "wine"));
+    assert!(!reads(&now, alice, "beer") && reads(&now, alice, "wine"));
+    let (_, now) = apply(7, AdminCommand::RemoveRole { name: "r".into() });
+    assert!(!reads(&now, alice, "wine") && now.view(0).users["alice"].roles.is_empty());
+    let (_, now) = apply(8, set_user("alice", &["root"]));
+    assert!(may_do_everything(&now, alice));
+    assert_eq!(
+        Users::checked(now.whole_view().clone()).as_ref(),
+        Ok(&*now),
+        "the view has everything"
+    );
+    let (_, now) = apply(9, AdminCommand::RemoveUser { name: "alice".into() });
+    assert!(is_unknown(&now, alice));
+    let (_, now) = apply(10, set_user("alice", &[]));
+    assert!(is_unknown(&now, alice), "her old login stays invalid");
+    assert_eq!(now.view(2).audit_records.len(), 2);
+    assert_eq!(now.view(100).audit_records.len(), 8, "refused commands are not recorded");
+}
+
+#[test]
+fn a_login_is_required_from_one_command_to_another() {
+    let mut users = History::new();
+    let mut apply = |at, command| (users.apply(at, command), users.now());
+    let key = Some(Bytes::from_static(b"key"));
+    apply(3, set_user("alice", &["root"])).0.unwrap();
+    let set_password = AdminCommand::SetPassword { name: "alice".into(), hash: "$hash".into() };
+    apply(4, set_password.clone()).0.unwrap();
+    let (_, before) = apply(5, AdminCommand::Note("x".into()));
+    assert!(may_do_everything(&before, UserId::ANONYMOUS));
+    let (_, now) = apply(6, AdminCommand::RequireLogins { token_key: key.clone() });
+    assert!(is_unknown(&now, UserId::ANONYMOUS));
+    assert!(may_do_everything(&now, UserId::ROOT));
+    assert_eq!(
+        Users::checked(now.whole_view().clone()).as_ref(),
+        Ok(&*now),
+        "the view has everything"
+    );
+
+    let whole = now.whole_view();
+    assert_eq!((&*whole.users["alice"].password_hash, &whole.token_key), ("$hash", &key));
+    let shown = format!("{:?} {:?}", now.view(9), whole.audit_records);
+    assert!(!shown.contains("$hash") && !shown.contains("key\""), "{shown}");
+
+    let (_, now) = apply(7, AdminCommand::RequireLogins { token_key: None });
+    assert!(may_do_everything(&now, UserId::ANONYMOUS));
+    apply(8, AdminCommand::RemoveUser { name: "alice".into() }).0.unwrap();
+    assert!(apply(9, set_password).0.is_err(), "there is no alice");
+}
+
+#[test]
+fn a_key_that_was_created_before_a_member_left_is_refused() {
+    let mut users = History::new();
+    users.remove_member(1);
+    assert_eq!(*users.now(), Users::default(), "no logins are required");
+    let require = AdminCommand::RequireLogins { token_key: Some("first".into()) };
+    users.apply_as(UserId::ANONYMOUS, 2, require).unwrap();
+    assert_eq!(users.now().whole_view().audit_records[0].user, "(no login)");
+    users.remove_member(3);
+    users.remove_member(4);
+    assert!(is_unknown(&users.now(), UserId::ANONYMOUS));
+    let mut set_key = |since| {
+        let commands = vec![AdminCommand::SetTokenKey("second".into())];
+        let command = AdminCommand::IfUnchanged { since: Index(since), commands };
+        let _result = users.apply(5, command);
+        users.now().whole_view().token_key.clone()
+    };
+    assert_eq!([3, 4].map(&mut set_key), [Some("".into()), Some("second".into())]);
+    assert!(!format!("{:?}", users.now().view(9)).contains("second"));
+}
+
+#[test]
+fn a_change_is_refused_after_another_one() {
+    let mut users = History::new();
+    let mut apply = |at, command| users.apply(at, command);
+    let if_unchanged =
+        |since, commands| AdminCommand::IfUnchanged { since: Index(since), commands };
+    let create_root = vec![set_role("root", "x"), set_user("root", &["root"])];
+    apply(4, if_unchanged(0, create_root.clone())).unwrap();
+    apply(5, AdminCommand::Note("x".into())).unwrap();
+    assert!(apply(6, if_unchanged(0, create_root.clone())).is_err());
+    apply(6, if_unchanged(4, create_root)).unwrap();
+    assert!(apply(7, if_unchanged(6, vec![if_unchanged(6, Vec::new())])).is_err());
+    assert!(apply(7, AdminCommand::RemoveRole { name: "root".into() }).is_err());
+    assert_eq!(users.now().last_change(), Index(6));
+}
+
+#[test]
+fn the_audit_record_of_a_role_has_only_the_change() {
+    let mut users = History::new();
+    for (at, keys) in [(1, ["a", "b", "c"]), (2, ["a", "b", "d"])] {
+        let read = |key: &str| Scope::key(key.as_bytes());
+        let read = |key| Permission { scope: read(key), read: true, write: false };
+        let set = AdminCommand::SetRole { name: "r".into(), permissions: keys.map(read).into() };
+        users.apply(at, set).unwrap();
+    }
+    let text = users.now().view(1).audit_records[0].command.to_string();
+    assert_eq!(text, "change role r, granted: read d; revoked: read c");
+    assert_eq!(users.now().last_change(), Index(2));
+    let view = users.now().whole_view().clone();
+    assert_eq!(decode_users(&encode_users(&view)), Some(view));
+}
+
+#[test]
+fn the_newest_audit_records_that_fit_are_listed() {
+    let mut users = History::new();
+    for at in 1..=40 {
+        let note = AdminCommand::Note("x".repeat(500_000));
+        users.apply(at, note).unwrap();
+    }
+    let listed = users.now().view(1000).audit_records;
+    assert!(listed.iter().map(|record| record.at.0).eq(25..=40));
+}
+
+#[test]
+fn invalid_names_are_refused() {
+    let mut users = History::new();
+    for name in ["", "root", "a b", "a\n", &"a".repeat(257)] {
+        assert!(users.apply(1, set_user(name, &[])).is_err(), "{name}");
+        assert!(users.apply(1, set_role(name, "a")).is_err(), "{name}");
+    }
+}
