@@ -80,7 +80,7 @@ impl Builder {
         if machine.committed().map_err(unreadable)?.is_some() {
             let what =
                 "the database has data, and a restored member needs a new one; nothing was changed";
-            return Err(Failure::new(FailureClass::OtherDatabase, what.into()));
+            return Err(Failure::new(FailureClass::OtherDatabase, what));
         }
         let skipper = Hosted::new(|| Skipper::<M>(PhantomData));
         let (restore, source) = self.read_backup(file.as_ref(), token, skipper)?;
@@ -124,7 +124,7 @@ impl Builder {
         &self,
         token: &str,
     ) -> Result<impl FnOnce(Machine, Origin) -> Result<Restore, Failure>, Failure> {
-        let usage = |what: &str| Failure::new(FailureClass::Usage, what.into());
+        let usage = |what: &str| Failure::new(FailureClass::Usage, what);
         let not_listed = move || usage("the initial members must include the address to listen at");
         let own =
             self.listen.as_ref().ok_or_else(|| usage("a node needs an address to listen at"))?;

@@ -15,7 +15,7 @@ mod turns;
 
 use std::sync::Arc;
 
-use raftwright_core::{Config, Index, LogId, Membership, NodeId, Random, Time, WriteId};
+use raftwright_core::{Config, LogId, Membership, NodeId, Random, Time, WriteId};
 use raftwright_log::{MemberIdentity, RecoveredLog, SpareSegmentError};
 use raftwright_protocol::earlier_starts::NAMED_MAX;
 use raftwright_protocol::hello::{Boot, Protocols};
