@@ -4,10 +4,10 @@ use std::borrow::Cow;
 use std::fmt;
 
 use raftwright_core::Index;
-use raftwright_protocol::hello::{ExpectedIdentity, PeerIdentity};
+use raftwright_protocol::hello::ExpectedIdentity;
 use raftwright_protocol::refused::{HelloReason, HelloRefused};
 
-/// A message for the operator. Its text is one line, and names no command of a program.
+/// A message for the operator. Its text is one line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
     /// General information, such as the data directory, this member's identity, or the state found
@@ -19,8 +19,8 @@ pub enum Notice {
     ChangeNeeded {
         /// Description of the problem.
         text: String,
-        /// The change.
-        remedy: Remedy,
+        /// Command for the change. `raft` administers the clusters of all programs.
+        remedy: String,
     },
     /// This server has no cluster. It creates one on request, or joins one.
     AwaitsInit {
@@ -36,8 +36,8 @@ pub enum Notice {
     Diverged {
         /// Committed index at which they differ.
         at: Index,
-        /// The replacement of this member.
-        remedy: Remedy,
+        /// Command that replaces this member.
+        remedy: String,
     },
     /// This member's state differs from that of a majority.
     Outvoted {
@@ -76,23 +76,13 @@ pub enum Notice {
     },
 }
 
-/// A membership change that solves the problem in a notice. A program can append the command for it
-/// to the text of the notice, after a colon.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Remedy {
-    /// Member to replace, by id or address; `None` if the server is only added.
-    pub replaces: Option<String>,
-    /// Address of the server to add.
-    pub address: String,
-    /// Address of a member that takes the request, or several with commas; `None` if none is known.
-    pub member: Option<String>,
-}
-
 impl Notice {
     /// Returns the notice that tells the operator why a connection was refused, with advice.
     #[must_use]
     pub fn for_refused_connection(refusal: &HelloRefused) -> Self {
         let HelloRefused { reason, refuser, refused } = refusal;
+        let name = refused.id.map_or_else(|| refused.address.clone(), |id| id.to_string());
+        let replace = Some(replace_command(&name, &refused.address, &refuser.address));
         let (advice, remedy) = match reason {
             HelloReason::Unsupported { .. } => ("upgrade the older one", None),
             HelloReason::OtherStateMachine => {
@@ -102,11 +92,7 @@ impl Notice {
             HelloReason::WrongNode { believed: ExpectedIdentity { id: Some(id), address, .. } }
                 if refuser.id.is_none() && refuser.cluster.is_none() =>
             {
-                let remedy = Remedy {
-                    replaces: Some(id.to_string()),
-                    address: address.clone(),
-                    member: Some(refused.address.clone()),
-                };
+                let remedy = replace_command(&id.to_string(), address, &refused.address);
                 ("if that is lost, replace the member", Some(remedy))
             }
             HelloReason::WrongNode { .. } if refusal.is_between_clusters() => {
@@ -115,17 +101,15 @@ impl Notice {
             HelloReason::WrongNode { .. } => ("find out which of them listens there", None),
             HelloReason::Itself => ("give every member its own address", None),
             HelloReason::Removed { .. } => {
-                let remedy = Remedy { replaces: None, ..Remedy::replace_member(refused, refuser) };
-                ("it can be added again", Some(remedy))
+                ("it can be added again", Some(add_command(&refused.address, &refuser.address)))
             }
             HelloReason::IncarnationMismatch { .. } => (
                 "start it with the member's directory, or with an empty one and replace the member",
-                Some(Remedy::replace_member(refused, refuser)),
+                replace,
             ),
-            HelloReason::EpochRegressed { .. } | HelloReason::Copied { .. } => (
-                "stop it, start it with an empty directory, and replace the member",
-                Some(Remedy::replace_member(refused, refuser)),
-            ),
+            HelloReason::EpochRegressed { .. } | HelloReason::Copied { .. } => {
+                ("stop it, start it with an empty directory, and replace the member", replace)
+            }
             HelloReason::DuplicateIdentity { .. } => {
                 ("stop the process that runs on a copy of the data directory", None)
             }
@@ -140,18 +124,6 @@ impl Notice {
         match remedy {
             Some(remedy) => Self::ChangeNeeded { text, remedy },
             None => Self::Warning(text),
-        }
-    }
-}
-
-impl Remedy {
-    /// Returns the change that replaces a member by a new server at the same address. `member`
-    /// takes the request.
-    fn replace_member(old: &PeerIdentity, member: &PeerIdentity) -> Self {
-        Self {
-            replaces: Some(old.id.map_or_else(|| old.address.clone(), |id| id.to_string())),
-            address: old.address.clone(),
-            member: Some(member.address.clone()),
         }
     }
 }
@@ -194,6 +166,19 @@ impl fmt::Display for Notice {
             Self::NoSpace { what } => f.write_str(what),
         }
     }
+}
+
+/// Returns the command that adds the server at `address`, sent to the member at `member`.
+#[must_use]
+pub fn add_command(address: &str, member: &str) -> String {
+    format!("raft -C addserver -m '{address}' -S '{member}'")
+}
+
+/// Returns the command that replaces the member `old`, given by id or address, by the server at
+/// `address`. The command is sent to the member at `member`.
+#[must_use]
+pub fn replace_command(old: &str, address: &str, member: &str) -> String {
+    format!("raft member replace '{old}' '{address}' --endpoints '{member}'")
 }
 
 /// Escapes control characters in a text of foreign origin, for a terminal or a log. The text then

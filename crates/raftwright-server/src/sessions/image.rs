@@ -129,7 +129,7 @@ impl SessionClass {
                 kept.insert(sequence, LogId::new(index, term), response);
             }
             for WithdrawnBody { sequence, index, term } in withdrawn {
-                if !keeps(sequence) || kept.get(sequence).is_some() {
+                if sequence < lowest_unacknowledged || kept.get(sequence).is_some() {
                     return Err("a withdrawn request that its session does not keep");
                 }
                 answer_bytes += ANSWER_OVERHEAD_BYTES;
@@ -185,10 +185,12 @@ mod tests {
         let mut sessions = table();
         let restore = |table: &Sessions| table.decode_sessions(table.encode_sessions());
         sessions.set_owner(3, ClientId::of_secret(7));
-        let request = raftwright_protocol::RequestName { session: 4, sequence: 1 };
+        // A fence may be beyond the window.
+        let sequence = 1 + WINDOW_MAX;
+        let request = raftwright_protocol::RequestName { session: 4, sequence };
         sessions.withdraw(LogId::new(10, 2), request).expect("a fence");
         assert_eq!(restore(&sessions).as_ref(), Ok(&sessions));
-        sessions.begin_write(Index(11), 4, 2, 2);
+        sessions.begin_write(Index(11), 4, sequence + 1, sequence + 1);
         assert_eq!(restore(&sessions), Ok(sessions), "the fence is acknowledged");
     }
 

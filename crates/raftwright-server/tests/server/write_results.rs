@@ -65,12 +65,12 @@ fn a_session_that_may_still_be_opened_has_no_result() {
 }
 
 #[test]
-fn requests_beyond_the_window_cannot_be_withdrawn() {
+fn the_write_that_would_move_the_window_can_be_withdrawn() {
     let mut sessions = table();
     assert!(write_result(&mut sessions, 5, 0).is_err());
-    assert!(write_result(&mut sessions, 5, 1 + WINDOW_MAX).is_err());
-    let fence = write_result(&mut sessions, 5, WINDOW_MAX);
-    assert_eq!(fence, Ok(WriteResult::Withdrawn { at: LogId::new(5, 1) }));
+    let (next, at) = (1 + WINDOW_MAX, LogId::new(5, 1));
+    assert_eq!(write_result(&mut sessions, 5, next), Ok(WriteResult::Withdrawn { at }));
+    assert_eq!(sessions.begin_write(Index(6), 3, next, next), Admission::Withdrawn { at });
 }
 
 #[test]

@@ -45,6 +45,7 @@ pub struct Admin {
     pub(crate) user: UserId,
     /// Number of the client at the node's own server.
     pub(crate) client: u64,
+    pub(crate) wants_token: bool,
 }
 
 /// Servers that handled a client's request.
@@ -197,7 +198,8 @@ impl Admin {
     /// or client may ask, with the token in [`ClientError::request`](crate::ClientError::request). That token opens
     /// the responses to all writes of the same sender, so keep it from untrusted clients.
     ///
-    /// The result is [`WriteResult::Forgotten`] once the sender has sent later writes in the same session.
+    /// The sender may go on writing: it leaves the session of that write, and opens another. The result is
+    /// [`WriteResult::Expired`] once it has left 64 more, or the cluster has 16,384 newer sessions or 64 MiB of responses.
     ///
     /// # Errors
     /// Whatever the error says, the outcome of the write is still unknown.
@@ -233,7 +235,8 @@ impl Admin {
     /// Creates a handle that passes its operations to `submit`.
     pub(crate) fn new(submit: impl Fn(Submission) + Send + Sync + 'static) -> Self {
         let (submit, timeout) = (Arc::new(submit), DEFAULT_TIMEOUT);
-        Self { submit, batches: None, timeout, user: UserId::ROOT, client: PROGRAM }
+        let (user, client) = (UserId::ROOT, PROGRAM);
+        Self { submit, batches: None, timeout, user, client, wants_token: true }
     }
 
     pub(crate) fn send<T>(&self, request: Request, take: fn(Success) -> Option<T>) -> Pending<T> {
@@ -256,9 +259,9 @@ impl Admin {
         let id = OpId(LAST_ID.fetch_add(1, Ordering::Relaxed) + 1);
         // A change of members must go on, even if its caller does not wait for the end.
         let may_cancel = matches!(op, Op::Write(_) | Op::Send(Request::Read { .. }));
-        let (client, user, timeout) = (self.client, self.user, timeout_ms(self.timeout));
-        let (done, result) = oneshot::channel();
-        let operation = Operation { id, op, client, user, timeout, units };
+        let Self { client, user, wants_token, .. } = *self;
+        let (timeout, (done, result)) = (timeout_ms(self.timeout), oneshot::channel());
+        let operation = Operation { id, op, client, user, timeout, units, wants_token };
         let submission = Submission { operation, done };
         let Some(batches) = &self.batches else {
             (self.submit)(submission);

@@ -174,7 +174,7 @@ n7  :9996    follower     2    17      17       17      -    1.2 ms     64 MiB  
 :9990: slow disk: 1 of 100 syncs takes 120 ms
 :9990: disk nearly full: 12 MiB left
 :9991: behind the leader by 20001 entries; it has received 25% of a snapshot of 64 MiB
-:9993: a member of another cluster (000000000000beef)
+:9993: a member of another cluster (000000000000beef0000000000000000)
 :9994: removed from its cluster at index 9
 :9995: in no cluster: it waits to be added
 :9996: not in the configuration of the others: it was removed and does not know, or it has just been added
@@ -232,6 +232,19 @@ fn a_new_directory_at_a_members_address() {
     ]);
     let lines = view::problem_lines(&report);
     assert!(lines[1].ends_with("--endpoints ':9992'"), "{lines:?}");
+}
+
+#[test]
+fn advice_for_another_program_names_no_option_of_this_one() {
+    let (mut left, mut waiting) = (status_without_leader(1), status_of_new_server(9990, &[]));
+    left.stats.state_machine = "notes".into();
+    (waiting.stats.state_machine, waiting.awaits_init) = ("notes".into(), true);
+    let hint = |seen| StatusReport::of(seen).problem().expect("not well").hint.expect("a hint");
+    let [second, third] = [9991, 9992].map(|port| answered_server(status_of_new_server(port, &[])));
+    let recover = hint(vec![answered_server(left), second, third]);
+    assert!(recover.contains("stop :9990, recover it with the program of `notes`,"), "{recover}");
+    let join = hint(vec![answered_server(waiting)]);
+    assert!(join.contains("restart this one with that token;"), "{join}");
 }
 
 #[test]
@@ -432,7 +445,7 @@ fn one_document_with_all_of_it() {
         "appends_received appends_sent apply_durations certificate_seconds cluster_time_ms data_dir disk_free disk_used entries_sent \
          free_log_bytes gauges insecure leader_changes log_bytes log_write_ms log_writes member_data \
          peer_bytes_received peer_bytes_sent probes problems processor_us refused request_p50_us \
-         request_p99_us requests socket_reads socket_writes sync_durations sync_max_us sync_p50_us \
+         request_p99_us requests socket_reads socket_writes state_machine sync_durations sync_max_us sync_p50_us \
          sync_p99_us syncs uptime_ms usage wakeups"
     );
     assert_eq!(members[0]["stats"]["sync_durations"]["total_us"], 3);
