@@ -122,6 +122,6 @@ impl From<RecoveryError> for Failure {
             }
             RecoveryError::Missing { .. } => FailureClass::Damaged,
         };
-        Failure::new(class, error.to_string())
+        Self::new(class, error.to_string())
     }
 }

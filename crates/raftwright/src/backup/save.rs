@@ -138,7 +138,7 @@ impl From<InspectError> for Failure {
     fn from(error: InspectError) -> Self {
         match error {
             InspectError::Refused(refusal) => refusal.into(),
-            absent => Failure::new(FailureClass::NotFound, absent.to_string()),
+            absent => Self::new(FailureClass::NotFound, absent.to_string()),
         }
     }
 }

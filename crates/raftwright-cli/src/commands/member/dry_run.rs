@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raftwright_protocol::{
-    MemberChange, MemberName, MemberRow, MembersView, MembershipState, NodeStatus, Reason,
+    MemberChange, MemberRow, MembersView, MembershipState, NodeStatus, Reason,
 };
 use serde_json::{Value, json};
 
@@ -228,7 +228,7 @@ fn count_answering(half: &BTreeSet<Voter>) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use raftwright_protocol::{NodeId, fill};
+    use raftwright_protocol::{MemberName, NodeId, fill};
 
     use super::*;
 
