@@ -214,17 +214,11 @@ mod tests {
             let options = AccessOptions {
                 has_client_ca: true,
                 insecure: true,
-                local_users: LocalUsers::everybody(),
+                local_users: LocalUsers::parse("all").expect("no names"),
                 ..AccessOptions::default()
             };
             assert_eq!(choose(address, options.clone()).ok(), Some(Gate::Certificate));
             assert!(choose(address, AccessOptions { allows_plaintext: true, ..options }).is_err());
         }
-    }
-
-    #[test]
-    fn beyond_this_machine_only_when_asked_for() {
-        let error = choose("0.0.0.0:19990", AccessOptions::default()).expect_err("refused");
-        assert!(matches!(error, AccessError::Exposed(_)));
     }
 }

@@ -46,27 +46,18 @@ pub struct Node<M> {
     admin: Admin,
 }
 
+/// What the handles of a node share with it, and with each other.
 #[derive(Debug)]
-struct SharedHandle {
-    events: mpsc::UnboundedSender<ReactorEvent>,
-    end: watch::Receiver<End>,
-    security: Arc<Security>,
-    address: Address,
-    observed: Arc<Observed>,
-    budget: Arc<Budget>,
-    checks: Checks,
-    last_client: AtomicU64,
-    readers: Readers,
-}
-
-/// What a handle shares with its node.
-pub(crate) struct NodeParts {
+pub(crate) struct SharedHandle {
     pub(crate) events: mpsc::UnboundedSender<ReactorEvent>,
+    pub(crate) end: watch::Receiver<End>,
     pub(crate) security: Arc<Security>,
     pub(crate) address: Address,
     pub(crate) observed: Arc<Observed>,
     pub(crate) budget: Arc<Budget>,
     pub(crate) checks: Checks,
+    pub(crate) last_client: AtomicU64,
+    pub(crate) readers: Readers,
 }
 
 /// Role of a node, and the leader that it knows.
@@ -90,20 +81,8 @@ pub enum Leadership {
 }
 
 impl<M: StateMachine> Node<M> {
-    pub(crate) fn new(parts: NodeParts, end: watch::Receiver<End>, state: StateView<M>) -> Self {
-        let NodeParts { events, security, address, observed, budget, checks } = parts;
-        let last_client = AtomicU64::new(PROGRAM);
-        let shared = Arc::new(SharedHandle {
-            events,
-            end,
-            security,
-            address,
-            observed,
-            budget,
-            checks,
-            last_client,
-            readers: Readers::default(),
-        });
+    pub(crate) fn new(shared: SharedHandle, state: StateView<M>) -> Self {
+        let shared = Arc::new(shared);
         let node = Arc::clone(&shared);
         Self { shared, state, admin: Admin::new(move |submission| node.submit(submission)) }
     }
@@ -538,36 +517,4 @@ impl Leadership {
 pub(crate) fn ended_error(what: &str) -> ClientError {
     let what = what.to_owned();
     ClientError::new(Outcome::Unknown, None, what)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_handle_may_be_shared_by_threads() {
-        const fn is_shared<T: Send + Sync + Clone>() {}
-        const fn is_sent<T: Send>(_: &T) {}
-        struct Machine;
-        impl StateMachine for Machine {
-            const NAME: &str = "machine";
-            type Command = ();
-            type Response = ();
-            fn apply(&mut self, _: raftwright_server::Entry<'_, ()>) -> std::io::Result<()> {
-                Ok(())
-            }
-            fn snapshot(&self) -> std::io::Result<Box<dyn raftwright_server::Snapshot>> {
-                Ok(Box::new(().encode()))
-            }
-            fn restore(&mut self, _: &mut dyn std::io::Read) -> std::io::Result<()> {
-                Ok(())
-            }
-        }
-        is_shared::<Node<Machine>>();
-        let read = |node: Node<Machine>| {
-            let read = async move { node.read(Consistency::Local, |_| ()).await };
-            is_sent(&read);
-        };
-        let _: fn(Node<Machine>) = read;
-    }
 }

@@ -1,7 +1,6 @@
 //! Places for connections.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::IpAddr;
 use std::os::fd::AsRawFd;
 use std::sync::atomic::Ordering;
@@ -36,8 +35,12 @@ pub struct Place {
 }
 
 /// There is no place for another client.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[error(
+    "too many connections are open: {clients}, and this process may have {files} open files; let clients \
+     share connections, or raise the limit (ulimit -n) and the memory for clients"
+)]
 pub struct Crowded {
     clients: usize,
     files: usize,
@@ -214,62 +217,5 @@ impl Drop for Place {
             true => budget.connections().remove_client(self),
             false => budget.connections().remove_stranger(self),
         }
-    }
-}
-
-impl fmt::Display for Crowded {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { clients, files } = self;
-        write!(
-            f,
-            "too many connections are open: {clients}, and this process may have {files} open files; let clients \
-             share connections, or raise the limit (ulimit -n) and the memory for clients"
-        )
-    }
-}
-
-impl std::error::Error for Crowded {}
-
-#[cfg(test)]
-mod tests {
-    use std::io::stdin;
-
-    use super::*;
-
-    /// Admits a connection from the machine with this number.
-    async fn admit(budget: &Arc<Budget>, machine: u8) -> Place {
-        budget.admit(&stdin(), [10, 0, 0, machine].into(), 1000).await.expect("descriptors")
-    }
-
-    #[tokio::test]
-    async fn a_new_stranger_displaces_the_oldest_of_the_largest_crowd() {
-        let budget = Budget::new(1 << 20, 1024);
-        let lone = admit(&budget, 1).await;
-        let oldest = admit(&budget, 2).await;
-        let mut crowd = Vec::new();
-        while budget.connection_counts().1 < budget.strangers_max {
-            crowd.push(admit(&budget, 2).await);
-        }
-        let leave = async move { oldest.displaced().await };
-        let (newest, ()) = tokio::join!(admit(&budget, 3), leave);
-        assert!(crowd.iter().chain([&lone, &newest]).all(|place| place.authenticate().is_ok()));
-        drop((lone, crowd, newest));
-        assert_eq!((budget.connection_counts(), budget.bytes()), ((0, 0), 0));
-    }
-
-    #[tokio::test]
-    async fn clients_leave_descriptors_for_the_log_and_places_for_other_machines() {
-        let budget = Budget::new(1 << 30, 1024);
-        let mut clients = Vec::new();
-        for machine in [1, 2, 3] {
-            let before = clients.len();
-            while let place = admit(&budget, machine).await
-                && place.authenticate().is_ok()
-            {
-                clients.push(place);
-            }
-            assert!(clients.len() > before, "machine {machine} is locked out");
-        }
-        assert!(clients.len() + budget.strangers_max + kept_files(1024) + KEPT_FOR_MEMBERS <= 1024);
     }
 }

@@ -135,6 +135,15 @@ fn commands_are_committed_while_all_members_are_read() {
     assert_eq!(write.wait().ok(), Some(2));
 }
 
+#[test]
+fn a_handle_may_be_shared_by_threads() {
+    const fn is_shared<T: Send + Sync + Clone>() {}
+    const fn is_sent<T: Send>(_: &T) {}
+    is_shared::<Node<Leases>>();
+    let _: fn(Node<Leases>) =
+        |node| is_sent(&async move { node.read(Consistency::Local, |_| ()).await });
+}
+
 type Read<'a> = Pin<Box<dyn Future<Output = Result<(), ClientError>> + 'a>>;
 
 /// Begins a read of a batched node. It reaches the server when the test waits for the next time.

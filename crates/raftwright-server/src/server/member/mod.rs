@@ -15,7 +15,7 @@ mod turns;
 
 use std::sync::Arc;
 
-use raftwright_core::{Config, Index, LogId, Membership, NodeId, Random, Time, WriteId};
+use raftwright_core::{Config, LogId, Membership, NodeId, Random, Time, WriteId};
 use raftwright_log::{MemberIdentity, RecoveredLog, SpareSegmentError};
 use raftwright_protocol::earlier_starts::NAMED_MAX;
 use raftwright_protocol::hello::{Boot, Protocols};
@@ -198,15 +198,6 @@ impl Member {
     /// Returns the arrival times of the writes that were answered since the last call.
     pub fn take_answered(&mut self) -> impl Iterator<Item = u64> {
         self.answered.drain(..)
-    }
-
-    /// Returns `true` if a leader is known and all entries known to be committed are applied.
-    #[must_use]
-    pub fn is_ready(&self) -> bool {
-        let raft = self.replica.raft();
-        raft.leader().is_some()
-            && raft.commit_index() > Index(0)
-            && self.replica.applied_index() >= raft.commit_index()
     }
 
     /// Returns `true` if [`Self::step`] should be called at once.
