@@ -115,12 +115,6 @@ impl MachineJob {
             };
             Err(Halt::for_panic(&what, &*panic))
         });
-        let mut bytes_left = if halt.is_ok() { answer_bytes_max } else { 0 };
-        let answered = reads.into_iter().map(|(read_number, read)| {
-            let result = read.result(now, &machine, &mut bytes_left);
-            (read_number, read, result)
-        });
-        let reads = answered.collect();
         let frozen = snapshot.filter(|_| halt.is_ok()).and_then(|is| {
             let doing =
                 if self.wants_file { "taking a snapshot" } else { "committing the database" };
@@ -138,6 +132,12 @@ impl MachineJob {
             }
             None
         });
+        let mut bytes_left = if halt.is_ok() { answer_bytes_max } else { 0 };
+        let answered = reads.into_iter().map(|(read_number, read)| {
+            let result = read.result(now, &machine, &mut bytes_left);
+            (read_number, read, result)
+        });
+        let reads = answered.collect();
         MachineResult { number, machine, applied, lines, reads, frozen, halt: halt.err() }
     }
 }

@@ -156,8 +156,6 @@ struct Current<M> {
     /// `None` after [`StateView::close`].
     state: Option<Arc<StateLock<M>>>,
     users: Arc<Users>,
-    /// The state must not be read: it is not loaded, awaits a bump of its revision, or has diverged.
-    is_hidden: bool,
 }
 
 impl<M: StateMachine> Hosted<M> {
@@ -179,8 +177,7 @@ impl<M: StateMachine> Hosted<M> {
 
     fn at_home(machine: M, home: Home<M>) -> Self {
         let state = Arc::new(StateLock::new(machine));
-        let current =
-            Current { state: Some(Arc::clone(&state)), users: Arc::default(), is_hidden: false };
+        let current = Current { state: Some(Arc::clone(&state)), users: Arc::default() };
         let view = StateView(Arc::new(Mutex::new(current)));
         Self { state, view, home: Arc::new(home) }
     }
@@ -194,7 +191,7 @@ impl<M: StateMachine> Hosted<M> {
 
     /// Hides this empty state from the program, until the server has loaded its data directory.
     pub fn hide_until_loaded(&self) {
-        lock(&self.view.0).is_hidden = true;
+        self.state.set_hidden(true);
     }
 
     /// Returns access to the state that the server currently uses.
@@ -210,15 +207,6 @@ impl<M> Hosted<M> {
         let (view, home) = (self.view.clone(), Arc::clone(&self.home));
         Self { state, view, home }
     }
-
-    /// Changes what the program reads, unless another state machine has taken the place of this one while it
-    /// was at work.
-    fn update_current(&self, update: impl FnOnce(&mut Current<M>)) {
-        let mut current = lock(&self.view.0);
-        if current.state.as_ref().is_some_and(|state| Arc::ptr_eq(state, &self.state)) {
-            update(&mut current);
-        }
-    }
 }
 
 impl<M> StateView<M> {
@@ -228,11 +216,8 @@ impl<M> StateView<M> {
     /// # Errors
     /// The function `read`, which was not called.
     pub fn try_read<T, F: FnOnce(&M) -> T>(&self, read: F) -> Result<T, F> {
-        let current = match &*lock(&self.0) {
-            Current { state: Some(state), is_hidden: false, .. } => Arc::clone(state),
-            Current { .. } => return Err(read),
-        };
-        let Some(state) = current.try_read() else { return Err(read) };
+        let Some(current) = lock(&self.0).state.clone() else { return Err(read) };
+        let Some(state) = current.try_read_unless_hidden() else { return Err(read) };
         Ok(read(&state))
     }
 
@@ -290,19 +275,17 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn wake(&mut self, entry: Entry<'_, ()>) -> io::Result<()> {
-        wake_if_due(&mut *self.state.write(), entry)
+        self.state.change(|state| wake_if_due(state, entry))
     }
 
     fn apply(&mut self, entry: Entry<'_>) -> Result<Bytes, NotApplied> {
         let Entry { id, time_ms, date_ms, command, output } = entry;
         let command = M::Command::decode(&command).ok_or(NotApplied::Unknown)?;
-        let mut state = self.state.write();
-        let time = Entry { id, time_ms, date_ms, command: (), output: &mut *output };
-        let response = wake_if_due(&mut *state, time)
-            .and_then(|()| state.apply(Entry { id, time_ms, date_ms, command, output }))
-            .map_err(NotApplied::Failed)?;
-        drop(state);
-        Ok(response.encode())
+        let response = self.state.change(|state| {
+            wake_if_due(state, Entry { id, time_ms, date_ms, command: (), output: &mut *output })?;
+            state.apply(Entry { id, time_ms, date_ms, command, output })
+        });
+        Ok(response.map_err(NotApplied::Failed)?.encode())
     }
 
     fn own_command(&self, time_ms: u64, version: u32) -> Option<Bytes> {
@@ -317,7 +300,7 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
 
     fn bump_revision(&mut self, date_ms: u64) {
         self.state.write().bump_revision(date_ms);
-        self.update_current(|current| current.is_hidden = false);
+        self.state.set_hidden(false);
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
@@ -400,7 +383,7 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
 
     fn commit(&self, checkpoint: &[u8]) -> io::Result<()> {
         let Home::Disk { commit, .. } = &*self.home else { return Ok(()) };
-        commit(&mut self.state.write(), checkpoint)
+        self.state.change(|state| commit(state, checkpoint))
     }
 
     fn share(&self) -> Box<dyn DynStateMachine> {
@@ -413,12 +396,17 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn make_current(&self, users: &Arc<Users>, is_hidden: bool) {
-        let (state, users) = (Some(Arc::clone(&self.state)), Arc::clone(users));
-        *lock(&self.view.0) = Current { state, users, is_hidden };
+        let mut current = lock(&self.view.0);
+        self.state.set_hidden(is_hidden);
+        *current = Current { state: Some(Arc::clone(&self.state)), users: Arc::clone(users) };
     }
 
     fn set_users(&self, users: &Arc<Users>) {
-        self.update_current(|current| current.users = Arc::clone(users));
+        let mut current = lock(&self.view.0);
+        // Another state machine may have taken the place of this one while it was at work.
+        if current.state.as_ref().is_some_and(|state| Arc::ptr_eq(state, &self.state)) {
+            current.users = Arc::clone(users);
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! The lock between a state machine and the program that reads it.
 
+use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, TryLockError};
 
@@ -11,11 +12,29 @@ pub(super) struct StateLock<M> {
     state: RwLock<M>,
     /// A writer waits. `RwLock` alone lets new readers in while it wakes the writer, so they could starve it.
     is_wanted: AtomicBool,
+    /// The program must not read the state: it is not loaded, awaits a bump of its revision, has diverged, or has failed.
+    is_hidden: AtomicBool,
 }
 
 impl<M> StateLock<M> {
     pub(super) const fn new(state: M) -> Self {
-        Self { state: RwLock::new(state), is_wanted: AtomicBool::new(false) }
+        let (is_wanted, is_hidden) = (AtomicBool::new(false), AtomicBool::new(false));
+        Self { state: RwLock::new(state), is_wanted, is_hidden }
+    }
+
+    pub(super) fn set_hidden(&self, is_hidden: bool) {
+        self.is_hidden.store(is_hidden, Ordering::Release);
+    }
+
+    /// Reads for the program. The flag is checked under the lock, so no change that follows its setting is seen.
+    pub(super) fn try_read_unless_hidden(&self) -> Option<RwLockReadGuard<'_, M>> {
+        self.try_read().filter(|_| !self.is_hidden.load(Ordering::Acquire))
+    }
+
+    /// Changes the state. An error hides it, because it may have half of a command, or have lost earlier ones.
+    pub(super) fn change<T>(&self, change: impl FnOnce(&mut M) -> io::Result<T>) -> io::Result<T> {
+        let mut state = self.write();
+        change(&mut state).inspect_err(|_| self.set_hidden(true))
     }
 
     /// Waits for the readers that have begun. The program cannot begin another read meanwhile.

@@ -1,6 +1,7 @@
 //! Tests of a state machine on disk: when it commits, its snapshot files, and the databases that a start refuses.
 
 use std::io::{self, Read};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -14,7 +15,9 @@ use raftwright_protocol::{Answer, Consistency, Request};
 use raftwright_server::replica::{Checkpoint, Halt, Limits, Machine};
 use raftwright_server::storage::database::{LoadError, Misfit, attach, load_state};
 use raftwright_server::storage::snapshots::{self, SnapshotDone, SnapshotJob, SnapshotWorker};
-use raftwright_server::{Codec, DiskStateMachine, Entry, Hosted, Snapshot, StateMachine};
+use raftwright_server::{
+    Codec, DiskStateMachine, DynStateMachine, Entry, Hosted, Output, Snapshot, StateMachine,
+};
 use tempfile::TempDir;
 
 use super::bench::{Bench, N2, N3, call, initial_members, link, read, told, write};
@@ -26,6 +29,7 @@ const THIRD: LogId = LogId { index: Index(3), term: Term(1) };
 struct Tally {
     count: u64,
     stored: Arc<Mutex<Option<(Bytes, u64)>>>,
+    is_disk_full: Arc<AtomicBool>,
 }
 
 impl StateMachine for Tally {
@@ -63,6 +67,11 @@ impl DiskStateMachine for Tally {
     }
 
     fn commit(&mut self, checkpoint: &[u8]) -> io::Result<()> {
+        if self.is_disk_full.load(Ordering::Relaxed) {
+            // A transaction that fails is rolled back.
+            self.count = self.last_commit().map_or(0, |(_, count)| count);
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         *self.stored.lock().unwrap() = Some((Bytes::copy_from_slice(checkpoint), self.count));
         Ok(())
     }
@@ -213,6 +222,28 @@ fn half_of_a_failed_command_is_never_committed() {
     assert!(matches!(bench.find(|ready| ready.halt.clone()), Some(Halt::StateMachine(_))));
     bench.pass(1000);
     assert_eq!(data.tally.last_commit(), None);
+}
+
+#[test]
+fn no_client_reads_what_a_failed_commit_has_left() {
+    let (data, mut bench) = leader();
+    data.tally.is_disk_full.store(true, Ordering::Relaxed);
+    bench.now += 1000;
+    let origin = bench.ask(read(Consistency::Local));
+    assert!(matches!(bench.find(|ready| ready.halt.clone()), Some(Halt::StateMachine(_))));
+    assert_eq!(bench.answer(origin), None);
+}
+
+#[test]
+fn the_program_does_not_read_what_a_failed_command_or_commit_has_left() {
+    for command in ["fail", "beer"] {
+        let tally = Tally { is_disk_full: Arc::new(true.into()), ..Tally::default() };
+        let (mut hosted, mut output) = (Hosted::on_disk(tally), Output::default());
+        let is_applied = hosted.apply(Entry::new(THIRD, command.into(), &mut output)).is_ok();
+        assert_eq!(hosted.view().try_read(|tally| tally.count).ok(), is_applied.then_some(1));
+        assert!(hosted.commit(b"").is_err());
+        assert_eq!(hosted.view().try_read(|tally| tally.count).ok(), None);
+    }
 }
 
 #[test]
