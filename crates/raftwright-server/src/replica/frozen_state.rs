@@ -86,13 +86,14 @@ impl FrozenState {
         &*self.state
     }
 
-    /// Returns a hash of all that a snapshot of this state would contain. Takes as long as encoding one.
+    /// Returns a hash of a snapshot of this state, without its format. Takes as long as encoding one.
     ///
     /// # Errors
     /// Any error of the state machine.
     pub fn hash(&self) -> io::Result<u64> {
         let mut hasher = Xxh3Default::new();
-        hasher.write_all(&self.own())?;
+        // Members that different programs have restored from one backup have different formats, and the same state.
+        hasher.write_all(&ReplicaStateBody { format: 0, ..self.body() }.encode_to_vec())?;
         (0..self.state.parts().len()).try_for_each(|part| self.state.write(part, &mut hasher))?;
         Ok(hasher.digest())
     }
@@ -100,7 +101,11 @@ impl FrozenState {
     /// Encodes the part of a snapshot that precedes the state machine's data.
     #[must_use]
     pub fn own(&self) -> Vec<u8> {
-        let body = ReplicaStateBody {
+        self.body().encode_to_vec()
+    }
+
+    fn body(&self) -> ReplicaStateBody {
+        ReplicaStateBody {
             format: self.format,
             membership_index: self.is.membership_index.0,
             membership: encode_membership(&self.is.membership),
@@ -114,8 +119,7 @@ impl FrozenState {
             state_machine: self.state_machine.into(),
             awaits_bump: self.awaits_bump,
             supersedes: self.supersedes,
-        };
-        body.encode_to_vec()
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::io::{self, Read};
 use std::sync::Arc;
 
-use raftwright_core::NodeId;
+use raftwright_core::{LogId, Membership, NodeId};
 use raftwright_log::{DataDir, LockHolder, MemberIdentity, NewIdentity, NodeState, RealDisk};
 use raftwright_protocol::format::newest_format;
 use raftwright_protocol::verification::Verdict::{
@@ -11,8 +11,9 @@ use raftwright_protocol::verification::Verdict::{
 };
 use raftwright_protocol::verification::{StateHash, Verification};
 use raftwright_protocol::{Answer, Index, NodeStatus, Reason, Request};
-use raftwright_server::replica::{Limits, Origin};
+use raftwright_server::replica::{Limits, Machine, Origin};
 use raftwright_server::server::LOCAL;
+use raftwright_server::storage::recovery::Revisions;
 use raftwright_server::storage::snapshots::SnapshotWorker;
 use raftwright_server::{Codec, Entry, Hosted, Snapshot, StateMachine, StateView};
 use tempfile::TempDir;
@@ -237,4 +238,21 @@ fn only_equal_programs_are_compared_and_learners_have_no_vote() {
     assert_eq!(verdicts(&[(0, "a"), (0, "a"), (1, "b"), (1, "b")]), [Agrees; 4]);
     let with_learners = [(0, "a"), (0, "a"), (0, "b"), (0, "b"), (0, "b")];
     assert_eq!(verdicts(&with_learners), [Agrees, Agrees, Outvoted, Outvoted, Outvoted]);
+}
+
+#[test]
+fn a_restored_state_has_one_hash_whichever_program_restored_it() {
+    let hash = |number, version| {
+        let machine = Box::new(Hosted::new(move || Number(number)));
+        let machine = Machine::new(machine, Index(0), Membership::default())
+            .with_newest_format(newest_format(version));
+        let frozen = machine.freeze_for_new_cluster(
+            LogId::new(1, 1),
+            Membership::default(),
+            Revisions::Keep,
+        );
+        frozen.and_then(|frozen| frozen.hash()).expect("a hash")
+    };
+    assert_eq!(hash(7, 0), hash(7, 1));
+    assert_ne!(hash(7, 0), hash(8, 0));
 }
