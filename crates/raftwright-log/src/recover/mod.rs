@@ -70,6 +70,8 @@ pub struct RecoveredLog {
     pub commit_hint: Index,
     /// Membership entries in the log: index and payload.
     pub memberships: Vec<(Index, Bytes)>,
+    /// Verification entries in the log: index and payload.
+    pub verifications: Vec<(Index, Bytes)>,
     /// Starts of the peers, as last written.
     pub peers: Vec<PeerBoot>,
     /// Number and mark of this start.

@@ -29,6 +29,7 @@ pub(crate) struct Replay {
     /// Number of the block that contained the hard state.
     hard_state_seq: u64,
     pub(crate) memberships: Vec<(Index, Bytes)>,
+    verifications: Vec<(Index, Bytes)>,
     pub(crate) catalog: Catalog,
     pub(crate) tail_ambiguous: bool,
     pub(crate) cut: Option<TornTail>,
@@ -167,6 +168,7 @@ impl Replay {
             term_starts: state.runs().to_vec(),
             commit_hint: state.commit_hint,
             memberships: memberships.clone(),
+            verifications: self.verifications.clone(),
             peers: state.peers.clone(),
             boot,
             tail_ambiguous: *tail_ambiguous,
@@ -288,8 +290,11 @@ impl Replay {
                 return Err(format!("entry {index}@{term} cannot follow entry {last}"));
             }
             self.state.push_entry(raw.head.index, raw.head.term);
-            if raw.head.kind == Kind::MEMBERSHIP {
-                self.memberships.push((raw.head.index, Bytes::copy_from_slice(raw.payload)));
+            let copy = || (raw.head.index, Bytes::copy_from_slice(raw.payload));
+            match raw.head.kind {
+                Kind::MEMBERSHIP => self.memberships.push(copy()),
+                Kind::VERIFICATION => self.verifications.push(copy()),
+                _ => {}
             }
             count += 1;
         }
@@ -302,8 +307,8 @@ impl Replay {
     fn truncate_from(&mut self, from: Index) {
         self.state.truncate_from(from);
         self.catalog.truncate_from(from);
-        while self.memberships.last().is_some_and(|(index, _)| *index >= from) {
-            self.memberships.pop();
+        for entries in [&mut self.memberships, &mut self.verifications] {
+            entries.truncate(entries.partition_point(|(index, _)| *index < from));
         }
     }
 

@@ -230,10 +230,10 @@ impl Replica {
         !is_stopped && (has_work || self.can_fill_database())
     }
 
-    /// Returns `true` if there are committed entries that are not applied yet.
+    /// Returns `true` if there are committed entries that this member has yet to apply.
     #[must_use]
     pub fn is_behind(&self) -> bool {
-        self.log.apply_bound() > self.machine.applied()
+        self.diverged_at.is_none() && self.log.apply_bound() > self.machine.applied()
     }
 
     /// Creates the next job for the state machine, unless it is busy or there is nothing to do.

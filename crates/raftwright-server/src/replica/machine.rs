@@ -42,6 +42,8 @@ pub struct Machine {
     pub(crate) database: Option<Database>,
     /// The file of that snapshot, while the database still has an older state.
     pub(crate) unloaded: Option<SnapshotReader>,
+    /// Index at which an earlier start has found this state to be wrong. A replica that starts with it serves nobody.
+    pub(crate) outvoted_at: Option<Index>,
     /// The cluster's format version.
     format: u32,
     /// Newest format version that this program understands.
@@ -87,6 +89,7 @@ impl Machine {
             base_bytes: 0,
             database: None,
             unloaded: None,
+            outvoted_at: None,
             format: FORMAT_OLDEST,
             newest_format: FORMAT_NEWEST,
             digest: 0,

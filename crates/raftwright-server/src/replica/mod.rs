@@ -70,6 +70,7 @@ pub use ready::{
 };
 pub(crate) use report::known_members;
 pub use snapshots::{Compaction, SnapshotLimits};
+pub(crate) use start::outvoted_at;
 pub use start::{Unusable, initial_membership, read_shown_mark, recovered};
 
 /// The replica of one member, which connects the Raft core with the log, the client sessions and
@@ -130,7 +131,6 @@ impl Replica {
         seed: u64,
         now: Time,
     ) -> Self {
-        machine.make_current();
         let mut clock = ClusterClock::default();
         clock.advance(now);
         clock.observe(machine.time());
@@ -174,6 +174,10 @@ impl Replica {
             expected: None,
             diverged_at: None,
         };
+        match replica.machine.outvoted_at.take() {
+            Some(at) => replica.stop_serving(Divergence::State(at)),
+            None => replica.machine.make_current(),
+        }
         replica.follow_commits(now);
         replica
     }

@@ -4,7 +4,9 @@ use std::io;
 use std::sync::Arc;
 
 use raftwright_core::{Index, Member, Membership, NodeId, Recovered, Snapshot, Term};
-use raftwright_log::{DataDir, MemberIdentity, RecoveredLog, Shown, ShownMark};
+use raftwright_log::{DataDir, Kind, MemberIdentity, RecoveredLog, Shown, ShownMark};
+use raftwright_protocol::payload::Payload;
+use raftwright_protocol::verification::Verdict;
 use raftwright_protocol::wire::{WireError, decode_membership};
 
 use crate::notice::Notice;
@@ -70,6 +72,18 @@ pub fn recovered(
         commit_index: log.commit_hint.min(log.last_index),
         memberships,
         tail_ambiguous: log.tail_ambiguous,
+    })
+}
+
+/// Returns the index of a comparison that has outvoted this member, if its state, which ends at `applied`, was not
+/// replaced since. The result counts even if it is not known to be committed, because the compared states were.
+pub(crate) fn outvoted_at(id: NodeId, log: &RecoveredLog, applied: Index) -> Option<Index> {
+    log.verifications.iter().filter(|(at, _)| *at > applied).find_map(|(_, payload)| {
+        let Ok(Payload::Verification(result)) = Payload::decode(Kind::VERIFICATION, payload) else {
+            return None;
+        };
+        let own = result.members.iter().find(|member| member.id == id)?;
+        (own.verdict == Verdict::Outvoted).then_some(result.index)
     })
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The leader asks each member for the hash of its state at the last index of the log. The question travels before
 //! any later entry, so no member has applied more. It is no entry itself, so a member that replays its log hashes
-//! nothing. The result is an entry: a member that it outvotes stops there, also after each restart, until a
+//! nothing. The result is an entry: a member that it outvotes stops there, and at once at each start, until a
 //! leader's snapshot replaces its state. That member keeps its id, its vote and its log.
 
 use std::collections::BTreeMap;

@@ -26,7 +26,7 @@ use thiserror::Error;
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::notice::Notice;
-use crate::replica::{Halt, Machine, initial_membership};
+use crate::replica::{Halt, Machine, initial_membership, outvoted_at};
 use crate::server::bootstrap::cluster_id;
 use crate::state_machine::Output;
 use crate::storage::database::{LoadError, load};
@@ -234,10 +234,16 @@ pub fn apply_whole_log(
     machine: Machine,
 ) -> Result<(Machine, Vec<Notice>), RecoveryError> {
     let loaded = load(&inspection.log, snapshots, machine, true);
-    let (mut machine, notices) = loaded.map_err(|error| match error {
+    let (mut machine, mut notices) = loaded.map_err(|error| match error {
         LoadError::Snapshot(error) => RecoveryError::Snapshot(error),
         error => RecoveryError::Database(error),
     })?;
+    if let Some(at) = outvoted_at(inspection.identity.id, &inspection.log, machine.applied()) {
+        notices.push(Notice::Warning(format!(
+            "its state may be wrong: a majority had another one at index {at}. If you can, recover \
+             another member, or restore a backup"
+        )));
+    }
     for segment in &inspection.segments {
         let Some(mut contents) = inspection.contents(segment) else { continue };
         for block in &segment.blocks {

@@ -87,8 +87,15 @@ fn a_wrong_state_stops_until_its_refill(start: fn(Builder, &Path, u64) -> Node<S
     let metrics = String::from(MetricsPage::of_node(&status, cluster.node(2).budget()));
     assert!(metrics.contains("\nraft_diverged 1\n"), "{metrics}");
 
+    // A member may apply an entry before it has it on disk.
+    let is_durable = |node: &Node<Sum>| {
+        node.status().wait().expect("a status").durable_index >= status.applied_index
+    };
+    wait_until(|| is_durable(cluster.node(2)));
     cluster.restart(2);
-    wait_until(|| has_stopped(cluster.node(2)));
+    let impatient = cluster.node(2).with_timeout(Duration::from_millis(50));
+    assert_eq!(sum(&impatient, Consistency::Local), None);
+    assert!(has_stopped(cluster.node(2)));
 
     // The leader may not be connected to the member yet.
     wait_until(|| {

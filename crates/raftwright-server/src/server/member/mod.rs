@@ -28,7 +28,8 @@ use super::dials::Dials;
 use super::{End, Settings};
 use crate::notice::Notice;
 use crate::replica::{
-    Chunk, Limits, Machine, MachineJob, MachineResult, Origin, Ready, Replica, Unusable, recovered,
+    Chunk, Limits, Machine, MachineJob, MachineResult, Origin, Ready, Replica, Unusable,
+    outvoted_at, recovered,
 };
 use crate::server::binding::ConnectionBindings;
 use connections::{ConnectionKind, Connections};
@@ -117,8 +118,9 @@ impl Member {
     /// # Errors
     /// A configuration in the log cannot be read.
     pub fn new(start: Start<'_>) -> Result<Self, Unusable> {
-        let Start { settings, config, limits, me, log, machine, room, seed, now, .. } = start;
+        let Start { settings, config, limits, me, log, mut machine, room, seed, now, .. } = start;
         let recovered = recovered(&me, log, machine.restored_snapshot())?;
+        machine.outvoted_at = outvoted_at(me.id, log, machine.applied());
         let boot_of = |peer: &raftwright_log::PeerBoot| {
             let boot = Boot { incarnation: peer.incarnation, epoch: peer.epoch, nonce: peer.nonce };
             (peer.id, boot)

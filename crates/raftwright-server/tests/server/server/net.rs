@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use raftwright_core::{Config, NodeId, Time};
-use raftwright_log::{MemberIdentity, NodeState, PeerBoot, RecoveredLog, SpareSegmentError};
+use raftwright_log::{
+    DataDir, Log, MemberIdentity, NodeState, Options, PeerBoot, RecoveredLog, SpareSegmentError,
+};
 use raftwright_protocol::credential::Credential;
 use raftwright_protocol::format::FORMAT_NEWEST;
 use raftwright_protocol::wire::{EncodedFrame, FRAME_BYTES_MAX, Frame, FrameDecoder, RawFrame};
@@ -16,6 +18,7 @@ use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{
     Action, End, Joining, LogSpace, Member, NoConnection, Server, Settings, Start, WriteStatus,
 };
+use raftwright_server::storage::database::load_state;
 use raftwright_server::storage::snapshots::{SnapshotJob, SnapshotWorker};
 use raftwright_server::{DynStateMachine, Hosted};
 
@@ -157,6 +160,8 @@ pub struct Net {
     pub lost: Vec<(String, String)>,
     /// The servers that learned about their removal.
     pub removed: Vec<String>,
+    /// The logs of the servers that have a data directory.
+    pub logs: BTreeMap<String, (Log, DataDir)>,
     /// The snapshot threads of the servers that have one.
     pub workers: BTreeMap<String, SnapshotWorker>,
     /// The jobs for the snapshot threads of the others. The tests carry them out.
@@ -173,6 +178,50 @@ impl Net {
         let address = settings.address.to_string();
         self.servers.insert(address.clone(), joining(&settings, incarnation, self.now));
         self.settings.insert(address, settings);
+    }
+
+    /// Starts a member from its data directory.
+    pub fn start_from(
+        &mut self,
+        mut dir: DataDir,
+        settings: Settings,
+        (machine, limits): (Box<dyn DynStateMachine>, Limits),
+    ) {
+        let NodeState::Member(me) = dir.identity().clone() else { panic!("no member") };
+        let (address, bytes) = (me.address.clone(), 256 << 10);
+        let options = Options {
+            segment_bytes_start: bytes,
+            segment_bytes_max: bytes,
+            spares: 0,
+            seed: Some(self.now.0 + me.id.0),
+        };
+        let log = dir.open_log(options).expect("a log");
+        let machine = Machine::new(machine, raftwright_core::Index(0), initial_membership(&me));
+        let start = Start {
+            settings,
+            config: Config::new(me.id),
+            limits,
+            log: &log.recovered,
+            earlier_starts: log.earlier_starts.clone(),
+            machine: load_state(&log.recovered, &log.snapshots, machine).expect("a state").0,
+            room: ROOM,
+            seed: me.id.0,
+            now: self.now,
+            me,
+        };
+        let member = Member::new(start).expect("a usable log");
+        self.servers.insert(address.clone(), Server::Member(Box::new(member)));
+        self.workers.insert(address.clone(), SnapshotWorker::new(log.snapshots.clone()));
+        self.logs.insert(address, (log, dir));
+    }
+
+    /// Ends a server at once, and closes its data directory.
+    pub fn kill(&mut self, address: &str) {
+        self.servers.remove(address);
+        self.workers.remove(address);
+        self.logs.remove(address);
+        let others: Vec<String> = self.servers.keys().cloned().collect();
+        others.iter().for_each(|other| self.part(address, other));
     }
 
     /// Advances the time in steps of ten milliseconds.
@@ -234,11 +283,18 @@ impl Net {
                 };
                 self.with(address, |server| server.handle_dial_result(now, dial, result));
             }
-            Action::Write { write_id: Some(write_id), .. } => {
-                let member = self.servers.get_mut(address).and_then(Server::member_mut);
-                member
-                    .expect("a member, because only members write")
-                    .persisted(now, write_id, ROOM);
+            Action::Write { write_id, write } => {
+                if let Some((log, _)) = self.logs.get_mut(address) {
+                    log.writer.write(&[write]).expect("a disk");
+                }
+                if let Some(write_id) = write_id {
+                    self.member_at(address).persisted(now, write_id, ROOM);
+                }
+            }
+            Action::ReadLog { request, first, last, bytes_max } => {
+                let Some((log, _)) = self.logs.get(address) else { return };
+                let entries = log.reader.read(first, last, bytes_max).expect("entries");
+                self.member_at(address).log_read(now, request, Some(entries.into()));
             }
             Action::Answer { reply, .. } | Action::Report { reply, .. } => {
                 self.answers.push(reply.answer);
@@ -256,6 +312,11 @@ impl Net {
         if let Some((done, member)) = worker.run(job).expect("a disk").zip(member) {
             member.snapshot_done(self.now, done);
         }
+    }
+
+    fn member_at(&mut self, address: &str) -> &mut Member {
+        let member = self.servers.get_mut(address).and_then(Server::member_mut);
+        member.expect("a member, because only members have a log")
     }
 
     fn with(&mut self, address: &str, act: impl FnOnce(&mut Server)) {

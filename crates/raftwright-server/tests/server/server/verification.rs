@@ -3,23 +3,26 @@
 use std::io::{self, Read};
 use std::sync::Arc;
 
-use raftwright_core::{LogId, Membership, NodeId};
-use raftwright_log::{DataDir, LockHolder, MemberIdentity, NewIdentity, NodeState, RealDisk};
+use raftwright_core::{LogId, Membership, NodeId, RequestId};
+use raftwright_log::{
+    DataDir, LockHolder, MemberIdentity, NewIdentity, NodeState, RealDisk, inspect,
+};
 use raftwright_protocol::format::newest_format;
 use raftwright_protocol::verification::Verdict::{
     self, Agrees, Differs, NoAnswer, NotCompared, Outvoted,
 };
 use raftwright_protocol::verification::{StateHash, Verification};
-use raftwright_protocol::{Answer, Index, NodeStatus, Reason, Request};
+use raftwright_protocol::{
+    Answer, Consistency, Index, MemberChange, MemberName, NodeStatus, Reason, Request,
+};
 use raftwright_server::replica::{Limits, Machine, Origin};
 use raftwright_server::server::LOCAL;
-use raftwright_server::storage::recovery::Revisions;
-use raftwright_server::storage::snapshots::SnapshotWorker;
+use raftwright_server::storage::recovery::{Revisions, apply_whole_log};
 use raftwright_server::{Codec, Entry, Hosted, Snapshot, StateMachine, StateView};
 use tempfile::TempDir;
 
 use super::identity;
-use super::net::{Net, T, member_with, settings};
+use super::net::{Net, T, settings};
 
 const ADDRESSES: [&str; 5] = [":1", ":2", ":3", ":4", ":5"];
 
@@ -48,32 +51,46 @@ impl StateMachine for Number {
 struct Cluster {
     net: Net,
     states: Vec<StateView<Number>>,
-    _directories: Vec<TempDir>,
+    directories: Vec<TempDir>,
+    numbers: Vec<u64>,
+    limits: Limits,
 }
 
 impl Cluster {
     /// Starts a member for each number. The first one leads.
     fn start(numbers: &[u64], verify_interval: Option<u64>) -> Self {
-        let list = &ADDRESSES[..numbers.len()];
-        let (mut net, mut states, mut directories) = (Net::default(), Vec::new(), Vec::new());
-        for ((id, address), &number) in (1_u64..).zip(list).zip(numbers) {
-            let (incarnation, address) = (id.into(), (*address).to_owned());
-            let me = MemberIdentity { incarnation, id: NodeId(id), address, ..identity(list) };
-            let directory = tempfile::tempdir().expect("a directory");
-            net.workers.insert(me.address.clone(), snapshot_worker(&directory, &me));
-            directories.push(directory);
-            let machine = Hosted::new(move || Number(number));
-            states.push(machine.view());
-            let limits = Limits { verify_interval, ..Limits::default() };
-            let (address, settings) = (me.address.clone(), settings(&me.address, list));
-            let member = member_with(&settings, me, (Box::new(machine), limits), net.now);
-            net.servers.insert(address, member);
-        }
-        net.run(5 * T);
-        let mut cluster = Self { net, states, _directories: directories };
+        let mut cluster = Self {
+            net: Net::default(),
+            states: numbers.iter().map(|_| Hosted::new(|| Number(0)).view()).collect(),
+            directories: numbers
+                .iter()
+                .map(|_| tempfile::tempdir().expect("a directory"))
+                .collect(),
+            numbers: numbers.to_vec(),
+            limits: Limits { verify_interval, ..Limits::default() },
+        };
+        (1..=numbers.len()).for_each(|id| cluster.restart(id));
+        cluster.net.run(5 * T);
         let answer = cluster.ask(":1", Request::Transfer { to: Some(":1".into()) });
         assert!(matches!(answer, Answer::Transferred { .. }), "{answer:?}");
         cluster
+    }
+
+    /// Starts the member with this id, after a crash if it runs.
+    fn restart(&mut self, id: usize) {
+        let (list, address) = (&ADDRESSES[..self.numbers.len()], ADDRESSES[id - 1]);
+        self.net.kill(address);
+        let (incarnation, number) = (id as u128, self.numbers[id - 1]);
+        let me = MemberIdentity {
+            incarnation,
+            id: NodeId(id as u64),
+            address: address.into(),
+            ..identity(list)
+        };
+        let (dir, machine) =
+            (open(&self.directories[id - 1], me), Hosted::new(move || Number(number)));
+        self.states[id - 1] = machine.view();
+        self.net.start_from(dir, settings(address, list), (Box::new(machine), self.limits.clone()));
     }
 
     /// Sends a request to a server, and runs the cluster until the answer comes, and a while longer.
@@ -117,13 +134,15 @@ impl Cluster {
     }
 }
 
-fn snapshot_worker(directory: &TempDir, me: &MemberIdentity) -> SnapshotWorker {
+fn open(directory: &TempDir, me: MemberIdentity) -> DataDir {
     let disk = Arc::new(RealDisk::open(directory.path()).expect("a disk"));
     let holder = LockHolder { pid: 1, address: me.address.clone() };
     let new = NewIdentity { incarnation: me.incarnation, private_key: None, state_machine: None };
     let mut dir = DataDir::open_with(disk, holder, new).expect("a data directory");
-    dir.set_identity(NodeState::Member(me.clone())).expect("a member");
-    SnapshotWorker::new(dir.snapshots().expect("the snapshots of a member"))
+    if matches!(dir.identity(), NodeState::New { .. }) {
+        dir.set_identity(NodeState::Member(me)).expect("a member");
+    }
+    dir
 }
 
 fn reason(answer: Answer) -> Reason {
@@ -178,6 +197,57 @@ fn an_outvoted_leader_stops_and_the_next_one_refills_it() {
 }
 
 #[test]
+fn an_outvoted_member_neither_serves_nor_votes_from_the_moment_of_a_restart() {
+    let mut cluster = Cluster::start(&[7, 7, 8], None);
+    assert_eq!(cluster.verify(":1"), [Agrees, Agrees, Outvoted]);
+    cluster.net.kill(":1");
+    cluster.restart(3);
+    assert_eq!(cluster.states[2].try_read(|it| it.0).ok(), None);
+    let read = Request::Read { query: "?".into(), consistency: Consistency::Local, wait: None };
+    assert!(matches!(reason(cluster.ask(":3", read)), Reason::Diverged { .. }));
+    assert_eq!(cluster.status(":2").term, cluster.status(":3").term);
+    assert_eq!(cluster.net.leader(":2"), None);
+
+    cluster.restart(1);
+    cluster.net.run(10 * T);
+    assert_eq!(cluster.seen(), [WELL, WELL, STOPPED]);
+    assert!(matches!(cluster.refill(":2", ":3"), Answer::Refilled { .. }));
+    cluster.restart(3);
+    assert_eq!(cluster.seen(), [WELL; 3]);
+    cluster.net.run(10 * T);
+    assert_eq!(cluster.verify(":3"), [Agrees; 3]);
+}
+
+#[test]
+fn an_outvoted_member_can_be_removed_although_it_applies_nothing() {
+    let mut cluster = Cluster::start(&[7, 7, 8], None);
+    assert_eq!(cluster.verify(":1"), [Agrees, Agrees, Outvoted]);
+    cluster.restart(3);
+    let status = cluster.status(":3");
+    assert!(status.applied_index < status.commit_index, "{status:?}");
+    let change = MemberChange::Remove(MemberName::Id(NodeId(3)));
+    let answer = cluster.ask(":1", Request::Change { request: RequestId(1), change });
+    assert!(matches!(answer, Answer::Changed(_)), "{answer:?}");
+    cluster.net.run(20 * T);
+    assert_eq!(cluster.net.removed, [":3"]);
+}
+
+#[test]
+fn a_recovery_warns_of_a_state_that_was_outvoted() {
+    let mut cluster = Cluster::start(&[7, 7, 8], None);
+    assert_eq!(cluster.verify(":1"), [Agrees, Agrees, Outvoted]);
+    let warns = |address: &str| {
+        let (log, dir) = &cluster.net.logs[address];
+        let inspection = inspect(dir.disk(), &mut |_| {}).expect("a log");
+        let machine = Box::new(Hosted::new(|| Number(0)));
+        let machine = Machine::new(machine, Index(0), Membership::default());
+        let (_, notices) = apply_whole_log(&inspection, &log.snapshots, machine).expect("a state");
+        notices.iter().any(|notice| notice.to_string().contains("its state may be wrong"))
+    };
+    assert_eq!([":1", ":2", ":3"].map(warns), [false, false, true]);
+}
+
+#[test]
 fn without_a_majority_there_is_only_an_alarm() {
     for numbers in [&[7, 8][..], &[7, 8, 9], &[7, 7, 8, 8]] {
         let mut cluster = Cluster::start(numbers, None);
@@ -190,8 +260,7 @@ fn without_a_majority_there_is_only_an_alarm() {
 #[test]
 fn members_that_do_not_answer_are_named_and_count_for_nobody() {
     let mut cluster = Cluster::start(&[7, 7, 8, 7, 7], None);
-    cluster.net.servers.remove(":4");
-    cluster.net.part(":1", ":4");
+    cluster.net.kill(":4");
     // The snapshot thread of this one hangs.
     let worker = cluster.net.workers.remove(":5").expect("a worker");
     assert_eq!(cluster.verify(":1"), [Differs, Differs, Differs, NoAnswer, NoAnswer]);
