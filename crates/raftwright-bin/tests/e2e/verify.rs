@@ -1,8 +1,93 @@
 //! Tests of `raft verify` and `raft member refill`.
 
+use std::io::{self, Read};
+use std::time::Instant;
+
+use raftwright::{Address, Codec, Entry, Snapshot, StateMachine, block_on};
 use serde_json::Value;
 
-use raftwright_testkit::e2e::{Cluster, append, raft, run};
+use raftwright_testkit::e2e::{Cluster, Ended, Scene, TIMEOUT, append, free_ports, raft, run};
+
+/// A state machine that begins with another number on some members.
+struct Number(u64);
+
+impl StateMachine for Number {
+    const NAME: &str = "number";
+    type Command = ();
+    type Response = ();
+
+    fn apply(&mut self, _: Entry<'_, ()>) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(self.0.encode()))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        self.0 = u64::read_from(from)?;
+        Ok(())
+    }
+}
+
+/// Repeats a command until its output shows the awaited state, because members learn of changes one after the other.
+fn run_until(scene: &Scene, line: &str, is_awaited: impl Fn(&Ended) -> bool) -> Ended {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let ended = run(scene, raft(line.split(' ')));
+        if is_awaited(&ended) {
+            return ended;
+        }
+        assert!(Instant::now() < deadline, "{ended:?}");
+    }
+}
+
+#[test]
+fn verify_status_and_why_name_an_outvoted_member_and_its_remedy() {
+    let (scene, ports) = (Scene::new(), free_ports::<3>());
+    let addresses = ports.map(|port| format!(":{port}").parse::<Address>().expect("an address"));
+    let nodes = [(0, 7), (1, 7), (2, 8)].map(|(member, number): (usize, u64)| {
+        let builder = raftwright::node(scene.join(&member.to_string()));
+        let builder = builder.listen(addresses[member].clone()).cluster(addresses.clone());
+        builder.start(move || Number(number)).expect("a node").with_timeout(TIMEOUT)
+    });
+    nodes.iter().for_each(|node| block_on(node.ready()).expect("a leader"));
+    let [first, _, wrong] = &addresses;
+    let ask = |command: &str, is_awaited: &dyn Fn(&Ended) -> bool| {
+        run_until(&scene, &format!("{command} --endpoints {first}"), is_awaited)
+    };
+    let refill = format!("raft member refill '{wrong}' --endpoints ");
+
+    let stopped = format!("error: {wrong} stopped serving, because a majority has another state\n");
+    let silent = format!("hint: {wrong}: this server has diverged from the other members");
+    // If the leader changes, the command asks again, and may see only the second result.
+    let found = ask("verify", &|it| it.err.contains(&stopped) || it.err.contains(&silent)).exits(3);
+    if found.err.contains(&stopped) {
+        assert_eq!(cell(&found, wrong, 2), Some("outvoted"), "{found:?}");
+        found.says([format!("hint: {refill}'{first}'")]);
+    }
+    let again = ask("verify", &|it| it.err.contains(&silent)).exits(3);
+    assert_eq!(cell(&again, wrong, 2), Some("no_answer"), "{again:?}");
+    again.says([format!("see raft why --endpoints '{first}'")]);
+
+    let problem = format!("{wrong}: wrong state: a majority has another one at index ");
+    let status = ask("status", &|it| it.err.contains(&refill)).exits(3);
+    assert_eq!(cell(&status, wrong, 2), Some("follower"), "{status:?}");
+    assert!(status.out.contains("  wrong state\n") && status.out.contains(&problem), "{status:?}");
+    let why = ask("why", &|it| it.err.contains(&refill)).exits(3);
+    assert!(why.out.contains(&problem), "{why:?}");
+    assert!(!why.out.contains(&format!("{wrong}: behind")), "{why:?}");
+
+    let serves = || nodes[2].status().wait().expect("a status").diverged_at.is_none();
+    ask(&format!("member refill {wrong}"), &|_| serves());
+    ask("verify", &|it| it.code == Some(0));
+}
+
+/// Returns a cell in the row of a member.
+fn cell<'a>(table: &'a Ended, member: &Address, column: usize) -> Option<&'a str> {
+    let cells = |line: &'a str, column| line.split_whitespace().nth(column);
+    cells(table.out.lines().find(|line| cells(line, 1) == Some(&member.to_string()))?, column)
+}
 
 #[test]
 fn verify_shows_one_hash_for_equal_states() {

@@ -35,8 +35,8 @@ fn find_problem(result: &Verification, endpoints: &str) -> Option<Problem> {
     let names = |verdict| with(verdict).map(|it| &*it.address).collect::<Vec<_>>().join(", ");
     let (what, hint) = if let Some(first) = with(Verdict::Outvoted).next() {
         let names = names(Verdict::Outvoted);
-        let hint = format!("raft member refill '{}' --endpoints '{endpoints}'", first.address);
-        (format!("stopped, because a majority has another state: {names}"), hint)
+        let what = format!("{names} stopped serving, because a majority has another state");
+        (what, refill_command(&first.address, endpoints))
     } else if with(Verdict::Differs).next().is_some() {
         let names = names(Verdict::Differs);
         let hint =
@@ -44,7 +44,7 @@ fn find_problem(result: &Verification, endpoints: &str) -> Option<Problem> {
         (format!("the states differ, and none has a majority: {names}"), hint.into())
     } else if let Some(silent) = with(Verdict::NoAnswer).next() {
         let why = silent.error.as_deref().unwrap_or_default();
-        let hint = format!("{}: {why}", silent.address);
+        let hint = format!("{}: {why}; see raft why --endpoints '{endpoints}'", silent.address);
         (format!("no hash from {}", names(Verdict::NoAnswer)), hint)
     } else {
         with(Verdict::NotCompared).next()?;
@@ -55,6 +55,11 @@ fn find_problem(result: &Verification, endpoints: &str) -> Option<Problem> {
         )
     };
     Some(Problem::failed_check(Exit::NotFound, what).hint(hint))
+}
+
+/// Returns the command line that refills a member.
+pub(super) fn refill_command(member: &str, endpoints: &str) -> String {
+    format!("raft member refill '{member}' --endpoints '{endpoints}'")
 }
 
 pub(crate) fn refill(

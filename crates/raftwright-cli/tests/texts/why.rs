@@ -14,7 +14,7 @@ use raftwright_protocol::diagnosis::{
     AppendResult, Asked, ChangeView, PastRefusal, PeerView, RefusedItem, RefusedRequest,
     RequestVote, StateAtRefusal, VoteRefusal,
 };
-use raftwright_protocol::stats::Stats;
+use raftwright_protocol::stats::{Stats, complete_status};
 use raftwright_protocol::{
     Address, Index, KnownMember, LogId, MemberProblem, MembershipState, NodeId, NodeStatus,
     ProblemKind, Reason, Refusal, Sections, ServerReport, ServerRole, SnapshotTransfer, Term, fill,
@@ -365,6 +365,25 @@ fn clusters_with_refused_requests() -> Vec<(&'static str, Heard)> {
     ]
 }
 
+fn clusters_with_an_outvoted_member() -> Vec<(&'static str, Heard)> {
+    // It has the longest log, and is still not the one to recover from.
+    let mut outvoted = leaderless(3);
+    let status = &mut outvoted.status;
+    (status.role, status.last_log_id) = (ServerRole::Follower, LogId::new(13, 7));
+    (status.diverged_at, status.state_differs_at) = (Some(Index(11)), Some(Index(11)));
+    let stats = (*status.stats).clone();
+    complete_status(status, stats, 1000);
+    let mut leader = diagnosis(1);
+    (leader.status.commit_index, leader.peers[1].answered_ms) = (Index(20_000), Some(60_000));
+    vec![
+        ("one is outvoted", vec![answer(leader), answer(diagnosis(2)), answer(outvoted.clone())]),
+        (
+            "one is outvoted, one is stopped",
+            vec![answer(leaderless(1)), silent(2), answer(outvoted)],
+        ),
+    ]
+}
+
 fn all_test_clusters() -> Vec<(&'static str, Heard)> {
     [
         healthy_clusters(),
@@ -373,6 +392,7 @@ fn all_test_clusters() -> Vec<(&'static str, Heard)> {
         clusters_with_member_problems(),
         clusters_with_membership_changes(),
         clusters_with_refused_requests(),
+        clusters_with_an_outvoted_member(),
     ]
     .concat()
 }

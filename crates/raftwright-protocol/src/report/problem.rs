@@ -132,7 +132,7 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
         _ => {}
     }
     let lag = status.commit_index.0.saturating_sub(status.applied_index.0);
-    if lag > LAG_HIGH {
+    if lag > LAG_HIGH && status.diverged_at.is_none() {
         add(ProblemKind::NotApplied, &format!("{lag} committed entries are not applied"), "");
     }
     problems
@@ -148,7 +148,8 @@ fn describe_divergence(status: &NodeStatus) -> Option<(ProblemKind, &'static str
         }
         (Some(at), Some(_)) => {
             let remedy = format!("to mend it: raft member refill '{}'", status.address);
-            let details = format!("a majority has another one at index {at}, so it does not serve");
+            let details =
+                format!("a majority has another one at index {at}, so it neither serves nor votes");
             (ProblemKind::Diverged, "wrong state", format!("{details}; {remedy}"))
         }
         (None, Some(at)) => {

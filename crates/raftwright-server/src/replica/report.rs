@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use raftwright_core::{
-    Index, Member, Membership, NodeId, PeerStatus, RepeatedRefusal, SameKind, Time,
+    Index, Member, Membership, NodeId, PeerStatus, RepeatedRefusal, RoleKind, SameKind, Time,
 };
 use raftwright_log::{Entry, Kind};
 use raftwright_protocol::diagnosis::{
@@ -47,13 +47,18 @@ impl Replica {
         // The stand-in of a state machine that works is empty.
         let usage = if self.is_machine_busy() { Vec::new() } else { self.machine.usage() };
         let named = |id| (id, self.address_of(id).unwrap_or_default().to_owned());
+        // The core of a member that has stopped serving still campaigns, or leads for a moment, but nobody hears it.
+        let (role, leader) = match self.diverged_at {
+            Some(_) => (RoleKind::Follower, None),
+            None => (status.role, status.leader),
+        };
         fill!(NodeStatus {
             id: Some(status.id),
             address: named(status.id).1,
             membership_state: MembershipState::Member,
-            role: status.role.into(),
+            role: role.into(),
             term: status.term,
-            leader: status.leader.map(named),
+            leader: leader.map(named),
             last_log_id: status.last_log_id,
             durable_index: status.durable_index,
             commit_index: status.commit_index,

@@ -7,6 +7,7 @@ use raftwright_protocol::{
 
 use super::survey::{self, NoAnswer, SurveyedServer};
 use crate::commands::recover;
+use crate::commands::verify::refill_command;
 use crate::errors::{HOW_TO_JOIN, Problem, add_command, init_or_join, replace_command};
 use crate::exit::Exit;
 use crate::output::text::format_size_or_dash;
@@ -189,6 +190,16 @@ impl ServerRow {
         self.answer.as_ref().is_ok_and(member)
     }
 
+    /// Returns `true` if the server answered that it has diverged, and neither serves nor votes.
+    pub(in crate::commands) fn has_diverged(&self) -> bool {
+        self.answer.as_ref().is_ok_and(|status| status.diverged_at.is_some())
+    }
+
+    /// Returns `true` for a member of this cluster that answered, and takes part in consensus.
+    pub(in crate::commands) fn is_available(&self, cluster: Option<u128>) -> bool {
+        self.is_member(cluster) && !self.has_diverged()
+    }
+
     /// Returns `true` for a member that answers with a new data directory, so that its stored data
     /// is missing.
     pub(in crate::commands) fn is_emptied(&self) -> bool {
@@ -226,7 +237,7 @@ impl ServerRow {
             let durable = status.durable_index.0;
             self.lag = commit.map(|commit| commit.saturating_sub(durable));
         }
-        if let Some(lag) = self.lag.filter(|lag| *lag > LAG_HIGH) {
+        if let Some(lag) = self.lag.filter(|lag| *lag > LAG_HIGH && !self.has_diverged()) {
             let more = describe_incoming_snapshot(&status.snapshots)
                 .map_or_else(String::new, |text| format!("; {text}"));
             let text = format!("behind the leader by {lag} entries{more}");
@@ -407,15 +418,20 @@ fn describe_missing_majority(
     let voters = || rows.iter().filter(|row| row.voter.is_some_and(half));
     let (count, needed) = (voters().count(), voters().count() / 2 + 1);
     let (there, absent): (Vec<&ServerRow>, Vec<&ServerRow>) =
-        voters().partition(|row| row.is_member(cluster));
+        voters().partition(|row| row.is_available(cluster));
+    let (diverged, absent): (Vec<&ServerRow>, Vec<&ServerRow>) =
+        absent.into_iter().partition(|row| row.is_member(cluster));
     let (emptied, silent): (Vec<&ServerRow>, Vec<&ServerRow>) =
         absent.into_iter().partition(|row| row.is_emptied());
-    let verb = |rows: &[&ServerRow], one, many| if rows.len() == 1 { one } else { many };
-    let silent = (!silent.is_empty())
-        .then(|| format!("{} {} not answer", join_names(&silent), verb(&silent, "does", "do")));
-    let emptied = (!emptied.is_empty()).then(|| {
-        format!("{} {} lost all data", join_names(&emptied), verb(&emptied, "has", "have"))
-    });
+    let tell = |rows: &[&ServerRow], one: &str, many: &str| {
+        let what = if rows.len() == 1 { one } else { many };
+        (!rows.is_empty()).then(|| format!("{} {what}", join_names(rows)))
+    };
+    let causes = [
+        tell(&silent, "does not answer", "do not answer"),
+        tell(&emptied, "has lost all data", "have lost all data"),
+        tell(&diverged, "has diverged", "have diverged"),
+    ];
     (there.len() < needed).then(|| {
         format!(
             "no leader: {needed} of {count} {name}voters {} needed, but {}; {}",
@@ -425,7 +441,7 @@ fn describe_missing_majority(
                 1 => format!("only {} is available", join_names(&there)),
                 _ => format!("only {} are available", join_names(&there)),
             },
-            [silent, emptied].into_iter().flatten().collect::<Vec<_>>().join("; "),
+            causes.into_iter().flatten().collect::<Vec<_>>().join("; "),
         )
     })
 }
@@ -433,7 +449,7 @@ fn describe_missing_majority(
 /// Describes a cluster without a leader in which enough voters answer.
 fn describe_undecided(rows: &[ServerRow], cluster: Option<u128>) -> String {
     let voters = rows.iter().filter(|row| row.voter.is_some_and(|vote| vote.new || vote.old));
-    let (count, there) = (voters.clone().count(), voters.filter(|row| row.is_member(cluster)));
+    let (count, there) = (voters.clone().count(), voters.filter(|row| row.is_available(cluster)));
     format!(
         "no leader, although {} of {count} voters answer: an election is in progress, or the \
          voters cannot reach each other; try again in a moment",
@@ -503,9 +519,9 @@ fn member_for_changes(
     cluster: Option<u128>,
     leader: Option<NodeId>,
 ) -> Option<&str> {
-    let answering = || rows.iter().filter(|row| row.voter.is_some() && row.is_member(cluster));
+    let answering = || rows.iter().filter(|row| row.voter.is_some() && row.is_available(cluster));
     // A leader has a majority, even if this machine cannot reach the others.
-    if leader.is_none() && !has_majority(rows, |row| row.is_member(cluster)) {
+    if leader.is_none() && !has_majority(rows, |row| row.is_available(cluster)) {
         return None;
     }
     let leads = |row: &&ServerRow| leader.is_some() && row.id == leader;
@@ -529,6 +545,11 @@ fn first_step_hint(report: &StatusReport) -> Option<String> {
     if !silent.is_empty() {
         return Some(describe_start_servers(&silent));
     }
+    let differs =
+        |row: &&ServerRow| row.answer.as_ref().is_ok_and(|it| it.state_differs_at.is_some());
+    if let Some(row) = rows.iter().filter(differs).find(|row| row.has_diverged()) {
+        return Some(refill_command(&row.address, contact?));
+    }
     let outside = |row: &&ServerRow| has(row, IssueKind::New) || has(row, IssueKind::Removed);
     let row = rows.iter().find(outside)?;
     if cluster.is_none() && row.answer.as_ref().is_ok_and(|status| status.awaits_init) {
@@ -547,7 +568,7 @@ fn hint_without_majority(report: &StatusReport) -> Option<String> {
     let voters = || rows.iter().filter(|row| row.voter.is_some_and(|vote| vote.new || vote.old));
     let silent = addresses(voters().filter(|row| row.answer.is_err()));
     let emptied = addresses(voters().filter(|row| row.is_emptied()));
-    let left = voters().filter(|row| row.is_member(*cluster));
+    let left = voters().filter(|row| row.is_available(*cluster));
     let newest = left.max_by_key(|row| {
         let last = row.answer.as_ref().map(|status| status.last_log_id).unwrap_or_default();
         (last.term, last.index)
@@ -557,7 +578,7 @@ fn hint_without_majority(report: &StatusReport) -> Option<String> {
     };
     let others = addresses(voters().filter(|other| other.address != row.address));
     let recover = describe_recovery(&row.address, status, &others);
-    if has_majority(rows, |row| row.is_member(*cluster) || row.answer.is_err()) {
+    if has_majority(rows, |row| row.is_available(*cluster) || row.answer.is_err()) {
         let disks = if silent.len() == 1 { "its disk is" } else { "their disks are" };
         return Some(format!(
             "{}. Only if {disks} permanently lost: {recover}",

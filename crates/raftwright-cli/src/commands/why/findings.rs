@@ -258,7 +258,8 @@ impl<'a> ClusterAnswers<'a> {
             }
             None => {
                 let count = self.voters().count();
-                let there = self.voters().filter(|row| row.is_member(self.report.cluster)).count();
+                let there =
+                    self.voters().filter(|row| row.is_available(self.report.cluster)).count();
                 finding(format!(
                     "no leader, although {there} of {count} voters answer: an election is in \
                      progress, try again in a moment"
@@ -490,8 +491,8 @@ impl<'a> ClusterAnswers<'a> {
     fn find_lagging_member(&self, row: &ServerRow) -> Option<Finding> {
         let (leader, peer) = self.leader_view_of(row)?;
         let own = row.id.and_then(|id| self.answer_of(id))?;
-        // A hanging disk explains the lag, and is reported as its own problem.
-        if own.status.stats.problem(ProblemKind::DiskHangs).is_some() {
+        // These explain the lag, and are reported as problems of their own.
+        if row.has_diverged() || own.status.stats.problem(ProblemKind::DiskHangs).is_some() {
             return None;
         }
         let lag = row.lag.filter(|lag| *lag > 0)?;
