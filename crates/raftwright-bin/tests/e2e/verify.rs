@@ -47,7 +47,7 @@ fn verify_status_and_why_name_an_outvoted_member_and_its_remedy() {
     let (scene, ports) = (Scene::new(), free_ports::<3>());
     let addresses = ports.map(|port| format!(":{port}").parse::<Address>().expect("an address"));
     let nodes = [(0, 7), (1, 7), (2, 8)].map(|(member, number): (usize, u64)| {
-        let builder = raftwright::node(scene.join(&member.to_string()));
+        let builder = raftwright::node(scene.join(member.to_string()));
         let builder = builder.listen(addresses[member].clone()).cluster(addresses.clone());
         builder.start(move || Number(number)).expect("a node").with_timeout(TIMEOUT)
     });
