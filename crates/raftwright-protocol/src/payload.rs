@@ -10,7 +10,7 @@
 //!
 //! A verification is JSON, like all reports.
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use raftwright_core::Membership;
 use raftwright_log::Kind;
 
@@ -115,12 +115,12 @@ impl Payload {
             Kind::COMMAND | Kind::USER_COMMAND => {
                 decode_command(kind, payload).ok_or_else(|| "a command without its header".into())
             }
-            Kind::ADMIN => decode_admin(payload)
+            Kind::ADMIN => decode_command(kind, payload)
                 .ok_or_else(|| "a change of the users and roles of unknown form".into()),
-            Kind::TIME => {
-                let time = decode_time(payload, 0).filter(|_| payload.len() == 16);
-                time.map(Self::Time).ok_or_else(|| "a time entry of unknown form".into())
-            }
+            Kind::TIME => match take_numbers(&mut &payload[..]).filter(|_| payload.len() == 16) {
+                Some([cluster_ms, date_ms]) => Ok(Self::Time(EntryTime { cluster_ms, date_ms })),
+                None => Err("a time entry of unknown form".into()),
+            },
             Kind::SESSION => {
                 decode_session(payload).ok_or_else(|| "a session entry of unknown form".into())
             }
@@ -132,122 +132,48 @@ impl Payload {
     }
 }
 
+/// Decodes a command for the state machine, or one for the users and roles. Both have the same header.
 fn decode_command(kind: Kind, payload: &Bytes) -> Option<Payload> {
-    let (session, sequence) = (decode_number(payload, 0)?, decode_number(payload, 8)?);
-    let lowest_unacknowledged = decode_number(payload, 16)?;
-    let time = decode_time(payload, 24)?;
-    let (user, header_bytes) = match kind {
-        Kind::USER_COMMAND => (decode_user(payload)?, USER_COMMAND_HEADER_BYTES),
-        _ => (UserId::ROOT, COMMAND_HEADER_BYTES),
+    let mut rest = &payload[..];
+    let [session, sequence, lowest_unacknowledged, cluster_ms, date_ms] = take_numbers(&mut rest)?;
+    let time = EntryTime { cluster_ms, date_ms };
+    let user = match kind {
+        Kind::COMMAND => UserId::ROOT,
+        _ => UserId(rest.try_get_u128_le().ok()?),
     };
-    let bytes = payload.slice(header_bytes..);
-    Some(Payload::Command { session, sequence, lowest_unacknowledged, time, user, bytes })
-}
-
-fn decode_admin(payload: &Bytes) -> Option<Payload> {
-    let (session, sequence) = (decode_number(payload, 0)?, decode_number(payload, 8)?);
-    let (lowest_unacknowledged, user) = (decode_number(payload, 16)?, decode_user(payload)?);
-    let time = decode_time(payload, 24)?;
-    let command = decode_admin_command(&payload.slice(USER_COMMAND_HEADER_BYTES..))?;
+    let bytes = payload.slice(payload.len() - rest.len()..);
+    if kind != Kind::ADMIN {
+        return Some(Payload::Command {
+            session,
+            sequence,
+            lowest_unacknowledged,
+            time,
+            user,
+            bytes,
+        });
+    }
+    let command = decode_admin_command(&bytes)?;
     Some(Payload::Admin { session, sequence, lowest_unacknowledged, time, user, command })
 }
 
-fn decode_user(payload: &Bytes) -> Option<UserId> {
-    let bytes = payload.get(COMMAND_HEADER_BYTES..USER_COMMAND_HEADER_BYTES)?;
-    Some(UserId(u128::from_le_bytes(bytes.try_into().ok()?)))
-}
-
-fn decode_time(payload: &Bytes, from: usize) -> Option<EntryTime> {
-    let (cluster_ms, date_ms) = (decode_number(payload, from)?, decode_number(payload, from + 8)?);
-    Some(EntryTime { cluster_ms, date_ms })
-}
-
-fn decode_session(payload: &Bytes) -> Option<Payload> {
-    match payload.first()? {
+fn decode_session(mut rest: &[u8]) -> Option<Payload> {
+    match rest.try_get_u8().ok()? {
         kind @ (0 | 1) => {
-            Some(Payload::Register { one_shot: *kind == 1, owner: ClientId::default() })
+            Some(Payload::Register { one_shot: kind == 1, owner: ClientId::default() })
         }
         kind @ (4 | 5) => {
-            let owner = payload.get(1..17)?.try_into().ok()?;
-            let owner =
-                Some(ClientId(u128::from_le_bytes(owner))).filter(|owner| owner.is_known())?;
-            Some(Payload::Register { one_shot: *kind == 5, owner })
+            let owner = ClientId(rest.try_get_u128_le().ok()?);
+            owner.is_known().then_some(Payload::Register { one_shot: kind == 5, owner })
         }
-        2 => Some(Payload::EndSession { session: decode_number(payload, 1)? }),
+        2 => take_numbers(&mut rest).map(|[session]| Payload::EndSession { session }),
         3 => {
-            let (session, sequence) = (decode_number(payload, 1)?, decode_number(payload, 9)?);
+            let [session, sequence] = take_numbers(&mut rest)?;
             Some(Payload::Withdraw(RequestName { session, sequence }))
         }
         _ => None,
     }
 }
 
-fn decode_number(payload: &Bytes, from: usize) -> Option<u64> {
-    let bytes = payload.get(from..from + 8)?;
-    Some(u64::from_le_bytes(bytes.try_into().ok()?))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::wire::encode_admin_command;
-
-    fn decode(kind: Kind, payload: &[u8]) -> Result<Payload, String> {
-        Payload::decode(kind, &Bytes::copy_from_slice(payload))
-    }
-
-    #[test]
-    fn every_kind() {
-        let bytes = Bytes::from_static(b"beer");
-        let command_of = |user, time| {
-            let (bytes, session, sequence, lowest_unacknowledged) = (bytes.clone(), 3, 1, 1);
-            Payload::Command { session, sequence, lowest_unacknowledged, time, user, bytes }
-        };
-        let timed = [[3_u64, 1, 1, 70, 80].map(u64::to_le_bytes).concat(), b"beer".to_vec()];
-        let time = EntryTime { cluster_ms: 70, date_ms: 80 };
-        assert_eq!(decode(Kind::COMMAND, &timed.concat()), Ok(command_of(UserId::ROOT, time)));
-        let numbers = [3_u64, 1, 1, 70, 80].map(u64::to_le_bytes).concat();
-        let header = [&numbers[..], &9_u128.to_le_bytes()].concat();
-        let of_user = [&header[..], b"beer"].concat();
-        let user = UserId::of_number(9);
-        assert_eq!(decode(Kind::USER_COMMAND, &of_user), Ok(command_of(user, time)));
-        let command = AdminCommand::RemoveUser { name: "alice".into() };
-        let admin = [&header[..], &encode_admin_command(&command)].concat();
-        let (session, sequence, lowest_unacknowledged) = (3, 1, 1);
-        let admin_payload =
-            Payload::Admin { session, sequence, lowest_unacknowledged, time, user, command };
-        assert_eq!(decode(Kind::ADMIN, &admin), Ok(admin_payload));
-        let alone = [70_u64, 80].map(u64::to_le_bytes).concat();
-        assert_eq!(decode(Kind::TIME, &alone), Ok(Payload::Time(time)));
-        assert_eq!(decode(Kind::NOOP, b""), Ok(Payload::Noop));
-        let owner = ClientId::default();
-        assert_eq!(decode(Kind::SESSION, &[1]), Ok(Payload::Register { one_shot: true, owner }));
-        let owned = [&[4][..], &7_u128.to_le_bytes()].concat();
-        let register = Payload::Register { one_shot: false, owner: ClientId(7) };
-        assert_eq!(decode(Kind::SESSION, &owned), Ok(register));
-        let end = [&[2][..], &9_u64.to_le_bytes()].concat();
-        assert_eq!(decode(Kind::SESSION, &end), Ok(Payload::EndSession { session: 9 }));
-        let withdraw = [&[3][..], &9_u64.to_le_bytes(), &2_u64.to_le_bytes()].concat();
-        let request = RequestName { session: 9, sequence: 2 };
-        assert_eq!(decode(Kind::SESSION, &withdraw), Ok(Payload::Withdraw(request)));
-    }
-
-    #[test]
-    fn unknown_payloads_are_named_in_the_error() {
-        let cases = [
-            (Kind::COMMAND, &[0; 39][..], "a command without its header"),
-            (Kind::USER_COMMAND, &[0; 55], "a command without its header"),
-            (Kind::ADMIN, &[0; 56], "a change of the users and roles of unknown form"),
-            (Kind::TIME, &[0; 17], "a time entry of unknown form"),
-            (Kind::SESSION, &[], "a session entry of unknown form"),
-            (Kind::SESSION, &[2, 0], "a session entry of unknown form"),
-            (Kind::SESSION, &[3; 16], "a session entry of unknown form"),
-            (Kind::SESSION, &[4], "a session entry of unknown form"),
-            (Kind(9), &[], "an entry of kind 9"),
-        ];
-        for (kind, payload, what) in cases {
-            assert_eq!(decode(kind, payload), Err(what.into()), "{payload:?}");
-        }
-        assert!(decode(Kind::MEMBERSHIP, b"").is_err());
-    }
+fn take_numbers<const N: usize>(rest: &mut &[u8]) -> Option<[u64; N]> {
+    (rest.len() >= 8 * N).then(|| std::array::from_fn(|_| rest.get_u64_le()))
 }

@@ -60,7 +60,8 @@ impl ListenAddress {
             listener.local_addr().is_ok_and(|address| address.ip().is_loopback())
         };
         let loopback = listeners.iter().all(is_local);
-        notice::emit(&Notice::Listening { address: address.to_string(), loopback });
+        let only = if loopback { ", this machine only" } else { "" };
+        notice::emit(&Notice::Fact(format!("listening at {address}{only}")));
         if is_bound {
             let own = &context.settings.address;
             notice::emit(&Notice::Fact(format!("other servers and clients dial {own}")));
@@ -123,9 +124,11 @@ fn warn_of_loopback(context: &NodeContext) {
 /// Listens at an address. Without a host, only this machine can connect, over IPv4 and IPv6.
 /// Returns `None` if the host name does not resolve.
 fn listen(address: &Address) -> Result<Option<Vec<TcpListener>>, Failure> {
-    let failed = |error: io::Error| Failure {
-        class: FailureClass::Address(error.kind()),
-        what: format!("cannot listen at {address}: {error}"),
+    let failed = |error: io::Error| {
+        Failure::new(
+            FailureClass::Address(error.kind()),
+            format!("cannot listen at {address}: {error}"),
+        )
     };
     if !address.is_hostless() {
         let host = address.host().unwrap_or_default();
