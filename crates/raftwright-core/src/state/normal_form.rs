@@ -273,10 +273,10 @@ fn normalize_replies(replies: &mut Vec<PendingReply>, durable: WriteId) {
     for PendingReply { to, message, until } in replies.drain(..) {
         let (mut message, until) = (message, until.counted_from(durable));
         message.normalize();
-        let reference_model = |reply: &PendingReply| {
+        let is_same = |reply: &PendingReply| {
             reply.to == to && reply.until == until && reply.message == message
         };
-        if !kept.iter().any(reference_model) {
+        if !kept.iter().any(is_same) {
             kept.push(PendingReply { to, message, until });
         }
     }

@@ -1,6 +1,9 @@
 //! Tests of a single member that receives its inputs by hand: timeouts, refusals, and other rules
 //! that are difficult to test in a whole cluster.
 
+mod quorum;
+mod refusals;
+
 use std::sync::Arc;
 
 use raftwright_core::{

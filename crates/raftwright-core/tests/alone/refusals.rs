@@ -1,0 +1,43 @@
+//! The list of recent refusals.
+
+use raftwright_core::{REFUSALS_MAX, Refusals, RepeatedRefusal, SameKind, Time};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Note(u64, &'static str);
+
+impl SameKind for Note {
+    fn is_same_kind(&self, other: &Self) -> bool {
+        self.0 == other.0
+    }
+}
+
+fn kept(refusals: &Refusals<Note>) -> Vec<(u64, &'static str, u64, u64, u64)> {
+    let tuple = |kept: &RepeatedRefusal<Note>| {
+        (kept.what.0, kept.what.1, kept.count, kept.first.0, kept.last.0)
+    };
+    refusals.iter().map(tuple).collect()
+}
+
+#[test]
+fn repeated_ones_are_counted_and_the_last_numbers_stay() {
+    let mut refusals = Refusals::default();
+    refusals.note(Time(1), Note(1, "a"));
+    refusals.note(Time(2), Note(2, "b"));
+    refusals.note(Time(5), Note(1, "c"));
+    assert_eq!(kept(&refusals), [(2, "b", 1, 2, 2), (1, "c", 2, 1, 5)]);
+}
+
+#[test]
+fn the_ring_does_not_grow() {
+    let mut refusals = Refusals::default();
+    let many = REFUSALS_MAX as u64 + 3;
+    for number in 0..many {
+        refusals.note(Time(number), Note(number, "a"));
+    }
+    assert_eq!(refusals.iter().count(), REFUSALS_MAX);
+    assert_eq!(kept(&refusals)[0].0, 3);
+    // A known refusal does not displace another one.
+    refusals.note(Time(many), Note(3, "again"));
+    assert_eq!(kept(&refusals)[0].0, 4);
+    assert_eq!(kept(&refusals)[REFUSALS_MAX - 1], (3, "again", 2, 3, many));
+}
