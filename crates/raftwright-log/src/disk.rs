@@ -488,25 +488,19 @@ pub(crate) fn remove_file_if_exists(disk: &dyn Disk, name: &str) -> io::Result<(
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Reads a small file, or its first `bytes_max` bytes.
+pub(crate) fn read_file(disk: &dyn Disk, name: &str, bytes_max: u64) -> io::Result<Vec<u8>> {
+    let file = disk.open(name)?;
+    let mut bytes = vec![0; usize::try_from(file.bytes()?.min(bytes_max)).unwrap_or(0)];
+    let length = file.read_at(&mut bytes, 0)?;
+    bytes.truncate(length);
+    Ok(bytes)
+}
 
-    #[test]
-    fn data_written_past_the_cache_is_read_correctly() {
-        let dir = tempfile::tempdir().unwrap();
-        let file = RealDisk::open(dir.path().join("data")).unwrap().create("segment").unwrap();
-        file.fill_with_zeros(16 * 1024).unwrap();
-        let mut found = vec![9; 16 * 1024];
-        assert_eq!(file.read_at(&mut found, 0).unwrap(), found.len());
-        let mut expected = vec![0; 16 * 1024];
-        // The second write is not aligned, so it uses the cache.
-        for (first, second, offset) in [(100, 8092, 4096), (1, 2, 5)] {
-            file.write_pages(&[&vec![1; first], &vec![2; second]], offset as u64).unwrap();
-            expected[offset..offset + first].fill(1);
-            expected[offset + first..offset + first + second].fill(2);
-            assert_eq!(file.read_at(&mut found, 0).unwrap(), found.len());
-            assert!(found == expected, "{first} and {second} bytes at {offset}");
-        }
-    }
+/// Writes a new file in place of any old one. Its contents are durable then, but not its name.
+pub(crate) fn write_file(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result<()> {
+    remove_file_if_exists(disk, name)?;
+    let file = disk.create(name)?;
+    file.write_at(&[bytes], 0)?;
+    file.sync_all()
 }

@@ -103,13 +103,7 @@ impl LogReader {
             let start = raw.payload_at - crate::format::entry::ENTRY_HEADER_BYTES;
             begin = begin.min(start);
             end = start + raw.head.encoded_len;
-            range.entries.push(Entry {
-                index,
-                term: raw.head.term,
-                kind: raw.head.kind,
-                flags: raw.head.flags,
-                payload: body.slice(raw.payload_at..raw.payload_at + raw.payload.len()),
-            });
+            range.entries.push(raw.with_shared_payload(body));
         }
         if begin < end {
             range.encoded.push(body.slice(begin..end));

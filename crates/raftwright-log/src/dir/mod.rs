@@ -9,7 +9,7 @@ use std::{fmt, io};
 
 use crate::dir::node_file::{NodeFile, NodeFileError, NodeState, can_be_address};
 use crate::dir::shown::{SHOWN_NAME, SHOWN_TEMPORARY_NAME, Shown, ShownMark};
-use crate::disk::{Disk, DiskFile, remove_file_if_exists};
+use crate::disk::{Disk, DiskFile, read_file, write_file};
 use crate::error::{OpenError, OtherStateMachine, is_full};
 use crate::format::segment::{WAL_DIR, segment_number};
 use crate::nonces::NonceGenerator;
@@ -124,7 +124,8 @@ impl DataDir {
         } else {
             let NewIdentity { incarnation, private_key, state_machine } = new;
             if let Some(key) = private_key {
-                write_private_key(&*disk, &key)
+                // It is durable once NODE is written, which syncs the directory.
+                write_file(&*disk, KEY_NAME, &key)
                     .map_err(|error| opening.error(KEY_NAME, "write", error))?;
             }
             let state_machine = state_machine.map(str::to_owned);
@@ -178,14 +179,10 @@ impl DataDir {
 
     /// Reads the private key of the server; returns `None` if the directory has none.
     pub fn private_key(&self) -> io::Result<Option<Vec<u8>>> {
-        let file = match self.disk.open(KEY_NAME) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            opened => opened?,
-        };
-        let mut key = vec![0; usize::try_from(file.bytes()?.min(KEY_BYTES_MAX)).unwrap_or(0)];
-        let read = file.read_at(&mut key, 0)?;
-        key.truncate(read);
-        Ok(Some(key))
+        match read_file(&*self.disk, KEY_NAME, KEY_BYTES_MAX) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            read => read.map(Some),
+        }
     }
 
     /// Opens the file SHOWN, which stores the index up to which the state machine's lines were
@@ -364,11 +361,7 @@ impl DirectoryOpening<'_> {
 
     fn read_node(&self) -> Result<NodeFile, OpenError> {
         let error = |error| self.error(NODE_NAME, "read", error);
-        let file = self.disk.open(NODE_NAME).map_err(error)?;
-        let bytes = file.bytes().map_err(error)?.min(NODE_BYTES_MAX);
-        let mut text = vec![0; usize::try_from(bytes).unwrap_or(0)];
-        let read = file.read_at(&mut text, 0).map_err(error)?;
-        text.truncate(read);
+        let text = read_file(self.disk, NODE_NAME, NODE_BYTES_MAX).map_err(error)?;
         NodeFile::decode(&text).map_err(|error| match error {
             NodeFileError::Damaged(what) => self.damaged_node_error(what),
             NodeFileError::TooOld => OpenError::TooOld { file: self.disk.path(NODE_NAME) },
@@ -409,22 +402,9 @@ fn is_segment_file(name: &str) -> bool {
     segment_number(made.as_deref().unwrap_or(name)).is_some()
 }
 
-/// Writes the private key of a new directory. It is durable once NODE is written, which syncs the
-/// directory.
-fn write_private_key(disk: &dyn Disk, key: &[u8]) -> io::Result<()> {
-    remove_file_if_exists(disk, KEY_NAME)?;
-    let file = disk.create(KEY_NAME)?;
-    file.write_at(&[key], 0)?;
-    file.sync_all()
-}
-
 /// Replaces the file NODE atomically: writes it under a temporary name, syncs it, and renames it.
 fn write_node(disk: &dyn Disk, node: &NodeFile) -> io::Result<()> {
-    let text = node.encode()?;
-    remove_file_if_exists(disk, NODE_TEMPORARY_NAME)?;
-    let file = disk.create(NODE_TEMPORARY_NAME)?;
-    file.write_at(&[text.as_bytes()], 0)?;
-    file.sync_all()?;
+    write_file(disk, NODE_TEMPORARY_NAME, node.encode()?.as_bytes())?;
     disk.rename(NODE_TEMPORARY_NAME, NODE_NAME)?;
     disk.sync_dir(".")
 }

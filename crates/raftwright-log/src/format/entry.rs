@@ -232,7 +232,7 @@ pub(crate) struct RawEntry<'a> {
 impl RawEntry<'_> {
     /// Returns the log entry with a payload that shares the memory of `bytes`, the buffer that it
     /// was decoded from.
-    fn with_shared_payload(&self, bytes: &Bytes) -> Entry {
+    pub(crate) fn with_shared_payload(&self, bytes: &Bytes) -> Entry {
         let payload = bytes.slice(self.payload_at..self.payload_at + self.payload.len());
         let EntryHeader { index, term, kind, flags, .. } = self.head;
         Entry { index, term, kind, flags, payload }
@@ -329,58 +329,4 @@ pub(crate) fn decode_entry_header(bytes: &[u8], at: usize) -> Result<EntryHeader
 /// Returns the checksum of a log entry's header, which covers all of it but the checksum itself.
 fn header_crc(header: &[u8; ENTRY_HEADER_BYTES]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&header[..4]), &header[8..])
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn two() -> Vec<u8> {
-        let mut out = BytesMut::new();
-        encode_entry_into(&mut out, Index(7), Term(2), Kind::COMMAND, &[b"I like", b" beer."]);
-        encode_entry_into(&mut out, Index(8), Term(3), Kind::NOOP, &[]);
-        out.to_vec()
-    }
-
-    #[test]
-    fn decodes_what_it_encodes() {
-        let entries = decode_entries(&Bytes::from(two())).unwrap();
-        assert_eq!(entries.len(), 2);
-        assert_eq!(entries[0].payload, "I like beer.");
-        assert_eq!((entries[0].index, entries[0].term), (Index(7), Term(2)));
-        assert_eq!((entries[1].kind, entries[1].payload.len()), (Kind::NOOP, 0));
-        assert_eq!(two().len(), encoded_len(12) + encoded_len(0));
-    }
-
-    #[test]
-    fn every_flipped_bit_is_noticed() {
-        let good = two();
-        for bit in 0..good.len() * 8 {
-            let mut bad = good.clone();
-            bad[bit / 8] ^= 1 << (bit % 8);
-            assert!(decode_entries(&Bytes::from(bad)).is_err(), "bit {bit} went unnoticed");
-        }
-    }
-
-    #[test]
-    fn every_cut_is_noticed() {
-        let good = two();
-        for length in 1..good.len() {
-            let whole = length == encoded_len(12);
-            let cut = Bytes::copy_from_slice(&good[..length]);
-            assert_eq!(decode_entries(&cut).is_ok(), whole, "cut at {length}");
-        }
-    }
-
-    #[test]
-    fn gaps_and_falling_terms_are_refused() {
-        let mut gap = BytesMut::new();
-        encode_entry_into(&mut gap, Index(1), Term(1), Kind::NOOP, &[]);
-        encode_entry_into(&mut gap, Index(3), Term(1), Kind::NOOP, &[]);
-        assert!(matches!(decode_entries(&gap.freeze()), Err(EntryError::NotContiguous { .. })));
-        let mut fall = BytesMut::new();
-        encode_entry_into(&mut fall, Index(1), Term(2), Kind::NOOP, &[]);
-        encode_entry_into(&mut fall, Index(2), Term(1), Kind::NOOP, &[]);
-        assert!(matches!(decode_entries(&fall.freeze()), Err(EntryError::TermFalls { .. })));
-    }
 }

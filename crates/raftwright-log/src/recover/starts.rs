@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::io;
 
-use crate::disk::{Disk, remove_file_if_exists};
+use crate::disk::{Disk, read_file, write_file};
 use crate::error::{OpenError, is_full};
 use crate::format::segment::Boot;
 use crate::recover::SegmentSet;
@@ -55,13 +55,11 @@ pub(crate) fn record_starts(
 /// Reads the file STARTS, which lists earlier starts of this server; returns none if it is missing
 /// or damaged.
 fn read(disk: &dyn Disk) -> io::Result<(Starts, Option<String>)> {
-    let file = match disk.open(STARTS_NAME) {
+    let bytes = match read_file(disk, STARTS_NAME, u64::MAX) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((Starts::new(), None)),
-        opened => opened?,
+        read => read?,
     };
-    let mut bytes = vec![0; usize::try_from(file.bytes()?).unwrap_or(0)];
-    let length = file.read_at(&mut bytes, 0)?;
-    let starts = bytes.get(..length).and_then(decode);
+    let starts = decode(&bytes);
     let note = starts.is_none().then(|| {
         let path = disk.path(STARTS_NAME);
         format!("{} is damaged, and made anew from what the log knows", path.display())
@@ -72,10 +70,7 @@ fn read(disk: &dyn Disk) -> io::Result<(Starts, Option<String>)> {
 /// Replaces the file STARTS, which lists earlier starts of this server. The change is durable when
 /// this returns.
 fn write(disk: &dyn Disk, starts: &Starts) -> io::Result<()> {
-    remove_file_if_exists(disk, STARTS_TEMPORARY_NAME)?;
-    let file = disk.create(STARTS_TEMPORARY_NAME)?;
-    file.write_at(&[encode(starts).as_bytes()], 0)?;
-    file.sync_all()?;
+    write_file(disk, STARTS_TEMPORARY_NAME, encode(starts).as_bytes())?;
     disk.rename(STARTS_TEMPORARY_NAME, STARTS_NAME)?;
     disk.sync_dir(".")
 }

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use raftwright_core::LogId;
 
 use super::section::SectionWriter;
-use super::section::{EndSection, FileId, FileKind, SECTION_BYTES_MAX, SectionKind, SectionReader};
+use super::section::{FileId, FileKind, SECTION_BYTES_MAX, SectionKind, SectionReader};
+use super::writer::write_part_list;
 use super::{PartRow, SnapshotPart, SnapshotReader, Snapshots};
 use crate::disk::{Disk, remove_file_if_exists};
 use crate::error::{SnapshotError, is_full};
@@ -128,14 +129,6 @@ impl SnapshotReader {
         }
         // This read verifies the end of the snapshot.
         contents.read(&mut [0]).map_err(|error| self.unusable(error))?;
-        let own_bytes = own.len() as u64;
-        let (parts, part_bytes) = (rows.len() as u64, total);
-        let end = rows.iter().try_for_each(|row| file.add(SectionKind::Table, 0, &row.encode()));
-        end.and_then(|()| file.flush(SectionKind::Table, 0))
-            .and_then(|()| {
-                file.finish(EndSection { own_bytes, parts, part_bytes, ..EndSection::default() })
-            })
-            .map_err(&failed)?;
-        Ok(())
+        write_part_list(file, &rows, own.len() as u64).map(drop).map_err(failed)
     }
 }

@@ -123,7 +123,7 @@ impl SnapshotWriter {
 }
 
 /// Writes the list of the state machine's parts and the last section of the snapshot file.
-fn write_part_list(
+pub(super) fn write_part_list(
     mut file: SectionWriter,
     rows: &[PartRow],
     own_bytes: u64,

@@ -1,0 +1,21 @@
+//! Files of the real disk.
+
+use raftwright_log::{Disk, RealDisk};
+
+#[test]
+fn data_written_past_the_cache_is_read_correctly() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = RealDisk::open(dir.path().join("data")).unwrap().create("segment").unwrap();
+    file.fill_with_zeros(16 * 1024).unwrap();
+    let mut found = vec![9; 16 * 1024];
+    assert_eq!(file.read_at(&mut found, 0).unwrap(), found.len());
+    let mut expected = vec![0; 16 * 1024];
+    // The second write is not aligned, so it uses the cache.
+    for (first, second, offset) in [(100, 8092, 4096), (1, 2, 5)] {
+        file.write_pages(&[&vec![1; first], &vec![2; second]], offset as u64).unwrap();
+        expected[offset..offset + first].fill(1);
+        expected[offset + first..offset + first + second].fill(2);
+        assert_eq!(file.read_at(&mut found, 0).unwrap(), found.len());
+        assert!(found == expected, "{first} and {second} bytes at {offset}");
+    }
+}
