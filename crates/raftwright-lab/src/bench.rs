@@ -14,12 +14,10 @@ mod report;
 mod requests;
 mod tally;
 
-use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
-use std::{io, process};
 
 use clap::Args;
 use raftwright_cli::Context;
@@ -28,12 +26,12 @@ use raftwright_cli::errors::{Problem, READ};
 use raftwright_cli::exit::Exit;
 use raftwright_cli::host::datadir;
 use raftwright_cli::host::machine;
-use raftwright_cli::host::signals;
 use raftwright_cli::output::Printer;
 use raftwright_cli::values::address;
 use raftwright_protocol::{Address, MembersView};
 
 use crate::dev::BackgroundCluster;
+use crate::terminal::{show_progress, stop_on_signal};
 use cost::{ServerStatus, server_costs};
 use load::Generator;
 use load_args::Load;
@@ -80,7 +78,8 @@ impl BenchArgs {
             ));
             }
         }
-        let stop = stop_on_signal()?;
+        let (sender, stop) = mpsc::channel();
+        stop_on_signal(move || sender.send(()).is_ok())?;
         let view = ask_members_when_ready(&config, self.local)?;
         let report = run_load_and_measure(&self.load, &config, &view, &stop, output)?;
         drop(cluster);
@@ -120,18 +119,17 @@ fn run_load_and_measure(
     let tally = Arc::new(Tally::new());
     let generator = Generator::start(load, requests, config, members.clone(), Arc::clone(&tally))
         .map_err(|error| Problem::of_thread(&error))?;
-    let mut progress = BenchProgress::new(&tally);
     let begin = Instant::now();
-    let mut interrupted = progress.wait_until(begin + load.warm_up, stop, "warm-up");
+    let mut interrupted = wait_until(begin + load.warm_up, stop, &tally, "warm-up");
     let before = ServerStatus::request_all(&looked_at)?;
     let worked = machine::processor_time();
     tally.measure_from_now();
     let until = Instant::now() + load.duration;
-    interrupted = interrupted || progress.wait_until(until, stop, "measuring");
+    interrupted = interrupted || wait_until(until, stop, &tally, "measuring");
     tally.end_now();
     let worked = machine::processor_time() - worked;
     let after = ServerStatus::request_all(&looked_at)?;
-    progress.clear();
+    show_progress("");
     generator.wait_for_last_answers();
     let summary = tally.summary();
     if summary.done == 0 {
@@ -151,63 +149,22 @@ fn run_load_and_measure(
     })
 }
 
-/// Ends the benchmark's measurement on the first signal, and the program on the second.
-fn stop_on_signal() -> Result<Receiver<()>, Problem> {
-    let (sender, stop) = mpsc::channel();
-    let on_signal = move |number| {
-        if number > 1 || sender.send(()).is_err() {
-            process::exit(Exit::Interrupted.code().into());
+/// Shows the benchmark's progress until `until`. Returns `true` if it was interrupted.
+fn wait_until(until: Instant, stop: &Receiver<()>, tally: &Tally, what: &str) -> bool {
+    let left = || until.saturating_duration_since(Instant::now());
+    while !left().is_zero() {
+        let begin = Instant::now();
+        if stop.recv_timeout(left().min(PROGRESS_EVERY)) != Err(RecvTimeoutError::Timeout) {
+            return true;
         }
-    };
-    signals::watch_signals(on_signal)?;
-    Ok(stop)
-}
-
-/// Progress line of the benchmark on a terminal, which is overwritten each time.
-struct BenchProgress<'a> {
-    tally: &'a Tally,
-    wanted: bool,
-}
-
-impl<'a> BenchProgress<'a> {
-    fn new(tally: &'a Tally) -> Self {
-        Self { tally, wanted: io::stderr().is_terminal() }
+        let Summary { done, latency, .. } = tally.take_interval_summary();
+        show_progress(format_args!(
+            "{what}, {:.0} s left: {:.0} ops/s, p50 {}, p99 {}",
+            left().as_secs_f64().ceil(),
+            done as f64 / begin.elapsed().as_secs_f64(),
+            plot::format_micros(latency.value_at_quantile(0.5)),
+            plot::format_micros(latency.value_at_quantile(0.99)),
+        ));
     }
-
-    /// Shows the benchmark's progress until `until`. Returns `true` if it was interrupted.
-    fn wait_until(&mut self, until: Instant, stop: &Receiver<()>, what: &str) -> bool {
-        loop {
-            let now = Instant::now();
-            let left = until.saturating_duration_since(now);
-            if left.is_zero() {
-                return false;
-            }
-            match stop.recv_timeout(left.min(PROGRESS_EVERY)) {
-                Err(RecvTimeoutError::Timeout) => {}
-                Ok(()) | Err(RecvTimeoutError::Disconnected) => return true,
-            }
-            self.show(what, &self.tally.take_interval_summary(), now.elapsed(), until);
-        }
-    }
-
-    fn show(&self, what: &str, interval: &Summary, over: Duration, until: Instant) {
-        if self.wanted {
-            let left = until.saturating_duration_since(Instant::now()).as_secs_f64().ceil();
-            let rate = interval.done as f64 / over.as_secs_f64();
-            let latency = &interval.latency;
-            // Standard error may be closed.
-            let _ = write!(
-                io::stderr(),
-                "\r\x1b[K{what}, {left:.0} s left: {rate:.0} ops/s, p50 {}, p99 {}",
-                plot::format_micros(latency.value_at_quantile(0.5)),
-                plot::format_micros(latency.value_at_quantile(0.99)),
-            );
-        }
-    }
-
-    fn clear(&self) {
-        if self.wanted {
-            let _ = write!(io::stderr(), "\r\x1b[K");
-        }
-    }
+    false
 }

@@ -14,14 +14,12 @@ mod cluster;
 mod cluster_dir;
 pub(crate) mod control;
 mod event;
-mod faults;
 mod leader_tracker;
 mod remote;
 mod shell;
 mod show;
 
 use std::path::PathBuf;
-use std::process;
 use std::sync::mpsc::{self, Sender};
 use std::time::Duration;
 
@@ -35,13 +33,13 @@ use raftwright_cli::api;
 use raftwright_cli::errors::Problem;
 use raftwright_cli::exit::Exit;
 use raftwright_cli::host::datadir;
-use raftwright_cli::host::signals;
 use raftwright_cli::output::Printer;
-use raftwright_cli::output::terminal::{self, Interactive};
+use raftwright_cli::output::terminal::Interactive;
 use raftwright_cli::values::election_timeout;
 use raftwright_http as http;
 use raftwright_protocol::Address;
 
+use crate::terminal::stop_on_signal;
 use cluster::DevCluster;
 use cluster_dir::ClusterDir;
 use control::ControlSocket;
@@ -98,7 +96,8 @@ fn run_cluster(args: &DevArgs, output: &Printer) -> Result<(), Problem> {
             cluster_dir.dir.display()
         ));
     }
-    stop_on_signal(sender.clone())?;
+    let on_signal = sender.clone();
+    stop_on_signal(move || on_signal.send(DevEvent::Stop).is_ok())?;
     let control = ControlSocket::listen(sender.clone())
         .inspect_err(|error| {
             output.write_note(&format!("other terminals cannot control this cluster: {error}"));
@@ -157,15 +156,4 @@ async fn press_button(events: Sender<DevEvent>, headers: HeaderMap, request: Str
         }
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response(),
     }
-}
-
-fn stop_on_signal(events: Sender<DevEvent>) -> Result<(), Problem> {
-    let on_signal = move |number| {
-        // A second signal ends this process at once. The child processes end with it.
-        if number > 1 || events.send(DevEvent::Stop).is_err() {
-            terminal::restore_terminal();
-            process::exit(Exit::Interrupted.code().into());
-        }
-    };
-    signals::watch_signals(on_signal)
 }

@@ -69,7 +69,7 @@ fn serve_page(page: String, output: &Printer) -> Result<(), Problem> {
         json!({ "url": url }),
     )?;
     open_in_browser(&url);
-    page::serve_learn_page(listeners, page, data::run)
+    page::serve_learn_page(listeners, page)
         .map_err(|error| Problem::new(Exit::Io, format!("cannot serve the page: {error}")))
 }
 

@@ -4,12 +4,13 @@ mod bench;
 mod dev;
 mod learn;
 mod sim;
+mod terminal;
 
 use clap::Subcommand;
 use raftwright_cli::errors::Problem;
 use raftwright_cli::{Context, MoreCommands};
 
-pub use dev::control::ServerName;
+pub use dev::control::{ControlRequest, ServerName};
 
 /// The subcommands of this crate, in the order of the help.
 #[derive(Debug, PartialEq, Subcommand)]

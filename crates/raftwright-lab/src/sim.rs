@@ -13,18 +13,18 @@ mod views;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
-use std::{process, thread};
 
 use raftwright_cli::Context;
 use raftwright_cli::errors::Problem;
 use raftwright_cli::exit::Exit;
 use raftwright_cli::host::machine;
-use raftwright_cli::host::signals;
 use raftwright_cli::output::Printer;
 use raftwright_sim::{Plan, Probe};
 use serde_json::Map;
 
+use crate::terminal::stop_on_signal;
 use args::{Seeds, SimArgs};
 use seed_runner::SeedRunner;
 use shrunk_failure::ShrunkFailure;
@@ -37,7 +37,9 @@ const SEEDS: Seeds = Seeds { from: 0, to: Some(100) };
 impl SimArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
         let (args, output) = (&self, &context.output);
-        let stop = stop_on_signal()?;
+        let stop = Arc::new(AtomicBool::new(false));
+        let on_signal = Arc::clone(&stop);
+        stop_on_signal(move || !on_signal.swap(true, Ordering::Relaxed))?;
         let plan = Plan {
             seed: args.seed.unwrap_or_default(),
             schedule: args.schedule,
@@ -168,18 +170,4 @@ fn new_first_seed() -> u64 {
 
 fn core_count() -> usize {
     thread::available_parallelism().map_or(1, usize::from)
-}
-
-/// Ends the simulated runs early on the first signal, and the program on the second.
-fn stop_on_signal() -> Result<Arc<AtomicBool>, Problem> {
-    let stop = Arc::new(AtomicBool::new(false));
-    let told = Arc::clone(&stop);
-    let on_signal = move |number| {
-        if number > 1 {
-            process::exit(Exit::Interrupted.code().into());
-        }
-        told.store(true, Ordering::Relaxed);
-    };
-    signals::watch_signals(on_signal)?;
-    Ok(stop)
 }

@@ -14,7 +14,7 @@ use crate::network::{Participant, WireEnd, WireId};
 use crate::plan::Plan;
 use crate::schedule::LeadershipWatch;
 use crate::world::World;
-use crate::world::clock::ScheduledEvent;
+use crate::world::clock::{ScheduledEvent, Work};
 use crate::world::random::random_stream;
 
 /// Maximum number of events at one point in time.
@@ -55,13 +55,7 @@ pub struct Cluster {
 impl Cluster {
     /// Creates simulated servers with empty directories, which start soon. The initial members
     /// create a cluster, and the others wait to be added to it.
-    #[must_use]
-    pub fn new(plan: &Plan, traced: bool) -> Self {
-        Self::with_settings(plan, RunSettings::draw(plan), traced)
-    }
-
-    /// Creates a cluster like [`Cluster::new`], with settings that do not follow from the plan.
-    pub(crate) fn with_settings(plan: &Plan, settings: RunSettings, traced: bool) -> Self {
+    pub(crate) fn new(plan: &Plan, settings: RunSettings, traced: bool) -> Self {
         let mut world = World::new(plan, settings, traced);
         let initial_members = world.settings.initial_members;
         let count = initial_members + world.settings.joiners;
@@ -88,7 +82,7 @@ impl Cluster {
         }
         if world.settings.initial_member_dies {
             let initial_member = random.below(initial_members as u64) as usize;
-            hosts[initial_member].set_crash_point(random.below(32), FailureMode::Stop);
+            hosts[initial_member].sim_disk.set_crash_point(random.below(32), FailureMode::Stop);
         }
         let mut cluster = Self {
             world,
@@ -148,6 +142,13 @@ impl Cluster {
             }
             self.watchers.take_turn(&mut self.world, &self.hosts);
         }
+    }
+
+    /// Runs the simulation for 10 milliseconds. Returns `false` instead if there is a violation.
+    pub(crate) fn run_briefly(&mut self) -> bool {
+        let runs = self.world.checkers.violation().is_none();
+        self.run_until(self.world.time() + 10);
+        runs
     }
 
     /// Updates the next wake time of all servers and clients that acted, or were acted on.
@@ -230,7 +231,7 @@ impl Cluster {
                 let pause = 5 * self.world.settings.t;
                 self.world.clock.schedule_after(pause, ScheduledEvent::Inspect);
             }
-            other => self.handle_device_event(other),
+            ScheduledEvent::Work { host, start, work } => self.finish_work(host, start, work),
         }
     }
 
@@ -267,48 +268,36 @@ impl Cluster {
         }
     }
 
-    /// Handles an event of a server's disk or helper threads. The event is dropped if that start of
-    /// the server has ended.
-    fn handle_device_event(&mut self, event: ScheduledEvent) {
-        let (host, start) = match &event {
-            ScheduledEvent::Written { host, start }
-            | ScheduledEvent::LogTimer { host, start }
-            | ScheduledEvent::Read { host, start, .. }
-            | ScheduledEvent::Snapshot { host, start }
-            | ScheduledEvent::Spare { host, start }
-            | ScheduledEvent::MachineWorked { host, start }
-            | ScheduledEvent::Look { host, start } => (*host, *start),
-            _ => return,
-        };
-        let hangs =
-            matches!(event, ScheduledEvent::Written { .. } | ScheduledEvent::Snapshot { .. });
-        let hangs = if hangs { self.world.disk_hangs_until(host) } else { None };
+    /// Finishes work of a server's disk or helper threads, unless that start of the server has ended.
+    fn finish_work(&mut self, host: usize, start: u64, work: Work) {
+        let needs_disk = matches!(work, Work::LogWrite | Work::Snapshot);
+        let hangs = self.world.disk_hangs_until(host).filter(|_| needs_disk);
         let until = self.hosts[host].paused_until.max(hangs.unwrap_or_default());
         if until > self.world.time() && self.hosts[host].process_of_start(start).is_some() {
             // The threads of a suspended process stand still, and a hung disk completes nothing.
             // Either state may end early, so the event is retried soon.
             let delay = (until - self.world.time()).min(self.world.settings.t / 10);
-            return self.world.clock.schedule_after(delay, event);
+            return self
+                .world
+                .clock
+                .schedule_after(delay, ScheduledEvent::Work { host, start, work });
         }
-        self.world.set_current_actor(Participant::Host(host));
+        let world = &mut self.world;
+        world.set_current_actor(Participant::Host(host));
         let Some(process) = self.hosts[host].process_of_start(start) else { return };
-        if let ScheduledEvent::Written { .. } = event {
-            self.world.end_sync(host);
-        }
-        match event {
-            ScheduledEvent::Written { .. } => process.complete_log_write(&mut self.world),
-            ScheduledEvent::LogTimer { .. } => process.run_log_thread(&mut self.world),
-            ScheduledEvent::Read { request, first, last, bytes_max, .. } => {
-                process.read_log(&mut self.world, request, first, last, bytes_max);
+        match work {
+            Work::LogWrite => process.complete_log_write(world),
+            Work::LogTimer => process.run_log_thread(world),
+            Work::LogRead { request, first, last, bytes_max } => {
+                process.read_log(world, request, first, last, bytes_max);
             }
-            ScheduledEvent::Snapshot { .. } => process.complete_snapshot_job(&mut self.world),
-            ScheduledEvent::Spare { .. } => process.make_spare_segment(&mut self.world),
+            Work::Snapshot => process.complete_snapshot_job(world),
+            Work::Spare => process.make_spare_segment(world),
             // All such work ended when the faults did.
-            ScheduledEvent::MachineWorked { .. } => process.complete_machine_job(&mut self.world),
-            ScheduledEvent::Look { .. } => process.report_free_space(&self.world),
-            _ => {}
+            Work::Machine => process.complete_machine_job(world),
+            Work::FreeSpace => process.report_free_space(world),
         }
-        self.hosts[host].handle_process_end(&mut self.world);
+        self.hosts[host].handle_process_end(world);
     }
 
     /// Delivers bytes that arrive at one end of a simulated connection.

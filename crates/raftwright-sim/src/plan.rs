@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::str::FromStr;
 
 use crate::schedule::Schedule;
 
@@ -54,15 +53,6 @@ impl Storage {
     }
 }
 
-impl FromStr for Storage {
-    type Err = String;
-
-    fn from_str(name: &str) -> Result<Self, Self::Err> {
-        let found = Self::ALL.into_iter().find(|storage| storage.name() == name);
-        found.ok_or_else(|| format!("storage is tolerated or exceeded, not {name:?}"))
-    }
-}
-
 /// Distance between the machines, with an election timeout to match.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reach {
@@ -85,15 +75,6 @@ impl Reach {
             Self::Local => "local",
             Self::Wide => "wide",
         }
-    }
-}
-
-impl FromStr for Reach {
-    type Err = String;
-
-    fn from_str(name: &str) -> Result<Self, Self::Err> {
-        let found = Self::ALL.into_iter().find(|reach| reach.name() == name);
-        found.ok_or_else(|| format!("a network is local or wide, not {name:?}"))
     }
 }
 
@@ -135,35 +116,6 @@ impl fmt::Display for Plan {
             }
         }
         Ok(())
-    }
-}
-
-/// Parses the options that `Display` prints.
-impl FromStr for Plan {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let mut plan = Self::default();
-        let mut words = text.split_whitespace();
-        while let Some(option) = words.next() {
-            if option == "--short" {
-                plan.short = true;
-                continue;
-            }
-            let value = words.next().ok_or_else(|| format!("{option} has no value"))?;
-            let number = |text: &str| text.parse::<u64>().map_err(|error| error.to_string());
-            match option {
-                "--seed" => plan.seed = number(value)?,
-                "--schedule" => plan.schedule = Some(value.parse()?),
-                "--members" => plan.members = Some(number(value)? as usize),
-                "--storage" => plan.storage = Some(value.parse()?),
-                "--network" => plan.network = Some(value.parse()?),
-                "--length" => plan.length = Some(number(value.trim_end_matches("ms"))?),
-                "--without" => plan.without = parse_fault_numbers(value)?,
-                _ => return Err(format!("{option} {value} is not known")),
-            }
-        }
-        Ok(plan)
     }
 }
 

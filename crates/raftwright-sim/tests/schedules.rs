@@ -118,12 +118,3 @@ fn leaving_out_a_fault_does_not_change_the_others() {
         assert_eq!(before(&all), before(&less), "seed {seed}");
     }
 }
-
-#[test]
-fn schedules_are_parsed_by_name() {
-    for schedule in Schedule::ALL {
-        assert_eq!(schedule.to_string().parse(), Ok(schedule));
-    }
-    let error = "storm".parse::<Schedule>().expect_err("no such schedule");
-    assert!(error.contains("crash-all"), "{error}");
-}

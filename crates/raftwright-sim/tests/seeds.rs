@@ -15,7 +15,8 @@ use std::collections::BTreeMap;
 use std::env;
 use std::process::Command;
 
-use raftwright_sim::{Plan, Probe, RunReport, Storage, run};
+use raftwright_sim::plan::parse_fault_numbers;
+use raftwright_sim::{Plan, Probe, Reach, RunReport, Schedule, Storage, run};
 
 /// Probes that the runs must reach together. Fewer would mean that the simulation misses
 /// situations.
@@ -106,13 +107,34 @@ fn damage_beyond_repair_is_refused() {
     assert!(runs < 40 || refused > runs / 10, "only {refused} disks were refused in {runs} runs");
 }
 
+/// Parses the options of `raft sim`, exactly as a plan prints them.
+fn parse_plan(text: &str) -> Plan {
+    let words: Vec<&str> = text.split_whitespace().collect();
+    let value = |option: &str| words.windows(2).find(|pair| pair[0] == option).map(|pair| pair[1]);
+    let number = |option: &str| value(option)?.trim_end_matches("ms").parse::<u64>().ok();
+    let plan = Plan {
+        seed: number("--seed").expect(text),
+        schedule: Schedule::ALL.into_iter().find(|it| value("--schedule") == Some(it.name())),
+        members: number("--members").map(|members| members as usize),
+        storage: Storage::ALL.into_iter().find(|it| value("--storage") == Some(it.name())),
+        network: Reach::ALL.into_iter().find(|it| value("--network") == Some(it.name())),
+        length: number("--length"),
+        short: words.contains(&"--short"),
+        without: value("--without")
+            .map(|list| parse_fault_numbers(list).expect(text))
+            .unwrap_or_default(),
+    };
+    assert_eq!(plan.to_string(), words.join(" "));
+    plan
+}
+
 /// Each line of `seeds.txt` is a plan, with a comment about the bug that it found.
 #[test]
 fn plans_that_once_found_a_bug() {
     for line in include_str!("seeds.txt").lines() {
         let (plan, _) = line.split_once('#').unwrap_or((line, ""));
         if !plan.trim().is_empty() {
-            run_plan(&plan.parse().unwrap_or_else(|why| panic!("{line}: {why}")), false);
+            run_plan(&parse_plan(plan), false);
         }
     }
 }

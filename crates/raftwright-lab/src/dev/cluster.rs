@@ -19,8 +19,8 @@ use serde_json::{Value, json};
 
 use super::children::{ManagedServer, ServerProcess, show_server_line};
 use super::cluster_dir::ClusterDir;
-use super::event::{ControlRequest, DevEvent, FaultChange, ReplySender, ServerExit};
-use super::faults;
+use super::control::{ControlRequest, ServerName};
+use super::event::{DevEvent, ReplySender, ServerExit};
 use super::leader_tracker::LeaderTracker;
 use super::shell::{command_line, program_name};
 use super::show::{KEYS, show_started_cluster};
@@ -117,7 +117,12 @@ impl DevCluster {
                 Ok(DevEvent::Added { address, result, answer }) => {
                     self.report_added_member(&address, result, answer);
                 }
-                Ok(DevEvent::Asked(want, answer)) => self.handle_control_request(want, answer),
+                Ok(DevEvent::Asked(request, answer)) => {
+                    if let Some(done) = self.carry_out(request, &answer).transpose() {
+                        // The terminal that asked may have disconnected.
+                        drop(answer.send(done));
+                    }
+                }
                 Ok(DevEvent::Key(b'q')) | Ok(DevEvent::Stop) | Err(_) => return Ok(()),
                 Ok(DevEvent::Key(key)) => self.handle_key(key),
             }
@@ -137,9 +142,7 @@ impl DevCluster {
     }
 
     fn start_server(&mut self, at: usize) -> Result<u32, Problem> {
-        let Some(server) = self.servers.get_mut(at) else {
-            return Err(Problem::new(Exit::NotFound, "no such server"));
-        };
+        let server = &mut self.servers[at];
         let mut child = ServerProcess::start(
             &self.cluster_dir,
             &server.address,
@@ -206,11 +209,10 @@ impl DevCluster {
             |server: &ManagedServer| server.child.as_ref().is_some_and(|c| c.pid == ended.pid);
         let Some(at) = self.servers.iter().position(is_it) else { return Ok(()) };
         self.leader_tracker.record_server_exit(&ended.address);
-        let Some(server) = self.servers.get_mut(at) else { return Ok(()) };
+        let server = &mut self.servers[at];
         server.child = None;
         if let Some(answer) = server.restart_reply.take() {
-            let started = self.start_server(at);
-            drop(answer.send(started.map(|pid| self.report_restarted_server(&ended.address, pid))));
+            drop(answer.send(self.start_again(at)));
             return Ok(());
         }
         let is_stopping = mem::take(&mut server.is_stopping);
@@ -232,10 +234,7 @@ impl DevCluster {
 
     fn handle_key(&mut self, key: u8) {
         let done = match key {
-            b'k' => match self.leader_tracker.leader().map(str::to_owned) {
-                Some(leader) => self.kill_server(&leader).map(drop),
-                None => Err(Problem::new(Exit::NotFound, "there is no leader at the moment")),
-            },
+            b'k' => self.kill_server(&ServerName::Leader).map(drop),
             b'r' => self.restart_stopped_servers(),
             b'a' => self.add_server(None),
             b'\n' | b'\r' => Ok(()),
@@ -249,31 +248,66 @@ impl DevCluster {
         }
     }
 
-    fn handle_control_request(&mut self, want: ControlRequest, answer: ReplySender) {
-        let done = match want {
-            ControlRequest::Servers => Ok(self.servers_object()),
-            ControlRequest::Faults(change) => self.change_faults(change),
-            ControlRequest::Kill(server) => self.kill_server(&server),
-            ControlRequest::Restart(server) => match self.restart_server(&server, &answer) {
-                Ok(Some(started)) => Ok(started),
-                Ok(None) => return,
-                Err(problem) => Err(problem),
-            },
-            ControlRequest::Add => match self.add_server(Some(answer.clone())) {
-                Ok(()) => return,
-                Err(problem) => Err(problem),
-            },
+    /// Carries out a request. Returns `None` if the answer is sent later.
+    fn carry_out(
+        &mut self,
+        request: ControlRequest,
+        answer: &ReplySender,
+    ) -> Result<Option<Value>, Problem> {
+        let change = match request {
+            ControlRequest::Servers => return Ok(Some(self.servers_object())),
+            ControlRequest::Logs(name) => {
+                let address = &self.servers[self.position_of(&name)?].address;
+                let log = self.cluster_dir.server_log_path(address).display().to_string();
+                return Ok(Some(json!({ "server": address.to_string(), "log": log })));
+            }
+            ControlRequest::Add => return self.add_server(Some(answer.clone())).map(|()| None),
+            ControlRequest::Kill(name) => return self.kill_server(&name).map(Some),
+            ControlRequest::Restart(name) => return self.restart_server(&name, answer),
+            ControlRequest::Faults => return Ok(Some(self.faults_object(None))),
+            ControlRequest::Pause(name) => {
+                let (at, child) = self.running_server(&name)?;
+                child.set_paused(true);
+                format!("paused {}", self.servers[at].address)
+            }
+            ControlRequest::Cut(name) => {
+                let (at, child) = self.running_server(&name)?;
+                child.faults.is_cut_off = true;
+                format!("cut {} off from the other servers", self.servers[at].address)
+            }
+            ControlRequest::Heal => {
+                for child in self.servers.iter_mut().filter_map(|server| server.child.as_mut()) {
+                    child.set_paused(false);
+                    child.faults.is_cut_off = false;
+                }
+                "no server is paused or cut off any more".into()
+            }
+            ControlRequest::Slow(is_slow) => {
+                self.is_slow = is_slow;
+                let slow = "slow motion: timers take ten times as long";
+                if is_slow { slow } else { "normal speed" }.into()
+            }
         };
-        // The terminal that asked may have disconnected.
-        drop(answer.send(done));
+        for child in self.servers.iter_mut().filter_map(|server| server.child.as_mut()) {
+            child.send_faults(self.is_slow);
+        }
+        self.show_with_time(&change);
+        Ok(Some(self.faults_object(Some(&change))))
     }
 
-    fn change_faults(&mut self, change: FaultChange) -> Result<Value, Problem> {
-        let text = faults::change(change, &mut self.servers, &mut self.is_slow)?;
-        text.iter().for_each(|text| self.show_with_time(text));
-        let mut object = faults::faults_object(&self.servers, self.is_slow);
-        object["done"] = text.into();
-        Ok(object)
+    /// Returns the state of each server, the speed, and the change that was just made.
+    fn faults_object(&self, change: Option<&str>) -> Value {
+        let row = |server: &ManagedServer| {
+            let state = match &server.child {
+                None => "down",
+                Some(child) if child.is_paused => "paused",
+                Some(child) if child.faults.is_cut_off => "cut off",
+                Some(_) => "running",
+            };
+            json!({ "address": server.address.to_string(), "state": state })
+        };
+        let servers: Value = self.servers.iter().map(row).collect();
+        json!({ "servers": servers, "is_slow": self.is_slow, "done": change })
     }
 
     fn servers_object(&self) -> Value {
@@ -293,60 +327,47 @@ impl DevCluster {
         })
     }
 
-    fn kill_server(&mut self, address: &str) -> Result<Value, Problem> {
-        let at = self.server_position(address)?;
-        let Some(server) = self.servers.get_mut(at) else {
-            return Err(unknown_server_problem(address));
-        };
-        let Some(child) = &server.child else {
-            return Err(Problem::new(Exit::Refused, format!("{address} is not running"))
-                .hint(format!("to start it: raft dev restart {address}")));
-        };
-        server.is_stopping = true;
+    fn kill_server(&mut self, name: &ServerName) -> Result<Value, Problem> {
+        let (at, child) = self.running_server(name)?;
         child.kill();
-        Ok(json!({ "server": address, "process": child.pid }))
+        let (pid, server) = (child.pid, &mut self.servers[at]);
+        server.is_stopping = true;
+        Ok(json!({ "server": server.address.to_string(), "process": pid }))
     }
 
     /// Restarts a server of the local cluster. A stopped one starts at once. A running one has to
     /// end first: then the answer is sent later, and this returns `None`.
     fn restart_server(
         &mut self,
-        address: &str,
+        name: &ServerName,
         answer: &ReplySender,
     ) -> Result<Option<Value>, Problem> {
-        let at = self.server_position(address)?;
-        let Some(server) = self.servers.get_mut(at) else {
-            return Err(unknown_server_problem(address));
-        };
+        let at = self.position_of(name)?;
+        let server = &mut self.servers[at];
         if let Some(child) = &mut server.child {
             child.close_stdin();
             server.restart_reply = Some(answer.clone());
             return Ok(None);
         }
-        let address = server.address.clone();
-        let pid = self.start_server(at)?;
-        Ok(Some(self.report_restarted_server(&address, pid)))
+        self.start_again(at).map(Some)
     }
 
     fn restart_stopped_servers(&mut self) -> Result<(), Problem> {
-        let down = |(_, server): &(usize, &ManagedServer)| server.child.is_none();
-        let down: Vec<usize> =
-            self.servers.iter().enumerate().filter(down).map(|(at, _)| at).collect();
-        if down.is_empty() {
+        if self.servers.iter().all(|server| server.child.is_some()) {
             self.output.write_note("all servers are running");
         }
-        for at in down {
-            let pid = self.start_server(at)?;
-            if let Some(server) = self.servers.get(at) {
-                self.report_restarted_server(&server.address, pid);
+        for at in 0..self.servers.len() {
+            if self.servers[at].child.is_none() {
+                self.start_again(at)?;
             }
         }
         Ok(())
     }
 
-    fn report_restarted_server(&self, address: &Address, pid: u32) -> Value {
+    fn start_again(&mut self, at: usize) -> Result<Value, Problem> {
+        let (pid, address) = (self.start_server(at)?, &self.servers[at].address);
         self.show_with_time(&format!("{address} is started again, process {pid}"));
-        json!({ "server": address.to_string(), "process": pid })
+        Ok(json!({ "server": address.to_string(), "process": pid }))
     }
 
     /// Starts one more server and adds it to the local cluster on a thread, because the others may
@@ -389,14 +410,36 @@ impl DevCluster {
         }
     }
 
-    fn server_position(&self, address: &str) -> Result<usize, Problem> {
-        let at = self.servers.iter().position(|server| server.address.to_string() == address);
-        at.ok_or_else(|| unknown_server_problem(address))
+    /// Returns the position of a server in `servers`.
+    fn position_of(&self, name: &ServerName) -> Result<usize, Problem> {
+        let all: Vec<String> = self.servers.iter().map(|it| it.address.to_string()).collect();
+        let at = all.iter().position(|address| match name {
+            ServerName::Leader => self.leader_tracker.leader() == Some(address),
+            ServerName::Id(id) => self.ids.get(address) == Some(id),
+            ServerName::Address(named) => named.to_string() == *address,
+        });
+        at.ok_or_else(|| {
+            let what = match name {
+                ServerName::Leader => "there is no leader at the moment".to_owned(),
+                ServerName::Id(_) => format!("no server has the id {name}"),
+                ServerName::Address(_) => format!("{name} is not a server of this local cluster"),
+            };
+            Problem::new(Exit::NotFound, what).hint(format!("the servers are {}", all.join(", ")))
+        })
     }
-}
 
-fn unknown_server_problem(address: &str) -> Problem {
-    Problem::new(Exit::NotFound, format!("{address} is not a server of this local cluster"))
+    /// Returns the position and the process of a server that runs.
+    fn running_server(
+        &mut self,
+        name: &ServerName,
+    ) -> Result<(usize, &mut ServerProcess), Problem> {
+        let at = self.position_of(name)?;
+        let ManagedServer { address, child, .. } = &mut self.servers[at];
+        child.as_mut().map(|child| (at, child)).ok_or_else(|| {
+            Problem::new(Exit::Refused, format!("{address} is not running"))
+                .hint(format!("to start it: raft dev restart {address}"))
+        })
+    }
 }
 
 fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), Problem> {

@@ -11,7 +11,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 use std::sync::mpsc::{self, Sender};
 use std::time::Duration;
-use std::{process, thread};
+use std::{fmt, process, thread};
 
 use raftwright_cli::client::ClientConfig;
 use raftwright_cli::errors::Problem;
@@ -23,7 +23,7 @@ use raftwright_cli::values::address;
 use raftwright_protocol::Address;
 use serde_json::{Value, json};
 
-use super::event::{ControlRequest, DevEvent, FaultChange};
+use super::event::DevEvent;
 
 /// Maximum size of a request, which is one short line.
 const REQUEST_BYTES_MAX: u64 = 4096;
@@ -57,14 +57,65 @@ impl ServerName {
                 .hint("use an address (:9991), an id (n2) or leader")
         })
     }
+}
 
-    /// Returns the server's name as text, from which [`Self::parse`] gets the same value.
-    pub(super) fn text(&self) -> String {
+/// Prints what [`ServerName::parse`] accepts.
+impl fmt::Display for ServerName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Address(address) => address.to_string(),
-            Self::Id(id) => format!("n{id}"),
-            Self::Leader => "leader".into(),
+            Self::Address(address) => write!(f, "{address}"),
+            Self::Id(id) => write!(f, "n{id}"),
+            Self::Leader => f.write_str("leader"),
         }
+    }
+}
+
+/// Request of another terminal, or of the live page, to a local cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ControlRequest {
+    /// Lists all servers and the leader.
+    Servers,
+    /// Names the file with the output of a server.
+    Logs(ServerName),
+    /// Starts one more server, and adds it.
+    Add,
+    /// Kills a server.
+    Kill(ServerName),
+    /// Starts a server again.
+    Restart(ServerName),
+    /// Only reports the faults.
+    Faults,
+    /// Pauses a server.
+    Pause(ServerName),
+    /// Cuts a server off from the others.
+    Cut(ServerName),
+    /// Ends all pauses and cuts.
+    Heal,
+    /// Begins or ends slow motion.
+    Slow(bool),
+}
+
+impl ControlRequest {
+    /// Parses a line of JSON, such as `{"ask":"kill","server":"n2"}`. Anything else is an error of usage.
+    pub fn parse(line: &str) -> Result<Self, Problem> {
+        let request: Value = serde_json::from_str(line)
+            .map_err(|error| Problem::usage(format!("invalid request: {error}")))?;
+        let field = |name: &str| request[name].as_str().unwrap_or_default();
+        let server = || ServerName::parse(field("server"));
+        Ok(match field("ask") {
+            "ls" => Self::Servers,
+            "logs" => Self::Logs(server()?),
+            "add" => Self::Add,
+            "kill" => Self::Kill(server()?),
+            "restart" => Self::Restart(server()?),
+            "faults" => Self::Faults,
+            "pause" => Self::Pause(server()?),
+            "cut" => Self::Cut(server()?),
+            "heal" => Self::Heal,
+            "slow" => Self::Slow(true),
+            "normal" => Self::Slow(false),
+            other => return Err(Problem::usage(format!("unknown request '{other}'"))),
+        })
     }
 }
 
@@ -116,7 +167,11 @@ fn serve_control_request(stream: &UnixStream, events: &Sender<DevEvent>) {
     if BufReader::new(stream.take(REQUEST_BYTES_MAX)).read_line(&mut line).is_err() {
         return;
     }
-    let answer = handle_control_request(&line, events).unwrap_or_else(|problem| {
+    let answer = ControlRequest::parse(&line).and_then(|request| match request {
+        ControlRequest::Servers => ask_cluster_thread(request, events).map(add_statuses),
+        _ => ask_cluster_thread(request, events),
+    });
+    let answer = answer.unwrap_or_else(|problem| {
         json!({
             "error": {
                 "what": problem.what,
@@ -131,45 +186,11 @@ fn serve_control_request(stream: &UnixStream, events: &Sender<DevEvent>) {
 
 /// Answers a request of the live page. It can only ask for what its buttons do.
 pub(super) fn handle_page_request(line: &str, events: &Sender<DevEvent>) -> Result<Value, Problem> {
-    let request: Value = serde_json::from_str(line).unwrap_or_default();
-    match request.get("ask").and_then(Value::as_str) {
-        Some("faults" | "kill" | "restart" | "pause" | "cut" | "heal" | "slow" | "normal") => {
-            handle_control_request(line, events)
+    match ControlRequest::parse(line)? {
+        ControlRequest::Servers | ControlRequest::Logs(_) | ControlRequest::Add => {
+            Err(Problem::usage("the live page cannot ask for this"))
         }
-        _ => Err(Problem::usage("the live page cannot ask for this")),
-    }
-}
-
-fn handle_control_request(line: &str, events: &Sender<DevEvent>) -> Result<Value, Problem> {
-    let request: Value = serde_json::from_str(line)
-        .map_err(|error| Problem::usage(format!("invalid request: {error}")))?;
-    let field = |name: &str| request.get(name).and_then(Value::as_str).unwrap_or_default();
-    let who = || ServerName::parse(field("server"));
-    let change = |change| ask_cluster_thread(ControlRequest::Faults(change), events);
-    match field("ask") {
-        "ls" => Ok(add_statuses(ask_cluster_thread(ControlRequest::Servers, events)?)),
-        "kill" => {
-            ask_cluster_thread(ControlRequest::Kill(resolve_server_name(&who()?, events)?), events)
-        }
-        "restart" => ask_cluster_thread(
-            ControlRequest::Restart(resolve_server_name(&who()?, events)?),
-            events,
-        ),
-        "logs" => {
-            let server = resolve_server_name(&who()?, events)?;
-            let log = server_rows(&ask_cluster_thread(ControlRequest::Servers, events)?)
-                .find(|row| row.get("address").and_then(Value::as_str) == Some(&server))
-                .and_then(|row| row.get("log").cloned());
-            Ok(json!({ "server": server, "log": log }))
-        }
-        "add" => ask_cluster_thread(ControlRequest::Add, events),
-        "faults" => change(FaultChange::None),
-        "pause" => change(FaultChange::Pause(resolve_server_name(&who()?, events)?)),
-        "cut" => change(FaultChange::Cut(resolve_server_name(&who()?, events)?)),
-        "heal" => change(FaultChange::Heal),
-        "slow" => change(FaultChange::Slow(true)),
-        "normal" => change(FaultChange::Slow(false)),
-        other => Err(Problem::usage(format!("unknown request '{other}'"))),
+        request => ask_cluster_thread(request, events),
     }
 }
 
@@ -181,81 +202,21 @@ fn ask_cluster_thread(want: ControlRequest, events: &Sender<DevEvent>) -> Result
     answer.recv().map_err(|_| ending())?
 }
 
-/// Returns the address of the server that was named on the command line.
-fn resolve_server_name(who: &ServerName, events: &Sender<DevEvent>) -> Result<String, Problem> {
-    let servers = ask_cluster_thread(ControlRequest::Servers, events)?;
-    let found = match who {
-        ServerName::Leader => servers.get("leader").and_then(Value::as_str).map(str::to_owned),
-        ServerName::Address(address) => {
-            let address = address.to_string();
-            server_addresses(&servers).into_iter().find(|known| *known == address)
-        }
-        ServerName::Id(id) => server_rows(&servers)
-            .find(|row| row.get("id").and_then(Value::as_u64) == Some(*id))
-            .and_then(|row| Some(row.get("address")?.as_str()?.to_owned())),
-    };
-    found.ok_or_else(|| {
-        let what = match who {
-            ServerName::Leader => "there is no leader at the moment".to_owned(),
-            ServerName::Id(id) => format!("no server has the id n{id}"),
-            ServerName::Address(address) => {
-                format!("{address} is not a server of this local cluster")
-            }
-        };
-        let known = server_addresses(&servers).join(", ");
-        Problem::new(Exit::NotFound, what).hint(format!("the servers are {known}"))
-    })
-}
-
-fn server_rows(servers: &Value) -> impl Iterator<Item = &Value> {
-    servers.get("servers").and_then(Value::as_array).into_iter().flatten()
-}
-
-fn server_addresses(servers: &Value) -> Vec<String> {
-    let address = |row: &Value| Some(row.get("address")?.as_str()?.to_owned());
-    server_rows(servers).filter_map(address).collect()
-}
-
 /// Requests the status of all servers in the local cluster at once, and adds the answers to their
 /// rows.
 fn add_statuses(mut servers: Value) -> Value {
     let mut asked = Vec::new();
-    for name in server_addresses(&servers) {
-        let Ok(endpoint) = address(&name) else { continue };
+    for row in servers["servers"].as_array_mut().into_iter().flatten() {
+        let Some(Ok(endpoint)) = row["address"].as_str().map(address) else { continue };
         let config = ClientConfig { endpoints: vec![endpoint], timeout: Some(STATUS_MAX) };
-        let client = config.client_without_notices().ok();
-        let pending = client.as_ref().map(|client| client.status());
-        asked.push((client, pending));
+        asked.extend(config.client_without_notices().map(|client| (row, client.status(), client)));
     }
-    let rows = servers.get_mut("servers").and_then(Value::as_array_mut);
-    for (row, (_client, pending)) in rows.into_iter().flatten().zip(asked) {
-        let Some(status) = pending.and_then(|pending| pending.wait().ok()) else { continue };
+    for (row, pending, _client) in asked {
+        let Ok(status) = pending.wait() else { continue };
         row["role"] = json!(status.role);
         row["term"] = status.term.0.into();
         row["last_index"] = status.last_log_id.index.0.into();
         row["commit_index"] = status.commit_index.0.into();
     }
     servers
-}
-
-#[cfg(test)]
-mod fuzz;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn servers_are_named_in_three_ways() {
-        assert_eq!(ServerName::parse("leader"), Ok(ServerName::Leader));
-        assert_eq!(ServerName::parse("n12"), Ok(ServerName::Id(12)));
-        assert_eq!(ServerName::parse("9991"), Ok(ServerName::Address(Address::local(9991))));
-        assert_eq!(ServerName::parse(":9991"), ServerName::parse("9991"));
-        for text in ["", "n", "beer", ":99999"] {
-            assert_eq!(ServerName::parse(text).expect_err("refused").exit, Exit::Usage, "{text}");
-        }
-        for text in ["leader", "n12", ":9991"] {
-            assert_eq!(ServerName::parse(text).expect("parsed").text(), text);
-        }
-    }
 }

@@ -1,4 +1,4 @@
-//! Events and requests for the thread that manages a local cluster.
+//! Events for the thread that manages a local cluster.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -10,6 +10,8 @@ use raftwright_cli::exit::Exit;
 use raftwright_cli::local_cluster::LeaderNotice;
 use raftwright_protocol::{Address, MembersView};
 use serde_json::Value;
+
+use super::control::ControlRequest;
 
 /// Event for the thread that manages the local cluster, such as a key, a line of output or the end
 /// of a server.
@@ -40,30 +42,8 @@ pub(super) enum DevEvent {
     Stop,
 }
 
-/// Request from another terminal to the thread that manages the local cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum ControlRequest {
-    /// Lists all servers and the leader.
-    Servers,
-    Kill(String),
-    Restart(String),
-    Add,
-    Faults(FaultChange),
-}
-
 /// Channel for the answer to a request.
 pub(super) type ReplySender = Sender<Result<Value, Problem>>;
-
-/// A change of the faults.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum FaultChange {
-    /// Changes nothing, and only reports the faults.
-    None,
-    Pause(String),
-    Cut(String),
-    Heal,
-    Slow(bool),
-}
 
 /// End of a server's process in the local cluster, with its exit status.
 #[derive(Debug)]

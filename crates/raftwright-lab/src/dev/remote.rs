@@ -85,7 +85,7 @@ impl DevCommand {
             return show_server_log(&cluster_dir::log_in(dir, address), output);
         }
         let (stream, others) = connect_to_cluster(dir)?;
-        let request = json!({ "v": 1, "ask": ask, "server": who.map(ServerName::text) });
+        let request = json!({ "v": 1, "ask": ask, "server": who.map(ToString::to_string) });
         let answer = send_control_request(stream, &request)?;
         let text = |name: &str| answer.get(name).and_then(Value::as_str).unwrap_or_default();
         match self {

@@ -26,9 +26,6 @@ const MODULES: [&str; 5] = [
     include_str!("files/main.js"),
 ];
 
-/// Function that answers the page's request for a run.
-type Run = fn(&[u8]) -> Result<Value, String>;
-
 /// Returns the page with these lessons.
 pub(crate) fn learn_page(lessons: &Value) -> String {
     // No text of the data may end the element that contains it.
@@ -55,11 +52,11 @@ fn inline_module(module: &str) -> String {
 }
 
 /// Serves the page until the process ends.
-pub(crate) fn serve_learn_page(listeners: HttpListeners, page: String, run: Run) -> io::Result<()> {
+pub(crate) fn serve_learn_page(listeners: HttpListeners, page: String) -> io::Result<()> {
     let page = Bytes::from(page);
     let router = Router::new().route("/", get(async move || Html(page))).route(
         "/run",
-        post(async move |headers: HeaderMap, request: Bytes| answer_run(run, &headers, &request)),
+        post(async move |headers: HeaderMap, request: Bytes| answer_run(&headers, &request)),
     );
     Builder::new_current_thread().enable_all().build()?.block_on(async {
         let mut servers = JoinSet::new();
@@ -74,14 +71,14 @@ pub(crate) fn serve_learn_page(listeners: HttpListeners, page: String, run: Run)
 }
 
 /// Simulates a run. That takes milliseconds, and the thread has nothing else to do.
-fn answer_run(run: Run, headers: &HeaderMap, request: &[u8]) -> Response {
+fn answer_run(headers: &HeaderMap, request: &[u8]) -> Response {
     if let Err(status) = check_host(Some("localhost"), headers) {
         return not_attempted_response(StatusCode::FORBIDDEN, status.reason().unwrap_or_default());
     }
     if let Some((status, what)) = cross_site_refusal(headers) {
         return not_attempted_response(status, &what);
     }
-    match run(request) {
+    match super::data::run(request) {
         Ok(run) => json_response(StatusCode::OK, run),
         Err(what) => not_attempted_response(StatusCode::BAD_REQUEST, &what),
     }

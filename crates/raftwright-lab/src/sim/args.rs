@@ -21,22 +21,16 @@ pub(crate) struct SimArgs {
     #[arg(long, value_name = "M", value_parser = parse_minutes)]
     pub(crate) minutes: Option<Duration>,
     /// Schedule of the faults [default: each seed chooses]
-    #[arg(long, value_name = "NAME",
-          value_parser = PossibleValuesParser::new(Schedule::ALL.map(Schedule::name))
-              .try_map(|name| name.parse::<Schedule>()))]
+    #[arg(long, value_name = "NAME", value_parser = one_of(&Schedule::ALL, Schedule::name))]
     pub(crate) schedule: Option<Schedule>,
     /// Number of initial members, 1 to 7 [default: each seed chooses]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=7))]
     pub(crate) members: Option<u8>,
     /// Disk damage: up to what a cluster must survive, or more [default: each seed chooses]
-    #[arg(long, value_name = "WHAT",
-          value_parser = PossibleValuesParser::new(Storage::ALL.map(Storage::name))
-              .try_map(|name| name.parse::<Storage>()))]
+    #[arg(long, value_name = "WHAT", value_parser = one_of(&Storage::ALL, Storage::name))]
     pub(crate) storage: Option<Storage>,
     /// Network latency, with a matching election timeout [default: each seed chooses]
-    #[arg(long, value_name = "WHAT",
-          value_parser = PossibleValuesParser::new(Reach::ALL.map(Reach::name))
-              .try_map(|name| name.parse::<Reach>()))]
+    #[arg(long, value_name = "WHAT", value_parser = one_of(&Reach::ALL, Reach::name))]
     pub(crate) network: Option<Reach>,
     /// Time during which faults happen, in virtual time [default: each seed chooses]
     #[arg(long, value_name = "TIME", value_parser = duration)]
@@ -89,6 +83,16 @@ pub(crate) struct Seeds {
 /// Set of numbers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Numbers(pub(crate) BTreeSet<u32>);
+
+/// Returns a parser that accepts the names of these values.
+fn one_of<T: Copy + Send + Sync>(
+    all: &'static [T],
+    name: fn(T) -> &'static str,
+) -> impl TypedValueParser<Value = T> {
+    let find =
+        move |text: String| all.iter().copied().find(|it| name(*it) == text).ok_or("unknown");
+    PossibleValuesParser::new(all.iter().copied().map(name)).try_map(find)
+}
 
 /// Parses a range of seeds, as in `0..100` or `1000..`.
 fn parse_seed_range(text: &str) -> Result<Seeds, String> {

@@ -1,7 +1,7 @@
 //! Simulation of many seeds, on several threads.
 
 use std::cell::RefCell;
-use std::io::{self, IsTerminal, Write};
+use std::io;
 use std::panic;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,6 +17,7 @@ use raftwright_sim::{Plan, RunFailure, RunReport};
 
 use super::args::Seeds;
 use super::summary::{self, SimulationSummary};
+use crate::terminal::show_progress;
 
 /// Seeds that the simulator runs, with the limits on time and threads.
 pub(super) struct SeedRunner {
@@ -83,7 +84,7 @@ impl SeedRunner {
         let workers = workers.map_err(|error| Problem::of_thread(&error))?;
         let begin = Instant::now();
         let mut summary = SimulationSummary::new(self.threads);
-        let mut progress = SimulationProgress::new();
+        let mut shown = begin;
         let mut failed: Failed = None;
         loop {
             match results.recv_timeout(PROGRESS_EVERY) {
@@ -109,9 +110,12 @@ impl SeedRunner {
                 enough.store(true, Ordering::Relaxed);
             }
             (summary.took, summary.worked) = (begin.elapsed(), machine::processor_time());
-            progress.show(&summary);
+            if shown.elapsed() >= PROGRESS_EVERY {
+                shown = Instant::now();
+                show_progress(summary.format_progress());
+            }
         }
-        progress.clear();
+        show_progress("");
         (summary.took, summary.worked) = (begin.elapsed(), machine::processor_time());
         for worker in workers {
             // A run catches its own panics, so this one happened outside of a run.
@@ -143,31 +147,5 @@ impl SeedRunner {
                 }
             }
         })
-    }
-}
-
-/// Progress line of the simulator on a terminal, which is overwritten each time.
-struct SimulationProgress {
-    wanted: bool,
-    last: Instant,
-}
-
-impl SimulationProgress {
-    fn new() -> Self {
-        Self { wanted: io::stderr().is_terminal(), last: Instant::now() }
-    }
-
-    fn show(&mut self, summary: &SimulationSummary) {
-        if self.wanted && self.last.elapsed() >= PROGRESS_EVERY {
-            self.last = Instant::now();
-            // Standard error may be closed.
-            let _ = write!(io::stderr(), "\r\x1b[K{}", summary.format_progress());
-        }
-    }
-
-    fn clear(&self) {
-        if self.wanted {
-            let _ = write!(io::stderr(), "\r\x1b[K");
-        }
     }
 }

@@ -1,7 +1,6 @@
 //! Report of a failed run: the failure, the command that repeats it, and the smallest run found
 //! that still fails, with a diagram.
 
-use std::io::{self, IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -15,6 +14,7 @@ use raftwright_sim::{Plan, RunFailure, Shrunk, diagram, shrink};
 use serde_json::{Value, json};
 
 use super::seed_runner;
+use crate::terminal::show_progress;
 
 /// Maximum time to search for a smaller run that fails.
 const SHRINK_MAX: Duration = Duration::from_secs(30);
@@ -94,26 +94,16 @@ fn describe_shrunk_failure(shrunk: &Shrunk) -> String {
 }
 
 fn shrink_failure(plan: &Plan, failure: RunFailure, stop: &AtomicBool) -> Shrunk {
-    let (begin, terminal) = (Instant::now(), io::stderr().is_terminal());
+    let begin = Instant::now();
     let mut run = |plan: &Plan| seed_runner::run_plan(plan, false).map(drop);
     let mut go_on = |best: &Shrunk| {
-        if terminal {
-            // Standard error may be closed.
-            let _ = write!(
-                io::stderr(),
-                "\r\x1b[Ksearching for a smaller run: {} runs, {} faults in {} ms, {} members",
-                best.runs,
-                best.failure.faults.len(),
-                best.failure.length,
-                best.failure.members,
-            );
-        }
+        let RunFailure { faults, length, members, .. } = &best.failure;
+        let size = format!("{} faults in {length} ms, {members} members", faults.len());
+        show_progress(format_args!("searching for a smaller run: {} runs, {size}", best.runs));
         begin.elapsed() < SHRINK_MAX && !stop.load(Ordering::Relaxed)
     };
     let shrunk = shrink(plan, failure, &mut run, &mut go_on);
-    if terminal {
-        let _ = write!(io::stderr(), "\r\x1b[K");
-    }
+    show_progress("");
     shrunk
 }
 
@@ -132,7 +122,6 @@ mod tests {
             time: 777,
             length: 760,
             members: 3,
-            due: 9,
             faults: vec![fault],
             trace: Vec::new(),
         };

@@ -1,5 +1,6 @@
 //! Tests of the whole command line, with the subcommands of both crates. They start no process.
 
+mod control;
 mod fuzz;
 mod reference;
 mod syntax;

@@ -16,7 +16,7 @@ use super::CheckResult;
 /// Commands of the user with limited rights, and the rights at each entry.
 #[derive(Debug, Default)]
 pub(super) struct AuthorityChecker {
-    commands: BTreeSet<Bytes>,
+    pub(super) commands: BTreeSet<Bytes>,
     /// Index from which on the user has the right, or does not have it any more.
     changes: BTreeMap<Index, bool>,
     /// `true` if the role allows everything, `None` if it does not exist.
@@ -26,11 +26,6 @@ pub(super) struct AuthorityChecker {
 }
 
 impl AuthorityChecker {
-    /// Records a command that the user with limited rights sends.
-    pub(super) fn command_sent(&mut self, command: Bytes) {
-        self.commands.insert(command);
-    }
-
     /// Learns the audit records that a replica has applied.
     pub(super) fn learn_audit_records(&mut self, replica: &Replica) {
         let last = self.changes.last_key_value().map_or(Index(0), |(index, _)| *index);

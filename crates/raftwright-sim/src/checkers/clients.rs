@@ -65,7 +65,7 @@ impl Checkers {
 
     /// Records a command of the user with limited rights.
     pub fn limited_command_sent(&mut self, command: Bytes) {
-        self.authority.command_sent(command);
+        self.authority.commands.insert(command);
     }
 
     /// Checks the answer to a read or write of the user with limited rights.
@@ -220,11 +220,6 @@ impl Checkers {
     #[must_use]
     pub fn map_revision(&self) -> u64 {
         self.applied.map.revision()
-    }
-
-    /// Sets the history that the leaders must keep.
-    pub fn set_retention(&mut self, retention: raftwright_store::Retention) {
-        self.applied.map.retention = Some(retention).filter(|kept| kept.age_ms < u64::MAX);
     }
 }
 

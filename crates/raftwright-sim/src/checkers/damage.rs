@@ -13,10 +13,11 @@ use std::path::Path;
 use raftwright_core::{Index, NodeId};
 use raftwright_log::{Log, LogRange, OpenError, ReadError};
 
-use super::disks::{DiskModels, position_of};
+use super::disks::position_of;
 use super::log_matching::digest_of;
-use super::{CheckResult, Checkers, EntryDigest};
+use super::{CheckResult, Checkers};
 use crate::disk::{DamageKind, DamageRecord, DamagedPart};
+use crate::host::address;
 
 /// Checks that a server with a damaged disk notices the damage and does not serve wrong data.
 #[derive(Debug, Default)]
@@ -50,15 +51,6 @@ impl DamageChecker {
         }
     }
 
-    /// Records damage that the simulator did to a host's disk.
-    pub(super) fn record_damage(&mut self, host: usize, record: DamageRecord) {
-        let damage = self.hosts.entry(host).or_default();
-        if let Some(from) = record.forgets {
-            damage.forgets = Some((from, record.kind));
-        }
-        damage.records.push(record);
-    }
-
     /// Records that a new process begins to use the disk, so that later damage can be told from
     /// earlier damage.
     pub(super) fn process_started(&mut self, host: usize) {
@@ -88,12 +80,6 @@ impl DamageChecker {
         self.hosts.contains_key(&host)
     }
 
-    /// Returns `true` if a whole log segment on a host's disk was damaged.
-    fn has_damaged_segment(&self, host: usize) -> bool {
-        let is_whole = |record: &DamageRecord| record.part == DamagedPart::WholeSegment;
-        self.hosts.get(&host).is_some_and(|damage| damage.records.iter().any(is_whole))
-    }
-
     /// Returns the first entry that a host may forget because its newest commit was damaged.
     pub(super) fn first_forgettable_entry(&self, host: usize) -> Option<Index> {
         Some(self.hosts.get(&host)?.forgets?.0)
@@ -119,22 +105,9 @@ impl DamageChecker {
         self.check_named_file(host, file).map(|()| reason).map_err(|why| format!("{why}: {error}"))
     }
 
-    /// Checks the read error that ended a server's process.
-    pub(super) fn check_read_error(&self, host: usize, error: &ReadError) -> CheckResult {
-        let ReadError::Corrupt { file, .. } = error else {
-            return Err(format!("host {host} cannot read its log: {error}"));
-        };
-        self.check_named_file(host, file).map_err(|why| format!("{why}: {error}"))
-    }
-
     /// Records that a server stays down because of its damaged disk.
     pub(super) fn set_down(&mut self, host: usize) {
         self.hosts.entry(host).or_default().refuses = true;
-    }
-
-    /// Returns `true` if a server stays down because of its damaged disk.
-    pub(super) fn is_down(&self, host: usize) -> bool {
-        self.hosts.get(&host).is_some_and(|damage| damage.refuses)
     }
 
     /// Checks that an error about a damaged disk names a file that was really damaged. If a whole
@@ -189,28 +162,6 @@ impl DamageChecker {
         }
     }
 
-    /// Checks that the entries that a server reads back from its log are those that it wrote.
-    pub(super) fn check_read_entries(
-        &self,
-        host: usize,
-        range: &LogRange,
-        disks: &DiskModels,
-    ) -> CheckResult {
-        let Some(model) = disks.model_of(host) else { return Ok(()) };
-        for entry in &range.entries {
-            let written: Option<&EntryDigest> = model.durable.get(position_of(entry.index));
-            if written.is_some_and(|written| *written != digest_of(entry)) {
-                let index = entry.index;
-                return Err(format!("host {host} reads entry {index}, and wrote another there"));
-            }
-            if model.gone.contains(&(position_of(entry.index), digest_of(entry))) {
-                let index = entry.index;
-                return Err(format!("host {host} reads entry {index}, given up for a snapshot"));
-            }
-        }
-        Ok(())
-    }
-
     /// Returns `true` if a server may print lines again, because the file that records the last one
     /// was damaged.
     pub(super) fn may_repeat_lines(&self, host: usize) -> bool {
@@ -243,8 +194,8 @@ impl Checkers {
         self.damage.newest_commit_proven(host);
     }
 
-    /// Records damage that the simulator did to a server's disk.
-    pub fn disk_damaged(&mut self, host: usize, record: DamageRecord) {
+    /// Records damage that the simulator did to a server's disk. Returns a description.
+    pub fn disk_damaged(&mut self, host: usize, record: DamageRecord) -> String {
         self.probe(match record.kind {
             DamageKind::Rot => "bit turned",
             DamageKind::Stale => "page stale",
@@ -263,7 +214,11 @@ impl Checkers {
             DamagedPart::WholeSegment => "whole segment damaged",
             DamagedPart::Snapshot => "snapshot damaged",
         });
-        self.damage.record_damage(host, record);
+        let text = format!("{}: {record}", address(host));
+        let damage = self.damage.hosts.entry(host).or_default();
+        damage.forgets = record.forgets.map(|from| (from, record.kind)).or(damage.forgets);
+        damage.records.push(record);
+        text
     }
 
     /// Checks a server that refuses to start because its disk is damaged. It stays down.
@@ -278,8 +233,11 @@ impl Checkers {
     /// Checks a server that cannot read its log back. Its process ends, and it stays down.
     pub fn check_read_error(&mut self, host: usize, error: &ReadError) {
         self.probe("refused disk: a block read back is damaged");
-        let checked = self.damage.check_read_error(host, error);
-        self.record_result("damage", checked);
+        let checked = match error {
+            ReadError::Corrupt { file, .. } => self.damage.check_named_file(host, file),
+            _ => Err(format!("host {host} cannot read its log")),
+        };
+        self.record_result("damage", checked.map_err(|why| format!("{why}: {error}")));
         self.damage.set_down(host);
     }
 
@@ -300,19 +258,20 @@ impl Checkers {
     /// that.
     #[must_use]
     pub fn has_damaged_segment(&self, host: usize) -> bool {
-        self.damage.has_damaged_segment(host)
+        let is_whole = |record: &DamageRecord| record.part == DamagedPart::WholeSegment;
+        self.damage.hosts.get(&host).is_some_and(|damage| damage.records.iter().any(is_whole))
     }
 
     /// Returns `true` if a server stays down because of its damaged disk.
     #[must_use]
     pub fn is_down(&self, host: usize) -> bool {
-        self.damage.is_down(host)
+        self.damage.hosts.get(&host).is_some_and(|damage| damage.refuses)
     }
 
     /// Returns `true` if the server of this member stays down because of its damaged disk.
     #[must_use]
     pub fn is_member_down(&self, id: NodeId) -> bool {
-        self.host_of(id).is_some_and(|host| self.damage.is_down(host))
+        self.host_of(id).is_some_and(|host| self.is_down(host))
     }
 
     /// Returns the host that runs a member, if the member ever started.
@@ -320,11 +279,21 @@ impl Checkers {
         self.disks.host_of(id)
     }
 
-    /// Checks log entries that a server read back from its disk.
+    /// Checks that the entries that a server reads back from its log are those that it wrote.
     pub fn check_read_entries(&mut self, host: usize, range: &LogRange) {
         self.probe("log read back");
-        let checked = self.damage.check_read_entries(host, range, &self.disks);
-        self.record_result("damage", checked);
+        let Some(model) = self.disks.model_of(host) else { return };
+        for entry in &range.entries {
+            let (place, digest) = (position_of(entry.index), digest_of(entry));
+            let what = if model.durable.get(place).is_some_and(|written| *written != digest) {
+                "and wrote another there"
+            } else if model.gone.contains(&(place, digest)) {
+                "given up for a snapshot"
+            } else {
+                continue;
+            };
+            return self.fail("damage", format!("host {host} reads entry {}, {what}", entry.index));
+        }
     }
 
     /// Returns `true` if the newest commit on a server's disk was damaged, and no later block

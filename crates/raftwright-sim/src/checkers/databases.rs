@@ -14,18 +14,11 @@ use crate::host::database::{DATABASE, entry_in_database};
 #[derive(Debug, Default)]
 pub(super) struct Databases(BTreeMap<usize, (FileContents, LogId)>);
 
-impl Databases {
-    /// Returns the last entry that a power cut would leave in a server's database; `0@0` if it has none.
-    pub(super) fn durable_entry(&self, host: usize) -> LogId {
-        self.0.get(&host).map_or_else(LogId::default, |(_, at)| *at)
-    }
-}
-
 impl Checkers {
     /// Returns the last entry that is durable in a server's database; `0@0` if it has none.
     #[must_use]
     pub fn entry_in_database(&self, host: usize) -> LogId {
-        self.databases.durable_entry(host)
+        self.databases.0.get(&host).map_or_else(LogId::default, |(_, at)| *at)
     }
 
     /// Reads a server's database again. Returns `true` if it has changed.

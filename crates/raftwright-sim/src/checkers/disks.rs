@@ -42,7 +42,7 @@ pub(super) struct DiskModel {
     peers: Vec<PeerBoot>,
     peers_begun: Option<Vec<PeerBoot>>,
     /// Last start of each peer that the member ever confirmed, whatever its current list contains.
-    seen: BTreeMap<NodeId, PeerBoot>,
+    pub(super) seen: BTreeMap<NodeId, PeerBoot>,
     /// Identity in the server's directory, if it is certain.
     pub(super) state: Option<NodeState>,
 }
@@ -59,12 +59,6 @@ impl DiskModels {
     /// Returns the model of a host's disk.
     pub(super) fn model_of(&self, host: usize) -> Option<&DiskModel> {
         self.models.get(&host)
-    }
-
-    /// Returns the last start of each peer that a member has certainly seen.
-    pub(super) fn last_peer_starts(&self, host: usize) -> Vec<PeerBoot> {
-        let model = self.models.get(&host);
-        model.into_iter().flat_map(|model| model.seen.values().copied()).collect()
     }
 
     /// Returns the digest of the entry that a member's disk certainly holds at an index.

@@ -31,7 +31,7 @@ const ROUNDING: u64 = 5;
 #[derive(Debug, Default)]
 pub(super) struct LeaseChecker {
     /// Largest deviation of a clock, in thousandths.
-    skew: u64,
+    pub(super) skew: u64,
     /// Sum of the jumps of all clocks, in milliseconds.
     jumps: u64,
     service: ServiceTime,
@@ -100,11 +100,6 @@ impl LeaseChecker {
 }
 
 impl Checkers {
-    /// Sets the largest deviation of a clock, in thousandths.
-    pub const fn set_clock_skew(&mut self, skew: u64) {
-        self.leases.skew = skew;
-    }
-
     /// Records that a clock jumps ahead.
     pub const fn clock_jumped(&mut self, by: u64) {
         self.leases.jumps += by;

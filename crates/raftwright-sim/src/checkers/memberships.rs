@@ -3,7 +3,7 @@
 //! and each begins after an entry of the leader's own term is committed. Any majorities of two
 //! successive configurations overlap.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use raftwright_core::{Index, LogId, Membership, NodeId, Raft};
@@ -21,7 +21,7 @@ pub(super) struct ConfigurationChecker {
     /// Configurations in each log, oldest first; the initial members' is at index 0.
     logs: BTreeMap<usize, Vec<(Index, Arc<Membership>)>>,
     /// Entries whose configurations were already judged.
-    judged: BTreeMap<LogId, ()>,
+    judged: BTreeSet<LogId>,
     /// Newest configuration in each member's log, and the one that it used, after its last step.
     obeyed: BTreeMap<usize, (Arc<Membership>, Arc<Membership>)>,
 }
@@ -53,7 +53,7 @@ impl ConfigurationChecker {
             let at = LogId { term: entry.term, index: entry.index };
             // A leader writes its entry in the step that creates it, so its log is the first to
             // have it.
-            if self.judged.insert(at, ()).is_none() {
+            if self.judged.insert(at) {
                 check_new_configuration(at, log.last(), &new, raft)?;
             }
             log.push((entry.index, Arc::new(new)));
@@ -121,12 +121,10 @@ fn check_new_configuration(
 /// Returns `true` if a quorum of one configuration and a quorum of the other have no common member.
 /// Tries every division of the voters, because there are only a few.
 fn have_disjoint_quorums(one: &Membership, other: &Membership) -> bool {
-    let voters =
-        |of: &Membership| of.members.keys().copied().filter(|id| of.is_voter(*id)).collect();
-    let (mut all, more): (Vec<NodeId>, Vec<NodeId>) = (voters(one), voters(other));
-    all.extend(more);
-    all.sort_unstable();
-    all.dedup();
+    let is_voter = |id: &&NodeId| one.is_voter(**id) || other.is_voter(**id);
+    let all: BTreeSet<_> =
+        one.members.keys().chain(other.members.keys()).filter(is_voter).collect();
+    let all: Vec<NodeId> = all.into_iter().copied().collect();
     (0_u32..1 << all.len().min(16)).any(|division| {
         let within =
             |id: NodeId| all.binary_search(&id).is_ok_and(|place| division >> place & 1 == 1);

@@ -30,6 +30,7 @@ mod votes;
 mod waiting_requests;
 mod watches;
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use bytes::Bytes;
@@ -38,9 +39,10 @@ use raftwright_log::{Log, MemberIdentity, NodeState, PeerBoot, Write};
 use raftwright_protocol::Request;
 use raftwright_protocol::wire::{Frame, PeerContent, PeerMessage};
 use raftwright_server::replica::{Origin, Replica, initial_membership};
-use raftwright_server::server::binding::ConnectionId;
+use raftwright_store::Retention;
 
 use crate::disk::SimulatedDisk;
+use crate::faults::RunSettings;
 use crate::host::observed_store::MachineActivity;
 use crate::network::byzantine::KnownCommit;
 use crate::observer::Observer;
@@ -77,12 +79,13 @@ pub struct Checkers {
     history: history::AnswerChecker,
     is_full: bool,
     message_history: message_history::MessageHistory,
-    waiting_requests: waiting_requests::WaitingRequests,
+    /// Requests of clients that arrived since the last step and were not handled yet, by connection and number.
+    waiting_requests: BTreeSet<(u64, u64)>,
     values: values::KeyHistories,
     observer: Observer,
     /// Time of the step that is being checked.
     now: Time,
-    /// Server that sends other messages than its core decides.
+    /// Server that sends false messages. They prove nothing about it, nor about members that accept them.
     byzantine: Option<usize>,
 }
 
@@ -117,6 +120,16 @@ type CheckResult<T = ()> = Result<T, String>;
 type NamedCheckResult = Result<(), (&'static str, String)>;
 
 impl Checkers {
+    /// Creates the checkers of a run in which the leaders must keep this history.
+    pub fn new(settings: &RunSettings, history: Retention) -> Self {
+        let mut checkers = Self { byzantine: settings.byzantine, ..Self::default() };
+        checkers.snapshots.sessions = settings.empty_session_table();
+        checkers.leadership.t = settings.t;
+        checkers.leases.skew = settings.skew;
+        checkers.applied.map.retention = Some(history).filter(|kept| kept.age_ms < u64::MAX);
+        checkers
+    }
+
     /// Records a violation, which ends the run as failed. Only the first one is kept.
     pub fn fail(&mut self, checker: &'static str, what: String) {
         if self.violation.is_none() {
@@ -158,9 +171,12 @@ impl Checkers {
     }
 
     /// Returns the last start of each peer that a member has certainly seen.
-    #[must_use]
     pub fn peer_starts_known_to(&self, host: usize) -> Vec<PeerBoot> {
-        self.disks.last_peer_starts(host)
+        self.disks
+            .model_of(host)
+            .into_iter()
+            .flat_map(|model| model.seen.values().copied())
+            .collect()
     }
 
     /// Checks an alarm: a member reports a message that no correct member sends. It is a violation
@@ -176,12 +192,6 @@ impl Checkers {
     #[must_use]
     pub fn acknowledged_count(&self) -> usize {
         self.history.acknowledged_count()
-    }
-
-    /// Returns the number of commands that the state machines have applied.
-    #[must_use]
-    pub fn applied_count(&self) -> usize {
-        self.applied.command_count()
     }
 
     /// Records a violation if a check failed.
@@ -277,17 +287,6 @@ impl Checkers {
         self.printed_lines.machine_started(host, shown, lost);
     }
 
-    /// Sets the election timeout of all servers, in milliseconds.
-    pub const fn set_election_timeout(&mut self, t: u64) {
-        self.leadership.t = t;
-    }
-
-    /// Names the server that sends false messages. They prove nothing about it, nor about members
-    /// that accept them.
-    pub const fn set_false_sender(&mut self, host: usize) {
-        self.byzantine = Some(host);
-    }
-
     /// Returns `true` if a member is the one that sends false messages.
     fn sends_false_messages(&self, member: NodeId) -> bool {
         self.byzantine.is_some() && self.disks.host_of(member) == self.byzantine
@@ -299,16 +298,6 @@ impl Checkers {
         self.votes.step_begins(host, self.disks.last_log_id(host));
     }
 
-    /// Records the frames that a server received from a client with few requests in progress.
-    pub fn requests_received(&mut self, from: ConnectionId, frames: &[Frame]) {
-        self.waiting_requests.requests_received(from, frames);
-    }
-
-    /// Records a request of such a client inside the process of a server.
-    pub fn local_request_received(&mut self, origin: &Origin) {
-        self.waiting_requests.local_request_received(origin);
-    }
-
     /// Records a client's request that a server handles in this step.
     pub fn request_handled(
         &mut self,
@@ -317,7 +306,7 @@ impl Checkers {
         origin: &Origin,
         request: &Request,
     ) {
-        self.waiting_requests.request_handled(origin);
+        self.waiting_requests.remove(&(origin.connection, origin.request));
         self.write_arrived(host, replica, origin, request);
     }
 
@@ -462,8 +451,7 @@ impl Checkers {
     /// Checks the state of a replica after each step.
     pub fn check_replica(&mut self, host: usize, replica: &Replica) {
         self.observer.record_step(host, replica);
-        let checked = self.waiting_requests.check_none_waiting(host);
-        self.record_result("fairness", checked);
+        self.check_none_waiting(host);
         let checked = self.monotone.check_step(host, replica);
         self.record_result("monotone", checked);
         let raft = replica.raft();

@@ -30,9 +30,9 @@ use crate::host::observed_store::{
 /// members.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotChecker {
-    /// Limits for the store of the reference machine. The answer to a compaction depends on them.
     initial_members: Membership,
-    sessions: Sessions,
+    /// Sessions with which every state machine begins.
+    pub(super) sessions: Sessions,
     /// Every entry that was ever given to a log.
     entries: BTreeMap<LogId, Entry>,
     /// Committed configurations up to `looked_to`, the initial members' first.
@@ -265,31 +265,9 @@ impl SnapshotChecker {
         self.servers.entry(host).or_default().newest = newest.unwrap_or_default();
         Ok(())
     }
-
-    /// Checks that the log of a member never begins earlier than before, nor after an entry that is
-    /// not applied.
-    fn check_log_start(&mut self, host: usize, replica: &Replica) -> CheckResult {
-        let (start, applied) = (replica.raft().log_start(), replica.applied_index());
-        let server = self.servers.entry(host).or_default();
-        let before = std::mem::replace(&mut server.log_start, start);
-        if start.index < before.index {
-            return Err(format!("the log of host {host} began after {before}, now after {start}"));
-        }
-        if start.index > applied {
-            return Err(format!(
-                "the log of host {host} begins after {start}, {applied} is applied"
-            ));
-        }
-        Ok(())
-    }
 }
 
 impl Checkers {
-    /// Sets the table of client sessions with which every state machine begins.
-    pub fn set_initial_sessions(&mut self, sessions: Sessions) {
-        self.snapshots.sessions = sessions;
-    }
-
     /// Checks the snapshots that a power cut would leave on a server's disk. Called when some may
     /// be new or missing.
     pub fn check_snapshots_on_disk(&mut self, host: usize, sim_disk: &SimulatedDisk) {
@@ -418,12 +396,17 @@ impl Checkers {
         }
     }
 
-    /// Checks the beginning of a member's log after a step: a durable snapshot must cover all
-    /// entries before it.
+    /// Checks the beginning of a member's log after a step: it never goes back, and all entries
+    /// before it are applied, and covered by a durable snapshot.
     pub(super) fn check_log_start(&mut self, host: usize, replica: &Replica) {
-        let checked = self.snapshots.check_log_start(host, replica);
-        self.record_result("snapshot in place of log", checked);
-        self.check_compaction(host, replica.raft().log_start());
+        let (start, applied) = (replica.raft().log_start(), replica.applied_index());
+        let server = self.snapshots.servers.entry(host).or_default();
+        let before = std::mem::replace(&mut server.log_start, start);
+        if !(before.index..=applied).contains(&start.index) {
+            let what = format!("began after {before}, now after {start}, and {applied} is applied");
+            self.fail("snapshot in place of log", format!("the log of host {host} {what}"));
+        }
+        self.check_compaction(host, start);
     }
 
     /// Records the beginning of the log with which a member starts.

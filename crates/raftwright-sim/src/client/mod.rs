@@ -211,11 +211,6 @@ impl VirtualClient {
         self.run_core(world, ClientCore::timer);
     }
 
-    /// Ends the process of the client. Operations in progress get no result.
-    pub fn end(&mut self, world: &mut World) {
-        self.close_connection(world);
-    }
-
     /// Handles the result of a dial.
     pub fn dialled(&mut self, world: &mut World, dial: u64, result: Result<WireId, bool>) {
         if dial != self.dial {

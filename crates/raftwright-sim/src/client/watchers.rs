@@ -142,7 +142,7 @@ impl Watchers {
         }
         if let Some(member) = watcher.member {
             let host = &hosts[member.0];
-            let has_leader = host.member().and_then(|own| own.replica().raft().leader()).is_some();
+            let has_leader = host.raft().is_some_and(|raft| raft.leader().is_some());
             let probe = match random.below(32) {
                 _ if host.member_start() != Some(member) => Probe::WatcherLostMember,
                 0..4 if !has_leader => Probe::WatcherWithoutLeader,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use raftwright_core::Random;
-use raftwright_protocol::Consistency::{Linearizable, Local};
+use raftwright_protocol::Consistency::{self, Linearizable, Local};
 use raftwright_protocol::client_core::Op;
 use raftwright_protocol::credential::Credential;
 use raftwright_protocol::users::{AdminCommand, CERTIFICATE_PREFIX, Permission, Scope, UserId};
@@ -144,7 +144,7 @@ impl Cluster {
             only: pick(random, [Only::All, Only::All, Only::Keys, Only::Count]),
         };
         let consistency = pick(random, [Linearizable, Linearizable, Local]);
-        Op::Send(Request::Read { query: Query::Range(range).encode(), consistency, wait: None })
+        read(&Query::Range(range), consistency)
     }
 
     fn watch_keys(&mut self, index: usize) {
@@ -165,13 +165,8 @@ impl Cluster {
         drop(self.clients[index].take_ended());
         if self.clients[index].pending() == 0 {
             self.world.checkers.probe("greedy client");
-            let query = Query::Count.encode();
             for _ in 0..GREEDY_READS {
-                let query = query.clone();
-                self.submit(
-                    index,
-                    Op::Send(Request::Read { query, consistency: Linearizable, wait: None }),
-                );
+                self.submit(index, read(&Query::Count, Linearizable));
             }
         }
     }
@@ -410,8 +405,8 @@ impl Cluster {
     /// Returns `true` while a membership change is requested or in progress.
     pub(crate) fn is_changing(&self) -> bool {
         let changing = |host: &Host| {
-            host.member().is_some_and(|member| {
-                let membership = member.replica().raft().membership();
+            host.raft().is_some_and(|raft| {
+                let membership = raft.membership();
                 membership.pending_change.is_some() || membership.is_joint()
             })
         };
@@ -437,10 +432,9 @@ impl Cluster {
             if self.world.time() >= give_up {
                 self.world.checkers.fail("liveness", "a client's operation does not end".into());
             }
-            if self.world.checkers.violation().is_some() {
+            if !self.run_briefly() {
                 return;
             }
-            self.run_until(self.world.time() + 10);
         }
     }
 
@@ -448,9 +442,18 @@ impl Cluster {
     pub(crate) fn replace_client(&mut self, index: usize) {
         self.world.set_current_actor(Participant::Client(index));
         self.cancel_local_calls(index);
-        self.clients[index].end(&mut self.world);
+        self.clients[index].close_connection(&mut self.world);
         self.clients[index] = self.new_client(index);
     }
+}
+
+fn read(query: &Query, consistency: Consistency) -> Op {
+    Op::Send(Request::Read { query: query.encode(), consistency, wait: None })
+}
+
+/// Returns a linearizable read of one key.
+pub(crate) fn read_of_key(key: &'static [u8]) -> Op {
+    read(&Query::Range(Range::of(Keys::One(key.into()))), Linearizable)
 }
 
 /// Returns a random one of the keys that transactions change.

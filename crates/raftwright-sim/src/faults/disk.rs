@@ -93,9 +93,8 @@ impl Cluster {
             return Some(format!("{}, the next that can", address(host)));
         }
         let record = record?;
-        let text = format!("{}: {record}", address(host));
         let newest = record.part == DamagedPart::NewestCommit;
-        self.world.checkers.disk_damaged(host, record);
+        let text = self.world.checkers.disk_damaged(host, record);
         self.check_whole_log(host);
         if newest && random.below(2) == 0 {
             // The damage may go unnoticed only until something else is written.
@@ -115,12 +114,10 @@ impl Cluster {
         }
         let elsewhere = |first, last| checkers.are_on_quorum_without(first, last, hosts);
         let record = self.hosts[host].sim_disk.flip_bit_in_newest_commit(&elsewhere, random)?;
-        let text = format!("{}: {record}", address(host));
-        self.world.checkers.disk_damaged(host, record);
+        let text = self.world.checkers.disk_damaged(host, record);
         self.stop_server(host, true);
         self.hosts[host].sim_disk.clear_crash_point();
-        let delay = 1 + random.below(self.world.settings.t / 5);
-        self.world.clock.schedule_after(delay, ScheduledEvent::Start { host });
+        self.start_soon(host, random);
         Some(text)
     }
 
@@ -141,8 +138,7 @@ impl Cluster {
     fn damage_shared_snapshot_file(&mut self, random: &mut Random) -> Option<String> {
         let host = self.pick_disk_to_damage(random)?;
         let record = self.hosts[host].sim_disk.flip_bit_in_shared_snapshot_file(random)?;
-        let text = format!("{}: {record}", address(host));
-        self.world.checkers.disk_damaged(host, record);
+        let text = self.world.checkers.disk_damaged(host, record);
         self.stop_server(host, true);
         Some(text)
     }
@@ -163,28 +159,23 @@ impl Cluster {
             }
             _ => sim_disk.remove_random_segment(random),
         }?;
-        let text = format!("{}: {record}", address(host));
-        self.world.checkers.disk_damaged(host, record);
-        Some(text)
+        Some(self.world.checkers.disk_damaged(host, record))
     }
 
     /// Reads the whole log of a server. Each entry must be correct, or known to be damaged.
     fn check_whole_log(&mut self, host: usize) {
-        let Some(member) = self.hosts[host].member() else { return };
-        let raft = member.replica().raft();
+        let Some(raft) = self.hosts[host].raft() else { return };
         let (first, last) = (raft.log_start().index.next(), raft.last_log_id().index);
         let Some(reader) = self.hosts[host].log_reader() else { return };
         let mut next = first;
         while next <= last {
-            let read = reader.read(next, last, 1);
-            let count = match &read {
-                Ok(range) => range.entries.len() as u64,
-                Err(_) => 1,
+            next = match reader.read(next, last, 1) {
+                Ok(range) => {
+                    self.world.checkers.check_read_entries(host, &range);
+                    Index(next.0 + range.entries.len() as u64)
+                }
+                Err(_) => next.next(),
             };
-            if let Ok(range) = read {
-                self.world.checkers.check_read_entries(host, &range);
-            }
-            next = Index(next.0 + count);
         }
     }
 }
@@ -197,8 +188,8 @@ pub(crate) fn record_misdirected_write(
     sim_disk: &SimulatedDisk,
 ) -> bool {
     let Some(record) = sim_disk.take_misdirected_write() else { return false };
-    world.trace(format_args!("{}: {record}", address(host)));
-    world.checkers.disk_damaged(host, record);
+    let text = world.checkers.disk_damaged(host, record);
+    world.trace(format_args!("{text}"));
     true
 }
 

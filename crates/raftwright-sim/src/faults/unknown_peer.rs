@@ -43,7 +43,7 @@ enum Claim {
     /// It claims to be an earlier start of a member.
     OlderStart,
     /// It claims to be the current start of a member.
-    ReferenceModel,
+    CurrentStart,
     /// It names the current start of a member exactly, but does not have that member's key.
     OtherKey,
     /// It runs on a copy of a member's directory, which is older than the member's last start.
@@ -67,7 +67,7 @@ impl Cluster {
             Claim::OtherCluster,
             Claim::OtherIncarnation,
             Claim::OlderStart,
-            Claim::ReferenceModel,
+            Claim::CurrentStart,
             Claim::OtherKey,
             Claim::Copy,
             Claim::Copy,
@@ -151,7 +151,7 @@ impl Cluster {
         let is_off = |host: &&Host| host.process.is_none() && host.copies[1].is_some();
         let host = self.hosts.iter().find(is_off).unwrap_or(&self.hosts[any]);
         let other = Some(host.index).filter(|other| *other != to)?;
-        let members = &self.hosts[to].member()?.replica().raft().membership().members;
+        let members = &self.hosts[to].raft()?.membership().members;
         // If the server is off, only the older copy is from before its last start.
         let disk = host.copies[usize::from(host.process.is_none())].as_ref()?.to_simulated_disk();
         let holder = || LockHolder { pid: 1, address: String::new() };
@@ -310,7 +310,7 @@ fn false_hello(
             PeerIdentity { incarnation: other, ..of_peer(1 + random.below(peer?.epoch + 2))? }
         }
         Claim::OlderStart => of_peer(1 + random.below(peer?.epoch.checked_sub(2)? + 1))?,
-        Claim::ReferenceModel => of_peer(peer?.epoch)?,
+        Claim::CurrentStart => of_peer(peer?.epoch)?,
         Claim::OtherKey if has_key(peer?.incarnation) => of_peer(peer?.epoch)?,
         Claim::OtherKey | Claim::Copy | Claim::Removal | Claim::Admission => return None,
     };

@@ -15,7 +15,7 @@ use super::database::is_disk_fault;
 use super::{Incoming, Process};
 use crate::host::observed_store::StoreObserver;
 use crate::world::World;
-use crate::world::clock::ScheduledEvent;
+use crate::world::clock::Work;
 
 /// Passes the client requests and steps of a replica to the checkers of the simulation.
 pub(super) struct ReplicaObserver<'a> {
@@ -153,7 +153,6 @@ impl Process {
     /// Carries out one action of the simulated server, such as sending a frame or writing to the
     /// log.
     fn execute_action(&mut self, world: &mut World, action: Action) {
-        let (host, start) = (self.index, self.start);
         match action {
             Action::Push { to, frame, entries } => {
                 self.sockets.send_frame(world, to, frame, entries);
@@ -168,16 +167,15 @@ impl Process {
             Action::Write { write_id, write } => self.queue_log_write(world, write_id, write),
             Action::ReadLog { request, first, last, bytes_max } => {
                 let delay = world.random.below(10);
-                let read = ScheduledEvent::Read { host, start, request, first, last, bytes_max };
-                world.schedule_after(delay, read);
+                self.schedule(world, delay, Work::LogRead { request, first, last, bytes_max });
             }
             Action::MakeSegment => {
                 let delay = world.random.below(200);
-                world.schedule_after(delay, ScheduledEvent::Spare { host, start });
+                self.schedule(world, delay, Work::Spare);
             }
             Action::LookAtDisk => {
                 let delay = world.random.below(10);
-                world.schedule_after(delay, ScheduledEvent::Look { host, start });
+                self.schedule(world, delay, Work::FreeSpace);
             }
             Action::Store(state) => self.write_identity(world, state),
             Action::Show { index, lines } => self.show_lines(world, index, &lines),

@@ -14,7 +14,7 @@ mod wal;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use raftwright_core::{LogId, Random, Time, WriteId};
+use raftwright_core::{LogId, Raft, Random, Time, WriteId};
 use raftwright_log::{DataDir, LockHolder, LogReader, NewIdentity, OpenError, SpareSegmentError};
 use raftwright_protocol::credential::{Credential, has_key};
 use raftwright_protocol::format::{FORMAT_OLDEST, newest_format};
@@ -32,6 +32,7 @@ use crate::faults::disk::record_misdirected_write;
 use crate::host::observed_store::ObservedStore;
 use crate::network::{Participant, WireEnd, WireId};
 use crate::world::World;
+use crate::world::clock::{ScheduledEvent, Work};
 use crate::world::random::{new_incarnation, random_stream};
 use lifecycle::{MemberWorkers, ProcessResources};
 use local_calls::LocalCalls;
@@ -180,6 +181,16 @@ impl Host {
         self.process.as_ref()?.server.member()
     }
 
+    /// Returns the consensus core, if the server runs as a member.
+    pub(crate) fn raft(&self) -> Option<&Raft> {
+        Some(self.member()?.replica().raft())
+    }
+
+    /// Returns `true` if the server regards itself as the leader.
+    pub(crate) fn is_leader(&self) -> bool {
+        self.raft().is_some_and(Raft::is_leader)
+    }
+
     /// Returns the incarnation of a server that waits outside of a cluster and refuses to join this
     /// one.
     pub(crate) fn incarnation_refusing_to_join(&self, cluster: u128) -> Option<u128> {
@@ -318,8 +329,8 @@ impl Host {
         if let Some(mut process) = self.process.take() {
             self.is_upgraded |= process.is_upgraded();
             process.abandon_local_calls(world);
-            process.interrupt_snapshot_job(world, &self.sim_disk);
-            process.interrupt_log_write(world, &self.sim_disk);
+            process.interrupt_snapshot_job(world);
+            process.interrupt_log_write(world);
             record_misdirected_write(world, self.index, &self.sim_disk);
             world.checkers.process_stopped(self.index, dark);
         } else if dark {
@@ -343,12 +354,11 @@ impl Host {
         self.paused_until = Time(0);
         if !world.faults_ended && world.random.below(3) == 0 {
             // The next process dies during its start, or soon after.
-            self.set_crash_point(world.random.below(24), FailureMode::Stop);
+            self.sim_disk.set_crash_point(world.random.below(24), FailureMode::Stop);
         }
         let delay =
             if world.faults_ended { 10 } else { 1 + world.random.below(4 * world.settings.t) };
-        world
-            .schedule_after(delay, crate::world::clock::ScheduledEvent::Start { host: self.index });
+        world.schedule_after(delay, ScheduledEvent::Start { host: self.index });
     }
 
     /// Runs the server's process once, so that it handles its queued inputs.
@@ -381,12 +391,6 @@ impl Host {
         }
         process.due = process.next_run_time(world.now());
     }
-
-    /// Sets a crash point on the machine's disk: after this number of operations the process stops,
-    /// or one operation fails.
-    pub fn set_crash_point(&self, operations: u64, failure_mode: FailureMode) {
-        self.sim_disk.set_crash_point(operations, failure_mode);
-    }
 }
 
 impl Process {
@@ -397,8 +401,12 @@ impl Process {
         self.met_upgrade || format == Some(NEWEST_FORMAT)
     }
 
-    const fn participant(&self) -> Participant {
-        Participant::Host(self.index)
+    /// Schedules work of this start of the server, after `delay` milliseconds on its clock.
+    fn schedule(&self, world: &mut World, delay: u64, work: Work) {
+        world.schedule_after(
+            delay,
+            ScheduledEvent::Work { host: self.index, start: self.start, work },
+        );
     }
 
     /// Returns the time at which the server next needs to run, even without input.

@@ -89,19 +89,17 @@ pub struct StoreObserver(StateView<ObservedStore>);
 pub struct StoreLimits {
     /// The program has version 0 of the commands, and fails at a newer one.
     pub(crate) is_older_program: bool,
-    size_limits: Arc<Mutex<Limits>>,
-    sealed: usize,
-    history: Retention,
+    pub(crate) size_limits: Arc<Mutex<Limits>>,
+    /// The parts of snapshots are small, so that snapshots have many parts in common.
+    pub(crate) has_small_parts: bool,
+    /// History that a leader keeps.
+    pub(crate) history: Retention,
 }
 
 impl Default for StoreLimits {
     fn default() -> Self {
-        Self {
-            is_older_program: false,
-            size_limits: Arc::default(),
-            sealed: SEALED,
-            history: Retention::DEFAULT,
-        }
+        let (size_limits, history) = (Arc::default(), Retention::DEFAULT);
+        Self { is_older_program: false, size_limits, has_small_parts: false, history }
     }
 }
 
@@ -111,18 +109,6 @@ impl StoreLimits {
     pub fn with_text_bytes_max(bytes_max: u64) -> Self {
         let limits = Limits { text_bytes_max: bytes_max, ..Limits::default() };
         Self { size_limits: Arc::new(Mutex::new(limits)), ..Self::default() }
-    }
-
-    /// Makes the parts of snapshots smaller, so that snapshots have many parts in common.
-    #[must_use]
-    pub fn with_small_parts(self) -> Self {
-        Self { sealed: SEALED / 8, ..self }
-    }
-
-    /// Sets the history that a leader keeps.
-    #[must_use]
-    pub fn with_history(self, history: Retention) -> Self {
-        Self { history, ..self }
     }
 
     /// Restores the default size limits, also for stores that are in use.
@@ -152,6 +138,14 @@ struct ObservedState {
     /// Revision of the snapshot from which the store was restored; 0 if there was none.
     restored_revision: u64,
     activity: MachineActivity,
+}
+
+impl ObservedState {
+    fn record(&mut self, at: LogId, command: Bytes, response: Bytes, time_ms: u64) {
+        let seen = AppliedCommand { at, command, response, time_ms, wakes: self.wakes };
+        Arc::make_mut(&mut self.trail).push(CommandSummary::of(&seen));
+        self.activity.seen.push(seen);
+    }
 }
 
 impl CommandSummary {
@@ -277,13 +271,10 @@ impl StateMachine for ObservedStore {
             state.activity.seen.pop();
         }
         let response = state.store.apply(entry)?;
-        let (response_seen, wakes) = (response.clone(), state.wakes);
-        let seen = AppliedCommand { at, command, response: response_seen, time_ms, wakes };
+        state.record(at, command, response.clone(), time_ms);
         if at.index.0.is_multiple_of(8) && time_ms > 0 && state.alarm == 0 {
             state.alarm = time_ms + ALARM_AFTER;
         }
-        Arc::make_mut(&mut state.trail).push(CommandSummary::of(&seen));
-        state.activity.seen.push(seen);
         Ok(response)
     }
 
@@ -302,10 +293,7 @@ impl StateMachine for ObservedStore {
         let leases = state.store.lease_ids().len();
         state.store.wake(entry)?;
         if state.store.lease_ids().len() < leases {
-            let (command, response, wakes) = (LEASES_ENDED, Bytes::new(), state.wakes);
-            let seen = AppliedCommand { at, command, response, time_ms, wakes };
-            Arc::make_mut(&mut state.trail).push(CommandSummary::of(&seen));
-            state.activity.seen.push(seen);
+            state.record(at, LEASES_ENDED, Bytes::new(), time_ms);
         }
         Ok(())
     }
@@ -346,7 +334,8 @@ impl StateMachine for ObservedStore {
         let state = lock(&self.state);
         let (trail, store) = (Arc::clone(&state.trail), state.store.snapshot()?);
         let times = (state.alarm, state.wakes);
-        Ok(Box::new(ObservedSnapshot { trail, times, part: self.limits.sealed, store }))
+        let part = if self.limits.has_small_parts { SEALED / 8 } else { SEALED };
+        Ok(Box::new(ObservedSnapshot { trail, times, part, store }))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {

@@ -7,10 +7,10 @@ use raftwright_log::Snapshots;
 use raftwright_server::storage::snapshots::{SnapshotDone, SnapshotJob, SnapshotWorker};
 
 use super::{Incoming, Process};
-use crate::disk::{FailureMode, SimulatedDisk};
+use crate::disk::FailureMode;
 use crate::faults::disk::record_misdirected_write;
 use crate::world::World;
-use crate::world::clock::ScheduledEvent;
+use crate::world::clock::Work;
 
 /// Upper limit for the disk operations that still succeed when a job is interrupted.
 const OPERATIONS_MAX: u64 = 16;
@@ -46,7 +46,6 @@ impl Process {
 
     /// Schedules the end of the first snapshot job, after a random duration.
     fn schedule_snapshot_job(&self, world: &mut World) {
-        let (host, start) = (self.index, self.start);
         let job = self.workers.as_ref().and_then(|workers| workers.snapshots.current_job());
         let restores = matches!(job, Some(SnapshotJob::Finish(_)));
         let limit = match (world.faults_ended, world.random.below(4)) {
@@ -58,10 +57,10 @@ impl Process {
         };
         let usual = 1 + world.random.below(limit);
         let delayed = world.injected_faults.snapshot_delay;
-        let delayed = delayed.filter(|(of, _)| *of == host && !world.faults_ended);
+        let delayed = delayed.filter(|(of, _)| *of == self.index && !world.faults_ended);
         let delay_min = delayed.map_or(0, |(_, until)| until.0.saturating_sub(world.time().0));
         let delay = self.sim_disk.operation_time(world.time(), usual).max(delay_min);
-        world.schedule_after(delay, ScheduledEvent::Snapshot { host, start });
+        self.schedule(world, delay, Work::Snapshot);
     }
 
     /// Completes the first snapshot job, and begins the next one.
@@ -128,20 +127,20 @@ impl Process {
 
     /// Ends the server's process during a snapshot job: some, all or nothing of the job takes
     /// effect.
-    pub(super) fn interrupt_snapshot_job(&mut self, world: &mut World, sim_disk: &SimulatedDisk) {
+    pub(super) fn interrupt_snapshot_job(&mut self, world: &mut World) {
         let Some(jobs) = self.workers.as_mut().map(|workers| &mut workers.snapshots) else {
             return;
         };
         let Some(job) = jobs.queue.pop_front() else { return };
-        if sim_disk.has_stopped() || world.random.below(2) == 0 {
+        if self.sim_disk.has_stopped() || world.random.below(2) == 0 {
             return;
         }
-        sim_disk.set_crash_point(world.random.below(OPERATIONS_MAX), FailureMode::Stop);
+        self.sim_disk.set_crash_point(world.random.below(OPERATIONS_MAX), FailureMode::Stop);
         // The disk stops during this job, or just after.
         let _ended = jobs.worker.run(job);
-        if sim_disk.has_stopped() {
+        if self.sim_disk.has_stopped() {
             world.checkers.probe("snapshot cut short");
         }
-        sim_disk.clear_crash_point();
+        self.sim_disk.clear_crash_point();
     }
 }

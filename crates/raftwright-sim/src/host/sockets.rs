@@ -264,7 +264,7 @@ impl Process {
 
     /// Dials an address in the simulated network for this server.
     pub(super) fn start_dial(&self, world: &mut World, dial: DialId, address: String) {
-        world.start_dial(self.participant(), address, self.start << DIAL_BITS | dial.0);
+        world.start_dial(Participant::Host(self.index), address, self.start << DIAL_BITS | dial.0);
     }
 }
 

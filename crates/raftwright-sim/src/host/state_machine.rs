@@ -8,7 +8,7 @@ use super::{Host, Process};
 use crate::host::observed_store::StoreState;
 use crate::schedule::Schedule;
 use crate::world::World;
-use crate::world::clock::ScheduledEvent;
+use crate::world::clock::Work;
 
 /// Number of disk operations in the commit of a database, at most.
 const COMMIT_OPERATIONS: u64 = 6;
@@ -45,9 +45,8 @@ impl Process {
             return self.finish_machine_job(world, *job);
         }
         self.machine_job = Some(job);
-        let (host, start) = (self.index, self.start);
         let delay = 1 + world.random.below(delay_max);
-        world.schedule_after(delay, ScheduledEvent::MachineWorked { host, start });
+        self.schedule(world, delay, Work::Machine);
         world.checkers.probe("state machine busy");
     }
 

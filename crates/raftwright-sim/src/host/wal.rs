@@ -8,10 +8,10 @@ use raftwright_server::storage::group_commit::{CommitReport, GroupCommit, Task};
 
 use super::lifecycle::MemberWorkers;
 use super::{Incoming, Process};
-use crate::disk::{FailureMode, SimulatedDisk};
+use crate::disk::FailureMode;
 use crate::faults::disk::record_misdirected_write;
 use crate::world::World;
-use crate::world::clock::ScheduledEvent;
+use crate::world::clock::Work;
 
 /// The simulated log thread of a server, which writes group commits to its disk.
 #[derive(Debug)]
@@ -55,7 +55,6 @@ impl Process {
 
     /// Runs the simulated log thread until it has to wait for the disk or for work.
     pub fn run_log_thread(&mut self, world: &mut World) {
-        let (host, start) = (self.index, self.start);
         while self.ends.is_none() {
             let Some(wal) = self.workers.as_mut().map(|workers| &mut workers.wal) else { return };
             if wal.is_writing {
@@ -65,18 +64,15 @@ impl Process {
                 Task::Compact(compaction) => self.carry_out_compaction(world, &compaction),
                 Task::Write => {
                     wal.is_writing = true;
-                    let usual = world.begin_sync(host);
+                    let usual = world.begin_sync(self.index);
                     let delay = self.sim_disk.operation_time(world.time(), usual);
-                    return world.schedule_after(delay, ScheduledEvent::Written { host, start });
+                    return self.schedule(world, delay, Work::LogWrite);
                 }
                 Task::Attest => self.write_attestation(world),
                 Task::Wait(until) => {
                     if let Some(until) = until.filter(|_| wal.timer != until) {
                         wal.timer = Some(until);
-                        world.schedule_after(
-                            until - world.now(),
-                            ScheduledEvent::LogTimer { host, start },
-                        );
+                        self.schedule(world, until - world.now(), Work::LogTimer);
                     }
                     return;
                 }
@@ -89,6 +85,7 @@ impl Process {
     /// Completes the log write that the simulated disk has finished, and reports the result to the
     /// server.
     pub fn complete_log_write(&mut self, world: &mut World) {
+        world.end_sync(self.index);
         self.write_batch(world);
         self.report_log_results(world);
         self.run_log_thread(world);
@@ -178,13 +175,13 @@ impl Process {
 
     /// Ends the server's process during a log write: some, all or nothing of the write takes
     /// effect.
-    pub(super) fn interrupt_log_write(&mut self, world: &mut World, sim_disk: &SimulatedDisk) {
+    pub(super) fn interrupt_log_write(&mut self, world: &mut World) {
         let Some(wal) = self.workers.as_mut().map(|workers| &mut workers.wal) else { return };
-        if wal.batch.is_empty() || sim_disk.has_stopped() || world.random.below(2) == 0 {
+        if wal.batch.is_empty() || self.sim_disk.has_stopped() || world.random.below(2) == 0 {
             return;
         }
         world.checkers.writes_interrupted(self.index, &wal.batch);
-        sim_disk.set_crash_point(world.random.below(3), FailureMode::Stop);
+        self.sim_disk.set_crash_point(world.random.below(3), FailureMode::Stop);
         // The disk stops during this write, or just after.
         let _ended = wal.writer.write(&wal.batch);
     }

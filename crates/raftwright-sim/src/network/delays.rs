@@ -41,12 +41,7 @@ pub(super) fn link_latency(seed: u64, reach: Reach, from: Participant, to: Parti
     if reach == Reach::Local {
         return 0;
     }
-    let number = |place| match place {
-        Participant::Host(host) => 2 * host as u64,
-        Participant::Client(client) => 2 * client as u64 + 1,
-        Participant::UnknownPeer(number) => 1 << 19 | u64::from(number),
-    };
-    let (one, other) = (number(from.min(to)), number(from.max(to)));
+    let (one, other) = (from.min(to).number(), from.max(to).number());
     WAY_MIN + random_stream(seed, "way", one << 20 | other).below(WAY_MAX - WAY_MIN + 1)
 }
 

@@ -59,6 +59,12 @@ impl LinkFaults {
         }
     }
 
+    /// Adds a fault to both directions between two hosts.
+    pub fn add_between_hosts(&mut self, number: u32, one: usize, other: usize, fault: LinkFault) {
+        self.add_fault(number, Participant::Host(one), Participant::Host(other), fault);
+        self.add_fault(number, Participant::Host(other), Participant::Host(one), fault);
+    }
+
     /// Begins to lose, duplicate or reorder single consensus messages.
     pub fn add_message_faults(&mut self, number: u32, faults: MessageFaults) {
         self.message_faults.insert(number, faults);

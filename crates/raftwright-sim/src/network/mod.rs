@@ -79,6 +79,17 @@ pub struct Network {
 /// Offset of the kind in a frame's header.
 const KIND_AT: usize = 4;
 
+impl Participant {
+    /// Returns a number below 2^20 that no other participant has.
+    fn number(self) -> u64 {
+        match self {
+            Self::Host(host) => 2 * host as u64,
+            Self::Client(client) => 2 * client as u64 + 1,
+            Self::UnknownPeer(number) => 1 << 19 | u64::from(number),
+        }
+    }
+}
+
 impl WireEnd {
     /// Returns the opposite end of a simulated connection.
     #[must_use]
@@ -113,12 +124,7 @@ impl Network {
         self.last += 1;
         let count = self.counts.entry((from, to)).or_default();
         *count += 1;
-        let number = |place| match place {
-            Participant::Host(host) => 2 * host as u64,
-            Participant::Client(client) => 2 * client as u64 + 1,
-            Participant::UnknownPeer(number) => 1 << 19 | u64::from(number),
-        };
-        let pair = (number(from) << 20 | number(to)) << 20;
+        let pair = (from.number() << 20 | to.number()) << 20;
         let random = random_stream(self.seed, "wire", pair | *count);
         let (dialler, listener) = (WireHalf::new(from), WireHalf::new(to));
         let way = self.latency(from, to);

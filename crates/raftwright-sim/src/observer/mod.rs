@@ -28,7 +28,7 @@ pub struct Observer {
     trace: Option<Vec<TraceLine>>,
     narrator: Narrator,
     /// Servers by their numbers, without the one whose step is being observed.
-    servers: Vec<Option<Box<ObservedServer>>>,
+    servers: BTreeMap<usize, ObservedServer>,
     /// Server that was elected last.
     leader: Option<usize>,
     /// Session and sequence of each write that reached a server.
@@ -138,19 +138,6 @@ impl Observer {
         &mut self.hash
     }
 
-    /// Returns the last observed state of the server on a host.
-    fn observed_server(&self, host: usize) -> Option<&ObservedServer> {
-        self.servers.get(host)?.as_deref()
-    }
-
-    /// Stores the observed state of the server on a host.
-    fn store_server(&mut self, host: usize, server: Box<ObservedServer>) {
-        if self.servers.len() <= host {
-            self.servers.resize_with(host + 1, || None);
-        }
-        self.servers[host] = Some(server);
-    }
-
     /// Records that a server started as a member of the cluster.
     pub fn record_start(&mut self, host: usize, id: NodeId, log: &Log) {
         self.record_event(|| TraceEvent::Started { host, id });
@@ -159,7 +146,7 @@ impl Observer {
         if log.recovered.tail_ambiguous {
             self.count_probe(Probe::TailCut);
         }
-        match self.observed_server(host).map(|server| server.id) {
+        match self.servers.get(&host).map(|server| server.id) {
             None => self.count_probe(Probe::ServerAdmitted),
             Some(before) if before != id => self.count_probe(Probe::MemberAgain),
             Some(_) => {}
@@ -178,7 +165,7 @@ impl Observer {
             membership: None,
             membership_before: None,
         };
-        self.store_server(host, Box::new(server));
+        self.servers.insert(host, server);
     }
 
     /// Records that a server ended; `dark` if its machine lost its power.
@@ -186,14 +173,14 @@ impl Observer {
         self.record_event(|| TraceEvent::Stopped { host, dark });
         self.narrate(|narrator| narrator.stop(host, dark));
         self.hash.text(format_args!("stop {host} {dark}"));
-        if let Some(Some(server)) = self.servers.get_mut(host) {
+        if let Some(server) = self.servers.get_mut(&host) {
             server.running = false;
         }
     }
 
     /// Records a write that a replica passed to its log.
     pub fn record_log_write(&mut self, host: usize, write: &Write) {
-        let durable = self.observed_server(host).map_or(Index(0), |server| server.durable);
+        let durable = self.servers.get(&host).map_or(Index(0), |server| server.durable);
         if write.count > 0 {
             self.count_probe(Probe::EntriesAppended);
         }

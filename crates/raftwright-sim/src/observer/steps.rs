@@ -19,7 +19,7 @@ impl Observer {
     /// Records how the state of a replica changed in one step.
     pub fn record_step(&mut self, host: usize, replica: &Replica) {
         let raft = replica.raft();
-        let Some(mut server) = self.servers.get_mut(host).and_then(Option::take) else { return };
+        let Some(mut server) = self.servers.remove(&host) else { return };
         let now = (raft.commit_index(), raft.durable_index(), replica.applied_index());
         for index in [now.0, now.1, now.2, raft.last_log_id().index] {
             self.hash.number(index.0);
@@ -38,7 +38,7 @@ impl Observer {
             self.count_probe(Probe::HandingOver);
         }
         (server.trails, server.handing_over) = (trails, handing_over);
-        self.store_server(host, server);
+        self.servers.insert(host, server);
     }
 
     /// Records a change of a member's Raft role or term.
@@ -98,7 +98,7 @@ impl Observer {
             self.count_probe(Probe::JobResumed);
         }
         let leads = |server: &ObservedServer| server.running && server.role == RoleKind::Leader;
-        if self.servers.iter().flatten().any(|server| leads(server)) {
+        if self.servers.values().any(leads) {
             self.count_probe(Probe::TwoLeaders);
         }
     }

@@ -8,6 +8,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use crate::checkers::Violation;
 use crate::cluster::Cluster;
+use crate::faults::RunSettings;
 use crate::plan::{Plan, Reach, Storage};
 use crate::schedule::{InjectedFault, Schedule};
 use crate::trace::TraceLine;
@@ -35,8 +36,6 @@ pub struct RunReport {
     pub time: u64,
     /// Entries committed.
     pub committed: usize,
-    /// Commands applied.
-    pub commands: usize,
     /// Writes acknowledged.
     pub acknowledged: usize,
     /// Milliseconds from the end of all faults until every member had accepted a write. Zero with
@@ -61,8 +60,6 @@ pub struct RunFailure {
     pub length: u64,
     /// Number of servers that created the cluster.
     pub members: usize,
-    /// Number of faults that were due, including those left out. All their numbers are below it.
-    pub due: u32,
     /// Faults that were carried out.
     pub faults: Vec<InjectedFault>,
     /// Trace up to the violation, if it was requested.
@@ -74,7 +71,7 @@ pub struct RunFailure {
 /// # Errors
 /// Returns the first violation.
 pub fn run(plan: &Plan, tracing: bool) -> Result<RunReport, Box<RunFailure>> {
-    let mut cluster = Cluster::new(plan, tracing);
+    let mut cluster = Cluster::new(plan, RunSettings::draw(plan), tracing);
     let ran = catch_unwind(AssertUnwindSafe(|| run_cluster(&mut cluster)));
     let healed_after = ran.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
@@ -90,7 +87,6 @@ pub fn run(plan: &Plan, tracing: bool) -> Result<RunReport, Box<RunFailure>> {
             time: world.time().0,
             length: world.settings.fault_phase,
             members: world.settings.initial_members,
-            due: world.injected_faults.due,
             faults: std::mem::take(&mut world.injected_faults.done),
             trace: world.checkers.observer().take_trace(),
         }));
@@ -108,7 +104,6 @@ pub fn run(plan: &Plan, tracing: bool) -> Result<RunReport, Box<RunFailure>> {
         kinds: std::mem::take(&mut world.injected_faults.kinds),
         time: world.time().0,
         committed: world.checkers.committed_count(),
-        commands: world.checkers.applied_count(),
         acknowledged: world.checkers.acknowledged_count(),
         healed_after,
         probes: world.probes(),

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use raftwright_core::{Index, NodeId, Term, Time};
 use raftwright_protocol::client_core::{ClientError, Op};
-use raftwright_protocol::{Address, Answer, Consistency, Reason, Request};
+use raftwright_protocol::{Address, Answer, Reason};
 use raftwright_server::server::Member;
-use raftwright_store::{Keys, Query, Range, message};
+use raftwright_store::message;
 
 use crate::checkers::is_quorum;
 use crate::client::VirtualClient;
-use crate::client::workload::KEYS;
+use crate::client::workload::{KEYS, read_of_key};
 use crate::cluster::Cluster;
 use crate::host::NEWEST_FORMAT;
 use crate::host::new_address;
@@ -138,10 +138,9 @@ impl Cluster {
                     give_up = self.world.time() + time_limit;
                 }
             }
-            if self.world.checkers.violation().is_some() {
+            if !self.run_briefly() {
                 break;
             }
-            self.run_until(self.world.time() + 10);
         }
         give_up
     }
@@ -231,9 +230,7 @@ impl Cluster {
     fn submit_write_and_read(&mut self, host: usize, client: usize, attempt: u64) {
         let text = format!("after all, through {host}, client {client}, {attempt}");
         self.submit(client, Op::Write(message(text.as_bytes())));
-        let query = Query::Range(Range::of(Keys::One(KEYS[host % KEYS.len()].into()))).encode();
-        let consistency = Consistency::Linearizable;
-        self.submit(client, Op::Send(Request::Read { query, consistency, wait: None }));
+        self.submit(client, read_of_key(KEYS[host % KEYS.len()]));
     }
 
     /// Waits until all operations of a client have succeeded. Before `grace`, every failed one is
@@ -242,10 +239,9 @@ impl Cluster {
         let give_up = self.world.time() + self.recovery_time_max();
         for attempt in 1.. {
             while self.clients[client].pending() > 0 {
-                if self.world.checkers.violation().is_some() {
+                if !self.run_briefly() {
                     return;
                 }
-                self.run_until(self.world.time() + 10);
             }
             if !self.dead.is_empty() && !self.has_running_majority() {
                 // A membership change that was in progress has changed the majority.
@@ -315,10 +311,9 @@ impl Cluster {
                 let what = format!("healed, but {id} has not heard that it was removed");
                 self.world.checkers.fail("liveness", what);
             }
-            if self.world.checkers.violation().is_some() {
+            if !self.run_briefly() {
                 break;
             }
-            self.run_until(self.world.time() + 10);
         }
     }
 
@@ -373,10 +368,8 @@ impl Cluster {
             let (give_up, term) = (self.world.time() + time_limit, self.newest_term());
             while self.world.checkers.has_lease(id)
                 && self.world.time() < give_up
-                && self.world.checkers.violation().is_none()
-            {
-                self.run_until(self.world.time() + 10);
-            }
+                && self.run_briefly()
+            {}
             self.wait_for_agreement(self.recovery_time_max());
             if self.world.checkers.has_lease(id) && self.newest_term() == term {
                 let what =

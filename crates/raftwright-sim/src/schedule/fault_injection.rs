@@ -1,6 +1,6 @@
 //! Causes and ends the faults that a schedule injects into the simulated cluster.
 
-use raftwright_core::Random;
+use raftwright_core::{Raft, Random};
 
 use super::injected_faults::{FaultTrigger, FlappingLinks};
 use super::shapes::{self, PartitionMembers, PartitionShape};
@@ -54,11 +54,11 @@ impl Cluster {
             FaultKind::Retire => self.deliver_input(victim, Incoming::HandOver),
             FaultKind::Blackout => return Some(format!("{} servers", self.blackout())),
             FaultKind::TornWrite => {
-                self.hosts[victim].set_crash_point(random.below(12), FailureMode::Stop)
+                self.hosts[victim].sim_disk.set_crash_point(random.below(12), FailureMode::Stop)
             }
             FaultKind::CrashLoop => self.start_crash_loop(victim, random),
             FaultKind::DiskError => {
-                self.hosts[victim].set_crash_point(random.below(12), FailureMode::Error)
+                self.hosts[victim].sim_disk.set_crash_point(random.below(12), FailureMode::Error)
             }
             FaultKind::DiskHang => return self.hang_disks(victim, random),
             FaultKind::Pause => {
@@ -145,15 +145,9 @@ impl Cluster {
 
     /// Returns the host of the Raft leader with the newest term, if there is a leader.
     pub(crate) fn current_leader(&self) -> Option<usize> {
-        let leads = |host: &usize| {
-            let member = self.hosts[*host].member();
-            member.is_some_and(|member| member.replica().raft().is_leader())
-        };
+        let leaders = self.hosts.iter().filter(|host| host.is_leader());
         // A leader that was cut off may still regard itself as leader: the newest term counts.
-        let term = |host: &usize| {
-            self.hosts[*host].member().map(|member| member.replica().raft().hard_state().term)
-        };
-        (0..self.hosts.len()).filter(leads).max_by_key(term)
+        Some(leaders.max_by_key(|host| host.raft().map(Raft::term))?.index)
     }
 
     /// Chooses a random host for the next fault. Depending on the schedule, this is the leader, a
@@ -200,9 +194,14 @@ impl Cluster {
     fn start_crash_loop(&mut self, victim: usize, random: &mut Random) {
         let dark = random.below(2) == 0;
         self.stop_server(victim, dark);
-        self.hosts[victim].set_crash_point(random.below(40), FailureMode::Stop);
+        self.hosts[victim].sim_disk.set_crash_point(random.below(40), FailureMode::Stop);
+        self.start_soon(victim, random);
+    }
+
+    /// Starts a stopped server again, mostly before there is another leader.
+    pub(crate) fn start_soon(&mut self, host: usize, random: &mut Random) {
         let delay = 1 + random.below(self.world.settings.t / 5);
-        self.world.clock.schedule_after(delay, ScheduledEvent::Start { host: victim });
+        self.world.clock.schedule_after(delay, ScheduledEvent::Start { host });
     }
 
     /// Makes the disk of the victim hang, or those of a minority of the followers, depending on the
@@ -243,8 +242,7 @@ impl Cluster {
         for host in 0..self.hosts.len() {
             if self.world.disk_hangs_for_good(host) && self.stop_server(host, true) {
                 self.hosts[host].sim_disk.clear_crash_point();
-                let delay = 1 + random.below(self.world.settings.t / 5);
-                self.world.clock.schedule_after(delay, ScheduledEvent::Start { host });
+                self.start_soon(host, random);
             }
         }
     }
@@ -281,6 +279,23 @@ impl Cluster {
         self.world.clock.schedule_after(time, ScheduledEvent::EndFault(number));
         let text = || format!("{shape:?} {}, {} ways, {time} ms", address(one), pairs.len());
         (!pairs.is_empty()).then(text)
+    }
+
+    /// Disturbs the links between a host and all other hosts.
+    pub(super) fn disturb_all_links(&mut self, number: u32, host: usize, fault: LinkFault) {
+        for other in 0..self.hosts.len() {
+            self.world.network.link_faults.add_between_hosts(number, host, other, fault);
+        }
+    }
+
+    /// Lets nothing pass from the clients to the servers, except from the client `spared`.
+    pub(super) fn silence_clients(&mut self, number: u32, spared: Option<usize>) {
+        for client in (0..self.clients.len()).filter(|client| Some(*client) != spared) {
+            for host in 0..self.hosts.len() {
+                let (from, to) = (Participant::Client(client), Participant::Host(host));
+                self.world.network.link_faults.add_fault(number, from, to, LinkFault::Silence);
+            }
+        }
     }
 
     /// Begins a network partition that is cut and restored in quick succession.

@@ -45,8 +45,7 @@ impl Cluster {
         // Timeouts are up to 2 T, and a vote may be split.
         let election_max = 8 * t;
         for host in 0..self.hosts.len() {
-            let member = self.hosts[host].member();
-            let leads = member.is_some_and(|member| member.replica().raft().is_leader());
+            let leads = self.hosts[host].is_leader();
             let Some(since) = self.world.log_write_start(host).filter(|_| leads) else { continue };
             self.world.checkers.probe("leader with a hung disk");
             if now > since.0 + 3 * t + slack {
@@ -65,10 +64,8 @@ impl Cluster {
     /// hang.
     fn watch_healthy_leader(&mut self) {
         let now = self.world.time().0;
-        let leads = self.current_leader().and_then(|host| {
-            let term = self.hosts[host].member()?.replica().raft().hard_state().term;
-            Some((host, term))
-        });
+        let leads =
+            self.current_leader().and_then(|host| Some((host, self.hosts[host].raft()?.term())));
         match (self.watch.leads, leads) {
             (Some((host, term, since)), leads) if leads != Some((host, term)) => {
                 // Elections may go on until all servers have connected.

@@ -13,7 +13,6 @@ mod shapes;
 mod triggered_faults;
 
 use std::fmt;
-use std::str::FromStr;
 
 pub use injected_faults::{InjectedFault, InjectedFaults};
 pub(crate) use leadership::LeadershipWatch;
@@ -85,15 +84,5 @@ impl Schedule {
 impl fmt::Display for Schedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.name())
-    }
-}
-
-impl FromStr for Schedule {
-    type Err = String;
-
-    fn from_str(name: &str) -> Result<Self, Self::Err> {
-        let known = || Self::ALL.map(Self::name).join(", ");
-        let found = Self::ALL.into_iter().find(|schedule| schedule.name() == name);
-        found.ok_or_else(|| format!("no schedule is called {name:?}; there are {}", known()))
     }
 }

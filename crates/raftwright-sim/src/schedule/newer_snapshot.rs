@@ -7,7 +7,7 @@ use super::injected_faults::FaultTrigger;
 use super::triggered_faults::TriggerResult;
 use crate::cluster::Cluster;
 use crate::host::address;
-use crate::network::{LinkFault, Participant};
+use crate::network::LinkFault;
 use crate::world::clock::ScheduledEvent;
 
 impl Cluster {
@@ -34,8 +34,8 @@ impl Cluster {
         number: u32,
         follower: usize,
     ) -> Option<TriggerResult> {
-        let leader = self.hosts[self.current_leader()?].member()?.replica().raft();
-        let last = self.hosts[follower].member()?.replica().raft().last_log_id();
+        let leader = self.hosts[self.current_leader()?].raft()?;
+        let last = self.hosts[follower].raft()?.last_log_id();
         if leader.log_start().index <= last.index {
             return None;
         }
@@ -70,10 +70,8 @@ impl Cluster {
 
     /// Cuts all network links between a host and the other hosts, and breaks their connections.
     fn isolate_host(&mut self, number: u32, host: usize) {
+        self.disturb_all_links(number, host, LinkFault::Cut);
         for other in (0..self.hosts.len()).filter(|other| *other != host) {
-            let (one, two) = (Participant::Host(host), Participant::Host(other));
-            self.world.network.link_faults.add_fault(number, one, two, LinkFault::Cut);
-            self.world.network.link_faults.add_fault(number, two, one, LinkFault::Cut);
             self.break_connections_between(host, other);
             self.break_connections_between(other, host);
         }

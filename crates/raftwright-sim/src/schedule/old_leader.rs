@@ -5,13 +5,13 @@
 //! and has contact with all members. So recent contact does not allow a leader to answer reads.
 
 use raftwright_core::Random;
+use raftwright_protocol::Request;
 use raftwright_protocol::client_core::Op;
-use raftwright_protocol::{Consistency, Request};
-use raftwright_store::{Command, Keys, Query, Range, Txn};
+use raftwright_store::{Command, Txn};
 
 use super::injected_faults::{FaultTrigger, LeadershipTransfer};
 use super::triggered_faults::TriggerResult;
-use crate::client::workload::KEYS;
+use crate::client::workload::{KEYS, read_of_key};
 use crate::cluster::Cluster;
 use crate::host::address;
 use crate::network::{LinkFault, Participant};
@@ -22,10 +22,7 @@ impl Cluster {
     /// members to elect a successor.
     pub(super) fn request_leadership_transfer(&mut self) -> Option<TriggerResult> {
         let old = self.current_leader().filter(|_| !self.is_changing())?;
-        let membership = self.membership_of(old)?;
-        let voters = membership.voters.iter().filter_map(|id| membership.members.get(id));
-        let hosts = voters.filter_map(|member| self.host_at(&member.address));
-        if hosts.filter(|host| self.hosts[*host].member().is_some()).count() < 3 {
+        if self.voting_hosts(old)?.filter(|host| self.hosts[*host].member().is_some()).count() < 3 {
             return None;
         }
         let client = self.add_client_of_host(old);
@@ -43,25 +40,13 @@ impl Cluster {
         client: usize,
         random: &mut Random,
     ) -> Option<TriggerResult> {
-        let raft = self.hosts[old].member()?.replica().raft();
-        let target =
-            self.host_at(&raft.membership().members.get(&raft.handing_over()?)?.address)?;
+        let target = self.transfer_target(old)?;
         let t = self.world.settings.t;
         let pause = t + t / 10 + random.below(t / 10);
         self.pause_process(target, pause);
-        let link_faults = &mut self.world.network.link_faults;
-        link_faults.add_fault(
-            number,
-            Participant::Host(target),
-            Participant::Host(old),
-            LinkFault::Silence,
-        );
-        for other in (0..self.clients.len()).filter(|other| *other != client) {
-            for host in 0..self.hosts.len() {
-                let (other, host) = (Participant::Client(other), Participant::Host(host));
-                link_faults.add_fault(number, other, host, LinkFault::Silence);
-            }
-        }
+        let (from, to) = (Participant::Host(target), Participant::Host(old));
+        self.world.network.link_faults.add_fault(number, from, to, LinkFault::Silence);
+        self.silence_clients(number, Some(client));
         self.world.clock.schedule_after(4 * t, ScheduledEvent::EndFault(number));
         let text = format!("{} stands still for {pause} ms", address(target));
         Some((text, Some(FaultTrigger::Campaign(LeadershipTransfer { old, target, client }))))
@@ -74,16 +59,11 @@ impl Cluster {
         transfer: LeadershipTransfer,
     ) -> Option<TriggerResult> {
         let LeadershipTransfer { old, target, .. } = transfer;
-        let term =
-            |host: usize| Some(self.hosts[host].member()?.replica().raft().hard_state().term);
+        let term = |host: usize| Some(self.hosts[host].raft()?.term());
         if term(target)? <= term(old)? {
             return None;
         }
-        for other in (0..self.hosts.len()).filter(|other| *other != old) {
-            let (old, other) = (Participant::Host(old), Participant::Host(other));
-            self.world.network.link_faults.add_fault(number, old, other, LinkFault::Silence);
-            self.world.network.link_faults.add_fault(number, other, old, LinkFault::Silence);
-        }
+        self.disturb_all_links(number, old, LinkFault::Silence);
         let text = format!("{} is cut off, and {} campaigns", address(old), address(target));
         Some((text, Some(FaultTrigger::Succeeded(transfer))))
     }
@@ -95,7 +75,7 @@ impl Cluster {
         transfer: LeadershipTransfer,
     ) -> Option<TriggerResult> {
         let target = transfer.target;
-        if !self.hosts[target].member()?.replica().raft().is_leader() {
+        if !self.hosts[target].raft()?.is_leader() {
             return None;
         }
         let writer = self.add_client_of_host(target);
@@ -119,13 +99,11 @@ impl Cluster {
         if self.clients[writer].pending() > 0 {
             return None;
         }
-        if self.hosts[old].member()?.replica().raft().is_leader() {
+        if self.hosts[old].raft()?.is_leader() {
             self.world.checkers.probe("old leader read");
         }
         for key in KEYS {
-            let query = Query::Range(Range::of(Keys::One(key.into()))).encode();
-            let consistency = Consistency::Linearizable;
-            self.submit(client, Op::Send(Request::Read { query, consistency, wait: None }));
+            self.submit(client, read_of_key(key));
         }
         Some(format!("{} is read", address(old)))
     }

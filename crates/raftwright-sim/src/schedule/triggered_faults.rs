@@ -1,9 +1,7 @@
 //! Injected faults that wait for a trigger: a situation that seldom coincides with a fault by
 //! chance.
 
-use std::collections::BTreeSet;
-
-use raftwright_core::{ChangeKind, Membership, NodeId, Random};
+use raftwright_core::{ChangeKind, Random};
 
 use super::injected_faults::{FaultTrigger, TriggeredFault};
 use crate::cluster::Cluster;
@@ -87,7 +85,7 @@ impl Cluster {
 
     /// Stops a server for good while it is being added to the cluster and does not vote yet.
     fn stop_joining_server(&mut self, random: &mut Random) -> Option<String> {
-        let membership = self.membership_of(self.current_leader()?)?;
+        let membership = self.hosts[self.current_leader()?].raft()?.membership();
         let pending = membership.pending_change.as_ref().filter(|_| !membership.is_joint())?;
         let ChangeKind::Promote(id) = pending.kind else { return None };
         let host = self.host_at(&membership.members.get(&id)?.address)?;
@@ -113,9 +111,7 @@ impl Cluster {
     /// over. The leader then has to complete its own removal.
     fn interrupt_leadership_transfer(&mut self) -> Option<String> {
         let leaving = (0..self.hosts.len()).find(|host| self.is_leaving_member(*host, true))?;
-        let raft = self.hosts[leaving].member()?.replica().raft();
-        let target =
-            self.host_at(&raft.membership().members.get(&raft.handing_over()?)?.address)?;
+        let target = self.transfer_target(leaving)?;
         self.break_connections_between(leaving, target);
         Some(format!("{} is not told to take over from {}", address(target), address(leaving)))
     }
@@ -140,11 +136,8 @@ impl Cluster {
         random: &mut Random,
     ) -> Option<TriggerResult> {
         let leader = self.current_leader()?;
-        let membership = self.membership_of(leader)?;
-        let others = membership.voters.iter().filter_map(|id| {
-            self.host_at(&membership.members.get(id)?.address).filter(|host| *host != leader)
-        });
-        let others: Vec<usize> = others.collect();
+        let others: Vec<usize> =
+            self.voting_hosts(leader)?.filter(|host| *host != leader).collect();
         // A leader with a single follower that is silent loses its leadership.
         if others.len() < 2 {
             return None;
@@ -166,7 +159,7 @@ impl Cluster {
         leader: usize,
         follower: usize,
     ) -> Option<String> {
-        let leads = self.hosts[leader].member()?.replica().raft();
+        let leads = self.hosts[leader].raft()?;
         let member = self.hosts[follower].member()?;
         let (id, follows) = (member.identity().id, member.replica().raft());
         let at = self.world.checkers.newest_snapshot(leader);
@@ -179,18 +172,8 @@ impl Cluster {
             return None;
         }
         let (one, other) = (Participant::Host(leader), Participant::Host(follower));
-        let link_faults = &mut self.world.network.link_faults;
-        link_faults.add_fault(number, one, other, LinkFault::DropMessages);
-        for (client, host) in
-            (0..self.clients.len()).flat_map(|c| (0..self.hosts.len()).map(move |h| (c, h)))
-        {
-            link_faults.add_fault(
-                number,
-                Participant::Client(client),
-                Participant::Host(host),
-                LinkFault::Silence,
-            );
-        }
+        self.world.network.link_faults.add_fault(number, one, other, LinkFault::DropMessages);
+        self.silence_clients(number, None);
         self.break_connections_between(leader, follower);
         self.break_connections_between(follower, leader);
         let time = 4 * self.world.settings.t;
@@ -201,16 +184,23 @@ impl Cluster {
     /// Returns `true` if a host's member votes in the old half of its joint configuration but not
     /// in the new one, and its leadership matches `leads`.
     fn is_leaving_member(&self, host: usize, leads: bool) -> bool {
-        self.hosts[host].member().is_some_and(|member| {
-            let (raft, id) = (member.replica().raft(), member.identity().id);
-            let (old, new) = (&raft.membership().old_voters, &raft.membership().voters);
-            let votes_in = |half: &BTreeSet<NodeId>| half.contains(&id);
-            old.as_ref().is_some_and(votes_in) && !votes_in(new) && raft.is_leader() == leads
+        self.hosts[host].raft().is_some_and(|raft| {
+            let (id, membership) = (raft.id(), raft.membership());
+            let voted = membership.old_voters.as_ref().is_some_and(|old| old.contains(&id));
+            voted && !membership.voters.contains(&id) && raft.is_leader() == leads
         })
     }
 
-    /// Returns the cluster configuration that the member on a host currently uses.
-    pub(super) fn membership_of(&self, host: usize) -> Option<&Membership> {
-        Some(self.hosts[host].member()?.replica().raft().membership())
+    /// Returns the hosts of the voters in the configuration that a host's member uses.
+    pub(super) fn voting_hosts(&self, host: usize) -> Option<impl Iterator<Item = usize>> {
+        let membership = self.hosts[host].raft()?.membership();
+        let voters = membership.voters.iter().filter_map(|id| membership.members.get(id));
+        Some(voters.filter_map(|member| self.host_at(&member.address)))
+    }
+
+    /// Returns the host to which a leader is handing over.
+    pub(super) fn transfer_target(&self, leader: usize) -> Option<usize> {
+        let raft = self.hosts[leader].raft()?;
+        self.host_at(&raft.membership().members.get(&raft.handing_over()?)?.address)
     }
 }

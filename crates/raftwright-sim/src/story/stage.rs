@@ -91,7 +91,7 @@ impl Stage {
             without: [0].into(),
             ..Plan::of_seed(seed)
         };
-        let mut cluster = Cluster::with_settings(&plan, calm_settings(lesson, &plan), true);
+        let mut cluster = Cluster::new(&plan, calm_settings(lesson, &plan), true);
         // The simulator then sends no requests of its own.
         cluster.resting = true;
         let hosts = cluster.hosts.len();
@@ -124,7 +124,7 @@ impl Stage {
 
     /// Returns the core of a server, if it runs as a member.
     pub(super) fn raft(&self, number: usize) -> Option<&Raft> {
-        Some(self.cluster.hosts[number - 1].member()?.replica().raft())
+        self.cluster.hosts[number - 1].raft()
     }
 
     /// Makes this the moment at which a page begins the replay.
@@ -252,10 +252,8 @@ impl Stage {
     }
 
     fn disturb(&mut self, one: usize, other: usize, fault: LinkFault) {
-        let (number, hosts) = (fault_number(one, other), [one, other].map(Participant::Host));
-        let link_faults = &mut self.cluster.world.network.link_faults;
-        link_faults.add_fault(number, hosts[0], hosts[1], fault);
-        link_faults.add_fault(number, hosts[1], hosts[0], fault);
+        let number = fault_number(one, other);
+        self.cluster.world.network.link_faults.add_between_hosts(number, one, other, fault);
         if fault == LinkFault::Cut {
             self.break_connections(one, other);
         }
@@ -311,7 +309,7 @@ impl Stage {
     /// Returns the state of a server, if it differs from the last one.
     fn changed_state(&mut self, host: usize) -> Option<ServerState> {
         let (old, Cluster { hosts, world, .. }) = (&self.states[host], &mut self.cluster);
-        let Some(raft) = hosts[host].member().map(|member| member.replica().raft()) else {
+        let Some(raft) = hosts[host].raft() else {
             let role = match (hosts[host].process.is_some(), old.log.is_empty()) {
                 (false, _) => None,
                 (true, true) => Some(ServerRole::Waiting),

@@ -1,8 +1,7 @@
 //! Simulated time, and the queue of scheduled events. Events that are due at the same time happen
 //! in the order in which they were scheduled.
 
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raftwright_core::{Index, Time};
@@ -14,10 +13,8 @@ use crate::network::{Participant, WireEnd, WireId};
 pub struct EventQueue {
     now: Time,
     next: u64,
-    /// Time of the event, its sequence number, and its position in `places`.
-    queue: BinaryHeap<Reverse<(Time, u64, usize)>>,
-    places: Vec<Option<ScheduledEvent>>,
-    free: Vec<usize>,
+    /// Events by their time and their sequence number.
+    queue: BTreeMap<(Time, u64), ScheduledEvent>,
 }
 
 /// Clock of one simulated machine. It never goes back, but it may run fast or slow, and it may jump
@@ -65,116 +62,24 @@ impl HostClock {
 #[derive(Debug)]
 pub enum ScheduledEvent {
     /// Bytes reach an end of a wire.
-    Bytes {
-        /// The wire.
-        wire: WireId,
-        /// End that receives the bytes.
-        end: WireEnd,
-        /// The bytes.
-        bytes: Bytes,
-    },
-    /// One end of a wire is notified that the other end was closed.
-    Hangup {
-        /// The wire.
-        wire: WireId,
-        /// End that is notified.
-        end: WireEnd,
-    },
+    Bytes { wire: WireId, end: WireEnd, bytes: Bytes },
+    /// This end of a wire is notified that the other end was closed.
+    Hangup { wire: WireId, end: WireEnd },
     /// A wire breaks, and all data in flight is lost.
     Snap(WireId),
-    /// A sender's full socket takes bytes again.
-    Drained {
-        /// The wire.
-        wire: WireId,
-        /// End of the sender.
-        end: WireEnd,
-    },
-    /// A dial reaches the machine at an address.
-    Knock {
-        /// Server, client or unknown peer that dials.
-        from: Participant,
-        /// Address that was dialled.
-        address: String,
-        /// Number of the dial, chosen by the dialler.
-        dial: u64,
-    },
-    /// The result of a dial reaches the dialler.
-    Dialled {
-        /// Server or client that dialled.
-        to: Participant,
-        /// Number of the dial, chosen by the dialler.
-        dial: u64,
-        /// The new wire. The error is `true` if the dial was refused, and `false` if there was no
-        /// answer.
-        result: Result<WireId, bool>,
-    },
-    /// The disk has finished a log write.
-    Written {
-        /// Index of the host.
-        host: usize,
-        /// Start of the server that started the write. The event is dropped if that start has ended.
-        start: u64,
-    },
-    /// The timer of a log thread expires.
-    LogTimer {
-        /// Index of the host.
-        host: usize,
-        /// Start of the server that set the timer.
-        start: u64,
-    },
-    /// The helper thread reads old log entries.
-    Read {
-        /// Index of the host.
-        host: usize,
-        /// Start of the server that asked for the entries.
-        start: u64,
-        /// Request number of the replica.
-        request: u64,
-        /// Index of the first entry.
-        first: Index,
-        /// Index of the last entry.
-        last: Index,
-        /// Approximate limit for the size of the entries, in bytes.
-        bytes_max: u64,
-    },
-    /// A snapshot job is finished.
-    Snapshot {
-        /// Index of the host.
-        host: usize,
-        /// Start of the server that started the job.
-        start: u64,
-    },
-    /// The helper thread makes a spare segment, if one is needed.
-    Spare {
-        /// Index of the host.
-        host: usize,
-        /// Start of the server that asked for it.
-        start: u64,
-    },
-    /// The helper thread checks the free space of the disk.
-    Look {
-        /// Index of the host.
-        host: usize,
-        /// Start of the server that asked for it.
-        start: u64,
-    },
-    /// The state machine of a server has finished some work.
-    MachineWorked {
-        /// Index of the host.
-        host: usize,
-        /// Start of the server that started the work.
-        start: u64,
-    },
+    /// The full socket of the sender at this end takes bytes again.
+    Drained { wire: WireId, end: WireEnd },
+    /// A dial reaches the machine at an address. The dialler has chosen its number.
+    Knock { from: Participant, address: String, dial: u64 },
+    /// The result of a dial reaches the dialler. The error is `true` if the dial was refused, and
+    /// `false` if there was no answer.
+    Dialled { to: Participant, dial: u64, result: Result<WireId, bool> },
+    /// Work of a server is due. It is dropped if this start of the server has ended.
+    Work { host: usize, start: u64, work: Work },
     /// A host starts its server.
-    Start {
-        /// Index of the host.
-        host: usize,
-    },
+    Start { host: usize },
     /// A client chooses its next operation.
-    Think {
-        /// Index of the client.
-        client: usize,
-    },
+    Think { client: usize },
     /// The fault with this number is due.
     CauseFault(u32),
     /// The link faults of the fault with this number are removed.
@@ -183,24 +88,33 @@ pub enum ScheduledEvent {
     Flap(u32),
     /// The fault with this number checks whether the state that it waits for has come.
     CheckTrigger(u32),
-    /// The socket of a sender becomes full.
-    Filled {
-        /// The wire.
-        wire: WireId,
-        /// End of the sender.
-        end: WireEnd,
-        /// Time at which there is room again.
-        until: Time,
-    },
+    /// The socket of the sender at this end is full for a while.
+    Filled { wire: WireId, end: WireEnd, until: Time },
     /// A full disk has room again.
-    RoomAgain {
-        /// Index of the host.
-        host: usize,
-    },
+    RoomAgain { host: usize },
     /// The leadership is checked, where the schedule guarantees something about it.
     Watch,
     /// All disks are checked in the state in which a power cut would leave them.
     Inspect,
+}
+
+/// Work of a server's disk or helper threads that takes time.
+#[derive(Clone, Copy, Debug)]
+pub enum Work {
+    /// The disk finishes a log write.
+    LogWrite,
+    /// The timer of the log thread expires.
+    LogTimer,
+    /// Old log entries are read for a request of the replica, about `bytes_max` at most.
+    LogRead { request: u64, first: Index, last: Index, bytes_max: u64 },
+    /// A snapshot job is finished.
+    Snapshot,
+    /// A spare segment is made, if one is needed.
+    Spare,
+    /// The free space of the disk is measured.
+    FreeSpace,
+    /// The state machine finishes a job.
+    Machine,
 }
 
 impl ScheduledEvent {
@@ -214,12 +128,15 @@ impl ScheduledEvent {
             Self::Drained { wire, .. } => (4, wire.0),
             Self::Knock { dial, .. } => (5, *dial),
             Self::Dialled { dial, .. } => (6, *dial),
-            Self::Look { host, .. } => (7, *host as u64),
-            Self::Snapshot { host, .. } => (8, *host as u64),
-            Self::Written { host, .. } => (9, *host as u64),
-            Self::LogTimer { host, .. } => (10, *host as u64),
-            Self::Read { request, .. } => (11, *request),
-            Self::Spare { host, .. } => (12, *host as u64),
+            Self::Work { host, work, .. } => match work {
+                Work::FreeSpace => (7, *host as u64),
+                Work::Snapshot => (8, *host as u64),
+                Work::LogWrite => (9, *host as u64),
+                Work::LogTimer => (10, *host as u64),
+                Work::LogRead { request, .. } => (11, *request),
+                Work::Spare => (12, *host as u64),
+                Work::Machine => (23, *host as u64),
+            },
             Self::Start { host } => (13, *host as u64),
             Self::Think { client } => (14, *client as u64),
             Self::CauseFault(number) => (15, u64::from(*number)),
@@ -230,7 +147,6 @@ impl ScheduledEvent {
             Self::Inspect => (16, 0),
             Self::RoomAgain { host } => (21, *host as u64),
             Self::CheckTrigger(number) => (22, u64::from(*number)),
-            Self::MachineWorked { host, .. } => (23, *host as u64),
         };
         (kind << 56) ^ of
     }
@@ -246,18 +162,13 @@ impl EventQueue {
     /// Schedules an event that happens after `delay` milliseconds of simulated time.
     pub fn schedule_after(&mut self, delay: u64, what: ScheduledEvent) {
         self.next += 1;
-        let place = self.free.pop().unwrap_or(self.places.len());
-        match self.places.get_mut(place) {
-            Some(free) => *free = Some(what),
-            None => self.places.push(Some(what)),
-        }
-        self.queue.push(Reverse((self.now + delay, self.next, place)));
+        self.queue.insert((self.now + delay, self.next), what);
     }
 
     /// Returns the time of the next scheduled event.
     #[must_use]
     pub fn next_event_time(&self) -> Option<Time> {
-        self.queue.peek().map(|Reverse((at, ..))| *at)
+        self.queue.first_key_value().map(|((at, _), _)| *at)
     }
 
     /// Moves simulated time forward to `now`. No event may be due by then.
@@ -267,11 +178,8 @@ impl EventQueue {
 
     /// Moves simulated time forward to `now`, and removes the first event that is due by then.
     pub fn take_due_event(&mut self, now: Time) -> Option<ScheduledEvent> {
-        self.now = self.now.max(now);
-        self.next_event_time().filter(|at| *at <= self.now)?;
-        let Reverse((.., place)) = self.queue.pop()?;
-        self.free.push(place);
-        self.places.get_mut(place)?.take()
+        self.advance_to(now);
+        Some(self.queue.first_entry().filter(|first| first.key().0 <= self.now)?.remove())
     }
 }
 

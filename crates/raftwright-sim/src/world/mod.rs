@@ -98,23 +98,18 @@ impl World {
                 )
             }
         };
-        let mut checkers = Checkers::default();
-        if traced {
-            checkers.observer().start_recording();
-        }
-        checkers.set_initial_sessions(settings.empty_session_table());
-        checkers.set_election_timeout(settings.t);
-        checkers.set_clock_skew(settings.skew);
         let short = |revisions, age_ms| Retention { revisions, age_ms, ..Retention::DEFAULT };
         let policies = [short(3, 0), short(20, settings.t), Retention::DEFAULT];
         let history = pick(&mut random_stream(plan.seed, "history", 0), policies);
         // The checkers tell commands apart by their bytes, so either the clients compact or the leader does.
         let history = if settings.has_compactions { Retention::MANUAL } else { history };
-        checkers.set_retention(history);
+        let mut checkers = Checkers::new(&settings, history);
+        if traced {
+            checkers.observer().start_recording();
+        }
         let store_limits =
             settings.text_bytes_max.map(StoreLimits::with_text_bytes_max).unwrap_or_default();
         if let Some(host) = settings.byzantine {
-            checkers.set_false_sender(host);
             let text = format!(
                 "In this run, the server at {} forges some of its messages.",
                 address(host)
@@ -150,8 +145,11 @@ impl World {
     /// servers, because only those of the leader apply.
     pub(crate) fn store_limits(&self, host: usize) -> StoreLimits {
         let own = if host % 3 == 2 { StoreLimits::default() } else { self.store_limits.clone() };
-        let own = own.with_history(self.history);
-        if self.settings.has_small_parts() { own.with_small_parts() } else { own }
+        StoreLimits {
+            history: self.history,
+            has_small_parts: self.settings.has_small_parts(),
+            ..own
+        }
     }
 
     /// Returns `true` if a client belongs to the user with limited rights. It is the first one.

@@ -21,17 +21,10 @@ fn a_plan_is_a_command_line() {
         "--seed 8 --schedule random --members 3 --storage exceeded --network wide \
              --length 900ms --without 0-2,5,7-8"
     );
-    assert_eq!(plan.to_string().parse(), Ok(plan));
     let tolerated = Plan { storage: Some(Storage::Tolerated), ..Plan::of_seed(9) };
     assert_eq!(tolerated.to_string(), "--seed 9 --storage tolerated");
-    assert_eq!(tolerated.to_string().parse(), Ok(tolerated));
     let short = Plan { short: true, ..Plan::of_seed(9) };
     assert_eq!(short.to_string(), "--seed 9 --short");
-    assert_eq!(short.to_string().parse(), Ok(short));
-    let never = ["--schedule never", "--storage x", "--network x", "--seed 1 --beer 2"];
-    for wrong in never.into_iter().chain(["--seed", "--seed x"]) {
-        assert!(wrong.parse::<Plan>().is_err(), "{wrong}");
-    }
 }
 #[test]
 fn lists_of_fault_numbers_are_parsed() {

@@ -22,15 +22,7 @@ fn run(plan: &Plan, guilty: &[u32]) -> Result<(), Box<RunFailure>> {
     }
     let violation = Violation { checker: "commit", what: String::new() };
     let time = length + 500;
-    Err(Box::new(RunFailure {
-        violation,
-        time,
-        length,
-        members,
-        due: 100,
-        faults,
-        trace: Vec::new(),
-    }))
+    Err(Box::new(RunFailure { violation, time, length, members, faults, trace: Vec::new() }))
 }
 
 fn shrunk(guilty: &[u32], time_limit: u64) -> Shrunk {

@@ -44,8 +44,6 @@ pub(crate) struct SearchProgress {
     pub(crate) depth: u32,
     /// Number of distinct states so far.
     pub(crate) states: u64,
-    /// Number of transitions so far.
-    pub(crate) transitions: u64,
 }
 
 impl fmt::Display for Bounds {

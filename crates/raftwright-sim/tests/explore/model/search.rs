@@ -71,8 +71,8 @@ pub(super) fn search(bounds: &Bounds, progress: &mut dyn FnMut(&SearchProgress))
         }
         std::mem::swap(&mut search.level, &mut search.next);
         search.closure.deepest += 1;
-        let Closure { deepest, states, transitions, .. } = search.closure;
-        progress(&SearchProgress { depth: deepest, states, transitions });
+        let Closure { deepest, states, .. } = search.closure;
+        progress(&SearchProgress { depth: deepest, states });
     }
 }
 

@@ -1,10 +1,12 @@
-//! Fuzz target for the control connection of `raft dev`. The local cluster is already ending, so
-//! every valid request gets that answer.
+//! Requests on the control connection of `raft dev`.
 
+use raftwright_cli::exit::Exit;
+use raftwright_lab::{ControlRequest, ServerName};
+use raftwright_protocol::Address;
 use raftwright_testkit::fuzz::named;
 use raftwright_testkit::fuzz::{Cap, Target, fuzz, within};
 
-use super::*;
+use serde_json::json;
 
 #[test]
 fn control_line() {
@@ -27,14 +29,9 @@ fn control_line() {
         runs: 8000,
         check: |input| {
             let line = String::from_utf8_lossy(input);
-            let (events, _) = mpsc::channel();
             let cap = Cap { base: 8192, each: 128 };
-            let answered = within(cap, line.len(), || handle_control_request(&line, &events));
-            let problem = answered.expect_err("an error, because the cluster is ending");
-            match problem.exit {
-                Exit::NotFound => Ok(problem.what),
-                _ => Err(problem.what),
-            }
+            let parsed = within(cap, line.len(), || ControlRequest::parse(&line));
+            parsed.map(|_| "a request".into()).map_err(|problem| problem.what)
         },
     };
     fuzz(&target, || {
@@ -66,4 +63,18 @@ fn control_line() {
         made.push(named("objects in objects", "{\"ask\":".repeat(500)));
         made
     });
+}
+
+#[test]
+fn servers_are_named_in_three_ways() {
+    assert_eq!(ServerName::parse("leader"), Ok(ServerName::Leader));
+    assert_eq!(ServerName::parse("n12"), Ok(ServerName::Id(12)));
+    assert_eq!(ServerName::parse("9991"), Ok(ServerName::Address(Address::local(9991))));
+    assert_eq!(ServerName::parse(":9991"), ServerName::parse("9991"));
+    for text in ["", "n", "beer", ":99999"] {
+        assert_eq!(ServerName::parse(text).expect_err("refused").exit, Exit::Usage, "{text}");
+    }
+    for text in ["leader", "n12", ":9991"] {
+        assert_eq!(ServerName::parse(text).expect("parsed").to_string(), text);
+    }
 }
