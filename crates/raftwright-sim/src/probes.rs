@@ -340,33 +340,3 @@ probes! {
     AllMoved "all members moved" "all members had new addresses after the last power cut",
     LinesShown "lines shown" "a server printed lines of the state machine",
 }
-
-impl Probe {
-    /// Returns the probe with this name.
-    #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|probe| probe.name() == name)
-    }
-}
-
-/// Number of times that each probe was reached.
-#[derive(Clone, Debug)]
-pub struct ProbeCounts([u64; Probe::ALL.len()]);
-
-impl Default for ProbeCounts {
-    fn default() -> Self {
-        Self([0; Probe::ALL.len()])
-    }
-}
-
-impl ProbeCounts {
-    /// Adds one to the count of a probe.
-    pub const fn reach(&mut self, probe: Probe) {
-        self.0[probe as usize] += 1;
-    }
-
-    /// Returns the probes that were reached, with their counts.
-    pub fn iter(&self) -> impl Iterator<Item = (Probe, u64)> {
-        Probe::ALL.into_iter().zip(self.0).filter(|(_, count)| *count > 0)
-    }
-}

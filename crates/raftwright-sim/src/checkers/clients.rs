@@ -6,6 +6,7 @@ use raftwright_protocol::{Consistency, Outcome, ReadAnswer, Reason};
 use raftwright_store::{Answer, Keys, Query, Record, Refusal};
 
 use super::{Checkers, applied, values};
+use crate::probes::Probe;
 
 /// A client's write that has begun, with the log index after which it must be applied.
 #[derive(Clone, Debug)]
@@ -75,14 +76,12 @@ impl Checkers {
     ) {
         match answer {
             Ok(raftwright_protocol::Answer::Read(read)) => {
-                self.probe("user reads with permission");
+                self.probe(Probe::UserReads);
                 let checked = self.authority.check_read(read.applied);
                 self.record_result("authority", checked);
             }
-            Ok(raftwright_protocol::Answer::Written { .. }) => {
-                self.probe("user writes with permission")
-            }
-            Err(Some(Reason::Denied { .. })) => self.probe("user has no permission"),
+            Ok(raftwright_protocol::Answer::Written { .. }) => self.probe(Probe::UserWrites),
+            Err(Some(Reason::Denied { .. })) => self.probe(Probe::UserDenied),
             _ => {}
         }
     }
@@ -97,7 +96,7 @@ impl Checkers {
         response: &Bytes,
     ) {
         if std::mem::take(&mut self.is_full) {
-            self.probe("written after room came back");
+            self.probe(Probe::WrittenAgain);
         }
         match &asked.operation {
             HistoryPlace::Message(number) => {
@@ -108,7 +107,7 @@ impl Checkers {
                 self.record_result("linearizability", checked);
             }
             HistoryPlace::Txn if self.applied.map.is_compaction(at.index) => {
-                self.probe("history compacted");
+                self.probe(Probe::HistoryCompacted);
             }
             HistoryPlace::Txn => {}
         }
@@ -135,9 +134,9 @@ impl Checkers {
             }
         }
         self.probe(match outcome {
-            Outcome::Unknown => "outcome unknown",
-            Outcome::NotApplied => "not applied",
-            Outcome::NotSent => "nothing sent",
+            Outcome::Unknown => Probe::Unknown,
+            Outcome::NotApplied => Probe::NotApplied,
+            Outcome::NotSent => Probe::NotSent,
         });
         let applied = self.applied.applied_at(command);
         let checked = self.history.check_failed_write(command, outcome, applied);
@@ -224,13 +223,13 @@ impl Checkers {
 }
 
 /// Returns the probe that the answer to a query reaches, if any.
-fn probe_for_answer(query: &Query, answer: &Answer) -> Option<&'static str> {
+fn probe_for_answer(query: &Query, answer: &Answer) -> Option<Probe> {
     match (query, answer) {
-        (_, Answer::Refused(Refusal::Compacted { .. })) => Some("revision compacted"),
+        (_, Answer::Refused(Refusal::Compacted { .. })) => Some(Probe::RevisionCompacted),
         (Query::Range(range), Answer::Range { revision, .. }) => {
-            (1..*revision).contains(&range.revision).then_some("older revision read")
+            (1..*revision).contains(&range.revision).then_some(Probe::OlderRevision)
         }
-        (_, Answer::Events { events, .. }) => (!events.is_empty()).then_some("watch told"),
+        (_, Answer::Events { events, .. }) => (!events.is_empty()).then_some(Probe::WatchTold),
         _ => None,
     }
 }

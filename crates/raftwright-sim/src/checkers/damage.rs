@@ -18,6 +18,7 @@ use super::log_matching::digest_of;
 use super::{CheckResult, Checkers};
 use crate::disk::{DamageKind, DamageRecord, DamagedPart};
 use crate::host::address;
+use crate::probes::Probe;
 
 /// Checks that a server with a damaged disk notices the damage and does not serve wrong data.
 #[derive(Debug, Default)]
@@ -91,15 +92,13 @@ impl DamageChecker {
         &self,
         host: usize,
         error: &OpenError,
-    ) -> CheckResult<Option<&'static str>> {
+    ) -> CheckResult<Option<Probe>> {
         let (file, reason) = match error {
             OpenError::Damaged { file, .. } if file.ends_with("NODE") => {
-                (file, Some("refused disk: NODE is damaged"))
+                (file, Some(Probe::RefusedIdentity))
             }
             OpenError::Damaged { file, what, .. } => (file, probe_for_refusal(host, what)?),
-            OpenError::OtherIdentity { file, .. } => {
-                (file, Some("refused disk: another's segment"))
-            }
+            OpenError::OtherIdentity { file, .. } => (file, Some(Probe::RefusedSegmentOfAnother)),
             other => return Err(format!("host {host} cannot start: {other}")),
         };
         self.check_named_file(host, file).map(|()| reason).map_err(|why| format!("{why}: {error}"))
@@ -177,14 +176,14 @@ impl Checkers {
     /// Records a server's failed start. It may have begun a new log segment, and then the next
     /// start finds an intact log.
     pub fn start_failed(&mut self, host: usize) {
-        self.probe("start failed");
+        self.probe(Probe::StartFailed);
         self.damage.tail_damage_noticed(host);
     }
 
     /// Records that a starting server has opened its log.
     pub fn log_opened(&mut self, host: usize, log: &Log) {
         if log.recovered.tail_ambiguous {
-            self.probe("tail ambiguous");
+            self.probe(Probe::TailAmbiguous);
             self.damage.tail_damage_noticed(host);
         }
     }
@@ -197,22 +196,22 @@ impl Checkers {
     /// Records damage that the simulator did to a server's disk. Returns a description.
     pub fn disk_damaged(&mut self, host: usize, record: DamageRecord) -> String {
         self.probe(match record.kind {
-            DamageKind::Rot => "bit turned",
-            DamageKind::Stale => "page stale",
-            DamageKind::Misdirected => "write misdirected",
-            DamageKind::Gone => "segment gone",
+            DamageKind::Rot => Probe::BitTurned,
+            DamageKind::Stale => Probe::PageStale,
+            DamageKind::Misdirected => Probe::WriteAstray,
+            DamageKind::Gone => Probe::SegmentGone,
             DamageKind::Replaced => "segment replaced",
         });
         self.probe(match record.part {
-            DamagedPart::BlockBody => "block body damaged",
-            DamagedPart::BlockHeader => "block header damaged",
-            DamagedPart::SegmentHeader => "segment header damaged",
-            DamagedPart::Unused => "unused space damaged",
-            DamagedPart::NewestCommit => "newest commit damaged",
-            DamagedPart::Node => "NODE damaged",
-            DamagedPart::Shown => "shown mark damaged",
-            DamagedPart::WholeSegment => "whole segment damaged",
-            DamagedPart::Snapshot => "snapshot damaged",
+            DamagedPart::BlockBody => Probe::BodyDamaged,
+            DamagedPart::BlockHeader => Probe::HeaderDamaged,
+            DamagedPart::SegmentHeader => Probe::SegmentDamaged,
+            DamagedPart::Unused => Probe::UnusedDamaged,
+            DamagedPart::NewestCommit => Probe::NewestDamaged,
+            DamagedPart::Node => Probe::NodeDamaged,
+            DamagedPart::Shown => Probe::MarkDamaged,
+            DamagedPart::WholeSegment => Probe::WholeSegmentDamaged,
+            DamagedPart::Snapshot => Probe::SnapshotDamaged,
         });
         let text = format!("{}: {record}", address(host));
         let damage = self.damage.hosts.entry(host).or_default();
@@ -281,7 +280,7 @@ impl Checkers {
 
     /// Checks that the entries that a server reads back from its log are those that it wrote.
     pub fn check_read_entries(&mut self, host: usize, range: &LogRange) {
-        self.probe("log read back");
+        self.probe(Probe::LogReadBack);
         let Some(model) = self.disks.model_of(host) else { return };
         for entry in &range.entries {
             let (place, digest) = (position_of(entry.index), digest_of(entry));
@@ -321,7 +320,7 @@ impl Checkers {
 
     /// Records that a client's write was refused because the disk is full.
     pub fn write_refused_disk_full(&mut self) {
-        self.probe("disk full answered");
+        self.probe(Probe::RefusedDiskFull);
         self.is_full = true;
     }
 }
@@ -337,18 +336,18 @@ impl DamageRecord {
 /// Returns the probe for the reason why a server refuses its disk, so that a run shows which
 /// reasons it has reached. A block contains its position, so a valid block at a wrong place is no
 /// damage: the server wrote it there, which is an error.
-fn probe_for_refusal(host: usize, what: &str) -> CheckResult<Option<&'static str>> {
+fn probe_for_refusal(host: usize, what: &str) -> CheckResult<Option<Probe>> {
     const WRITTEN_SO: [&str; 2] = ["belongs", "is not the one that the next segment certifies"];
     if WRITTEN_SO.iter().any(|words| what.contains(words)) {
         return Err(format!("host {host} wrote what it refuses: {what}"));
     }
-    const REASONS: [(&str, &str); 8] = [
+    const REASONS: [(&str, Probe); 8] = [
         ("no snapshot goes so far", "refused disk: no snapshot is left"),
         ("which the next segment certifies", "refused disk: a certified block is damaged"),
         ("which was durable", "refused disk: a proven block is damaged"),
-        ("both copies", "refused disk: both header copies are damaged"),
+        ("both copies", Probe::RefusedCopies),
         ("that was made as", "refused disk: a segment by another name"),
-        ("order number", "refused disk: a segment is missing"),
+        ("order number", Probe::RefusedGap),
         ("newest segment is missing", "refused disk: the newest segment is missing"),
         ("its successor", "refused disk: the successor is missing"),
     ];

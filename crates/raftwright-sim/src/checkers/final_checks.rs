@@ -4,6 +4,7 @@ use raftwright_core::{Index, Time};
 
 use super::{Checkers, disks};
 use crate::disk::SimulatedDisk;
+use crate::probes::Probe;
 
 impl Checkers {
     /// Checks all disks as if the power were cut now: committed entries must be on the disks of a
@@ -25,7 +26,7 @@ impl Checkers {
                 }
                 Err(disks::LogError::Refused(error)) => {
                     match self.damage.check_open_error(*host, &error) {
-                        Ok(_) => self.probe("damage found in a copy"),
+                        Ok(_) => self.probe(Probe::CopyDamaged),
                         Err(what) => self.fail("recovery", what),
                     }
                 }

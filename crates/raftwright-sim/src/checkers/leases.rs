@@ -137,7 +137,7 @@ impl Checkers {
         if matches!(Command::decode(command), Ok(Command::RenewLeases(_))) {
             checker.service.renewal_arrived(host, *origin);
             if replica.is_machine_busy() {
-                self.observer.count_probe(Probe::RenewalWaits);
+                self.probe(Probe::RenewalWaits);
             }
         }
     }
@@ -146,7 +146,7 @@ impl Checkers {
     pub fn measure_service(&mut self, host: usize, now: Time, replica: &Replica, ready: &Ready) {
         let outage = self.leases.service.record_step(host, now, replica, ready);
         if let Some(probe) = outage.filter(|_| !self.leases.leases.is_empty()) {
-            self.observer.count_probe(probe);
+            self.probe(probe);
         }
     }
 
@@ -157,7 +157,7 @@ impl Checkers {
         if let Some(Command::RevokeLease(id)) = command
             && self.leases.leases.remove(&id).is_some()
         {
-            self.observer.count_probe(Probe::LeaseRevoked);
+            self.probe(Probe::LeaseRevoked);
         }
         self.check_expired_leases(seen);
         let arrival = self.leases.arrivals.remove(&(seen.at.term, seen.command.clone()));
@@ -191,7 +191,7 @@ impl Checkers {
         let now = self.leases.moment(self.observer.time());
         let ended = self.leases.leases.extract_if(.., |id, _| !self.applied.map.has_lease(*id));
         for (id, Lease { ttl, sent, .. }) in ended.collect::<Vec<_>>() {
-            self.observer.count_probe(Probe::LeaseExpired);
+            self.probe(Probe::LeaseExpired);
             self.leases.expired.insert(id, sent.fastest + ttl);
             let (lasted, served) = (now.fastest - sent.fastest, now.served - sent.served);
             let what = format!("lease {id} of {ttl} ms ends at {} after {lasted} ms", seen.at);

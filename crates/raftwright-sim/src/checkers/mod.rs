@@ -46,6 +46,7 @@ use crate::faults::RunSettings;
 use crate::host::observed_store::MachineActivity;
 use crate::network::byzantine::KnownCommit;
 use crate::observer::Observer;
+use crate::probes::Probe;
 use crate::trace::TraceEvent;
 
 pub use clients::{StartedRead, StartedWrite, WatchProgress};
@@ -139,8 +140,8 @@ impl Checkers {
     }
 
     /// Counts that the run reached a probe, which is a situation that a good simulation reaches.
-    pub fn probe(&mut self, what: &'static str) {
-        self.observer.count_probe_named(what);
+    pub fn probe(&mut self, probe: Probe) {
+        self.observer.count_probe(probe);
     }
 
     /// Returns the observer, which sees the same events as the checkers and records the trace of
@@ -182,7 +183,7 @@ impl Checkers {
     /// Checks an alarm: a member reports a message that no correct member sends. It is a violation
     /// unless the simulator sent such a message.
     pub fn check_alarm(&mut self, what: String, expected: bool) {
-        self.probe("alarm");
+        self.probe(Probe::Alarm);
         if !expected {
             self.fail("alarm", what);
         }
@@ -218,7 +219,7 @@ impl Checkers {
         base: Option<&Snapshot>,
         sim_disk: &SimulatedDisk,
     ) {
-        self.probe("member started");
+        self.probe(Probe::MemberStarted);
         self.observer.record_start(host, me.id, log);
         let is_counted = !log.recovered.is_start_uncounted;
         if !is_counted {
@@ -265,7 +266,7 @@ impl Checkers {
 
     /// Records the end of a server's process; `dark` if its machine lost its power.
     pub fn process_stopped(&mut self, host: usize, dark: bool) {
-        self.probe(if dark { "power lost" } else { "process ended" });
+        self.probe(if dark { Probe::PowerLost } else { Probe::ProcessEnded });
         self.observer.record_stop(host, dark);
         self.printed_lines.process_stopped(host, dark);
     }
@@ -280,7 +281,7 @@ impl Checkers {
     /// which lines it has printed.
     pub fn machine_started(&mut self, host: usize, shown: Index, lost: bool) {
         if lost {
-            self.probe("shown mark lost");
+            self.probe(Probe::MarkLost);
         }
         self.damage.process_started(host);
         self.applied.machine_started(host);
@@ -333,7 +334,7 @@ impl Checkers {
         let checked = self.memberships.check_submitted_write(host, write, raft);
         self.record_result("one change at a time", checked);
         if write.truncate_from.is_some() {
-            self.probe("entries replaced");
+            self.probe(Probe::EntriesReplaced);
         }
         self.observer.record_log_write(host, write);
         match self.disks.write_submitted(host, write, self.commits.committed_entries()) {
@@ -352,7 +353,7 @@ impl Checkers {
     /// Checks that a snapshot covers all entries up to this one, because the log begins anew after
     /// it.
     fn log_replaced(&mut self, host: usize, at: LogId) {
-        self.probe("log begun anew");
+        self.probe(Probe::LogAnew);
         self.check_compaction(host, at);
         match self.snapshots.committed_configurations(at.index, self.commits.committed_entries()) {
             Ok(below) => self.memberships.member_started(host, below),
@@ -439,7 +440,7 @@ impl Checkers {
 
     /// Checks a member that becomes leader.
     pub fn check_new_leader(&mut self, host: usize, term: Term, raft: &Raft) {
-        self.probe("leader elected");
+        self.probe(Probe::LeaderElected);
         self.elected_logs.leader_elected(host, term, &self.disks);
         self.leadership.leader_elected(host, term, self.now);
         let checked = self.elections.check_new_leader(self.disks.id_of(host), term, raft);

@@ -25,6 +25,7 @@ use crate::host::database::DATABASE;
 use crate::host::observed_store::{
     CommandSummary, ObservedStore, RestoredState, StoreLimits, StoreObserver,
 };
+use crate::probes::Probe;
 
 /// Checks that snapshots contain the state after the committed entries, and are the same on all
 /// members.
@@ -302,7 +303,7 @@ impl Checkers {
         let before = newest(self);
         self.check_snapshots_on_disk(host, sim_disk);
         if newest(self) < before {
-            self.probe("snapshot file removed");
+            self.probe(Probe::FileRemoved);
         }
     }
 

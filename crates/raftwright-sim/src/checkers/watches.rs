@@ -136,11 +136,11 @@ impl Checkers {
             one.mod_revision() == next.mod_revision() && one.key() > next.key()
         };
         if events.windows(2).any(is_unsorted) {
-            self.observer.count_probe(Probe::WatchOrderOfOperations);
+            self.probe(Probe::WatchOrderOfOperations);
         }
         if events.iter().any(|event| self.applied.map.is_end_of_lease(event.record.mod_revision()))
         {
-            self.observer.count_probe(Probe::WatchEndOfLease);
+            self.probe(Probe::WatchEndOfLease);
         }
         if let Err((checker, what)) = watch.check_response(&self.applied.map, events, through) {
             self.fail_watch(checker, watch, &what);
@@ -149,7 +149,7 @@ impl Checkers {
 
     /// Checks a progress notification: the client has all events up to this revision, and knows no newer one.
     pub fn check_watch_progress(&mut self, watch: &mut WatchHistory, revision: u64) {
-        self.observer.count_probe(Probe::WatchProgress);
+        self.probe(Probe::WatchProgress);
         let missing = watch.due_events(&self.applied.map, revision);
         if !missing.is_empty() || !(watch.known..=self.map_revision()).contains(&revision) {
             let what = format!("is told the progress {revision}, and lacks {missing:?}");
@@ -161,7 +161,7 @@ impl Checkers {
     /// Checks a watch that a member cancels after the entry `applied`: its next revision is compacted, and
     /// `compacted` is the first one that is not.
     pub fn check_watch_compacted(&mut self, watch: &WatchHistory, compacted: u64, applied: Index) {
-        self.observer.count_probe(Probe::WatchCompacted);
+        self.probe(Probe::WatchCompacted);
         let oldest = self.applied.map.oldest_revision(applied);
         if watch.known >= oldest || compacted != oldest + 1 {
             let what = format!("is compacted at {compacted}; the history begins after {oldest}");
@@ -171,7 +171,7 @@ impl Checkers {
 
     /// Checks a feed that finds the changes after a revision compacted. Only a state from a snapshot may lack them.
     pub fn check_missed_changes(&mut self, after: u64, restored_revision: u64) {
-        self.observer.count_probe(Probe::FeedCompacted);
+        self.probe(Probe::FeedCompacted);
         if restored_revision == 0 {
             self.fail("watch reliable", format!("a feed misses the changes after {after}"));
         }

@@ -24,6 +24,7 @@ use crate::checkers::{self, WatchProgress};
 use crate::host::local_calls::LocalCaller;
 use crate::host::observed_store::message_text;
 use crate::network::{Participant, WireEnd, WireId};
+use crate::probes::Probe;
 use crate::trace::TraceEvent;
 use crate::world::World;
 
@@ -247,7 +248,7 @@ impl VirtualClient {
         match world.receive(wire, WireEnd::Dialler, bytes) {
             None => {}
             Some(Err(_)) if world.network.has_corrupted_data(wire, WireEnd::Dialler) => {
-                world.checkers.probe("spoilt frame noticed");
+                world.checkers.probe(Probe::SpoiltNoticed);
                 self.ended(world, wire);
             }
             Some(Err(what)) => world.checkers.fail("codec", what),
@@ -467,18 +468,18 @@ fn report_looked_up_outcome(
 }
 
 /// Returns the probe that an answer to a client reaches, if any.
-fn probe_for_answer(answer: &Answer) -> Option<&'static str> {
+fn probe_for_answer(answer: &Answer) -> Option<Probe> {
     match answer {
-        Answer::Changed(Changed::Added { .. }) => Some("member added"),
-        Answer::Changed(Changed::AlreadyMember { .. }) => Some("member there already"),
-        Answer::Changed(Changed::Removed { .. }) => Some("member removed"),
-        Answer::Changed(Changed::Undone { .. }) => Some("member given up"),
-        Answer::Changed(Changed::Demoted { .. }) => Some("member demoted"),
+        Answer::Changed(Changed::Added { .. }) => Some(Probe::MemberAdded),
+        Answer::Changed(Changed::AlreadyMember { .. }) => Some(Probe::MemberThere),
+        Answer::Changed(Changed::Removed { .. }) => Some(Probe::MemberRemoved),
+        Answer::Changed(Changed::Undone { .. }) => Some(Probe::MemberGivenUp),
+        Answer::Changed(Changed::Demoted { .. }) => Some(Probe::MemberDemoted),
         Answer::Changed(Changed::Replaced { address, old_address, .. }) => {
             let refilled = address == old_address;
-            Some(if refilled { "member refilled at its address" } else { "member replaced" })
+            Some(if refilled { "member refilled at its address" } else { Probe::MemberReplaced })
         }
-        Answer::Changed(Changed::Updated { .. }) => Some("member moved"),
+        Answer::Changed(Changed::Updated { .. }) => Some(Probe::MemberMoved),
         Answer::Transferred { .. } => Some("leadership transferred"),
         _ => None,
     }

@@ -150,7 +150,7 @@ impl Watchers {
                 _ => return,
             };
             if matches!(watcher.state, WatcherState::Watching(_)) {
-                checkers.observer().count_probe(probe);
+                checkers.probe(probe);
             }
         }
         watcher.move_to(hosts[random.below(hosts.len() as u64) as usize].member_start());
@@ -175,7 +175,7 @@ impl Watchers {
         while feed.through() < store.revision() {
             let after = feed.through();
             if after < restored_revision {
-                checkers.observer().count_probe(Probe::FeedAfterSnapshot);
+                checkers.probe(Probe::FeedAfterSnapshot);
             }
             let changes = store.changes(&Keys::prefix(""), after, u64::MAX);
             for watcher in self.watchers.iter_mut().filter(|one| one.member == Some(member)) {
@@ -217,7 +217,7 @@ impl Watchers {
             WatcherState::Starting(start) => {
                 let newest = state.store.revision();
                 if *start > newest + 1 {
-                    checkers.observer().count_probe(Probe::WatchFromFuture);
+                    checkers.probe(Probe::WatchFromFuture);
                 }
                 selection.compacted = compacted_revision(state.store).min(newest);
                 let cursor = Cursor::new(*start, newest);
@@ -298,7 +298,7 @@ impl Watch {
                     let is_restored = first.record.mod_revision() <= restored_revision;
                     let probe =
                         if is_restored { Probe::WatchReadsSnapshot } else { Probe::WatchBehind };
-                    checkers.observer().count_probe(probe);
+                    checkers.probe(probe);
                 }
                 selection.events(&changes, through, batch_bytes)
             }
@@ -341,7 +341,7 @@ fn read_page(
         Answer::Range { revision, found } => {
             let listed = if page.revision == 0 { revision } else { page.revision };
             if listed < revision {
-                checkers.observer().count_probe(Probe::ListAtOlderRevision);
+                checkers.probe(Probe::ListAtOlderRevision);
             }
             match (Range { limit: 0, ..page.clone() }).rest(revision, &found) {
                 Some(rest) => WatcherState::Listing(Range { limit: PAGE_KEYS, ..rest }),
@@ -351,7 +351,7 @@ fn read_page(
         // This member is behind the one that answered the first page.
         Answer::Refused(Refusal::Future { .. }) => WatcherState::Listing(page.clone()),
         _ => {
-            checkers.observer().count_probe(Probe::ListCompacted);
+            checkers.probe(Probe::ListCompacted);
             WatcherState::Listing(first_page(keys))
         }
     }

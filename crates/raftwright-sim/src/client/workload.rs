@@ -19,6 +19,7 @@ use crate::cluster::Cluster;
 use crate::host::{Host, address, alternative_address};
 use crate::network::Participant;
 use crate::plan::{Reach, Storage};
+use crate::probes::Probe;
 use crate::schedule::Schedule;
 use crate::world::clock::ScheduledEvent;
 use crate::world::random::{pick, random_stream};
@@ -164,7 +165,7 @@ impl Cluster {
         self.world.clock.schedule_after(delay, ScheduledEvent::Think { client: index });
         drop(self.clients[index].take_ended());
         if self.clients[index].pending() == 0 {
-            self.world.checkers.probe("greedy client");
+            self.world.checkers.probe(Probe::Greedy);
             for _ in 0..GREEDY_READS {
                 self.submit(index, read(&Query::Count, Linearizable));
             }
@@ -397,7 +398,7 @@ impl Cluster {
             self.hosts.push(new_host);
             self.world.add_clock();
             self.world.clock.schedule_after(0, ScheduledEvent::Start { host: replacement });
-            self.world.checkers.probe("disk lost");
+            self.world.checkers.probe(Probe::DiskLost);
         }
         self.lost.contains(&host)
     }

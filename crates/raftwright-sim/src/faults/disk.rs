@@ -7,6 +7,7 @@ use crate::disk::{DamageKind, DamagedPart, SimulatedDisk, read_u64_at};
 use crate::faults::FaultKind;
 use crate::host::{Incoming, address};
 use crate::plan::Storage;
+use crate::probes::Probe;
 use crate::world::World;
 use crate::world::clock::ScheduledEvent;
 use crate::world::random::pick;
@@ -39,7 +40,7 @@ impl Cluster {
                 let left = pick(random, [0, 2048, 40 * 1024, 300 * 1024]);
                 let time = random.below(3 * t);
                 sim_disk.fill_with_other_data(left);
-                self.world.checkers.probe("disk filled");
+                self.world.checkers.probe(Probe::DiskFilled);
                 self.world.clock.schedule_after(time, ScheduledEvent::RoomAgain { host });
                 Some(format!("{name} up to {left} bytes, for {time} ms"))
             }
@@ -199,12 +200,12 @@ pub(crate) fn probe_newest_segment(world: &mut World, sim_disk: &SimulatedDisk) 
     let Some(header) = sim_disk.newest_segment_header() else { return };
     let [order, base, synced, previous] = [64, 96, 112, 120].map(|at| read_u64_at(&header, at));
     if synced >= base {
-        world.checkers.probe("tail rewritten");
+        world.checkers.probe(Probe::TailRewritten);
     }
     if previous + 1 < order {
         world.checkers.probe("segment superseded");
     }
     if header[92] == 1 {
-        world.checkers.probe("segment recycled");
+        world.checkers.probe(Probe::SegmentRecycled);
     }
 }

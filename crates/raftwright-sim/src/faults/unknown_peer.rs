@@ -24,6 +24,7 @@ use crate::cluster::Cluster;
 use crate::host::observed_store::ObservedStore;
 use crate::host::{Host, Incoming, NEWEST_FORMAT, address, credential_of};
 use crate::network::{Participant, WireEnd, WireId};
+use crate::probes::Probe;
 use crate::world::clock::ScheduledEvent;
 use crate::world::random::{new_incarnation, pick};
 
@@ -80,7 +81,7 @@ impl Cluster {
                 let waits =
                     |host: &Host| Some((host.index, host.incarnation_refusing_to_join(FOREIGN)?));
                 let found = self.hosts.iter().find_map(waits)?;
-                self.world.checkers.probe("false admission");
+                self.world.checkers.probe(Probe::FalseAdmission);
                 found
             }
             _ => (host, 0),
@@ -131,7 +132,7 @@ impl Cluster {
                 }
             }
             Some(Err(_)) if self.world.network.has_corrupted_data(wire, WireEnd::Dialler) => {
-                self.world.checkers.probe("spoilt frame noticed");
+                self.world.checkers.probe(Probe::SpoiltNoticed);
             }
             Some(Err(what)) => self.world.checkers.fail("codec", what),
         }

@@ -14,6 +14,7 @@ use raftwright_server::server::{Action, ReplicaHooks, Server};
 use super::database::is_disk_fault;
 use super::{Incoming, Process};
 use crate::host::observed_store::StoreObserver;
+use crate::probes::Probe;
 use crate::world::World;
 use crate::world::clock::Work;
 
@@ -48,7 +49,7 @@ impl ReplicaHooks for ReplicaObserver<'_> {
         }
         if let Some(InstalledSnapshot { at, skipped }) = ready.installed {
             if raft.last_log_id().index > at.index {
-                world.checkers.probe("log kept behind a snapshot");
+                world.checkers.probe(Probe::LogKept);
             }
             world.checkers.snapshot_installed(index, at, skipped);
         }
@@ -74,7 +75,7 @@ impl ReplicaHooks for ReplicaObserver<'_> {
         match &ready.halt {
             // An older program stops at an upgrade: see `Process::start_again`.
             Some(Halt::TooNew(_)) if world.settings.mixed_versions => {}
-            Some(why) if is_disk_fault(why) => world.checkers.probe("database fails"),
+            Some(why) if is_disk_fault(why) => world.checkers.probe(Probe::DatabaseFails),
             Some(why) => world.checkers.fail("halt", why.to_string()),
             None => {}
         }
@@ -112,7 +113,7 @@ impl Process {
         let handed = self.is_handing_over();
         call(&mut self.server, now, &mut observer);
         if !handed && self.is_handing_over() && self.is_disk_nearly_full(world) {
-            world.checkers.probe("full leader hands over");
+            world.checkers.probe(Probe::FullLeaderYields);
         }
         self.carry_out_actions(world);
     }
@@ -188,7 +189,7 @@ impl Process {
             Action::Tell(notice) => self.tell(world, &notice),
             Action::TellRefused(refused) => {
                 world.trace(format_args!("{}: {refused}", self.address));
-                world.checkers.probe("hello refused");
+                world.checkers.probe(Probe::HelloRefused);
             }
             Action::WarnProtocolError(what) => self.handle_protocol_error(world, &what),
             Action::RecordEvent(kind, text) => {
@@ -221,7 +222,7 @@ impl Process {
         if world.settings.byzantine.is_none() && !self.sockets.may_deliver_invalid_frames(world) {
             return world.checkers.fail("conversation", what);
         }
-        world.checkers.probe("nonsense refused");
+        world.checkers.probe(Probe::NonsenseRefused);
         world.trace(format_args!("{what}"));
     }
 

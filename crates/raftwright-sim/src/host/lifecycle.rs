@@ -27,6 +27,7 @@ use crate::client::workload::CLIENT_LIMITS;
 use crate::disk::SimulatedDisk;
 use crate::faults::disk::{probe_newest_segment, record_misdirected_write};
 use crate::host::observed_store::{ObservedStore, StoreObserver};
+use crate::probes::Probe;
 use crate::world::World;
 
 /// Log, snapshot and segment workers of a simulated server, which only a cluster member has.
@@ -112,7 +113,7 @@ impl ProcessResources {
         let base = machine.restored_snapshot();
         world.checkers.check_started_member(self.index, &me, &log, base, &self.sim_disk);
         if world.checkers.check_database(self.index, &self.sim_disk) {
-            world.checkers.probe("start fills the database");
+            world.checkers.probe(Probe::StartFills);
         }
         let start = Start {
             settings,
@@ -168,7 +169,7 @@ impl ProcessResources {
         }
         if let Some(base) = machine.restored_snapshot() {
             world.checkers.probe(match machine.is_on_disk() {
-                true => "start from a database",
+                true => Probe::FromDatabase,
                 false => "start from a snapshot",
             });
             world.trace(format_args!("{} goes on from {}", self.settings.address, base.at));
@@ -330,7 +331,7 @@ impl Process {
         if let NodeState::Removed(me, _) = &state {
             world.checkers.check_removed_member(self.index, me.id);
         }
-        world.checkers.probe("server removed");
+        world.checkers.probe(Probe::ServerRemoved);
         self.write_identity(world, state);
     }
 
@@ -342,10 +343,10 @@ impl Process {
                 let result = workers.spares.make(bytes);
                 let refused = std::mem::replace(&mut workers.refused, result.is_err());
                 world.checkers.probe(match result {
-                    Ok(()) if refused => "spare made after room came back",
-                    Ok(()) => "spare made",
-                    Err(SpareSegmentError::NoSpace { .. }) => "spare refused for lack of room",
-                    Err(SpareSegmentError::Io { .. }) => "spare failed",
+                    Ok(()) if refused => Probe::SpareAgain,
+                    Ok(()) => Probe::SpareMade,
+                    Err(SpareSegmentError::NoSpace { .. }) => Probe::SpareRefused,
+                    Err(SpareSegmentError::Io { .. }) => Probe::SpareFailed,
                 });
                 result
             }

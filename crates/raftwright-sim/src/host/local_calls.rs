@@ -11,6 +11,7 @@ use raftwright_server::server::{LocalClients, Operation};
 
 use super::Process;
 use crate::host::observed_store::ObservedStore;
+use crate::probes::Probe;
 use crate::world::World;
 use crate::world::random::random_stream;
 
@@ -85,7 +86,7 @@ impl Process {
     /// Cancels all operations of a client.
     pub(crate) fn cancel_local(&mut self, world: &mut World, caller: LocalCaller) {
         for (key, _) in self.local.open.iter().filter(|(_, call)| call.caller == caller) {
-            world.checkers.probe("local call cancelled");
+            world.checkers.probe(Probe::LocalCancelled);
             self.local.clients.cancel(world.now(), *key);
             self.due = Some(world.now());
         }
@@ -115,7 +116,7 @@ impl Process {
                 (result, _) => result,
             };
             match &result {
-                Ok(_) => world.checkers.probe("local call answered"),
+                Ok(_) => world.checkers.probe(Probe::LocalAnswered),
                 Err(_) => _ = self.local.failures.entry(caller.number).and_modify(|n| *n += 1),
             }
             world.local_results.push((caller, id, result));

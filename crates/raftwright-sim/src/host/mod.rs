@@ -31,6 +31,7 @@ use crate::disk::{FailureMode, FileContents, SimulatedDisk};
 use crate::faults::disk::record_misdirected_write;
 use crate::host::observed_store::ObservedStore;
 use crate::network::{Participant, WireEnd, WireId};
+use crate::probes::Probe;
 use crate::world::World;
 use crate::world::clock::{ScheduledEvent, Work};
 use crate::world::random::{new_incarnation, random_stream};
@@ -299,7 +300,7 @@ impl Host {
         {
             let origin = Origin { connection: LOCAL, request: 1, ..Origin::default() };
             self.deliver_input(world, Incoming::Request(Box::new((origin, Request::Init))));
-            world.checkers.probe("init requested");
+            world.checkers.probe(Probe::InitRequested);
         }
     }
 
@@ -310,7 +311,7 @@ impl Host {
         record_misdirected_write(world, self.index, &self.sim_disk);
         match error {
             OpenError::Io { .. } => world.checkers.start_failed(self.index),
-            OpenError::NoSpace { .. } => world.checkers.probe("start waits for room"),
+            OpenError::NoSpace { .. } => world.checkers.probe(Probe::StartWaits),
             _ => world.checkers.check_refused_start(self.index, error),
         }
         // If the process died during the start, the machine may have lost its power, too.

@@ -9,6 +9,7 @@ use raftwright_server::storage::snapshots::{SnapshotDone, SnapshotJob, SnapshotW
 use super::{Incoming, Process};
 use crate::disk::FailureMode;
 use crate::faults::disk::record_misdirected_write;
+use crate::probes::Probe;
 use crate::world::World;
 use crate::world::clock::Work;
 
@@ -97,14 +98,14 @@ impl Process {
     fn check_snapshot_result(&self, world: &mut World, done: &SnapshotDone) {
         match done {
             SnapshotDone::Written(Ok(info)) => {
-                world.checkers.probe("snapshot taken");
+                world.checkers.probe(Probe::SnapshotTaken);
                 world.checkers.check_snapshots_on_disk(self.index, &self.sim_disk);
                 world.checkers.check_written_snapshot(self.index, info.id, &self.sim_disk);
             }
             SnapshotDone::Written(Err(_)) => {
-                world.checkers.probe("snapshot refused for lack of room");
+                world.checkers.probe(Probe::SnapshotFull);
             }
-            SnapshotDone::Hashed(_) => world.checkers.probe("state hashed"),
+            SnapshotDone::Hashed(_) => world.checkers.probe(Probe::StateHashed),
             SnapshotDone::Came(Ok(machine)) => {
                 world.checkers.check_snapshots_on_disk(self.index, &self.sim_disk);
                 world.checkers.check_restored_machine(self.index, machine);
@@ -139,7 +140,7 @@ impl Process {
         // The disk stops during this job, or just after.
         let _ended = jobs.worker.run(job);
         if self.sim_disk.has_stopped() {
-            world.checkers.probe("snapshot cut short");
+            world.checkers.probe(Probe::SnapshotCut);
         }
         self.sim_disk.clear_crash_point();
     }

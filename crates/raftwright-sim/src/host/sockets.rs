@@ -11,6 +11,7 @@ use raftwright_server::server::{DialId, NoConnection, WriteStatus};
 
 use super::{Process, credential_of};
 use crate::network::{Participant, WireEnd, WireId};
+use crate::probes::Probe;
 use crate::world::World;
 
 /// All simulated sockets of a server, by connection. A connection from the server to itself has two
@@ -229,7 +230,7 @@ impl Process {
         what: &str,
     ) {
         if world.network.has_corrupted_data(wire, end) {
-            return world.checkers.probe("spoilt frame noticed");
+            return world.checkers.probe(Probe::SpoiltNoticed);
         }
         let byzantine = world.settings.byzantine.map(Participant::Host);
         if byzantine.is_none() || world.network.participant_at(wire, end.other()) != byzantine {

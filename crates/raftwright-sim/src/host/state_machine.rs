@@ -6,6 +6,7 @@ use raftwright_server::server::Member;
 
 use super::{Host, Process};
 use crate::host::observed_store::StoreState;
+use crate::probes::Probe;
 use crate::schedule::Schedule;
 use crate::world::World;
 use crate::world::clock::Work;
@@ -47,7 +48,7 @@ impl Process {
         self.machine_job = Some(job);
         let delay = 1 + world.random.below(delay_max);
         self.schedule(world, delay, Work::Machine);
-        world.checkers.probe("state machine busy");
+        world.checkers.probe(Probe::MachineBusy);
     }
 
     /// Ends the work of the state machine that takes time, if there is any. Then runs the server, which
@@ -106,10 +107,10 @@ impl Process {
         let has_committed = world.checkers.check_database(self.index, &self.sim_disk);
         let has_stopped = self.sim_disk.has_stopped();
         match (has_stopped, has_committed, fills) {
-            (true, _, true) => world.checkers.probe("filling of the database cut short"),
-            (true, _, false) => world.checkers.probe("commit cut short"),
-            (false, true, true) => world.checkers.probe("database filled"),
-            (false, true, false) => world.checkers.probe("database committed"),
+            (true, _, true) => world.checkers.probe(Probe::FillingCut),
+            (true, _, false) => world.checkers.probe(Probe::CommitCut),
+            (false, true, true) => world.checkers.probe(Probe::DatabaseFilled),
+            (false, true, false) => world.checkers.probe(Probe::DatabaseCommitted),
             (false, false, _) => {}
         }
         (!has_stopped).then_some(result)

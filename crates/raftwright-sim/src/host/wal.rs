@@ -10,6 +10,7 @@ use super::lifecycle::MemberWorkers;
 use super::{Incoming, Process};
 use crate::disk::FailureMode;
 use crate::faults::disk::record_misdirected_write;
+use crate::probes::Probe;
 use crate::world::World;
 use crate::world::clock::Work;
 
@@ -111,7 +112,7 @@ impl Process {
             }
             Err(error) => {
                 match error {
-                    WriteError::NoSpace { .. } => world.checkers.probe("log waits for room"),
+                    WriteError::NoSpace { .. } => world.checkers.probe(Probe::LogWaits),
                     WriteError::Failed(_) => {
                         world.checkers.writes_interrupted(self.index, &wal.batch)
                     }
@@ -139,7 +140,7 @@ impl Process {
         let member = self.server.member();
         let before = member.map(|member| member.replica().raft().log_start());
         if before.is_some_and(|before| before.index < start.index) {
-            world.checkers.probe("log compacted");
+            world.checkers.probe(Probe::LogCompacted);
         }
     }
 

@@ -20,6 +20,7 @@ use raftwright_protocol::wire::{EncodedFrame, Frame, Kind};
 
 use crate::faults::RunSettings;
 use crate::plan::Reach;
+use crate::probes::Probe;
 use crate::world::clock::{EventQueue, ScheduledEvent};
 use crate::world::random::random_stream;
 use corruption::{CorruptedFrame, flip_random_bit};
@@ -73,7 +74,7 @@ pub struct Network {
     /// Election timeout T in milliseconds.
     t: u64,
     /// Number of corrupted frames, and of lost, duplicated and reordered messages.
-    pub counted: BTreeMap<&'static str, u64>,
+    pub counted: BTreeMap<Probe, u64>,
 }
 
 /// Offset of the kind in a frame's header.
@@ -140,7 +141,7 @@ impl Network {
     }
 
     /// Counts a network fault, such as a lost message, for the statistics of the run.
-    fn count_event(&mut self, what: &'static str) {
+    fn count_event(&mut self, what: Probe) {
         *self.counted.entry(what).or_default() += 1;
     }
 
@@ -245,10 +246,10 @@ impl Network {
         };
         match luck {
             MessageFate::Good => self.transmit(clock, wire, end, bytes),
-            MessageFate::Lost => self.count_event("messages lost"),
-            MessageFate::Reordered => self.count_event("messages reordered"),
+            MessageFate::Lost => self.count_event(Probe::MessageLost),
+            MessageFate::Reordered => self.count_event(Probe::MessageReordered),
             MessageFate::Duplicated => {
-                self.count_event("messages duplicated");
+                self.count_event(Probe::MessageDuplicated);
                 self.transmit(clock, wire, end, bytes.clone());
                 self.transmit(clock, wire, end, bytes);
             }
@@ -285,7 +286,7 @@ impl Network {
             let (from, to) = (half.sent, half.sent + bytes.len() as u64);
             half.corrupted.get_or_insert(CorruptedFrame { from, to, read: false });
             bytes = flip_random_bit(&bytes, &mut found.random);
-            *self.counted.entry("frames corrupted").or_default() += 1;
+            *self.counted.entry(Probe::FrameCorrupted).or_default() += 1;
         }
         half.sent += bytes.len() as u64;
         let limit = self.link_faults.bytes_per_ms(from, to).map(|limit| (limit, self.t));

@@ -12,7 +12,7 @@ use raftwright_core::{HardState, Index, Membership, NodeId, RoleKind, Time};
 use raftwright_log::{Log, Write};
 use raftwright_server::replica::{Ready, Replica};
 
-use crate::probes::{Probe, ProbeCounts};
+use crate::probes::Probe;
 use crate::story::{Narrator, Sentence};
 use crate::trace::hash::TraceHash;
 use crate::trace::{TraceEvent, TraceLine};
@@ -22,9 +22,7 @@ use crate::trace::{TraceEvent, TraceLine};
 #[derive(Debug, Default)]
 pub struct Observer {
     now: Time,
-    reached: ProbeCounts,
-    /// Counts of probes that are not in the list, by name.
-    unlisted: BTreeMap<&'static str, u64>,
+    reached: BTreeMap<Probe, u64>,
     trace: Option<Vec<TraceLine>>,
     narrator: Narrator,
     /// Servers by their numbers, without the one whose step is being observed.
@@ -114,23 +112,14 @@ impl Observer {
     }
 
     /// Counts that the simulation run has reached a probe.
-    pub const fn count_probe(&mut self, probe: Probe) {
-        self.reached.reach(probe);
-    }
-
-    /// Counts that the simulation run has reached the probe with this name.
-    pub fn count_probe_named(&mut self, name: &'static str) {
-        match Probe::named(name) {
-            Some(probe) => self.count_probe(probe),
-            None => *self.unlisted.entry(name).or_default() += 1,
-        }
+    pub fn count_probe(&mut self, probe: Probe) {
+        *self.reached.entry(probe).or_default() += 1;
     }
 
     /// Returns how often each probe was reached.
     #[must_use]
     pub fn probe_counts(&self) -> BTreeMap<&'static str, u64> {
-        let listed = self.reached.iter().map(|(probe, count)| (probe.name(), count));
-        listed.chain(self.unlisted.iter().map(|(name, count)| (*name, *count))).collect()
+        self.reached.iter().map(|(probe, count)| (probe.name(), *count)).collect()
     }
 
     /// Returns the trace hash of this run.

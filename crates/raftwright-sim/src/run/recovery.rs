@@ -17,6 +17,7 @@ use crate::host::NEWEST_FORMAT;
 use crate::host::new_address;
 use crate::network::{Delays, Participant};
 use crate::plan::Reach;
+use crate::probes::Probe;
 use crate::trace::TraceEvent;
 use crate::world::random::{random_stream, shuffle};
 
@@ -81,7 +82,7 @@ impl Cluster {
             self.dead.insert(host);
             if self.has_running_majority() {
                 self.stop_server(host, random.below(2) == 0);
-                self.world.checkers.probe("stays dead");
+                self.world.checkers.probe(Probe::StaysDead);
             } else {
                 self.dead.remove(&host);
             }
@@ -304,7 +305,7 @@ impl Cluster {
     fn wait_for_removal_notices(&mut self) {
         let give_up = self.world.time() + 12 * self.world.settings.t;
         if self.find_removed_member().is_some() {
-            self.world.checkers.probe("removed and not told");
+            self.world.checkers.probe(Probe::RemovedUntold);
         }
         while let Some(id) = self.find_removed_member() {
             if self.world.time() >= give_up {
@@ -361,7 +362,7 @@ impl Cluster {
         while let Some((id, left)) = self.world.checkers.next_lease_end()
             && self.world.checkers.violation().is_none()
         {
-            self.world.checkers.probe("lease ends in an idle cluster");
+            self.world.checkers.probe(Probe::LeaseIdle);
             // The clock of the leader may be slow.
             let time_limit =
                 left * 1000 / (1000 - self.world.settings.skew) + self.world.settings.t;
@@ -435,7 +436,7 @@ impl Cluster {
             self.hosts[*host].move_to(new_address(*host), cluster.clone());
             self.world.checkers.address_changed(*host, new_address(*host));
         }
-        self.world.checkers.probe("all members moved");
+        self.world.checkers.probe(Probe::AllMoved);
     }
 
     /// Cuts the power of all servers once more, in the middle of writes, and checks that all
@@ -455,7 +456,7 @@ impl Cluster {
         self.run_until(self.world.time() + random.below(30));
         let members: Vec<usize> = self.running_members().map(|(host, _)| host).collect();
         self.blackout();
-        self.world.checkers.probe("last power cut");
+        self.world.checkers.probe(Probe::LastPowerCut);
         let all_move = random.below(3) == 0;
         if all_move {
             self.move_members_to_new_addresses(&members);

@@ -8,6 +8,7 @@ use raftwright_core::Term;
 use super::Schedule;
 use crate::cluster::Cluster;
 use crate::plan::Storage;
+use crate::probes::Probe;
 use crate::world::clock::ScheduledEvent;
 
 /// Last observation of the simulated cluster's leadership.
@@ -47,7 +48,7 @@ impl Cluster {
         for host in 0..self.hosts.len() {
             let leads = self.hosts[host].is_leader();
             let Some(since) = self.world.log_write_start(host).filter(|_| leads) else { continue };
-            self.world.checkers.probe("leader with a hung disk");
+            self.world.checkers.probe(Probe::LeaderDiskHung);
             if now > since.0 + 3 * t + slack {
                 let what = format!("host {host} leads on, and has been writing since {since:?}");
                 self.world.checkers.fail("slow disk", what);

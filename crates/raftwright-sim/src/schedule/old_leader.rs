@@ -15,6 +15,7 @@ use crate::client::workload::{KEYS, read_of_key};
 use crate::cluster::Cluster;
 use crate::host::address;
 use crate::network::{LinkFault, Participant};
+use crate::probes::Probe;
 use crate::world::clock::ScheduledEvent;
 
 impl Cluster {
@@ -100,7 +101,7 @@ impl Cluster {
             return None;
         }
         if self.hosts[old].raft()?.is_leader() {
-            self.world.checkers.probe("old leader read");
+            self.world.checkers.probe(Probe::OldLeaderRead);
         }
         for key in KEYS {
             self.submit(client, read_of_key(key));

@@ -20,6 +20,7 @@ use crate::host::local_calls::{LocalCaller, LocalResult};
 use crate::host::observed_store::StoreLimits;
 use crate::network::{Network, Participant, WireEnd, WireId, byzantine};
 use crate::plan::Plan;
+use crate::probes::Probe;
 use crate::schedule::InjectedFaults;
 use crate::story::Sentence;
 use crate::trace::TraceEvent;
@@ -253,7 +254,7 @@ impl World {
     pub fn switch_off(&mut self, host: usize) {
         if self.disk_hangs_for_good(host) {
             if self.log_write_start(host).is_some() {
-                self.checkers.probe("write without end");
+                self.checkers.probe(Probe::WriteWithoutEnd);
             }
             self.disks.entry(host).or_default().hangs_until = Time(0);
         }
@@ -292,7 +293,7 @@ impl World {
     #[must_use]
     pub fn probes(&mut self) -> BTreeMap<&'static str, u64> {
         let mut probes = self.checkers.observer().probe_counts();
-        probes.extend(&self.network.counted);
+        probes.extend(self.network.counted.iter().map(|(probe, count)| (probe.name(), *count)));
         probes
     }
 
@@ -373,7 +374,7 @@ impl World {
         };
         let known = self.checkers.last_commit_known_to(receiver);
         let said = byzantine::false_message_for(frame, known, &mut self.random)?;
-        self.checkers.probe("nonsense said");
+        self.checkers.probe(Probe::NonsenseSaid);
         Some(said)
     }
 
