@@ -22,7 +22,7 @@ const STEPS_MAX: u64 = 20_000;
 
 /// A simulated cluster: all servers and clients, with their environment.
 #[derive(Debug)]
-pub struct Cluster {
+pub(crate) struct Cluster {
     /// Environment that servers and clients share.
     pub world: World,
     /// The servers, initial members first.
@@ -111,7 +111,7 @@ impl Cluster {
     }
 
     /// Runs the simulation until the time `end`, or until a checker finds a violation.
-    pub fn run_until(&mut self, end: Time) {
+    pub(crate) fn run_until(&mut self, end: Time) {
         while self.world.checkers.violation().is_none() {
             self.carry_local_calls();
             self.update_wake_times();
@@ -388,15 +388,14 @@ impl Cluster {
     }
 
     /// Checks the disks of all servers in the state in which a power cut would leave them.
-    pub fn inspect_disks(&mut self) {
+    pub(crate) fn inspect_disks(&mut self) {
         let disks: Vec<(usize, SimulatedDisk)> =
             self.hosts.iter().map(|host| (host.index, host.sim_disk.clone())).collect();
         self.world.checkers.check_disks(&disks);
     }
 
     /// Returns the trace hash of the run so far, including all disk operations.
-    #[must_use]
-    pub fn trace_hash(&mut self) -> u128 {
+    pub(crate) fn trace_hash(&mut self) -> u128 {
         for host in &self.hosts {
             let disk = host.sim_disk.recorder().digest();
             self.world.checkers.observer().hash().bytes(&disk.to_le_bytes());

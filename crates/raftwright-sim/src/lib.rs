@@ -4,29 +4,29 @@
 //!
 //! A run has two parts. First there are faults: processes and machines die at any point, cables are
 //! cut, disks fail, and members come and go, while clients write. Then all faults end, and the
-//! cluster must recover within a bounded time. The [`checkers`] observe everything that crosses an
+//! cluster must recover within a bounded time. The checkers observe everything that crosses an
 //! interface, during the whole run.
 //!
 //! The simulation does not cover what `Node` adds: sockets, threads, and the real clock.
 
 #![warn(clippy::disallowed_types, clippy::disallowed_methods)]
 
-pub mod checkers;
-pub mod client;
-pub mod cluster;
+mod checkers;
+mod client;
+mod cluster;
 pub mod disk;
-pub mod faults;
-pub mod host;
+mod faults;
+mod host;
 pub mod linear;
-pub mod network;
-pub mod observer;
+mod network;
+mod observer;
 pub mod plan;
-pub mod probes;
+mod probes;
 mod run;
-pub mod schedule;
+mod schedule;
 pub mod story;
 pub mod trace;
-pub mod world;
+mod world;
 
 pub use checkers::{Violation, is_quorum};
 pub use network::Participant;

@@ -8,9 +8,8 @@ use raftwright_cli::errors::Problem;
 use raftwright_cli::exit::Exit;
 use raftwright_cli::output::Printer;
 use raftwright_sim::diagram::Period;
-use raftwright_sim::schedule::InjectedFault;
 use raftwright_sim::trace::TraceLine;
-use raftwright_sim::{Plan, RunFailure, Shrunk, diagram, shrink};
+use raftwright_sim::{InjectedFault, Plan, RunFailure, Shrunk, diagram, shrink};
 use serde_json::{Value, json};
 
 use super::seed_runner;
@@ -109,7 +108,7 @@ fn shrink_failure(plan: &Plan, failure: RunFailure, stop: &AtomicBool) -> Shrunk
 
 #[cfg(test)]
 mod tests {
-    use raftwright_sim::checkers::Violation;
+    use raftwright_sim::Violation;
 
     use super::*;
 

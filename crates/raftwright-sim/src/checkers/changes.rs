@@ -215,19 +215,23 @@ impl Difference {
 
 impl Checkers {
     /// Records that a member is restarted at another address.
-    pub fn address_changed(&mut self, host: usize, address: String) {
+    pub(crate) fn address_changed(&mut self, host: usize, address: String) {
         self.changes.moved.insert(self.disks.id_of(host), address);
     }
 
     /// Records that a client sends a request to change the members, or sends it again.
-    pub fn change_requested(&mut self, request: RequestId, change: &MemberChange) {
+    pub(crate) fn change_requested(&mut self, request: RequestId, change: &MemberChange) {
         let after = Index(self.committed_count() as u64);
         let new = || MembershipRequest { change: change.clone(), after, ended: None };
         self.changes.requests.entry(request).or_insert_with(new);
     }
 
     /// Checks the outcome of a membership change that a client is told.
-    pub fn check_change_outcome(&mut self, request: RequestId, told: Result<&Changed, Outcome>) {
+    pub(crate) fn check_change_outcome(
+        &mut self,
+        request: RequestId,
+        told: Result<&Changed, Outcome>,
+    ) {
         self.check_new_configurations();
         let checked = match told {
             Ok(changed) => self.changes.check_success(request, changed),
@@ -250,7 +254,7 @@ impl Checkers {
 
     /// Returns the last committed configuration that is not part of a change in progress, and the
     /// index of its entry.
-    pub fn final_configuration(&mut self) -> Option<(Index, Arc<Membership>)> {
+    pub(crate) fn final_configuration(&mut self) -> Option<(Index, Arc<Membership>)> {
         self.check_new_configurations();
         self.changes.final_memberships.last().cloned()
     }

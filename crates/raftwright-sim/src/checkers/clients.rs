@@ -10,7 +10,7 @@ use crate::probes::Probe;
 
 /// A client's write that has begun, with the log index after which it must be applied.
 #[derive(Clone, Debug)]
-pub struct StartedWrite {
+pub(crate) struct StartedWrite {
     /// Newest place that any client had been told when the write began.
     after: Index,
     operation: HistoryPlace,
@@ -29,7 +29,7 @@ enum HistoryPlace {
 
 /// A client's read that has begun, with the log index that its answer must have reached.
 #[derive(Clone, Debug)]
-pub struct StartedRead {
+pub(crate) struct StartedRead {
     query: Query,
     /// Newest place that any client had been told when the read began. Zero for a local read, whose
     /// answer may be older.
@@ -40,7 +40,7 @@ pub struct StartedRead {
 
 /// Keys that a client watches, and the revision up to which it was shown all changes.
 #[derive(Clone, Debug)]
-pub struct WatchProgress {
+pub(crate) struct WatchProgress {
     /// Keys that are watched.
     pub keys: Keys,
     /// Revision up to which all changes were shown.
@@ -52,7 +52,12 @@ impl Checkers {
     /// told before. Returns the value to pass to [`Checkers::check_acknowledged_write`] or
     /// [`Checkers::check_failed_write`].
     #[must_use]
-    pub fn write_started(&mut self, client: usize, now: Time, command: &Bytes) -> StartedWrite {
+    pub(crate) fn write_started(
+        &mut self,
+        client: usize,
+        now: Time,
+        command: &Bytes,
+    ) -> StartedWrite {
         self.leases.command_sent(command, now);
         let operation = match values::parse_key_write(command) {
             Some(wish) => HistoryPlace::Value(self.values.operation_called(client, now, wish)),
@@ -65,12 +70,12 @@ impl Checkers {
     }
 
     /// Records a command of the user with limited rights.
-    pub fn limited_command_sent(&mut self, command: Bytes) {
+    pub(crate) fn limited_command_sent(&mut self, command: Bytes) {
         self.authority.commands.insert(command);
     }
 
     /// Checks the answer to a read or write of the user with limited rights.
-    pub fn check_limited_answer(
+    pub(crate) fn check_limited_answer(
         &mut self,
         answer: Result<&raftwright_protocol::Answer, &Option<Reason>>,
     ) {
@@ -87,7 +92,7 @@ impl Checkers {
     }
 
     /// Checks a client's write that was acknowledged: its place in the log and its response.
-    pub fn check_acknowledged_write(
+    pub(crate) fn check_acknowledged_write(
         &mut self,
         asked: StartedWrite,
         now: Time,
@@ -119,7 +124,7 @@ impl Checkers {
 
     /// Checks a client's write that was not acknowledged: if the client was told that it is
     /// certainly not applied, it must not be.
-    pub fn check_failed_write(
+    pub(crate) fn check_failed_write(
         &mut self,
         asked: StartedWrite,
         now: Time,
@@ -145,7 +150,7 @@ impl Checkers {
 
     /// Records that a client begins a read. Returns `None` if the query cannot be decoded.
     #[must_use]
-    pub fn read_started(
+    pub(crate) fn read_started(
         &mut self,
         client: usize,
         now: Time,
@@ -163,7 +168,12 @@ impl Checkers {
 
     /// Checks the answer to a client's read; `None` if it was refused. A refused read may have been
     /// repeated, and had no effect.
-    pub fn check_read(&mut self, reading: &StartedRead, now: Time, answer: Option<&ReadAnswer>) {
+    pub(crate) fn check_read(
+        &mut self,
+        reading: &StartedRead,
+        now: Time,
+        answer: Option<&ReadAnswer>,
+    ) {
         let StartedRead { query, after, value } = reading;
         let Some(ReadAnswer { response, applied, .. }) = answer else {
             return value.iter().for_each(|value| self.values.operation_failed(value, now));
@@ -181,7 +191,7 @@ impl Checkers {
     }
 
     /// Checks the answer to a query from a member that has applied everything up to an index.
-    pub fn check_answer(
+    pub(crate) fn check_answer(
         &mut self,
         query: &Query,
         applied: Index,
@@ -200,7 +210,7 @@ impl Checkers {
 
     /// Checks the events that a client's watch reports: all changes of its keys up to revision
     /// `through`.
-    pub fn check_watch_events(
+    pub(crate) fn check_watch_events(
         &mut self,
         shown: &mut WatchProgress,
         events: &[Record],
@@ -216,8 +226,7 @@ impl Checkers {
     }
 
     /// Returns the newest revision of the key-value map.
-    #[must_use]
-    pub fn map_revision(&self) -> u64 {
+    pub(crate) fn map_revision(&self) -> u64 {
         self.applied.map.revision()
     }
 }

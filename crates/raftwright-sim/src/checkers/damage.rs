@@ -175,13 +175,13 @@ impl DamageChecker {
 impl Checkers {
     /// Records a server's failed start. It may have begun a new log segment, and then the next
     /// start finds an intact log.
-    pub fn start_failed(&mut self, host: usize) {
+    pub(crate) fn start_failed(&mut self, host: usize) {
         self.probe(Probe::StartFailed);
         self.damage.tail_damage_noticed(host);
     }
 
     /// Records that a starting server has opened its log.
-    pub fn log_opened(&mut self, host: usize, log: &Log) {
+    pub(crate) fn log_opened(&mut self, host: usize, log: &Log) {
         if log.recovered.tail_ambiguous {
             self.probe(Probe::TailAmbiguous);
             self.damage.tail_damage_noticed(host);
@@ -189,12 +189,12 @@ impl Checkers {
     }
 
     /// Records that a server's log has stored the confirmation that everything before is durable.
-    pub fn log_attested(&mut self, host: usize) {
+    pub(crate) fn log_attested(&mut self, host: usize) {
         self.damage.newest_commit_proven(host);
     }
 
     /// Records damage that the simulator did to a server's disk. Returns a description.
-    pub fn disk_damaged(&mut self, host: usize, record: DamageRecord) -> String {
+    pub(crate) fn disk_damaged(&mut self, host: usize, record: DamageRecord) -> String {
         self.probe(match record.kind {
             DamageKind::Rot => Probe::BitTurned,
             DamageKind::Stale => Probe::PageStale,
@@ -221,7 +221,7 @@ impl Checkers {
     }
 
     /// Checks a server that refuses to start because its disk is damaged. It stays down.
-    pub fn check_refused_start(&mut self, host: usize, error: &OpenError) {
+    pub(crate) fn check_refused_start(&mut self, host: usize, error: &OpenError) {
         match self.damage.check_open_error(host, error) {
             Ok(reason) => reason.into_iter().for_each(|reason| self.probe(reason)),
             Err(what) => self.fail("recovery", what),
@@ -230,7 +230,7 @@ impl Checkers {
     }
 
     /// Checks a server that cannot read its log back. Its process ends, and it stays down.
-    pub fn check_read_error(&mut self, host: usize, error: &ReadError) {
+    pub(crate) fn check_read_error(&mut self, host: usize, error: &ReadError) {
         self.probe("refused disk: a block read back is damaged");
         let checked = match error {
             ReadError::Corrupt { file, .. } => self.damage.check_named_file(host, file),
@@ -241,45 +241,40 @@ impl Checkers {
     }
 
     /// Returns `true` if a server was a member at any time.
-    #[must_use]
-    pub fn was_member(&self, host: usize) -> bool {
+    pub(crate) fn was_member(&self, host: usize) -> bool {
         self.disks.model_of(host).is_some_and(|model| model.id.is_some())
     }
 
     /// Returns `true` if a server may not notice further damage to its disk, because the data that
     /// would show it may be missing.
-    #[must_use]
-    pub fn may_hide_damage(&self, host: usize) -> bool {
+    pub(crate) fn may_hide_damage(&self, host: usize) -> bool {
         self.damage.is_damaged(host) || self.damage.uncounted.contains(&host)
     }
 
     /// Returns `true` if a whole log segment of a server was damaged. Only its other segments show
     /// that.
-    #[must_use]
-    pub fn has_damaged_segment(&self, host: usize) -> bool {
+    pub(crate) fn has_damaged_segment(&self, host: usize) -> bool {
         let is_whole = |record: &DamageRecord| record.part == DamagedPart::WholeSegment;
         self.damage.hosts.get(&host).is_some_and(|damage| damage.records.iter().any(is_whole))
     }
 
     /// Returns `true` if a server stays down because of its damaged disk.
-    #[must_use]
-    pub fn is_down(&self, host: usize) -> bool {
+    pub(crate) fn is_down(&self, host: usize) -> bool {
         self.damage.hosts.get(&host).is_some_and(|damage| damage.refuses)
     }
 
     /// Returns `true` if the server of this member stays down because of its damaged disk.
-    #[must_use]
-    pub fn is_member_down(&self, id: NodeId) -> bool {
+    pub(crate) fn is_member_down(&self, id: NodeId) -> bool {
         self.host_of(id).is_some_and(|host| self.is_down(host))
     }
 
     /// Returns the host that runs a member, if the member ever started.
-    pub fn host_of(&self, id: NodeId) -> Option<usize> {
+    pub(crate) fn host_of(&self, id: NodeId) -> Option<usize> {
         self.disks.host_of(id)
     }
 
     /// Checks that the entries that a server reads back from its log are those that it wrote.
-    pub fn check_read_entries(&mut self, host: usize, range: &LogRange) {
+    pub(crate) fn check_read_entries(&mut self, host: usize, range: &LogRange) {
         self.probe(Probe::LogReadBack);
         let Some(model) = self.disks.model_of(host) else { return };
         for entry in &range.entries {
@@ -297,15 +292,13 @@ impl Checkers {
 
     /// Returns `true` if the newest commit on a server's disk was damaged, and no later block
     /// proves that it existed.
-    #[must_use]
-    pub fn may_forget_newest_commit(&self, host: usize) -> bool {
+    pub(crate) fn may_forget_newest_commit(&self, host: usize) -> bool {
         self.damage.first_forgettable_entry(host).is_some()
     }
 
     /// Returns `true` if these entries are committed, and on the disks of a quorum that contains
     /// none of the hosts in `without`.
-    #[must_use]
-    pub fn are_on_quorum_without(
+    pub(crate) fn are_on_quorum_without(
         &self,
         first: Index,
         last: Index,
@@ -319,7 +312,7 @@ impl Checkers {
     }
 
     /// Records that a client's write was refused because the disk is full.
-    pub fn write_refused_disk_full(&mut self) {
+    pub(crate) fn write_refused_disk_full(&mut self) {
         self.probe(Probe::RefusedDiskFull);
         self.is_full = true;
     }

@@ -16,13 +16,12 @@ pub(super) struct Databases(BTreeMap<usize, (FileContents, LogId)>);
 
 impl Checkers {
     /// Returns the last entry that is durable in a server's database; `0@0` if it has none.
-    #[must_use]
-    pub fn entry_in_database(&self, host: usize) -> LogId {
+    pub(crate) fn entry_in_database(&self, host: usize) -> LogId {
         self.databases.0.get(&host).map_or_else(LogId::default, |(_, at)| *at)
     }
 
     /// Reads a server's database again. Returns `true` if it has changed.
-    pub fn look_at_database(&mut self, host: usize, sim_disk: &SimulatedDisk) -> bool {
+    pub(crate) fn look_at_database(&mut self, host: usize, sim_disk: &SimulatedDisk) -> bool {
         let durable = sim_disk.durable_files(|name| name == DATABASE);
         let (seen, at) = self.databases.0.entry(host).or_default();
         if seen.is_same(&durable) {
@@ -33,7 +32,7 @@ impl Checkers {
     }
 
     /// Checks the database of a running member, which may have been committed. Returns `true` if it was.
-    pub fn check_database(&mut self, host: usize, sim_disk: &SimulatedDisk) -> bool {
+    pub(crate) fn check_database(&mut self, host: usize, sim_disk: &SimulatedDisk) -> bool {
         if !self.look_at_database(host, sim_disk) {
             return false;
         }

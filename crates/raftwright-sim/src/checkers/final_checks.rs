@@ -9,7 +9,7 @@ use crate::probes::Probe;
 impl Checkers {
     /// Checks all disks as if the power were cut now: committed entries must be on the disks of a
     /// quorum.
-    pub fn check_disks(&mut self, disks: &[(usize, SimulatedDisk)]) {
+    pub(crate) fn check_disks(&mut self, disks: &[(usize, SimulatedDisk)]) {
         let mut logs = Vec::new();
         for (host, sim_disk) in disks {
             self.check_snapshots_on_disk(*host, sim_disk);
@@ -41,7 +41,7 @@ impl Checkers {
 
     /// Runs the final checks, when all servers agree: each must have printed every line up to its
     /// applied index.
-    pub fn check_final_state(&mut self, now: Time, hosts: &[(usize, Index)]) {
+    pub(crate) fn check_final_state(&mut self, now: Time, hosts: &[(usize, Index)]) {
         for (host, applied) in hosts {
             let checked = self.printed_lines.check_all_printed(*host, *applied);
             self.record_result("shown once", checked);

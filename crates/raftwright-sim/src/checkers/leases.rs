@@ -101,19 +101,17 @@ impl LeaseChecker {
 
 impl Checkers {
     /// Records that a clock jumps ahead.
-    pub const fn clock_jumped(&mut self, by: u64) {
+    pub(crate) const fn clock_jumped(&mut self, by: u64) {
         self.leases.jumps += by;
     }
 
     /// Returns the id of the lease that ends next, and the cluster time from the last command until its end.
-    #[must_use]
-    pub fn next_lease_end(&self) -> Option<(u64, u64)> {
+    pub(crate) fn next_lease_end(&self) -> Option<(u64, u64)> {
         self.applied.map.next_lease_end()
     }
 
     /// Returns `true` if a lease was granted and has not ended.
-    #[must_use]
-    pub fn has_lease(&self, id: u64) -> bool {
+    pub(crate) fn has_lease(&self, id: u64) -> bool {
         self.applied.map.has_lease(id)
     }
 
@@ -143,7 +141,13 @@ impl Checkers {
     }
 
     /// Records a step of a replica at this time on its clock, for the time in which leases can be renewed.
-    pub fn measure_service(&mut self, host: usize, now: Time, replica: &Replica, ready: &Ready) {
+    pub(crate) fn measure_service(
+        &mut self,
+        host: usize,
+        now: Time,
+        replica: &Replica,
+        ready: &Ready,
+    ) {
         let outage = self.leases.service.record_step(host, now, replica, ready);
         if let Some(probe) = outage.filter(|_| !self.leases.leases.is_empty()) {
             self.probe(probe);

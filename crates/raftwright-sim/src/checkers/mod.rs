@@ -49,14 +49,14 @@ use crate::observer::Observer;
 use crate::probes::Probe;
 use crate::trace::TraceEvent;
 
-pub use clients::{StartedRead, StartedWrite, WatchProgress};
+pub(crate) use clients::{StartedRead, StartedWrite, WatchProgress};
 pub use commits::is_quorum;
 pub(crate) use disks::error_of_start;
-pub use watches::{WatchEvent, WatchHistory};
+pub(crate) use watches::{WatchEvent, WatchHistory};
 
 /// All checkers of a simulated run, and the first violation that they found.
 #[derive(Debug, Default)]
-pub struct Checkers {
+pub(crate) struct Checkers {
     violation: Option<Violation>,
     disks: disks::DiskModels,
     damage: damage::DamageChecker,
@@ -107,7 +107,7 @@ impl fmt::Display for Violation {
 
 /// Term and checksum of a log entry, in place of its bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct EntryDigest {
+pub(crate) struct EntryDigest {
     /// Term of the entry.
     pub term: Term,
     /// Checksum of its kind and payload.
@@ -122,7 +122,7 @@ type NamedCheckResult = Result<(), (&'static str, String)>;
 
 impl Checkers {
     /// Creates the checkers of a run in which the leaders must keep this history.
-    pub fn new(settings: &RunSettings, history: Retention) -> Self {
+    pub(crate) fn new(settings: &RunSettings, history: Retention) -> Self {
         let mut checkers = Self { byzantine: settings.byzantine, ..Self::default() };
         checkers.snapshots.sessions = settings.empty_session_table();
         checkers.leadership.t = settings.t;
@@ -132,7 +132,7 @@ impl Checkers {
     }
 
     /// Records a violation, which ends the run as failed. Only the first one is kept.
-    pub fn fail(&mut self, checker: &'static str, what: String) {
+    pub(crate) fn fail(&mut self, checker: &'static str, what: String) {
         if self.violation.is_none() {
             self.observer.record_event(|| TraceEvent::Violation(format!("{checker}: {what}")));
             self.violation = Some(Violation { checker, what });
@@ -140,39 +140,36 @@ impl Checkers {
     }
 
     /// Counts that the run reached a probe, which is a situation that a good simulation reaches.
-    pub fn probe(&mut self, probe: Probe) {
+    pub(crate) fn probe(&mut self, probe: Probe) {
         self.observer.count_probe(probe);
     }
 
     /// Returns the observer, which sees the same events as the checkers and records the trace of
     /// the run.
-    pub const fn observer(&mut self) -> &mut Observer {
+    pub(crate) const fn observer(&mut self) -> &mut Observer {
         &mut self.observer
     }
 
     /// Returns the first violation that a checker found.
-    #[must_use]
-    pub const fn violation(&self) -> Option<&Violation> {
+    pub(crate) const fn violation(&self) -> Option<&Violation> {
         self.violation.as_ref()
     }
 
     /// Returns the number of log entries that are known to be committed.
-    #[must_use]
-    pub fn committed_count(&self) -> usize {
+    pub(crate) fn committed_count(&self) -> usize {
         self.commits.committed_count()
     }
 
     /// Returns the last entry that a member knows to be committed, and the one before it. The
     /// simulator needs them to send the member false messages.
-    #[must_use]
-    pub fn last_commit_known_to(&self, host: usize) -> KnownCommit {
+    pub(crate) fn last_commit_known_to(&self, host: usize) -> KnownCommit {
         let index = self.monotone.commit_index(host);
         let at = |index: Index| LogId { term: self.commits.term_at(index), index };
         KnownCommit { committed: at(index), before: at(index.previous()) }
     }
 
     /// Returns the last start of each peer that a member has certainly seen.
-    pub fn peer_starts_known_to(&self, host: usize) -> Vec<PeerBoot> {
+    pub(crate) fn peer_starts_known_to(&self, host: usize) -> Vec<PeerBoot> {
         self.disks
             .model_of(host)
             .into_iter()
@@ -182,7 +179,7 @@ impl Checkers {
 
     /// Checks an alarm: a member reports a message that no correct member sends. It is a violation
     /// unless the simulator sent such a message.
-    pub fn check_alarm(&mut self, what: String, expected: bool) {
+    pub(crate) fn check_alarm(&mut self, what: String, expected: bool) {
         self.probe(Probe::Alarm);
         if !expected {
             self.fail("alarm", what);
@@ -190,8 +187,7 @@ impl Checkers {
     }
 
     /// Returns the number of acknowledged writes.
-    #[must_use]
-    pub fn acknowledged_count(&self) -> usize {
+    pub(crate) fn acknowledged_count(&self) -> usize {
         self.history.acknowledged_count()
     }
 
@@ -211,7 +207,7 @@ impl Checkers {
 
     /// Checks a member that started, with its recovered log and the snapshot that it starts from,
     /// if any.
-    pub fn check_started_member(
+    pub(crate) fn check_started_member(
         &mut self,
         host: usize,
         me: &MemberIdentity,
@@ -265,21 +261,21 @@ impl Checkers {
     }
 
     /// Records the end of a server's process; `dark` if its machine lost its power.
-    pub fn process_stopped(&mut self, host: usize, dark: bool) {
+    pub(crate) fn process_stopped(&mut self, host: usize, dark: bool) {
         self.probe(if dark { Probe::PowerLost } else { Probe::ProcessEnded });
         self.observer.record_stop(host, dark);
         self.printed_lines.process_stopped(host, dark);
     }
 
     /// Checks that a member that stops because it was removed is really no longer a member.
-    pub fn check_removed_member(&mut self, host: usize, id: NodeId) {
+    pub(crate) fn check_removed_member(&mut self, host: usize, id: NodeId) {
         let checked = self.commits.check_removed_member(host, id);
         self.record_result("removal", checked);
     }
 
     /// Records that a server starts an empty state machine; `lost` if the server does not know
     /// which lines it has printed.
-    pub fn machine_started(&mut self, host: usize, shown: Index, lost: bool) {
+    pub(crate) fn machine_started(&mut self, host: usize, shown: Index, lost: bool) {
         if lost {
             self.probe(Probe::MarkLost);
         }
@@ -294,13 +290,13 @@ impl Checkers {
     }
 
     /// Records that a server is about to take a step.
-    pub fn step_begins(&mut self, host: usize, now: Time) {
+    pub(crate) fn step_begins(&mut self, host: usize, now: Time) {
         self.now = now;
         self.votes.step_begins(host, self.disks.last_log_id(host));
     }
 
     /// Records a client's request that a server handles in this step.
-    pub fn request_handled(
+    pub(crate) fn request_handled(
         &mut self,
         host: usize,
         replica: &Replica,
@@ -312,7 +308,7 @@ impl Checkers {
     }
 
     /// Records the messages in these frames, which a member handles in this step.
-    pub fn messages_received(&mut self, host: usize, from: NodeId, frames: &[Frame]) {
+    pub(crate) fn messages_received(&mut self, host: usize, from: NodeId, frames: &[Frame]) {
         for frame in frames {
             let Frame::Message(PeerMessage { content: PeerContent::Whole(message), .. }) = frame
             else {
@@ -326,7 +322,7 @@ impl Checkers {
     }
 
     /// Checks a write that a replica submitted to its log.
-    pub fn check_submitted_write(&mut self, host: usize, write: &Write, raft: &Raft) {
+    pub(crate) fn check_submitted_write(&mut self, host: usize, write: &Write, raft: &Raft) {
         self.leadership.write_submitted(host, self.now);
         if let Some(at) = write.reset {
             self.log_replaced(host, at);
@@ -362,7 +358,7 @@ impl Checkers {
     }
 
     /// Checks writes that a server's log confirmed as durable.
-    pub fn writes_persisted(&mut self, host: usize, writes: &[Write]) {
+    pub(crate) fn writes_persisted(&mut self, host: usize, writes: &[Write]) {
         self.leadership.writes_persisted(host, writes);
         self.observer.record_durable_writes(writes);
         let checked = self.disks.writes_persisted(host, writes, self.commits.committed_entries());
@@ -371,13 +367,13 @@ impl Checkers {
     }
 
     /// Records writes that a server's log began and never confirmed.
-    pub fn writes_interrupted(&mut self, host: usize, writes: &[Write]) {
+    pub(crate) fn writes_interrupted(&mut self, host: usize, writes: &[Write]) {
         self.observer.record_unconfirmed_writes(writes);
         self.disks.writes_interrupted(host, writes, self.commits.committed_entries());
     }
 
     /// Checks the identity that a server reads in its data directory.
-    pub fn check_read_identity(&mut self, host: usize, state: &NodeState) {
+    pub(crate) fn check_read_identity(&mut self, host: usize, state: &NodeState) {
         let checked = self.disks.check_identity(host, state);
         self.record_result("recovery", checked);
         self.check_bootstrap(host, state);
@@ -394,7 +390,7 @@ impl Checkers {
 
     /// Checks the new identity in a server's data directory; `None` if it was written and not
     /// confirmed.
-    pub fn check_new_identity(&mut self, host: usize, state: Option<NodeState>) {
+    pub(crate) fn check_new_identity(&mut self, host: usize, state: Option<NodeState>) {
         if let Some(state) = &state {
             self.check_bootstrap(host, state);
         }
@@ -402,7 +398,7 @@ impl Checkers {
     }
 
     /// Checks a message that a member sends to another.
-    pub fn check_sent_message(
+    pub(crate) fn check_sent_message(
         &mut self,
         host: usize,
         to: NodeId,
@@ -439,7 +435,7 @@ impl Checkers {
     }
 
     /// Checks a member that becomes leader.
-    pub fn check_new_leader(&mut self, host: usize, term: Term, raft: &Raft) {
+    pub(crate) fn check_new_leader(&mut self, host: usize, term: Term, raft: &Raft) {
         self.probe(Probe::LeaderElected);
         self.elected_logs.leader_elected(host, term, &self.disks);
         self.leadership.leader_elected(host, term, self.now);
@@ -450,7 +446,7 @@ impl Checkers {
     }
 
     /// Checks the state of a replica after each step.
-    pub fn check_replica(&mut self, host: usize, replica: &Replica) {
+    pub(crate) fn check_replica(&mut self, host: usize, replica: &Replica) {
         self.observer.record_step(host, replica);
         self.check_none_waiting(host);
         let checked = self.monotone.check_step(host, replica);
@@ -474,7 +470,7 @@ impl Checkers {
     }
 
     /// Checks a state machine that was restored from a snapshot, applied commands, or both.
-    pub fn check_machine_activity(
+    pub(crate) fn check_machine_activity(
         &mut self,
         host: usize,
         activity: MachineActivity,
@@ -499,7 +495,7 @@ impl Checkers {
     }
 
     /// Checks the line that a server printed for a log entry.
-    pub fn check_printed_line(&mut self, host: usize, index: Index, text: Vec<u8>) {
+    pub(crate) fn check_printed_line(&mut self, host: usize, index: Index, text: Vec<u8>) {
         self.observer.record_output(host, index, &text);
         let may_repeat = self.damage.may_repeat_lines(host);
         let checked = self.printed_lines.check_line(host, index, text, may_repeat);

@@ -271,7 +271,7 @@ impl SnapshotChecker {
 impl Checkers {
     /// Checks the snapshots that a power cut would leave on a server's disk. Called when some may
     /// be new or missing.
-    pub fn check_snapshots_on_disk(&mut self, host: usize, sim_disk: &SimulatedDisk) {
+    pub(crate) fn check_snapshots_on_disk(&mut self, host: usize, sim_disk: &SimulatedDisk) {
         let (found, wrong) = self.snapshots.read_snapshots(host, sim_disk);
         if !wrong.is_empty() && !self.damage.is_damaged(host) {
             self.fail("snapshots agree", format!("host {host}: {}", wrong.join("; ")));
@@ -283,7 +283,12 @@ impl Checkers {
 
     /// Checks a snapshot that a member wrote. It shares files with earlier snapshots, but must not
     /// contain damage from before the process began, because the right bytes were in memory.
-    pub fn check_written_snapshot(&mut self, host: usize, id: LogId, sim_disk: &SimulatedDisk) {
+    pub(crate) fn check_written_snapshot(
+        &mut self,
+        host: usize,
+        id: LogId,
+        sim_disk: &SimulatedDisk,
+    ) {
         if !self.damage.has_only_old_snapshot_damage(host) {
             return;
         }
@@ -298,7 +303,7 @@ impl Checkers {
     }
 
     /// Checks the snapshots of a server that has removed those that its database has reached.
-    pub fn files_discarded(&mut self, host: usize, sim_disk: &SimulatedDisk) {
+    pub(crate) fn files_discarded(&mut self, host: usize, sim_disk: &SimulatedDisk) {
         let newest = |checkers: &Self| checkers.snapshots.servers.get(&host).map(|it| it.newest);
         let before = newest(self);
         self.check_snapshots_on_disk(host, sim_disk);
@@ -308,14 +313,13 @@ impl Checkers {
     }
 
     /// Returns the term and index of the newest snapshot that is durable on a server, as a file or in its database.
-    #[must_use]
-    pub fn newest_snapshot(&self, host: usize) -> LogId {
+    pub(crate) fn newest_snapshot(&self, host: usize) -> LogId {
         let file = self.snapshots.servers.get(&host).map(|server| server.newest);
         file.unwrap_or_default().max(self.entry_in_database(host))
     }
 
     /// Checks that a member takes a snapshot only of entries that are applied and durable.
-    pub fn check_snapshot_index(&mut self, host: usize, at: LogId, replica: &Replica) {
+    pub(crate) fn check_snapshot_index(&mut self, host: usize, at: LogId, replica: &Replica) {
         let durable = self.disks.model_of(host).map_or(0, |model| model.durable.len() as u64);
         if at.index.0 > durable || at.index != replica.applied_index() {
             let applied = replica.applied_index();
@@ -328,7 +332,7 @@ impl Checkers {
 
     /// Checks the sessions and the configuration of a state machine that is about to continue from
     /// a snapshot, of a leader or its own.
-    pub fn check_restored_machine(&mut self, host: usize, machine: &Machine) {
+    pub(crate) fn check_restored_machine(&mut self, host: usize, machine: &Machine) {
         // A machine that was kept from an earlier start has applied more since.
         let base = machine.restored_snapshot().filter(|base| base.at.index == machine.applied());
         let Some(base) = base else { return };
@@ -363,7 +367,7 @@ impl Checkers {
 
     /// Checks that a durable snapshot covers the entries up to this one, which a log drops. Damaged
     /// disks are not checked, because their snapshots may be unreadable.
-    pub fn check_compaction(&mut self, host: usize, through: LogId) {
+    pub(crate) fn check_compaction(&mut self, host: usize, through: LogId) {
         let newest = self.newest_snapshot(host);
         if through.index > newest.index && !self.damage.is_damaged(host) {
             let what = format!(
@@ -375,7 +379,7 @@ impl Checkers {
 
     /// Records that a member installs a snapshot from the leader. The member does not apply the
     /// last `skipped` entries.
-    pub fn snapshot_installed(&mut self, host: usize, at: LogId, skipped: u64) {
+    pub(crate) fn snapshot_installed(&mut self, host: usize, at: LogId, skipped: u64) {
         self.snapshots.servers.entry(host).or_default().installed = Some(at);
         if skipped == 0 {
             self.fail("monotone", format!("host {host} had applied {at} and goes back to it"));
@@ -384,7 +388,7 @@ impl Checkers {
     }
 
     /// Checks that an installed snapshot is durable when the member reports it to the leader.
-    pub fn check_reported_snapshot(&mut self, host: usize) {
+    pub(crate) fn check_reported_snapshot(&mut self, host: usize) {
         let server = self.snapshots.servers.get(&host);
         let Some(at) = server.and_then(|server| server.installed) else {
             return self.fail("durable before sent", format!("host {host} installed nothing"));

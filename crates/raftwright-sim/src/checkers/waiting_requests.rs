@@ -9,7 +9,7 @@ use super::Checkers;
 
 impl Checkers {
     /// Records the requests that a server received from a client with few requests in progress.
-    pub fn requests_received(&mut self, from: ConnectionId, frames: &[Frame]) {
+    pub(crate) fn requests_received(&mut self, from: ConnectionId, frames: &[Frame]) {
         let request = |frame: &Frame| match frame {
             Frame::Request { id, .. } => Some((from.0, *id)),
             _ => None,
@@ -18,7 +18,7 @@ impl Checkers {
     }
 
     /// Records a request of such a client inside the process of a server.
-    pub fn local_request_received(&mut self, origin: &Origin) {
+    pub(crate) fn local_request_received(&mut self, origin: &Origin) {
         self.waiting_requests.insert((origin.connection, origin.request));
     }
 

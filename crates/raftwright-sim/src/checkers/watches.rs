@@ -23,7 +23,7 @@ use crate::probes::Probe;
 
 /// An event as a client receives it.
 #[derive(Clone, Debug)]
-pub struct WatchEvent {
+pub(crate) struct WatchEvent {
     /// New record of the key.
     pub record: Record,
     /// Replaced record.
@@ -32,7 +32,7 @@ pub struct WatchEvent {
 
 /// The request that created a watch, and everything that its client has received.
 #[derive(Debug)]
-pub struct WatchHistory {
+pub(crate) struct WatchHistory {
     selection: Selection,
     /// First revision that the client wants.
     start: u64,
@@ -47,15 +47,13 @@ pub struct WatchHistory {
 impl WatchHistory {
     /// Begins the history of a watch from the revision `start` on. If that is 0, the watch begins after
     /// `newest`, the revision of the member.
-    #[must_use]
-    pub const fn new(selection: Selection, start: u64, newest: u64) -> Self {
+    pub(crate) const fn new(selection: Selection, start: u64, newest: u64) -> Self {
         let start = if start == 0 { newest + 1 } else { start };
         Self { selection, start, known: start - 1, progress: 0, received: BTreeSet::new() }
     }
 
     /// Returns the revision after which the client resumes the watch.
-    #[must_use]
-    pub const fn known_revision(&self) -> u64 {
+    pub(crate) const fn known_revision(&self) -> u64 {
         self.known
     }
 
@@ -125,7 +123,7 @@ impl WatchHistory {
 
 impl Checkers {
     /// Checks a response to a watcher, which must have all remaining events up to the revision `through`.
-    pub fn check_watch_response(
+    pub(crate) fn check_watch_response(
         &mut self,
         watch: &mut WatchHistory,
         events: &[WatchEvent],
@@ -148,7 +146,7 @@ impl Checkers {
     }
 
     /// Checks a progress notification: the client has all events up to this revision, and knows no newer one.
-    pub fn check_watch_progress(&mut self, watch: &mut WatchHistory, revision: u64) {
+    pub(crate) fn check_watch_progress(&mut self, watch: &mut WatchHistory, revision: u64) {
         self.probe(Probe::WatchProgress);
         let missing = watch.due_events(&self.applied.map, revision);
         if !missing.is_empty() || !(watch.known..=self.map_revision()).contains(&revision) {
@@ -160,7 +158,12 @@ impl Checkers {
 
     /// Checks a watch that a member cancels after the entry `applied`: its next revision is compacted, and
     /// `compacted` is the first one that is not.
-    pub fn check_watch_compacted(&mut self, watch: &WatchHistory, compacted: u64, applied: Index) {
+    pub(crate) fn check_watch_compacted(
+        &mut self,
+        watch: &WatchHistory,
+        compacted: u64,
+        applied: Index,
+    ) {
         self.probe(Probe::WatchCompacted);
         let oldest = self.applied.map.oldest_revision(applied);
         if watch.known >= oldest || compacted != oldest + 1 {
@@ -170,7 +173,7 @@ impl Checkers {
     }
 
     /// Checks a feed that finds the changes after a revision compacted. Only a state from a snapshot may lack them.
-    pub fn check_missed_changes(&mut self, after: u64, restored_revision: u64) {
+    pub(crate) fn check_missed_changes(&mut self, after: u64, restored_revision: u64) {
         self.probe(Probe::FeedCompacted);
         if restored_revision == 0 {
             self.fail("watch reliable", format!("a feed misses the changes after {after}"));

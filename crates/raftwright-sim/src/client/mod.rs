@@ -30,7 +30,7 @@ use crate::world::World;
 
 /// A client and its connection.
 #[derive(Debug)]
-pub struct VirtualClient {
+pub(crate) struct VirtualClient {
     index: usize,
     core: ClientCore,
     /// Set if the client runs inside a server. Then it needs neither its core nor a wire.
@@ -82,8 +82,12 @@ struct UncertainWrite {
 
 impl VirtualClient {
     /// Creates a client that uses these servers.
-    #[must_use]
-    pub fn new(world: &mut World, index: usize, endpoints: Vec<String>, timeout: u64) -> Self {
+    pub(crate) fn new(
+        world: &mut World,
+        index: usize,
+        endpoints: Vec<String>,
+        timeout: u64,
+    ) -> Self {
         let secret = 1 + u128::from(world.random.next_u64());
         let settings = Settings {
             endpoints: endpoints.clone(),
@@ -113,24 +117,22 @@ impl VirtualClient {
     }
 
     /// Returns the number of operations in progress.
-    #[must_use]
-    pub fn pending(&self) -> usize {
+    pub(crate) fn pending(&self) -> usize {
         self.asked.len()
     }
 
     /// Returns the operations that ended since the last call, with their results.
-    pub fn take_ended(&mut self) -> Vec<(Op, Result<Success, ClientError>)> {
+    pub(crate) fn take_ended(&mut self) -> Vec<(Op, Result<Success, ClientError>)> {
         std::mem::take(&mut self.ended)
     }
 
     /// Returns the time at which the client needs its timer.
-    #[must_use]
-    pub fn next_wake(&self) -> Option<Time> {
+    pub(crate) fn next_wake(&self) -> Option<Time> {
         self.core.next_deadline()
     }
 
     /// Submits an operation of the user.
-    pub fn submit(&mut self, world: &mut World, op: Op) {
+    pub(crate) fn submit(&mut self, world: &mut World, op: Op) {
         let client = self.index;
         world
             .checkers
@@ -163,7 +165,7 @@ impl VirtualClient {
     /// Asks for changes of the watched keys. If there are none yet, the client begins to watch
     /// `keys`, after the revision `after`. Servers may wait up to `within` milliseconds for a
     /// change.
-    pub fn watch(&mut self, world: &mut World, keys: Keys, after: u64, within: u32) {
+    pub(crate) fn watch(&mut self, world: &mut World, keys: Keys, after: u64, within: u32) {
         let watching = self.watching.get_or_insert_with(|| Watching {
             watch: Watch::new(keys.clone(), after, 0),
             asked: None,
@@ -208,12 +210,12 @@ impl VirtualClient {
     }
 
     /// Handles a timer.
-    pub fn wake(&mut self, world: &mut World) {
+    pub(crate) fn wake(&mut self, world: &mut World) {
         self.run_core(world, ClientCore::timer);
     }
 
     /// Handles the result of a dial.
-    pub fn dialled(&mut self, world: &mut World, dial: u64, result: Result<WireId, bool>) {
+    pub(crate) fn dialled(&mut self, world: &mut World, dial: u64, result: Result<WireId, bool>) {
         if dial != self.dial {
             if let Ok(wire) = result {
                 world.close(wire, WireEnd::Dialler);
@@ -241,7 +243,7 @@ impl VirtualClient {
     }
 
     /// Handles bytes that arrived.
-    pub fn bytes(&mut self, world: &mut World, wire: WireId, bytes: &[u8]) {
+    pub(crate) fn bytes(&mut self, world: &mut World, wire: WireId, bytes: &[u8]) {
         if self.wire != Some(wire) {
             return;
         }
@@ -305,7 +307,7 @@ impl VirtualClient {
     }
 
     /// Handles the end of a wire.
-    pub fn ended(&mut self, world: &mut World, wire: WireId) {
+    pub(crate) fn ended(&mut self, world: &mut World, wire: WireId) {
         if self.wire != Some(wire) {
             return;
         }

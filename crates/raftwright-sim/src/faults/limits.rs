@@ -9,8 +9,7 @@ use super::{RunSettings, SEGMENT_BYTES_MIN};
 
 impl RunSettings {
     /// Returns the configuration of the Raft core for a member of this simulation run.
-    #[must_use]
-    pub fn core_config(&self, id: NodeId) -> Config {
+    pub(crate) fn core_config(&self, id: NodeId) -> Config {
         let config = Config {
             election_timeout: self.t,
             heartbeat_interval: self.heartbeat,
@@ -32,8 +31,7 @@ impl RunSettings {
     }
 
     /// Returns the limits of the replicas in this simulation run.
-    #[must_use]
-    pub fn replica_limits(&self) -> Limits {
+    pub(crate) fn replica_limits(&self) -> Limits {
         let snapshots = self.snapshots.unwrap_or_default();
         let commit_interval = self.commit_interval.unwrap_or_default();
         let verify_interval = self.verify_interval;
@@ -52,15 +50,13 @@ impl RunSettings {
     }
 
     /// Returns the settings of the servers' logs, with small segments, so that runs have many.
-    #[must_use]
-    pub const fn log_options(&self, seed: u64) -> Options {
+    pub(crate) const fn log_options(&self, seed: u64) -> Options {
         let (bytes, max) = (SEGMENT_BYTES_MIN, self.segment_bytes_max);
         Options { segment_bytes_start: bytes, segment_bytes_max: max, spares: 2, seed: Some(seed) }
     }
 
     /// Returns an empty table of client sessions, whose limits are the same on every replica.
-    #[must_use]
-    pub fn empty_session_table(&self) -> Sessions {
+    pub(crate) fn empty_session_table(&self) -> Sessions {
         if !self.few_sessions {
             return Sessions::default();
         }

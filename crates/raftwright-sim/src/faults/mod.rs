@@ -15,7 +15,7 @@ use crate::schedule::{PartitionShape, Schedule};
 use crate::world::random::{pick, random_stream};
 
 /// Election timeout T on a local network, in milliseconds.
-pub const T: u64 = 1000;
+pub(crate) const T: u64 = 1000;
 
 /// Election timeouts on a wide-area network, in milliseconds.
 const WIDE: [u64; 3] = [2000, 3000, 5000];
@@ -41,7 +41,7 @@ const USERS_ONE_IN: u64 = 6;
 
 /// A kind of fault that the simulator can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum FaultKind {
+pub(crate) enum FaultKind {
     /// A process is killed, and started again later.
     Kill,
     /// A process is asked to stop. It transfers leadership first, if it can.
@@ -167,8 +167,7 @@ const FAULTS: [FaultKind; 34] = [
 
 impl FaultKind {
     /// Returns the name under which the fault is counted and printed.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Kill => "kill",
             Self::Retire => "retire",
@@ -222,7 +221,7 @@ impl FaultKind {
 
 /// Random settings of a simulation run: its network, times, faults and number of servers.
 #[derive(Clone, Debug)]
-pub struct RunSettings {
+pub(crate) struct RunSettings {
     /// Kind of network.
     pub reach: Reach,
     /// Election timeout T, in milliseconds.
@@ -317,7 +316,7 @@ pub struct RunSettings {
 
 /// Servers that the injected faults hit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Victims {
+pub(crate) enum Victims {
     /// Any server; the leader more often.
     Any,
     /// The leader.
@@ -328,8 +327,7 @@ pub enum Victims {
 
 impl RunSettings {
     /// Draws the settings of a simulation run from its seed, except those that the plan fixes.
-    #[must_use]
-    pub fn draw(plan: &Plan) -> Self {
+    pub(crate) fn draw(plan: &Plan) -> Self {
         let mut random = random_stream(plan.seed, "schedule", 0);
         // Half of the runs, and some of the others, use `Schedule::Random`, which is the first one.
         let any = if random.below(2) == 0 { 0 } else { random.below(Schedule::ALL.len() as u64) };

@@ -336,7 +336,7 @@ impl Process {
     }
 
     /// Prepares a spare log segment, if one is needed.
-    pub fn make_spare_segment(&mut self, world: &mut World) {
+    pub(crate) fn make_spare_segment(&mut self, world: &mut World) {
         let Some(workers) = &mut self.workers else { return };
         let result = match workers.spares.needed_spare_bytes() {
             Some(bytes) => {
@@ -356,13 +356,13 @@ impl Process {
     }
 
     /// Reports the free space of the disk to the server.
-    pub fn report_free_space(&mut self, world: &World) {
+    pub(crate) fn report_free_space(&mut self, world: &World) {
         let free = self.resources.dir.disk().free_bytes().unwrap_or(u64::MAX);
         self.queue_own_input(world, Incoming::DiskSeen(free));
     }
 
     /// Reads old log entries for the server.
-    pub fn read_log(
+    pub(crate) fn read_log(
         &mut self,
         world: &mut World,
         request: u64,

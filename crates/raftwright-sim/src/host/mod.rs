@@ -5,7 +5,7 @@ mod actions;
 pub(crate) mod database;
 mod lifecycle;
 pub(crate) mod local_calls;
-pub mod observed_store;
+pub(crate) mod observed_store;
 mod snapshots;
 mod sockets;
 mod state_machine;
@@ -39,14 +39,14 @@ use lifecycle::{MemberWorkers, ProcessResources};
 use local_calls::LocalCalls;
 use sockets::ServerSockets;
 
-pub use sockets::connection_id;
+pub(crate) use sockets::connection_id;
 
 /// Newest format version that the newest program understands. An older one has version 0 of the commands.
 pub(crate) const NEWEST_FORMAT: u32 = newest_format(observed_store::COMMANDS_VERSION);
 
 /// A simulated machine with a disk, which runs a server most of the time.
 #[derive(Debug)]
-pub struct Host {
+pub(crate) struct Host {
     /// Index of the host.
     pub index: usize,
     /// Address on which the server listens.
@@ -80,7 +80,7 @@ pub struct Host {
 /// The running process of a simulated server: the real server code, with simulated sockets and
 /// disk.
 #[derive(Debug)]
-pub struct Process {
+pub(crate) struct Process {
     index: usize,
     /// Number of the current start.
     start: u64,
@@ -111,7 +111,7 @@ pub struct Process {
 
 /// An input for the event loop of a simulated server.
 #[derive(Debug)]
-pub enum Incoming {
+pub(crate) enum Incoming {
     /// The server accepted a connection.
     Accepted(WireId),
     /// A dial succeeded or failed. The error is `true` if it was refused.
@@ -146,8 +146,7 @@ pub enum Incoming {
 
 impl Host {
     /// Creates a simulated machine with an empty disk, on which no server runs.
-    #[must_use]
-    pub fn new(index: usize, cluster: Vec<Address>, seed: u64) -> Self {
+    pub(crate) fn new(index: usize, cluster: Vec<Address>, seed: u64) -> Self {
         Self {
             index,
             address: address(index),
@@ -166,8 +165,7 @@ impl Host {
     }
 
     /// Returns the id of this host in the simulated network.
-    #[must_use]
-    pub const fn participant(&self) -> Participant {
+    pub(crate) const fn participant(&self) -> Participant {
         Participant::Host(self.index)
     }
 
@@ -177,8 +175,7 @@ impl Host {
     }
 
     /// Returns the current member, if the server runs as one.
-    #[must_use]
-    pub fn member(&self) -> Option<&Member> {
+    pub(crate) fn member(&self) -> Option<&Member> {
         self.process.as_ref()?.server.member()
     }
 
@@ -211,32 +208,29 @@ impl Host {
     }
 
     /// Returns the text log of the state machine, if the server runs.
-    #[must_use]
-    pub fn messages(&self) -> Option<Messages> {
+    pub(crate) fn messages(&self) -> Option<Messages> {
         Some(self.process.as_ref()?.resources.store_observer.messages())
     }
 
     /// Returns all keys of the state machine with their values and revisions, if the server runs.
-    #[must_use]
-    pub fn values(&self) -> Option<raftwright_store::Answer> {
+    pub(crate) fn values(&self) -> Option<raftwright_store::Answer> {
         Some(self.process.as_ref()?.resources.store_observer.values())
     }
 
     /// Returns the server's process, unless the given start of the server has ended.
-    pub fn process_of_start(&mut self, start: u64) -> Option<&mut Process> {
+    pub(crate) fn process_of_start(&mut self, start: u64) -> Option<&mut Process> {
         self.process.as_mut().filter(|process| process.start == start)
     }
 
     /// Returns the time on the host's clock at which the process next needs to run.
-    #[must_use]
-    pub fn next_wake(&self) -> Option<Time> {
+    pub(crate) fn next_wake(&self) -> Option<Time> {
         let process = self.process.as_ref()?;
         let arrived = (!process.inbox.is_empty()).then_some(process.ready_at);
         [arrived, process.due].into_iter().flatten().min()
     }
 
     /// Queues an input for the process of the simulated server, if it runs.
-    pub fn deliver_input(&mut self, world: &mut World, incoming: Incoming) {
+    pub(crate) fn deliver_input(&mut self, world: &mut World, incoming: Incoming) {
         if let Some(process) = &mut self.process {
             if process.inbox.is_empty() {
                 process.ready_at =
@@ -247,7 +241,7 @@ impl Host {
     }
 
     /// Starts the simulated server, unless it runs already or has refused its disk.
-    pub fn start_server(&mut self, world: &mut World) {
+    pub(crate) fn start_server(&mut self, world: &mut World) {
         if self.process.is_some() || world.checkers.is_down(self.index) {
             return;
         }
@@ -321,7 +315,7 @@ impl Host {
 
     /// Ends the server's process at once, and cuts the power of the machine if `dark`. The server
     /// starts again later.
-    pub fn stop_server(&mut self, world: &mut World, dark: bool) {
+    pub(crate) fn stop_server(&mut self, world: &mut World, dark: bool) {
         world.trace(format_args!(
             "{} {}",
             self.address,
@@ -363,7 +357,7 @@ impl Host {
     }
 
     /// Runs the server's process once, so that it handles its queued inputs.
-    pub fn handle_inputs(&mut self, world: &mut World) {
+    pub(crate) fn handle_inputs(&mut self, world: &mut World) {
         if let Some(process) = &mut self.process {
             process.handle_inputs(world);
         }
@@ -372,7 +366,7 @@ impl Host {
 
     /// Checks if the server's process or its current start has ended, and schedules a restart or
     /// begins the next start.
-    pub fn handle_process_end(&mut self, world: &mut World) {
+    pub(crate) fn handle_process_end(&mut self, world: &mut World) {
         record_misdirected_write(world, self.index, &self.sim_disk);
         if self.sim_disk.has_stopped() {
             let dark = world.random.below(2) == 0;
@@ -518,19 +512,16 @@ pub(crate) fn credential_of(incarnation: u128) -> Credential {
 }
 
 /// Returns the address on which the server of a host listens.
-#[must_use]
-pub fn address(index: usize) -> String {
+pub(crate) fn address(index: usize) -> String {
     format!(":{}", 7001 + index)
 }
 
 /// Returns the address on which the server of a host listens after all members have moved.
-#[must_use]
-pub fn new_address(index: usize) -> String {
+pub(crate) fn new_address(index: usize) -> String {
     format!(":{}", 8001 + index)
 }
 
 /// Returns a second name for the address of a host, to which its member may move.
-#[must_use]
-pub fn alternative_address(index: usize) -> String {
+pub(crate) fn alternative_address(index: usize) -> String {
     format!("127.0.0.1{}", address(index))
 }

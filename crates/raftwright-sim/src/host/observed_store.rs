@@ -21,7 +21,7 @@ use super::database::Database;
 
 /// A command that a state machine applied, with its place in the log and its response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AppliedCommand {
+pub(crate) struct AppliedCommand {
     /// Position in the log.
     pub at: LogId,
     /// Text of the message, or the whole command if it is not a message.
@@ -42,7 +42,7 @@ pub(crate) const LEASES_ENDED: Bytes = Bytes::from_static(&[LEASE_FORMAT, u8::MA
 
 /// Summary of an applied command. Snapshots contain the summaries of all commands that they cover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CommandSummary {
+pub(crate) struct CommandSummary {
     /// Position in the log.
     pub at: LogId,
     /// Checksum of the command, its response, its cluster time and the wakes before it.
@@ -51,7 +51,7 @@ pub struct CommandSummary {
 
 /// State that a state machine restored from a snapshot.
 #[derive(Clone, Debug)]
-pub struct RestoredState {
+pub(crate) struct RestoredState {
     /// Summaries of all commands that the snapshot covers.
     pub trail: Vec<CommandSummary>,
     /// The whole text log.
@@ -62,7 +62,7 @@ pub struct RestoredState {
 
 /// Activity of a server's machine since the last [`StoreObserver::take_activity`].
 #[derive(Clone, Debug, Default)]
-pub struct MachineActivity {
+pub(crate) struct MachineActivity {
     /// State from a snapshot, if the machine restored one.
     pub restored: Option<Box<RestoredState>>,
     /// Commands that were applied after that.
@@ -81,12 +81,12 @@ pub(crate) struct StoreState<'a> {
 
 /// Gives the checkers access to the state machine that a server uses now.
 #[derive(Clone, Debug)]
-pub struct StoreObserver(StateView<ObservedStore>);
+pub(crate) struct StoreObserver(StateView<ObservedStore>);
 
 /// Limits for the stores of a simulated cluster: their size, which may change while they are in
 /// use, the size of the parts in their snapshots, and the length of their history.
 #[derive(Clone, Debug)]
-pub struct StoreLimits {
+pub(crate) struct StoreLimits {
     /// The program has version 0 of the commands, and fails at a newer one.
     pub(crate) is_older_program: bool,
     pub(crate) size_limits: Arc<Mutex<Limits>>,
@@ -105,21 +105,20 @@ impl Default for StoreLimits {
 
 impl StoreLimits {
     /// Returns limits that allow a text log of up to `bytes_max` bytes.
-    #[must_use]
-    pub fn with_text_bytes_max(bytes_max: u64) -> Self {
+    pub(crate) fn with_text_bytes_max(bytes_max: u64) -> Self {
         let limits = Limits { text_bytes_max: bytes_max, ..Limits::default() };
         Self { size_limits: Arc::new(Mutex::new(limits)), ..Self::default() }
     }
 
     /// Restores the default size limits, also for stores that are in use.
-    pub fn lift_size_limits(&self) {
+    pub(crate) fn lift_size_limits(&self) {
         *lock(&self.size_limits) = Limits::default();
     }
 }
 
 /// The built-in state machine, which also reports each command that it applies to the checkers.
 #[derive(Debug)]
-pub struct ObservedStore {
+pub(crate) struct ObservedStore {
     state: Mutex<ObservedState>,
     limits: StoreLimits,
     /// `None` if the store runs in memory.
@@ -150,8 +149,7 @@ impl ObservedState {
 
 impl CommandSummary {
     /// Returns the summary of a command.
-    #[must_use]
-    pub fn of(seen: &AppliedCommand) -> Self {
+    pub(crate) fn of(seen: &AppliedCommand) -> Self {
         let checksum = crc32c::crc32c_append(crc32c::crc32c(&seen.command), &seen.response);
         let times = [seen.time_ms, u64::from(seen.wakes)].map(u64::to_le_bytes).concat();
         let checksum = crc32c::crc32c_append(checksum, &times);
@@ -172,8 +170,7 @@ impl StoreObserver {
     }
 
     /// Returns the commands that the state machine applied or restored since the last call.
-    #[must_use]
-    pub fn take_activity(&self) -> MachineActivity {
+    pub(crate) fn take_activity(&self) -> MachineActivity {
         let taken = self.0.try_read(|store| std::mem::take(&mut lock(&store.state).activity));
         // After a panic, the state machine cannot be read. Its server halts and reports why.
         taken.unwrap_or_default()
@@ -189,20 +186,17 @@ impl StoreObserver {
     }
 
     /// Returns the whole text log.
-    #[must_use]
-    pub fn messages(&self) -> Messages {
+    pub(crate) fn messages(&self) -> Messages {
         self.read(|state| state.store.messages().clone())
     }
 
     /// Returns the summaries of all commands.
-    #[must_use]
-    pub fn trail(&self) -> Arc<Vec<CommandSummary>> {
+    pub(crate) fn trail(&self) -> Arc<Vec<CommandSummary>> {
         self.read(|state| Arc::clone(&state.trail))
     }
 
     /// Returns all keys with their values and revisions.
-    #[must_use]
-    pub fn values(&self) -> Answer {
+    pub(crate) fn values(&self) -> Answer {
         self.read(|state| state.store.ask(&query_all_keys()))
     }
 }
@@ -214,8 +208,7 @@ fn query_all_keys() -> Query {
 
 impl ObservedStore {
     /// Creates an empty store for a server, and an observer of it.
-    #[must_use]
-    pub fn hosted(limits: StoreLimits) -> (Hosted<Self>, StoreObserver) {
+    pub(crate) fn hosted(limits: StoreLimits) -> (Hosted<Self>, StoreObserver) {
         let hosted = Hosted::new(move || Self::new(limits.clone()));
         let observer = StoreObserver(hosted.view());
         (hosted, observer)

@@ -65,7 +65,7 @@ impl Process {
     }
 
     /// Completes the first snapshot job, and begins the next one.
-    pub fn complete_snapshot_job(&mut self, world: &mut World) {
+    pub(crate) fn complete_snapshot_job(&mut self, world: &mut World) {
         self.run_next_snapshot_job(world);
         let more = self.workers.as_ref().is_some_and(|workers| !workers.snapshots.queue.is_empty());
         if more && self.ends.is_none() {

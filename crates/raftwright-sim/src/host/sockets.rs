@@ -23,8 +23,7 @@ pub(super) struct ServerSockets {
 }
 
 /// Returns the connection id that the server at this end of a simulated connection uses.
-#[must_use]
-pub const fn connection_id(wire: WireId, end: WireEnd) -> ConnectionId {
+pub(crate) const fn connection_id(wire: WireId, end: WireEnd) -> ConnectionId {
     ConnectionId(wire.0 << 1 | end as u64)
 }
 

@@ -53,7 +53,7 @@ impl Process {
 
     /// Ends the work of the state machine that takes time, if there is any. Then runs the server, which
     /// may have been suspended meanwhile and have timers that are due.
-    pub fn complete_machine_job(&mut self, world: &mut World) {
+    pub(crate) fn complete_machine_job(&mut self, world: &mut World) {
         let Some(job) = self.machine_job.take() else { return };
         world.checkers.step_begins(self.index, world.now());
         self.finish_machine_job(world, *job);

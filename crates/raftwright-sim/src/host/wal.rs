@@ -55,7 +55,7 @@ impl Process {
     }
 
     /// Runs the simulated log thread until it has to wait for the disk or for work.
-    pub fn run_log_thread(&mut self, world: &mut World) {
+    pub(crate) fn run_log_thread(&mut self, world: &mut World) {
         while self.ends.is_none() {
             let Some(wal) = self.workers.as_mut().map(|workers| &mut workers.wal) else { return };
             if wal.is_writing {
@@ -85,7 +85,7 @@ impl Process {
 
     /// Completes the log write that the simulated disk has finished, and reports the result to the
     /// server.
-    pub fn complete_log_write(&mut self, world: &mut World) {
+    pub(crate) fn complete_log_write(&mut self, world: &mut World) {
         world.end_sync(self.index);
         self.write_batch(world);
         self.report_log_results(world);

@@ -39,7 +39,7 @@ const LAST_TERM: u64 = (1 << 62) - 2;
 /// Last log entry that the receiver of a false message knows to be committed, and the entry before
 /// it.
 #[derive(Clone, Copy, Debug)]
-pub struct KnownCommit {
+pub(crate) struct KnownCommit {
     /// Last committed entry.
     pub committed: LogId,
     /// Entry directly before `committed`.
@@ -48,8 +48,7 @@ pub struct KnownCommit {
 
 /// Returns a false Raft message, which a byzantine member sends instead of this frame. Returns
 /// `None` if the frame is no message between members.
-#[must_use]
-pub fn false_message_for(
+pub(crate) fn false_message_for(
     frame: &EncodedFrame,
     known: KnownCommit,
     random: &mut Random,

@@ -13,7 +13,7 @@ const WAY_MAX: u64 = 150;
 
 /// Distribution of the message delays in the simulated network, in milliseconds.
 #[derive(Clone, Copy, Debug)]
-pub struct Delays {
+pub(crate) struct Delays {
     /// Highest usual delay, in addition to the latency.
     pub usual: u64,
     /// One message in this many is slow; none if zero.
@@ -24,10 +24,10 @@ pub struct Delays {
 
 impl Delays {
     /// Delays after the end of all faults.
-    pub const WITHOUT_FAULTS: Self = Self { usual: 3, slow_one_in: 0, slow: 0 };
+    pub(crate) const WITHOUT_FAULTS: Self = Self { usual: 3, slow_one_in: 0, slow: 0 };
 
     /// Draws the random network delay of the next message, in milliseconds.
-    pub fn draw(&self, random: &mut Random) -> u64 {
+    pub(crate) fn draw(&self, random: &mut Random) -> u64 {
         if self.slow_one_in > 0 && random.below(self.slow_one_in) == 0 {
             return 1 + random.below(self.slow);
         }

@@ -9,7 +9,7 @@ use super::Participant;
 
 /// A fault of a network link, in the direction from one participant to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum LinkFault {
+pub(crate) enum LinkFault {
     /// Nothing passes, and a connection that has data to carry breaks after a while.
     Cut,
     /// Nothing passes, and connections stay open.
@@ -25,7 +25,7 @@ pub enum LinkFault {
 /// Frequency of lost, duplicated and reordered consensus messages: one in this many each, none if
 /// zero. TCP does not do this, but the rules of the core must not depend on it.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct MessageFaults {
+pub(crate) struct MessageFaults {
     /// Lost messages.
     pub lost: u64,
     /// Messages that are sent twice.
@@ -45,7 +45,7 @@ pub(super) enum MessageFate {
 
 /// All current faults of network links, by direction and by the injected fault that caused them.
 #[derive(Debug, Default)]
-pub struct LinkFaults {
+pub(crate) struct LinkFaults {
     by_link: BTreeMap<(Participant, Participant), BTreeMap<u32, LinkFault>>,
     message_faults: BTreeMap<u32, MessageFaults>,
 }
@@ -53,25 +53,37 @@ pub struct LinkFaults {
 impl LinkFaults {
     /// Adds a fault to the network link from one participant to another. `number` is that of the
     /// injected fault that causes it.
-    pub fn add_fault(&mut self, number: u32, from: Participant, to: Participant, fault: LinkFault) {
+    pub(crate) fn add_fault(
+        &mut self,
+        number: u32,
+        from: Participant,
+        to: Participant,
+        fault: LinkFault,
+    ) {
         if from != to {
             self.by_link.entry((from, to)).or_default().insert(number, fault);
         }
     }
 
     /// Adds a fault to both directions between two hosts.
-    pub fn add_between_hosts(&mut self, number: u32, one: usize, other: usize, fault: LinkFault) {
+    pub(crate) fn add_between_hosts(
+        &mut self,
+        number: u32,
+        one: usize,
+        other: usize,
+        fault: LinkFault,
+    ) {
         self.add_fault(number, Participant::Host(one), Participant::Host(other), fault);
         self.add_fault(number, Participant::Host(other), Participant::Host(one), fault);
     }
 
     /// Begins to lose, duplicate or reorder single consensus messages.
-    pub fn add_message_faults(&mut self, number: u32, faults: MessageFaults) {
+    pub(crate) fn add_message_faults(&mut self, number: u32, faults: MessageFaults) {
         self.message_faults.insert(number, faults);
     }
 
     /// Removes all link faults that the injected fault with this number caused.
-    pub fn remove_fault(&mut self, number: u32) {
+    pub(crate) fn remove_fault(&mut self, number: u32) {
         self.message_faults.remove(&number);
         self.by_link.retain(|_, here| {
             here.remove(&number);
@@ -80,7 +92,7 @@ impl LinkFaults {
     }
 
     /// Removes all faults of network links.
-    pub fn remove_all_faults(&mut self) {
+    pub(crate) fn remove_all_faults(&mut self) {
         self.by_link.clear();
         self.message_faults.clear();
     }
@@ -95,8 +107,7 @@ impl LinkFaults {
     }
 
     /// Returns `true` if no data passes over the network link from one participant to another.
-    #[must_use]
-    pub fn is_cut(&self, from: Participant, to: Participant) -> bool {
+    pub(crate) fn is_cut(&self, from: Participant, to: Participant) -> bool {
         self.faults_between(from, to)
             .any(|fault| matches!(fault, LinkFault::Cut | LinkFault::Silence))
     }

@@ -5,7 +5,7 @@
 //! decoded by the receiver with the production codec, in pieces of any size. Every wire has its own
 //! random numbers.
 
-pub mod byzantine;
+pub(crate) mod byzantine;
 mod corruption;
 mod delays;
 mod link_faults;
@@ -28,12 +28,12 @@ use delays::link_latency;
 use link_faults::MessageFate;
 use wire::{NetworkWire, WireHalf};
 
-pub use delays::Delays;
-pub use link_faults::{LinkFault, LinkFaults, MessageFaults};
+pub(crate) use delays::Delays;
+pub(crate) use link_faults::{LinkFault, LinkFaults, MessageFaults};
 
 /// Id of a simulated connection, never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct WireId(pub u64);
+pub(crate) struct WireId(pub u64);
 
 /// A server, client or foreign program that takes part in the simulated network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,7 +48,7 @@ pub enum Participant {
 
 /// One of the two ends of a simulated connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum WireEnd {
+pub(crate) enum WireEnd {
     /// The end that dialled.
     Dialler,
     /// The end that was dialled.
@@ -57,7 +57,7 @@ pub enum WireEnd {
 
 /// The simulated network: all connections, and the faults of its links.
 #[derive(Debug)]
-pub struct Network {
+pub(crate) struct Network {
     seed: u64,
     wires: BTreeMap<WireId, NetworkWire>,
     /// Number of wires so far from one place to another.
@@ -93,8 +93,7 @@ impl Participant {
 
 impl WireEnd {
     /// Returns the opposite end of a simulated connection.
-    #[must_use]
-    pub const fn other(self) -> Self {
+    pub(crate) const fn other(self) -> Self {
         match self {
             Self::Dialler => Self::Listener,
             Self::Listener => Self::Dialler,
@@ -104,8 +103,7 @@ impl WireEnd {
 
 impl Network {
     /// Creates a network without wires.
-    #[must_use]
-    pub fn new(seed: u64, settings: &RunSettings) -> Self {
+    pub(crate) fn new(seed: u64, settings: &RunSettings) -> Self {
         Self {
             seed,
             wires: BTreeMap::new(),
@@ -121,7 +119,7 @@ impl Network {
     }
 
     /// Opens a simulated connection between two participants.
-    pub fn connect(&mut self, from: Participant, to: Participant) -> WireId {
+    pub(crate) fn connect(&mut self, from: Participant, to: Participant) -> WireId {
         self.last += 1;
         let count = self.counts.entry((from, to)).or_default();
         *count += 1;
@@ -135,8 +133,7 @@ impl Network {
     }
 
     /// Returns the latency between two participants in milliseconds, the lower bound of all delays.
-    #[must_use]
-    pub fn latency(&self, from: Participant, to: Participant) -> u64 {
+    pub(crate) fn latency(&self, from: Participant, to: Participant) -> u64 {
         link_latency(self.seed, self.reach, from, to)
     }
 
@@ -146,34 +143,30 @@ impl Network {
     }
 
     /// Returns the server or client at one end of a simulated connection.
-    #[must_use]
-    pub fn participant_at(&self, wire: WireId, end: WireEnd) -> Option<Participant> {
+    pub(crate) fn participant_at(&self, wire: WireId, end: WireEnd) -> Option<Participant> {
         Some(self.wires.get(&wire)?.half(end).place)
     }
 
     /// Returns the credential of the server or client at one end of a simulated connection.
-    #[must_use]
-    pub fn credential_at(&self, wire: WireId, end: WireEnd) -> Credential {
+    pub(crate) fn credential_at(&self, wire: WireId, end: WireEnd) -> Credential {
         let participant = self.participant_at(wire, end);
         participant.and_then(|place| self.credentials.get(&place)).copied().unwrap_or_default()
     }
 
     /// Returns `true` if one end of a simulated connection is open.
-    #[must_use]
-    pub fn is_open(&self, wire: WireId, end: WireEnd) -> bool {
+    pub(crate) fn is_open(&self, wire: WireId, end: WireEnd) -> bool {
         self.wires.get(&wire).is_some_and(|found| found.half(end).open)
     }
 
     /// Returns `true` if one end of a simulated connection has received bytes of a corrupted frame.
-    #[must_use]
-    pub fn has_corrupted_data(&self, wire: WireId, end: WireEnd) -> bool {
+    pub(crate) fn has_corrupted_data(&self, wire: WireId, end: WireEnd) -> bool {
         let way = self.wires.get(&wire).map(|found| found.half(end.other()));
         way.is_some_and(|way| way.corrupted.is_some_and(|corrupted| way.taken > corrupted.from))
     }
 
     /// Removes all faults from the links of the simulated network, and delivers the data that
     /// waited for their end.
-    pub fn remove_all_link_faults(&mut self, clock: &mut EventQueue) {
+    pub(crate) fn remove_all_link_faults(&mut self, clock: &mut EventQueue) {
         self.break_lossy_connections(clock);
         self.link_faults.remove_all_faults();
         self.deliver_held_data(clock);
@@ -181,7 +174,7 @@ impl Network {
 
     /// Removes the link faults that one injected fault caused, and delivers the data that waited
     /// for their end.
-    pub fn remove_link_faults(&mut self, clock: &mut EventQueue, number: u32) {
+    pub(crate) fn remove_link_faults(&mut self, clock: &mut EventQueue, number: u32) {
         self.break_lossy_connections(clock);
         self.link_faults.remove_fault(number);
         self.deliver_held_data(clock);
@@ -222,7 +215,7 @@ impl Network {
 
     /// Sends a frame through the simulated network. A consensus message may be lost, duplicated or
     /// reordered.
-    pub fn send(
+    pub(crate) fn send(
         &mut self,
         clock: &mut EventQueue,
         (wire, end): (WireId, WireEnd),
@@ -310,7 +303,7 @@ impl Network {
     /// Decodes received bytes, and returns the frames that are complete. A frame that was corrupted
     /// on its way must be detected, by its checksum or by those of its entries; if it is not, this
     /// returns an error.
-    pub fn receive(
+    pub(crate) fn receive(
         &mut self,
         wire: WireId,
         end: WireEnd,
@@ -345,14 +338,14 @@ impl Network {
 
     /// Flips a bit of the next frame that one end of a connection sends. Returns `false` if the end
     /// is closed, or if a flip is pending already.
-    pub fn corrupt_next_frame(&mut self, wire: WireId, end: WireEnd) -> bool {
+    pub(crate) fn corrupt_next_frame(&mut self, wire: WireId, end: WireEnd) -> bool {
         let half = self.wires.get_mut(&wire).map(|found| found.half_mut(end));
         half.is_some_and(|half| half.open && !std::mem::replace(&mut half.corrupt_next, true))
     }
 
     /// Closes one end of a simulated connection. Data that it sent before still arrives; the other
     /// end is notified after it.
-    pub fn close_end(&mut self, clock: &mut EventQueue, wire: WireId, end: WireEnd) {
+    pub(crate) fn close_end(&mut self, clock: &mut EventQueue, wire: WireId, end: WireEnd) {
         if let Some(found) = self.wires.get_mut(&wire) {
             let delay = found.way + self.delays.draw(&mut found.random);
             self.close_and_notify(clock, (wire, end), delay);
@@ -360,7 +353,7 @@ impl Network {
     }
 
     /// Closes all connections of a process that ended, as its operating system does.
-    pub fn close_all_ends(&mut self, clock: &mut EventQueue, place: Participant) {
+    pub(crate) fn close_all_ends(&mut self, clock: &mut EventQueue, place: Participant) {
         for (wire, end) in self.ends_at(place) {
             self.close_end(clock, wire, end);
         }
@@ -368,7 +361,11 @@ impl Network {
 
     /// Closes all connections of a machine that lost power. The other ends notice it only much
     /// later.
-    pub fn close_ends_after_power_cut(&mut self, clock: &mut EventQueue, place: Participant) {
+    pub(crate) fn close_ends_after_power_cut(
+        &mut self,
+        clock: &mut EventQueue,
+        place: Participant,
+    ) {
         for (wire, end) in self.ends_at(place) {
             let random = self.wires.get_mut(&wire).map(|found| &mut found.random);
             let delay = 100 + random.map_or(0, |random| random.below(4 * self.t));
@@ -417,32 +414,31 @@ impl Network {
     }
 
     /// Breaks a simulated connection, so that data in flight is lost. Returns the ends to notify.
-    pub fn break_wire(&mut self, wire: WireId) -> Vec<(Participant, WireEnd)> {
+    pub(crate) fn break_wire(&mut self, wire: WireId) -> Vec<(Participant, WireEnd)> {
         let Some(found) = self.wires.remove(&wire) else { return Vec::new() };
         let ends = [WireEnd::Dialler, WireEnd::Listener].into_iter();
         ends.filter(|end| found.half(*end).open).map(|end| (found.half(end).place, end)).collect()
     }
 
     /// Returns the random number stream of each simulated connection.
-    pub fn random_streams(&self) -> impl Iterator<Item = &Random> {
+    pub(crate) fn random_streams(&self) -> impl Iterator<Item = &Random> {
         self.wires.values().map(|wire| &wire.random)
     }
 
     /// Returns the ids of all open connections of the simulated network.
-    #[must_use]
-    pub fn wires(&self) -> Vec<WireId> {
+    pub(crate) fn wires(&self) -> Vec<WireId> {
         self.wires.keys().copied().collect()
     }
 
     /// Blocks the sender at one end of a connection, as if its socket were full. Returns `false` if
     /// the end is closed or already blocked.
-    pub fn block_sender(&mut self, wire: WireId, end: WireEnd) -> bool {
+    pub(crate) fn block_sender(&mut self, wire: WireId, end: WireEnd) -> bool {
         let half = self.wires.get_mut(&wire).map(|found| found.half_mut(end));
         half.is_some_and(|half| half.open && !std::mem::replace(&mut half.stalled, true))
     }
 
     /// Unblocks a sender whose socket was full, and delivers the data that it held.
-    pub fn unblock_sender(&mut self, clock: &mut EventQueue, wire: WireId, end: WireEnd) {
+    pub(crate) fn unblock_sender(&mut self, clock: &mut EventQueue, wire: WireId, end: WireEnd) {
         if let Some(found) = self.wires.get_mut(&wire) {
             let half = found.half_mut(end);
             (half.stalled, half.filling) = (false, false);

@@ -14,7 +14,7 @@ use crate::trace::TraceEvent;
 
 impl Observer {
     /// Records a frame that arrived at a server or client, and counts the probes that it reaches.
-    pub fn record_frame(&mut self, from: Participant, to: Participant, frame: &Frame) {
+    pub(crate) fn record_frame(&mut self, from: Participant, to: Participant, frame: &Frame) {
         if self.is_recording() {
             let FrameDescription { text, brief, idle } = describe_frame(frame);
             self.record_event(|| TraceEvent::Frame { from, to, text, brief, idle });
@@ -58,7 +58,7 @@ impl Observer {
     }
 
     /// Records the result of a client's operation.
-    pub fn record_client_result(
+    pub(crate) fn record_client_result(
         &mut self,
         client: usize,
         op: &Op,

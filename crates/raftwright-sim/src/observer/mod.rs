@@ -20,7 +20,7 @@ use crate::trace::{TraceEvent, TraceLine};
 /// Records the events of a simulation run: its trace, the hash of the trace, and the probes that
 /// were reached.
 #[derive(Debug, Default)]
-pub struct Observer {
+pub(crate) struct Observer {
     now: Time,
     reached: BTreeMap<Probe, u64>,
     trace: Option<Vec<TraceLine>>,
@@ -53,19 +53,17 @@ struct ObservedServer {
 
 impl Observer {
     /// Starts to record the trace of the simulation run.
-    pub fn start_recording(&mut self) {
+    pub(crate) fn start_recording(&mut self) {
         self.trace = Some(Vec::new());
     }
 
     /// Returns `true` if the trace of the simulation run is being recorded.
-    #[must_use]
-    pub const fn is_recording(&self) -> bool {
+    pub(crate) const fn is_recording(&self) -> bool {
         self.trace.is_some()
     }
 
     /// Returns the recorded trace, and stops recording.
-    #[must_use]
-    pub fn take_trace(&mut self) -> Vec<TraceLine> {
+    pub(crate) fn take_trace(&mut self) -> Vec<TraceLine> {
         let mut trace = self.trace.take().unwrap_or_default();
         self.narrator.mark_lost_entries(&mut trace);
         trace
@@ -81,7 +79,7 @@ impl Observer {
     }
 
     /// Adds the story of a member's step to the trace, if it is being recorded.
-    pub fn narrate_step(&mut self, host: usize, replica: &Replica, ready: &Ready) {
+    pub(crate) fn narrate_step(&mut self, host: usize, replica: &Replica, ready: &Ready) {
         let now = self.now;
         self.narrate(|narrator| narrator.step(now, host, replica, ready));
     }
@@ -94,41 +92,39 @@ impl Observer {
     }
 
     /// Sets the time of the events that are recorded next.
-    pub const fn set_time(&mut self, now: Time) {
+    pub(crate) const fn set_time(&mut self, now: Time) {
         self.now = now;
     }
 
     /// Returns the true time of the current event.
-    #[must_use]
-    pub const fn time(&self) -> Time {
+    pub(crate) const fn time(&self) -> Time {
         self.now
     }
 
     /// Adds an event to the trace, if it is being recorded.
-    pub fn record_event(&mut self, what: impl FnOnce() -> TraceEvent) {
+    pub(crate) fn record_event(&mut self, what: impl FnOnce() -> TraceEvent) {
         if let Some(trace) = &mut self.trace {
             trace.push(TraceLine { at: self.now, what: what() });
         }
     }
 
     /// Counts that the simulation run has reached a probe.
-    pub fn count_probe(&mut self, probe: Probe) {
+    pub(crate) fn count_probe(&mut self, probe: Probe) {
         *self.reached.entry(probe).or_default() += 1;
     }
 
     /// Returns how often each probe was reached.
-    #[must_use]
-    pub fn probe_counts(&self) -> BTreeMap<&'static str, u64> {
+    pub(crate) fn probe_counts(&self) -> BTreeMap<&'static str, u64> {
         self.reached.iter().map(|(probe, count)| (probe.name(), *count)).collect()
     }
 
     /// Returns the trace hash of this run.
-    pub const fn hash(&mut self) -> &mut TraceHash {
+    pub(crate) const fn hash(&mut self) -> &mut TraceHash {
         &mut self.hash
     }
 
     /// Records that a server started as a member of the cluster.
-    pub fn record_start(&mut self, host: usize, id: NodeId, log: &Log) {
+    pub(crate) fn record_start(&mut self, host: usize, id: NodeId, log: &Log) {
         self.record_event(|| TraceEvent::Started { host, id });
         let (term, last) = (log.recovered.hard_state.term, log.recovered.last_index);
         self.narrate(|narrator| narrator.start(host, id, term, last));
@@ -158,7 +154,7 @@ impl Observer {
     }
 
     /// Records that a server ended; `dark` if its machine lost its power.
-    pub fn record_stop(&mut self, host: usize, dark: bool) {
+    pub(crate) fn record_stop(&mut self, host: usize, dark: bool) {
         self.record_event(|| TraceEvent::Stopped { host, dark });
         self.narrate(|narrator| narrator.stop(host, dark));
         self.hash.text(format_args!("stop {host} {dark}"));
@@ -168,7 +164,7 @@ impl Observer {
     }
 
     /// Records a write that a replica passed to its log.
-    pub fn record_log_write(&mut self, host: usize, write: &Write) {
+    pub(crate) fn record_log_write(&mut self, host: usize, write: &Write) {
         let durable = self.servers.get(&host).map_or(Index(0), |server| server.durable);
         if write.count > 0 {
             self.count_probe(Probe::EntriesAppended);
@@ -188,7 +184,7 @@ impl Observer {
     }
 
     /// Records log writes that became durable by one sync.
-    pub fn record_durable_writes(&mut self, writes: &[Write]) {
+    pub(crate) fn record_durable_writes(&mut self, writes: &[Write]) {
         if writes.len() > 1 {
             self.count_probe(Probe::GroupCommit);
         }
@@ -198,14 +194,14 @@ impl Observer {
     }
 
     /// Records log writes that were begun, and ended by a crash before they were confirmed.
-    pub fn record_unconfirmed_writes(&mut self, writes: &[Write]) {
+    pub(crate) fn record_unconfirmed_writes(&mut self, writes: &[Write]) {
         if !writes.is_empty() {
             self.count_probe(Probe::WriteUnconfirmed);
         }
     }
 
     /// Records the output of a state machine that a server showed.
-    pub fn record_output(&mut self, host: usize, index: Index, text: &[u8]) {
+    pub(crate) fn record_output(&mut self, host: usize, index: Index, text: &[u8]) {
         self.count_probe(Probe::LinesShown);
         self.hash.text(format_args!("show {host} {index}"));
         self.hash.bytes(text);

@@ -17,7 +17,7 @@ const MANY_COMMITTED: u64 = 16;
 
 impl Observer {
     /// Records how the state of a replica changed in one step.
-    pub fn record_step(&mut self, host: usize, replica: &Replica) {
+    pub(crate) fn record_step(&mut self, host: usize, replica: &Replica) {
         let raft = replica.raft();
         let Some(mut server) = self.servers.remove(&host) else { return };
         let now = (raft.commit_index(), raft.durable_index(), replica.applied_index());
@@ -168,7 +168,7 @@ impl Observer {
     }
 
     /// Records a consensus message that a member sends to another.
-    pub fn record_message(&mut self, message: &Message) {
+    pub(crate) fn record_message(&mut self, message: &Message) {
         match message {
             Message::PreVote(_) => self.count_probe(Probe::PreVoteAsked),
             Message::RequestVote(ask) => {

@@ -21,7 +21,7 @@ pub struct InjectedFault {
 
 /// All faults that the simulator has injected in a run, and those that still have an effect.
 #[derive(Debug, Default)]
-pub struct InjectedFaults {
+pub(crate) struct InjectedFaults {
     /// Number of faults that were due so far.
     pub due: u32,
     /// Faults that happened, in order.

@@ -14,9 +14,10 @@ mod triggered_faults;
 
 use std::fmt;
 
-pub use injected_faults::{InjectedFault, InjectedFaults};
+pub use injected_faults::InjectedFault;
+pub(crate) use injected_faults::InjectedFaults;
 pub(crate) use leadership::LeadershipWatch;
-pub use shapes::PartitionShape;
+pub(crate) use shapes::PartitionShape;
 
 /// Fault schedule of a simulation run: the strategy that selects faults, victims and times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -7,7 +7,7 @@ use crate::world::random::shuffle;
 
 /// Shape of a network partition: the pattern of the links that it cuts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum PartitionShape {
+pub(crate) enum PartitionShape {
     /// Two sides; each client belongs to one of them.
     Halves,
     /// One server, with some of the clients, is separated from all others.

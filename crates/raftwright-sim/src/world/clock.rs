@@ -10,7 +10,7 @@ use crate::network::{Participant, WireEnd, WireId};
 
 /// The simulated time, and the queue of scheduled events.
 #[derive(Debug, Default)]
-pub struct EventQueue {
+pub(crate) struct EventQueue {
     now: Time,
     next: u64,
     /// Events by their time and their sequence number.
@@ -20,7 +20,7 @@ pub struct EventQueue {
 /// Clock of one simulated machine. It never goes back, but it may run fast or slow, and it may jump
 /// ahead as after a suspend.
 #[derive(Clone, Copy, Debug)]
-pub struct HostClock {
+pub(crate) struct HostClock {
     /// Time that the clock showed at `at`.
     shown: u64,
     /// True time to which `shown` belongs.
@@ -34,25 +34,22 @@ const TRUE_RATE: u64 = 1000;
 
 impl HostClock {
     /// Creates a clock that is `skew` thousandths fast, or slow if negative.
-    #[must_use]
-    pub const fn new(skew: i64) -> Self {
+    pub(crate) const fn new(skew: i64) -> Self {
         Self { shown: 0, at: 0, rate: TRUE_RATE.saturating_add_signed(skew) }
     }
 
     /// Returns the time that the machine's clock shows at a true time.
-    #[must_use]
-    pub const fn local_time_at(&self, at: Time) -> Time {
+    pub(crate) const fn local_time_at(&self, at: Time) -> Time {
         Time(self.shown + at.0.saturating_sub(self.at) * self.rate / TRUE_RATE)
     }
 
     /// Returns the first true time at which the machine's clock shows `shown`.
-    #[must_use]
-    pub const fn true_time_when(&self, shown: Time) -> Time {
+    pub(crate) const fn true_time_when(&self, shown: Time) -> Time {
         Time(self.at + (shown.0.saturating_sub(self.shown) * TRUE_RATE).div_ceil(self.rate))
     }
 
     /// Moves the machine's clock ahead by `by` milliseconds.
-    pub const fn jump_ahead(&mut self, now: Time, by: u64) {
+    pub(crate) const fn jump_ahead(&mut self, now: Time, by: u64) {
         self.shown = self.local_time_at(now).0 + by;
         self.at = now.0;
     }
@@ -60,7 +57,7 @@ impl HostClock {
 
 /// An event in the event queue of the simulation.
 #[derive(Debug)]
-pub enum ScheduledEvent {
+pub(crate) enum ScheduledEvent {
     /// Bytes reach an end of a wire.
     Bytes { wire: WireId, end: WireEnd, bytes: Bytes },
     /// This end of a wire is notified that the other end was closed.
@@ -100,7 +97,7 @@ pub enum ScheduledEvent {
 
 /// Work of a server's disk or helper threads that takes time.
 #[derive(Clone, Copy, Debug)]
-pub enum Work {
+pub(crate) enum Work {
     /// The disk finishes a log write.
     LogWrite,
     /// The timer of the log thread expires.
@@ -119,8 +116,7 @@ pub enum Work {
 
 impl ScheduledEvent {
     /// Returns a number for the trace hash, made of the kind of event and the id of its subject.
-    #[must_use]
-    pub fn trace_number(&self) -> u64 {
+    pub(crate) fn trace_number(&self) -> u64 {
         let (kind, of) = match self {
             Self::Bytes { wire, .. } => (1, wire.0),
             Self::Hangup { wire, .. } => (2, wire.0),
@@ -154,30 +150,28 @@ impl ScheduledEvent {
 
 impl EventQueue {
     /// Returns the true simulated time.
-    #[must_use]
-    pub const fn now(&self) -> Time {
+    pub(crate) const fn now(&self) -> Time {
         self.now
     }
 
     /// Schedules an event that happens after `delay` milliseconds of simulated time.
-    pub fn schedule_after(&mut self, delay: u64, what: ScheduledEvent) {
+    pub(crate) fn schedule_after(&mut self, delay: u64, what: ScheduledEvent) {
         self.next += 1;
         self.queue.insert((self.now + delay, self.next), what);
     }
 
     /// Returns the time of the next scheduled event.
-    #[must_use]
-    pub fn next_event_time(&self) -> Option<Time> {
+    pub(crate) fn next_event_time(&self) -> Option<Time> {
         self.queue.first_key_value().map(|((at, _), _)| *at)
     }
 
     /// Moves simulated time forward to `now`. No event may be due by then.
-    pub fn advance_to(&mut self, now: Time) {
+    pub(crate) fn advance_to(&mut self, now: Time) {
         self.now = self.now.max(now);
     }
 
     /// Moves simulated time forward to `now`, and removes the first event that is due by then.
-    pub fn take_due_event(&mut self, now: Time) -> Option<ScheduledEvent> {
+    pub(crate) fn take_due_event(&mut self, now: Time) -> Option<ScheduledEvent> {
         self.advance_to(now);
         Some(self.queue.first_entry().filter(|first| first.key().0 <= self.now)?.remove())
     }

@@ -1,7 +1,7 @@
 //! The environment that all servers and clients of a simulation share: time, random numbers, the
 //! network, and the checkers that observe everything.
 
-pub mod clock;
+pub(crate) mod clock;
 pub(crate) mod random;
 
 use std::collections::BTreeMap;
@@ -30,7 +30,7 @@ use crate::world::random::{pick, random_stream};
 /// Environment that all simulated servers and clients share: time, random numbers, network and
 /// checkers.
 #[derive(Debug)]
-pub struct World {
+pub(crate) struct World {
     /// The true time, and the queue of scheduled events.
     pub clock: EventQueue,
     /// Random numbers of the current actor: see [`World::set_current_actor`].
@@ -83,8 +83,7 @@ const FOR_GOOD: Time = Time(u64::MAX);
 
 impl World {
     /// Creates the environment of a simulation run, at time zero.
-    #[must_use]
-    pub fn new(plan: &Plan, settings: RunSettings, traced: bool) -> Self {
+    pub(crate) fn new(plan: &Plan, settings: RunSettings, traced: bool) -> Self {
         // A member that sends false messages and damaged disks together can be more than a
         // minority.
         let damage_plan = match settings.byzantine {
@@ -165,7 +164,7 @@ impl World {
 
     /// Makes `actor` the current actor: [`World::random`] becomes its own stream of random numbers,
     /// and [`World::now`] returns the time on its clock.
-    pub fn set_current_actor(&mut self, actor: Participant) {
+    pub(crate) fn set_current_actor(&mut self, actor: Participant) {
         self.mark_wake_time_changed(actor);
         if self.actor == Some(actor) {
             return;
@@ -182,7 +181,7 @@ impl World {
     }
 
     /// Records that the next wake time of a server or client may have changed.
-    pub fn mark_wake_time_changed(&mut self, place: Participant) {
+    pub(crate) fn mark_wake_time_changed(&mut self, place: Participant) {
         if !self.touched.contains(&place) {
             self.touched.push(place);
         }
@@ -190,19 +189,17 @@ impl World {
 
     /// Removes and returns a server or client whose next wake time may have changed, in no
     /// particular order.
-    pub fn take_changed_participant(&mut self) -> Option<Participant> {
+    pub(crate) fn take_changed_participant(&mut self) -> Option<Participant> {
         self.touched.pop()
     }
 
     /// Returns the true time, which no server can read.
-    #[must_use]
-    pub const fn time(&self) -> Time {
+    pub(crate) const fn time(&self) -> Time {
         self.clock.now()
     }
 
     /// Returns the time on the clock of the current actor.
-    #[must_use]
-    pub fn now(&self) -> Time {
+    pub(crate) fn now(&self) -> Time {
         match self.actor {
             Some(Participant::Host(host)) => self.clock_of(host).local_time_at(self.time()),
             _ => self.time(),
@@ -210,20 +207,19 @@ impl World {
     }
 
     /// Returns the clock of a simulated machine.
-    #[must_use]
-    pub fn clock_of(&self, host: usize) -> HostClock {
+    pub(crate) fn clock_of(&self, host: usize) -> HostClock {
         self.clocks.get(host).copied().unwrap_or(HostClock::new(0))
     }
 
     /// Adds a clock for the next simulated machine, which runs fast or slow by a random amount.
-    pub fn add_clock(&mut self) {
+    pub(crate) fn add_clock(&mut self) {
         let (host, skew) = (self.clocks.len() as u64, self.settings.skew);
         let drawn = random_stream(self.plan.seed, "clock", host).below(2 * skew + 1);
         self.clocks.push(HostClock::new(drawn.cast_signed() - skew.cast_signed()));
     }
 
     /// Moves the clock of a simulated machine ahead by `by` milliseconds.
-    pub fn jump_clock_ahead(&mut self, host: usize, by: u64) {
+    pub(crate) fn jump_clock_ahead(&mut self, host: usize, by: u64) {
         let now = self.time();
         self.mark_wake_time_changed(Participant::Host(host));
         if let Some(clock) = self.clocks.get_mut(host) {
@@ -233,25 +229,24 @@ impl World {
     }
 
     /// Makes the disk of a simulated machine hang for `pause` milliseconds.
-    pub fn hang_disk(&mut self, host: usize, pause: u64) {
+    pub(crate) fn hang_disk(&mut self, host: usize, pause: u64) {
         let until = self.time() + pause;
         let disk = self.disks.entry(host).or_default();
         disk.hangs_until = disk.hangs_until.max(until);
     }
 
     /// Makes a simulated disk hang until its machine is switched off: a write to it never ends.
-    pub fn hang_disk_for_good(&mut self, host: usize) {
+    pub(crate) fn hang_disk_for_good(&mut self, host: usize) {
         self.disks.entry(host).or_default().hangs_until = FOR_GOOD;
     }
 
     /// Returns `true` if a disk hangs until its machine is switched off.
-    #[must_use]
-    pub fn disk_hangs_for_good(&self, host: usize) -> bool {
+    pub(crate) fn disk_hangs_for_good(&self, host: usize) -> bool {
         self.disks.get(&host).is_some_and(|disk| disk.hangs_until == FOR_GOOD)
     }
 
     /// Records that a simulated machine is switched off. A disk that hung until then works again.
-    pub fn switch_off(&mut self, host: usize) {
+    pub(crate) fn switch_off(&mut self, host: usize) {
         if self.disk_hangs_for_good(host) {
             if self.log_write_start(host).is_some() {
                 self.checkers.probe(Probe::WriteWithoutEnd);
@@ -261,15 +256,14 @@ impl World {
     }
 
     /// Returns the time until which a simulated disk hangs, if it does.
-    #[must_use]
-    pub fn disk_hangs_until(&self, host: usize) -> Option<Time> {
+    pub(crate) fn disk_hangs_until(&self, host: usize) -> Option<Time> {
         let until = self.disks.get(&host)?.hangs_until;
         (until > self.time() && !self.faults_ended).then_some(until)
     }
 
     /// Records the start of a log write. Returns its duration in milliseconds, if the disk does not
     /// hang.
-    pub fn begin_sync(&mut self, host: usize) -> u64 {
+    pub(crate) fn begin_sync(&mut self, host: usize) -> u64 {
         self.disks.entry(host).or_default().writes_since = Some(self.time());
         let hangs = self.settings.sync_hangs_one_in;
         if !self.faults_ended && hangs > 0 && self.random.below(hangs) == 0 {
@@ -279,19 +273,17 @@ impl World {
     }
 
     /// Records the end of a simulated log write, which is complete or was abandoned.
-    pub fn end_sync(&mut self, host: usize) {
+    pub(crate) fn end_sync(&mut self, host: usize) {
         self.disks.entry(host).or_default().writes_since = None;
     }
 
     /// Returns the start time of the log write that is in progress on a host.
-    #[must_use]
-    pub fn log_write_start(&self, host: usize) -> Option<Time> {
+    pub(crate) fn log_write_start(&self, host: usize) -> Option<Time> {
         self.disks.get(&host)?.writes_since
     }
 
     /// Returns the number of times that each probe was reached in this simulation run.
-    #[must_use]
-    pub fn probes(&mut self) -> BTreeMap<&'static str, u64> {
+    pub(crate) fn probes(&mut self) -> BTreeMap<&'static str, u64> {
         let mut probes = self.checkers.observer().probe_counts();
         probes.extend(self.network.counted.iter().map(|(probe, count)| (probe.name(), *count)));
         probes
@@ -299,7 +291,7 @@ impl World {
 
     /// Schedules an event that happens after `delay` milliseconds on the clock of the current
     /// server or client.
-    pub fn schedule_after(&mut self, delay: u64, what: ScheduledEvent) {
+    pub(crate) fn schedule_after(&mut self, delay: u64, what: ScheduledEvent) {
         let delay = match self.actor {
             Some(Participant::Host(host)) => {
                 let clock = self.clock_of(host);
@@ -311,18 +303,17 @@ impl World {
     }
 
     /// Returns `true` if the trace is recorded.
-    #[must_use]
-    pub const fn is_traced(&mut self) -> bool {
+    pub(crate) const fn is_traced(&mut self) -> bool {
         self.checkers.observer().is_recording()
     }
 
     /// Adds a line of text to the trace of the simulation run.
-    pub fn trace(&mut self, line: fmt::Arguments<'_>) {
+    pub(crate) fn trace(&mut self, line: fmt::Arguments<'_>) {
         self.checkers.observer().record_event(|| TraceEvent::Told(line.to_string()));
     }
 
     /// Counts an event, and adds its time and number to the trace hash.
-    pub fn record_event_time(&mut self, now: Time, number: u64) {
+    pub(crate) fn record_event_time(&mut self, now: Time, number: u64) {
         self.events += 1;
         let observer = self.checkers.observer();
         observer.set_time(now);
@@ -331,7 +322,7 @@ impl World {
     }
 
     /// Returns the trace hash of all events so far, and of the state of all random number streams.
-    pub fn trace_hash(&mut self) -> u128 {
+    pub(crate) fn trace_hash(&mut self) -> u128 {
         let hash = self.checkers.observer().hash();
         let others = self.random_streams.iter().filter(|(of, _)| **of != self.actor);
         let others = others.map(|(_, random)| random);
@@ -342,13 +333,13 @@ impl World {
     }
 
     /// Closes one end of a simulated connection.
-    pub fn close(&mut self, wire: WireId, end: WireEnd) {
+    pub(crate) fn close(&mut self, wire: WireId, end: WireEnd) {
         self.network.close_end(&mut self.clock, wire, end);
     }
 
     /// Sends a frame from one end of a simulated connection. A byzantine member may send a false
     /// message instead.
-    pub fn send(&mut self, from: (WireId, WireEnd), frame: EncodedFrame) {
+    pub(crate) fn send(&mut self, from: (WireId, WireEnd), frame: EncodedFrame) {
         let frame = self.false_message(from, &frame).unwrap_or(frame);
         let hash = self.checkers.observer().hash();
         hash.number(from.0.0);
@@ -380,7 +371,7 @@ impl World {
 
     /// Passes received bytes to one end of a simulated connection, and returns the frames that are
     /// complete now. Returns `None` if the end is closed.
-    pub fn receive(
+    pub(crate) fn receive(
         &mut self,
         wire: WireId,
         end: WireEnd,
@@ -400,7 +391,7 @@ impl World {
 
     /// Starts a dial in the simulated network, which reaches the other machine after a random
     /// delay.
-    pub fn start_dial(&mut self, from: Participant, address: String, dial: u64) {
+    pub(crate) fn start_dial(&mut self, from: Participant, address: String, dial: u64) {
         let delay = self.network.delays.draw(&mut self.random);
         self.schedule_after(delay, ScheduledEvent::Knock { from, address, dial });
     }
