@@ -200,7 +200,7 @@ impl Checkers {
             DamageKind::Stale => Probe::PageStale,
             DamageKind::Misdirected => Probe::WriteAstray,
             DamageKind::Gone => Probe::SegmentGone,
-            DamageKind::Replaced => "segment replaced",
+            DamageKind::Replaced => Probe::SegmentReplaced,
         });
         self.probe(match record.part {
             DamagedPart::BlockBody => Probe::BodyDamaged,
@@ -231,7 +231,7 @@ impl Checkers {
 
     /// Checks a server that cannot read its log back. Its process ends, and it stays down.
     pub(crate) fn check_read_error(&mut self, host: usize, error: &ReadError) {
-        self.probe("refused disk: a block read back is damaged");
+        self.probe(Probe::RefusedRead);
         let checked = match error {
             ReadError::Corrupt { file, .. } => self.damage.check_named_file(host, file),
             _ => Err(format!("host {host} cannot read its log")),
@@ -335,14 +335,14 @@ fn probe_for_refusal(host: usize, what: &str) -> CheckResult<Option<Probe>> {
         return Err(format!("host {host} wrote what it refuses: {what}"));
     }
     const REASONS: [(&str, Probe); 8] = [
-        ("no snapshot goes so far", "refused disk: no snapshot is left"),
-        ("which the next segment certifies", "refused disk: a certified block is damaged"),
-        ("which was durable", "refused disk: a proven block is damaged"),
+        ("no snapshot goes so far", Probe::RefusedNoSnapshot),
+        ("which the next segment certifies", Probe::RefusedCertified),
+        ("which was durable", Probe::RefusedProven),
         ("both copies", Probe::RefusedCopies),
-        ("that was made as", "refused disk: a segment by another name"),
+        ("that was made as", Probe::RefusedMadeAs),
         ("order number", Probe::RefusedGap),
-        ("newest segment is missing", "refused disk: the newest segment is missing"),
-        ("its successor", "refused disk: the successor is missing"),
+        ("newest segment is missing", Probe::RefusedNewest),
+        ("its successor", Probe::RefusedSuccessor),
     ];
     Ok(REASONS.iter().find(|(words, _)| what.contains(words)).map(|(_, reason)| *reason))
 }

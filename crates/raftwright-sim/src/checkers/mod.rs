@@ -219,7 +219,7 @@ impl Checkers {
         self.observer.record_start(host, me.id, log);
         let is_counted = !log.recovered.is_start_uncounted;
         if !is_counted {
-            self.probe("start not counted for lack of room");
+            self.probe(Probe::StartUncounted);
         }
         self.damage.member_started(host, is_counted);
         self.snapshots.set_initial_members(initial_membership(me));
@@ -247,7 +247,7 @@ impl Checkers {
         let checked = self.disks.check_recovered_log(host, id, held, forgets);
         self.record_result("kept on disk", checked);
         if log.recovered.last_index < Index(promised) {
-            self.probe("newest commit forgotten");
+            self.probe(Probe::NewestForgotten);
             let checked = self.damage.check_forgotten_commit(host);
             self.record_result("damage", checked);
         }
@@ -382,7 +382,7 @@ impl Checkers {
     /// Checks that a member belongs to the one cluster that was created.
     fn check_bootstrap(&mut self, host: usize, state: &NodeState) {
         if self.bootstrap.joins_late(state, self.committed_count()) {
-            self.probe("late initial member");
+            self.probe(Probe::LateInitialMember);
         }
         let checked = self.bootstrap.check_identity(host, state);
         self.record_result("bootstrap", checked);

@@ -295,7 +295,7 @@ impl Checkers {
         let files = sim_disk.cached_files(|name| name == "NODE" || name.starts_with("snap"));
         let (found, wrong) = disks::list_snapshots(&files, &[]).unwrap_or_default();
         if found.iter().any(|info| info.id == id) {
-            self.probe("snapshot written beside damage");
+            self.probe(Probe::SnapshotBeside);
         } else if !(found.is_empty() && wrong.is_empty()) {
             let wrong = wrong.join("; ");
             self.fail("snapshots agree", format!("host {host} wrote {id} with damage: {wrong}"));

@@ -198,7 +198,7 @@ impl VirtualClient {
         };
         world.checkers.check_watch_events(shown, &events, watch.after());
         if !at.is_empty() && *at != success.contacted {
-            world.checkers.probe("watch goes on at another server");
+            world.checkers.probe(Probe::WatchMoved);
         }
         at.clone_from(&success.contacted);
     }
@@ -482,10 +482,10 @@ fn probe_for_answer(answer: &Answer) -> Option<Probe> {
         Answer::Changed(Changed::Demoted { .. }) => Some(Probe::MemberDemoted),
         Answer::Changed(Changed::Replaced { address, old_address, .. }) => {
             let refilled = address == old_address;
-            Some(if refilled { "member refilled at its address" } else { Probe::MemberReplaced })
+            Some(if refilled { Probe::MemberRefilled } else { Probe::MemberReplaced })
         }
         Answer::Changed(Changed::Updated { .. }) => Some(Probe::MemberMoved),
-        Answer::Transferred { .. } => Some("leadership transferred"),
+        Answer::Transferred { .. } => Some(Probe::LeadershipTransferred),
         _ => None,
     }
 }

@@ -203,7 +203,7 @@ pub(crate) fn probe_newest_segment(world: &mut World, sim_disk: &SimulatedDisk) 
         world.checkers.probe(Probe::TailRewritten);
     }
     if previous + 1 < order {
-        world.checkers.probe("segment superseded");
+        world.checkers.probe(Probe::SegmentSuperseded);
     }
     if header[92] == 1 {
         world.checkers.probe(Probe::SegmentRecycled);

@@ -162,7 +162,7 @@ impl ProcessResources {
         at_open: &[String],
     ) -> Machine {
         if !damaged.is_empty() || at_open.iter().any(|note| note.ends_with("; not used")) {
-            world.checkers.probe("snapshot not used");
+            world.checkers.probe(Probe::SnapshotUnused);
         }
         for notice in damaged {
             world.trace(format_args!("{notice}"));
@@ -170,7 +170,7 @@ impl ProcessResources {
         if let Some(base) = machine.restored_snapshot() {
             world.checkers.probe(match machine.is_on_disk() {
                 true => Probe::FromDatabase,
-                false => "start from a snapshot",
+                false => Probe::FromSnapshot,
             });
             world.trace(format_args!("{} goes on from {}", self.settings.address, base.at));
             world.checkers.check_restored_machine(self.index, &machine);
@@ -307,7 +307,7 @@ impl Process {
             Next::Halted(why @ Halt::TooNew(_))
                 if self.resources.settings.newest_format < NEWEST_FORMAT =>
             {
-                world.checkers.probe("older program stopped");
+                world.checkers.probe(Probe::OlderProgramStops);
                 self.met_upgrade = true;
                 self.ends.get_or_insert(why.to_string());
             }

@@ -65,7 +65,7 @@ impl Process {
         let Some(replica) = self.server.member().map(Member::replica) else { return };
         let is_replaced = !replica.is_working_on(&job);
         if is_replaced {
-            world.checkers.probe("busy state machine replaced");
+            world.checkers.probe(Probe::MachineReplaced);
         }
         let result = if replica.machine().is_on_disk() {
             let base = replica.machine().restored_snapshot().map(|base| base.at.index);

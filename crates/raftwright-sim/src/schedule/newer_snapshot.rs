@@ -8,6 +8,7 @@ use super::triggered_faults::TriggerResult;
 use crate::cluster::Cluster;
 use crate::host::address;
 use crate::network::LinkFault;
+use crate::probes::Probe;
 use crate::world::clock::ScheduledEvent;
 
 impl Cluster {
@@ -64,7 +65,7 @@ impl Cluster {
         self.isolate_host(number, follower);
         let time = 2 * self.world.settings.t;
         self.world.clock.schedule_after(time, ScheduledEvent::EndFault(number));
-        self.world.checkers.probe("snapshot interrupted");
+        self.world.checkers.probe(Probe::SnapshotInterrupted);
         Some(format!("{} is cut off for {time} ms, in the middle of it", address(follower)))
     }
 
