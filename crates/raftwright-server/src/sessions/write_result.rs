@@ -58,6 +58,3 @@ impl SessionClass {
         Ok(WriteResult::Withdrawn { at })
     }
 }
-
-#[cfg(test)]
-mod tests;

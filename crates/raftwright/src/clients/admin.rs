@@ -255,20 +255,19 @@ impl Admin {
         units: u32,
         take: fn(Success) -> Option<T>,
     ) -> Pending<T> {
-        static LAST_ID: AtomicU64 = AtomicU64::new(0);
-        let id = OpId(LAST_ID.fetch_add(1, Ordering::Relaxed) + 1);
+        let id = next_id();
         // A change of members must go on, even if its caller does not wait for the end.
         let may_cancel = matches!(op, Op::Write(_) | Op::Send(Request::Read { .. }));
         let Self { client, user, wants_token, .. } = *self;
         let (timeout, (done, result)) = (timeout_ms(self.timeout), oneshot::channel());
-        let operation = Operation { id, op, client, user, timeout, units, wants_token };
+        let operation = Operation { id, op, client, user, timeout, units, wants_token, sharers: 0 };
         let submission = Submission { operation, done };
         let Some(batches) = &self.batches else {
             (self.submit)(submission);
             return Pending::new(result, take, None);
         };
         // If the thread has ended, the channel for the result is closed.
-        let _sent = batches.send(Call::Submit(submission));
+        let _sent = batches.send(Call::Submit(submission, Vec::new()));
         Pending::new(result, take, may_cancel.then(|| (id, batches.clone())))
     }
 }
@@ -277,6 +276,12 @@ impl fmt::Debug for Admin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Admin")
     }
+}
+
+/// Returns a number that no other operation of this process has.
+pub(crate) fn next_id() -> OpId {
+    static LAST: AtomicU64 = AtomicU64::new(0);
+    OpId(LAST.fetch_add(1, Ordering::Relaxed) + 1)
 }
 
 /// Converts a timeout to milliseconds.

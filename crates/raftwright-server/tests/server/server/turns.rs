@@ -84,7 +84,11 @@ impl Leader {
         let server = member_with(&settings(":1", &[":1"]), identity(&[":1"]), machine, Time(0));
         let (unread, resumed) = (Vec::new(), Vec::new());
         let mut leader = Self { server, now: Time(0), write_id: None, unread, resumed };
-        while leader.server.member().is_none_or(|member| !member.is_ready()) {
+        let is_ready = |member: &raftwright_server::server::Member| {
+            let (replica, commit) = (member.replica(), member.replica().raft().commit_index());
+            replica.raft().leader().is_some() && commit.0 > 0 && replica.applied_index() >= commit
+        };
+        while !leader.server.member().is_some_and(is_ready) {
             leader.now = leader.server.next_deadline().map_or(leader.now, |at| at.max(leader.now));
             leader.step();
             leader.persist();
@@ -413,8 +417,16 @@ impl Inside {
     fn write(&mut self, client: u64, command: &'static str) -> OpId {
         self.last_op += 1;
         let (id, op, user) = (OpId(self.last_op), Op::Write(command.into()), UserId::ROOT);
-        let write =
-            Operation { id, op, client, user, timeout: 60_000, units: 0, wants_token: true };
+        let write = Operation {
+            id,
+            op,
+            client,
+            user,
+            timeout: 60_000,
+            units: 0,
+            wants_token: true,
+            sharers: 0,
+        };
         self.clients.submit(self.leader.now, write, ());
         id
     }
