@@ -6,10 +6,11 @@ use raftwright_protocol::{Consistency, Outcome, ReadAnswer, Reason};
 use raftwright_store::{Answer, Keys, Query, Record, Refusal};
 
 use super::{Checkers, applied, values};
+use crate::probes::Probe;
 
 /// A client's write that has begun, with the log index after which it must be applied.
 #[derive(Clone, Debug)]
-pub struct StartedWrite {
+pub(crate) struct StartedWrite {
     /// Newest place that any client had been told when the write began.
     after: Index,
     operation: HistoryPlace,
@@ -28,7 +29,7 @@ enum HistoryPlace {
 
 /// A client's read that has begun, with the log index that its answer must have reached.
 #[derive(Clone, Debug)]
-pub struct StartedRead {
+pub(crate) struct StartedRead {
     query: Query,
     /// Newest place that any client had been told when the read began. Zero for a local read, whose
     /// answer may be older.
@@ -39,7 +40,7 @@ pub struct StartedRead {
 
 /// Keys that a client watches, and the revision up to which it was shown all changes.
 #[derive(Clone, Debug)]
-pub struct WatchProgress {
+pub(crate) struct WatchProgress {
     /// Keys that are watched.
     pub keys: Keys,
     /// Revision up to which all changes were shown.
@@ -51,7 +52,12 @@ impl Checkers {
     /// told before. Returns the value to pass to [`Checkers::check_acknowledged_write`] or
     /// [`Checkers::check_failed_write`].
     #[must_use]
-    pub fn write_started(&mut self, client: usize, now: Time, command: &Bytes) -> StartedWrite {
+    pub(crate) fn write_started(
+        &mut self,
+        client: usize,
+        now: Time,
+        command: &Bytes,
+    ) -> StartedWrite {
         self.leases.command_sent(command, now);
         let operation = match values::parse_key_write(command) {
             Some(wish) => HistoryPlace::Value(self.values.operation_called(client, now, wish)),
@@ -64,31 +70,29 @@ impl Checkers {
     }
 
     /// Records a command of the user with limited rights.
-    pub fn limited_command_sent(&mut self, command: Bytes) {
-        self.authority.command_sent(command);
+    pub(crate) fn limited_command_sent(&mut self, command: Bytes) {
+        self.authority.commands.insert(command);
     }
 
     /// Checks the answer to a read or write of the user with limited rights.
-    pub fn check_limited_answer(
+    pub(crate) fn check_limited_answer(
         &mut self,
         answer: Result<&raftwright_protocol::Answer, &Option<Reason>>,
     ) {
         match answer {
             Ok(raftwright_protocol::Answer::Read(read)) => {
-                self.probe("user reads with permission");
+                self.probe(Probe::UserReads);
                 let checked = self.authority.check_read(read.applied);
                 self.record_result("authority", checked);
             }
-            Ok(raftwright_protocol::Answer::Written { .. }) => {
-                self.probe("user writes with permission")
-            }
-            Err(Some(Reason::Denied { .. })) => self.probe("user has no permission"),
+            Ok(raftwright_protocol::Answer::Written { .. }) => self.probe(Probe::UserWrites),
+            Err(Some(Reason::Denied { .. })) => self.probe(Probe::UserDenied),
             _ => {}
         }
     }
 
     /// Checks a client's write that was acknowledged: its place in the log and its response.
-    pub fn check_acknowledged_write(
+    pub(crate) fn check_acknowledged_write(
         &mut self,
         asked: StartedWrite,
         now: Time,
@@ -97,7 +101,7 @@ impl Checkers {
         response: &Bytes,
     ) {
         if std::mem::take(&mut self.is_full) {
-            self.probe("written after room came back");
+            self.probe(Probe::WrittenAgain);
         }
         match &asked.operation {
             HistoryPlace::Message(number) => {
@@ -108,7 +112,7 @@ impl Checkers {
                 self.record_result("linearizability", checked);
             }
             HistoryPlace::Txn if self.applied.map.is_compaction(at.index) => {
-                self.probe("history compacted");
+                self.probe(Probe::HistoryCompacted);
             }
             HistoryPlace::Txn => {}
         }
@@ -120,7 +124,7 @@ impl Checkers {
 
     /// Checks a client's write that was not acknowledged: if the client was told that it is
     /// certainly not applied, it must not be.
-    pub fn check_failed_write(
+    pub(crate) fn check_failed_write(
         &mut self,
         asked: StartedWrite,
         now: Time,
@@ -135,9 +139,9 @@ impl Checkers {
             }
         }
         self.probe(match outcome {
-            Outcome::Unknown => "outcome unknown",
-            Outcome::NotApplied => "not applied",
-            Outcome::NotSent => "nothing sent",
+            Outcome::Unknown => Probe::Unknown,
+            Outcome::NotApplied => Probe::NotApplied,
+            Outcome::NotSent => Probe::NotSent,
         });
         let applied = self.applied.applied_at(command);
         let checked = self.history.check_failed_write(command, outcome, applied);
@@ -146,7 +150,7 @@ impl Checkers {
 
     /// Records that a client begins a read. Returns `None` if the query cannot be decoded.
     #[must_use]
-    pub fn read_started(
+    pub(crate) fn read_started(
         &mut self,
         client: usize,
         now: Time,
@@ -164,7 +168,12 @@ impl Checkers {
 
     /// Checks the answer to a client's read; `None` if it was refused. A refused read may have been
     /// repeated, and had no effect.
-    pub fn check_read(&mut self, reading: &StartedRead, now: Time, answer: Option<&ReadAnswer>) {
+    pub(crate) fn check_read(
+        &mut self,
+        reading: &StartedRead,
+        now: Time,
+        answer: Option<&ReadAnswer>,
+    ) {
         let StartedRead { query, after, value } = reading;
         let Some(ReadAnswer { response, applied, .. }) = answer else {
             return value.iter().for_each(|value| self.values.operation_failed(value, now));
@@ -182,7 +191,7 @@ impl Checkers {
     }
 
     /// Checks the answer to a query from a member that has applied everything up to an index.
-    pub fn check_answer(
+    pub(crate) fn check_answer(
         &mut self,
         query: &Query,
         applied: Index,
@@ -201,7 +210,7 @@ impl Checkers {
 
     /// Checks the events that a client's watch reports: all changes of its keys up to revision
     /// `through`.
-    pub fn check_watch_events(
+    pub(crate) fn check_watch_events(
         &mut self,
         shown: &mut WatchProgress,
         events: &[Record],
@@ -217,25 +226,19 @@ impl Checkers {
     }
 
     /// Returns the newest revision of the key-value map.
-    #[must_use]
-    pub fn map_revision(&self) -> u64 {
+    pub(crate) fn map_revision(&self) -> u64 {
         self.applied.map.revision()
-    }
-
-    /// Sets the history that the leaders must keep.
-    pub fn set_retention(&mut self, retention: raftwright_store::Retention) {
-        self.applied.map.retention = Some(retention).filter(|kept| kept.age_ms < u64::MAX);
     }
 }
 
 /// Returns the probe that the answer to a query reaches, if any.
-fn probe_for_answer(query: &Query, answer: &Answer) -> Option<&'static str> {
+fn probe_for_answer(query: &Query, answer: &Answer) -> Option<Probe> {
     match (query, answer) {
-        (_, Answer::Refused(Refusal::Compacted { .. })) => Some("revision compacted"),
+        (_, Answer::Refused(Refusal::Compacted { .. })) => Some(Probe::RevisionCompacted),
         (Query::Range(range), Answer::Range { revision, .. }) => {
-            (1..*revision).contains(&range.revision).then_some("older revision read")
+            (1..*revision).contains(&range.revision).then_some(Probe::OlderRevision)
         }
-        (_, Answer::Events { events, .. }) => (!events.is_empty()).then_some("watch told"),
+        (_, Answer::Events { events, .. }) => (!events.is_empty()).then_some(Probe::WatchTold),
         _ => None,
     }
 }

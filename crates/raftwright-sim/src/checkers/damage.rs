@@ -13,10 +13,12 @@ use std::path::Path;
 use raftwright_core::{Index, NodeId};
 use raftwright_log::{Log, LogRange, OpenError, ReadError};
 
-use super::disks::{DiskModels, position_of};
+use super::disks::position_of;
 use super::log_matching::digest_of;
-use super::{CheckResult, Checkers, EntryDigest};
+use super::{CheckResult, Checkers};
 use crate::disk::{DamageKind, DamageRecord, DamagedPart};
+use crate::host::address;
+use crate::probes::Probe;
 
 /// Checks that a server with a damaged disk notices the damage and does not serve wrong data.
 #[derive(Debug, Default)]
@@ -50,15 +52,6 @@ impl DamageChecker {
         }
     }
 
-    /// Records damage that the simulator did to a host's disk.
-    pub(super) fn record_damage(&mut self, host: usize, record: DamageRecord) {
-        let damage = self.hosts.entry(host).or_default();
-        if let Some(from) = record.forgets {
-            damage.forgets = Some((from, record.kind));
-        }
-        damage.records.push(record);
-    }
-
     /// Records that a new process begins to use the disk, so that later damage can be told from
     /// earlier damage.
     pub(super) fn process_started(&mut self, host: usize) {
@@ -88,12 +81,6 @@ impl DamageChecker {
         self.hosts.contains_key(&host)
     }
 
-    /// Returns `true` if a whole log segment on a host's disk was damaged.
-    fn has_damaged_segment(&self, host: usize) -> bool {
-        let is_whole = |record: &DamageRecord| record.part == DamagedPart::WholeSegment;
-        self.hosts.get(&host).is_some_and(|damage| damage.records.iter().any(is_whole))
-    }
-
     /// Returns the first entry that a host may forget because its newest commit was damaged.
     pub(super) fn first_forgettable_entry(&self, host: usize) -> Option<Index> {
         Some(self.hosts.get(&host)?.forgets?.0)
@@ -105,36 +92,21 @@ impl DamageChecker {
         &self,
         host: usize,
         error: &OpenError,
-    ) -> CheckResult<Option<&'static str>> {
+    ) -> CheckResult<Option<Probe>> {
         let (file, reason) = match error {
             OpenError::Damaged { file, .. } if file.ends_with("NODE") => {
-                (file, Some("refused disk: NODE is damaged"))
+                (file, Some(Probe::RefusedIdentity))
             }
             OpenError::Damaged { file, what, .. } => (file, probe_for_refusal(host, what)?),
-            OpenError::OtherIdentity { file, .. } => {
-                (file, Some("refused disk: another's segment"))
-            }
+            OpenError::OtherIdentity { file, .. } => (file, Some(Probe::RefusedSegmentOfAnother)),
             other => return Err(format!("host {host} cannot start: {other}")),
         };
         self.check_named_file(host, file).map(|()| reason).map_err(|why| format!("{why}: {error}"))
     }
 
-    /// Checks the read error that ended a server's process.
-    pub(super) fn check_read_error(&self, host: usize, error: &ReadError) -> CheckResult {
-        let ReadError::Corrupt { file, .. } = error else {
-            return Err(format!("host {host} cannot read its log: {error}"));
-        };
-        self.check_named_file(host, file).map_err(|why| format!("{why}: {error}"))
-    }
-
     /// Records that a server stays down because of its damaged disk.
     pub(super) fn set_down(&mut self, host: usize) {
         self.hosts.entry(host).or_default().refuses = true;
-    }
-
-    /// Returns `true` if a server stays down because of its damaged disk.
-    pub(super) fn is_down(&self, host: usize) -> bool {
-        self.hosts.get(&host).is_some_and(|damage| damage.refuses)
     }
 
     /// Checks that an error about a damaged disk names a file that was really damaged. If a whole
@@ -189,28 +161,6 @@ impl DamageChecker {
         }
     }
 
-    /// Checks that the entries that a server reads back from its log are those that it wrote.
-    pub(super) fn check_read_entries(
-        &self,
-        host: usize,
-        range: &LogRange,
-        disks: &DiskModels,
-    ) -> CheckResult {
-        let Some(model) = disks.model_of(host) else { return Ok(()) };
-        for entry in &range.entries {
-            let written: Option<&EntryDigest> = model.durable.get(position_of(entry.index));
-            if written.is_some_and(|written| *written != digest_of(entry)) {
-                let index = entry.index;
-                return Err(format!("host {host} reads entry {index}, and wrote another there"));
-            }
-            if model.gone.contains(&(position_of(entry.index), digest_of(entry))) {
-                let index = entry.index;
-                return Err(format!("host {host} reads entry {index}, given up for a snapshot"));
-            }
-        }
-        Ok(())
-    }
-
     /// Returns `true` if a server may print lines again, because the file that records the last one
     /// was damaged.
     pub(super) fn may_repeat_lines(&self, host: usize) -> bool {
@@ -225,49 +175,53 @@ impl DamageChecker {
 impl Checkers {
     /// Records a server's failed start. It may have begun a new log segment, and then the next
     /// start finds an intact log.
-    pub fn start_failed(&mut self, host: usize) {
-        self.probe("start failed");
+    pub(crate) fn start_failed(&mut self, host: usize) {
+        self.probe(Probe::StartFailed);
         self.damage.tail_damage_noticed(host);
     }
 
     /// Records that a starting server has opened its log.
-    pub fn log_opened(&mut self, host: usize, log: &Log) {
+    pub(crate) fn log_opened(&mut self, host: usize, log: &Log) {
         if log.recovered.tail_ambiguous {
-            self.probe("tail ambiguous");
+            self.probe(Probe::TailAmbiguous);
             self.damage.tail_damage_noticed(host);
         }
     }
 
     /// Records that a server's log has stored the confirmation that everything before is durable.
-    pub fn log_attested(&mut self, host: usize) {
+    pub(crate) fn log_attested(&mut self, host: usize) {
         self.damage.newest_commit_proven(host);
     }
 
-    /// Records damage that the simulator did to a server's disk.
-    pub fn disk_damaged(&mut self, host: usize, record: DamageRecord) {
+    /// Records damage that the simulator did to a server's disk. Returns a description.
+    pub(crate) fn disk_damaged(&mut self, host: usize, record: DamageRecord) -> String {
         self.probe(match record.kind {
-            DamageKind::Rot => "bit turned",
-            DamageKind::Stale => "page stale",
-            DamageKind::Misdirected => "write misdirected",
-            DamageKind::Gone => "segment gone",
-            DamageKind::Replaced => "segment replaced",
+            DamageKind::Rot => Probe::BitTurned,
+            DamageKind::Stale => Probe::PageStale,
+            DamageKind::Misdirected => Probe::WriteAstray,
+            DamageKind::Gone => Probe::SegmentGone,
+            DamageKind::Replaced => Probe::SegmentReplaced,
         });
         self.probe(match record.part {
-            DamagedPart::BlockBody => "block body damaged",
-            DamagedPart::BlockHeader => "block header damaged",
-            DamagedPart::SegmentHeader => "segment header damaged",
-            DamagedPart::Unused => "unused space damaged",
-            DamagedPart::NewestCommit => "newest commit damaged",
-            DamagedPart::Node => "NODE damaged",
-            DamagedPart::Shown => "shown mark damaged",
-            DamagedPart::WholeSegment => "whole segment damaged",
-            DamagedPart::Snapshot => "snapshot damaged",
+            DamagedPart::BlockBody => Probe::BodyDamaged,
+            DamagedPart::BlockHeader => Probe::HeaderDamaged,
+            DamagedPart::SegmentHeader => Probe::SegmentDamaged,
+            DamagedPart::Unused => Probe::UnusedDamaged,
+            DamagedPart::NewestCommit => Probe::NewestDamaged,
+            DamagedPart::Node => Probe::NodeDamaged,
+            DamagedPart::Shown => Probe::MarkDamaged,
+            DamagedPart::WholeSegment => Probe::WholeSegmentDamaged,
+            DamagedPart::Snapshot => Probe::SnapshotDamaged,
         });
-        self.damage.record_damage(host, record);
+        let text = format!("{}: {record}", address(host));
+        let damage = self.damage.hosts.entry(host).or_default();
+        damage.forgets = record.forgets.map(|from| (from, record.kind)).or(damage.forgets);
+        damage.records.push(record);
+        text
     }
 
     /// Checks a server that refuses to start because its disk is damaged. It stays down.
-    pub fn check_refused_start(&mut self, host: usize, error: &OpenError) {
+    pub(crate) fn check_refused_start(&mut self, host: usize, error: &OpenError) {
         match self.damage.check_open_error(host, error) {
             Ok(reason) => reason.into_iter().for_each(|reason| self.probe(reason)),
             Err(what) => self.fail("recovery", what),
@@ -276,68 +230,75 @@ impl Checkers {
     }
 
     /// Checks a server that cannot read its log back. Its process ends, and it stays down.
-    pub fn check_read_error(&mut self, host: usize, error: &ReadError) {
-        self.probe("refused disk: a block read back is damaged");
-        let checked = self.damage.check_read_error(host, error);
-        self.record_result("damage", checked);
+    pub(crate) fn check_read_error(&mut self, host: usize, error: &ReadError) {
+        self.probe(Probe::RefusedRead);
+        let checked = match error {
+            ReadError::Corrupt { file, .. } => self.damage.check_named_file(host, file),
+            _ => Err(format!("host {host} cannot read its log")),
+        };
+        self.record_result("damage", checked.map_err(|why| format!("{why}: {error}")));
         self.damage.set_down(host);
     }
 
     /// Returns `true` if a server was a member at any time.
-    #[must_use]
-    pub fn was_member(&self, host: usize) -> bool {
+    pub(crate) fn was_member(&self, host: usize) -> bool {
         self.disks.model_of(host).is_some_and(|model| model.id.is_some())
     }
 
     /// Returns `true` if a server may not notice further damage to its disk, because the data that
     /// would show it may be missing.
-    #[must_use]
-    pub fn may_hide_damage(&self, host: usize) -> bool {
+    pub(crate) fn may_hide_damage(&self, host: usize) -> bool {
         self.damage.is_damaged(host) || self.damage.uncounted.contains(&host)
     }
 
     /// Returns `true` if a whole log segment of a server was damaged. Only its other segments show
     /// that.
-    #[must_use]
-    pub fn has_damaged_segment(&self, host: usize) -> bool {
-        self.damage.has_damaged_segment(host)
+    pub(crate) fn has_damaged_segment(&self, host: usize) -> bool {
+        let is_whole = |record: &DamageRecord| record.part == DamagedPart::WholeSegment;
+        self.damage.hosts.get(&host).is_some_and(|damage| damage.records.iter().any(is_whole))
     }
 
     /// Returns `true` if a server stays down because of its damaged disk.
-    #[must_use]
-    pub fn is_down(&self, host: usize) -> bool {
-        self.damage.is_down(host)
+    pub(crate) fn is_down(&self, host: usize) -> bool {
+        self.damage.hosts.get(&host).is_some_and(|damage| damage.refuses)
     }
 
     /// Returns `true` if the server of this member stays down because of its damaged disk.
-    #[must_use]
-    pub fn is_member_down(&self, id: NodeId) -> bool {
-        self.host_of(id).is_some_and(|host| self.damage.is_down(host))
+    pub(crate) fn is_member_down(&self, id: NodeId) -> bool {
+        self.host_of(id).is_some_and(|host| self.is_down(host))
     }
 
     /// Returns the host that runs a member, if the member ever started.
-    pub fn host_of(&self, id: NodeId) -> Option<usize> {
+    pub(crate) fn host_of(&self, id: NodeId) -> Option<usize> {
         self.disks.host_of(id)
     }
 
-    /// Checks log entries that a server read back from its disk.
-    pub fn check_read_entries(&mut self, host: usize, range: &LogRange) {
-        self.probe("log read back");
-        let checked = self.damage.check_read_entries(host, range, &self.disks);
-        self.record_result("damage", checked);
+    /// Checks that the entries that a server reads back from its log are those that it wrote.
+    pub(crate) fn check_read_entries(&mut self, host: usize, range: &LogRange) {
+        self.probe(Probe::LogReadBack);
+        let Some(model) = self.disks.model_of(host) else { return };
+        for entry in &range.entries {
+            let (place, digest) = (position_of(entry.index), digest_of(entry));
+            let what = if model.durable.get(place).is_some_and(|written| *written != digest) {
+                "and wrote another there"
+            } else if model.gone.contains(&(place, digest)) {
+                "given up for a snapshot"
+            } else {
+                continue;
+            };
+            return self.fail("damage", format!("host {host} reads entry {}, {what}", entry.index));
+        }
     }
 
     /// Returns `true` if the newest commit on a server's disk was damaged, and no later block
     /// proves that it existed.
-    #[must_use]
-    pub fn may_forget_newest_commit(&self, host: usize) -> bool {
+    pub(crate) fn may_forget_newest_commit(&self, host: usize) -> bool {
         self.damage.first_forgettable_entry(host).is_some()
     }
 
     /// Returns `true` if these entries are committed, and on the disks of a quorum that contains
     /// none of the hosts in `without`.
-    #[must_use]
-    pub fn are_on_quorum_without(
+    pub(crate) fn are_on_quorum_without(
         &self,
         first: Index,
         last: Index,
@@ -351,8 +312,8 @@ impl Checkers {
     }
 
     /// Records that a client's write was refused because the disk is full.
-    pub fn write_refused_disk_full(&mut self) {
-        self.probe("disk full answered");
+    pub(crate) fn write_refused_disk_full(&mut self) {
+        self.probe(Probe::RefusedDiskFull);
         self.is_full = true;
     }
 }
@@ -368,20 +329,20 @@ impl DamageRecord {
 /// Returns the probe for the reason why a server refuses its disk, so that a run shows which
 /// reasons it has reached. A block contains its position, so a valid block at a wrong place is no
 /// damage: the server wrote it there, which is an error.
-fn probe_for_refusal(host: usize, what: &str) -> CheckResult<Option<&'static str>> {
+fn probe_for_refusal(host: usize, what: &str) -> CheckResult<Option<Probe>> {
     const WRITTEN_SO: [&str; 2] = ["belongs", "is not the one that the next segment certifies"];
     if WRITTEN_SO.iter().any(|words| what.contains(words)) {
         return Err(format!("host {host} wrote what it refuses: {what}"));
     }
-    const REASONS: [(&str, &str); 8] = [
-        ("no snapshot goes so far", "refused disk: no snapshot is left"),
-        ("which the next segment certifies", "refused disk: a certified block is damaged"),
-        ("which was durable", "refused disk: a proven block is damaged"),
-        ("both copies", "refused disk: both header copies are damaged"),
-        ("that was made as", "refused disk: a segment by another name"),
-        ("order number", "refused disk: a segment is missing"),
-        ("newest segment is missing", "refused disk: the newest segment is missing"),
-        ("its successor", "refused disk: the successor is missing"),
+    const REASONS: [(&str, Probe); 8] = [
+        ("no snapshot goes so far", Probe::RefusedNoSnapshot),
+        ("which the next segment certifies", Probe::RefusedCertified),
+        ("which was durable", Probe::RefusedProven),
+        ("both copies", Probe::RefusedCopies),
+        ("that was made as", Probe::RefusedMadeAs),
+        ("order number", Probe::RefusedGap),
+        ("newest segment is missing", Probe::RefusedNewest),
+        ("its successor", Probe::RefusedSuccessor),
     ];
     Ok(REASONS.iter().find(|(words, _)| what.contains(words)).map(|(_, reason)| *reason))
 }

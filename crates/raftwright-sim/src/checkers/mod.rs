@@ -30,6 +30,7 @@ mod votes;
 mod waiting_requests;
 mod watches;
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use bytes::Bytes;
@@ -38,22 +39,24 @@ use raftwright_log::{Log, MemberIdentity, NodeState, PeerBoot, Write};
 use raftwright_protocol::Request;
 use raftwright_protocol::wire::{Frame, PeerContent, PeerMessage};
 use raftwright_server::replica::{Origin, Replica, initial_membership};
-use raftwright_server::server::binding::ConnectionId;
+use raftwright_store::Retention;
 
 use crate::disk::SimulatedDisk;
+use crate::faults::RunSettings;
 use crate::host::observed_store::MachineActivity;
 use crate::network::byzantine::KnownCommit;
 use crate::observer::Observer;
+use crate::probes::Probe;
 use crate::trace::TraceEvent;
 
-pub use clients::{StartedRead, StartedWrite, WatchProgress};
+pub(crate) use clients::{StartedRead, StartedWrite, WatchProgress};
 pub use commits::is_quorum;
 pub(crate) use disks::error_of_start;
-pub use watches::{WatchEvent, WatchHistory};
+pub(crate) use watches::{WatchEvent, WatchHistory};
 
 /// All checkers of a simulated run, and the first violation that they found.
 #[derive(Debug, Default)]
-pub struct Checkers {
+pub(crate) struct Checkers {
     violation: Option<Violation>,
     disks: disks::DiskModels,
     damage: damage::DamageChecker,
@@ -77,12 +80,13 @@ pub struct Checkers {
     history: history::AnswerChecker,
     is_full: bool,
     message_history: message_history::MessageHistory,
-    waiting_requests: waiting_requests::WaitingRequests,
+    /// Requests of clients that arrived since the last step and were not handled yet, by connection and number.
+    waiting_requests: BTreeSet<(u64, u64)>,
     values: values::KeyHistories,
     observer: Observer,
     /// Time of the step that is being checked.
     now: Time,
-    /// Server that sends other messages than its core decides.
+    /// Server that sends false messages. They prove nothing about it, nor about members that accept them.
     byzantine: Option<usize>,
 }
 
@@ -103,7 +107,7 @@ impl fmt::Display for Violation {
 
 /// Term and checksum of a log entry, in place of its bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct EntryDigest {
+pub(crate) struct EntryDigest {
     /// Term of the entry.
     pub term: Term,
     /// Checksum of its kind and payload.
@@ -117,8 +121,18 @@ type CheckResult<T = ()> = Result<T, String>;
 type NamedCheckResult = Result<(), (&'static str, String)>;
 
 impl Checkers {
+    /// Creates the checkers of a run in which the leaders must keep this history.
+    pub(crate) fn new(settings: &RunSettings, history: Retention) -> Self {
+        let mut checkers = Self { byzantine: settings.byzantine, ..Self::default() };
+        checkers.snapshots.sessions = settings.empty_session_table();
+        checkers.leadership.t = settings.t;
+        checkers.leases.skew = settings.skew;
+        checkers.applied.map.retention = Some(history).filter(|kept| kept.age_ms < u64::MAX);
+        checkers
+    }
+
     /// Records a violation, which ends the run as failed. Only the first one is kept.
-    pub fn fail(&mut self, checker: &'static str, what: String) {
+    pub(crate) fn fail(&mut self, checker: &'static str, what: String) {
         if self.violation.is_none() {
             self.observer.record_event(|| TraceEvent::Violation(format!("{checker}: {what}")));
             self.violation = Some(Violation { checker, what });
@@ -126,62 +140,55 @@ impl Checkers {
     }
 
     /// Counts that the run reached a probe, which is a situation that a good simulation reaches.
-    pub fn probe(&mut self, what: &'static str) {
-        self.observer.count_probe_named(what);
+    pub(crate) fn probe(&mut self, probe: Probe) {
+        self.observer.count_probe(probe);
     }
 
     /// Returns the observer, which sees the same events as the checkers and records the trace of
     /// the run.
-    pub const fn observer(&mut self) -> &mut Observer {
+    pub(crate) const fn observer(&mut self) -> &mut Observer {
         &mut self.observer
     }
 
     /// Returns the first violation that a checker found.
-    #[must_use]
-    pub const fn violation(&self) -> Option<&Violation> {
+    pub(crate) const fn violation(&self) -> Option<&Violation> {
         self.violation.as_ref()
     }
 
     /// Returns the number of log entries that are known to be committed.
-    #[must_use]
-    pub fn committed_count(&self) -> usize {
+    pub(crate) fn committed_count(&self) -> usize {
         self.commits.committed_count()
     }
 
     /// Returns the last entry that a member knows to be committed, and the one before it. The
     /// simulator needs them to send the member false messages.
-    #[must_use]
-    pub fn last_commit_known_to(&self, host: usize) -> KnownCommit {
+    pub(crate) fn last_commit_known_to(&self, host: usize) -> KnownCommit {
         let index = self.monotone.commit_index(host);
         let at = |index: Index| LogId { term: self.commits.term_at(index), index };
         KnownCommit { committed: at(index), before: at(index.previous()) }
     }
 
     /// Returns the last start of each peer that a member has certainly seen.
-    #[must_use]
-    pub fn peer_starts_known_to(&self, host: usize) -> Vec<PeerBoot> {
-        self.disks.last_peer_starts(host)
+    pub(crate) fn peer_starts_known_to(&self, host: usize) -> Vec<PeerBoot> {
+        self.disks
+            .model_of(host)
+            .into_iter()
+            .flat_map(|model| model.seen.values().copied())
+            .collect()
     }
 
     /// Checks an alarm: a member reports a message that no correct member sends. It is a violation
     /// unless the simulator sent such a message.
-    pub fn check_alarm(&mut self, what: String, expected: bool) {
-        self.probe("alarm");
+    pub(crate) fn check_alarm(&mut self, what: String, expected: bool) {
+        self.probe(Probe::Alarm);
         if !expected {
             self.fail("alarm", what);
         }
     }
 
     /// Returns the number of acknowledged writes.
-    #[must_use]
-    pub fn acknowledged_count(&self) -> usize {
+    pub(crate) fn acknowledged_count(&self) -> usize {
         self.history.acknowledged_count()
-    }
-
-    /// Returns the number of commands that the state machines have applied.
-    #[must_use]
-    pub fn applied_count(&self) -> usize {
-        self.applied.command_count()
     }
 
     /// Records a violation if a check failed.
@@ -200,7 +207,7 @@ impl Checkers {
 
     /// Checks a member that started, with its recovered log and the snapshot that it starts from,
     /// if any.
-    pub fn check_started_member(
+    pub(crate) fn check_started_member(
         &mut self,
         host: usize,
         me: &MemberIdentity,
@@ -208,11 +215,11 @@ impl Checkers {
         base: Option<&Snapshot>,
         sim_disk: &SimulatedDisk,
     ) {
-        self.probe("member started");
+        self.probe(Probe::MemberStarted);
         self.observer.record_start(host, me.id, log);
         let is_counted = !log.recovered.is_start_uncounted;
         if !is_counted {
-            self.probe("start not counted for lack of room");
+            self.probe(Probe::StartUncounted);
         }
         self.damage.member_started(host, is_counted);
         self.snapshots.set_initial_members(initial_membership(me));
@@ -240,7 +247,7 @@ impl Checkers {
         let checked = self.disks.check_recovered_log(host, id, held, forgets);
         self.record_result("kept on disk", checked);
         if log.recovered.last_index < Index(promised) {
-            self.probe("newest commit forgotten");
+            self.probe(Probe::NewestForgotten);
             let checked = self.damage.check_forgotten_commit(host);
             self.record_result("damage", checked);
         }
@@ -254,38 +261,27 @@ impl Checkers {
     }
 
     /// Records the end of a server's process; `dark` if its machine lost its power.
-    pub fn process_stopped(&mut self, host: usize, dark: bool) {
-        self.probe(if dark { "power lost" } else { "process ended" });
+    pub(crate) fn process_stopped(&mut self, host: usize, dark: bool) {
+        self.probe(if dark { Probe::PowerLost } else { Probe::ProcessEnded });
         self.observer.record_stop(host, dark);
         self.printed_lines.process_stopped(host, dark);
     }
 
     /// Checks that a member that stops because it was removed is really no longer a member.
-    pub fn check_removed_member(&mut self, host: usize, id: NodeId) {
+    pub(crate) fn check_removed_member(&mut self, host: usize, id: NodeId) {
         let checked = self.commits.check_removed_member(host, id);
         self.record_result("removal", checked);
     }
 
     /// Records that a server starts an empty state machine; `lost` if the server does not know
     /// which lines it has printed.
-    pub fn machine_started(&mut self, host: usize, shown: Index, lost: bool) {
+    pub(crate) fn machine_started(&mut self, host: usize, shown: Index, lost: bool) {
         if lost {
-            self.probe("shown mark lost");
+            self.probe(Probe::MarkLost);
         }
         self.damage.process_started(host);
         self.applied.machine_started(host);
         self.printed_lines.machine_started(host, shown, lost);
-    }
-
-    /// Sets the election timeout of all servers, in milliseconds.
-    pub const fn set_election_timeout(&mut self, t: u64) {
-        self.leadership.t = t;
-    }
-
-    /// Names the server that sends false messages. They prove nothing about it, nor about members
-    /// that accept them.
-    pub const fn set_false_sender(&mut self, host: usize) {
-        self.byzantine = Some(host);
     }
 
     /// Returns `true` if a member is the one that sends false messages.
@@ -294,35 +290,25 @@ impl Checkers {
     }
 
     /// Records that a server is about to take a step.
-    pub fn step_begins(&mut self, host: usize, now: Time) {
+    pub(crate) fn step_begins(&mut self, host: usize, now: Time) {
         self.now = now;
         self.votes.step_begins(host, self.disks.last_log_id(host));
     }
 
-    /// Records the frames that a server received from a client with few requests in progress.
-    pub fn requests_received(&mut self, from: ConnectionId, frames: &[Frame]) {
-        self.waiting_requests.requests_received(from, frames);
-    }
-
-    /// Records a request of such a client inside the process of a server.
-    pub fn local_request_received(&mut self, origin: &Origin) {
-        self.waiting_requests.local_request_received(origin);
-    }
-
     /// Records a client's request that a server handles in this step.
-    pub fn request_handled(
+    pub(crate) fn request_handled(
         &mut self,
         host: usize,
         replica: &Replica,
         origin: &Origin,
         request: &Request,
     ) {
-        self.waiting_requests.request_handled(origin);
+        self.waiting_requests.remove(&(origin.connection, origin.request));
         self.write_arrived(host, replica, origin, request);
     }
 
     /// Records the messages in these frames, which a member handles in this step.
-    pub fn messages_received(&mut self, host: usize, from: NodeId, frames: &[Frame]) {
+    pub(crate) fn messages_received(&mut self, host: usize, from: NodeId, frames: &[Frame]) {
         for frame in frames {
             let Frame::Message(PeerMessage { content: PeerContent::Whole(message), .. }) = frame
             else {
@@ -336,7 +322,7 @@ impl Checkers {
     }
 
     /// Checks a write that a replica submitted to its log.
-    pub fn check_submitted_write(&mut self, host: usize, write: &Write, raft: &Raft) {
+    pub(crate) fn check_submitted_write(&mut self, host: usize, write: &Write, raft: &Raft) {
         self.leadership.write_submitted(host, self.now);
         if let Some(at) = write.reset {
             self.log_replaced(host, at);
@@ -344,7 +330,7 @@ impl Checkers {
         let checked = self.memberships.check_submitted_write(host, write, raft);
         self.record_result("one change at a time", checked);
         if write.truncate_from.is_some() {
-            self.probe("entries replaced");
+            self.probe(Probe::EntriesReplaced);
         }
         self.observer.record_log_write(host, write);
         match self.disks.write_submitted(host, write, self.commits.committed_entries()) {
@@ -363,7 +349,7 @@ impl Checkers {
     /// Checks that a snapshot covers all entries up to this one, because the log begins anew after
     /// it.
     fn log_replaced(&mut self, host: usize, at: LogId) {
-        self.probe("log begun anew");
+        self.probe(Probe::LogAnew);
         self.check_compaction(host, at);
         match self.snapshots.committed_configurations(at.index, self.commits.committed_entries()) {
             Ok(below) => self.memberships.member_started(host, below),
@@ -372,7 +358,7 @@ impl Checkers {
     }
 
     /// Checks writes that a server's log confirmed as durable.
-    pub fn writes_persisted(&mut self, host: usize, writes: &[Write]) {
+    pub(crate) fn writes_persisted(&mut self, host: usize, writes: &[Write]) {
         self.leadership.writes_persisted(host, writes);
         self.observer.record_durable_writes(writes);
         let checked = self.disks.writes_persisted(host, writes, self.commits.committed_entries());
@@ -381,13 +367,13 @@ impl Checkers {
     }
 
     /// Records writes that a server's log began and never confirmed.
-    pub fn writes_interrupted(&mut self, host: usize, writes: &[Write]) {
+    pub(crate) fn writes_interrupted(&mut self, host: usize, writes: &[Write]) {
         self.observer.record_unconfirmed_writes(writes);
         self.disks.writes_interrupted(host, writes, self.commits.committed_entries());
     }
 
     /// Checks the identity that a server reads in its data directory.
-    pub fn check_read_identity(&mut self, host: usize, state: &NodeState) {
+    pub(crate) fn check_read_identity(&mut self, host: usize, state: &NodeState) {
         let checked = self.disks.check_identity(host, state);
         self.record_result("recovery", checked);
         self.check_bootstrap(host, state);
@@ -396,7 +382,7 @@ impl Checkers {
     /// Checks that a member belongs to the one cluster that was created.
     fn check_bootstrap(&mut self, host: usize, state: &NodeState) {
         if self.bootstrap.joins_late(state, self.committed_count()) {
-            self.probe("late initial member");
+            self.probe(Probe::LateInitialMember);
         }
         let checked = self.bootstrap.check_identity(host, state);
         self.record_result("bootstrap", checked);
@@ -404,7 +390,7 @@ impl Checkers {
 
     /// Checks the new identity in a server's data directory; `None` if it was written and not
     /// confirmed.
-    pub fn check_new_identity(&mut self, host: usize, state: Option<NodeState>) {
+    pub(crate) fn check_new_identity(&mut self, host: usize, state: Option<NodeState>) {
         if let Some(state) = &state {
             self.check_bootstrap(host, state);
         }
@@ -412,7 +398,7 @@ impl Checkers {
     }
 
     /// Checks a message that a member sends to another.
-    pub fn check_sent_message(
+    pub(crate) fn check_sent_message(
         &mut self,
         host: usize,
         to: NodeId,
@@ -449,8 +435,8 @@ impl Checkers {
     }
 
     /// Checks a member that becomes leader.
-    pub fn check_new_leader(&mut self, host: usize, term: Term, raft: &Raft) {
-        self.probe("leader elected");
+    pub(crate) fn check_new_leader(&mut self, host: usize, term: Term, raft: &Raft) {
+        self.probe(Probe::LeaderElected);
         self.elected_logs.leader_elected(host, term, &self.disks);
         self.leadership.leader_elected(host, term, self.now);
         let checked = self.elections.check_new_leader(self.disks.id_of(host), term, raft);
@@ -460,10 +446,9 @@ impl Checkers {
     }
 
     /// Checks the state of a replica after each step.
-    pub fn check_replica(&mut self, host: usize, replica: &Replica) {
+    pub(crate) fn check_replica(&mut self, host: usize, replica: &Replica) {
         self.observer.record_step(host, replica);
-        let checked = self.waiting_requests.check_none_waiting(host);
-        self.record_result("fairness", checked);
+        self.check_none_waiting(host);
         let checked = self.monotone.check_step(host, replica);
         self.record_result("monotone", checked);
         let raft = replica.raft();
@@ -485,7 +470,7 @@ impl Checkers {
     }
 
     /// Checks a state machine that was restored from a snapshot, applied commands, or both.
-    pub fn check_machine_activity(
+    pub(crate) fn check_machine_activity(
         &mut self,
         host: usize,
         activity: MachineActivity,
@@ -510,7 +495,7 @@ impl Checkers {
     }
 
     /// Checks the line that a server printed for a log entry.
-    pub fn check_printed_line(&mut self, host: usize, index: Index, text: Vec<u8>) {
+    pub(crate) fn check_printed_line(&mut self, host: usize, index: Index, text: Vec<u8>) {
         self.observer.record_output(host, index, &text);
         let may_repeat = self.damage.may_repeat_lines(host);
         let checked = self.printed_lines.check_line(host, index, text, may_repeat);

@@ -24,12 +24,13 @@ use crate::checkers::{self, WatchProgress};
 use crate::host::local_calls::LocalCaller;
 use crate::host::observed_store::message_text;
 use crate::network::{Participant, WireEnd, WireId};
+use crate::probes::Probe;
 use crate::trace::TraceEvent;
 use crate::world::World;
 
 /// A client and its connection.
 #[derive(Debug)]
-pub struct VirtualClient {
+pub(crate) struct VirtualClient {
     index: usize,
     core: ClientCore,
     /// Set if the client runs inside a server. Then it needs neither its core nor a wire.
@@ -81,8 +82,12 @@ struct UncertainWrite {
 
 impl VirtualClient {
     /// Creates a client that uses these servers.
-    #[must_use]
-    pub fn new(world: &mut World, index: usize, endpoints: Vec<String>, timeout: u64) -> Self {
+    pub(crate) fn new(
+        world: &mut World,
+        index: usize,
+        endpoints: Vec<String>,
+        timeout: u64,
+    ) -> Self {
         let secret = 1 + u128::from(world.random.next_u64());
         let settings = Settings {
             endpoints: endpoints.clone(),
@@ -112,24 +117,22 @@ impl VirtualClient {
     }
 
     /// Returns the number of operations in progress.
-    #[must_use]
-    pub fn pending(&self) -> usize {
+    pub(crate) fn pending(&self) -> usize {
         self.asked.len()
     }
 
     /// Returns the operations that ended since the last call, with their results.
-    pub fn take_ended(&mut self) -> Vec<(Op, Result<Success, ClientError>)> {
+    pub(crate) fn take_ended(&mut self) -> Vec<(Op, Result<Success, ClientError>)> {
         std::mem::take(&mut self.ended)
     }
 
     /// Returns the time at which the client needs its timer.
-    #[must_use]
-    pub fn next_wake(&self) -> Option<Time> {
+    pub(crate) fn next_wake(&self) -> Option<Time> {
         self.core.next_deadline()
     }
 
     /// Submits an operation of the user.
-    pub fn submit(&mut self, world: &mut World, op: Op) {
+    pub(crate) fn submit(&mut self, world: &mut World, op: Op) {
         let client = self.index;
         world
             .checkers
@@ -162,7 +165,7 @@ impl VirtualClient {
     /// Asks for changes of the watched keys. If there are none yet, the client begins to watch
     /// `keys`, after the revision `after`. Servers may wait up to `within` milliseconds for a
     /// change.
-    pub fn watch(&mut self, world: &mut World, keys: Keys, after: u64, within: u32) {
+    pub(crate) fn watch(&mut self, world: &mut World, keys: Keys, after: u64, within: u32) {
         let watching = self.watching.get_or_insert_with(|| Watching {
             watch: Watch::new(keys.clone(), after, 0),
             asked: None,
@@ -195,7 +198,7 @@ impl VirtualClient {
         };
         world.checkers.check_watch_events(shown, &events, watch.after());
         if !at.is_empty() && *at != success.contacted {
-            world.checkers.probe("watch goes on at another server");
+            world.checkers.probe(Probe::WatchMoved);
         }
         at.clone_from(&success.contacted);
     }
@@ -207,17 +210,12 @@ impl VirtualClient {
     }
 
     /// Handles a timer.
-    pub fn wake(&mut self, world: &mut World) {
+    pub(crate) fn wake(&mut self, world: &mut World) {
         self.run_core(world, ClientCore::timer);
     }
 
-    /// Ends the process of the client. Operations in progress get no result.
-    pub fn end(&mut self, world: &mut World) {
-        self.close_connection(world);
-    }
-
     /// Handles the result of a dial.
-    pub fn dialled(&mut self, world: &mut World, dial: u64, result: Result<WireId, bool>) {
+    pub(crate) fn dialled(&mut self, world: &mut World, dial: u64, result: Result<WireId, bool>) {
         if dial != self.dial {
             if let Ok(wire) = result {
                 world.close(wire, WireEnd::Dialler);
@@ -245,14 +243,14 @@ impl VirtualClient {
     }
 
     /// Handles bytes that arrived.
-    pub fn bytes(&mut self, world: &mut World, wire: WireId, bytes: &[u8]) {
+    pub(crate) fn bytes(&mut self, world: &mut World, wire: WireId, bytes: &[u8]) {
         if self.wire != Some(wire) {
             return;
         }
         match world.receive(wire, WireEnd::Dialler, bytes) {
             None => {}
             Some(Err(_)) if world.network.has_corrupted_data(wire, WireEnd::Dialler) => {
-                world.checkers.probe("spoilt frame noticed");
+                world.checkers.probe(Probe::SpoiltNoticed);
                 self.ended(world, wire);
             }
             Some(Err(what)) => world.checkers.fail("codec", what),
@@ -309,7 +307,7 @@ impl VirtualClient {
     }
 
     /// Handles the end of a wire.
-    pub fn ended(&mut self, world: &mut World, wire: WireId) {
+    pub(crate) fn ended(&mut self, world: &mut World, wire: WireId) {
         if self.wire != Some(wire) {
             return;
         }
@@ -475,19 +473,19 @@ fn report_looked_up_outcome(
 }
 
 /// Returns the probe that an answer to a client reaches, if any.
-fn probe_for_answer(answer: &Answer) -> Option<&'static str> {
+fn probe_for_answer(answer: &Answer) -> Option<Probe> {
     match answer {
-        Answer::Changed(Changed::Added { .. }) => Some("member added"),
-        Answer::Changed(Changed::AlreadyMember { .. }) => Some("member there already"),
-        Answer::Changed(Changed::Removed { .. }) => Some("member removed"),
-        Answer::Changed(Changed::Undone { .. }) => Some("member given up"),
-        Answer::Changed(Changed::Demoted { .. }) => Some("member demoted"),
+        Answer::Changed(Changed::Added { .. }) => Some(Probe::MemberAdded),
+        Answer::Changed(Changed::AlreadyMember { .. }) => Some(Probe::MemberThere),
+        Answer::Changed(Changed::Removed { .. }) => Some(Probe::MemberRemoved),
+        Answer::Changed(Changed::Undone { .. }) => Some(Probe::MemberGivenUp),
+        Answer::Changed(Changed::Demoted { .. }) => Some(Probe::MemberDemoted),
         Answer::Changed(Changed::Replaced { address, old_address, .. }) => {
             let refilled = address == old_address;
-            Some(if refilled { "member refilled at its address" } else { "member replaced" })
+            Some(if refilled { Probe::MemberRefilled } else { Probe::MemberReplaced })
         }
-        Answer::Changed(Changed::Updated { .. }) => Some("member moved"),
-        Answer::Transferred { .. } => Some("leadership transferred"),
+        Answer::Changed(Changed::Updated { .. }) => Some(Probe::MemberMoved),
+        Answer::Transferred { .. } => Some(Probe::LeadershipTransferred),
         _ => None,
     }
 }

@@ -21,7 +21,7 @@ use super::database::Database;
 
 /// A command that a state machine applied, with its place in the log and its response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AppliedCommand {
+pub(crate) struct AppliedCommand {
     /// Position in the log.
     pub at: LogId,
     /// Text of the message, or the whole command if it is not a message.
@@ -42,7 +42,7 @@ pub(crate) const LEASES_ENDED: Bytes = Bytes::from_static(&[LEASE_FORMAT, u8::MA
 
 /// Summary of an applied command. Snapshots contain the summaries of all commands that they cover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CommandSummary {
+pub(crate) struct CommandSummary {
     /// Position in the log.
     pub at: LogId,
     /// Checksum of the command, its response, its cluster time and the wakes before it.
@@ -51,7 +51,7 @@ pub struct CommandSummary {
 
 /// State that a state machine restored from a snapshot.
 #[derive(Clone, Debug)]
-pub struct RestoredState {
+pub(crate) struct RestoredState {
     /// Summaries of all commands that the snapshot covers.
     pub trail: Vec<CommandSummary>,
     /// The whole text log.
@@ -62,7 +62,7 @@ pub struct RestoredState {
 
 /// Activity of a server's machine since the last [`StoreObserver::take_activity`].
 #[derive(Clone, Debug, Default)]
-pub struct MachineActivity {
+pub(crate) struct MachineActivity {
     /// State from a snapshot, if the machine restored one.
     pub restored: Option<Box<RestoredState>>,
     /// Commands that were applied after that.
@@ -81,59 +81,44 @@ pub(crate) struct StoreState<'a> {
 
 /// Gives the checkers access to the state machine that a server uses now.
 #[derive(Clone, Debug)]
-pub struct StoreObserver(StateView<ObservedStore>);
+pub(crate) struct StoreObserver(StateView<ObservedStore>);
 
 /// Limits for the stores of a simulated cluster: their size, which may change while they are in
 /// use, the size of the parts in their snapshots, and the length of their history.
 #[derive(Clone, Debug)]
-pub struct StoreLimits {
+pub(crate) struct StoreLimits {
     /// The program has version 0 of the commands, and fails at a newer one.
     pub(crate) is_older_program: bool,
-    size_limits: Arc<Mutex<Limits>>,
-    sealed: usize,
-    history: Retention,
+    pub(crate) size_limits: Arc<Mutex<Limits>>,
+    /// The parts of snapshots are small, so that snapshots have many parts in common.
+    pub(crate) has_small_parts: bool,
+    /// History that a leader keeps.
+    pub(crate) history: Retention,
 }
 
 impl Default for StoreLimits {
     fn default() -> Self {
-        Self {
-            is_older_program: false,
-            size_limits: Arc::default(),
-            sealed: SEALED,
-            history: Retention::DEFAULT,
-        }
+        let (size_limits, history) = (Arc::default(), Retention::DEFAULT);
+        Self { is_older_program: false, size_limits, has_small_parts: false, history }
     }
 }
 
 impl StoreLimits {
     /// Returns limits that allow a text log of up to `bytes_max` bytes.
-    #[must_use]
-    pub fn with_text_bytes_max(bytes_max: u64) -> Self {
+    pub(crate) fn with_text_bytes_max(bytes_max: u64) -> Self {
         let limits = Limits { text_bytes_max: bytes_max, ..Limits::default() };
         Self { size_limits: Arc::new(Mutex::new(limits)), ..Self::default() }
     }
 
-    /// Makes the parts of snapshots smaller, so that snapshots have many parts in common.
-    #[must_use]
-    pub fn with_small_parts(self) -> Self {
-        Self { sealed: SEALED / 8, ..self }
-    }
-
-    /// Sets the history that a leader keeps.
-    #[must_use]
-    pub fn with_history(self, history: Retention) -> Self {
-        Self { history, ..self }
-    }
-
     /// Restores the default size limits, also for stores that are in use.
-    pub fn lift_size_limits(&self) {
+    pub(crate) fn lift_size_limits(&self) {
         *lock(&self.size_limits) = Limits::default();
     }
 }
 
 /// The built-in state machine, which also reports each command that it applies to the checkers.
 #[derive(Debug)]
-pub struct ObservedStore {
+pub(crate) struct ObservedStore {
     state: Mutex<ObservedState>,
     limits: StoreLimits,
     /// `None` if the store runs in memory.
@@ -154,10 +139,17 @@ struct ObservedState {
     activity: MachineActivity,
 }
 
+impl ObservedState {
+    fn record(&mut self, at: LogId, command: Bytes, response: Bytes, time_ms: u64) {
+        let seen = AppliedCommand { at, command, response, time_ms, wakes: self.wakes };
+        Arc::make_mut(&mut self.trail).push(CommandSummary::of(&seen));
+        self.activity.seen.push(seen);
+    }
+}
+
 impl CommandSummary {
     /// Returns the summary of a command.
-    #[must_use]
-    pub fn of(seen: &AppliedCommand) -> Self {
+    pub(crate) fn of(seen: &AppliedCommand) -> Self {
         let checksum = crc32c::crc32c_append(crc32c::crc32c(&seen.command), &seen.response);
         let times = [seen.time_ms, u64::from(seen.wakes)].map(u64::to_le_bytes).concat();
         let checksum = crc32c::crc32c_append(checksum, &times);
@@ -178,8 +170,7 @@ impl StoreObserver {
     }
 
     /// Returns the commands that the state machine applied or restored since the last call.
-    #[must_use]
-    pub fn take_activity(&self) -> MachineActivity {
+    pub(crate) fn take_activity(&self) -> MachineActivity {
         let taken = self.0.try_read(|store| std::mem::take(&mut lock(&store.state).activity));
         // After a panic, the state machine cannot be read. Its server halts and reports why.
         taken.unwrap_or_default()
@@ -195,20 +186,17 @@ impl StoreObserver {
     }
 
     /// Returns the whole text log.
-    #[must_use]
-    pub fn messages(&self) -> Messages {
+    pub(crate) fn messages(&self) -> Messages {
         self.read(|state| state.store.messages().clone())
     }
 
     /// Returns the summaries of all commands.
-    #[must_use]
-    pub fn trail(&self) -> Arc<Vec<CommandSummary>> {
+    pub(crate) fn trail(&self) -> Arc<Vec<CommandSummary>> {
         self.read(|state| Arc::clone(&state.trail))
     }
 
     /// Returns all keys with their values and revisions.
-    #[must_use]
-    pub fn values(&self) -> Answer {
+    pub(crate) fn values(&self) -> Answer {
         self.read(|state| state.store.ask(&query_all_keys()))
     }
 }
@@ -220,8 +208,7 @@ fn query_all_keys() -> Query {
 
 impl ObservedStore {
     /// Creates an empty store for a server, and an observer of it.
-    #[must_use]
-    pub fn hosted(limits: StoreLimits) -> (Hosted<Self>, StoreObserver) {
+    pub(crate) fn hosted(limits: StoreLimits) -> (Hosted<Self>, StoreObserver) {
         let hosted = Hosted::new(move || Self::new(limits.clone()));
         let observer = StoreObserver(hosted.view());
         (hosted, observer)
@@ -277,13 +264,10 @@ impl StateMachine for ObservedStore {
             state.activity.seen.pop();
         }
         let response = state.store.apply(entry)?;
-        let (response_seen, wakes) = (response.clone(), state.wakes);
-        let seen = AppliedCommand { at, command, response: response_seen, time_ms, wakes };
+        state.record(at, command, response.clone(), time_ms);
         if at.index.0.is_multiple_of(8) && time_ms > 0 && state.alarm == 0 {
             state.alarm = time_ms + ALARM_AFTER;
         }
-        Arc::make_mut(&mut state.trail).push(CommandSummary::of(&seen));
-        state.activity.seen.push(seen);
         Ok(response)
     }
 
@@ -302,10 +286,7 @@ impl StateMachine for ObservedStore {
         let leases = state.store.lease_ids().len();
         state.store.wake(entry)?;
         if state.store.lease_ids().len() < leases {
-            let (command, response, wakes) = (LEASES_ENDED, Bytes::new(), state.wakes);
-            let seen = AppliedCommand { at, command, response, time_ms, wakes };
-            Arc::make_mut(&mut state.trail).push(CommandSummary::of(&seen));
-            state.activity.seen.push(seen);
+            state.record(at, LEASES_ENDED, Bytes::new(), time_ms);
         }
         Ok(())
     }
@@ -346,7 +327,8 @@ impl StateMachine for ObservedStore {
         let state = lock(&self.state);
         let (trail, store) = (Arc::clone(&state.trail), state.store.snapshot()?);
         let times = (state.alarm, state.wakes);
-        Ok(Box::new(ObservedSnapshot { trail, times, part: self.limits.sealed, store }))
+        let part = if self.limits.has_small_parts { SEALED / 8 } else { SEALED };
+        Ok(Box::new(ObservedSnapshot { trail, times, part, store }))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {

@@ -13,11 +13,11 @@ mod shapes;
 mod triggered_faults;
 
 use std::fmt;
-use std::str::FromStr;
 
-pub use injected_faults::{InjectedFault, InjectedFaults};
+pub use injected_faults::InjectedFault;
+pub(crate) use injected_faults::InjectedFaults;
 pub(crate) use leadership::LeadershipWatch;
-pub use shapes::PartitionShape;
+pub(crate) use shapes::PartitionShape;
 
 /// Fault schedule of a simulation run: the strategy that selects faults, victims and times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -85,15 +85,5 @@ impl Schedule {
 impl fmt::Display for Schedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.name())
-    }
-}
-
-impl FromStr for Schedule {
-    type Err = String;
-
-    fn from_str(name: &str) -> Result<Self, Self::Err> {
-        let known = || Self::ALL.map(Self::name).join(", ");
-        let found = Self::ALL.into_iter().find(|schedule| schedule.name() == name);
-        found.ok_or_else(|| format!("no schedule is called {name:?}; there are {}", known()))
     }
 }
