@@ -115,12 +115,6 @@ impl MachineJob {
             };
             Err(Halt::for_panic(&what, &*panic))
         });
-        let mut bytes_left = if halt.is_ok() { answer_bytes_max } else { 0 };
-        let answered = reads.into_iter().map(|(read_number, read)| {
-            let result = read.result(now, &machine, &mut bytes_left);
-            (read_number, read, result)
-        });
-        let reads = answered.collect();
         let frozen = snapshot.filter(|_| halt.is_ok()).and_then(|is| {
             let doing =
                 if self.wants_file { "taking a snapshot" } else { "committing the database" };
@@ -138,6 +132,12 @@ impl MachineJob {
             }
             None
         });
+        let mut bytes_left = if halt.is_ok() { answer_bytes_max } else { 0 };
+        let answered = reads.into_iter().map(|(read_number, read)| {
+            let result = read.result(now, &machine, &mut bytes_left);
+            (read_number, read, result)
+        });
+        let reads = answered.collect();
         MachineResult { number, machine, applied, lines, reads, frozen, halt: halt.err() }
     }
 }
@@ -230,10 +230,10 @@ impl Replica {
         !is_stopped && (has_work || self.can_fill_database())
     }
 
-    /// Returns `true` if there are committed entries that are not applied yet.
+    /// Returns `true` if there are committed entries that this member has yet to apply.
     #[must_use]
     pub fn is_behind(&self) -> bool {
-        self.log.apply_bound() > self.machine.applied()
+        self.diverged_at.is_none() && self.log.apply_bound() > self.machine.applied()
     }
 
     /// Creates the next job for the state machine, unless it is busy or there is nothing to do.

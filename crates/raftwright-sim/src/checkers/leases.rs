@@ -31,7 +31,7 @@ const ROUNDING: u64 = 5;
 #[derive(Debug, Default)]
 pub(super) struct LeaseChecker {
     /// Largest deviation of a clock, in thousandths.
-    skew: u64,
+    pub(super) skew: u64,
     /// Sum of the jumps of all clocks, in milliseconds.
     jumps: u64,
     service: ServiceTime,
@@ -100,25 +100,18 @@ impl LeaseChecker {
 }
 
 impl Checkers {
-    /// Sets the largest deviation of a clock, in thousandths.
-    pub const fn set_clock_skew(&mut self, skew: u64) {
-        self.leases.skew = skew;
-    }
-
     /// Records that a clock jumps ahead.
-    pub const fn clock_jumped(&mut self, by: u64) {
+    pub(crate) const fn clock_jumped(&mut self, by: u64) {
         self.leases.jumps += by;
     }
 
     /// Returns the id of the lease that ends next, and the cluster time from the last command until its end.
-    #[must_use]
-    pub fn next_lease_end(&self) -> Option<(u64, u64)> {
+    pub(crate) fn next_lease_end(&self) -> Option<(u64, u64)> {
         self.applied.map.next_lease_end()
     }
 
     /// Returns `true` if a lease was granted and has not ended.
-    #[must_use]
-    pub fn has_lease(&self, id: u64) -> bool {
+    pub(crate) fn has_lease(&self, id: u64) -> bool {
         self.applied.map.has_lease(id)
     }
 
@@ -142,16 +135,22 @@ impl Checkers {
         if matches!(Command::decode(command), Ok(Command::RenewLeases(_))) {
             checker.service.renewal_arrived(host, *origin);
             if replica.is_machine_busy() {
-                self.observer.count_probe(Probe::RenewalWaits);
+                self.probe(Probe::RenewalWaits);
             }
         }
     }
 
     /// Records a step of a replica at this time on its clock, for the time in which leases can be renewed.
-    pub fn measure_service(&mut self, host: usize, now: Time, replica: &Replica, ready: &Ready) {
+    pub(crate) fn measure_service(
+        &mut self,
+        host: usize,
+        now: Time,
+        replica: &Replica,
+        ready: &Ready,
+    ) {
         let outage = self.leases.service.record_step(host, now, replica, ready);
         if let Some(probe) = outage.filter(|_| !self.leases.leases.is_empty()) {
-            self.observer.count_probe(probe);
+            self.probe(probe);
         }
     }
 
@@ -162,7 +161,7 @@ impl Checkers {
         if let Some(Command::RevokeLease(id)) = command
             && self.leases.leases.remove(&id).is_some()
         {
-            self.observer.count_probe(Probe::LeaseRevoked);
+            self.probe(Probe::LeaseRevoked);
         }
         self.check_expired_leases(seen);
         let arrival = self.leases.arrivals.remove(&(seen.at.term, seen.command.clone()));
@@ -196,7 +195,7 @@ impl Checkers {
         let now = self.leases.moment(self.observer.time());
         let ended = self.leases.leases.extract_if(.., |id, _| !self.applied.map.has_lease(*id));
         for (id, Lease { ttl, sent, .. }) in ended.collect::<Vec<_>>() {
-            self.observer.count_probe(Probe::LeaseExpired);
+            self.probe(Probe::LeaseExpired);
             self.leases.expired.insert(id, sent.fastest + ttl);
             let (lasted, served) = (now.fastest - sent.fastest, now.served - sent.served);
             let what = format!("lease {id} of {ttl} ms ends at {} after {lasted} ms", seen.at);

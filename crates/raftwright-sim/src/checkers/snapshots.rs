@@ -25,14 +25,15 @@ use crate::host::database::DATABASE;
 use crate::host::observed_store::{
     CommandSummary, ObservedStore, RestoredState, StoreLimits, StoreObserver,
 };
+use crate::probes::Probe;
 
 /// Checks that snapshots contain the state after the committed entries, and are the same on all
 /// members.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotChecker {
-    /// Limits for the store of the reference machine. The answer to a compaction depends on them.
     initial_members: Membership,
-    sessions: Sessions,
+    /// Sessions with which every state machine begins.
+    pub(super) sessions: Sessions,
     /// Every entry that was ever given to a log.
     entries: BTreeMap<LogId, Entry>,
     /// Committed configurations up to `looked_to`, the initial members' first.
@@ -265,34 +266,12 @@ impl SnapshotChecker {
         self.servers.entry(host).or_default().newest = newest.unwrap_or_default();
         Ok(())
     }
-
-    /// Checks that the log of a member never begins earlier than before, nor after an entry that is
-    /// not applied.
-    fn check_log_start(&mut self, host: usize, replica: &Replica) -> CheckResult {
-        let (start, applied) = (replica.raft().log_start(), replica.applied_index());
-        let server = self.servers.entry(host).or_default();
-        let before = std::mem::replace(&mut server.log_start, start);
-        if start.index < before.index {
-            return Err(format!("the log of host {host} began after {before}, now after {start}"));
-        }
-        if start.index > applied {
-            return Err(format!(
-                "the log of host {host} begins after {start}, {applied} is applied"
-            ));
-        }
-        Ok(())
-    }
 }
 
 impl Checkers {
-    /// Sets the table of client sessions with which every state machine begins.
-    pub fn set_initial_sessions(&mut self, sessions: Sessions) {
-        self.snapshots.sessions = sessions;
-    }
-
     /// Checks the snapshots that a power cut would leave on a server's disk. Called when some may
     /// be new or missing.
-    pub fn check_snapshots_on_disk(&mut self, host: usize, sim_disk: &SimulatedDisk) {
+    pub(crate) fn check_snapshots_on_disk(&mut self, host: usize, sim_disk: &SimulatedDisk) {
         let (found, wrong) = self.snapshots.read_snapshots(host, sim_disk);
         if !wrong.is_empty() && !self.damage.is_damaged(host) {
             self.fail("snapshots agree", format!("host {host}: {}", wrong.join("; ")));
@@ -304,14 +283,19 @@ impl Checkers {
 
     /// Checks a snapshot that a member wrote. It shares files with earlier snapshots, but must not
     /// contain damage from before the process began, because the right bytes were in memory.
-    pub fn check_written_snapshot(&mut self, host: usize, id: LogId, sim_disk: &SimulatedDisk) {
+    pub(crate) fn check_written_snapshot(
+        &mut self,
+        host: usize,
+        id: LogId,
+        sim_disk: &SimulatedDisk,
+    ) {
         if !self.damage.has_only_old_snapshot_damage(host) {
             return;
         }
         let files = sim_disk.cached_files(|name| name == "NODE" || name.starts_with("snap"));
         let (found, wrong) = disks::list_snapshots(&files, &[]).unwrap_or_default();
         if found.iter().any(|info| info.id == id) {
-            self.probe("snapshot written beside damage");
+            self.probe(Probe::SnapshotBeside);
         } else if !(found.is_empty() && wrong.is_empty()) {
             let wrong = wrong.join("; ");
             self.fail("snapshots agree", format!("host {host} wrote {id} with damage: {wrong}"));
@@ -319,24 +303,23 @@ impl Checkers {
     }
 
     /// Checks the snapshots of a server that has removed those that its database has reached.
-    pub fn files_discarded(&mut self, host: usize, sim_disk: &SimulatedDisk) {
+    pub(crate) fn files_discarded(&mut self, host: usize, sim_disk: &SimulatedDisk) {
         let newest = |checkers: &Self| checkers.snapshots.servers.get(&host).map(|it| it.newest);
         let before = newest(self);
         self.check_snapshots_on_disk(host, sim_disk);
         if newest(self) < before {
-            self.probe("snapshot file removed");
+            self.probe(Probe::FileRemoved);
         }
     }
 
     /// Returns the term and index of the newest snapshot that is durable on a server, as a file or in its database.
-    #[must_use]
-    pub fn newest_snapshot(&self, host: usize) -> LogId {
+    pub(crate) fn newest_snapshot(&self, host: usize) -> LogId {
         let file = self.snapshots.servers.get(&host).map(|server| server.newest);
         file.unwrap_or_default().max(self.entry_in_database(host))
     }
 
     /// Checks that a member takes a snapshot only of entries that are applied and durable.
-    pub fn check_snapshot_index(&mut self, host: usize, at: LogId, replica: &Replica) {
+    pub(crate) fn check_snapshot_index(&mut self, host: usize, at: LogId, replica: &Replica) {
         let durable = self.disks.model_of(host).map_or(0, |model| model.durable.len() as u64);
         if at.index.0 > durable || at.index != replica.applied_index() {
             let applied = replica.applied_index();
@@ -349,7 +332,7 @@ impl Checkers {
 
     /// Checks the sessions and the configuration of a state machine that is about to continue from
     /// a snapshot, of a leader or its own.
-    pub fn check_restored_machine(&mut self, host: usize, machine: &Machine) {
+    pub(crate) fn check_restored_machine(&mut self, host: usize, machine: &Machine) {
         // A machine that was kept from an earlier start has applied more since.
         let base = machine.restored_snapshot().filter(|base| base.at.index == machine.applied());
         let Some(base) = base else { return };
@@ -384,7 +367,7 @@ impl Checkers {
 
     /// Checks that a durable snapshot covers the entries up to this one, which a log drops. Damaged
     /// disks are not checked, because their snapshots may be unreadable.
-    pub fn check_compaction(&mut self, host: usize, through: LogId) {
+    pub(crate) fn check_compaction(&mut self, host: usize, through: LogId) {
         let newest = self.newest_snapshot(host);
         if through.index > newest.index && !self.damage.is_damaged(host) {
             let what = format!(
@@ -396,7 +379,7 @@ impl Checkers {
 
     /// Records that a member installs a snapshot from the leader. The member does not apply the
     /// last `skipped` entries.
-    pub fn snapshot_installed(&mut self, host: usize, at: LogId, skipped: u64) {
+    pub(crate) fn snapshot_installed(&mut self, host: usize, at: LogId, skipped: u64) {
         self.snapshots.servers.entry(host).or_default().installed = Some(at);
         if skipped == 0 {
             self.fail("monotone", format!("host {host} had applied {at} and goes back to it"));
@@ -405,7 +388,7 @@ impl Checkers {
     }
 
     /// Checks that an installed snapshot is durable when the member reports it to the leader.
-    pub fn check_reported_snapshot(&mut self, host: usize) {
+    pub(crate) fn check_reported_snapshot(&mut self, host: usize) {
         let server = self.snapshots.servers.get(&host);
         let Some(at) = server.and_then(|server| server.installed) else {
             return self.fail("durable before sent", format!("host {host} installed nothing"));
@@ -418,12 +401,17 @@ impl Checkers {
         }
     }
 
-    /// Checks the beginning of a member's log after a step: a durable snapshot must cover all
-    /// entries before it.
+    /// Checks the beginning of a member's log after a step: it never goes back, and all entries
+    /// before it are applied, and covered by a durable snapshot.
     pub(super) fn check_log_start(&mut self, host: usize, replica: &Replica) {
-        let checked = self.snapshots.check_log_start(host, replica);
-        self.record_result("snapshot in place of log", checked);
-        self.check_compaction(host, replica.raft().log_start());
+        let (start, applied) = (replica.raft().log_start(), replica.applied_index());
+        let server = self.snapshots.servers.entry(host).or_default();
+        let before = std::mem::replace(&mut server.log_start, start);
+        if !(before.index..=applied).contains(&start.index) {
+            let what = format!("began after {before}, now after {start}, and {applied} is applied");
+            self.fail("snapshot in place of log", format!("the log of host {host} {what}"));
+        }
+        self.check_compaction(host, start);
     }
 
     /// Records the beginning of the log with which a member starts.

@@ -14,8 +14,9 @@ use raftwright_server::server::{Action, ReplicaHooks, Server};
 use super::database::is_disk_fault;
 use super::{Incoming, Process};
 use crate::host::observed_store::StoreObserver;
+use crate::probes::Probe;
 use crate::world::World;
-use crate::world::clock::ScheduledEvent;
+use crate::world::clock::Work;
 
 /// Passes the client requests and steps of a replica to the checkers of the simulation.
 pub(super) struct ReplicaObserver<'a> {
@@ -48,7 +49,7 @@ impl ReplicaHooks for ReplicaObserver<'_> {
         }
         if let Some(InstalledSnapshot { at, skipped }) = ready.installed {
             if raft.last_log_id().index > at.index {
-                world.checkers.probe("log kept behind a snapshot");
+                world.checkers.probe(Probe::LogKept);
             }
             world.checkers.snapshot_installed(index, at, skipped);
         }
@@ -74,7 +75,7 @@ impl ReplicaHooks for ReplicaObserver<'_> {
         match &ready.halt {
             // An older program stops at an upgrade: see `Process::start_again`.
             Some(Halt::TooNew(_)) if world.settings.mixed_versions => {}
-            Some(why) if is_disk_fault(why) => world.checkers.probe("database fails"),
+            Some(why) if is_disk_fault(why) => world.checkers.probe(Probe::DatabaseFails),
             Some(why) => world.checkers.fail("halt", why.to_string()),
             None => {}
         }
@@ -112,7 +113,7 @@ impl Process {
         let handed = self.is_handing_over();
         call(&mut self.server, now, &mut observer);
         if !handed && self.is_handing_over() && self.is_disk_nearly_full(world) {
-            world.checkers.probe("full leader hands over");
+            world.checkers.probe(Probe::FullLeaderYields);
         }
         self.carry_out_actions(world);
     }
@@ -153,7 +154,6 @@ impl Process {
     /// Carries out one action of the simulated server, such as sending a frame or writing to the
     /// log.
     fn execute_action(&mut self, world: &mut World, action: Action) {
-        let (host, start) = (self.index, self.start);
         match action {
             Action::Push { to, frame, entries } => {
                 self.sockets.send_frame(world, to, frame, entries);
@@ -168,16 +168,15 @@ impl Process {
             Action::Write { write_id, write } => self.queue_log_write(world, write_id, write),
             Action::ReadLog { request, first, last, bytes_max } => {
                 let delay = world.random.below(10);
-                let read = ScheduledEvent::Read { host, start, request, first, last, bytes_max };
-                world.schedule_after(delay, read);
+                self.schedule(world, delay, Work::LogRead { request, first, last, bytes_max });
             }
             Action::MakeSegment => {
                 let delay = world.random.below(200);
-                world.schedule_after(delay, ScheduledEvent::Spare { host, start });
+                self.schedule(world, delay, Work::Spare);
             }
             Action::LookAtDisk => {
                 let delay = world.random.below(10);
-                world.schedule_after(delay, ScheduledEvent::Look { host, start });
+                self.schedule(world, delay, Work::FreeSpace);
             }
             Action::Store(state) => self.write_identity(world, state),
             Action::Show { index, lines } => self.show_lines(world, index, &lines),
@@ -190,7 +189,7 @@ impl Process {
             Action::Tell(notice) => self.tell(world, &notice),
             Action::TellRefused(refused) => {
                 world.trace(format_args!("{}: {refused}", self.address));
-                world.checkers.probe("hello refused");
+                world.checkers.probe(Probe::HelloRefused);
             }
             Action::WarnProtocolError(what) => self.handle_protocol_error(world, &what),
             Action::RecordEvent(kind, text) => {
@@ -223,7 +222,7 @@ impl Process {
         if world.settings.byzantine.is_none() && !self.sockets.may_deliver_invalid_frames(world) {
             return world.checkers.fail("conversation", what);
         }
-        world.checkers.probe("nonsense refused");
+        world.checkers.probe(Probe::NonsenseRefused);
         world.trace(format_args!("{what}"));
     }
 

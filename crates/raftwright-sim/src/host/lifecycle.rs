@@ -27,6 +27,7 @@ use crate::client::workload::CLIENT_LIMITS;
 use crate::disk::SimulatedDisk;
 use crate::faults::disk::{probe_newest_segment, record_misdirected_write};
 use crate::host::observed_store::{ObservedStore, StoreObserver};
+use crate::probes::Probe;
 use crate::world::World;
 
 /// Log, snapshot and segment workers of a simulated server, which only a cluster member has.
@@ -112,7 +113,7 @@ impl ProcessResources {
         let base = machine.restored_snapshot();
         world.checkers.check_started_member(self.index, &me, &log, base, &self.sim_disk);
         if world.checkers.check_database(self.index, &self.sim_disk) {
-            world.checkers.probe("start fills the database");
+            world.checkers.probe(Probe::StartFills);
         }
         let start = Start {
             settings,
@@ -161,15 +162,15 @@ impl ProcessResources {
         at_open: &[String],
     ) -> Machine {
         if !damaged.is_empty() || at_open.iter().any(|note| note.ends_with("; not used")) {
-            world.checkers.probe("snapshot not used");
+            world.checkers.probe(Probe::SnapshotUnused);
         }
         for notice in damaged {
             world.trace(format_args!("{notice}"));
         }
         if let Some(base) = machine.restored_snapshot() {
             world.checkers.probe(match machine.is_on_disk() {
-                true => "start from a database",
-                false => "start from a snapshot",
+                true => Probe::FromDatabase,
+                false => Probe::FromSnapshot,
             });
             world.trace(format_args!("{} goes on from {}", self.settings.address, base.at));
             world.checkers.check_restored_machine(self.index, &machine);
@@ -306,7 +307,7 @@ impl Process {
             Next::Halted(why @ Halt::TooNew(_))
                 if self.resources.settings.newest_format < NEWEST_FORMAT =>
             {
-                world.checkers.probe("older program stopped");
+                world.checkers.probe(Probe::OlderProgramStops);
                 self.met_upgrade = true;
                 self.ends.get_or_insert(why.to_string());
             }
@@ -330,22 +331,22 @@ impl Process {
         if let NodeState::Removed(me, _) = &state {
             world.checkers.check_removed_member(self.index, me.id);
         }
-        world.checkers.probe("server removed");
+        world.checkers.probe(Probe::ServerRemoved);
         self.write_identity(world, state);
     }
 
     /// Prepares a spare log segment, if one is needed.
-    pub fn make_spare_segment(&mut self, world: &mut World) {
+    pub(crate) fn make_spare_segment(&mut self, world: &mut World) {
         let Some(workers) = &mut self.workers else { return };
         let result = match workers.spares.needed_spare_bytes() {
             Some(bytes) => {
                 let result = workers.spares.make(bytes);
                 let refused = std::mem::replace(&mut workers.refused, result.is_err());
                 world.checkers.probe(match result {
-                    Ok(()) if refused => "spare made after room came back",
-                    Ok(()) => "spare made",
-                    Err(SpareSegmentError::NoSpace { .. }) => "spare refused for lack of room",
-                    Err(SpareSegmentError::Io { .. }) => "spare failed",
+                    Ok(()) if refused => Probe::SpareAgain,
+                    Ok(()) => Probe::SpareMade,
+                    Err(SpareSegmentError::NoSpace { .. }) => Probe::SpareRefused,
+                    Err(SpareSegmentError::Io { .. }) => Probe::SpareFailed,
                 });
                 result
             }
@@ -355,13 +356,13 @@ impl Process {
     }
 
     /// Reports the free space of the disk to the server.
-    pub fn report_free_space(&mut self, world: &World) {
+    pub(crate) fn report_free_space(&mut self, world: &World) {
         let free = self.resources.dir.disk().free_bytes().unwrap_or(u64::MAX);
         self.queue_own_input(world, Incoming::DiskSeen(free));
     }
 
     /// Reads old log entries for the server.
-    pub fn read_log(
+    pub(crate) fn read_log(
         &mut self,
         world: &mut World,
         request: u64,

@@ -11,6 +11,7 @@ use raftwright_server::server::{DialId, NoConnection, WriteStatus};
 
 use super::{Process, credential_of};
 use crate::network::{Participant, WireEnd, WireId};
+use crate::probes::Probe;
 use crate::world::World;
 
 /// All simulated sockets of a server, by connection. A connection from the server to itself has two
@@ -22,8 +23,7 @@ pub(super) struct ServerSockets {
 }
 
 /// Returns the connection id that the server at this end of a simulated connection uses.
-#[must_use]
-pub const fn connection_id(wire: WireId, end: WireEnd) -> ConnectionId {
+pub(crate) const fn connection_id(wire: WireId, end: WireEnd) -> ConnectionId {
     ConnectionId(wire.0 << 1 | end as u64)
 }
 
@@ -229,7 +229,7 @@ impl Process {
         what: &str,
     ) {
         if world.network.has_corrupted_data(wire, end) {
-            return world.checkers.probe("spoilt frame noticed");
+            return world.checkers.probe(Probe::SpoiltNoticed);
         }
         let byzantine = world.settings.byzantine.map(Participant::Host);
         if byzantine.is_none() || world.network.participant_at(wire, end.other()) != byzantine {
@@ -264,7 +264,7 @@ impl Process {
 
     /// Dials an address in the simulated network for this server.
     pub(super) fn start_dial(&self, world: &mut World, dial: DialId, address: String) {
-        world.start_dial(self.participant(), address, self.start << DIAL_BITS | dial.0);
+        world.start_dial(Participant::Host(self.index), address, self.start << DIAL_BITS | dial.0);
     }
 }
 

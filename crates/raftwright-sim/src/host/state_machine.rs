@@ -6,9 +6,10 @@ use raftwright_server::server::Member;
 
 use super::{Host, Process};
 use crate::host::observed_store::StoreState;
+use crate::probes::Probe;
 use crate::schedule::Schedule;
 use crate::world::World;
-use crate::world::clock::ScheduledEvent;
+use crate::world::clock::Work;
 
 /// Number of disk operations in the commit of a database, at most.
 const COMMIT_OPERATIONS: u64 = 6;
@@ -45,15 +46,14 @@ impl Process {
             return self.finish_machine_job(world, *job);
         }
         self.machine_job = Some(job);
-        let (host, start) = (self.index, self.start);
         let delay = 1 + world.random.below(delay_max);
-        world.schedule_after(delay, ScheduledEvent::MachineWorked { host, start });
-        world.checkers.probe("state machine busy");
+        self.schedule(world, delay, Work::Machine);
+        world.checkers.probe(Probe::MachineBusy);
     }
 
     /// Ends the work of the state machine that takes time, if there is any. Then runs the server, which
     /// may have been suspended meanwhile and have timers that are due.
-    pub fn complete_machine_job(&mut self, world: &mut World) {
+    pub(crate) fn complete_machine_job(&mut self, world: &mut World) {
         let Some(job) = self.machine_job.take() else { return };
         world.checkers.step_begins(self.index, world.now());
         self.finish_machine_job(world, *job);
@@ -65,7 +65,7 @@ impl Process {
         let Some(replica) = self.server.member().map(Member::replica) else { return };
         let is_replaced = !replica.is_working_on(&job);
         if is_replaced {
-            world.checkers.probe("busy state machine replaced");
+            world.checkers.probe(Probe::MachineReplaced);
         }
         let result = if replica.machine().is_on_disk() {
             let base = replica.machine().restored_snapshot().map(|base| base.at.index);
@@ -107,10 +107,10 @@ impl Process {
         let has_committed = world.checkers.check_database(self.index, &self.sim_disk);
         let has_stopped = self.sim_disk.has_stopped();
         match (has_stopped, has_committed, fills) {
-            (true, _, true) => world.checkers.probe("filling of the database cut short"),
-            (true, _, false) => world.checkers.probe("commit cut short"),
-            (false, true, true) => world.checkers.probe("database filled"),
-            (false, true, false) => world.checkers.probe("database committed"),
+            (true, _, true) => world.checkers.probe(Probe::FillingCut),
+            (true, _, false) => world.checkers.probe(Probe::CommitCut),
+            (false, true, true) => world.checkers.probe(Probe::DatabaseFilled),
+            (false, true, false) => world.checkers.probe(Probe::DatabaseCommitted),
             (false, false, _) => {}
         }
         (!has_stopped).then_some(result)

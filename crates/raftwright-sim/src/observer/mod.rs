@@ -12,7 +12,7 @@ use raftwright_core::{HardState, Index, Membership, NodeId, RoleKind, Time};
 use raftwright_log::{Log, Write};
 use raftwright_server::replica::{Ready, Replica};
 
-use crate::probes::{Probe, ProbeCounts};
+use crate::probes::Probe;
 use crate::story::{Narrator, Sentence};
 use crate::trace::hash::TraceHash;
 use crate::trace::{TraceEvent, TraceLine};
@@ -20,15 +20,13 @@ use crate::trace::{TraceEvent, TraceLine};
 /// Records the events of a simulation run: its trace, the hash of the trace, and the probes that
 /// were reached.
 #[derive(Debug, Default)]
-pub struct Observer {
+pub(crate) struct Observer {
     now: Time,
-    reached: ProbeCounts,
-    /// Counts of probes that are not in the list, by name.
-    unlisted: BTreeMap<&'static str, u64>,
+    reached: BTreeMap<Probe, u64>,
     trace: Option<Vec<TraceLine>>,
     narrator: Narrator,
     /// Servers by their numbers, without the one whose step is being observed.
-    servers: Vec<Option<Box<ObservedServer>>>,
+    servers: BTreeMap<usize, ObservedServer>,
     /// Server that was elected last.
     leader: Option<usize>,
     /// Session and sequence of each write that reached a server.
@@ -55,19 +53,17 @@ struct ObservedServer {
 
 impl Observer {
     /// Starts to record the trace of the simulation run.
-    pub fn start_recording(&mut self) {
+    pub(crate) fn start_recording(&mut self) {
         self.trace = Some(Vec::new());
     }
 
     /// Returns `true` if the trace of the simulation run is being recorded.
-    #[must_use]
-    pub const fn is_recording(&self) -> bool {
+    pub(crate) const fn is_recording(&self) -> bool {
         self.trace.is_some()
     }
 
     /// Returns the recorded trace, and stops recording.
-    #[must_use]
-    pub fn take_trace(&mut self) -> Vec<TraceLine> {
+    pub(crate) fn take_trace(&mut self) -> Vec<TraceLine> {
         let mut trace = self.trace.take().unwrap_or_default();
         self.narrator.mark_lost_entries(&mut trace);
         trace
@@ -83,7 +79,7 @@ impl Observer {
     }
 
     /// Adds the story of a member's step to the trace, if it is being recorded.
-    pub fn narrate_step(&mut self, host: usize, replica: &Replica, ready: &Ready) {
+    pub(crate) fn narrate_step(&mut self, host: usize, replica: &Replica, ready: &Ready) {
         let now = self.now;
         self.narrate(|narrator| narrator.step(now, host, replica, ready));
     }
@@ -96,70 +92,46 @@ impl Observer {
     }
 
     /// Sets the time of the events that are recorded next.
-    pub const fn set_time(&mut self, now: Time) {
+    pub(crate) const fn set_time(&mut self, now: Time) {
         self.now = now;
     }
 
     /// Returns the true time of the current event.
-    #[must_use]
-    pub const fn time(&self) -> Time {
+    pub(crate) const fn time(&self) -> Time {
         self.now
     }
 
     /// Adds an event to the trace, if it is being recorded.
-    pub fn record_event(&mut self, what: impl FnOnce() -> TraceEvent) {
+    pub(crate) fn record_event(&mut self, what: impl FnOnce() -> TraceEvent) {
         if let Some(trace) = &mut self.trace {
             trace.push(TraceLine { at: self.now, what: what() });
         }
     }
 
     /// Counts that the simulation run has reached a probe.
-    pub const fn count_probe(&mut self, probe: Probe) {
-        self.reached.reach(probe);
-    }
-
-    /// Counts that the simulation run has reached the probe with this name.
-    pub fn count_probe_named(&mut self, name: &'static str) {
-        match Probe::named(name) {
-            Some(probe) => self.count_probe(probe),
-            None => *self.unlisted.entry(name).or_default() += 1,
-        }
+    pub(crate) fn count_probe(&mut self, probe: Probe) {
+        *self.reached.entry(probe).or_default() += 1;
     }
 
     /// Returns how often each probe was reached.
-    #[must_use]
-    pub fn probe_counts(&self) -> BTreeMap<&'static str, u64> {
-        let listed = self.reached.iter().map(|(probe, count)| (probe.name(), count));
-        listed.chain(self.unlisted.iter().map(|(name, count)| (*name, *count))).collect()
+    pub(crate) fn probe_counts(&self) -> BTreeMap<&'static str, u64> {
+        self.reached.iter().map(|(probe, count)| (probe.name(), *count)).collect()
     }
 
     /// Returns the trace hash of this run.
-    pub const fn hash(&mut self) -> &mut TraceHash {
+    pub(crate) const fn hash(&mut self) -> &mut TraceHash {
         &mut self.hash
     }
 
-    /// Returns the last observed state of the server on a host.
-    fn observed_server(&self, host: usize) -> Option<&ObservedServer> {
-        self.servers.get(host)?.as_deref()
-    }
-
-    /// Stores the observed state of the server on a host.
-    fn store_server(&mut self, host: usize, server: Box<ObservedServer>) {
-        if self.servers.len() <= host {
-            self.servers.resize_with(host + 1, || None);
-        }
-        self.servers[host] = Some(server);
-    }
-
     /// Records that a server started as a member of the cluster.
-    pub fn record_start(&mut self, host: usize, id: NodeId, log: &Log) {
+    pub(crate) fn record_start(&mut self, host: usize, id: NodeId, log: &Log) {
         self.record_event(|| TraceEvent::Started { host, id });
         let (term, last) = (log.recovered.hard_state.term, log.recovered.last_index);
         self.narrate(|narrator| narrator.start(host, id, term, last));
         if log.recovered.tail_ambiguous {
             self.count_probe(Probe::TailCut);
         }
-        match self.observed_server(host).map(|server| server.id) {
+        match self.servers.get(&host).map(|server| server.id) {
             None => self.count_probe(Probe::ServerAdmitted),
             Some(before) if before != id => self.count_probe(Probe::MemberAgain),
             Some(_) => {}
@@ -178,22 +150,22 @@ impl Observer {
             membership: None,
             membership_before: None,
         };
-        self.store_server(host, Box::new(server));
+        self.servers.insert(host, server);
     }
 
     /// Records that a server ended; `dark` if its machine lost its power.
-    pub fn record_stop(&mut self, host: usize, dark: bool) {
+    pub(crate) fn record_stop(&mut self, host: usize, dark: bool) {
         self.record_event(|| TraceEvent::Stopped { host, dark });
         self.narrate(|narrator| narrator.stop(host, dark));
         self.hash.text(format_args!("stop {host} {dark}"));
-        if let Some(Some(server)) = self.servers.get_mut(host) {
+        if let Some(server) = self.servers.get_mut(&host) {
             server.running = false;
         }
     }
 
     /// Records a write that a replica passed to its log.
-    pub fn record_log_write(&mut self, host: usize, write: &Write) {
-        let durable = self.observed_server(host).map_or(Index(0), |server| server.durable);
+    pub(crate) fn record_log_write(&mut self, host: usize, write: &Write) {
+        let durable = self.servers.get(&host).map_or(Index(0), |server| server.durable);
         if write.count > 0 {
             self.count_probe(Probe::EntriesAppended);
         }
@@ -212,7 +184,7 @@ impl Observer {
     }
 
     /// Records log writes that became durable by one sync.
-    pub fn record_durable_writes(&mut self, writes: &[Write]) {
+    pub(crate) fn record_durable_writes(&mut self, writes: &[Write]) {
         if writes.len() > 1 {
             self.count_probe(Probe::GroupCommit);
         }
@@ -222,14 +194,14 @@ impl Observer {
     }
 
     /// Records log writes that were begun, and ended by a crash before they were confirmed.
-    pub fn record_unconfirmed_writes(&mut self, writes: &[Write]) {
+    pub(crate) fn record_unconfirmed_writes(&mut self, writes: &[Write]) {
         if !writes.is_empty() {
             self.count_probe(Probe::WriteUnconfirmed);
         }
     }
 
     /// Records the output of a state machine that a server showed.
-    pub fn record_output(&mut self, host: usize, index: Index, text: &[u8]) {
+    pub(crate) fn record_output(&mut self, host: usize, index: Index, text: &[u8]) {
         self.count_probe(Probe::LinesShown);
         self.hash.text(format_args!("show {host} {index}"));
         self.hash.bytes(text);

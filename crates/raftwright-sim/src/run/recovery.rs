@@ -5,18 +5,19 @@ use std::sync::Arc;
 
 use raftwright_core::{Index, NodeId, Term, Time};
 use raftwright_protocol::client_core::{ClientError, Op};
-use raftwright_protocol::{Address, Answer, Consistency, Reason, Request};
+use raftwright_protocol::{Address, Answer, Reason};
 use raftwright_server::server::Member;
-use raftwright_store::{Keys, Query, Range, message};
+use raftwright_store::message;
 
 use crate::checkers::is_quorum;
 use crate::client::VirtualClient;
-use crate::client::workload::KEYS;
+use crate::client::workload::{KEYS, read_of_key};
 use crate::cluster::Cluster;
 use crate::host::NEWEST_FORMAT;
 use crate::host::new_address;
 use crate::network::{Delays, Participant};
 use crate::plan::Reach;
+use crate::probes::Probe;
 use crate::trace::TraceEvent;
 use crate::world::random::{random_stream, shuffle};
 
@@ -81,7 +82,7 @@ impl Cluster {
             self.dead.insert(host);
             if self.has_running_majority() {
                 self.stop_server(host, random.below(2) == 0);
-                self.world.checkers.probe("stays dead");
+                self.world.checkers.probe(Probe::StaysDead);
             } else {
                 self.dead.remove(&host);
             }
@@ -138,10 +139,9 @@ impl Cluster {
                     give_up = self.world.time() + time_limit;
                 }
             }
-            if self.world.checkers.violation().is_some() {
+            if !self.run_briefly() {
                 break;
             }
-            self.run_until(self.world.time() + 10);
         }
         give_up
     }
@@ -232,9 +232,7 @@ impl Cluster {
     fn submit_write_and_read(&mut self, host: usize, client: usize, attempt: u64) {
         let text = format!("after all, through {host}, client {client}, {attempt}");
         self.submit(client, Op::Write(message(text.as_bytes())));
-        let query = Query::Range(Range::of(Keys::One(KEYS[host % KEYS.len()].into()))).encode();
-        let consistency = Consistency::Linearizable;
-        self.submit(client, Op::Send(Request::Read { query, consistency, wait: None }));
+        self.submit(client, read_of_key(KEYS[host % KEYS.len()]));
     }
 
     /// Waits until all operations of a client have succeeded. Before `grace`, every failed one is
@@ -243,10 +241,9 @@ impl Cluster {
         let give_up = self.world.time() + self.recovery_time_max();
         for attempt in 1.. {
             while self.clients[client].pending() > 0 {
-                if self.world.checkers.violation().is_some() {
+                if !self.run_briefly() {
                     return;
                 }
-                self.run_until(self.world.time() + 10);
             }
             if !self.dead.is_empty() && !self.has_running_majority() {
                 // A membership change that was in progress has changed the majority.
@@ -309,17 +306,16 @@ impl Cluster {
     fn wait_for_removal_notices(&mut self) {
         let give_up = self.world.time() + 12 * self.world.settings.t;
         if self.find_removed_member().is_some() {
-            self.world.checkers.probe("removed and not told");
+            self.world.checkers.probe(Probe::RemovedUntold);
         }
         while let Some(id) = self.find_removed_member() {
             if self.world.time() >= give_up {
                 let what = format!("healed, but {id} has not heard that it was removed");
                 self.world.checkers.fail("liveness", what);
             }
-            if self.world.checkers.violation().is_some() {
+            if !self.run_briefly() {
                 break;
             }
-            self.run_until(self.world.time() + 10);
         }
     }
 
@@ -367,17 +363,15 @@ impl Cluster {
         while let Some((id, left)) = self.world.checkers.next_lease_end()
             && self.world.checkers.violation().is_none()
         {
-            self.world.checkers.probe("lease ends in an idle cluster");
+            self.world.checkers.probe(Probe::LeaseIdle);
             // The clock of the leader may be slow.
             let time_limit =
                 left * 1000 / (1000 - self.world.settings.skew) + self.world.settings.t;
             let (give_up, term) = (self.world.time() + time_limit, self.newest_term());
             while self.world.checkers.has_lease(id)
                 && self.world.time() < give_up
-                && self.world.checkers.violation().is_none()
-            {
-                self.run_until(self.world.time() + 10);
-            }
+                && self.run_briefly()
+            {}
             self.wait_for_agreement(self.recovery_time_max());
             if self.world.checkers.has_lease(id) && self.newest_term() == term {
                 let what =
@@ -443,7 +437,7 @@ impl Cluster {
             self.hosts[*host].move_to(new_address(*host), cluster.clone());
             self.world.checkers.address_changed(*host, new_address(*host));
         }
-        self.world.checkers.probe("all members moved");
+        self.world.checkers.probe(Probe::AllMoved);
     }
 
     /// Cuts the power of all servers once more, in the middle of writes, and checks that all
@@ -463,7 +457,7 @@ impl Cluster {
         self.run_until(self.world.time() + random.below(30));
         let members: Vec<usize> = self.running_members().map(|(host, _)| host).collect();
         self.blackout();
-        self.world.checkers.probe("last power cut");
+        self.world.checkers.probe(Probe::LastPowerCut);
         let all_move = random.below(3) == 0;
         if all_move {
             self.move_members_to_new_addresses(&members);

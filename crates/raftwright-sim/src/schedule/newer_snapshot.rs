@@ -7,7 +7,8 @@ use super::injected_faults::FaultTrigger;
 use super::triggered_faults::TriggerResult;
 use crate::cluster::Cluster;
 use crate::host::address;
-use crate::network::{LinkFault, Participant};
+use crate::network::LinkFault;
+use crate::probes::Probe;
 use crate::world::clock::ScheduledEvent;
 
 impl Cluster {
@@ -34,8 +35,8 @@ impl Cluster {
         number: u32,
         follower: usize,
     ) -> Option<TriggerResult> {
-        let leader = self.hosts[self.current_leader()?].member()?.replica().raft();
-        let last = self.hosts[follower].member()?.replica().raft().last_log_id();
+        let leader = self.hosts[self.current_leader()?].raft()?;
+        let last = self.hosts[follower].raft()?.last_log_id();
         if leader.log_start().index <= last.index {
             return None;
         }
@@ -64,16 +65,14 @@ impl Cluster {
         self.isolate_host(number, follower);
         let time = 2 * self.world.settings.t;
         self.world.clock.schedule_after(time, ScheduledEvent::EndFault(number));
-        self.world.checkers.probe("snapshot interrupted");
+        self.world.checkers.probe(Probe::SnapshotInterrupted);
         Some(format!("{} is cut off for {time} ms, in the middle of it", address(follower)))
     }
 
     /// Cuts all network links between a host and the other hosts, and breaks their connections.
     fn isolate_host(&mut self, number: u32, host: usize) {
+        self.disturb_all_links(number, host, LinkFault::Cut);
         for other in (0..self.hosts.len()).filter(|other| *other != host) {
-            let (one, two) = (Participant::Host(host), Participant::Host(other));
-            self.world.network.link_faults.add_fault(number, one, two, LinkFault::Cut);
-            self.world.network.link_faults.add_fault(number, two, one, LinkFault::Cut);
             self.break_connections_between(host, other);
             self.break_connections_between(other, host);
         }
