@@ -96,6 +96,7 @@ fn members_with_flags_variables_and_a_file_form_a_cluster_and_exit_when_removed(
     servers.iter().for_each(|server| _ = server.wait_err(READY));
     servers[1].wait_err("ETCD_NAEM is ignored");
     servers[2].wait_err("--name is ignored");
+    let mut ids = Vec::new();
     for (name, client) in ["a", "b", "c"].into_iter().zip(clients) {
         assert!(scene.join(format!("{name}.etcd/NODE")).exists());
         // Without a quorum, too, a member lists itself.
@@ -104,11 +105,11 @@ fn members_with_flags_variables_and_a_file_form_a_cluster_and_exit_when_removed(
         let own = members.iter().find(|member| member["name"] == name).expect("its name");
         assert_eq!(own["clientURLs"], json!([url(client), format!("http://{name}:1")]));
         assert_eq!(members.len(), 3);
+        ids.push(own["ID"].clone());
     }
 
     // A leader refuses changes at the beginning of its term.
-    let id = ask(clients[0], "maintenance/status", "{}")["header"]["member_id"].clone();
-    let (removal, until) = (json!({ "ID": id }).to_string(), Instant::now() + TIMEOUT);
+    let (removal, until) = (json!({ "ID": ids[0] }).to_string(), Instant::now() + TIMEOUT);
     while ask(clients[1], "cluster/member/list", "{}")["members"].as_array().map(Vec::len)
         != Some(2)
     {
