@@ -375,8 +375,10 @@ fn clusters_with_an_outvoted_member() -> Vec<(&'static str, Heard)> {
     complete_status(status, stats, 1000);
     let mut leader = diagnosis(1);
     (leader.status.commit_index, leader.peers[1].answered_ms) = (Index(20_000), Some(60_000));
+    let mut follower = diagnosis(2);
+    follower.status.durable_index = Index(20_000);
     vec![
-        ("one is outvoted", vec![answer(leader), answer(diagnosis(2)), answer(outvoted.clone())]),
+        ("one is outvoted", vec![answer(leader), answer(follower), answer(outvoted.clone())]),
         (
             "one is outvoted, one is stopped",
             vec![answer(leaderless(1)), silent(2), answer(outvoted)],

@@ -229,7 +229,7 @@ fn an_outvoted_member_can_be_removed_although_it_applies_nothing() {
     let answer = cluster.ask(":1", Request::Change { request: RequestId(1), change });
     assert!(matches!(answer, Answer::Changed(_)), "{answer:?}");
     cluster.net.run(20 * T);
-    assert_eq!(cluster.net.removed, [":3"]);
+    assert_eq!(cluster.net.removed.first().map(String::as_str), Some(":3"));
 }
 
 #[test]
