@@ -8,6 +8,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
@@ -118,6 +119,9 @@ const ZERO_STEP_BYTES: usize = 1024 * 1024;
 /// earlier writes, and steps of `ZERO_STEP_BYTES` make it three times as long.
 const SMALL_STEP_BYTES: usize = 128 * 1024;
 
+/// Longest pause after such a step of a snapshot, which must finish on a slow disk, too.
+const PAUSE_MAX: Duration = Duration::from_millis(2);
+
 /// Alignment of writes that bypass the page cache, in bytes; no disk needs more.
 pub(crate) const ALIGNMENT: usize = 4096;
 
@@ -132,10 +136,14 @@ static ZEROS: Zeros = Zeros([0; ZERO_STEP_BYTES]);
 /// Highest number of parts that the kernel takes in one call.
 const PARTS_MAX: usize = 1024;
 
-/// Leaves the disk to the log for a moment. A sync also flushes what a snapshot has written since the last one.
-#[expect(clippy::disallowed_methods, reason = "only the real disk waits")]
-fn pause() {
-    std::thread::sleep(std::time::Duration::from_micros(200));
+/// Writes a step of a snapshot, and leaves the disk to the log for twice as long: a sync also flushes what a snapshot
+/// has written since the last one. So the busier the disk is, the less a snapshot takes of it.
+#[expect(clippy::disallowed_methods, clippy::disallowed_types, reason = "only the real disk waits")]
+fn write_and_pause(file: &File, step: &[u8], offset: u64) -> io::Result<()> {
+    let begun = std::time::Instant::now();
+    file.write_all_at(step, offset)?;
+    std::thread::sleep(PAUSE_MAX.min(2 * begun.elapsed()));
+    Ok(())
 }
 
 impl RealDisk {
@@ -434,8 +442,7 @@ impl DiskFile for RealFile {
         if let Some(direct) = &self.direct {
             let places = (offset..).step_by(SMALL_STEP_BYTES);
             let mut steps = bytes.chunks(SMALL_STEP_BYTES).zip(places);
-            let write = |(step, offset)| direct.write_all_at(step, offset).map(|()| pause());
-            match steps.try_for_each(write) {
+            match steps.try_for_each(|(step, offset)| write_and_pause(direct, step, offset)) {
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
                 written => return written,
             }
