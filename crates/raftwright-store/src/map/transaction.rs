@@ -62,8 +62,9 @@ impl VersionedMap {
                 Op::Put(key, value) => *bytes += RECORD_BYTES + key.len() + value.len(),
                 Op::Get(range) => self.check_revision(range.revision)?,
                 Op::Update { key, value, lease } => {
-                    let record = self.current.get(key);
-                    if record.is_none() && (value.is_none() || lease.is_none()) {
+                    let keeps_a_part = value.is_none() || lease.is_none();
+                    let record = keeps_a_part.then(|| self.current.get(key)).flatten();
+                    if keeps_a_part && record.is_none() {
                         return Err(Refusal::KeyNotFound);
                     }
                     if lease.is_some_and(|lease| lease != 0 && self.leases.get(lease).is_none()) {
