@@ -3,6 +3,7 @@
 
 use serde_json::Value;
 
+use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::{Cluster, Load, agree, append, raft, run};
 
 /// A cluster that compacts its log every few hundred messages.
@@ -110,4 +111,20 @@ fn a_snapshot_is_written_on_request() {
     assert!(first["index"].as_u64() >= Some(index) && first["bytes"].as_u64() > Some(0), "{first}");
     let again = snapshot_now(&cluster, 0);
     assert_eq!((&again["index"], again["bytes"].as_u64()), (&first["index"], Some(0)));
+}
+
+#[test]
+fn a_snapshot_that_is_due_at_a_start_waits_for_the_replay() {
+    let mut cluster = Cluster::new(1);
+    cluster.start_all();
+    let load = load(&cluster);
+    load.wait_for_more(300);
+    load.finish();
+    cluster.servers[0].terminate();
+    cluster.servers[0].add_arguments(&["--snapshot-bytes", "4MiB"]);
+    cluster.start_all();
+    cluster.leader();
+    let snapshot = || status(&cluster, 0)["snapshot_index"].as_u64();
+    wait_until("a snapshot is written", || snapshot() > Some(0));
+    assert!(snapshot() >= Some(300));
 }

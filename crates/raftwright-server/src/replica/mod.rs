@@ -142,7 +142,12 @@ impl Replica {
         recovered.snapshot_index = recovered.snapshot_index.max(applied);
         let members = MemberRequests::new(config.election_timeout);
         let newest = machine.restored_snapshot().map(|base| base.at);
-        let snapshots = ReplicaSnapshots::new(newest, machine.base_bytes, &limits.snapshots);
+        let snapshots = ReplicaSnapshots::new(
+            newest,
+            machine.base_bytes,
+            recovered.commit_index,
+            &limits.snapshots,
+        );
         let raft = Raft::restore(config, recovered, seed, now);
         let mut replica = Self {
             commits: machine.database.map(|database| Commits::new(database.at)),

@@ -103,6 +103,8 @@ pub(super) struct ReplicaSnapshots {
     /// Bytes of the newest snapshot, without the files that it shares with others.
     size: u64,
     writing: Option<LogId>,
+    /// Commit index at the start. A snapshot before it would slow down the replay, and free little of the log.
+    replay_end: Index,
     /// Bytes that the log occupies.
     log_bytes: u64,
     /// Size of the log that does not count towards the next snapshot: its size when the last one
@@ -154,9 +156,15 @@ impl Compaction {
 impl ReplicaSnapshots {
     /// Creates the state for a member whose newest snapshot is `newest`, of `size` bytes. Log that is kept below
     /// that snapshot does not count as new.
-    pub(super) fn new(newest: Option<LogId>, size: u64, limits: &SnapshotLimits) -> Self {
+    pub(super) fn new(
+        newest: Option<LogId>,
+        size: u64,
+        replay_end: Index,
+        limits: &SnapshotLimits,
+    ) -> Self {
         let log_bytes_then = if newest.is_some() { limits.keep_bytes } else { 0 };
-        Self { newest: newest.unwrap_or_default(), size, log_bytes_then, ..Self::default() }
+        let newest = newest.unwrap_or_default();
+        Self { newest, size, replay_end, log_bytes_then, ..Self::default() }
     }
 
     /// Records the disk space that the log occupies. This is what a snapshot can free; the sum of
@@ -236,6 +244,7 @@ impl Replica {
         let entries = self.machine.applied().0 - newest.index.0;
         let bytes = self.snapshots.log_bytes.saturating_sub(self.snapshots.log_bytes_then);
         let is_due = entries > 0
+            && self.machine.applied() >= self.snapshots.replay_end
             && (bytes >= limits.bytes_after(*size, self.space.own_free())
                 || entries >= limits.entries)
             || *wanted;
