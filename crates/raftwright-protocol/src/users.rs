@@ -200,6 +200,7 @@ pub enum AdminCommand {
 
 /// An audit record: a change that an administrator made.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct AuditRecord {
     /// Index of its log entry.
     pub at: Index,
@@ -211,8 +212,17 @@ pub struct AuditRecord {
     pub command: AdminCommand,
 }
 
+impl AuditRecord {
+    /// Creates the record of a change that `user` made in the entry `at`.
+    #[must_use]
+    pub const fn new(at: Index, date_ms: u64, user: String, command: AdminCommand) -> Self {
+        Self { at, date_ms, user, command }
+    }
+}
+
 /// A user, as clients see it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct User {
     /// Number of the user, from [`UserId::new_number`].
     pub number: u64,
@@ -224,6 +234,7 @@ pub struct User {
 
 /// The users and roles of a cluster, and the last audit records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct UsersView {
     /// Users by name.
     pub users: BTreeMap<String, User>,

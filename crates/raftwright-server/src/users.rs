@@ -5,12 +5,12 @@ use std::mem;
 
 use bytes::Bytes;
 use raftwright_core::Index;
-use raftwright_protocol::Reason;
 use raftwright_protocol::users::{
     AdminCommand, AuditRecord, NAME_BYTES_MAX, Permission, Permissions, ROOT_ROLE, Scope, User,
     UserId, UsersView,
 };
 use raftwright_protocol::wire::encode_admin_command;
+use raftwright_protocol::{Reason, fill};
 
 /// Number of audit records that are kept. Like all limits here, it must be equal on all
 /// members.
@@ -80,7 +80,7 @@ impl Users {
     /// There are fewer records if they are very large.
     #[must_use]
     pub fn view(&self, audit_records: usize) -> UsersView {
-        let UsersView { users, roles, audit_records: all, token_key: _ } = &self.view;
+        let UsersView { users, roles, audit_records: all, .. } = &self.view;
         let mut bytes = 0;
         let fitting = all.iter().rev().take(audit_records).take_while(|record| {
             bytes += record.user.len() + encode_admin_command(&record.command).len();
@@ -89,7 +89,7 @@ impl Users {
         let audit_records = all[all.len() - fitting.count()..].to_vec();
         let mut users = users.clone();
         users.values_mut().for_each(|user| user.password_hash.clear());
-        UsersView { users, roles: roles.clone(), audit_records, token_key: None }
+        fill!(UsersView { users, roles: roles.clone(), audit_records, token_key: None })
     }
 
     /// Returns the audit records after the entry with this index.
@@ -241,7 +241,7 @@ impl Users {
             AdminCommand::IfUnchanged { .. } => return Err("a condition inside another".into()),
         }
         let audit_records = &mut self.view.audit_records;
-        audit_records.push(AuditRecord { at, date_ms, user: name, command });
+        audit_records.push(AuditRecord::new(at, date_ms, name, command));
         audit_records.drain(..audit_records.len().saturating_sub(AUDIT_RECORDS_MAX));
         Ok(())
     }
@@ -262,7 +262,7 @@ impl Users {
             return Err(format!("a user has at most {PERMISSIONS_MAX} roles"));
         }
         let user = self.view.users.entry(name.to_owned());
-        user.or_insert(User { number, ..User::default() }).roles.clone_from(roles);
+        user.or_insert(fill!(User { number })).roles.clone_from(roles);
         self.update_login(name);
         Ok(())
     }

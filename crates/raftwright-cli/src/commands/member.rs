@@ -236,14 +236,7 @@ fn show_changed_members(
 ) -> Result<(), Problem> {
     client::note_forwarded(served, output);
     let (word, text) = describe_outcome(changed)?;
-    let (Changed::Added { id, address }
-    | Changed::AlreadyMember { id, address }
-    | Changed::Removed { id, address }
-    | Changed::Demoted { id, address }
-    | Changed::AlreadyLearner { id, address }
-    | Changed::Replaced { id, address, .. }
-    | Changed::Updated { id, address }
-    | Changed::Undone { id, address }) = changed;
+    let (id, address) = changed.member();
     let mut object = json!({
         "outcome": word,
         "id": id.0,
@@ -301,6 +294,7 @@ fn describe_outcome(changed: &Changed) -> Result<(&'static str, String), Problem
             return Err(Problem::new(Exit::Refused, what)
                 .hint(format!("check the output of the server at {address}, then try again")));
         }
+        other => ("other", format!("{other:?}")),
     })
 }
 

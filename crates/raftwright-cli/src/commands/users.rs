@@ -233,7 +233,7 @@ fn list_roles(view: &UsersView, output: &Printer) -> Result<(), Problem> {
 fn list_audit_records(audit_records: &[AuditRecord], output: &Printer) -> Result<(), Problem> {
     let mut table = Table::new(&["date", "index", "user", "change"]);
     let mut objects = Vec::new();
-    for AuditRecord { at, date_ms, user, command } in audit_records {
+    for AuditRecord { at, date_ms, user, command, .. } in audit_records {
         let date = i64::try_from(*date_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
         let local = date.map(|date| format_timestamp(&date.to_zoned(TimeZone::system())));
         let what = command.to_string();

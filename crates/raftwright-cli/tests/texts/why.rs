@@ -62,14 +62,14 @@ fn example_status(id: u64) -> NodeStatus {
 }
 
 fn example_peer_view(id: u64) -> PeerView {
-    PeerView {
+    fill!(PeerView {
         id: NodeId(id),
         match_index: Index(12),
         next_index: Index(13),
         installing: false,
         connected: true,
         answered_ms: Some(80),
-    }
+    })
 }
 
 fn diagnosis(id: u64) -> ServerReport {
@@ -104,8 +104,9 @@ fn silent(id: u64) -> SurveyedServer {
 }
 
 fn past_refusal(what: RefusedItem, count: u64, last_ms: u64) -> PastRefusal {
-    let knew = StateAtRefusal { term: Term(7), last_log_id: LogId::new(12, 6), leader: None };
-    PastRefusal { what, count, first_ms: 60_000, last_ms, knew }
+    let knew =
+        fill!(StateAtRefusal { term: Term(7), last_log_id: LogId::new(12, 6), leader: None });
+    fill!(PastRefusal { count, first_ms: 60_000, last_ms, ..PastRefusal::of(what, knew) })
 }
 
 fn refused_vote(from: u64, why: VoteRefusal, last_ms: u64) -> PastRefusal {
@@ -128,13 +129,13 @@ fn leader_and_lagging_member() -> (ServerReport, ServerReport) {
 }
 
 fn change_that_adds_member(joint: bool) -> ChangeView {
-    ChangeView {
+    fill!(ChangeView {
         what: "adding n16".into(),
         about: NodeId(16),
         index: Index(12),
         joint,
         stuck_ms: (!joint).then_some(14_000),
-    }
+    })
 }
 
 /// Adds n16 at :10005 to a test answer, as a member that is being added.
@@ -275,7 +276,7 @@ fn clusters_with_member_problems() -> Vec<(&'static str, Heard)> {
     leader.peers[1].installing = true;
     let waits = with(leader.clone(), follower.clone());
     let (peer, bytes) = (":9990".into(), 64 << 20);
-    let transfer = SnapshotTransfer { peer, outgoing: false, done: bytes / 4, bytes };
+    let transfer = fill!(SnapshotTransfer { peer, outgoing: false, done: bytes / 4, bytes });
     follower.status.snapshots.transfers = vec![transfer];
     let installing = with(leader, follower);
     let (mut leader, follower) = leader_and_lagging_member();
@@ -317,8 +318,8 @@ fn clusters_with_membership_changes() -> Vec<(&'static str, Heard)> {
     let all = |leader: ServerReport, new| {
         vec![answer(leader), answer(diagnosis(2)), answer(diagnosis(3)), new]
     };
-    let newcomer = PeerView { match_index: Index(3), ..example_peer_view(16) };
-    let gone = PeerView { connected: false, ..newcomer };
+    let newcomer = fill!(PeerView { match_index: Index(3), ..example_peer_view(16) });
+    let gone = fill!(PeerView { connected: false, ..newcomer });
     let mut slow = with_joining_member(diagnosis(1), false);
     slow.peers.push(newcomer);
     let mut learner = fill!(ServerReport { reaches: Vec::new(), ..diagnosis(3) });

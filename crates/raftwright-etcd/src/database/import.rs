@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind, Read, Seek};
 use bytes::{Buf, Bytes};
 use prost::Message;
 use raftwright::users::{Permissions, ROOT_ROLE, User, Users, UsersView};
-use raftwright_protocol::UserId;
+use raftwright_protocol::{UserId, fill};
 use raftwright_store::{MapImport, Store};
 
 use super::bolt_reader::BoltReader;
@@ -147,9 +147,8 @@ fn read_users(reader: &mut BoltReader<'_, impl Read + Seek>, origin: u64) -> io:
                     .map_err(|why| above_limit(format!("user {name:?}: {why}")))?,
             };
         let number = UserId::new_number(0, origin, &name);
-        users.insert(name, User { number, roles, password_hash });
+        users.insert(name, fill!(User { number, roles, password_hash }));
         Ok(())
     })?;
-    Users::checked(UsersView { users, roles, token_key, ..UsersView::default() })
-        .map_err(above_limit)
+    Users::checked(fill!(UsersView { users, roles, token_key })).map_err(above_limit)
 }

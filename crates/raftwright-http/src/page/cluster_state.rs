@@ -232,21 +232,25 @@ mod tests {
     use super::*;
 
     fn answer_with_events(uptime_ms: u64, events: &[&str], tail: &[u64]) -> StateUpdate {
-        let event = |text: &&str| RecentEvent {
-            number: 1,
-            at_ms: uptime_ms,
-            kind: "role".into(),
-            text: (*text).into(),
-            voted_for: None,
-            vote_term: None,
+        let event = |text: &&str| {
+            fill!(RecentEvent {
+                number: 1,
+                at_ms: uptime_ms,
+                kind: "role".into(),
+                text: (*text).into(),
+                voted_for: None,
+                vote_term: None,
+            })
         };
-        let entry = |index: &u64| TailEntry {
-            index: Index(*index),
-            term: Term(1),
-            kind: TailKind::Command,
-            // The text ends in the middle of a letter.
-            text: raftwright_store::message(&"I like caf\u{e9}".as_bytes()[..11]).into(),
-            size: 36,
+        let entry = |index: &u64| {
+            fill!(TailEntry {
+                index: Index(*index),
+                term: Term(1),
+                kind: TailKind::Command,
+                // The text ends in the middle of a letter.
+                text: raftwright_store::message(&"I like caf\u{e9}".as_bytes()[..11]).into(),
+                size: 36,
+            })
         };
         let status = fill!(NodeStatus {
             id: Some(NodeId(1)),

@@ -13,6 +13,7 @@ pub use raftwright_core::{AppendResult, ReadRefused, RefusedRequest, RequestVote
 
 /// A request that a server refused recently, with the number of similar ones.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct PastRefusal {
     /// The latest of them.
     pub what: RefusedItem,
@@ -26,8 +27,17 @@ pub struct PastRefusal {
     pub knew: StateAtRefusal,
 }
 
+impl PastRefusal {
+    /// Returns a refusal that happened once, just now.
+    #[must_use]
+    pub const fn of(what: RefusedItem, knew: StateAtRefusal) -> Self {
+        Self { what, count: 1, first_ms: 0, last_ms: 0, knew }
+    }
+}
+
 /// Term, log and known leader of a server at the time when it refused a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct StateAtRefusal {
     /// Term of the server.
     pub term: Term,
@@ -40,6 +50,7 @@ pub struct StateAtRefusal {
 /// The request, connection or batch of entries that a server refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum RefusedItem {
     /// Request of a peer.
     Peer {
@@ -76,6 +87,7 @@ pub enum RefusedItem {
 /// Kind of a client's refused request: write, read, membership change or other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum Asked {
     /// A write, its outcome, or the start or end of a session.
     Write,
@@ -88,7 +100,8 @@ pub enum Asked {
 }
 
 /// State of replication to a peer, in the leader's report for `raft why`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct PeerView {
     /// Id of the peer.
     pub id: NodeId,
@@ -105,7 +118,8 @@ pub struct PeerView {
 }
 
 /// A membership change in progress.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct ChangeView {
     /// Description for people, such as `adding n4`.
     pub what: String,

@@ -73,7 +73,8 @@ impl ServerReport {
 }
 
 /// Something that happened at a server, such as a change of role or a vote.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct RecentEvent {
     /// Number of the event, counted from the start of the node.
     pub number: u64,
@@ -90,7 +91,8 @@ pub struct RecentEvent {
 }
 
 /// One of the last entries in a server's log, shortened for display.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct TailEntry {
     /// Index of the entry.
     pub index: Index,
@@ -105,11 +107,12 @@ pub struct TailEntry {
 }
 
 /// Kind of a [`TailEntry`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum TailKind {
     /// First entry of a leader.
+    #[default]
     Noop,
     /// A configuration.
     Membership,

@@ -50,6 +50,7 @@ impl Durations<AtomicU64> {
 /// Results of the probes that a member has sent to another one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
+#[non_exhaustive]
 pub struct Probes<T: Default = u64> {
     /// Number of probes that could not be sent, for lack of a connection.
     pub failures: u64,
@@ -63,6 +64,7 @@ macro_rules! counters {
         /// Numbers of events at a server. The runtime keeps them as atomics.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(default)]
+        #[non_exhaustive]
         pub struct Counters<T: Default = u64> {
             $(#[doc = $help] pub $field: T,)+
         }

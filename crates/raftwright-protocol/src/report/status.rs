@@ -114,7 +114,8 @@ pub struct NodeStatus {
 }
 
 /// Evidence that another cluster has a member at the address of a server, or of one of its peers.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct AddressClaim {
     /// The address.
     pub address: String,
@@ -205,6 +206,7 @@ impl fmt::Display for ServerRole {
 
 /// Newest snapshot of a server, the start of its log, and the snapshot transfers in progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct SnapshotsView {
     /// Last entry before the start of the log; zero if nothing was compacted.
     pub log_start: Index,
@@ -216,7 +218,8 @@ pub struct SnapshotsView {
 }
 
 /// Transfer of a snapshot to or from another member.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct SnapshotTransfer {
     /// The other member, as text for people.
     pub peer: String,

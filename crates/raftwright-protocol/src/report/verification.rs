@@ -32,7 +32,8 @@ pub struct VerifiedMember {
 }
 
 /// Hash of all that a snapshot of a member would contain.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct StateHash {
     /// Version of the library and newest format version. Other programs may encode the same state in other bytes,
     /// so their hashes are not compared.

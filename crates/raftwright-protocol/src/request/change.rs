@@ -81,6 +81,7 @@ pub enum MemberName {
 
 /// Result of a membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Changed {
     /// The server was added as a voter.
     Added {
@@ -142,6 +143,22 @@ pub enum Changed {
         /// Address of the new server.
         address: String,
     },
+}
+
+impl Changed {
+    /// Returns the id and the address of the server concerned; after a replacement, of the new one.
+    #[must_use]
+    pub fn member(&self) -> (NodeId, &str) {
+        let (Self::Added { id, address }
+        | Self::AlreadyMember { id, address }
+        | Self::Removed { id, address }
+        | Self::Demoted { id, address }
+        | Self::AlreadyLearner { id, address }
+        | Self::Replaced { id, address, .. }
+        | Self::Updated { id, address }
+        | Self::Undone { id, address }) = self;
+        (*id, address)
+    }
 }
 
 impl fmt::Display for MemberName {

@@ -313,7 +313,8 @@ pub enum Answer {
 }
 
 /// Answer of the state machine to a query.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ReadAnswer {
     /// Response of the state machine.
     pub response: Bytes,

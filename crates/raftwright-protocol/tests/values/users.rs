@@ -1,6 +1,7 @@
 //! Users and permissions, and their encoding.
 
 use bytes::Bytes;
+use raftwright_protocol::fill;
 use raftwright_protocol::users::{
     Access, AdminCommand, Permission, Permissions, Scope, User, UserId,
 };
@@ -80,7 +81,7 @@ fn a_long_command_is_not_decoded() {
 fn users_without_passwords_need_no_fields_for_them() {
     let bytes = b"\x0a\x0c\x0a\x05alice\x12\x01r\x18\x09";
     let view = decode_users(&Bytes::from_static(bytes)).unwrap();
-    let alice = User { number: 9, roles: ["r".into()].into(), password_hash: String::new() };
+    let alice = fill!(User { number: 9, roles: ["r".into()].into(), password_hash: String::new() });
     assert_eq!(view.users, [("alice".into(), alice)].into());
     assert_eq!(view.token_key, None);
     assert_eq!(&encode_users(&view)[..], bytes);

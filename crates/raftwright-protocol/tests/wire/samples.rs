@@ -243,7 +243,7 @@ fn snapshots() -> Vec<(&'static str, Frame)> {
         let answer = Answer::Users(Box::new(users));
         frames.push(("reply", Frame::Reply { id: 1, reply: Reply { answer, forwarded_to: None } }));
     }
-    let state = StateHash { program: "0.2.0/1".into(), hash: "00000000000000a1".into() };
+    let state = fill!(StateHash { program: "0.2.0/1".into(), hash: "00000000000000a1".into() });
     let answers = [(NodeId(1), ":9990".into(), Ok(state.clone()))];
     for answer in [
         Answer::UpgradeFinished { format: 2 },
@@ -276,13 +276,15 @@ fn users() -> UsersView {
         AdminCommand::RemoveRole { name: reader.clone() },
         AdminCommand::Note("remove member :9992".into()),
     ];
-    let record = |command| AuditRecord { at: Index(9), date_ms: 5, user: "root".into(), command };
-    UsersView {
-        users: BTreeMap::from([(alice, User { number: 9, roles, password_hash: String::new() })]),
+    let record = |command| AuditRecord::new(Index(9), 5, "root".into(), command);
+    fill!(UsersView {
+        users: BTreeMap::from([(
+            alice,
+            fill!(User { number: 9, roles, password_hash: String::new() })
+        )]),
         roles: BTreeMap::from([(reader, Permissions(permissions))]),
-        audit_records: commands.map(record).to_vec(),
-        ..UsersView::default()
-    }
+        audit_records: commands.map(record).to_vec()
+    })
 }
 
 /// Returns a user with a password, and audit records about passwords and logins.
@@ -297,14 +299,13 @@ fn users_with_passwords() -> UsersView {
             commands: vec![AdminCommand::RemoveUser { name: alice.clone() }],
         },
     ];
-    let record = |command| AuditRecord { at: Index(9), date_ms: 5, user: "root".into(), command };
-    let user = User { number: 9, password_hash: "$hash".into(), ..User::default() };
-    UsersView {
+    let record = |command| AuditRecord::new(Index(9), 5, "root".into(), command);
+    let user = fill!(User { number: 9, password_hash: "$hash".into() });
+    fill!(UsersView {
         users: BTreeMap::from([(alice, user)]),
         audit_records: commands.map(record).to_vec(),
-        token_key: Some("key".into()),
-        ..UsersView::default()
-    }
+        token_key: Some("key".into())
+    })
 }
 
 fn requests() -> Vec<(&'static str, Frame)> {
@@ -419,12 +420,12 @@ fn status() -> NodeStatus {
         diverged_at: None,
         state_differs_at: None,
         awaits_init: false,
-        claims: vec![AddressClaim {
+        claims: vec![fill!(AddressClaim {
             address: ":9990".into(),
             cluster: 0xc2,
             by: ":9991".into(),
             member: Some(NodeId(1)),
-        }],
+        })],
         stats: Box::new(fill!(Stats { syncs: 3, probes: [(2, Default::default())].into() })),
         members: vec![fill!(KnownMember {
             id: Some(NodeId(1)),
@@ -437,21 +438,21 @@ fn status() -> NodeStatus {
 
 /// Recent events of a server.
 fn recent() -> ServerReport {
-    let event = RecentEvent {
+    let event = fill!(RecentEvent {
         number: 5,
         at_ms: 6,
         kind: "role".into(),
         text: "why".into(),
         voted_for: None,
         vote_term: None,
-    };
-    let entry = TailEntry {
+    });
+    let entry = fill!(TailEntry {
         index: Index(9),
         term: Term(2),
         kind: TailKind::Command,
         text: b"beer".into(),
         size: 28,
-    };
+    });
     let (events, tail) = (vec![event], vec![entry]);
     fill!(ServerReport { status: status(), events_after: Some(4), events, tail })
 }
@@ -513,7 +514,7 @@ fn replies() -> Vec<(&'static str, Frame)> {
         Answer::Transferred { to: address.clone() },
         Answer::Report(Box::new(ServerReport::of(status, Sections::STATUS))),
         Answer::Report(Box::new(recent())),
-        Answer::Read(ReadAnswer { response, applied: Index(9), version: 42, stale: true }),
+        Answer::Read(fill!(ReadAnswer { response, applied: Index(9), version: 42, stale: true })),
         Answer::Refused(Refusal::unknown(Reason::LeaderLost)),
     ];
     answers.extend(reasons().into_iter().map(|reason| Refusal::not_applied(reason).into()));
@@ -545,28 +546,36 @@ fn reasons_asked_for() -> Vec<(&'static str, Frame)> {
         RefusedItem::Client { asked: Asked::Write, refusal },
         RefusedItem::Hello { from, why: "it is there twice".into() },
     ];
-    let knew = StateAtRefusal { term: Term(7), last_log_id: LogId::new(12, 6), leader: Some(from) };
-    let past = |what| PastRefusal { what, count: 3, first_ms: 60_000, last_ms: 1_000, knew };
+    let knew =
+        fill!(StateAtRefusal { term: Term(7), last_log_id: LogId::new(12, 6), leader: Some(from) });
+    let past = |what| {
+        fill!(PastRefusal {
+            count: 3,
+            first_ms: 60_000,
+            last_ms: 1_000,
+            ..PastRefusal::of(what, knew)
+        })
+    };
     let what = "adding n9".to_owned();
     let diagnosis = fill!(ServerReport {
         status: status(),
         refused: things.map(past).into(),
-        peers: vec![PeerView {
+        peers: vec![fill!(PeerView {
             id: from,
             match_index: Index(3),
             next_index: Index(4),
             installing: true,
             connected: true,
             answered_ms: Some(80),
-        }],
+        })],
         reaches: vec![from],
-        change: Some(ChangeView {
+        change: Some(fill!(ChangeView {
             what,
             about: NodeId(9),
             index: Index(8),
             joint: true,
             stuck_ms: Some(40),
-        }),
+        })),
         write_out_ms: Some(5)
     });
     let answer = Answer::Report(Box::new(diagnosis));

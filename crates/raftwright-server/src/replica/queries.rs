@@ -12,7 +12,7 @@ use bytes::Bytes;
 use raftwright_core::{Index, Time};
 use raftwright_protocol::wire::RESPONSE_BYTES_MAX;
 use raftwright_protocol::{
-    Answer, Consistency, Outcome, ReadAnswer, Reason, Refusal, WaitCondition,
+    Answer, Consistency, Outcome, ReadAnswer, Reason, Refusal, WaitCondition, fill,
 };
 
 use super::{Limits, Machine, Origin, Ready};
@@ -127,7 +127,7 @@ impl PendingRead {
         }
         let (applied, version) = (machine.applied(), machine.version());
         let stale = self.question.consistency == Consistency::Local;
-        ReadResult::Answer(ReadAnswer { response, applied, version, stale })
+        ReadResult::Answer(fill!(ReadAnswer { response, applied, version, stale }))
     }
 
     /// Returns `true` if a client's read must wait longer for changes: its time is not over, and there

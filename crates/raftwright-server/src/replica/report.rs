@@ -67,11 +67,11 @@ impl Replica {
             cluster: None,
             stats: Box::new(fill!(Stats { usage, cluster_time_ms: self.clock.time() })),
             members: known_members(self.membership()),
-            snapshots: Box::new(SnapshotsView {
+            snapshots: Box::new(fill!(SnapshotsView {
                 log_start: status.log_start.index,
                 newest: self.snapshots.newest(),
                 transfers: Vec::new(),
-            }),
+            })),
             format: self.machine.format(),
             newest_format: self.machine.newest_format(),
             diverged_at: self.diverged_at,
@@ -115,11 +115,11 @@ impl Replica {
 
     /// Records a refusal by this member, for diagnosis.
     fn note_refusal(&mut self, now: Time, thing: RefusedItem) {
-        let knew = StateAtRefusal {
+        let knew = fill!(StateAtRefusal {
             term: self.raft.term(),
             last_log_id: self.raft.last_log_id(),
             leader: self.raft.leader(),
-        };
+        });
         self.refusals.note(now, ReplicaRefusal { thing, knew });
     }
 
@@ -132,13 +132,15 @@ impl Replica {
         }
         let core = self.raft.status();
         let ago = |then: Time| now - then;
-        let peer = |peer: &PeerStatus| PeerView {
-            id: peer.id,
-            match_index: peer.match_index,
-            next_index: peer.next_index,
-            installing: peer.installing,
-            connected: peer.connected,
-            answered_ms: peer.answered.map(ago),
+        let peer = |peer: &PeerStatus| {
+            fill!(PeerView {
+                id: peer.id,
+                match_index: peer.match_index,
+                next_index: peer.next_index,
+                installing: peer.installing,
+                connected: peer.connected,
+                answered_ms: peer.answered.map(ago),
+            })
         };
         fill!(ServerReport {
             refused: self.past_refusals(now),
@@ -169,13 +171,13 @@ impl Replica {
                 Kind::VERIFICATION => (TailKind::Verification, Bytes::new()),
                 _ => (TailKind::Session, session_text(&entry).into()),
             };
-            TailEntry {
+            fill!(TailEntry {
                 index: entry.index,
                 term: entry.term,
                 kind,
                 text: text[..text.len().min(TAIL_TEXT_BYTES)].to_vec(),
                 size: entry.payload.len() as u64,
-            }
+            })
         });
         tail.collect()
     }
@@ -184,16 +186,21 @@ impl Replica {
     fn past_refusals(&self, now: Time) -> Vec<PastRefusal> {
         let past =
             |what: RefusedItem, knew: StateAtRefusal, count: u64, first: Time, last: Time| {
-                PastRefusal { what, knew, count, first_ms: now - first, last_ms: now - last }
+                fill!(PastRefusal {
+                    count,
+                    first_ms: now - first,
+                    last_ms: now - last,
+                    ..PastRefusal::of(what, knew)
+                })
             };
         let core =
             self.raft.refusals().iter().map(|kept: &RepeatedRefusal<raftwright_core::Refused>| {
                 let refused = kept.what;
-                let knew = StateAtRefusal {
+                let knew = fill!(StateAtRefusal {
                     term: refused.term,
                     last_log_id: refused.last_log_id,
                     leader: refused.leader,
-                };
+                });
                 let thing = RefusedItem::Peer { from: refused.from, request: refused.what };
                 past(thing, knew, kept.count, kept.first, kept.last)
             });
@@ -213,7 +220,7 @@ impl Replica {
         let (what, about) = describe_change(pending.kind);
         let index = self.raft.status().membership_index;
         let joint = membership.old_voters.is_some();
-        Some(ChangeView { what, about, index, joint, stuck_ms })
+        Some(fill!(ChangeView { what, about, index, joint, stuck_ms }))
     }
 }
 

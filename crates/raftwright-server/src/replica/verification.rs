@@ -11,7 +11,7 @@ use raftwright_core::{Index, LogId, NodeId, Snapshot, Time};
 use raftwright_log::Kind;
 use raftwright_protocol::verification::{HashAnswer, StateHash, Verdict, Verification};
 use raftwright_protocol::wire::SnapshotAnswer;
-use raftwright_protocol::{Answer, ClientId, Outcome, Reason, Refusal, Request, UserId};
+use raftwright_protocol::{Answer, ClientId, Outcome, Reason, Refusal, Request, UserId, fill};
 
 use super::proposals::{EntryHeader, QueuedRequest};
 use super::{Divergence, Forward, FrozenState, Origin, Replica, URGENT};
@@ -138,7 +138,7 @@ impl Replica {
         }
         let origin = self.verifier.hashing.remove(0);
         let program = format!("{}/{}", env!("CARGO_PKG_VERSION"), self.machine.newest_format());
-        match hash.map(|hash| StateHash { program, hash: format!("{hash:016x}") }) {
+        match hash.map(|hash| fill!(StateHash { program, hash: format!("{hash:016x}") })) {
             Ok(state) => self.answer_hash(now, origin, Answer::Hash(state)),
             Err(error) => self.refuse_hash(now, origin, &error),
         }

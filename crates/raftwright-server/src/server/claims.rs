@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use raftwright_core::Time;
 use raftwright_protocol::credential::Credential;
 use raftwright_protocol::hello::{Hello, PeerIdentity, Role};
-use raftwright_protocol::{Address, AddressClaim};
+use raftwright_protocol::{Address, AddressClaim, fill};
 
 use super::dials::redial_time_max;
 use crate::notice::Notice;
@@ -60,7 +60,7 @@ impl Claims {
         let is_claim = *role == Role::Peer && credential.allows(from.incarnation) && !is_added;
         if is_claim {
             let (address, by) = (self.own.address.clone(), by.to_string());
-            self.record(now, AddressClaim { address, cluster, by, member: to.id });
+            self.record(now, fill!(AddressClaim { address, cluster, by, member: to.id }));
         }
         is_claim && Some(cluster) != self.own.cluster
     }
@@ -69,12 +69,15 @@ impl Claims {
     /// another secret.
     pub(super) fn note_denied_member(&mut self, now: Time, cluster: u128, by: String) {
         let address = self.own.address.clone();
-        self.record(now, AddressClaim { address, cluster, by, member: None });
+        self.record(now, fill!(AddressClaim { address, cluster, by, member: None }));
     }
 
     /// Records that a member of this cluster answers at the address of a peer.
     pub(super) fn note_answer(&mut self, now: Time, cluster: u128, address: String) {
-        self.record(now, AddressClaim { by: address.clone(), address, cluster, member: None });
+        self.record(
+            now,
+            fill!(AddressClaim { by: address.clone(), address, cluster, member: None }),
+        );
     }
 
     fn record(&mut self, now: Time, claim: AddressClaim) {

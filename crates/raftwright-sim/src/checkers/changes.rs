@@ -138,6 +138,8 @@ fn is_true_of(changed: &Changed, members: &Membership) -> bool {
         }
         Changed::Updated { id, address } => is_at(id, address),
         Changed::Undone { id, .. } => !members.voters.contains(id),
+        // A new kind of answer is a violation until it has its rule here.
+        _ => false,
     }
 }
 

@@ -201,14 +201,14 @@ impl Observed {
         text.truncate(text.floor_char_boundary(EVENT_BYTES_MAX));
         let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
         events.last += 1;
-        let event = RecentEvent {
+        let event = fill!(RecentEvent {
             number: events.last,
             at_ms: self.now_us() / 1000,
             kind: kind.to_owned(),
             text,
             voted_for: vote.map(|(candidate, _)| candidate.0),
             vote_term: vote.map(|(_, term)| term.0),
-        };
+        });
         events.kept.push_back(event);
         if events.kept.len() > EVENTS_MAX {
             events.kept.pop_front();

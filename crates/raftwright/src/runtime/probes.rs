@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use raftwright_protocol::fill;
 use raftwright_protocol::stats::{Durations, Probes};
 use raftwright_protocol::wire::Frame;
 use raftwright_server::server::Member;
@@ -53,9 +54,11 @@ impl Prober {
     }
 
     pub(crate) fn results(&self) -> BTreeMap<u64, Probes> {
-        let read = |probes: &Probes<AtomicU64>| Probes {
-            failures: probes.failures,
-            round_trips: Durations::sum([&probes.round_trips]),
+        let read = |probes: &Probes<AtomicU64>| {
+            fill!(Probes {
+                failures: probes.failures,
+                round_trips: Durations::sum([&probes.round_trips]),
+            })
         };
         self.0.iter().map(|(peer, probes)| (*peer, read(probes))).collect()
     }

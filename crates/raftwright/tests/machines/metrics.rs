@@ -40,8 +40,8 @@ fn example_status() -> NodeStatus {
                 buckets: [0, 3, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1],
                 total_us: 2_500_000,
             },
-            probes: [(26, Probes { failures: 3, ..Probes::default() })].into(),
-            counters: Counters { refused: 5, ..Counters::default() },
+            probes: [(26, fill!(Probes { failures: 3 }))].into(),
+            counters: fill!(Counters { refused: 5 }),
             usage: ["text log", "map"]
                 .map(|what| Usage { what: what.into(), bytes: 7, bytes_max: 9 })
                 .into(),

@@ -137,7 +137,7 @@ fn whatever_is_not_well_stands_below_the_table() {
     let mut far = example_status(2);
     far.stats.sync_p99_us = 85;
     let (peer, bytes) = (":9990".into(), 64 << 20);
-    let transfer = SnapshotTransfer { peer, outgoing: false, done: bytes / 4, bytes };
+    let transfer = fill!(SnapshotTransfer { peer, outgoing: false, done: bytes / 4, bytes });
     far.snapshots.transfers = vec![transfer];
     (slow.commit_index, slow.durable_index) = (Index(20_018), Index(20_018));
     far.members[2].voter = false;

@@ -97,6 +97,7 @@ fn refusal_object(past: &PastRefusal) -> Value {
         // This value is part of the document's format.
         RefusedItem::Client { asked: Asked::Change, .. } => ("changes of members", None),
         RefusedItem::Client { asked, .. } => (wording::describe_requests(*asked), None),
+        _ => ("other", None),
     };
     let ids = |id: NodeId| id.to_string();
     json!({

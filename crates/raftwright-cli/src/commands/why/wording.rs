@@ -56,6 +56,7 @@ pub(super) fn describe_refusal(past: &PastRefusal, named: &dyn Fn(NodeId) -> Str
         RefusedItem::Client { asked, .. } => {
             format!("refused {}: {}", describe_request(*asked), describe_refusal_reason(past))
         }
+        other => format!("refused {other:?}"),
     }
 }
 
@@ -89,9 +90,7 @@ fn describe_refused_vote(
 pub(super) fn describe_refusal_reason(past: &PastRefusal) -> String {
     match &past.what {
         RefusedItem::Client { refusal, .. } => refusal.reason.to_string(),
-        RefusedItem::Peer { .. } | RefusedItem::Entries { .. } | RefusedItem::Hello { .. } => {
-            String::new()
-        }
+        _ => String::new(),
     }
 }
 
@@ -100,7 +99,7 @@ const fn describe_request(asked: Asked) -> &'static str {
         Asked::Write => "a write",
         Asked::Read => "a read",
         Asked::Change => "a membership change",
-        Asked::Request => "a request",
+        _ => "a request",
     }
 }
 
@@ -109,7 +108,7 @@ pub(super) const fn describe_requests(asked: Asked) -> &'static str {
         Asked::Write => "writes",
         Asked::Read => "reads",
         Asked::Change => "membership changes",
-        Asked::Request => "requests",
+        _ => "requests",
     }
 }
 

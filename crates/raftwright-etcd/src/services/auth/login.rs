@@ -298,14 +298,15 @@ mod tests {
     use std::collections::BTreeSet;
 
     use raftwright::users::User;
+    use raftwright_protocol::fill;
 
     use super::*;
 
     const VALID: u64 = TOKEN_VALID.as_secs();
 
     fn alice_and_bob() -> UsersView {
-        let mut users = UsersView { token_key: Some("key".into()), ..UsersView::default() };
-        let alice = User { number: 7, password_hash: "$hash".into(), ..User::default() };
+        let mut users = fill!(UsersView { token_key: Some("key".into()) });
+        let alice = fill!(User { number: 7, password_hash: "$hash".into() });
         users.users.insert("alice".into(), alice.clone());
         users.users.insert("bob".into(), alice);
         users
@@ -369,7 +370,7 @@ mod tests {
             change(&mut changed);
             assert_eq!(user(&changed), None, "change {number}");
         }
-        let without_key = UsersView { token_key: Some("".into()), ..users.clone() };
+        let without_key = fill!(UsersView { token_key: Some("".into()), ..users.clone() });
         assert_eq!(create_token(&without_key, "alice"), None, "everybody knows the empty key");
         let mut forged = BASE64_URL_SAFE_NO_PAD.decode(&token).unwrap();
         forged.truncate(SIGNATURE_BYTES + END_BYTES);

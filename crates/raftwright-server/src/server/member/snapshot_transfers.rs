@@ -12,7 +12,7 @@ use raftwright_core::{Input, NodeId, Term, Time};
 use raftwright_log::SnapshotInfo;
 use raftwright_protocol::hello::{Hello, Welcome};
 use raftwright_protocol::wire::{Frame, SnapshotAnswer};
-use raftwright_protocol::{SnapshotTransfer, hello};
+use raftwright_protocol::{SnapshotTransfer, fill, hello};
 
 use super::{Action, ConnectionKind, Member};
 use crate::notice::Notice;
@@ -387,13 +387,20 @@ impl Member {
     pub(super) fn transfers(&self) -> Vec<SnapshotTransfer> {
         let to = self.transfers.to.iter().filter_map(|(peer, outgoing)| {
             let (done, bytes) = (outgoing.wanted.unwrap_or(0), outgoing.info?.bytes);
-            Some(SnapshotTransfer { peer: self.address_or_id(*peer), outgoing: true, done, bytes })
+            Some(fill!(SnapshotTransfer {
+                peer: self.address_or_id(*peer),
+                outgoing: true,
+                done,
+                bytes
+            }))
         });
-        let from = self.transfers.from.iter().map(|incoming| SnapshotTransfer {
-            peer: self.address_or_id(incoming.from),
-            outgoing: false,
-            done: incoming.have,
-            bytes: incoming.info.bytes,
+        let from = self.transfers.from.iter().map(|incoming| {
+            fill!(SnapshotTransfer {
+                peer: self.address_or_id(incoming.from),
+                outgoing: false,
+                done: incoming.have,
+                bytes: incoming.info.bytes,
+            })
         });
         to.chain(from).collect()
     }

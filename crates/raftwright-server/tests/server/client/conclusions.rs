@@ -5,7 +5,7 @@ use raftwright_core::Index;
 use raftwright_protocol::client_core::{ClientNotice, Op};
 use raftwright_protocol::{
     Answer, Consistency, Outcome, ReadAnswer, Reason, Request, RequestName, RequestToken,
-    WaitCondition,
+    WaitCondition, fill,
 };
 
 use super::bench::{Bench, TIMEOUT, name_of, written};
@@ -238,7 +238,7 @@ fn a_query_is_repeated_elsewhere_and_may_wait_for_changes() {
     bench.connect();
     assert_eq!(bench.sent[0].1, asked);
     let answer =
-        ReadAnswer { response: query.clone(), applied: Index(3), version: 1, stale: false };
+        fill!(ReadAnswer { response: query.clone(), applied: Index(3), version: 1, stale: false });
     bench.answer(Answer::Read(answer.clone()));
     assert_eq!(bench.done[&1].as_ref().map(|done| &done.answer), Ok(&Answer::Read(answer)));
     let wait = Some(WaitCondition { after: 1, within: 30_000 });

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use raftwright_core::Index;
 use raftwright_protocol::client_core::{ClientNotice, Op};
 use raftwright_protocol::{
-    Answer, Consistency, MemberChange, Outcome, ReadAnswer, Reason, Request, WaitCondition,
+    Answer, Consistency, MemberChange, Outcome, ReadAnswer, Reason, Request, WaitCondition, fill,
 };
 
 use super::bench::{Bench, TIMEOUT, name_of, written};
@@ -68,7 +68,7 @@ fn read(within: Option<u32>) -> Op {
 
 fn answer() -> Answer {
     let response = Bytes::from_static(b"!");
-    Answer::Read(ReadAnswer { response, applied: Index(3), version: 1, stale: false })
+    Answer::Read(fill!(ReadAnswer { response, applied: Index(3), version: 1, stale: false }))
 }
 
 #[test]

@@ -12,7 +12,7 @@ use raftwright_core::{
 use raftwright_log::{Kind, Write, decode_entries, encode_entry};
 use raftwright_protocol::format::newest_format;
 use raftwright_protocol::stats::Usage;
-use raftwright_protocol::{Answer, Consistency, ReadAnswer, Refusal, Request, WaitCondition};
+use raftwright_protocol::{Answer, Consistency, ReadAnswer, Refusal, Request, WaitCondition, fill};
 use raftwright_server::replica::{
     Chunk, Limits, Machine, MachineJob, MachineResult, Origin, Ready, Replica, entry_metadata,
 };
@@ -371,5 +371,5 @@ pub(crate) fn wait(after: u64) -> Request {
 
 pub(crate) fn told(count: u64, applied: u64, stale: bool) -> Option<Answer> {
     let (response, applied) = (count.encode(), Index(applied));
-    Some(Answer::Read(ReadAnswer { response, applied, version: count, stale }))
+    Some(Answer::Read(fill!(ReadAnswer { response, applied, version: count, stale })))
 }

@@ -13,7 +13,7 @@ use raftwright_protocol::verification::Verdict::{
 };
 use raftwright_protocol::verification::{StateHash, Verification};
 use raftwright_protocol::{
-    Answer, Consistency, Index, MemberChange, MemberName, NodeStatus, Reason, Request,
+    Answer, Consistency, Index, MemberChange, MemberName, NodeStatus, Reason, Request, fill,
 };
 use raftwright_server::replica::{Limits, Machine, Origin};
 use raftwright_server::server::LOCAL;
@@ -295,7 +295,7 @@ fn only_equal_programs_are_compared_and_learners_have_no_vote() {
     let verdicts = |members: &[(u32, &str)]| {
         let answer = |(id, (version, hash)): (u64, &(u32, &str))| {
             let program = newest_format(*version).to_string();
-            (NodeId(id), String::new(), Ok(StateHash { program, hash: (*hash).into() }))
+            (NodeId(id), String::new(), Ok(fill!(StateHash { program, hash: (*hash).into() })))
         };
         let answers: Vec<_> = (1..).zip(members).map(answer).collect();
         let is_quorum = |ids: &[NodeId]| ids.iter().filter(|id| id.0 <= 3).count() >= 2;
