@@ -213,8 +213,7 @@ impl Replica {
     pub(crate) fn accept_invitation(&mut self, now: Time, id: NodeId, incarnation: u128) {
         self.begin_call(now);
         let membership = self.membership();
-        let is_known = membership.members.values().any(|member| member.incarnation == incarnation);
-        let Some(invited) = membership.members.get(&id).filter(|_| !is_known) else { return };
+        let Some(invited) = membership.members.get(&id) else { return };
         let member = Member { address: invited.address.clone(), incarnation };
         let change = match membership.stays_learner(id) {
             true => Change::Update { id, member },

@@ -135,8 +135,13 @@ impl Member {
         let is_for_it = |(_, member): &(&NodeId, &Peer)| {
             member.is_invited() && is_same_address(&member.address, &server.address)
         };
-        let found = self.members().members.iter().find(is_for_it).map(|(id, _)| *id);
-        let Some(id) = found.filter(|_| server.cluster.is_none()) else { return false };
+        let members = &self.members().members;
+        // An initial member that starts late needs the usual answer, even if its former address is invited.
+        let is_known = members.values().any(|member| member.incarnation == server.incarnation);
+        let found = members.iter().find(is_for_it).map(|(id, _)| *id);
+        let Some(id) = found.filter(|_| server.cluster.is_none() && !is_known) else {
+            return false;
+        };
         self.replica.accept_invitation(now, id, server.incarnation);
         true
     }
