@@ -214,6 +214,8 @@ impl Process {
         let credential = world.network.credential_at(wire, end.other());
         let member = self.server.member().map(|member| member.replica().raft().membership());
         let known = member.and_then(|membership| membership.members.get(&peer));
+        // An invitation names no key.
+        let known = known.filter(|known| !known.is_invited());
         if known.is_some_and(|known| credential_of(known.incarnation) != credential) {
             let what = format!("{} takes messages of {peer} from another server", self.address);
             world.checkers.fail("identity", what);
