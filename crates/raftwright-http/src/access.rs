@@ -179,6 +179,12 @@ pub(crate) async fn find_administrator(
     if needs_users && !etcd.wait_for_users().await && (!is_trusted || etcd.is_serving()) {
         return Err(not_ready());
     }
+    // A member that has diverged learns no changes of users, but could show the logs of the others.
+    if needs_users && etcd.own_status().await.is_ok_and(|status| status.diverged_at.is_some()) {
+        let text = "this server has diverged from the other members, so it does not know the users; \
+                    open the page of another one, or run: raft why";
+        return Err(Status::refusal(Code::Unavailable, text));
+    }
     if is_trusted && etcd.requires_logins() {
         let text = "the cluster requires logins (etcdctl auth enable), and this page has none; use the command \
                     raft, or https and a certificate";

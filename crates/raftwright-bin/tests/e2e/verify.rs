@@ -4,8 +4,11 @@ use std::io::{self, Read};
 use std::time::Instant;
 
 use raftwright::{Address, Codec, Entry, Snapshot, StateMachine, block_on};
+use raftwright_store::{COMMANDS_VERSION, MapImport};
 use serde_json::Value;
 
+use raftwright_testkit::e2e::health::get;
+use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::{Cluster, Ended, Scene, TIMEOUT, append, free_ports, raft, run};
 
 /// A state machine that begins with another number on some members.
@@ -81,6 +84,30 @@ fn verify_status_and_why_name_an_outvoted_member_and_its_remedy() {
     let serves = || nodes[2].status().wait().expect("a status").diverged_at.is_none();
     ask(&format!("member refill {wrong}"), &|_| serves());
     ask("verify", &|it| it.code == Some(0));
+}
+
+#[test]
+fn an_outvoted_member_shows_no_page_because_its_users_may_be_old() {
+    let (mut cluster, [http]) = (Cluster::new(3), free_ports());
+    let addresses =
+        [0, 1, 2].map(|at| cluster.servers[at].address().parse::<Address>().expect("an address"));
+    let with_a_lease = || {
+        let mut store = MapImport::new(1, true, u64::MAX).expect("a store");
+        store.add_lease(7, 3_600_000, 3_600_000).expect("a lease");
+        store.finish().expect("a store")
+    };
+    let _majority = [1, 2].map(|member: usize| {
+        let builder = raftwright::node(cluster.scene.join(format!("other-{member}")));
+        let builder = builder.listen(addresses[member].clone()).cluster(addresses.clone());
+        builder.commands_version(COMMANDS_VERSION).start(with_a_lease).expect("a node")
+    });
+    cluster.servers[0].add_arguments(&["--http", &format!(":{http}")]);
+    cluster.servers[0].start(&cluster.scene).wait_err("leads in term");
+    wait_until("the page answers", || get(http, "/v1/status").0 == 200);
+    let verify = format!("verify --endpoints {}", addresses[1]);
+    run_until(&cluster.scene, &verify, |it| it.err.contains("has diverged"));
+    let (code, text) = get(http, "/v1/status");
+    assert!(code == 503 && text.contains("does not know the users"), "{code} {text}");
 }
 
 /// Returns a cell in the row of a member.
