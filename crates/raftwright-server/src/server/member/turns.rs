@@ -207,10 +207,12 @@ impl ClientScheduler {
             // The client turned out to be busy.
             (self.light, self.light_until) = (None, self.others_until);
         }
+        // A client that fills the common limit must not keep the others out of the queue.
+        let forwarded_max = FORWARDED_UNITS_MAX * if account.has_waiting() { 1 } else { 2 };
         if !account.has_waiting() && self.has_room(now, account) {
             self.add_started_work(now, account, origin);
             begun.push((origin, request));
-        } else if origin.forwarded && self.forwarded >= FORWARDED_UNITS_MAX {
+        } else if origin.forwarded && self.forwarded >= forwarded_max {
             return false;
         } else {
             self.forwarded += forwarded_units(&origin, &request);

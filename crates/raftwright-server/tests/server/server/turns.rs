@@ -286,7 +286,8 @@ fn forwarded_requests_of_many_clients_have_a_common_limit() {
         leader.server.handle_frames(now, follower, frames, 0);
         let begun = leader.step().len();
         let refused = leader.unread.iter().filter(|(to, _)| *to == follower).count();
-        assert!((refused..=refused + begun).contains(&(30_000 - 16_384)), "{refused} {begun}");
+        // Up to 13 clients come after the limit was reached, and one request of each may wait.
+        assert!((refused..=refused + begun + 13).contains(&(30_000 - 16_384)), "{refused} {begun}");
         leader.server.handle_frames(now, follower, vec![forward(99)(30_000)], 0);
         assert_eq!(leader.step().len(), 1, "a client with little work is served");
         leader.server.handle_closed_connection(now, follower, None);
