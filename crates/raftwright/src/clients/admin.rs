@@ -198,6 +198,7 @@ impl Admin {
     /// or client may ask, with the token in [`ClientError::request`](crate::ClientError::request). That token opens
     /// the responses to all writes of the same sender, so keep it from untrusted clients.
     ///
+    /// Until this call has answered, the write can still be applied, also after later ones of its sender.
     /// The sender may go on writing: it leaves the session of that write, and opens another. The result is
     /// [`WriteResult::Expired`] once it has left 64 more, or the cluster has 16,384 newer sessions or 64 MiB of responses.
     ///

@@ -198,7 +198,7 @@ impl Client {
     }
 
     /// Ends the client's session, so that the cluster no longer keeps answers for it. To be called
-    /// when all writes are done.
+    /// when all writes are done. Sessions with an unknown outcome stay for [`Admin::result`], until they expire.
     pub fn end_session(&self) -> Pending<()> {
         self.submit(Op::EndSession, |_| Some(()))
     }
