@@ -114,13 +114,16 @@ impl ChangeHistory {
     }
 
     /// Creates a history from its changes, each with the previous one of its key, and from its deleted keys.
-    pub(super) fn of_changes(
-        changes: impl Iterator<Item = (KeyChange, ChangeId)>,
+    pub(super) fn of_changes<E>(
+        changes: impl Iterator<Item = Result<(KeyChange, ChangeId), E>>,
         deleted: Tree,
-    ) -> Self {
+    ) -> Result<Self, E> {
         let mut history = Self { deleted, ..Self::default() };
-        changes.for_each(|(change, previous)| history.append(change, previous));
-        Self { new_chunks: 0, ..history }
+        for change in changes {
+            let (change, previous) = change?;
+            history.append(change, previous);
+        }
+        Ok(Self { new_chunks: 0, ..history })
     }
 
     fn append(&mut self, change: KeyChange, previous: ChangeId) {

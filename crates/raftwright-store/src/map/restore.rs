@@ -124,9 +124,14 @@ impl VersionedMap {
         if !(newest..=newest.max(may_be_empty)).contains(&self.revision) {
             return Err(damage_error("a revision of the map is missing"));
         }
-        self.check_changes(&changes)?;
-        let changes = changes.into_iter().map(|(_, change, previous)| (change, previous));
-        self.history = ChangeHistory::of_changes(changes, deleted);
+        // One pass checks and adds a change, because each visit of its records waits for memory.
+        let checked = changes.into_iter().map(|change| self.check_change(change));
+        self.history = ChangeHistory::of_changes(checked, deleted)?;
+        let mut unchanged =
+            self.current.from(b"").filter(|held| held.change == ChangeId::default());
+        if unchanged.any(|held| held.record.mod_revision() > self.oldest) {
+            return Err(damage_error("a change of the map is missing"));
+        }
         Ok(())
     }
 
@@ -139,12 +144,14 @@ impl VersionedMap {
         deleted: &mut Tree,
     ) {
         let (key, id) = (before.key(), ChangeId(changes.len() as u64 + 1));
-        let (record, tree) = match self.current.get(key).cloned() {
-            Some(record) => (record, &mut self.current),
-            None => (Record::deleted(key, revision), deleted),
+        let (record, previous) = match self.current.get_mut(key) {
+            Some(held) => (held.record.clone(), std::mem::replace(&mut held.change, id)),
+            None => {
+                let record = Record::deleted(key, revision);
+                let held = deleted.put(key, |_| LeafRecord::new(record.clone(), id));
+                (record, held.map_or_else(ChangeId::default, |held| held.change))
+            }
         };
-        let held = tree.put(key, |_| LeafRecord::new(record.clone(), id));
-        let previous = held.map_or_else(ChangeId::default, |held| held.change);
         let before = (!before.is_deleted()).then_some(before);
         let place = (previous.0 as usize).checked_sub(1);
         if let Some((revision, earlier, _)) = place.and_then(|place| changes.get_mut(place)) {
@@ -154,19 +161,19 @@ impl VersionedMap {
         changes.push((revision, KeyChange { record, before }, previous));
     }
 
-    /// Checks that the changes lead from a state at the oldest revision to the present one.
-    fn check_changes(&self, changes: &[ReadChange]) -> io::Result<()> {
-        if !changes.iter().all(|(revision, change, _)| is_possible_change(*revision, change)) {
+    /// Checks that a change is a step from a state at the oldest revision to the present one.
+    fn check_change(
+        &self,
+        (revision, change, previous): ReadChange,
+    ) -> io::Result<(KeyChange, ChangeId)> {
+        if !is_possible_change(revision, &change) {
             return Err(damage_error("a change of the map cannot be"));
         }
-        let unchanged = self.current.from(b"").filter(|held| held.change == ChangeId::default());
-        let first = changes.iter().filter(|(_, _, previous)| *previous == ChangeId::default());
-        let replaced = first.filter_map(|(_, change, _)| change.before.as_ref());
-        let mut oldest = unchanged.map(|held| &held.record).chain(replaced);
-        if oldest.any(|record| record.mod_revision() > self.oldest) {
+        let first_replaced = change.before.as_ref().filter(|_| previous == ChangeId::default());
+        if first_replaced.is_some_and(|record| record.mod_revision() > self.oldest) {
             return Err(damage_error("a change of the map is missing"));
         }
-        Ok(())
+        Ok((change, previous))
     }
 }
 

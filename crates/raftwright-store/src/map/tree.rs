@@ -100,6 +100,19 @@ impl Tree {
         }
     }
 
+    /// Returns the record of a key, for changes that leave the key as it is.
+    pub(crate) fn get_mut(&mut self, key: &[u8]) -> Option<&mut LeafRecord> {
+        let mut node = &mut self.root;
+        loop {
+            match Arc::make_mut(node) {
+                TreeNode::Leaf(records) => return records.get_mut(records.find(key).ok()?),
+                TreeNode::Inner(branches) => {
+                    node = &mut branches.get_mut(branch_for_key(branches, key))?.node
+                }
+            }
+        }
+    }
+
     /// Returns all records from a key on, in order.
     pub(crate) fn from(&self, key: &[u8]) -> Iter<'_> {
         let mut iter = Iter { above: Vec::new(), leaf: [].iter() };
