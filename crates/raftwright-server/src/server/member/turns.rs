@@ -37,7 +37,7 @@ const LIGHT_FOR: u64 = 100;
 /// Length of the pause after a round, as a multiple of the round's duration. By measurement: a
 /// client that waits for each of its writes keeps half of its speed beside one that has 128 writes
 /// of 1 MB under way, or 1,000 small gRPC calls, whose decoding takes time outside of the round.
-const RESTS: u64 = 5;
+const RESTS: u64 = 7;
 
 /// Longest duration of a round in milliseconds. Some requests take long, such as a change of
 /// members.
@@ -277,7 +277,10 @@ impl ClientScheduler {
         }
         if let Some(round) = self.round.take_if(|round| self.busy <= round.older) {
             // Time is counted in whole milliseconds, so the duration is rounded up.
-            self.rest_until = Some(now + RESTS * (now - round.began + 1));
+            let rest = RESTS * (now - round.began + 1);
+            // A large request exceeds its round, and costs more outside of it: up to twice the pause.
+            let usual = self.limits.busy_max.max(1);
+            self.rest_until = Some(now + rest * round.taken.clamp(usual, 2 * usual) / usual);
         }
     }
 

@@ -242,7 +242,7 @@ fn busy_clients_continue_when_the_others_are_silent() {
     leader.ask(5, 1, &write());
     leader.step();
     let silent = leader.now + 100;
-    // A write to disk takes 50 ms, so the pause would last 250 ms.
+    // A write to disk takes 50 ms, so the pause would last 350 ms.
     leader.now = leader.now + 50;
     leader.ask(6, 1000, &write());
     leader.persist();
