@@ -68,3 +68,27 @@ fn changes_must_follow_from_each_other_after_the_compaction() {
     assert_eq!(revisions(9, &[[10, 0, 0]]), None, "a deletion of nothing");
     assert_eq!(revisions(u64::MAX, &[]), None);
 }
+
+#[test]
+fn a_rewind_brings_back_keys_unless_their_lease_has_ended() {
+    let mut import = MapImport::new(1, true, u64::MAX).expect("a map");
+    import.add_lease(7, 5000, 5000).expect("a lease");
+    let changes = [
+        ("held", [2, 2, 1, 7]),
+        ("lost", [3, 3, 1, 8]),
+        ("lost", [0, 4, 0, 0]),
+        ("held", [0, 5, 0, 0]),
+        ("late", [6, 6, 1, 7]),
+    ];
+    for (key, numbers) in changes {
+        import.add_change(key.as_bytes(), b"", numbers).expect("a change");
+    }
+    let mut store = import.finish().expect("a store");
+    assert!(store.rewind(7).is_err());
+    assert_eq!(store.rewind(3), Ok(1));
+    let view = store.map_view();
+    let keys = Vec::from_iter(view.records().map(|record| (record.key(), record.mod_revision())));
+    assert_eq!((keys, store.revision()), (vec![(&b"held"[..], 2)], 6));
+    assert_eq!(store.lease(7).map(|lease| lease.keys.clone()), Some(["held".into()].into()));
+    assert!(store.rewind(3).is_err(), "the history is gone");
+}

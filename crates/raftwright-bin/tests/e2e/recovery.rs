@@ -99,6 +99,63 @@ fn a_saved_snapshot_can_start_a_new_cluster() {
     cluster.servers[place].wait_shown("Count 6");
 }
 
+/// Returns a member with two keys, of which revision 4 has deleted one and revision 5 has changed the other.
+fn after_a_wrong_delete() -> Cluster {
+    let cluster = Cluster::start(1);
+    for line in ["put beer cold", "put tea hot", "del beer", "put tea cold"] {
+        let line = format!("{line} --endpoints {}", cluster.list);
+        run(&cluster.scene, raft(line.split(' '))).exits(0);
+    }
+    cluster
+}
+
+fn assert_is_at_revision_3(scene: &Scene, port: u16) {
+    let ask = |line: &str| run(scene, raft(format!("{line} --endpoints :{port}").split(' ')));
+    assert_eq!(["get beer", "get tea"].map(|line| ask(line).exits(0).out), ["cold\n", "hot\n"]);
+    let put = json(scene, &["put", "wine", "red", "--endpoints", &format!(":{port}")]);
+    assert!(put["revision"].as_u64() > Some(1_000_000_000), "{put}");
+}
+
+#[test]
+fn a_snapshot_is_restored_to_a_revision_before_a_wrong_delete() {
+    let cluster = after_a_wrong_delete();
+    let (scene, file, [port, other]) = (&cluster.scene, saved(&cluster), free_ports());
+    let seen = run(scene, raft(["snapshot", "inspect", text(&file)])).exits(0);
+    assert!(seen.out.contains("restorable  revisions 1 to 6"), "{seen:?}");
+    let (new, listen) = (scene.join("new"), format!(":{port}"));
+    let to =
+        |revision| restore(scene, &file, &new, &["--listen", &listen, "--to-revision", revision]);
+    for revision in ["0", "7"] {
+        to(revision).exits(1).says(["only revisions 1 to 6", "nothing was changed"]);
+    }
+    to("3").exits(0).says(["the keys go back to revision 3"]);
+    let _server = start(scene, port, &new);
+    assert_is_at_revision_3(scene, port);
+
+    let list = address_list(&[port, other]);
+    let ids = ["3", "4"].map(|revision| {
+        let more =
+            ["--listen", &listen, "--cluster", &list, "--token", "a", "--to-revision", revision];
+        restore(scene, &file, &scene.join(revision), &more).exits(0);
+        cluster_of(scene, &scene.join(revision))
+    });
+    assert_ne!(ids[0], ids[1], "members with different states are in different clusters");
+}
+
+#[test]
+fn a_stopped_member_is_recovered_to_a_revision_in_its_log() {
+    let mut cluster = after_a_wrong_delete();
+    cluster.servers[0].kill();
+    let (scene, dir) = (&cluster.scene, cluster.servers[0].dir());
+    let seen = json(scene, &["snapshot", "inspect", text(dir)]);
+    assert_eq!(seen["restorable"], serde_json::json!({ "start": 1, "end": 5 }), "{seen}");
+    let recover = ["recover", text(dir), "--force-new-cluster", "--to-revision", "3"];
+    run(scene, raft(recover)).exits(2).says(["--to-revision 3 --yes"]);
+    run(scene, raft(recover.iter().chain(&["--yes"]))).exits(0);
+    let _server = start(scene, cluster.port(0), dir);
+    assert_is_at_revision_3(scene, cluster.port(0));
+}
+
 #[test]
 fn a_member_of_the_old_cluster_is_refused() {
     let mut cluster = Cluster::start(3);
@@ -153,7 +210,7 @@ fn errors_of_save_and_restore_name_the_cause() {
     let cluster = Cluster::start(1);
     let (scene, dir) = (&cluster.scene, text(cluster.servers[0].dir()));
     let file = scene.join("kept.snap");
-    for verb in [&["ls", dir][..], &["inspect", dir], &["save", dir, text(&file)]] {
+    for verb in [&["ls", dir][..], &["save", dir, text(&file)]] {
         let ended = run(scene, raft(["snapshot"].iter().chain(verb))).exits(3).shows_nothing();
         ended.says(["there is no snapshot yet", "raft snapshot now"]);
     }

@@ -47,7 +47,8 @@ impl RecoverArgs {
         let mut meter = ProgressLine::new("reading");
         let read = builder.recover_with_progress(Store::default, &mut |read| meter.show(read));
         meter.clear();
-        let recovery = read.map_err(|failure| survivor_problem(failure, &self.dir))?;
+        let mut recovery = read.map_err(|failure| survivor_problem(failure, &self.dir))?;
+        recovery.edit(|store| self.revisions.rewind(store, output)).transpose()?;
         let (new, others) = (recovery.new.clone(), recovery.other_voters.clone());
         let holding = ItemCounts::of(|query| recovery.query(query));
         let mut facts = recovery.warnings.clone();
@@ -68,6 +69,7 @@ impl RecoverArgs {
             "index": new.at.index.0,
             "term": new.at.term.0,
             "keeps_revisions": new.keeps_revisions,
+            "to_revision": self.revisions.to_revision,
             "commit_hint": committed.0,
         });
         output
@@ -100,10 +102,14 @@ fn confirm_recovery(args: &RecoverArgs, output: &Printer) -> Result<(), Problem>
         return Ok(());
     }
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() || output.format.is_json() {
-        let keep = if args.revisions.keep_revisions { " --keep-revisions" } else { "" };
+        let revisions = match args.revisions.to_revision {
+            Some(revision) => format!(" --to-revision {revision}"),
+            None if args.revisions.keep_revisions => " --keep-revisions".into(),
+            None => String::new(),
+        };
         return Err(Problem::usage("only a terminal can confirm this; nothing was changed").hint(
             format!(
-                "to confirm it on the command line: {}{keep} --yes",
+                "to confirm it on the command line: {}{revisions} --yes",
                 recover_command_line(&args.dir.display().to_string())
             ),
         ));

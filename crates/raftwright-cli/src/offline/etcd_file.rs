@@ -17,7 +17,7 @@ pub(crate) fn open_etcd_file(path: &Path) -> Option<File> {
     File::open(path).ok().filter(|file| is_database(file))
 }
 
-/// Reads and checks a whole file of etcd. The history is needed only if the revisions are kept.
+/// Reads and checks a whole file of etcd. The history is needed only to keep the revisions, or to go back in it.
 pub(crate) fn read_etcd_file(
     file: File,
     path: &Path,

@@ -13,7 +13,8 @@ use raftwright_log::{
 use raftwright_protocol::format::newest_format;
 use raftwright_protocol::{Index, Membership};
 use raftwright_server::Hosted;
-use raftwright_server::replica::Machine;
+use raftwright_server::replica::{Machine, initial_membership};
+use raftwright_server::storage::recovery::apply_whole_log;
 use raftwright_server::storage::snapshots::restore_from_reader;
 use raftwright_store::{Answer, COMMANDS_VERSION, Keys, Only, Query, Range, Store};
 
@@ -119,11 +120,25 @@ impl From<Failure> for Problem {
 
 /// Reads a whole snapshot into a new state machine.
 pub(crate) fn load_state_machine(reader: &SnapshotReader) -> Result<Machine, Problem> {
-    let store = Box::new(Hosted::new(Store::default));
-    let mut machine = Machine::new(store, Index(u64::MAX), Membership::default())
-        .with_newest_format(newest_format(COMMANDS_VERSION));
+    let mut machine = empty_machine(Membership::default());
     restore_from_reader(reader, &mut machine).map_err(snapshot_problem)?;
     Ok(machine)
+}
+
+/// Returns the state at the end of a directory's log, as `raft recover` would find it.
+pub(crate) fn load_whole_log(dir: &Path) -> Result<Machine, Problem> {
+    let (mut inspection, snapshots) =
+        (inspect_log(dir, &open_dir_read_only(dir)?)?, open_snapshots(dir)?);
+    if let Some(damage) = inspection.damages.drain(..).next() {
+        return Err(Failure::from(damage).into());
+    }
+    let machine = empty_machine(initial_membership(&inspection.identity));
+    Ok(apply_whole_log(&inspection, &snapshots, machine).map_err(Failure::from)?.0)
+}
+
+fn empty_machine(initial: Membership) -> Machine {
+    Machine::new(Box::new(Hosted::new(Store::default)), Index(u64::MAX), initial)
+        .with_newest_format(newest_format(COMMANDS_VERSION))
 }
 
 /// Numbers of items that the state machine in a snapshot contains.

@@ -1,7 +1,15 @@
 //! The revisions with which a restored or recovered cluster continues.
 
+use std::ops::RangeInclusive;
+
 use clap::Args;
 use raftwright::backup::NewCluster;
+use raftwright_store::Store;
+
+use crate::errors::Problem;
+use crate::exit::Exit;
+use crate::output::Printer;
+use crate::output::text::format_count;
 
 #[derive(Clone, Copy, Debug, PartialEq, Args)]
 pub(crate) struct RevisionArgs {
@@ -9,6 +17,36 @@ pub(crate) struct RevisionArgs {
     /// [default: continue at a much higher revision, and compact all older ones]
     #[arg(long)]
     pub(crate) keep_revisions: bool,
+    /// Begin with the keys as they were at this revision; raft snapshot inspect shows the possible ones
+    #[arg(long, value_name = "REVISION", conflicts_with = "keep_revisions")]
+    pub(crate) to_revision: Option<u64>,
+}
+
+impl RevisionArgs {
+    /// Takes the keys back to `--to-revision`, if it is given, and says what that means.
+    pub(crate) fn rewind(&self, store: &mut Store, output: &Printer) -> Result<(), Problem> {
+        let Some(revision) = self.to_revision else { return Ok(()) };
+        let possible = describe_range(&store.restorable_revisions());
+        let left_out = store.rewind(revision).map_err(|_| {
+            let what =
+                format!("the history has only {possible}, not {revision}; nothing was changed");
+            Problem::new(Exit::Refused, what)
+                .hint("choose one of these, or use a backup from another time")
+        })?;
+        output.write_note(&format!(
+            "the keys go back to revision {revision}: all later changes of keys are undone. Users, leases and \
+             messages stay as they are"
+        ));
+        if left_out > 0 {
+            let keys = format_count(usize::try_from(left_out).unwrap_or(usize::MAX), "key");
+            output.write_note(&format!("left out: {keys} whose lease has ended since then"));
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn describe_range(revisions: &RangeInclusive<u64>) -> String {
+    format!("revisions {} to {}", revisions.start(), revisions.end())
 }
 
 /// Tells the user how a new cluster continues after this revision, and what that means for clients.

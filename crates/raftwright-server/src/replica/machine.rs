@@ -157,6 +157,15 @@ impl Machine {
         self.apply.query(query)
     }
 
+    /// Calls `edit` with the state of a machine that no server runs. Returns `None` if the state is no `M`.
+    pub fn edit<M: 'static, T>(&mut self, edit: impl FnOnce(&mut M) -> T) -> Option<T> {
+        let (mut edit, mut result) = (Some(edit), None);
+        self.apply.edit(&mut |state| {
+            result = state.downcast_mut().zip(edit.take()).map(|(state, edit)| edit(state));
+        });
+        result
+    }
+
     /// Returns the version of the state.
     pub(super) const fn version(&self) -> u64 {
         self.version

@@ -1,5 +1,6 @@
 //! A state machine in use.
 
+use std::any::Any;
 use std::fmt;
 use std::io::{self, Read};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -52,6 +53,9 @@ pub trait DynStateMachine: Send {
 
     /// Bumps the revision of a restored state. From then on, the program may read it.
     fn bump_revision(&mut self, date_ms: u64);
+
+    /// Calls `edit` with the state, outside of any command. This is only for the first state of a new cluster.
+    fn edit(&mut self, edit: &mut dyn FnMut(&mut dyn Any));
 
     /// Captures the current state.
     ///
@@ -301,6 +305,11 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     fn bump_revision(&mut self, date_ms: u64) {
         self.state.write().bump_revision(date_ms);
         self.state.set_hidden(false);
+    }
+
+    fn edit(&mut self, edit: &mut dyn FnMut(&mut dyn Any)) {
+        let state: &mut M = &mut self.state.write();
+        edit(state);
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {

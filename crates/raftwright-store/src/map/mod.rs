@@ -17,6 +17,7 @@ mod list;
 mod read;
 mod record;
 mod restore;
+mod rewind;
 mod transaction;
 mod transfer;
 mod tree;

@@ -128,6 +128,12 @@ impl Recovery {
         self.machine.query(query)
     }
 
+    /// Changes the state before the cluster begins with it, for example to undo a mistake. Returns `None` if the
+    /// state is no `M`.
+    pub fn edit<M: StateMachine, T>(&mut self, edit: impl FnOnce(&mut M) -> T) -> Option<T> {
+        self.machine.edit(edit)
+    }
+
     /// Replaces the data directory, and returns the path where the old one is kept, such as `DIR.before-recovery`.
     ///
     /// `old_id` is the id of the lost cluster in 32 hexadecimal digits. Let the operator supply it: then a setting

@@ -161,6 +161,12 @@ impl Restore {
         self.machine.query(query)
     }
 
+    /// Changes the state before the cluster begins with it, for example to undo a mistake. All members must make the
+    /// same change, so let their token name it. Returns `None` if the state is no `M`, or is on disk.
+    pub fn edit<M: StateMachine, T>(&mut self, edit: impl FnOnce(&mut M) -> T) -> Option<T> {
+        self.machine.edit(edit)
+    }
+
     /// Creates the data directory. For the only member of a cluster, also creates a missing [`Builder::secret_file`].
     ///
     /// # Errors

@@ -1,6 +1,7 @@
 //! `raft snapshot inspect`: reads a whole snapshot and shows its content.
 
 use std::fmt::Write as _;
+use std::ops::RangeInclusive;
 use std::path::Path;
 
 use raftwright::backup::open_saved;
@@ -13,10 +14,13 @@ use raftwright_store::Store;
 use serde_json::{Value, json};
 
 use crate::errors::Problem;
+use crate::exit::Exit;
 use crate::offline::etcd_file::{open_etcd_file, read_etcd_file};
 use crate::offline::open::{
-    ItemCounts, load_state_machine, no_snapshot_problem, open_snapshots, snapshot_problem,
+    ItemCounts, load_state_machine, load_whole_log, no_snapshot_problem, open_snapshots,
+    snapshot_problem,
 };
+use crate::offline::revisions::describe_range;
 use crate::output::text::{format_count, format_members, format_size};
 use crate::output::{Format, Printer};
 
@@ -25,12 +29,26 @@ pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
         let imported = read_etcd_file(file, path, true, u64::MAX, output)?;
         return show_etcd_file(path, &imported, output);
     }
-    let (reader, machine) = if path.is_dir() {
-        open_newest_snapshot(path, output)?
+    let (reader, machine, revisions) = if path.is_dir() {
+        // The log is read first, so that only one state is in memory.
+        let revisions = load_whole_log(path).map(|mut machine| restorable(&mut machine));
+        let (reader, machine) = match (open_newest_snapshot(path, output), &revisions) {
+            (Err(problem), Ok(revisions)) if problem.exit == Exit::NotFound => {
+                let facts = [("snapshot", "none yet".into()), restorable_fact(revisions.as_ref())];
+                let object = json!({ "path": path.display().to_string(), "restorable": revisions });
+                return write_facts(&facts, object, output);
+            }
+            (opened, _) => opened?,
+        };
+        let tell = |problem: &Problem| {
+            output.write_note(&format!("the log is unusable: {}", problem.what))
+        };
+        (reader, machine, revisions.inspect_err(tell).ok().flatten())
     } else {
         let reader = open_saved(path)?;
-        let machine = load_state_machine(&reader)?;
-        (reader, machine)
+        let mut machine = load_state_machine(&reader)?;
+        let revisions = restorable(&mut machine);
+        (reader, machine, revisions)
     };
     let (info, holding) = (reader.info(), ItemCounts::of(|query| machine.query(query)));
     let cluster = format!("{:032x}", reader.cluster());
@@ -47,6 +65,7 @@ pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
         "messages": holding.messages,
         "keys": holding.keys,
         "revision": holding.revision,
+        "restorable": revisions,
         "sessions": sessions,
         "bytes": info.bytes,
         "parts": parts,
@@ -59,11 +78,21 @@ pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
         ("members", members.join(", ")),
         ("messages", holding.messages.to_string()),
         ("keys", format!("{}, revision {}", holding.keys, holding.revision)),
+        restorable_fact(revisions.as_ref()),
         ("sessions", sessions.to_string()),
         ("size", format!("{} bytes, {}", info.bytes, format_count(parts, "part"))),
         ("checksums", "ok for the whole file".into()),
     ];
     write_facts(&facts, object, output)
+}
+
+fn restorable(machine: &mut Machine) -> Option<RangeInclusive<u64>> {
+    machine.edit(|store: &mut Store| store.restorable_revisions())
+}
+
+/// Describes the values that `--to-revision` accepts.
+fn restorable_fact(revisions: Option<&RangeInclusive<u64>>) -> (&'static str, String) {
+    ("restorable", revisions.map_or_else(|| "unknown".into(), describe_range))
 }
 
 fn show_etcd_file(path: &Path, imported: &Imported, output: &Printer) -> Result<(), Problem> {
@@ -79,6 +108,7 @@ fn show_etcd_file(path: &Path, imported: &Imported, output: &Printer) -> Result<
         "keys": keys,
         "revision": revision,
         "oldest_revision": oldest,
+        "restorable": store.restorable_revisions(),
         "leases": leases,
         "users": users.len(),
         "roles": roles.len(),
@@ -92,6 +122,7 @@ fn show_etcd_file(path: &Path, imported: &Imported, output: &Printer) -> Result<
         ("data of", "etcd".into()),
         ("keys", format!("{keys}, revision {revision}")),
         ("history", format!("after revision {oldest}")),
+        restorable_fact(Some(&store.restorable_revisions())),
         ("leases", leases.to_string()),
         (
             "users",

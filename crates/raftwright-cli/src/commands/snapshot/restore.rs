@@ -47,12 +47,14 @@ pub(crate) struct RestoreArgs {
 }
 
 pub(super) fn run(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
-    let restore = read(args, output).map_err(|problem| match (problem.exit, &problem.hint) {
-        (Exit::Identity, None) => {
-            problem.hint("a restored cluster needs an empty directory: --data-dir DIR")
-        }
-        _ => problem,
-    })?;
+    let mut restore =
+        read(args, output).map_err(|problem| match (problem.exit, &problem.hint) {
+            (Exit::Identity, None) => {
+                problem.hint("a restored cluster needs an empty directory: --data-dir DIR")
+            }
+            _ => problem,
+        })?;
+    restore.edit(|store| args.revisions.rewind(store, output)).transpose()?;
     let holding = ItemCounts::of(|query| restore.query(query));
     let new = restore.create()?;
     let object = json!({
@@ -64,6 +66,7 @@ pub(super) fn run(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
         "index": new.at.index.0,
         "term": new.at.term.0,
         "keeps_revisions": new.keeps_revisions,
+        "to_revision": args.revisions.to_revision,
     });
     let text = format!("restored {} into {}: {holding}, {new}", new.at, new.dir.display());
     output.write_line(&text, object)?;
@@ -80,14 +83,18 @@ fn read(args: &RestoreArgs, output: &Printer) -> Result<Restore, Problem> {
         .cluster(args.cluster.iter().flat_map(|cluster| cluster.iter().cloned()))
         .commands_version(COMMANDS_VERSION)
         .keep_revisions(keep);
+    let to_revision = args.revisions.to_revision;
+    // Members that go back to different revisions must refuse each other.
     let token = token(args)?;
+    let token =
+        &to_revision.map_or_else(|| token.to_owned(), |revision| format!("{token}\0{revision}"));
     let Some(file) = open_etcd_file(&args.file) else {
         return Ok(builder.restore(&args.file, token, Store::default)?);
     };
     builder.import(token, || {
         let quota = args.quota.unwrap_or_else(default_quota);
         let Imported { store, users, mut file, .. } =
-            read_etcd_file(file, &args.file, keep, quota, output)?;
+            read_etcd_file(file, &args.file, keep || to_revision.is_some(), quota, output)?;
         Ok((store, users, file.hash.get_u128()))
     })
 }

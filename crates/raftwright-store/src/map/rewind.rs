@@ -1,0 +1,55 @@
+//! The keys as they were at an older revision, for a new cluster.
+
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+
+use crate::Store;
+use crate::command::refusal::Refusal;
+use crate::command::txn::Keys;
+
+use super::VersionedMap;
+use super::history::ChangeId;
+use super::read::scan_older;
+use super::tree::LeafRecord;
+
+impl Store {
+    /// Returns the revisions that [`Self::rewind`] accepts: those that can be read.
+    #[must_use]
+    pub fn restorable_revisions(&self) -> RangeInclusive<u64> {
+        self.map.oldest_readable()..=self.map.revision
+    }
+
+    /// Gives all keys the records that they had at a revision, and drops the history. A key whose lease has ended
+    /// since then stays deleted, because its owner has lost it. Returns the number of those keys.
+    ///
+    /// The store keeps its newest revision, so that the bump of a restore leads above all that clients have seen.
+    /// It must serve nobody before that bump. Leases and messages stay as they are.
+    ///
+    /// # Errors
+    /// The revision is compacted, or in the future. Nothing was changed.
+    pub fn rewind(&mut self, revision: u64) -> Result<u64, Refusal> {
+        let (old, all) = (&self.map, Keys::From(Bytes::new()));
+        if revision == 0 {
+            return Err(Refusal::Compacted { oldest: old.oldest });
+        }
+        old.check_revision(revision)?;
+        let mut map = VersionedMap::default();
+        (map.revision, map.oldest, map.released) = (old.revision, old.revision, old.revision);
+        for (id, lease) in old.leases.iter() {
+            map.leases.grant(id, lease.ttl_ms, lease.ends_at)?;
+        }
+        let mut left_out = 0;
+        for record in scan_older(&old.current, &old.history, &all, revision).flatten() {
+            if record.lease() != 0 && map.leases.get(record.lease()).is_none() {
+                left_out += 1;
+                continue;
+            }
+            map.current.put(record.key(), |_| LeafRecord::new(record.clone(), ChangeId::default()));
+            map.leases.move_key(record.key(), 0, record.lease());
+            map.bytes += record.size();
+        }
+        self.map = map;
+        Ok(left_out)
+    }
+}
