@@ -42,7 +42,7 @@ pub(crate) enum SnapshotCommand {
         #[arg(long)]
         force: bool,
     },
-    /// Check a saved snapshot, or the newest one of a data directory, and show its content
+    /// Check a snapshot, or a data directory with its log; show its content and the restorable revisions
     Inspect {
         /// Saved snapshot, data directory, or etcd's snapshot or member/snap/db; it is not changed
         #[arg(value_name = "PATH")]

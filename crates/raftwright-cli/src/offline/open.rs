@@ -132,6 +132,9 @@ pub(crate) fn load_whole_log(dir: &Path) -> Result<Machine, Problem> {
     if let Some(damage) = inspection.damages.drain(..).next() {
         return Err(Failure::from(damage).into());
     }
+    if inspection.removed_at.is_some() {
+        return Err(Problem::new(Exit::Identity, "its member was removed from the cluster"));
+    }
     let machine = empty_machine(initial_membership(&inspection.identity));
     Ok(apply_whole_log(&inspection, &snapshots, machine).map_err(Failure::from)?.0)
 }

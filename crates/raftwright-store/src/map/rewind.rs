@@ -20,8 +20,8 @@ impl Store {
         self.map.oldest_readable()..=self.map.revision
     }
 
-    /// Gives all keys the records that they had at a revision, and drops the history. A key whose lease has ended
-    /// since then stays deleted, because its owner has lost it. Returns the number of those keys.
+    /// Gives all keys the records that they had at a revision, and drops the history. A key is left out if no lease
+    /// with the id of its record exists any more, because its owner has lost it. Returns the number of those.
     ///
     /// The store keeps its newest revision, so that the bump of a restore leads above all that clients have seen.
     /// It must serve nobody before that bump. Leases and messages stay as they are.
