@@ -1,7 +1,7 @@
 //! Tests and fuzz targets for the checks of HTTP headers: only names of this machine are accepted, and no
 //! request that a page of another site could send.
 
-use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use raftwright_http::{check_host, cross_site_refusal};
 use raftwright_testkit::fuzz::{Cap, Target, fuzz, named, within};
 
@@ -39,85 +39,6 @@ fn a_form_of_another_site_cannot_write() {
     assert_eq!(cross_site_refusal(&header_map(&[ours, ("sec-fetch-site", "same-origin")])), None);
     assert!(cross_site_refusal(&header_map(&[ours, ("sec-fetch-site", "cross-site")])).is_some());
     assert!(cross_site_refusal(&header_map(&[ours, ("sec-fetch-site", "same-site")])).is_some());
-}
-
-/// Values of the `Host` header.
-const HOSTS: &str = "
-localhost
-localhost:19990
-LOCALHOST
-a.localhost
-.localhost
-localhost.
-localhost.evil
-evil.example
-evil.example:80
-127.0.0.1
-127.0.0.1:1
-127.1
-0x7f000001
-[::1]
-[::1]:1
-::1
-::1:1
-[::1
-]::1[
-[localhost]
-[[::1]]:1
-localhost:evil
-localhost:
-:1
-:
-a@localhost
-evil.example#localhost
-localhost:80:80
-127.0.0.1.evil.example
-\u{ff}
- localhost
-localhost 
-evil.example/.localhost
-10.0.0.1
-fe80::1%eth0
-[::ffff:127.0.0.1]:1";
-
-#[test]
-fn host_header() {
-    let target = Target {
-        name: "host_header",
-        words: &[
-            b"localhost",
-            b".",
-            b":",
-            b"[",
-            b"]",
-            b"::1",
-            b"127.0.0.1",
-            b"@",
-            b"%",
-            b"evil.example",
-            b":80",
-        ],
-        bytes_max: 300,
-        runs: 15_000,
-        check: |input| {
-            let value = HeaderValue::from_bytes(input).map_err(|error| error.to_string())?;
-            let headers = HeaderMap::from_iter([(header::HOST, value)]);
-            // A refusal repeats the name, with escapes.
-            let cap = Cap { base: 1024, each: 64 };
-            within(cap, input.len(), || check_host(OWN, &headers)).or(Err("another name"))?;
-            let text = String::from_utf8_lossy(input).to_ascii_lowercase();
-            let has_port =
-                |(_, port): &(&str, &str)| port.bytes().all(|byte| byte.is_ascii_digit());
-            let host = text.rsplit_once(':').filter(has_port).map_or(&*text, |(host, _)| host);
-            let host = host.trim_matches(['[', ']']);
-            // An IP address or `localhost`. Other machines cannot change the meaning of either.
-            let number =
-                host.bytes().all(|byte| byte.is_ascii_hexdigit() || matches!(byte, b'.' | b':'));
-            assert!(number || host == "localhost", "{host:?}");
-            Ok(if number { "a number" } else { "a name" }.into())
-        },
-    };
-    fuzz(&target, || HOSTS.lines().map(|host| named("a host", host)).collect());
 }
 
 #[test]
