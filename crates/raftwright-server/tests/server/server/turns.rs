@@ -282,14 +282,18 @@ fn forwarded_requests_of_many_clients_have_a_common_limit() {
         let follower = connect_follower(&mut leader, id);
         leader.step();
         leader.read();
-        let frames = (0..30_000).map(|id| forward(1 + id / 1000)(id)).collect();
+        let frames = (0..30_000).map(|id| forward(1 + id % 30)(id)).collect();
         leader.server.handle_frames(now, follower, frames, 0);
         let begun = leader.step().len();
         let refused = leader.unread.iter().filter(|(to, _)| *to == follower).count();
-        // Up to 13 clients come after the limit was reached, and one request of each may wait.
-        assert!((refused..=refused + begun + 13).contains(&(30_000 - 16_384)), "{refused} {begun}");
+        assert!((refused..=refused + begun).contains(&(30_000 - 16_384)), "{refused} {begun}");
         leader.server.handle_frames(now, follower, vec![forward(99)(30_000)], 0);
         assert_eq!(leader.step().len(), 1, "a client with little work is served");
+        leader.read();
+        leader.server.handle_frames(now, follower, (40_000..40_200).map(forward(98)).collect(), 0);
+        let begun = leader.step().len();
+        let refused = leader.unread.iter().filter(|(to, _)| *to == follower).count();
+        assert_eq!(begun + refused, 199, "one request of a new busy client waits for its turn");
         leader.server.handle_closed_connection(now, follower, None);
     }
 }
