@@ -180,8 +180,13 @@ pub(crate) async fn find_administrator(
         return Err(not_ready());
     }
     // A member that has diverged learns no changes of users, but could show the logs of the others.
-    if needs_users && etcd.own_status().await.is_ok_and(|status| status.diverged_at.is_some()) {
-        let text = "this server has diverged from the other members, so it does not know the users; \
+    // A flood of health checks can make the status fail, which must not open the page.
+    let may_have_diverged = async || match etcd.own_status().await {
+        Ok(status) => status.diverged_at.is_some(),
+        Err(_) => !etcd.is_serving(),
+    };
+    if needs_users && may_have_diverged().await {
+        let text = "this server has diverged from the other members or is not serving, so it does not know the users; \
                     open the page of another one, or run: raft why";
         return Err(Status::refusal(Code::Unavailable, text));
     }
