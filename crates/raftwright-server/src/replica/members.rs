@@ -335,7 +335,10 @@ impl Replica {
                 Ok(Change::Replace { old: id, new: at(new, met?) })
             }
             // These changes ask no server.
-            _ => Err(not_member_reason(&change.subject())),
+            MemberChange::Invite { .. }
+            | MemberChange::Remove(_)
+            | MemberChange::Demote(_)
+            | MemberChange::Update { .. } => Err(not_member_reason(&change.subject())),
         }
     }
 
