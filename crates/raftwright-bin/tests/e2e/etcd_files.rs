@@ -105,3 +105,16 @@ fn a_file_that_is_refused_leaves_nothing_behind() {
     run_with(&scene, &file, &format!("{restore} --quota 1000")).exits(1).says(["a higher --quota"]);
     assert!(!scene.join("new").exists());
 }
+
+#[test]
+fn three_members_continue_from_an_older_revision_in_a_file_of_etcd() {
+    let keys = |members, options, revision| {
+        let (cluster, http) = restore(members, &snapshot_of_etcd(), options);
+        let port = http[cluster.leader()];
+        let range = json!({ "key": "a", "range_end": "z", "revision": revision }).to_string();
+        ask(port, &log_in(port, "root"), "kv/range", &range)["kvs"].clone()
+    };
+    let older = keys(3, "--to-revision 6", 0);
+    assert_eq!(older, keys(1, "--keep-revisions", 6));
+    assert_ne!(older, keys(1, "", 0));
+}

@@ -7,15 +7,15 @@ use std::{fmt, fs, io};
 use bytes::Bytes;
 use raftwright::{Failure, FailureClass};
 use raftwright_log::{
-    Disk, InspectError, Inspection, RealDisk, SnapshotError, SnapshotReader, Snapshots, inspect,
-    snapshots_of,
+    Disk, InspectError, Inspection, OtherStateMachine, RealDisk, SnapshotError, SnapshotReader,
+    Snapshots, inspect, snapshots_of,
 };
 use raftwright_protocol::format::newest_format;
 use raftwright_protocol::{Index, Membership};
-use raftwright_server::Hosted;
 use raftwright_server::replica::{Machine, initial_membership};
 use raftwright_server::storage::recovery::apply_whole_log;
 use raftwright_server::storage::snapshots::restore_from_reader;
+use raftwright_server::{Hosted, StateMachine};
 use raftwright_store::{Answer, COMMANDS_VERSION, Keys, Only, Query, Range, Store};
 
 use crate::errors::{OTHER_STATE_MACHINE_HINT, Problem, TOO_OLD_HINT};
@@ -129,6 +129,8 @@ pub(crate) fn load_state_machine(reader: &SnapshotReader) -> Result<Machine, Pro
 pub(crate) fn load_whole_log(dir: &Path) -> Result<Machine, Problem> {
     let (mut inspection, snapshots) =
         (inspect_log(dir, &open_dir_read_only(dir)?)?, open_snapshots(dir)?);
+    OtherStateMachine::check(dir.into(), inspection.state_machine.as_deref(), Store::NAME)
+        .map_err(|other| snapshot_problem(other.into()))?;
     if let Some(damage) = inspection.damages.drain(..).next() {
         return Err(Failure::from(damage).into());
     }
