@@ -119,8 +119,8 @@ impl<M: StateMachine> Node<M> {
     /// Returns a handle for the tasks of one thread, and a future that must run there as a task of its own.
     ///
     /// All operations that these tasks begin in one go reach the node with one wake-up, and their results come back
-    /// with one. Reads of one client share their wait for the server. Dropping the result of a write or a read cancels it,
-    /// unless its turn has come.
+    /// with one. Dropping the result of a write or a read cancels it, unless its turn has come. Up to 32 reads of one client
+    /// share one request to the server, which takes its turn even if all of them are dropped.
     pub fn batched(&self) -> (Self, impl Future<Output = ()> + Send + use<M>) {
         let (mut node, shared) = (self.clone(), Arc::clone(&self.shared));
         let (batches, calls) = mpsc::unbounded_channel();

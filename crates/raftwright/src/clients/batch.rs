@@ -130,3 +130,31 @@ fn may_share(first: &Operation, next: &Operation) -> bool {
         && terms(first) == terms(next)
         && first.op == next.op
 }
+
+#[cfg(test)]
+mod tests {
+    use raftwright_protocol::{Consistency, UserId};
+
+    use super::*;
+
+    fn read(change: fn(&mut Operation)) -> Call {
+        let (query, consistency) = (bytes::Bytes::new(), Consistency::Linearizable);
+        let (id, op) = (next_id(), Op::Send(Request::Read { query, consistency, wait: None }));
+        let (client, user, timeout, wants_token) = (2, UserId::ROOT, 5000, true);
+        let mut operation =
+            Operation { id, op, client, user, timeout, units: 0, wants_token, sharers: 0 };
+        change(&mut operation);
+        Call::Submit(Submission { operation, done: oneshot::channel().0 }, Vec::new())
+    }
+
+    #[test]
+    fn only_reads_of_one_client_and_user_share_a_barrier() {
+        assert_eq!(share_barriers((0..33).map(|_| read(|_| {}))).len(), 2);
+        let changes: [fn(&mut Operation); 3] =
+            [|it| it.client = 3, |it| it.user = UserId::ANONYMOUS, |it| it.timeout = 1];
+        for change in changes {
+            assert_eq!(share_barriers([read(|_| {}), read(change)].into_iter()).len(), 2);
+        }
+        assert_eq!(share_barriers((0..2).map(|_| read(|turn| turn.units = 1))).len(), 2);
+    }
+}
