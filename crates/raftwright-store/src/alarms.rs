@@ -8,7 +8,7 @@ use crate::snapshot::SnapshotReader;
 /// Maximum number of alarms. Further ones are ignored; the store refuses puts already.
 const ALARMS_MAX: usize = 128;
 
-/// Members for which a client has set the alarm `NOSPACE`.
+/// Members for which a client has set one kind of alarm: `NOSPACE`, or `CORRUPT`, which is a fence.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Alarms(pub(crate) BTreeSet<u64>);
 

@@ -36,6 +36,7 @@ mod map;
 mod permissions;
 mod retention;
 mod snapshot;
+pub mod standby;
 mod text_log;
 mod watch;
 
@@ -55,6 +56,7 @@ use map::VersionedMap;
 use map::cost::{scanning_txn, txn_in};
 use retention::RevisionTimes;
 use snapshot::StoreSnapshot;
+use standby::{STANDBY_FORMAT, Staged, Standby, Step};
 
 pub use command::answer::{ANSWER_BYTES_MAX, Answer, Done, FORMAT, Found, Query};
 pub use command::compare::{Compare, Is, Test};
@@ -99,6 +101,9 @@ pub struct Store {
     messages: Messages,
     map: VersionedMap,
     alarms: Alarms,
+    fences: Alarms,
+    standby: Option<Standby>,
+    staged: Staged,
     /// Cluster time of the last command.
     time_ms: u64,
     /// Bytes that the last command to grow the map wanted to add, if this member refused it; else 0.
@@ -123,6 +128,8 @@ pub struct Limits {
     pub memory_bytes_max: Option<u64>,
     /// History that is kept.
     pub history: Retention,
+    /// The member has a source to follow. As the leader, it makes an empty store a [standby].
+    pub has_source: bool,
 }
 
 impl Default for Limits {
@@ -133,6 +140,7 @@ impl Default for Limits {
             print_bytes_max: u64::MAX,
             memory_bytes_max: None,
             history: Retention::DEFAULT,
+            has_source: false,
         }
     }
 }
@@ -140,6 +148,9 @@ impl Default for Limits {
 impl Store {
     /// Name of the map in the [`Usage`] that the store reports.
     pub const MAP: &str = "map";
+
+    /// Name of the staged bytes in the [`Usage`]. Only a standby reports them.
+    pub const STAGED: &str = "staged";
 
     /// Creates an empty store.
     #[must_use]
@@ -237,6 +248,11 @@ impl Store {
         self.alarms.0.iter().copied()
     }
 
+    /// Returns the ids of the [fences](Command::SetFence).
+    pub fn fences(&self) -> impl Iterator<Item = u64> {
+        self.fences.0.iter().copied()
+    }
+
     /// Answers a query.
     #[must_use]
     pub fn ask(&self, query: &Query) -> Answer {
@@ -244,7 +260,57 @@ impl Store {
             Query::Range(range) => self.map.range(range),
             Query::Events { keys, after, skip } => self.map.events(keys, *after, *skip),
             Query::Count => Answer::Count(self.messages.count()),
+            Query::Standby => Answer::Standby(self.standby.clone().map(Box::new)),
+            Query::Leases => {
+                Answer::Leases(self.map.leases().iter().map(|(id, it)| [id, it.ttl_ms]).collect())
+            }
         }
+    }
+
+    /// Returns the reason why neither clients nor the time may change keys, leases or the history.
+    fn closed(&self) -> Option<Refusal> {
+        let fenced = (!self.fences.0.is_empty()).then_some(Refusal::Fenced);
+        self.is_following().then_some(Refusal::Standby).or(fenced)
+    }
+
+    /// Refuses a command that a standby or a fenced store does not apply.
+    fn check_open(&self, command: Command) -> Result<Command, Refusal> {
+        match (self.closed(), &command) {
+            (None, _) | (_, Command::Message(_) | Command::Standby(_)) => Ok(command),
+            (_, Command::SetAlarm { .. } | Command::SetFence { .. }) => Ok(command),
+            // As in etcd, leases outlast a fence. A renewal of none only tells the time.
+            (Some(why), Command::RenewLeases(ids)) if why == Refusal::Fenced || ids.is_empty() => {
+                Ok(command)
+            }
+            (Some(why), _) => Err(why),
+        }
+    }
+
+    /// Checks a command for a store that is a standby or fenced. `apply` refuses the changes of the map: this member may
+    /// not have applied a promotion yet.
+    fn admits_if_closed(&self, command: &Bytes) -> Result<(), NotAdmitted> {
+        match (command.first(), self.closed()) {
+            _ if self.is_new_standby() && command.first() != Some(&STANDBY_FORMAT) => {
+                Err(NotAdmitted::Undecided("this cluster is about to become a standby".into()))
+            }
+            (Some(&MESSAGE_FORMAT), Some(why)) => Err(NotAdmitted::Invalid(why.to_string())),
+            // The old map stays until an import is complete, so the staged bytes have a quota of their own.
+            (Some(&STANDBY_FORMAT), _) if self.staged.bytes > self.limits.map_bytes_max => {
+                match Command::decode(command) {
+                    Ok(Command::Standby(Step::Stage { after: 1.., .. })) => {
+                        let quota = self.limits.map_bytes_max;
+                        Err(NotAdmitted::Full(format!("it is above the quota of {quota} bytes")))
+                    }
+                    _ => Ok(()),
+                }
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn compact(&mut self, revision: u64) -> Answer {
+        *self.awaited_bytes.get_mut() = 0;
+        self.map.compact(revision)
     }
 
     /// Returns the size of the text log and its limit.
@@ -313,6 +379,7 @@ fn added_map_bytes(command: &Command) -> u64 {
     match command {
         Command::Txn(txn) => txn.max_added_bytes(),
         Command::GrantLease { .. } => LEASE_BYTES,
+        Command::Standby(Step::Publish { bytes, .. }) => bytes.len() as u64,
         _ => 0,
     }
 }
@@ -335,13 +402,15 @@ impl StateMachine for Store {
     /// [`io::ErrorKind::Unsupported`] for a command in an unknown format.
     fn apply(&mut self, entry: Entry<'_>) -> io::Result<Bytes> {
         self.time_ms = entry.time_ms;
-        if let Some((key, value)) = parse_single_put(&entry.command) {
+        if let Some((key, value)) = parse_single_put(&entry.command)
+            && self.closed().is_none()
+        {
             *self.refused_bytes.get_mut() = 0;
             let revision = self.map.apply_put(key, value);
             self.record_time(entry.time_ms);
             return Ok(encode_txn(revision, true, &[Done::Put]));
         }
-        let command = Command::decode(&entry.command);
+        let command = Command::decode(&entry.command).and_then(|command| self.check_open(command));
         if *self.refused_bytes.get_mut() > 0 && command.as_ref().is_ok_and(ends_refusal) {
             *self.refused_bytes.get_mut() = 0;
         }
@@ -353,10 +422,7 @@ impl StateMachine for Store {
             }
             Ok(Command::RenewLeases(ids)) => self.map.renew_leases(&ids, entry.time_ms),
             Ok(Command::RevokeLease(id)) => self.map.revoke_lease(id),
-            Ok(Command::Compact(revision)) => {
-                *self.awaited_bytes.get_mut() = 0;
-                self.map.compact(revision)
-            }
+            Ok(Command::Compact(revision)) => self.compact(revision),
             Ok(Command::MarkCompacted(revision)) => {
                 self.map.marked = self.map.marked.max(revision);
                 Answer::Changed { revision: self.revision() }
@@ -365,6 +431,11 @@ impl StateMachine for Store {
                 self.alarms.set(member, is_on);
                 Answer::Changed { revision: self.revision() }
             }
+            Ok(Command::SetFence { id, is_on }) => {
+                self.fences.set(id, is_on);
+                Answer::Changed { revision: self.revision() }
+            }
+            Ok(Command::Standby(step)) => self.apply_step(step, entry.time_ms, entry.date_ms),
             // A newer version has sent this command, and may have changed its state.
             Err(refusal @ Refusal::UnknownFormat { .. }) => {
                 return Err(io::Error::new(io::ErrorKind::Unsupported, refusal.to_string()));
@@ -375,11 +446,17 @@ impl StateMachine for Store {
         Ok(answer.encode())
     }
 
-    /// Returns the compaction that is due.
+    /// Returns the compaction that is due, or the beginning of a standby.
     fn own_command(&self, time_ms: u64) -> Option<Bytes> {
+        let compact = match self.closed() {
+            _ if self.is_new_standby() => return Some(Step::Begin.encode()),
+            None => Command::Compact,
+            Some(Refusal::Standby) => |oldest| Command::Standby(Step::Compact(oldest)),
+            Some(_) => return None,
+        };
         let (times, bytes_max) = (&self.revision_times, self.history_usage().2);
         let oldest = self.limits.history.oldest_kept(&self.map, times, time_ms, bytes_max);
-        (oldest > self.map.oldest()).then(|| Command::Compact(oldest).encode())
+        (oldest > self.map.oldest()).then(|| compact(oldest).encode())
     }
 
     fn tidy(&mut self) -> bool {
@@ -387,7 +464,7 @@ impl StateMachine for Store {
     }
 
     fn next_wake(&self) -> Option<u64> {
-        self.map.leases().next_end()
+        self.map.leases().next_end().filter(|_| self.closed().is_none())
     }
 
     /// Deletes the keys of leases that have ended.
@@ -397,8 +474,13 @@ impl StateMachine for Store {
         Ok(())
     }
 
+    /// A restored standby remains one, with the revisions of its source. But it no longer knows if that is fenced.
     fn bump_revision(&mut self, date_ms: u64) {
-        self.map.bump_revision(date_ms);
+        self.fences = Alarms::default();
+        match self.is_following() {
+            true => self.standby.iter_mut().for_each(Standby::abort),
+            false => self.map.bump_revision(date_ms),
+        }
     }
 
     fn permits(permissions: &Permissions, command: &Bytes) -> bool {
@@ -453,6 +535,7 @@ impl StateMachine for Store {
 
     /// Checks the limits. Far from a limit, which is the usual case, a put is not even decoded.
     fn admits(&self, command: &Bytes, ahead: u64) -> Result<(), NotAdmitted> {
+        self.admits_if_closed(command)?;
         scanning_txn(command).map_or(Ok(()), |txn| self.map.check_scans(&txn, ahead))?;
         if !self.alarms.0.is_empty()
             && Command::decode(command).is_ok_and(|command| added_map_bytes(&command) > 0)
@@ -463,7 +546,7 @@ impl StateMachine for Store {
         let length = command.len() as u64 + MESSAGE_BYTES;
         let (is_text, growth) = match command.first() {
             Some(&MESSAGE_FORMAT) => (true, 1),
-            Some(&(TXN_FORMAT | LEASE_FORMAT)) => (false, GROWTH),
+            Some(&(TXN_FORMAT | LEASE_FORMAT | STANDBY_FORMAT)) => (false, GROWTH),
             first => {
                 let format = first.copied().unwrap_or_default();
                 return Err(NotAdmitted::Invalid(Refusal::UnknownFormat { format }.to_string()));
@@ -520,21 +603,28 @@ impl StateMachine for Store {
             bytes_max,
         };
         let history = self.map.history_bytes();
+        let staged = (Self::STAGED, self.staged.bytes, self.limits.map_bytes_max);
         [self.text_log_usage(), self.map_usage(history), self.history_usage()]
             .into_iter()
             .chain(self.memory_usage(history))
+            .chain(self.is_following().then_some(staged))
             .map(fill)
             .collect()
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        let (messages, alarms) = (self.messages.clone(), self.alarms.clone());
-        Ok(Box::new(StoreSnapshot { messages, map: self.map.view(), alarms }))
+        Ok(Box::new(StoreSnapshot {
+            messages: self.messages.clone(),
+            map: self.map.view(),
+            alarms: self.alarms.clone(),
+            fences: self.fences.clone(),
+            standby: self.standby.clone(),
+            staged: self.staged.clone(),
+        }))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        (self.messages, self.map, self.alarms) = snapshot::read_snapshot(from)?;
-        self.revision_times = RevisionTimes::default();
+        *self = Self { limits: self.limits, ..snapshot::read_snapshot(from)? };
         Ok(())
     }
 }

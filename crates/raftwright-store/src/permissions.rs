@@ -26,6 +26,7 @@ pub(crate) fn permits(permissions: &Permissions, command: &Command) -> bool {
         Command::Compact(_) | Command::MarkCompacted(_) | Command::SetAlarm { .. } => {
             permissions.allow(Access::Write, &Scope::all_keys())
         }
+        Command::SetFence { .. } | Command::Standby(_) => false,
     }
 }
 
@@ -73,6 +74,7 @@ pub(crate) fn permits_query(permissions: &Permissions, query: &Query) -> bool {
         Query::Range(range) => range.keys.scope(),
         Query::Events { keys, .. } => keys.scope(),
         Query::Count => Scope::Log,
+        Query::Standby | Query::Leases => Scope::all_keys(),
     };
     permissions.allow(Access::Read, &scope)
 }

@@ -3,7 +3,7 @@
 //! | part | bytes |
 //! |---|---|
 //! | a segment | `1 u8`, format u8, number of the segment u64, number of messages u64, the messages |
-//! | the rest | `2 u8`, format u8, number of sealed segments u64, number of messages u64, the messages, the map, its marked revision u64, the [`Alarms`] |
+//! | the rest | `2 u8`, format u8, number of sealed segments u64, number of messages u64, the messages, the map, its marked revision u64, the [`Alarms`], the fences, the [`Standby`] as a piece, the number of staged pieces u64, those |
 //!
 //! Each message is preceded by its length, u32. All numbers are little-endian. A sealed segment is
 //! identified by its number, counted from 0.
@@ -13,8 +13,11 @@ use std::io::{self, BufReader, Read, Write};
 use bytes::Bytes;
 use raftwright_server::{Part, Snapshot};
 
+use crate::Store;
 use crate::alarms::Alarms;
+use crate::command::codec::Reader;
 use crate::map::{MapView, VersionedMap};
+use crate::standby::{Staged, Standby};
 use crate::text_log::{Messages, Segment};
 
 /// Format version of both kinds of parts.
@@ -32,6 +35,9 @@ pub(crate) struct StoreSnapshot {
     pub(crate) messages: Messages,
     pub(crate) map: MapView,
     pub(crate) alarms: Alarms,
+    pub(crate) fences: Alarms,
+    pub(crate) standby: Option<Standby>,
+    pub(crate) staged: Staged,
 }
 
 impl Snapshot for StoreSnapshot {
@@ -49,6 +55,12 @@ impl Snapshot for StoreSnapshot {
             self.map.write(to)?;
             to.write_all(&self.map.marked.to_le_bytes())?;
             self.alarms.write(to)?;
+            self.fences.write(to)?;
+            let mut standby = Vec::new();
+            self.standby.iter().for_each(|state| state.encode(&mut standby));
+            write_piece(to, &standby)?;
+            to.write_all(&(self.staged.pieces.len() as u64).to_le_bytes())?;
+            self.staged.pieces.iter().try_for_each(|piece| write_piece(to, piece))?;
         }
         Ok(())
     }
@@ -66,8 +78,8 @@ fn write_messages(
     segment.iter().try_for_each(|message| write_piece(to, message))
 }
 
-/// Reads text log, map and alarms from a snapshot of the store.
-pub(crate) fn read_snapshot(from: &mut dyn Read) -> io::Result<(Messages, VersionedMap, Alarms)> {
+/// Reads a snapshot into a store with the default limits.
+pub(crate) fn read_snapshot(from: &mut dyn Read) -> io::Result<Store> {
     let from = &mut SnapshotReader(BufReader::with_capacity(BUFFER_BYTES, from), Vec::new());
     let mut messages = Messages::default();
     loop {
@@ -97,9 +109,20 @@ pub(crate) fn read_snapshot(from: &mut dyn Read) -> io::Result<(Messages, Versio
     }
     let mut map = VersionedMap::read(from)?;
     map.marked = from.u64()?;
-    let alarms = Alarms::read(from)?;
+    let (alarms, fences) = (Alarms::read(from)?, Alarms::read(from)?);
+    let (standby, mut staged) = (read_standby(from.piece()?)?, Staged::default());
+    for _ in 0..from.u64()? {
+        staged.push(Bytes::copy_from_slice(from.piece()?));
+    }
     from.end()?;
-    Ok((messages, map, alarms))
+    Ok(Store { messages, map, alarms, fences, standby, staged, ..Store::default() })
+}
+
+fn read_standby(bytes: &[u8]) -> io::Result<Option<Standby>> {
+    let mut reader = Reader::new(Bytes::copy_from_slice(bytes));
+    let standby = (!bytes.is_empty()).then(|| Standby::decode(&mut reader)).transpose();
+    let standby = standby.and_then(|standby| reader.end().map(|()| standby));
+    standby.map_err(|_| damage_error("the state of the standby is malformed"))
 }
 
 /// Writes a byte string, preceded by its length.

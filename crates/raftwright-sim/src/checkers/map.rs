@@ -103,7 +103,9 @@ impl MapModel {
         }
         let due = match Command::decode(&seen.command) {
             Ok(Command::Txn(txn)) => self.apply_transaction(at, &txn),
-            Ok(Command::Message(_)) => return Ok(()),
+            Ok(Command::Message(_) | Command::SetFence { .. } | Command::Standby(_)) => {
+                return Ok(());
+            }
             Ok(Command::GrantLease { id, ttl_ms }) => {
                 self.leases.insert(id, (ttl_ms, now + ttl_ms));
                 Answer::Changed { revision: self.revision() }
@@ -294,7 +296,8 @@ impl MapModel {
         let (oldest, newest) = (self.oldest_revision(applied), self.revision_at(applied));
         let compacted = Answer::Refused(Refusal::Compacted { oldest });
         Some(match query {
-            Query::Count | Query::Events { skip: 1.., .. } => return None,
+            Query::Count | Query::Standby | Query::Leases => return None,
+            Query::Events { skip: 1.., .. } => return None,
             Query::Range(range) => match range.revision {
                 revision if revision > newest => {
                     Answer::Refused(Refusal::Future { revision: newest })

@@ -7,6 +7,7 @@ use crate::command::codec::{Reader, put_list, put_piece};
 use crate::command::refusal::Refusal;
 use crate::command::txn::{COMMAND_OPS_MAX, Keys, NESTING_MAX, Range};
 use crate::map::Record;
+use crate::standby::Standby;
 
 /// Format version of queries and answers, which is their first byte.
 pub const FORMAT: u8 = 1;
@@ -34,6 +35,10 @@ pub enum Query {
     },
     /// Reads the number of messages in the text log.
     Count,
+    /// Reads the state of a standby.
+    Standby,
+    /// Reads all leases.
+    Leases,
 }
 
 /// Answer to a transaction or a query.
@@ -83,6 +88,10 @@ pub enum Answer {
     /// A part of the changes of one revision, which are too many for one answer. [`Query::Events`] reads
     /// the next part. The last one is an [`Answer::Events`].
     SomeEvents(Vec<Record>),
+    /// Answer to [`Query::Standby`], and to a step of a standby. `None` if the store never was one.
+    Standby(Option<Box<Standby>>),
+    /// Answer to [`Query::Leases`]: the id and the granted milliseconds of each.
+    Leases(Vec<[u64; 2]>),
 }
 
 /// Result of one operation in a transaction.
@@ -131,6 +140,8 @@ impl Query {
                 bytes.put_u64_le(*skip);
             }
             Self::Count => bytes.put_u8(2),
+            Self::Standby => bytes.put_u8(3),
+            Self::Leases => bytes.put_u8(4),
         }
         bytes.into()
     }
@@ -149,6 +160,8 @@ impl Query {
                 skip: reader.u64()?,
             },
             2 => Self::Count,
+            3 => Self::Standby,
+            4 => Self::Leases,
             _ => return Err(Refusal::Malformed),
         };
         reader.end().map(|()| query)
@@ -197,6 +210,14 @@ impl Answer {
                 to.put_u8(7);
                 put_list(to, events, put_record);
             }
+            Self::Standby(standby) => {
+                to.put_slice(&[8, standby.is_some().into()]);
+                standby.iter().for_each(|standby| standby.encode(to));
+            }
+            Self::Leases(leases) => {
+                to.put_u8(9);
+                put_list(to, leases, |lease, to| lease.iter().for_each(|it| to.put_u64_le(*it)));
+            }
         }
         bytes.into()
     }
@@ -228,6 +249,8 @@ impl Answer {
                 ttls_ms: from.list(RENEWED_MAX, Reader::u64)?,
             },
             7 => Self::SomeEvents(from.list(usize::MAX, take_record)?),
+            8 => Self::Standby(from.optional(Standby::decode)?.map(Box::new)),
+            9 => Self::Leases(from.list(usize::MAX, |from| Ok([from.u64()?, from.u64()?]))?),
             _ => return Err(Refusal::Malformed),
         };
         reader.end().map(|()| answer)

@@ -25,9 +25,13 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
+    pub(crate) const fn new(bytes: Bytes) -> Self {
+        Self { bytes, items_left: usize::MAX }
+    }
+
     /// Creates a reader for bytes that must begin with this format number.
     pub(crate) fn of_format(bytes: &Bytes, format: u8) -> Result<Self, Refusal> {
-        let mut reader = Self { bytes: bytes.clone(), items_left: usize::MAX };
+        let mut reader = Self::new(bytes.clone());
         match reader.u8()? {
             known if known == format => Ok(reader),
             other => Err(Refusal::UnknownFormat { format: other }),
@@ -71,6 +75,11 @@ impl Reader {
         } else {
             Ok(self.bytes.split_to(length))
         }
+    }
+
+    /// Decodes a byte string that is UTF-8.
+    pub(crate) fn text(&mut self) -> Result<String, Refusal> {
+        String::from_utf8(self.piece()?.into()).map_err(|_| Refusal::Malformed)
     }
 
     /// Reads a byte string, or the available part of it.

@@ -21,6 +21,9 @@ impl fmt::Display for Command {
             Self::MarkCompacted(revision) => write!(f, "mark revision {revision} as compacted"),
             Self::SetAlarm { member, is_on: true } => write!(f, "set the alarm of {member:x}"),
             Self::SetAlarm { member, is_on: false } => write!(f, "clear the alarm of {member:x}"),
+            Self::SetFence { id, is_on: true } => write!(f, "set the fence {id:x}"),
+            Self::SetFence { id, is_on: false } => write!(f, "lift the fence {id:x}"),
+            Self::Standby(step) => write!(f, "standby: {step}"),
         }
     }
 }

@@ -14,6 +14,7 @@ use crate::command::codec::{Reader, put_list};
 use crate::command::refusal::Refusal;
 use crate::command::txn::{CHANGE_BYTES_MAX, KEY_BYTES_MAX, Txn};
 use crate::map::RECORD_BYTES;
+use crate::standby::{STANDBY_FORMAT, Step};
 
 /// First byte of a message; the rest is its text.
 pub const MESSAGE_FORMAT: u8 = 1;
@@ -61,6 +62,16 @@ pub enum Command {
         /// `true` sets the alarm.
         is_on: bool,
     },
+    /// Sets or lifts a fence, which is etcd's alarm `CORRUPT`. While there is one, no key changes, no lease begins or
+    /// ends, and nothing is compacted.
+    SetFence {
+        /// Number by which the client names the fence.
+        id: u64,
+        /// `true` sets the fence.
+        is_on: bool,
+    },
+    /// Changes a standby.
+    Standby(Step),
 }
 
 /// Encodes the command that appends this message.
@@ -90,6 +101,8 @@ impl Command {
             Self::Compact(revision) => encode_numbers(3, &[*revision]),
             Self::MarkCompacted(revision) => encode_numbers(4, &[*revision]),
             Self::SetAlarm { member, is_on } => encode_numbers(5, &[*member, u64::from(*is_on)]),
+            Self::SetFence { id, is_on } => encode_numbers(6, &[*id, u64::from(*is_on)]),
+            Self::Standby(step) => step.encode(),
         }
     }
 
@@ -103,6 +116,9 @@ impl Command {
         }
         if bytes.first() == Some(&LEASE_FORMAT) {
             return Self::decode_numbers(bytes);
+        }
+        if bytes.first() == Some(&STANDBY_FORMAT) {
+            return Step::decode(bytes).map(Self::Standby);
         }
         let mut reader = Reader::of_format(bytes, TXN_FORMAT)?;
         let txn = Txn::decode(&mut reader)?;
@@ -120,6 +136,7 @@ impl Command {
             (3, &[revision]) => Self::Compact(revision),
             (4, &[revision @ 1..=2]) => Self::MarkCompacted(revision),
             (5, &[member, is_on @ 0..=1]) => Self::SetAlarm { member, is_on: is_on == 1 },
+            (6, &[id, is_on @ 0..=1]) => Self::SetFence { id, is_on: is_on == 1 },
             _ => return Err(Refusal::Malformed),
         })
     }
@@ -146,7 +163,7 @@ pub(crate) fn parse_single_put(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 /// Splits off a byte string that is preceded by its length.
-fn split_byte_string(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+pub(crate) fn split_byte_string(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_first_chunk()?;
     rest.split_at_checked(u32::from_le_bytes(*length) as usize)
 }

@@ -7,6 +7,7 @@ use crate::command::compare::{Compare, Is, Test};
 use crate::command::refusal::Refusal;
 use crate::command::txn::{COMMAND_OPS_MAX, Op};
 use crate::command::{Command, LEASE_FORMAT, MESSAGE_FORMAT, TXN_FORMAT};
+use crate::standby::STANDBY_FORMAT;
 
 /// Describes a command: a message by its text, a transaction as `put KEY`, `del KEY`, `cas KEY`, or
 /// `txn KEY` if it has other conditions, followed by ` ...` if it names more keys. The bytes of the
@@ -18,6 +19,7 @@ pub fn outline(start: &Bytes) -> String {
         Some((&LEASE_FORMAT, _)) => {
             Command::decode(start).map_or_else(|_| "leases".into(), |command| command.to_string())
         }
+        Some((&STANDBY_FORMAT, _)) => "standby".into(),
         _ => outline_transaction(start).unwrap_or_else(|_| "txn".into()),
     }
 }

@@ -44,6 +44,12 @@ pub enum Refusal {
         /// Newest revision.
         revision: u64,
     },
+    /// The store is a standby, and only its source changes it.
+    Standby,
+    /// The store is fenced.
+    Fenced,
+    /// A step does not fit the state of the standby, or the store is none.
+    OutOfTurn,
 }
 
 impl Refusal {
@@ -61,6 +67,9 @@ impl Refusal {
             Self::KeyNotFound => (9, 0),
             Self::LeaseNotFound => (10, 0),
             Self::LeaseExists => (11, 0),
+            Self::Standby => (12, 0),
+            Self::Fenced => (13, 0),
+            Self::OutOfTurn => (14, 0),
         };
         to.put_u8(code);
         to.put_u64_le(number);
@@ -83,6 +92,9 @@ impl Refusal {
             (9, 0) => Self::KeyNotFound,
             (10, 0) => Self::LeaseNotFound,
             (11, 0) => Self::LeaseExists,
+            (12, 0) => Self::Standby,
+            (13, 0) => Self::Fenced,
+            (14, 0) => Self::OutOfTurn,
             _ => return Err(Self::Malformed),
         };
         Ok(refusal)
@@ -111,6 +123,9 @@ impl fmt::Display for Refusal {
                 write!(f, "the history begins after revision {oldest}")
             }
             Self::Future { revision } => write!(f, "the newest revision is {revision}"),
+            Self::Standby => f.write_str("this cluster is a standby of another one"),
+            Self::Fenced => f.write_str("this cluster is fenced against writes"),
+            Self::OutOfTurn => f.write_str("the step does not fit the state of the standby"),
         }
     }
 }

@@ -17,7 +17,7 @@ pub(crate) struct Leases {
 /// A lease and its keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// Time between a renewal and the end, in milliseconds.
+    /// Time between a renewal and the end, in milliseconds. In a standby, it is 0 until it is known.
     pub ttl_ms: u64,
     /// Cluster time at which the lease ends, in milliseconds.
     pub ends_at: u64,
@@ -64,6 +64,14 @@ impl Leases {
         lease.ends_at = now.saturating_add(lease.ttl_ms);
         self.ends.insert((lease.ends_at, id));
         lease.ttl_ms
+    }
+
+    /// Sets the time of a lease, which is created if necessary. It does not begin before its next renewal.
+    pub(crate) fn set_ttl(&mut self, id: u64, ttl_ms: u64) {
+        match self.all.get_mut(&id) {
+            Some(lease) => lease.ttl_ms = ttl_ms,
+            None => _ = self.grant(id, ttl_ms, 0),
+        }
     }
 
     pub(crate) fn remove(&mut self, id: u64) -> Option<Lease> {

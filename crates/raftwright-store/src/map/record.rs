@@ -38,6 +38,14 @@ impl Record {
         record
     }
 
+    /// Creates a record from the revisions that created and changed it, its version, and its lease. Returns `None` if
+    /// they are impossible, or the key is empty.
+    #[must_use]
+    pub fn checked(key: &[u8], value: &[u8], numbers: [u64; 4]) -> Option<Self> {
+        let scratch = &mut Vec::with_capacity(RECORD_BYTES + key.len() + value.len());
+        Some(Self::new(scratch, key, value, numbers)).filter(Self::is_plausible)
+    }
+
     /// Creates the record of a deletion.
     pub(crate) fn deleted(key: &[u8], modified: u64) -> Self {
         Self::new(&mut Vec::with_capacity(RECORD_BYTES + key.len()), key, b"", [0, modified, 0, 0])
@@ -53,17 +61,19 @@ impl Record {
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let length = bytes.get(32..RECORD_BYTES)?;
         let length = u32::from_le_bytes(length.try_into().ok()?) as usize;
-        if length == 0 || length > bytes.len() - RECORD_BYTES {
+        if length > bytes.len() - RECORD_BYTES {
             return None;
         }
-        let record = Self::copy_of(bytes);
-        let (created, modified) = (record.create_revision(), record.mod_revision());
-        let plausible = if record.is_deleted() {
-            created == 0 && record.value().is_empty()
-        } else {
-            (1..=modified).contains(&created) && record.version() - 1 <= modified - created
-        };
-        plausible.then_some(record)
+        Some(Self::copy_of(bytes)).filter(Self::is_plausible)
+    }
+
+    pub(crate) fn is_plausible(&self) -> bool {
+        let (created, modified) = (self.create_revision(), self.mod_revision());
+        match self.version() {
+            _ if self.key().is_empty() => false,
+            0 => created == 0 && self.value().is_empty(),
+            version => (1..=modified).contains(&created) && version - 1 <= modified - created,
+        }
     }
 
     /// Returns the encoded record.

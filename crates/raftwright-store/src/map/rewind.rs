@@ -27,9 +27,12 @@ impl Store {
     /// It must serve nobody before that bump. Leases and messages stay as they are.
     ///
     /// # Errors
-    /// The revision is compacted, or in the future. Nothing was changed.
+    /// The revision is compacted, or in the future, or the store is a standby. Nothing was changed.
     pub fn rewind(&mut self, revision: u64) -> Result<u64, Refusal> {
         let (old, all) = (&self.map, Keys::From(Bytes::new()));
+        if self.is_following() {
+            return Err(Refusal::Standby);
+        }
         if revision == 0 {
             return Err(Refusal::Compacted { oldest: old.oldest });
         }

@@ -1,5 +1,6 @@
-//! The map as etcd stores it: a list of records in the order of their revisions.
+//! The map as etcd stores it: a list of records in the order of their revisions. A standby copies such records, too.
 
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 
 use bytes::Bytes;
@@ -9,7 +10,7 @@ use crate::command::txn::{CHANGE_BYTES_MAX, KEY_BYTES_MAX, Keys};
 
 use super::history::ChangeId;
 use super::tree::LeafRecord;
-use super::{MapView, Record};
+use super::{MapView, Record, VersionedMap};
 
 /// Highest revision from which a map continues. It leaves room for changes and restores.
 const REVISION_MAX: u64 = 1 << 60;
@@ -89,51 +90,30 @@ impl MapImport {
     /// The change cannot follow those before it, or is above a limit.
     pub fn add_change(&mut self, key: &[u8], value: &[u8], numbers: [u64; 4]) -> io::Result<()> {
         let record = Record::new(&mut self.store.map.scratch, key, value, numbers);
-        self.check_change(&record)?;
+        self.add_record(record)
+    }
+
+    /// Adds a change for a standby, which learns the time of its lease later.
+    pub(crate) fn add_copy(&mut self, record: Record) -> io::Result<()> {
+        self.store.map.expect_lease(record.lease());
+        self.add_record(record)
+    }
+
+    fn add_record(&mut self, record: Record) -> io::Result<()> {
         let (map, revision) = (&mut self.store.map, record.mod_revision());
-        let deletion = map.history.deleted().get(key);
-        if map.current.get(key).or(deletion).is_some_and(|last| last.mod_revision() == revision) {
+        let before = map.current.get(record.key());
+        check_change(&record, before, map.revision, self.compacted)?;
+        let deletion = map.history.deleted().get(record.key());
+        if before.or(deletion).is_some_and(|last| last.mod_revision() == revision) {
             // Nested transactions of etcd can change a key twice. The history has no form for that.
             self.oldest = self.oldest.max(revision);
         }
-        let is_history = revision > self.oldest;
-        let change = if is_history { map.history.next_id() } else { ChangeId::default() };
-        let before = match record.is_deleted() {
-            true => map.current.remove(key),
-            false => map.current.put(key, |_| LeafRecord::new(record.clone(), change)),
-        };
-        let replaced = before.as_ref().map(|old| &old.record);
-        map.leases.move_key(key, replaced.map_or(0, Record::lease), record.lease());
-        map.bytes += if record.is_deleted() { 0 } else { record.size() };
-        map.bytes -= replaced.map_or(0, Record::size);
-        map.revision = map.revision.max(revision);
-        if is_history {
-            map.history.push(record, before);
-        }
+        map.copy_change(record, revision > self.oldest);
         if self.store.map_usage(self.store.map.history_bytes()).1 > self.quota {
             let what = format!("its keys take more than the quota of {} bytes", self.quota);
             return Err(io::Error::new(ErrorKind::QuotaExceeded, what));
         }
         Ok(())
-    }
-
-    fn check_change(&self, record: &Record) -> io::Result<()> {
-        let (revision, before) = (record.mod_revision(), self.store.map.current.get(record.key()));
-        let next = before.map_or((revision, 1), |old| (old.create_revision(), old.version() + 1));
-        let is_put = (record.create_revision(), record.version()) == next;
-        let follows = is_put || (record.is_deleted() && before.is_some());
-        let (kind, what) = if Record::from_bytes(record.as_bytes()).is_none() {
-            (ErrorKind::InvalidData, "is empty, or has an impossible version")
-        } else if revision > self.revision() + 1 {
-            (ErrorKind::InvalidData, "follows a revision that is missing")
-        } else if revision > self.compacted && !follows {
-            (ErrorKind::InvalidData, "does not follow from its change before")
-        } else if record.key().len() > KEY_BYTES_MAX || record.size() > CHANGE_BYTES_MAX as u64 {
-            (ErrorKind::InvalidInput, "is longer than 2 MiB, or takes more than 16 MiB")
-        } else {
-            return Ok(());
-        };
-        Err(key_error(kind, record, what))
     }
 
     /// Returns the store.
@@ -152,5 +132,101 @@ impl MapImport {
         map.compact(self.oldest.min(map.revision));
         map.released = map.oldest;
         Ok(self.store)
+    }
+}
+
+/// Checks that a change can follow the record `before` in a map at the revision `newest`. Changes up to the revision
+/// `compacted` may be missing.
+fn check_change(
+    record: &Record,
+    before: Option<&Record>,
+    newest: u64,
+    compacted: u64,
+) -> io::Result<()> {
+    let revision = record.mod_revision();
+    let next = before.map_or((revision, 1), |old| (old.create_revision(), old.version() + 1));
+    let is_put = (record.create_revision(), record.version()) == next;
+    let follows = is_put || (record.is_deleted() && before.is_some());
+    let (kind, what) = if !record.is_plausible() {
+        (ErrorKind::InvalidData, "is empty, or has an impossible version")
+    } else if revision > newest + 1 {
+        (ErrorKind::InvalidData, "follows a revision that is missing")
+    } else if revision > compacted && (!follows || revision < newest) {
+        (ErrorKind::InvalidData, "does not follow from its change before")
+    } else if record.key().len() > KEY_BYTES_MAX || record.size() > CHANGE_BYTES_MAX as u64 {
+        (ErrorKind::InvalidInput, "is longer than 2 MiB, or takes more than 16 MiB")
+    } else {
+        return Ok(());
+    };
+    Err(key_error(kind, record, what))
+}
+
+impl VersionedMap {
+    /// Adds all changes of the next revision, or none if one of them does not fit.
+    pub(crate) fn copy_revision(&mut self, records: &[Record]) -> io::Result<()> {
+        let mut changed = BTreeMap::new();
+        for record in records {
+            let earlier = changed.insert(record.key(), record);
+            let before = earlier.or_else(|| self.current.get(record.key()));
+            check_change(record, before.filter(|old| !old.is_deleted()), self.revision + 1, 0)?;
+            if record.mod_revision() != self.revision + 1 {
+                return Err(key_error(
+                    ErrorKind::InvalidData,
+                    record,
+                    "is not of the next revision",
+                ));
+            }
+        }
+        for record in records {
+            self.expect_lease(record.lease());
+            self.copy_change(record.clone(), true);
+        }
+        if changed.len() < records.len() {
+            // As in an import, the history has no form for a key that changes twice.
+            self.compact(self.revision);
+        }
+        Ok(())
+    }
+
+    /// Adds a change that was checked.
+    fn copy_change(&mut self, record: Record, is_history: bool) {
+        let change = if is_history { self.history.next_id() } else { ChangeId::default() };
+        let before = match record.is_deleted() {
+            true => self.current.remove(record.key()),
+            false => self.current.put(record.key(), |_| LeafRecord::new(record.clone(), change)),
+        };
+        let replaced = before.as_ref().map(|old| &old.record);
+        self.leases.move_key(record.key(), replaced.map_or(0, Record::lease), record.lease());
+        self.bytes += if record.is_deleted() { 0 } else { record.size() };
+        self.bytes -= replaced.map_or(0, Record::size);
+        self.revision = self.revision.max(record.mod_revision());
+        if is_history {
+            self.history.push(record, before);
+        }
+    }
+
+    /// Creates a lease of unknown time, unless it exists.
+    fn expect_lease(&mut self, id: u64) {
+        if id != 0 {
+            let _exists = self.leases.grant(id, 0, 0);
+        }
+    }
+
+    /// Sets the time of a lease. 0 removes it, but only once the deletions of its keys have arrived.
+    pub(crate) fn copy_lease(&mut self, id: u64, ttl_ms: u64) {
+        if id != 0 && ttl_ms != 0 {
+            self.leases.set_ttl(id, ttl_ms);
+        } else if self.leases.get(id).is_some_and(|lease| lease.keys.is_empty()) {
+            self.leases.remove(id);
+        }
+    }
+
+    /// Gives each lease its full time from now on, or `unknown_ms` if that is not known.
+    pub(crate) fn restart_leases(&mut self, now: u64, unknown_ms: u64) {
+        let all: Vec<_> = self.leases.iter().map(|(id, lease)| (id, lease.ttl_ms)).collect();
+        for (id, ttl_ms) in all {
+            self.leases.set_ttl(id, if ttl_ms == 0 { unknown_ms } else { ttl_ms });
+            self.leases.renew(id, now);
+        }
     }
 }

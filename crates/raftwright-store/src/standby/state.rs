@@ -1,0 +1,385 @@
+//! The replicated state of a standby, and the effect of each [`Step`].
+
+use std::{io, mem};
+
+use bytes::{BufMut, Bytes};
+
+use super::Step;
+use crate::command::codec::{Reader, put_list, put_piece};
+use crate::command::split_byte_string;
+use crate::{Answer, MapImport, Record, Refusal, Store};
+
+/// Time of a lease that was still unknown when the source was lost, in milliseconds.
+pub const UNKNOWN_TTL_MS: u64 = 3_600_000;
+
+/// The first epoch is the date times this. So standbys of the same source have different fences.
+const EPOCHS_PER_MS: u64 = 1 << 16;
+
+/// Progress of a standby towards its promotion.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Phase {
+    /// It has no data yet.
+    #[default]
+    Importing,
+    /// It has the source's data up to some revision.
+    Following,
+    /// A take-over has begun. The source may be fenced.
+    Fencing,
+    /// The source is fenced, and the standby has all of it. The source may have stopped.
+    Stopping,
+    /// The store is no standby any more. This is final.
+    Promoted,
+}
+
+/// An address at which the source has served.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OldAddress {
+    /// `HOST:PORT`.
+    pub address: String,
+    /// A member of the standby has bound it.
+    pub is_held: bool,
+}
+
+/// State of a standby. Dates are milliseconds since 1970, by the clock of a leader.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Standby {
+    /// Progress towards the promotion.
+    pub phase: Phase,
+    /// Rises when a take-over begins or is aborted. During one, it is the id of its fence.
+    pub epoch: u64,
+    /// The first epoch.
+    pub first_epoch: u64,
+    /// Id of the source's cluster; 0 before the first import.
+    pub source: u64,
+    /// Newest revision that was copied.
+    pub revision: u64,
+    /// Newest revision that the source is known to have.
+    pub source_revision: u64,
+    /// Revision at which the source is fenced, from [`Phase::Stopping`] on.
+    pub final_revision: u64,
+    /// Date of the last look at the source.
+    pub seen_ms: u64,
+    /// The standby has all changes that the source had acknowledged at this date. Before the first import, it is the
+    /// date of the beginning.
+    pub complete_ms: u64,
+    /// Revision and date of the look that will be the next `complete_ms`.
+    awaited: [u64; 2],
+    /// Number of the last step that has staged bytes.
+    pub piece: u64,
+    /// Version of the source's users and roles that were copied. An error says why they could not be; it is empty
+    /// while they are being copied.
+    pub users: Result<u64, String>,
+    /// Reason why following is interrupted; empty if it is not.
+    pub problem: String,
+    /// The problem is permanent: the source has lost changes that the standby has.
+    pub has_diverged: bool,
+    /// Addresses of the source, in [`Phase::Stopping`].
+    pub addresses: Vec<OldAddress>,
+}
+
+/// Bytes of records that are not published yet.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Staged {
+    pub(crate) pieces: Vec<Bytes>,
+    pub(crate) bytes: u64,
+}
+
+impl Phase {
+    const ALL: [Self; 5] =
+        [Self::Importing, Self::Following, Self::Fencing, Self::Stopping, Self::Promoted];
+
+    /// Returns the name in lower case.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        ["importing", "following", "fencing", "stopping", "promoted"][self as usize]
+    }
+}
+
+impl Standby {
+    fn new(date_ms: u64) -> Self {
+        // JSON's readers and etcd's tools expect a positive number.
+        let epoch = date_ms.wrapping_mul(EPOCHS_PER_MS) % (1 << 62) + 1;
+        Self {
+            phase: Phase::Importing,
+            epoch,
+            first_epoch: epoch,
+            source: 0,
+            revision: 1,
+            source_revision: 0,
+            final_revision: 0,
+            seen_ms: 0,
+            complete_ms: date_ms,
+            awaited: [0; 2],
+            piece: 0,
+            users: Err(String::new()),
+            problem: String::new(),
+            has_diverged: false,
+            addresses: Vec::new(),
+        }
+    }
+
+    /// Returns the time by which the standby is behind at this date, in milliseconds.
+    #[must_use]
+    pub const fn lag_ms(&self, date_ms: u64) -> u64 {
+        date_ms.saturating_sub(self.complete_ms)
+    }
+
+    /// Returns the number of revisions that the standby is known to lack.
+    #[must_use]
+    pub const fn lag_revisions(&self) -> u64 {
+        self.source_revision.saturating_sub(self.revision)
+    }
+
+    /// Returns what an operator should look into.
+    #[must_use]
+    pub fn trouble(&self) -> Option<&str> {
+        [Some(&self.problem), self.users.as_ref().err()]
+            .into_iter()
+            .find_map(|text| text.map(String::as_str).filter(|text| !text.is_empty()))
+    }
+
+    /// Returns `true` if a step fits this state. These are the rules that keep a take-over safe.
+    fn allows(&self, step: &Step, has_unknown_lease: impl FnOnce() -> bool) -> bool {
+        let is = |phase, epoch: &u64| self.phase == phase && self.epoch == *epoch;
+        let continues = |after: &u64| !self.has_diverged && (*after == 0 || *after == self.piece);
+        let has_all = |revision| {
+            let is_final = self.revision == revision && self.source_revision <= revision;
+            is_final && self.users.is_ok() && !self.has_diverged && !has_unknown_lease()
+        };
+        match step {
+            _ if self.phase == Phase::Promoted => false,
+            Step::Begin => false,
+            Step::Stage { after, .. } => continues(after),
+            Step::Publish { after, .. } => continues(after) && self.phase != Phase::Importing,
+            Step::Import { after, source, .. } => {
+                continues(after) && (self.phase == Phase::Importing || self.source == *source)
+            }
+            Step::Leases { epoch, .. } => is(Phase::Following, epoch) || is(Phase::Fencing, epoch),
+            Step::Fence { epoch } => is(Phase::Following, epoch),
+            Step::Stop { epoch, revision, .. } => is(Phase::Fencing, epoch) && has_all(*revision),
+            Step::Hold { epoch, .. } => is(Phase::Stopping, epoch),
+            Step::Promote { epoch } => is(Phase::Stopping, epoch) && has_all(self.final_revision),
+            Step::PromoteAlone => self.phase != Phase::Importing,
+            Step::Problem(_) => !self.has_diverged,
+            Step::Seen { .. } | Step::Compact(_) | Step::Users(_) => true,
+            Step::Diverged(_) | Step::Abort => true,
+        }
+    }
+
+    /// Ends a take-over, if there is one.
+    pub(crate) fn abort(&mut self) {
+        self.epoch = self.epoch.wrapping_add(1);
+        self.addresses.clear();
+        if matches!(self.phase, Phase::Fencing | Phase::Stopping) {
+            self.phase = Phase::Following;
+        }
+    }
+
+    /// Records a look at the source. Only one is awaited at a time, so that a standby which is always behind still
+    /// reaches one.
+    fn see(&mut self, revision: u64, date_ms: u64) {
+        (self.source_revision, self.seen_ms) = (self.source_revision.max(revision), date_ms);
+        if self.awaited[0] == 0 || revision <= self.revision {
+            self.awaited = [revision, date_ms];
+        }
+        self.reach(self.revision);
+    }
+
+    /// Records that the map has this revision.
+    fn reach(&mut self, revision: u64) {
+        if self.phase == Phase::Importing {
+            return;
+        }
+        if (1..=revision).contains(&self.awaited[0]) && !self.has_diverged {
+            self.complete_ms = mem::take(&mut self.awaited)[1];
+        }
+        (self.revision, self.source_revision) = (revision, self.source_revision.max(revision));
+    }
+
+    pub(crate) fn encode(&self, to: &mut Vec<u8>) {
+        to.put_slice(&[self.phase as u8, self.has_diverged.into(), self.users.is_ok().into()]);
+        match &self.users {
+            Ok(version) => to.put_u64_le(*version),
+            Err(why) => put_piece(to, why.as_bytes()),
+        }
+        let ids = [self.epoch, self.first_epoch, self.source, self.piece];
+        let revisions = [self.revision, self.source_revision, self.final_revision, self.awaited[0]];
+        let dates = [self.awaited[1], self.seen_ms, self.complete_ms];
+        ids.iter().chain(&revisions).chain(&dates).for_each(|number| to.put_u64_le(*number));
+        put_piece(to, self.problem.as_bytes());
+        put_list(to, &self.addresses, |old, to| {
+            put_piece(to, old.address.as_bytes());
+            to.put_u8(old.is_held.into());
+        });
+    }
+
+    pub(crate) fn decode(from: &mut Reader) -> Result<Self, Refusal> {
+        let old =
+            |from: &mut Reader| Ok(OldAddress { address: from.text()?, is_held: from.flag()? });
+        Ok(Self {
+            phase: *Phase::ALL.get(usize::from(from.u8()?)).ok_or(Refusal::Malformed)?,
+            has_diverged: from.flag()?,
+            users: if from.flag()? { Ok(from.u64()?) } else { Err(from.text()?) },
+            epoch: from.u64()?,
+            first_epoch: from.u64()?,
+            source: from.u64()?,
+            piece: from.u64()?,
+            revision: from.u64()?,
+            source_revision: from.u64()?,
+            final_revision: from.u64()?,
+            awaited: [from.u64()?, from.u64()?],
+            seen_ms: from.u64()?,
+            complete_ms: from.u64()?,
+            problem: from.text()?,
+            addresses: from.list(usize::MAX, old)?,
+        })
+    }
+}
+
+impl Staged {
+    pub(crate) fn push(&mut self, piece: Bytes) {
+        self.bytes += piece.len() as u64;
+        self.pieces.push(piece);
+    }
+
+    /// Calls `visit` for each record, and frees the pieces meanwhile.
+    fn visit(self, mut visit: impl FnMut(Record) -> io::Result<()>) -> io::Result<()> {
+        let malformed = || io::Error::new(io::ErrorKind::InvalidData, "a record is malformed");
+        let mut buffer = Vec::new();
+        for piece in self.pieces {
+            buffer.extend_from_slice(&piece);
+            let mut rest = &*buffer;
+            while let Some((record, after)) = split_byte_string(rest) {
+                visit(Record::from_bytes(record).ok_or_else(malformed)?)?;
+                rest = after;
+            }
+            buffer.drain(..buffer.len() - rest.len());
+        }
+        buffer.is_empty().then_some(()).ok_or_else(malformed)
+    }
+}
+
+impl Store {
+    /// Returns the state of this standby, or of the one that this store was.
+    #[must_use]
+    pub const fn standby(&self) -> Option<&Standby> {
+        self.standby.as_ref()
+    }
+
+    /// Returns `true` if the store is a standby, or [is about to become one](crate::Limits::has_source).
+    #[must_use]
+    pub fn is_standby(&self) -> bool {
+        self.is_following() || self.is_new_standby()
+    }
+
+    /// Unlike [`Self::is_standby`], this is the same on all members.
+    pub(crate) fn is_following(&self) -> bool {
+        self.standby.as_ref().is_some_and(|standby| standby.phase != Phase::Promoted)
+    }
+
+    pub(crate) fn is_new_standby(&self) -> bool {
+        self.limits.has_source && self.is_unused()
+    }
+
+    fn is_unused(&self) -> bool {
+        self.standby.is_none() && self.revision() == 1 && self.map.leases().is_empty()
+    }
+
+    /// Applies a step at this cluster time and date.
+    pub(crate) fn apply_step(&mut self, step: Step, time_ms: u64, date_ms: u64) -> Answer {
+        let has_unknown_lease = || self.map.leases().iter().any(|(_, lease)| lease.ttl_ms == 0);
+        let mut standby = match &self.standby {
+            None if step == Step::Begin && self.is_unused() => Standby::new(date_ms),
+            Some(standby) if standby.allows(&step, has_unknown_lease) => standby.clone(),
+            _ => return Answer::Refused(Refusal::OutOfTurn),
+        };
+        match step {
+            Step::Begin => {}
+            Step::Seen { revision, date_ms } => standby.see(revision, date_ms),
+            Step::Stage { after, bytes } => {
+                self.staged = self.take_staged(&mut standby, after, bytes);
+            }
+            Step::Publish { after, bytes } => {
+                let staged = self.take_staged(&mut standby, after, bytes);
+                self.publish(&mut standby, staged);
+            }
+            Step::Import { after, source, compacted, bytes } => {
+                let staged = self.take_staged(&mut standby, after, bytes);
+                match self.import(staged, compacted) {
+                    Ok(()) if standby.phase == Phase::Importing => {
+                        (standby.phase, standby.source) = (Phase::Following, source);
+                        standby.problem.clear();
+                    }
+                    Ok(()) => standby.problem.clear(),
+                    Err(error) => standby.problem = format!("in its snapshot, {error}"),
+                }
+                standby.reach(self.revision());
+            }
+            Step::Compact(revision) => _ = self.compact(revision),
+            Step::Leases { ttls_ms, .. } => {
+                ttls_ms.into_iter().for_each(|[id, ttl_ms]| self.map.copy_lease(id, ttl_ms));
+            }
+            Step::Users(users) => standby.users = users,
+            Step::Problem(why) => standby.problem = why,
+            Step::Diverged(why) => (standby.has_diverged, standby.problem) = (true, why),
+            Step::Fence { epoch } => {
+                (standby.phase, standby.epoch) = (Phase::Fencing, epoch.wrapping_add(1));
+            }
+            Step::Stop { revision, addresses, .. } => {
+                (standby.phase, standby.final_revision) = (Phase::Stopping, revision);
+                let old = |address| OldAddress { address, is_held: false };
+                standby.addresses = addresses.into_iter().map(old).collect();
+            }
+            Step::Hold { address, .. } => {
+                standby.addresses.iter_mut().for_each(|old| old.is_held |= old.address == address);
+            }
+            Step::Promote { .. } | Step::PromoteAlone => {
+                if step == Step::PromoteAlone {
+                    self.map.bump_revision(date_ms);
+                }
+                self.map.restart_leases(time_ms, UNKNOWN_TTL_MS);
+                (standby.phase, self.staged) = (Phase::Promoted, Staged::default());
+            }
+            Step::Abort => standby.abort(),
+        }
+        Answer::Standby(Some(self.standby.insert(standby).clone().into()))
+    }
+
+    /// Returns the staged bytes that a step continues, with its own. Any others are dropped.
+    fn take_staged(&mut self, standby: &mut Standby, after: u64, bytes: Bytes) -> Staged {
+        let mut staged =
+            Some(mem::take(&mut self.staged)).filter(|_| after != 0).unwrap_or_default();
+        staged.push(bytes);
+        standby.piece = standby.piece.wrapping_add(1);
+        staged
+    }
+
+    /// Adds the revisions that the map lacks. An earlier leader may have sent some of them already.
+    fn publish(&mut self, standby: &mut Standby, staged: Staged) {
+        let (known, mut records) = (self.revision(), Vec::new());
+        let read = staged.visit(|record| {
+            records.extend(Some(record).filter(|record| record.mod_revision() > known));
+            Ok(())
+        });
+        let mut revisions = records.chunk_by(|one, next| one.mod_revision() == next.mod_revision());
+        let copied = read.and_then(|()| revisions.try_for_each(|all| self.map.copy_revision(all)));
+        standby.reach(self.revision());
+        if let Err(error) = copied {
+            (standby.has_diverged, standby.problem) = (true, error.to_string());
+        }
+    }
+
+    /// Replaces the map by a snapshot, unless that is older. The leases keep their times.
+    fn import(&mut self, staged: Staged, compacted: u64) -> io::Result<()> {
+        let mut import = MapImport::new(compacted, true, u64::MAX)?;
+        for (id, lease) in self.map.leases().iter() {
+            import.add_lease(id, lease.ttl_ms, 0)?;
+        }
+        staged.visit(|record| import.add_copy(record))?;
+        if import.revision() < self.revision() {
+            return Err(io::Error::other("the revision is older than that of the standby"));
+        }
+        self.map = import.finish()?.map;
+        Ok(())
+    }
+}

@@ -1,0 +1,414 @@
+//! The take-over: fence the source, copy the rest, have it stopped, and promote the standby.
+//!
+//! The standby commits each phase before anything is done to the source. So a command that is killed leaves a state from
+//! which the next one goes on, or aborts.
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+
+use super::follow::{LOOK_MS, copy_leases, look, read_following};
+use super::{Cluster, Error, Phase, Source, Standby, Step, apply_step, decode, read_state};
+use crate::{Answer, Keys, Query, Range, Record};
+
+/// Time for which a standby may have a problem, or not look at its source, before a take-over gives up.
+const PATIENCE_MS: u64 = 15_000;
+
+/// Time for which the source may go on after the command that stops it. After SIGTERM, etcd takes up to 7 s.
+const STOP_MS: u64 = 30_000;
+
+/// Time without a look at the source after which it can be declared lost.
+const SILENCE_MS: u64 = 8 * LOOK_MS;
+
+/// Number of known leases whose time is read again while writes pause.
+const RECHECKED_LEASES: usize = 1000;
+
+/// The machine on which a take-over runs, and its user.
+pub trait Operator {
+    /// Shows progress.
+    fn report(&self, progress: Progress);
+
+    /// Tries to connect to an address.
+    async fn probe(&self, address: &str) -> Probe;
+
+    /// Runs the command that stops the source. Without one, asks the user to do that, and returns `false`.
+    async fn stop_source(&self) -> Result<bool, Error>;
+}
+
+/// Result of an attempt to connect.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Probe {
+    /// Some program listens.
+    Accepts,
+    /// The machine says that none does.
+    Refuses,
+    /// Anything else, such as a timeout. It proves nothing.
+    Unknown(String),
+}
+
+/// Progress of a take-over.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Progress {
+    /// The standby has not finished its first import.
+    Importing,
+    /// So many keys of so many are compared.
+    Compared(u64, u64),
+    /// Writes are about to pause.
+    Fencing,
+    /// The standby has all of the fenced source, up to this revision.
+    Copied(u64),
+    /// A failure has aborted the take-over, and the source accepts writes again.
+    Aborted,
+}
+
+/// What the checks before a take-over have found.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Plan {
+    /// Revision at which all keys are equal.
+    pub revision: u64,
+    /// Number of those keys.
+    pub keys: u64,
+    /// Number of leases.
+    pub leases: u64,
+    /// Addresses that must be ours, or refuse connections, before the promotion.
+    pub addresses: Vec<String>,
+}
+
+/// Checks everything that a take-over needs, and compares all keys. Changes nothing at the source.
+///
+/// # Errors
+/// The first obstacle.
+pub async fn check(
+    cluster: &impl Cluster,
+    source: &impl Source,
+    operator: &impl Operator,
+) -> Result<Plan, Error> {
+    if read_following(cluster).await?.phase == Phase::Importing {
+        operator.report(Progress::Importing);
+    }
+    let state = wait(cluster, |state| state.phase != Phase::Importing).await?;
+    look(cluster, source, &state).await?;
+    own_fences(source, &state).await?;
+    let addresses = live_addresses(source, operator).await?;
+    await_users(cluster, source).await?;
+    let revision = catch_up(cluster, source).await?;
+    let keys = compare_keys(cluster, source, operator, revision).await?;
+    Ok(Plan { revision, keys, leases: source.leases().await?.len() as u64, addresses })
+}
+
+/// Takes over from the source, or goes on with a take-over. Returns the state after the promotion.
+///
+/// # Errors
+/// The obstacle. If the source was not to be stopped yet, an abort was attempted.
+pub async fn take_over<S: Source>(
+    cluster: &impl Cluster,
+    connect: impl AsyncFn() -> Result<S, Error>,
+    operator: &impl Operator,
+) -> Result<Standby, Error> {
+    let state = read_state(cluster).await?;
+    let source = match state.phase {
+        Phase::Promoted => return Ok(state),
+        Phase::Stopping => {
+            // If a member has stopped, an attempt to reach it could prolong the pause.
+            let is_whole = open_addresses(operator, &state).await.len() == state.addresses.len();
+            let source = if is_whole { connect().await.ok() } else { None };
+            return stop_and_promote(cluster, source.as_ref(), operator, state.epoch).await;
+        }
+        _ => connect().await?,
+    };
+    let epoch = match state.phase {
+        Phase::Fencing => state.epoch,
+        _ => prepare(cluster, &source, operator).await?,
+    };
+    if let Err(error) = fence_and_copy(cluster, &source, operator, epoch).await {
+        if give_up(cluster, connect, epoch).await == Ok(true) {
+            operator.report(Progress::Aborted);
+        }
+        return Err(error);
+    }
+    stop_and_promote(cluster, Some(&source), operator, epoch).await
+}
+
+/// Ends a take-over, if there is one, and then lifts all fences of this standby. Returns their number.
+///
+/// # Errors
+/// The standby is promoted, or one of the clusters does not answer. The abort can be repeated.
+pub async fn abort<S: Source>(
+    cluster: &impl Cluster,
+    connect: impl AsyncFn() -> Result<S, Error>,
+) -> Result<usize, Error> {
+    match apply_step(cluster, Step::Abort).await {
+        Err(Error::OutOfTurn) => read_state(cluster).await.and(Err(Error::Promoted)),
+        state => lift_fences(cluster, &connect().await?, &state?).await,
+    }
+}
+
+/// Returns the state of a standby that has data, and gets no answer from its source.
+///
+/// # Errors
+/// It has no data, or the source answers.
+pub async fn check_lost(cluster: &impl Cluster) -> Result<Standby, Error> {
+    // A look that began before the loss may still be on its way into the log.
+    cluster.sleep(LOOK_MS).await;
+    let before = read_state(cluster).await?;
+    cluster.sleep(SILENCE_MS).await;
+    match read_state(cluster).await? {
+        Standby { phase: Phase::Promoted, .. } => Err(Error::Promoted),
+        Standby { phase: Phase::Importing, .. } => Err(Error::Stalled("it has no data yet".into())),
+        state if state.seen_ms != before.seen_ms => Err(Error::NotLost),
+        state => Ok(state),
+    }
+}
+
+/// Promotes a standby whose source is lost for good. Returns the state with which it ended.
+///
+/// # Errors
+/// The same as for [`check_lost`].
+pub async fn promote_without_source(cluster: &impl Cluster) -> Result<Standby, Error> {
+    check_lost(cluster).await?;
+    apply_step(cluster, Step::PromoteAlone).await
+}
+
+/// Does all that is possible before writes pause, and begins the take-over. Returns its epoch.
+async fn prepare(
+    cluster: &impl Cluster,
+    source: &impl Source,
+    operator: &impl Operator,
+) -> Result<u64, Error> {
+    let epoch = read_following(cluster).await?.epoch;
+    check(cluster, source, operator).await?;
+    if source.users_version().await?.is_none() {
+        apply_step(cluster, Step::Users(Err(String::new()))).await?;
+    }
+    await_users(cluster, source).await?;
+    copy_leases(cluster, source, epoch, usize::MAX).await?;
+    catch_up(cluster, source).await?;
+    Ok(apply_step(cluster, Step::Fence { epoch }).await?.epoch)
+}
+
+async fn fence_and_copy(
+    cluster: &impl Cluster,
+    source: &impl Source,
+    operator: &impl Operator,
+    epoch: u64,
+) -> Result<(), Error> {
+    let state = read_following(cluster).await?;
+    look(cluster, source, &state).await?;
+    operator.report(Progress::Fencing);
+    source.set_fence(epoch, true).await?;
+    let revision = catch_up(cluster, source).await?;
+    copy_leases(cluster, source, epoch, RECHECKED_LEASES).await?;
+    await_users(cluster, source).await?;
+    let addresses = live_addresses(source, operator).await?;
+    // Of two standbys that take over at once, at least one sees the fence of the other.
+    if !own_fences(source, &state).await?.contains(&epoch) {
+        return Err(Error::FenceLifted);
+    }
+    match apply_step(cluster, Step::Stop { epoch, revision, addresses }).await {
+        Err(Error::OutOfTurn) => Err(explain_refusal(cluster, epoch).await?),
+        result => result.map(|_| operator.report(Progress::Copied(revision))),
+    }
+}
+
+/// Aborts a take-over that has failed, unless the source may be stopped already. Returns `true` if it is aborted.
+async fn give_up<S: Source>(
+    cluster: &impl Cluster,
+    connect: impl AsyncFn() -> Result<S, Error>,
+    epoch: u64,
+) -> Result<bool, Error> {
+    let state = read_state(cluster).await?;
+    match state.phase {
+        Phase::Fencing if state.epoch == epoch => abort(cluster, connect).await.map(|_| true),
+        // This fence may have been set after another command's abort.
+        Phase::Following => lift_fences(cluster, &connect().await?, &state).await.map(|_| true),
+        _ => Ok(false),
+    }
+}
+
+/// Lifts the fences of the epochs that have ended. A take-over that begins meanwhile keeps its own.
+async fn lift_fences(
+    cluster: &impl Cluster,
+    source: &impl Source,
+    state: &Standby,
+) -> Result<usize, Error> {
+    look(cluster, source, state).await?;
+    let mut fences = source.fences().await?;
+    fences.retain(|id| (state.first_epoch..state.epoch).contains(id));
+    for id in &fences {
+        source.set_fence(*id, false).await?;
+    }
+    Ok(fences.len())
+}
+
+async fn stop_and_promote(
+    cluster: &impl Cluster,
+    source: Option<&impl Source>,
+    operator: &impl Operator,
+    epoch: u64,
+) -> Result<Standby, Error> {
+    let (begun, mut stopped) = (cluster.date_ms(), None);
+    loop {
+        let state = read_state(cluster).await?;
+        match state.phase {
+            Phase::Promoted => return Ok(state),
+            Phase::Stopping if state.epoch == epoch => {}
+            _ => return Err(Error::OutOfTurn),
+        }
+        let open = open_addresses(operator, &state).await;
+        let Some((address, why)) = open.first().cloned() else {
+            return match apply_step(cluster, Step::Promote { epoch }).await {
+                Err(Error::OutOfTurn) => Err(explain_refusal(cluster, epoch).await?),
+                result => result,
+            };
+        };
+        // An operator who sees the alarm may disarm it. A source that is stopping gives no answer.
+        if let Some(source) = source.filter(|_| open.len() == state.addresses.len())
+            && source.fences().await.is_ok_and(|fences| !fences.contains(&epoch))
+        {
+            return Err(Error::FenceLifted);
+        }
+        match stopped {
+            None => stopped = Some((operator.stop_source().await, cluster.date_ms())),
+            Some((Err(error), at)) if cluster.date_ms().abs_diff(at) > SILENCE_MS => {
+                return Err(error);
+            }
+            Some((Ok(true), at)) if cluster.date_ms().abs_diff(at) > STOP_MS => {
+                return Err(Error::NotStopped(address, why));
+            }
+            Some(_) => cluster.sleep(pause_ms(cluster, begun)).await,
+        }
+    }
+}
+
+/// Returns the addresses at which the source may still serve, each with the reason.
+async fn open_addresses(operator: &impl Operator, state: &Standby) -> Vec<(String, String)> {
+    let others = || state.addresses.iter().filter(|old| !old.is_held).map(|old| &old.address);
+    let probes = join_all(others().map(|address| operator.probe(address))).await;
+    let open = |(address, probe): (&String, Probe)| match probe {
+        Probe::Refuses => None,
+        Probe::Accepts => Some((address.clone(), "accepts connections".into())),
+        Probe::Unknown(why) => Some((address.clone(), format!("gives no answer ({why})"))),
+    };
+    others().zip(probes).filter_map(open).collect()
+}
+
+/// Returns the reason why the standby refuses to go on with a take-over.
+async fn explain_refusal(cluster: &impl Cluster, epoch: u64) -> Result<Error, Error> {
+    let state = read_following(cluster).await?;
+    let leases = decode(&cluster.read(Query::Leases.encode()).await?)?;
+    Ok(match leases {
+        _ if state.epoch != epoch => Error::OutOfTurn,
+        _ if state.users.is_err() => Error::Stalled("the users of the source have changed".into()),
+        _ if state.phase == Phase::Stopping && state.source_revision > state.final_revision => {
+            Error::FenceLifted
+        }
+        Answer::Leases(all) => match all.iter().find(|[_, ttl_ms]| *ttl_ms == 0) {
+            Some([id, _]) => {
+                Error::Unfit(format!("it has keys of the lease {id:x}, but no such lease"))
+            }
+            None => Error::OutOfTurn,
+        },
+        _ => Error::OutOfTurn,
+    })
+}
+
+/// Returns the addresses of the source. Each must accept connections now, or its refusal later would prove nothing.
+async fn live_addresses(
+    source: &impl Source,
+    operator: &impl Operator,
+) -> Result<Vec<String>, Error> {
+    let addresses = source.addresses().await?;
+    let probes = join_all(addresses.iter().map(|address| operator.probe(address))).await;
+    for (address, probe) in addresses.iter().cloned().zip(probes) {
+        match probe {
+            Probe::Accepts => {}
+            Probe::Refuses => return Err(Error::Unreachable(address, "refused".into())),
+            Probe::Unknown(why) => return Err(Error::Unreachable(address, why)),
+        }
+    }
+    Ok(addresses)
+}
+
+/// Returns the fences of the source, if all are of this standby.
+async fn own_fences(source: &impl Source, state: &Standby) -> Result<Vec<u64>, Error> {
+    let fences = source.fences().await?;
+    match fences.iter().find(|id| !(state.first_epoch..=state.epoch).contains(id)) {
+        Some(id) => Err(Error::ForeignFence(*id)),
+        None => Ok(fences),
+    }
+}
+
+/// Waits until the standby has the revision that the source has now, and returns it.
+async fn catch_up(cluster: &impl Cluster, source: &impl Source) -> Result<u64, Error> {
+    let (_, revision) = look(cluster, source, &read_following(cluster).await?).await?;
+    wait(cluster, |state| state.revision >= revision).await.map(|_| revision)
+}
+
+/// Waits until the standby has the users that the source has now.
+async fn await_users(cluster: &impl Cluster, source: &impl Source) -> Result<(), Error> {
+    loop {
+        let state = wait(cluster, |state| state.users.is_ok()).await?;
+        if source.users_version().await?.is_none_or(|version| state.users == Ok(version)) {
+            return Ok(());
+        }
+        apply_step(cluster, Step::Users(Err(String::new()))).await?;
+    }
+}
+
+/// Waits for a state, as long as the standby follows its source.
+async fn wait(
+    cluster: &impl Cluster,
+    is_reached: impl Fn(&Standby) -> bool,
+) -> Result<Standby, Error> {
+    let begun = cluster.date_ms();
+    let (mut seen_ms, mut well_ms) = (None, begun);
+    loop {
+        let state = read_following(cluster).await?;
+        if is_reached(&state) {
+            return Ok(state);
+        }
+        if seen_ms.replace(state.seen_ms) != Some(state.seen_ms) && state.trouble().is_none() {
+            well_ms = cluster.date_ms();
+        } else if cluster.date_ms().abs_diff(well_ms) > PATIENCE_MS {
+            let why = state.trouble().unwrap_or("its leader does not look at the source");
+            return Err(Error::Stalled(why.into()));
+        }
+        cluster.sleep(pause_ms(cluster, begun)).await;
+    }
+}
+
+/// Returns the pause between two looks. It adds at most a tenth to a wait.
+fn pause_ms(cluster: &impl Cluster, begun: u64) -> u64 {
+    (cluster.date_ms().abs_diff(begun) / 10).clamp(2, LOOK_MS)
+}
+
+/// Compares all keys at a revision, page by page. Returns their number.
+async fn compare_keys(
+    cluster: &impl Cluster,
+    source: &impl Source,
+    operator: &impl Operator,
+    revision: u64,
+) -> Result<u64, Error> {
+    let (mut from, mut count) = (Bytes::from_static(&[0]), 0);
+    loop {
+        let range = Range { revision, ..Range::of(Keys::From(from.clone())) };
+        let answer = decode(&cluster.read(Query::Range(range).encode()).await?)?;
+        let Answer::Range { found, .. } = answer else { return Err(Error::NoStandby) };
+        // etcd counts all keys of a range, so this one ends with the page.
+        let last = found.records.last().filter(|_| found.more);
+        let end = last.map(|last| Bytes::from([last.key(), &[0]].concat()));
+        let keys = end.clone().map_or(Keys::From(from.clone()), |end| Keys::Between(from, end));
+        let theirs = source.range(keys, revision, found.records.len() as u64 + 1).await?;
+        if let Some(key) = first_difference(&found.records, &theirs) {
+            return Err(Error::Differs { key: key.escape_ascii().to_string(), revision });
+        }
+        operator.report(Progress::Compared(count + theirs.len() as u64, count + found.count));
+        count += theirs.len() as u64;
+        let Some(end) = end else { return Ok(count) };
+        from = end;
+    }
+}
+
+fn first_difference<'a>(one: &'a [Record], other: &'a [Record]) -> Option<&'a [u8]> {
+    let same = one.iter().zip(other).take_while(|(one, other)| one == other).count();
+    one.get(same).into_iter().chain(other.get(same)).map(Record::key).min()
+}
