@@ -14,6 +14,7 @@ mod secret;
 pub(crate) mod server;
 mod snapshot;
 mod status;
+mod take_over;
 mod transfer;
 mod upgrade;
 mod users;
@@ -67,6 +68,14 @@ pub(crate) enum Command<More: MoreCommands> {
     /// Start a new single-member cluster from a surviving member after the majority is permanently
     /// lost
     Recover(recover::RecoverArgs),
+    /// Promote a standby: take over from a running etcd, or from another cluster, with equal revisions
+    ///
+    /// The standby's servers run with --source. The command compares all keys, fences the source against writes,
+    /// copies the rest, has the source stopped, and promotes the standby when no old address serves any more. If it is
+    /// interrupted, run it again, or with --abort.
+    TakeOver(Box<take_over::TakeOverArgs>),
+    /// Refuse all changes of keys and leases, as before a move back to etcd
+    Fence(take_over::FenceArgs),
     /// Show the state and health of each member; exit code 3 if there is a problem
     Status(status::StatusArgs),
     /// Explain why there is no leader, a member lags, a membership change waits or requests are
@@ -126,6 +135,8 @@ impl<More: MoreCommands> Command<More> {
             Self::Transfer(args) => args.run(context),
             Self::Snapshot(args) => args.run(context),
             Self::Recover(args) => args.run(context),
+            Self::TakeOver(args) => args.run(context),
+            Self::Fence(args) => args.run(context),
             Self::Status(args) => args.run(context),
             Self::Why(client) => why::run(client, context),
             Self::Verify(client) => verify::run(client, context),

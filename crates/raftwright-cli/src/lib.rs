@@ -18,6 +18,7 @@ mod offline;
 pub mod output;
 mod program;
 pub mod secret;
+mod source;
 mod usage;
 pub mod values;
 

@@ -4,7 +4,7 @@
 //! it. The JSON gateway converts requests and responses between JSON and protobuf, so no handler knows JSON.
 //!
 //! `transport/` has the two protocols, and finds the call of a request. `services/` has a module for each gRPC
-//! service. `database/` reads and writes etcd's files.
+//! service. `database/` reads and writes etcd's files. [`source`] is the client with which a standby follows.
 //!
 //! [`Node`]: raftwright::Node
 
@@ -14,6 +14,7 @@ mod database;
 mod message;
 mod refusal_log;
 mod services;
+pub mod source;
 mod status;
 mod transport;
 

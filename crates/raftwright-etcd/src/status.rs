@@ -46,6 +46,7 @@ pub enum Code {
     Unimplemented = 12,
     Internal = 13,
     Unavailable = 14,
+    DataLoss = 15,
     Unauthenticated = 16,
 }
 
@@ -160,7 +161,7 @@ impl Status {
             Code::PermissionDenied => 403,
             Code::NotFound => 404,
             Code::ResourceExhausted => 429,
-            Code::Internal | Code::Unknown => 500,
+            Code::Internal | Code::Unknown | Code::DataLoss => 500,
             Code::Unimplemented => 501,
             Code::Unavailable => 503,
         }
@@ -212,7 +213,17 @@ impl From<Refusal> for Status {
             Refusal::Future { .. } => {
                 (Code::OutOfRange, "mvcc: required revision is a future revision")
             }
-            Refusal::UnknownFormat { .. } | Refusal::Malformed => {
+            Refusal::Standby => {
+                let text = format_args!(
+                    "not applied: {refusal}, and answers only serializable reads; use its source, or promote it: raft take-over"
+                );
+                return Self::refusal(Code::FailedPrecondition, text);
+            }
+            Refusal::Fenced => {
+                return Self::new(Code::DataLoss, "corrupt cluster")
+                    .because(format_args!("not applied: {refusal}; see: etcdctl alarm list"));
+            }
+            Refusal::UnknownFormat { .. } | Refusal::Malformed | Refusal::OutOfTurn => {
                 let text = format_args!("{refusal}; check that all members run the same version");
                 return Self::refusal(Code::Internal, text);
             }

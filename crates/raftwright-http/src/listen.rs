@@ -42,7 +42,8 @@ pub struct EtcdUrl {
     pub needs_tls: bool,
 }
 
-/// Listening sockets for HTTP.
+/// An address for HTTP, with its listening sockets once it is [open](Self::open). The server of a standby opens a closed
+/// one when it takes over.
 #[derive(Debug)]
 pub struct HttpListeners {
     address: HttpAddress,
@@ -130,35 +131,12 @@ pub fn bind(
     address: impl Into<HttpAddress>,
     options: AccessOptions,
 ) -> Result<HttpListeners, BindError> {
-    let address = address.into();
-    let gate = Gate::choose(address.tcp(), options)?;
-    let listeners = listen_for(Content::Everything, address)?;
-    if let HttpAddress::Unix(path) = &listeners.address {
-        // The gate checks the user, as at a port of this machine.
-        let opened = fs::set_permissions(path, fs::Permissions::from_mode(0o666));
-        opened.map_err(|error| BindError::Listen(listeners.address.clone(), error))?;
-    }
-    Ok(HttpListeners { gate, ..listeners })
-}
-
-/// Listens as etcd does. Users of this machine count like all others; the umask decides who can use a unix socket.
-pub fn bind_etcd_url(url: &EtcdUrl, content: Content) -> Result<HttpListeners, BindError> {
-    let gate = Gate::Etcd { needs_tls: url.needs_tls };
-    Ok(HttpListeners { gate, ..listen_for(content, url.address.clone())? })
+    HttpListeners::closed(address.into(), options)?.open()
 }
 
 /// Listens for health checks and requests for metrics. Other machines may reach the address.
 pub fn bind_health(address: &Address) -> Result<HttpListeners, BindError> {
-    listen_for(Content::Health, address.clone().into())
-}
-
-fn listen_for(content: Content, address: HttpAddress) -> Result<HttpListeners, BindError> {
-    let sockets = match &address {
-        HttpAddress::Tcp(address) => listen(address).map(|tcp| (tcp, None)),
-        HttpAddress::Unix(path) => listen_at_path(path).map(|unix| (Vec::new(), Some(unix))),
-    };
-    let (tcp, unix) = sockets.map_err(|error| BindError::Listen(address.clone(), error))?;
-    Ok(HttpListeners { address, content, gate: Gate::Open, tcp, unix })
+    HttpListeners::without_sockets(address.clone().into(), Content::Health, Gate::Open).open()
 }
 
 fn listen_at_path(path: &Path) -> io::Result<UnixListener> {
@@ -197,6 +175,48 @@ fn listen(address: &Address) -> io::Result<Vec<TcpListener>> {
 }
 
 impl HttpListeners {
+    const fn without_sockets(address: HttpAddress, content: Content, gate: Gate) -> Self {
+        Self { address, content, gate, tcp: Vec::new(), unix: None }
+    }
+
+    /// Returns an address that is not open yet.
+    pub fn closed(address: HttpAddress, options: AccessOptions) -> Result<Self, BindError> {
+        let gate = Gate::choose(address.tcp(), options)?;
+        Ok(Self::without_sockets(address, Content::Everything, gate))
+    }
+
+    /// The same with etcd's rules: users of this machine count like all others, and the umask decides who can use a unix
+    /// socket.
+    pub fn closed_for_etcd(url: &EtcdUrl, content: Content) -> Self {
+        Self::without_sockets(url.address.clone(), content, Gate::Etcd { needs_tls: url.needs_tls })
+    }
+
+    /// Returns this address with its listening sockets.
+    pub fn open(&self) -> Result<Self, BindError> {
+        let sockets = match &self.address {
+            HttpAddress::Tcp(address) => listen(address).map(|tcp| (tcp, None)),
+            HttpAddress::Unix(path) => listen_at_path(path).and_then(|unix| {
+                if !matches!(self.gate, Gate::Etcd { .. }) {
+                    // The gate checks the user, as at a port of this machine.
+                    fs::set_permissions(path, fs::Permissions::from_mode(0o666))?;
+                }
+                Ok((Vec::new(), Some(unix)))
+            }),
+        };
+        let (tcp, unix) =
+            sockets.map_err(|error| BindError::Listen(self.address.clone(), error))?;
+        Ok(Self { address: self.address.clone(), gate: self.gate.clone(), tcp, unix, ..*self })
+    }
+
+    pub(crate) const fn is_open(&self) -> bool {
+        !self.tcp.is_empty() || self.unix.is_some()
+    }
+
+    /// Returns the addresses of the TCP sockets.
+    pub(crate) fn sockets(&self) -> Vec<SocketAddr> {
+        self.tcp.iter().filter_map(|listener| listener.local_addr().ok()).collect()
+    }
+
     /// Returns the host of a loopback address, or `localhost` if it has none. Returns `None` if
     /// other machines can reach the address, or no browser can.
     pub(crate) fn own_host(&self) -> Option<&str> {

@@ -51,6 +51,11 @@ pub(crate) fn render_counts(counts: Counts) -> String {
     page.gauge("keys", "Keys in the map.", counts.keys);
     page.gauge("leases", "Leases that have not ended.", counts.leases);
     page.gauge("watchers", "Watchers of etcd's API at this server.", counts.watchers);
+    let [ms, revisions] = counts.standby_lag.unwrap_or_default();
+    page.gauge("standby", "1 if the cluster is a standby.", u8::from(counts.standby_lag.is_some()));
+    let help = "Age of the last state of the source that the standby is known to have.";
+    page.gauge("standby_lag_seconds", help, ms as f64 / 1000.0);
+    page.gauge("standby_lag_revisions", "Revisions that the standby is known to lack.", revisions);
     page.into()
 }
 
@@ -121,6 +126,7 @@ mod tests {
         status.stats.usage = vec![usage("text log"), usage(Store::MAP)];
         let metrics = render_metrics(status, &Budget::new(1 << 20, 1024))
             + &render_backup_age(None)
+            + &render_counts(Counts { keys: 0, leases: 0, watchers: 0, standby_lag: None })
             + &render_calls(&CallCounts::default());
         let types: Vec<_> = metrics.lines().filter(|line| line.starts_with("# TYPE")).collect();
         assert_eq!(BTreeSet::from_iter(&types).len(), types.len(), "a metric comes twice");

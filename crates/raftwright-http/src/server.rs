@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{future, io, thread};
 
+use futures_util::future::join_all;
 use raftwright::Node;
 use raftwright::budget::Budget;
 use raftwright_etcd::{Etcd, Phase, log_refusal};
@@ -23,6 +24,7 @@ use crate::listen::{Content, HttpListeners, Listener};
 use crate::routes::App;
 use crate::site::Site;
 use crate::source::{HttpSource, TIMEOUT, create_client};
+use crate::waiting::open_when_promoted;
 
 /// Default maximum of the threads for clients. More than these outrun the event loop.
 const THREADS_MAX: usize = 8;
@@ -49,7 +51,7 @@ struct Worker {
     etcd: Option<Arc<Etcd>>,
 }
 
-/// Accepts the connections of one listening socket.
+/// Accepts the connections of one address.
 struct Acceptor {
     site: Arc<Site>,
     budget: Arc<Budget>,
@@ -138,10 +140,18 @@ pub fn serve(addresses: Vec<HttpListeners>, source: &HttpSource<'_>) -> io::Resu
         let site = Arc::new(Site::new(&app, &address, source.tls.clone()));
         let is_own = workers.is_empty() || address.content() == Content::Health;
         let workers = if is_own { vec![own.clone()] } else { workers.clone() };
-        for listener in address.register()? {
-            let (site, budget, workers) = (Arc::clone(&site), Arc::clone(&budget), workers.clone());
-            acceptors.spawn(Acceptor { site, budget, workers, open: open.clone() }.run(listener));
-        }
+        let acceptor = Acceptor { site, budget: Arc::clone(&budget), workers, open: open.clone() };
+        match node.clone().filter(|_| !address.is_open()) {
+            None => acceptors.spawn(acceptor.run(address.register()?)),
+            Some(node) => acceptors.spawn(async move {
+                match open_when_promoted(&node, &address).await.register() {
+                    Ok(listeners) => acceptor.run(listeners).await,
+                    Err(error) => {
+                        tracing::error!(target: "raft", "cannot serve {}: {error}", address.url())
+                    }
+                }
+            }),
+        };
     }
     drop(entered);
     let stop = Arc::<Notify>::default();
@@ -174,7 +184,11 @@ async fn run(
 }
 
 impl Acceptor {
-    async fn run(self, listener: Listener) {
+    async fn run(self, listeners: Vec<Listener>) {
+        join_all(listeners.iter().map(|listener| self.accept(listener))).await;
+    }
+
+    async fn accept(&self, listener: &Listener) {
         for worker in self.workers.iter().cycle() {
             let Ok(socket) = listener.accept().await else {
                 sleep(PAUSE).await;

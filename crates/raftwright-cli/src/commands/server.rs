@@ -21,6 +21,7 @@ use raftwright::budget::{Budget, available_memory};
 use raftwright::{
     Builder, CertificateFiles, Failure, FailureClass, Node, ServerCertificates, block_on,
 };
+use raftwright_etcd::source::{SourceConfig, follow_source};
 use raftwright_http::{
     self as http, AccessError, BindError, HttpAddress, HttpListeners, HttpServer,
 };
@@ -39,6 +40,7 @@ use crate::host::select::{CLASSIC, Selection, find_own_address};
 use crate::host::signals;
 use crate::output::{Format, Printer};
 use crate::secret;
+use crate::source::is_at_source;
 use args::{ServerArgs, Tuning};
 use log::{Log, LogFormat};
 use notices::Notices;
@@ -117,30 +119,26 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
     let systemd = Systemd::connect(notices);
     stop_on_signal(Arc::clone(&stop), notices.clone(), systemd.clone())?;
     let certificates = load_certificates(&args.tuning)?;
-    let listeners = listen_for_http(&args.tuning, notices)?;
+    let source = args.tuning.source.clone().load()?;
+    let listeners = listen_for_http(&args.tuning, source.as_ref(), notices)?;
     let known = args.cluster.as_deref().unwrap_or_default();
     let others: Vec<Address> =
         known.iter().filter(|address| *address != selection.address()).cloned().collect();
     let problem = |failure| server_problem(&failure, &args.tuning, selection.address(), &others);
-    let limits = store_limits(&args.tuning, notices, output);
+    let limits =
+        Limits { has_source: source.is_some(), ..store_limits(&args.tuning, notices, output) };
     let store = move || Store::new(limits);
     let mut builder = node_builder(args, &selection, &dir, secret_file, context).peers(peers);
     if let Some(certificates) = &certificates {
         builder = builder.certificates(Arc::clone(certificates));
     }
-    // Other machines need an address that they can reach.
-    let of_http = listeners.iter().filter(|http| http.content() == http::Content::Everything);
-    if let Some(http) =
-        of_http.min_by_key(|http| http.address().tcp().map_or(2, |tcp| u8::from(tcp.is_loopback())))
-    {
-        let own = || http.client_url(selection.address());
-        builder = builder.member_data(
-            http::MEMBER_CLIENT_URLS,
-            args.tuning.client_url.clone().unwrap_or_else(own),
-        );
+    if let Some(url) = client_url(&args.tuning, &listeners, selection.address()) {
+        builder = builder.member_data(http::MEMBER_CLIENT_URLS, url);
     }
     let node = with_default(notices.clone(), || builder.start(store)).map_err(problem)?;
     faults.inspect(|faults| stdin::give_faults_to(faults, &node));
+    let follow = || source.map_or(Ok(()), |source| follow_source(&node, source, dir.clone()));
+    with_default(notices.clone(), follow).map_err(|error| Problem::of_thread(&error))?;
     let serve = || serve_http(listeners, args, selection.address(), &node, certificates);
     let mut on_stop = stop.lock().unwrap_or_else(PoisonError::into_inner);
     *on_stop = Some((node.clone(), with_default(notices.clone(), serve)?));
@@ -152,6 +150,14 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
         systemd.report_role(node.clone()).map_err(|error| Problem::of_thread(&error))?;
     }
     block_on(node.ended()).map_err(problem)
+}
+
+/// Returns the URL for etcd's list of members. Other machines need one that they can reach.
+fn client_url(tuning: &Tuning, listeners: &[HttpListeners], own: &Address) -> Option<String> {
+    let of_http = listeners.iter().filter(|http| http.content() == http::Content::Everything);
+    let http = of_http
+        .min_by_key(|http| http.address().tcp().map_or(2, |tcp| u8::from(tcp.is_loopback())))?;
+    Some(tuning.client_url.clone().unwrap_or_else(|| http.client_url(own)))
 }
 
 /// Refuses a directory of etcd, and warns of one that is not durable.
@@ -244,8 +250,12 @@ fn load_certificates(tuning: &Tuning) -> Result<Option<Arc<ServerCertificates>>,
 }
 
 /// Listens at the HTTP addresses of `--http` and `--health`, and notes their URLs.
-fn listen_for_http(tuning: &Tuning, notices: &Notices) -> Result<Vec<HttpListeners>, Problem> {
-    let of_etcd = tuning.etcd.as_ref().map(|etcd| as_etcd::listen(etcd, notices));
+fn listen_for_http(
+    tuning: &Tuning,
+    source: Option<&SourceConfig>,
+    notices: &Notices,
+) -> Result<Vec<HttpListeners>, Problem> {
+    let of_etcd = tuning.etcd.as_ref().map(|etcd| as_etcd::listen(etcd, source, notices));
     let mut all = of_etcd.transpose()?.unwrap_or_default();
     for address in tuning.http.iter().flatten() {
         let access = http::AccessOptions {
@@ -255,8 +265,13 @@ fn listen_for_http(tuning: &Tuning, notices: &Notices) -> Result<Vec<HttpListene
             insecure: tuning.insecure,
             local_users: tuning.local_users.clone().unwrap_or_default(),
         };
-        let listeners =
-            http::bind(address.clone(), access).map_err(|error| bind_problem(&error, "--http"))?;
+        let problem = |error| bind_problem(&error, "--http");
+        let closed = HttpListeners::closed(address.clone(), access).map_err(problem)?;
+        if is_at_source(address, source) {
+            all.push(note_waiting(closed, notices));
+            continue;
+        }
+        let listeners = closed.open().map_err(problem)?;
         let url = listeners.url();
         notices.note(match address.tcp() {
             Some(_) => format!("the live page is {url}, metrics are at {url}metrics"),
@@ -271,6 +286,11 @@ fn listen_for_http(tuning: &Tuning, notices: &Notices) -> Result<Vec<HttpListene
         all.push(listeners);
     }
     Ok(all)
+}
+
+fn note_waiting(closed: HttpListeners, notices: &Notices) -> HttpListeners {
+    notices.note(format!("{} belongs to the source until raft take-over", closed.url()));
+    closed
 }
 
 /// Describes why the HTTP address of this flag cannot be opened.

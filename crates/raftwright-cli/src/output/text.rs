@@ -82,6 +82,11 @@ const fn is_plain(byte: u8) -> bool {
     matches!(byte, b' '..=b'~') && !matches!(byte, b'\'' | b'"' | b'\\')
 }
 
+/// Formats milliseconds, as in `1.25 s`.
+pub(crate) fn format_seconds(ms: u64) -> String {
+    format!("{}.{:02} s", ms / 1000, ms % 1000 / 10)
+}
+
 /// Formats a number of things, as in `1 segment` or `2 segments`.
 pub(crate) fn format_count(number: usize, what: &str) -> String {
     if number == 1 { format!("1 {what}") } else { format!("{number} {what}s") }

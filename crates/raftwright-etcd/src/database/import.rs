@@ -54,20 +54,62 @@ pub fn read_database(
     quota: u64,
     progress: &mut dyn FnMut(u64, u64),
 ) -> io::Result<Imported> {
-    let (mut reader, file) = BoltReader::open(file, progress)?;
-    if !reader.has("key") || !reader.has("meta") {
-        return Err(damaged("it is a database of bbolt, but lacks the buckets of etcd"));
-    }
-    let mut map = MapImport::new(read_compacted(&mut reader)?, keeps_history, quota)?;
-    let users = read_users(&mut reader, file.hash.clone().get_u64())?;
-    let mut has_corrupt_alarm = false;
+    let mut database = Database::open(file, progress)?;
+    let mut map = MapImport::new(database.compacted, keeps_history, quota)?;
+    let users = database.users()?;
+    let (reader, mut has_corrupt_alarm) = (&mut database.reader, false);
     reader.visit("alarm", |alarm, _| {
         has_corrupt_alarm |= AlarmMember::decode(alarm)?.alarm() == AlarmType::Corrupt;
         Ok(())
     })?;
     reader.visit("lease", |_, lease| add_lease(&mut map, StoredLease::decode(lease)?))?;
-    reader.visit("key", |revision, change| add_change(&mut map, &revision, change))?;
-    Ok(Imported { store: map.finish()?, users, file, has_corrupt_alarm })
+    database.visit_changes(|key, value, numbers| map.add_change(key, value, numbers))?;
+    Ok(Imported { store: map.finish()?, users, file: database.file, has_corrupt_alarm })
+}
+
+/// An open database, each of whose parts can be read once.
+pub(crate) struct Database<'a, R> {
+    reader: BoltReader<'a, R>,
+    pub(crate) file: FileHash,
+    /// Revision up to which etcd may have removed history.
+    pub(crate) compacted: u64,
+}
+
+impl<'a, R: Read + Seek> Database<'a, R> {
+    pub(crate) fn open(file: R, progress: &'a mut dyn FnMut(u64, u64)) -> io::Result<Self> {
+        let (mut reader, file) = BoltReader::open(file, progress)?;
+        if !reader.has("key") || !reader.has("meta") {
+            return Err(damaged("it is a database of bbolt, but lacks the buckets of etcd"));
+        }
+        Ok(Self { compacted: read_compacted(&mut reader)?, reader, file })
+    }
+
+    pub(crate) fn users(&mut self) -> io::Result<Users> {
+        read_users(&mut self.reader, self.file.hash.clone().get_u64())
+    }
+
+    /// Calls `visit` for each change in order, with the arguments of [`MapImport::add_change`].
+    pub(crate) fn visit_changes(
+        &mut self,
+        mut visit: impl FnMut(&[u8], &[u8], [u64; 4]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut newest = self.compacted.max(1);
+        self.reader.visit("key", |revision, change| {
+            let (revision, mark) = split_revision(&revision)?;
+            let KeyValue { key, value, create_revision, mod_revision, version, lease } =
+                KeyValue::decode(change)?;
+            let numbers = [create_revision, mod_revision, version, lease].map(i64::cast_unsigned);
+            let is_known = revision <= newest;
+            newest = newest.max(revision);
+            match mark {
+                // `etcdutl snapshot restore --bump-revision` writes this at the revision that it marks as compacted.
+                [] if key.is_empty() && is_known => Ok(()),
+                [] if numbers[1] == revision && version > 0 => visit(&key, &value, numbers),
+                DELETION => visit(&key, b"", [0, revision, 0, 0]),
+                _ => Err(damaged(format!("a change at revision {revision} is malformed"))),
+            }
+        })
+    }
 }
 
 /// Returns the number of a revision, and the bytes after the revision.
@@ -98,20 +140,6 @@ fn add_lease(map: &mut MapImport, lease: StoredLease) -> io::Result<()> {
     let [ttl_ms, left_ms] =
         [lease.ttl, left].map(|seconds| seconds.clamp(TTL_MIN, TTL_MAX).cast_unsigned() * 1000);
     map.add_lease(lease.id.cast_unsigned(), ttl_ms, left_ms)
-}
-
-fn add_change(map: &mut MapImport, revision: &[u8], change: Bytes) -> io::Result<()> {
-    let (revision, mark) = split_revision(revision)?;
-    let KeyValue { key, value, create_revision, mod_revision, version, lease } =
-        KeyValue::decode(change)?;
-    let numbers = [create_revision, mod_revision, version, lease].map(i64::cast_unsigned);
-    match mark {
-        // `etcdutl snapshot restore --bump-revision` writes this at the revision that it marks as compacted.
-        [] if key.is_empty() && revision <= map.revision() => Ok(()),
-        [] if numbers[1] == revision && version > 0 => map.add_change(&key, &value, numbers),
-        DELETION => map.add_change(&key, b"", [0, revision, 0, 0]),
-        _ => Err(damaged(format!("a change at revision {revision} is malformed"))),
-    }
 }
 
 /// Reads users and roles. Their numbers follow from `origin`, so that logins of other clusters are not valid.

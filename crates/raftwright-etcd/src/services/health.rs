@@ -169,7 +169,10 @@ impl Etcd {
         if self.phase() == Phase::Stopping {
             return Err("this server is stopping".into());
         }
-        self.own.readiness().await
+        self.own.readiness().await?;
+        self.check_not_standby()
+            .await
+            .map_err(|_| "this cluster is a standby of another one".into())
     }
 
     /// Tells a load balancer if this member can serve.
@@ -186,17 +189,19 @@ impl Etcd {
     }
 
     /// Answers etcd's `/health` with this query. As in etcd, an alarm counts, too, unless the query has
-    /// `exclude=NOSPACE`. With `serializable=true`, this member needs no leader.
+    /// `exclude=NOSPACE` or `exclude=CORRUPT`. With `serializable=true`, this member needs no leader.
     ///
     /// # Errors
     /// The reason, in the words of etcd.
     pub async fn health(&self, query: &str) -> Result<(), String> {
-        let has = |wanted| query.split('&').any(|parameter| parameter == wanted);
+        let has = |wanted: &str| query.split('&').any(|parameter| parameter == wanted);
         let unreadable = |why: &str| format!("RANGE ERROR:{why}");
         let status = self.own_status().await.map_err(|why| unreadable(&why))?;
-        if !has("exclude=NOSPACE") {
-            let alarms = self.known_alarms().await.map_err(|status| unreadable(&status.text))?;
-            alarms.is_empty().then_some(()).ok_or("ALARM NOSPACE")?;
+        let asks_leader = !has("exclude=NOSPACE");
+        let alarms = self.known_alarms(asks_leader).await.map_err(|it| unreadable(&it.text))?;
+        let mut kinds = alarms.iter().map(|(kind, _)| kind.as_str_name());
+        if let Some(kind) = kinds.find(|kind| !has(&format!("exclude={kind}"))) {
+            return Err(format!("ALARM {kind}"));
         }
         match status.leader {
             // A restored member answers no read before the first leader, and must not be restarted for that.

@@ -41,6 +41,7 @@ use crate::services::lease::renewals::Renewals;
 use crate::services::maintenance::snapshot::SNAPSHOTS_MAX;
 use crate::services::request_limits::check_request;
 use crate::services::watch::feed::Feed;
+use crate::source::date_ms;
 use crate::status::{Code, Status};
 use crate::transport::long_responses::LongResponses;
 
@@ -133,6 +134,8 @@ pub struct Counts {
     pub leases: usize,
     /// Watchers of this server.
     pub watchers: usize,
+    /// Milliseconds and revisions by which a standby is behind its source.
+    pub standby_lag: Option<[u64; 2]>,
 }
 
 impl std::fmt::Debug for Etcd {
@@ -286,20 +289,30 @@ impl Etcd {
     /// wait for the first leader of a restored cluster.
     pub async fn counts(&self) -> Option<Counts> {
         let read = |store: &Store| {
-            (store.read_view(u64::MAX).count(&Keys::prefix("")), store.lease_count())
+            let standby = store.standby().filter(|_| store.is_standby());
+            let lag = standby.map(|it| [it.lag_ms(date_ms()), it.lag_revisions()]);
+            (store.read_view(u64::MAX).count(&Keys::prefix("")), store.lease_count(), lag)
         };
         let own = self.own.with_timeout(COUNTS_INTERVAL);
-        let (keys, leases) = own.read_inline(Consistency::Local, read, |_, _| true).await.ok()?;
-        Some(Counts { keys: keys as u64, leases, watchers: self.feed().watchers() })
+        let (keys, leases, standby_lag) =
+            own.read_inline(Consistency::Local, read, |_, _| true).await.ok()?;
+        Some(Counts { keys: keys as u64, leases, watchers: self.feed().watchers(), standby_lag })
     }
 
     /// Copies the counts to the status of the node, from which the live page gets them. Ends the responses
     /// that have expired, probes the other members, and releases the changes that the watchers have had time to read.
     async fn report_counts(self: Arc<Self>) {
-        let mut announced = 0;
+        let (mut announced, mut was_standby) = (0, false);
         while !self.node.has_ended() {
             self.node.probe_members();
-            if let Some(Counts { keys, leases, watchers }) = self.counts().await {
+            if let Some(Counts { keys, leases, watchers, standby_lag }) = self.counts().await {
+                was_standby |= standby_lag.is_some();
+                if was_standby {
+                    let [ms, revisions] = standby_lag.unwrap_or_default();
+                    self.node.set_gauge("standby", standby_lag.is_some().into());
+                    self.node.set_gauge("standby_lag_ms", ms);
+                    self.node.set_gauge("standby_lag_revisions", revisions);
+                }
                 self.node.set_gauge("keys", keys);
                 self.node.set_gauge("leases", leases as u64);
                 self.node.set_gauge("watchers", watchers as u64);

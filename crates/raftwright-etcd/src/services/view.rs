@@ -7,7 +7,7 @@ use raftwright::budget::Charge;
 use raftwright::users::{Access, Permissions, Users};
 use raftwright_protocol::Consistency;
 use raftwright_store::watcher::compacted_revision;
-use raftwright_store::{Keys, ReadView, Record, Store};
+use raftwright_store::{Keys, ReadView, Record, Refusal, Store};
 use tokio::time::Instant;
 
 use crate::services::Etcd;
@@ -54,12 +54,21 @@ impl Etcd {
         if consistency == Consistency::Local {
             self.apply_own_writes().await?;
         }
-        let read = |store: &Store| store.read_view(oldest_wanted);
+        let read = |store: &Store| (store.read_view(oldest_wanted), store.is_standby());
         // Each read of the view checks its keys.
-        let map = self.node.read_inline(consistency, read, |_, _| true).await?;
+        let (map, is_standby) = self.node.read_inline(consistency, read, |_, _| true).await?;
+        if is_standby && consistency == Consistency::Linearizable {
+            // The source may have acknowledged newer writes.
+            return Err(Refusal::Standby.into());
+        }
         let charge = self.caller.account.empty_charge();
         let memory = ViewMemory { charge, visited: 0, paused: None };
         Ok(View { etcd: self, map, users: self.node.users(), memory })
+    }
+
+    /// Refuses a call if this member is a standby. To know that it is none any more, it must have caught up.
+    pub(crate) async fn check_not_standby(&self) -> Result<(), Status> {
+        if self.read_own(Store::is_standby).await? { Err(Refusal::Standby.into()) } else { Ok(()) }
     }
 
     /// Returns the newest revision, the one after which the history begins, and the compacted one.

@@ -30,6 +30,12 @@ pub(super) fn refusal_problem(refusal: Refusal) -> Problem {
             "older revisions were compacted, or the cluster was restored: read the keys again",
         ),
         Refusal::Future { .. } => (Exit::NotFound, "to read the newest revision, omit --rev"),
+        Refusal::Standby => {
+            (Exit::Refused, "nothing was changed; use its source, or promote it: raft take-over")
+        }
+        Refusal::Fenced => {
+            (Exit::Refused, "nothing was changed; see raft fence -h, and raft take-over -h")
+        }
         _ => (Exit::Refused, "nothing was changed; for the syntax: raft txn -h"),
     };
     Problem::new(exit, refusal.to_string()).hint(hint)

@@ -17,6 +17,7 @@ use crate::commands::server::log::{LogFormat, LogLevel};
 use crate::errors::Problem;
 use crate::host::environment::{is_on, or_variable};
 use crate::host::select::{FlagNames, MODERN};
+use crate::source::SourceArgs;
 use crate::values::{
     Addresses, address, addresses, duration, election_timeout, named, parse_byte_size,
     parse_client_url, parse_interval, parse_member_name,
@@ -206,6 +207,8 @@ pub(crate) struct Tuning {
     pub(crate) moved: bool,
     #[command(flatten)]
     pub(crate) peers: PeerArgs,
+    #[command(flatten)]
+    pub(crate) source: SourceArgs,
     #[arg(skip)]
     pub(crate) etcd: Option<EtcdOptions>,
 }

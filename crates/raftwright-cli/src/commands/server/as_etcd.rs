@@ -6,23 +6,34 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use raftwright::{Node, block_on};
-use raftwright_http::{Content, HttpListeners, bind_etcd_url};
+use raftwright_etcd::source::SourceConfig;
+use raftwright_http::{Content, HttpListeners};
 use raftwright_store::Store;
 
 use super::args::EtcdOptions;
 use super::notices::Notices;
 use crate::errors::Problem;
 use crate::exit::Exit;
+use crate::source::is_at_source;
 
 /// Pause before the next attempt of a server that is not a member yet.
 const READY_RETRY: Duration = Duration::from_millis(50);
 
-/// Listens at the URLs for clients and for metrics.
-pub(super) fn listen(etcd: &EtcdOptions, notices: &Notices) -> Result<Vec<HttpListeners>, Problem> {
+/// Listens at the URLs for clients and for metrics. If the source has one of them, it has them all, and they wait.
+pub(super) fn listen(
+    etcd: &EtcdOptions,
+    source: Option<&SourceConfig>,
+    notices: &Notices,
+) -> Result<Vec<HttpListeners>, Problem> {
     let clients = etcd.client_urls.iter().map(|url| (url, Content::Everything));
     let metrics = etcd.metrics_urls.iter().map(|url| (url, Content::Health));
+    let waits = etcd.client_urls.iter().any(|url| is_at_source(&url.address, source));
     let open = |(url, content)| {
-        let listeners = bind_etcd_url(url, content).map_err(|error| {
+        let closed = HttpListeners::closed_for_etcd(url, content);
+        if waits {
+            return Ok(super::note_waiting(closed, notices));
+        }
+        let listeners = closed.open().map_err(|error| {
             Problem::new(Exit::Io, error.to_string()).hint("free the address, or use another URL")
         })?;
         let (at, tcp) = (listeners.url(), listeners.address().tcp());

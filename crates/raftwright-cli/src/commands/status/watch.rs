@@ -7,10 +7,9 @@ use std::{env, process};
 
 use anstream::adapter::strip_str;
 use anstream::{AutoStream, ColorChoice};
-use raftwright_protocol::Sections;
 
 use super::report::StatusReport;
-use super::{survey, view};
+use super::view;
 use crate::client::ClientConfig;
 use crate::errors::Problem;
 use crate::exit::Exit;
@@ -28,7 +27,7 @@ pub(super) fn run(
     let in_place = output.format == Format::Table && is_interactive_terminal();
     let screen = in_place.then(|| Interactive::full_screen(stop_on_key(stop.clone())));
     stop_on_signal(stop)?;
-    let look = || survey::survey_servers(config, Sections::STATUS).map(StatusReport::of);
+    let look = || super::look(config, output);
     let footer = format!("refreshed every {}; q or Ctrl-C to quit", format_interval(interval));
     let draw = |report: &StatusReport| match (in_place, output.format) {
         (true, _) => {

@@ -219,7 +219,7 @@ fn require_logins(users: &UsersView) -> Plan {
     Ok(vec![AdminCommand::RequireLogins { token_key: Some(new_token_key()) }])
 }
 
-fn new_token_key() -> Bytes {
+pub(crate) fn new_token_key() -> Bytes {
     rand::random::<[u8; 32]>().to_vec().into()
 }
 
@@ -295,6 +295,7 @@ impl Etcd {
         };
         loop {
             let (users, header) = self.newest_users().await?;
+            self.check_not_standby().await?;
             let commands = plan(method, request.clone(), hash.clone(), users.whole_view())?;
             if !commands.is_empty() {
                 let since = users.last_change();

@@ -117,7 +117,9 @@ impl Etcd {
         let read = |store: &Store| {
             let mut response = LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
             if let Some(lease) = store.lease(id.cast_unsigned()) {
-                response.ttl = seconds(lease.ends_at.saturating_sub(store.time_ms()));
+                // The leases of a standby begin with its promotion.
+                let left = lease.ends_at.saturating_sub(store.time_ms());
+                response.ttl = seconds(if store.is_standby() { lease.ttl_ms } else { left });
                 response.granted_ttl = seconds(lease.ttl_ms);
                 response.keys = lease.keys.iter().take_while(|_| request.keys).cloned().collect();
             }

@@ -2,7 +2,8 @@
 //!
 //! There is an alarm while writes fail with "database space exceeded": a client has set it, the store of
 //! the leader is full, or too many disks are. The leader decides about writes, so every member asks it for
-//! the last two. They end by themselves when there is room again.
+//! the last two. They end by themselves when there is room again. The alarm `CORRUPT` is a fence, which only
+//! clients set.
 
 pub(crate) mod snapshot;
 
@@ -21,7 +22,7 @@ use crate::messages::{
 };
 use crate::services::cluster::is_learner;
 use crate::services::{Etcd, REQUEST_TIMEOUT};
-use crate::status::{Code, Status, precondition};
+use crate::status::{Status, precondition};
 
 /// Version of etcd that clients are told. Some of them need the features of at least this one.
 pub const ETCD_VERSION: &str = "3.7.0";
@@ -29,59 +30,70 @@ pub const ETCD_VERSION: &str = "3.7.0";
 /// Time for the leader to tell its alarms, in a call that must also work without a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Kind and member of an alarm.
+type Alarm = (AlarmType, u64);
+
+/// Returns the alarms that clients have set.
+fn set_alarms(store: &Store) -> BTreeSet<Alarm> {
+    let fences = store.fences().map(|id| (AlarmType::Corrupt, id));
+    store.alarms().map(|member| (AlarmType::Nospace, member)).chain(fences).collect()
+}
+
 impl Etcd {
     /// Lists, sets or clears alarms. The response to a change has the alarm that it concerns.
     pub(crate) async fn alarm(&self, request: AlarmRequest) -> Result<AlarmResponse, Status> {
         if request.action() != AlarmAction::Get {
             self.check_administrator(self.node.user())?;
         }
-        let read = |store: &Store| (store.revision(), store.alarms().collect::<BTreeSet<_>>());
-        let (revision, mut members) =
+        let read = |store: &Store| (store.revision(), set_alarms(store));
+        let (revision, mut alarms) =
             self.node.read_inline(Consistency::Linearizable, read, |_, _| true).await?;
-        let member = request.member_id;
-        members.extend(self.members_out_of_space(REQUEST_TIMEOUT).await?);
-        match (request.action(), request.alarm()) {
-            (AlarmAction::Get, AlarmType::None | AlarmType::Nospace) => {}
-            (AlarmAction::Activate, AlarmType::Nospace) => {
-                self.write(Command::SetAlarm { member, is_on: true }).await?;
-                members = BTreeSet::from([member]);
+        alarms.extend(self.members_out_of_space(REQUEST_TIMEOUT).await?);
+        let named @ (kind, member) = (request.alarm(), request.member_id);
+        let is_on = request.action() == AlarmAction::Activate;
+        match (request.action(), kind) {
+            (AlarmAction::Get, _) => {
+                alarms.retain(|alarm| [AlarmType::None, alarm.0].contains(&kind))
             }
-            (AlarmAction::Deactivate, AlarmType::Nospace) if members.contains(&member) => {
-                self.write(Command::SetAlarm { member, is_on: false }).await?;
-                members = BTreeSet::from([member]);
+            (_, AlarmType::Nospace | AlarmType::Corrupt) if is_on || alarms.contains(&named) => {
+                let command = match kind {
+                    AlarmType::Corrupt => Command::SetFence { id: member, is_on },
+                    _ => Command::SetAlarm { member, is_on },
+                };
+                self.write(command).await?;
+                alarms = BTreeSet::from([named]);
             }
-            (AlarmAction::Activate, AlarmType::Corrupt) => {
-                return Err(Status::refusal(
-                    Code::Unimplemented,
-                    "only the alarm NOSPACE can be set",
-                ));
-            }
-            _ => members.clear(),
+            _ => alarms.clear(),
         }
-        let alarm = |member_id| AlarmMember { member_id, alarm: AlarmType::Nospace.into() };
-        let alarms = members.into_iter().map(alarm).collect();
+        let alarm = |(kind, member_id): Alarm| AlarmMember { member_id, alarm: kind.into() };
+        let alarms = alarms.into_iter().map(alarm).collect();
         Ok(AlarmResponse { header: self.header(revision).await?, alarms })
     }
 
-    /// Returns the members with an alarm. If no leader answers, these are only the ones that clients have set.
-    pub(crate) async fn known_alarms(&self) -> Result<BTreeSet<u64>, Status> {
-        let mut members = BTreeSet::new();
-        if self.is_serving() {
+    /// Returns the alarms. Without an answer of the leader, these are only the ones that clients have set.
+    pub(crate) async fn known_alarms(&self, asks_leader: bool) -> Result<BTreeSet<Alarm>, Status> {
+        let mut alarms = BTreeSet::new();
+        if asks_leader && self.is_serving() {
             // A client may have set or cleared an alarm through another member just now.
             let node = self.own.with_timeout(LEADER_TIMEOUT);
             let (_caught_up, full) =
                 tokio::join!(node.ready(), self.members_out_of_space(LEADER_TIMEOUT));
-            members.extend(full.unwrap_or_default());
+            alarms.extend(full.unwrap_or_default());
         }
-        self.read_own(|store| members.extend(store.alarms())).await?;
-        Ok(members)
+        let own = self.own.with_timeout(if asks_leader { REQUEST_TIMEOUT } else { Duration::ZERO });
+        match own.read_inline(Consistency::Local, set_alarms, |_, _| true).await {
+            Err(error) if asks_leader => return Err(error.into()),
+            // A probe must not wait for the first leader of a restored cluster.
+            set => alarms.extend(set.unwrap_or_default()),
+        }
+        Ok(alarms)
     }
 
     /// Asks the leader because of which members it refuses writes.
-    async fn members_out_of_space(&self, time_limit: Duration) -> Result<Vec<u64>, Status> {
+    async fn members_out_of_space(&self, time_limit: Duration) -> Result<Vec<Alarm>, Status> {
         // `/health` needs no login.
         let view = self.own.with_timeout(time_limit).members().await?;
-        Ok(view.out_of_space.iter().map(|id| id.0).collect())
+        Ok(view.out_of_space.iter().map(|id| (AlarmType::Nospace, id.0)).collect())
     }
 
     async fn revision(&self) -> Result<u64, Status> {
@@ -93,8 +105,10 @@ impl Etcd {
         let map = status.stats.usage.iter().find(|usage| usage.what == Store::MAP);
         let (bytes, quota) = map.map_or((0, 0), |map| (map.bytes, map.bytes_max));
         let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
-        let alarms = self.known_alarms().await?;
-        let alarms = alarms.iter().map(|member| format!("memberID:{member} alarm:NOSPACE"));
+        let alarms = self.known_alarms(true).await?;
+        let alarms = alarms
+            .iter()
+            .map(|(kind, member)| format!("memberID:{member} alarm:{}", kind.as_str_name()));
         Ok(StatusResponse {
             header: self.header(self.revision().await?).await?,
             version: ETCD_VERSION.into(),

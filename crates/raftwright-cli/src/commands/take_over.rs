@@ -1,0 +1,343 @@
+//! `raft take-over`, which promotes a standby, and `raft fence`.
+
+use std::cell::{Cell, RefCell};
+use std::io::{self, ErrorKind};
+use std::process::{self, Stdio};
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use raftwright_etcd::source::{Connector, StandbyCluster, date_ms};
+use raftwright_protocol::Consistency;
+use raftwright_store::standby::{self, Error, Operator, Phase, Probe, Progress, Standby};
+use raftwright_store::{Answer, Command, Query};
+use serde_json::json;
+use tokio::net::{TcpStream, lookup_host};
+use tokio::time::timeout;
+
+use crate::client::{ClientArgs, ClientConfig, exit_on_interrupt};
+use crate::context::Context;
+use crate::errors::{Problem, READ};
+use crate::exit::Exit;
+use crate::output::Printer;
+use crate::output::progress_line::ProgressLine;
+use crate::output::text::{format_count, format_seconds};
+use crate::source::SourceArgs;
+
+/// Default time limit of a request. The standby answers none while it publishes an import.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Time limit for a connection to an address of the source.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Id of the fence of `raft fence`.
+const FENCE: u64 = 1;
+
+const GO_ON: &str = "run the same command again to go on, or add --abort to go back to the source";
+
+#[derive(Debug, PartialEq, Args)]
+pub(crate) struct TakeOverArgs {
+    /// Shell command that disables and kills all members of the source at once [default: ask for that, and wait]
+    #[arg(long, value_name = "COMMAND")]
+    stop: Option<String>,
+    /// Check everything, compare all keys, and print the plan
+    #[arg(long)]
+    dry_run: bool,
+    /// End a take-over before its promotion, and let the source accept writes again
+    #[arg(long, conflicts_with_all = ["dry_run", "source_lost"])]
+    abort: bool,
+    /// Promote without the source, which is lost for good: its last writes may be missing
+    #[arg(long, conflicts_with = "stop")]
+    source_lost: bool,
+    #[command(flatten)]
+    source: SourceArgs,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(Debug, PartialEq, Args)]
+pub(crate) struct FenceArgs {
+    /// Accept writes again. The fence of a take-over is lifted by its --abort
+    #[arg(long)]
+    lift: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// The user of the command, and this machine.
+struct Terminal {
+    output: Printer,
+    stop: Option<String>,
+    compared: RefCell<ProgressLine>,
+    fenced: Cell<Option<Instant>>,
+}
+
+impl FenceArgs {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let (config, output) = (&self.client.load(context)?, &context.output);
+        let command = Command::SetFence { id: FENCE, is_on: !self.lift }.encode();
+        let written = config.store_client(output)?.write(command).wait();
+        let written = written.map_err(|error| config.problem(&error, "applied"))?;
+        let Ok(Answer::Changed { revision }) = Answer::decode(&written.response) else {
+            return Err(Problem::new(Exit::Refused, "the server has refused the fence"));
+        };
+        let text = if self.lift { "the fence is lifted" } else { "the cluster is fenced" };
+        let object = json!({ "fenced": !self.lift, "revision": revision });
+        output.write_line(&format!("{text} at revision {revision}"), object)
+    }
+}
+
+/// Returns the state of a standby, or of a cluster that was one.
+pub(super) fn read_standby(
+    config: &ClientConfig,
+    output: &Printer,
+    consistency: Consistency,
+) -> Result<Standby, Problem> {
+    let read = config.store_client(output)?.read(Query::Standby.encode(), consistency).wait();
+    match Answer::decode(&read.map_err(|error| config.problem(&error, READ))?.0.response) {
+        Ok(Answer::Standby(Some(standby))) => Ok(*standby),
+        _ => Err(problem(Error::NoStandby)),
+    }
+}
+
+impl TakeOverArgs {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
+        let (mut config, output) = (self.client.load(context)?, &context.output);
+        let source = self.source.load()?;
+        if source.is_none() && !self.source_lost {
+            let hint =
+                "give the same --source as to the servers; if it is lost for good, --source-lost";
+            return Err(Problem::usage("the take-over needs the URLs of the source").hint(hint));
+        }
+        let state = read_standby(&config, output, Consistency::Linearizable)?;
+        if state.phase == Phase::Promoted && !self.abort {
+            let object = json!({ "promoted": true, "revision": state.revision, "fenced_ms": null });
+            return output.write_line("this cluster is promoted already", object);
+        }
+        config.timeout.get_or_insert(TIMEOUT);
+        let cluster = &StandbyCluster::Client(config.store_client(output)?);
+        let connector = &Connector::new(source.unwrap_or_default());
+        let compared = ProgressLine::new("comparing").into();
+        let terminal =
+            &Terminal { output: *output, stop: self.stop, compared, fenced: None.into() };
+        if !self.dry_run {
+            exit_on_interrupt(
+                "interrupted: the source may be fenced. Run the command again, or with --abort",
+                output,
+            )?;
+        }
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.map_err(|error| Problem::of_thread(&error))?.block_on(async {
+            match (self.source_lost, self.abort, self.dry_run) {
+                (true, ..) => promote_without_source(cluster, output, self.dry_run).await,
+                (_, true, _) => abort(cluster, connector, output).await,
+                (.., true) => terminal.show_plan(cluster, connector, &state).await,
+                _ => terminal.take_over(cluster, connector).await,
+            }
+        })
+    }
+}
+
+impl Terminal {
+    async fn show_plan(
+        &self,
+        cluster: &StandbyCluster,
+        connector: &Connector,
+        state: &Standby,
+    ) -> Result<(), Problem> {
+        if matches!(state.phase, Phase::Fencing | Phase::Stopping) {
+            let what = format!(
+                "a take-over is in its phase {}: the source may be fenced",
+                state.phase.name()
+            );
+            return Err(Problem::new(Exit::Refused, what)
+                .hint("leave out --dry-run to go on, or use --abort"));
+        }
+        let source = connector.connect().await.map_err(problem)?;
+        let plan = standby::check(cluster, &source, self).await.map_err(problem)?;
+        let stop = self
+            .stop
+            .as_ref()
+            .map_or("wait until you stop the source".into(), |it| format!("run: {it}"));
+        let text = format!(
+            "The standby equals the source at revision {}: {}. Nothing was changed. A take-over would:\n\
+             1. fence the source with the alarm CORRUPT; from then on, writes fail\n\
+             2. copy the last revisions, the users, and {}\n\
+             3. {stop}\n\
+             4. wait until each of these is ours or refuses connections: {}\n\
+             5. promote the standby; writes work again, and each lease has its full TTL",
+            plan.revision,
+            format_count(plan.keys as usize, "key"),
+            format_count(plan.leases as usize, "lease"),
+            plan.addresses.join(", "),
+        );
+        let object = json!({
+            "promoted": false, "revision": plan.revision, "keys": plan.keys, "leases": plan.leases,
+            "addresses": plan.addresses, "stop": self.stop,
+        });
+        self.output.write_line(&text, object)
+    }
+
+    async fn take_over(
+        &self,
+        cluster: &StandbyCluster,
+        connector: &Connector,
+    ) -> Result<(), Problem> {
+        let result = standby::take_over(cluster, async || connector.connect().await, self).await;
+        let revision = result.map_err(problem)?.revision;
+        let fenced_ms = self.fenced.get().map(|since| since.elapsed().as_millis() as u64);
+        let after = fenced_ms.map(|ms| format!(", {} after the fence", format_seconds(ms)));
+        let text = format!("promoted at revision {revision}{}", after.unwrap_or_default());
+        self.output.write_line(
+            &text,
+            json!({ "promoted": true, "revision": revision, "fenced_ms": fenced_ms }),
+        )?;
+        self.output.write_note("never start the source again; remove --source from these servers at their next restart");
+        Ok(())
+    }
+}
+
+async fn abort(
+    cluster: &StandbyCluster,
+    connector: &Connector,
+    output: &Printer,
+) -> Result<(), Problem> {
+    let lifted = match standby::abort(cluster, async || connector.connect().await).await {
+        Err(error @ Error::Source(_)) => {
+            let what =
+                format!("the abort is committed, but the source may still be fenced: {error}");
+            return Err(Problem::new(Exit::NotSent, what)
+                .hint("start the source, and run this command again"));
+        }
+        result => result.map_err(problem)?,
+    };
+    let source = if lifted == 0 { "had no fence of this standby" } else { "accepts writes again" };
+    let text = format!("aborted: the standby goes on following, and the source {source}");
+    output.write_line(&text, json!({ "promoted": false, "lifted_fences": lifted }))
+}
+
+async fn promote_without_source(
+    cluster: &StandbyCluster,
+    output: &Printer,
+    is_dry: bool,
+) -> Result<(), Problem> {
+    let state = match is_dry {
+        true => standby::check_lost(cluster).await,
+        false => standby::promote_without_source(cluster).await,
+    };
+    let state = state.map_err(problem)?;
+    let (revision, lag_ms) = (state.revision, state.lag_ms(date_ms()));
+    let text = format!(
+        "{} without the source. These may be missing:\n\
+         - all changes after revision {revision}; the source had at least {} more\n\
+         - the writes that it has acknowledged in the last {}\n\
+         - leases and changes of users from the seconds before that\n\
+         The revision jumps ahead, as after a restore, so watches end and clients read again. The source must never \
+         serve again: nothing has fenced it.",
+        if is_dry { "Nothing was changed. The standby would be promoted" } else { "Promoted" },
+        state.lag_revisions(),
+        format_seconds(lag_ms),
+    );
+    let object = json!({
+        "promoted": !is_dry, "revision": revision, "source_revision": state.source_revision, "lag_ms": lag_ms,
+    });
+    output.write_line(&text, object)
+}
+
+impl Operator for Terminal {
+    fn report(&self, progress: Progress) {
+        let note = match progress {
+            Progress::Importing => "waiting for the standby's import of the source".into(),
+            Progress::Compared(done, all) if done < all => {
+                return self.compared.borrow_mut().show_count(done, all, &format!("{all} keys"));
+            }
+            Progress::Compared(all, _) => {
+                self.compared.borrow_mut().clear();
+                format!("compared {}: no difference", format_count(all as usize, "key"))
+            }
+            Progress::Fencing => {
+                self.fenced.set(Some(Instant::now()));
+                "fencing the source: writes pause".into()
+            }
+            Progress::Copied(revision) => {
+                format!("copied revision {revision}, the leases and the users")
+            }
+            Progress::Aborted => "aborted: the source accepts writes again".into(),
+        };
+        self.output.write_note(&note);
+    }
+
+    async fn probe(&self, address: &str) -> Probe {
+        let attempt = async {
+            for socket in lookup_host(address).await? {
+                match TcpStream::connect(socket).await {
+                    Err(error) if error.kind() == ErrorKind::ConnectionRefused => {}
+                    // `localhost` may name `::1` on a machine without IPv6.
+                    Err(error)
+                        if socket.ip().is_loopback()
+                            && error.kind() == ErrorKind::AddrNotAvailable => {}
+                    connected => return connected.map(|_| Probe::Accepts),
+                }
+            }
+            Ok(Probe::Refuses)
+        };
+        let probe =
+            timeout(PROBE_TIMEOUT, attempt).await.unwrap_or(Err(ErrorKind::TimedOut.into()));
+        probe.unwrap_or_else(|error| Probe::Unknown(error.to_string()))
+    }
+
+    async fn stop_source(&self) -> Result<bool, Error> {
+        let Some(command) = &self.stop else {
+            self.output
+                .write_note("now disable and kill all members of the source; waiting for that");
+            return Ok(false);
+        };
+        self.output.write_note(&format!("stopping the source: {command}"));
+        // Standard output is for the result.
+        let status = process::Command::new("sh")
+            .args(["-c", command])
+            .stdout(Stdio::from(io::stderr()))
+            .status();
+        match status {
+            Ok(status) if status.success() => Ok(true),
+            Ok(status) => Err(Error::StopFailed(status.to_string())),
+            Err(error) => Err(Error::StopFailed(error.to_string())),
+        }
+    }
+}
+
+fn problem(error: Error) -> Problem {
+    let anew = "stop the standby's servers, and start them with empty data directories";
+    let (exit, hint) = match &error {
+        Error::Source(_) => (
+            Exit::NotSent,
+            "check --source and its login; raft status shows if a take-over is still in progress",
+        ),
+        Error::Cluster(_) => (Exit::Unknown, GO_ON),
+        Error::NoStandby => {
+            (Exit::Refused, "start empty servers with --source, and name them in --endpoints")
+        }
+        Error::Promoted => {
+            (Exit::Refused, "it may have accepted writes, so the source must never serve again")
+        }
+        Error::OtherSource { .. } => (Exit::Identity, "give the same --source as to the servers"),
+        Error::Diverged(_) | Error::Differs { .. } => (Exit::Damaged, anew),
+        Error::ForeignFence(_) => (
+            Exit::Refused,
+            "find its cause: damage, or another standby; etcdctl alarm disarm clears it",
+        ),
+        Error::FenceLifted => (Exit::Refused, "run raft take-over --abort, and then begin again"),
+        Error::Unreachable(..) => (
+            Exit::Refused,
+            "start or remove that member, or run this command on a machine that reaches all these addresses",
+        ),
+        Error::StopFailed(_) | Error::NotStopped(..) => (
+            Exit::Refused,
+            "the source is still fenced; run the command again, or with --abort; if a machine is lost, --source-lost",
+        ),
+        Error::NotLost => (Exit::Refused, "leave out --source-lost, and nothing is lost"),
+        Error::Unfit(_) | Error::Stalled(_) | Error::OutOfTurn => {
+            (Exit::Refused, "see raft status; then run the command again, or with --abort")
+        }
+    };
+    Problem::new(exit, error.to_string()).hint(hint)
+}

@@ -1,0 +1,80 @@
+//! The options that name the source of a standby, for `raft server` and `raft take-over`.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use raftwright_etcd::source::{SourceConfig, SourceUrl};
+use raftwright_http::HttpAddress;
+
+use crate::errors::Problem;
+use crate::host::environment::or_variable;
+use crate::host::machine::{HostLocation, locate_host};
+
+type SourceUrls = Vec<SourceUrl>;
+
+#[derive(Clone, Debug, Default, PartialEq, Args)]
+pub(crate) struct SourceArgs {
+    /// Client URLs of the etcd, or the other cluster, of which this cluster is a standby [env: RAFT_SOURCE=]
+    #[arg(long, value_name = "URLS", value_parser = urls)]
+    source: Option<SourceUrls>,
+    /// Certificates of the issuers of the source's certificates (PEM) [env: RAFT_SOURCE_CA=]
+    #[arg(long, value_name = "FILE")]
+    source_ca: Option<PathBuf>,
+    /// Client certificate for the source (PEM) [env: RAFT_SOURCE_CERT=]
+    #[arg(long, value_name = "FILE")]
+    source_cert: Option<PathBuf>,
+    /// Private key of --source-cert [env: RAFT_SOURCE_KEY=]
+    #[arg(long, value_name = "FILE")]
+    source_key: Option<PathBuf>,
+    /// User at the source, with the role root [env: RAFT_SOURCE_USER=]
+    #[arg(long, value_name = "NAME")]
+    source_user: Option<String>,
+    /// File with the password of --source-user [env: RAFT_SOURCE_PASSWORD_FILE=]
+    #[arg(long, value_name = "FILE")]
+    source_password_file: Option<PathBuf>,
+}
+
+fn urls(text: &str) -> Result<SourceUrls, String> {
+    text.split(',').map(|url| url.trim().parse()).collect()
+}
+
+fn both<A, B>(pair: (Option<A>, Option<B>), names: &str) -> Result<Option<(A, B)>, Problem> {
+    match pair {
+        (Some(one), Some(other)) => Ok(Some((one, other))),
+        (None, None) => Ok(None),
+        _ => Err(Problem::usage(format!("{names} belong together")).hint("give both, or neither")),
+    }
+}
+
+impl SourceArgs {
+    /// Returns the source, if there is one, and checks its files.
+    pub(crate) fn load(self) -> Result<Option<SourceConfig>, Problem> {
+        let file = |given, name| or_variable(given, name, |text| Ok(PathBuf::from(text)));
+        let ca = file(self.source_ca, "RAFT_SOURCE_CA")?;
+        let (cert, key) = (
+            file(self.source_cert, "RAFT_SOURCE_CERT")?,
+            file(self.source_key, "RAFT_SOURCE_KEY")?,
+        );
+        let certificate = both((cert, key), "--source-cert and --source-key")?;
+        let user = or_variable(self.source_user, "RAFT_SOURCE_USER", |text| Ok(text.into()))?;
+        let password = file(self.source_password_file, "RAFT_SOURCE_PASSWORD_FILE")?;
+        let login = both((user, password), "--source-user and --source-password-file")?;
+        let Some(urls) = or_variable(self.source, "RAFT_SOURCE", urls)? else { return Ok(None) };
+        if (ca.is_some() || certificate.is_some()) && urls.iter().any(|url| !url.is_tls) {
+            let what = "certificates for the source protect nothing at a URL without https";
+            return Err(Problem::usage(what).hint("begin each URL in --source with https://"));
+        }
+        let config = SourceConfig { urls, ca, certificate, login };
+        config.check().map_err(|why| Problem::usage(format!("cannot use the source: {why}")))?;
+        Ok(Some(config))
+    }
+}
+
+/// Returns `true` if the source has the port of this address on this machine.
+pub(crate) fn is_at_source(address: &HttpAddress, source: Option<&SourceConfig>) -> bool {
+    let mut urls = source.into_iter().flat_map(|source| &source.urls);
+    urls.any(|url| {
+        address.tcp().is_some_and(|own| own.port() == url.address.port())
+            && matches!(locate_host(url.host()), HostLocation::Here)
+    })
+}

@@ -1,0 +1,223 @@
+//! The input and output of a [standby](raftwright_store::standby): a client of its source, and the thread on which its
+//! leader follows. The decisions are in the store.
+
+mod calls;
+mod connection;
+mod snapshot;
+
+use std::cell::Cell;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{fmt, io, thread};
+
+use bytes::Bytes;
+use raftwright::client::Client;
+use raftwright::{Leadership, Node, StateMachine};
+use raftwright_protocol::client_core::ClientError;
+use raftwright_protocol::{Address, Consistency, Reason};
+use raftwright_store::Store;
+use raftwright_store::standby::{self, Cluster, Error, Source};
+use tokio::time::sleep;
+use tracing::{Dispatch, dispatcher};
+
+use connection::Connection;
+
+/// Time limit of the leader's own requests. To publish an import takes seconds for each gigabyte.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Pause while a new leader has not made its store a standby yet.
+const BEGIN_PAUSE: Duration = Duration::from_millis(20);
+
+/// A client URL of etcd's API.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SourceUrl {
+    /// Host and port.
+    pub address: Address,
+    /// The scheme is `https`.
+    pub is_tls: bool,
+}
+
+/// The members of a source, and the way to log in there. The files are read anew for each connection.
+#[derive(Clone, Debug, Default)]
+pub struct SourceConfig {
+    /// At least one URL.
+    pub urls: Vec<SourceUrl>,
+    /// Certificates of the issuers of the source's certificates (PEM). `https` needs them.
+    pub ca: Option<PathBuf>,
+    /// Files with a client certificate and its key (PEM).
+    pub certificate: Option<(PathBuf, PathBuf)>,
+    /// Name of a user, and the file with the password.
+    pub login: Option<(String, PathBuf)>,
+}
+
+/// Connects to the members of a source in turn.
+#[derive(Debug)]
+pub struct Connector {
+    config: SourceConfig,
+    next: Cell<usize>,
+    /// Only a member of the standby can take snapshots: it gets their users, and has a directory for their files.
+    member: Option<(Node<Store>, PathBuf)>,
+}
+
+/// The cluster of a standby, as one of its members or a client reaches it.
+#[derive(Debug)]
+pub enum StandbyCluster {
+    /// This process is a member.
+    Node(Node<Store>),
+    /// This process is a client.
+    Client(Client),
+}
+
+impl FromStr for SourceUrl {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let wrong = || format!("'{text}' is not a client URL such as https://10.0.0.1:2379");
+        let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
+        let address = rest.trim_end_matches('/').parse().map_err(|_| wrong())?;
+        let is_known = matches!(scheme, "http" | "https");
+        is_known.then_some(Self { address, is_tls: scheme == "https" }).ok_or_else(wrong)
+    }
+}
+
+impl SourceUrl {
+    /// Returns the host, which is `localhost` if the URL has none.
+    #[must_use]
+    pub fn host(&self) -> &str {
+        self.address.host().unwrap_or("localhost")
+    }
+
+    /// Returns `HOST:PORT`.
+    fn authority(&self) -> String {
+        format!("{}{}", if self.address.is_hostless() { "localhost" } else { "" }, self.address)
+    }
+}
+
+impl fmt::Display for SourceUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "http{}://{}", if self.is_tls { "s" } else { "" }, self.authority())
+    }
+}
+
+impl Connector {
+    /// Creates a connector for a command.
+    #[must_use]
+    pub const fn new(config: SourceConfig) -> Self {
+        Self { config, next: Cell::new(0), member: None }
+    }
+
+    /// Connects to the next member that can answer a linearizable read.
+    ///
+    /// # Errors
+    /// None can. The text has the reason for each.
+    pub async fn connect(&self) -> Result<impl Source + use<>, Error> {
+        let (urls, mut failures) = (&self.config.urls, Vec::new());
+        for _ in urls {
+            let url = &urls[self.next.replace(self.next.get() + 1) % urls.len()];
+            let attempt = async {
+                let connection = Connection::open(&self.config, url, self.member.clone()).await?;
+                connection.revision().await.map(|_| connection)
+            };
+            match attempt.await {
+                Err(Error::Source(why)) => failures.push(why),
+                result => return result,
+            }
+        }
+        // The same failures must give the same text, whichever member was first.
+        failures.sort();
+        Err(Error::Source(failures.join("; ")))
+    }
+}
+
+/// Returns the milliseconds since 1970.
+#[must_use]
+pub fn date_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
+}
+
+fn cluster_error(error: ClientError) -> Error {
+    match error.reason {
+        Some(Reason::Full { .. }) => Error::Unfit(format!("{error}; raise the standby's quota")),
+        _ => Error::Cluster(format!("the standby's cluster has failed: {error}")),
+    }
+}
+
+impl Cluster for StandbyCluster {
+    async fn write(&self, command: Bytes) -> Result<Bytes, Error> {
+        let written = match self {
+            Self::Node(node) => node.append(command),
+            Self::Client(client) => client.write(command),
+        };
+        Ok(written.await.map_err(cluster_error)?.response)
+    }
+
+    async fn read(&self, query: Bytes) -> Result<Bytes, Error> {
+        let fresh = Consistency::Linearizable;
+        match self {
+            Self::Node(node) => {
+                node.read_inline(fresh, |store| store.query(&query), |_, _| true).await
+            }
+            Self::Client(client) => client.read(query, fresh).await.map(|read| read.0.response),
+        }
+        .map_err(cluster_error)
+    }
+
+    async fn sleep(&self, ms: u64) {
+        sleep(Duration::from_millis(ms)).await;
+    }
+
+    fn date_ms(&self) -> u64 {
+        date_ms()
+    }
+}
+
+/// Starts the thread on which a node follows a source whenever it leads. Snapshots pass through files without a name
+/// in `dir`. The thread ends with the node.
+///
+/// # Errors
+/// The system has no thread left.
+pub fn follow_source(node: &Node<Store>, config: SourceConfig, dir: PathBuf) -> io::Result<()> {
+    let node = node.with_timeout(LEADER_TIMEOUT).without_request_tokens();
+    let connector = Connector { member: Some((node.clone(), dir)), ..Connector::new(config) };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let follow = async move || {
+        let (mut roles, mut leads) = (node.leadership(), false);
+        loop {
+            tokio::select! {
+                role = roles.next() => match role {
+                    Some(role) => leads = matches!(role, Leadership::Leader { .. }),
+                    None => return,
+                },
+                () = follow_as_leader(&node, &connector), if leads => leads = false,
+            }
+        }
+    };
+    let log = dispatcher::get_default(Dispatch::clone);
+    let run = move || dispatcher::with_default(&log, || runtime.block_on(follow()));
+    thread::Builder::new().name("standby".into()).spawn(run).map(drop)
+}
+
+async fn follow_as_leader(node: &Node<Store>, connector: &Connector) {
+    let read = |store: &Store| (store.is_standby(), store.standby().is_some());
+    loop {
+        match node.read_inline(Consistency::Linearizable, read, |_, _| true).await {
+            Ok((true, true)) => break,
+            Ok((false, true)) => return,
+            Ok((false, false)) => {
+                return tracing::warn!(target: "raft", "--source is ignored, because this cluster has data of its own; a standby needs empty data directories");
+            }
+            _ => sleep(BEGIN_PAUSE).await,
+        }
+    }
+    let urls: Vec<String> = connector.config.urls.iter().map(ToString::to_string).collect();
+    tracing::info!(target: "raft", "this cluster is a standby, and follows {}", urls.join(","));
+    let log = |error: &Error| match error {
+        Error::Promoted => {
+            tracing::info!(target: "raft", "this cluster is promoted, and accepts writes")
+        }
+        _ => tracing::warn!(target: "raft", "{error}"),
+    };
+    standby::follow(&StandbyCluster::Node(node.clone()), async || connector.connect().await, log)
+        .await;
+}

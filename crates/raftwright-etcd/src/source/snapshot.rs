@@ -1,0 +1,131 @@
+//! A snapshot of the source: it is downloaded into a file without a name, and read from there on another thread.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::mem;
+
+use raftwright::Node;
+use raftwright::users::{AdminCommand, Users, UsersView};
+use raftwright_protocol::Index;
+use raftwright_store::standby::{Error, Records};
+use raftwright_store::{Record, Store};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::spawn_blocking;
+
+use super::calls::LONG_TIMEOUT;
+use super::cluster_error;
+use super::connection::Connection;
+use crate::database::import::Database;
+use crate::messages::SnapshotResponse;
+use crate::services::auth::new_token_key;
+
+/// Bytes of records that are passed on at once.
+const BATCH_BYTES: usize = 1 << 20;
+
+/// Records, or the end of them. A channel that is just closed is no end.
+type Batch = io::Result<Option<Vec<Record>>>;
+
+pub(super) struct SnapshotRecords(mpsc::Receiver<Batch>);
+
+fn unfit(error: io::Error) -> Error {
+    Error::Unfit(format!("its snapshot: {error}"))
+}
+
+impl Records for SnapshotRecords {
+    async fn next(&mut self) -> Result<Option<Vec<Record>>, Error> {
+        let lost = || Err(io::ErrorKind::UnexpectedEof.into());
+        self.0.recv().await.unwrap_or_else(lost).map_err(unfit)
+    }
+}
+
+/// Takes a snapshot, and gives the node its users. Returns its compacted revision and its records.
+pub(super) async fn take(source: &Connection) -> Result<(u64, SnapshotRecords), Error> {
+    let (node, dir) = source.member.as_ref().ok_or(Error::NoStandby)?;
+    // Another leader may copy newer users meanwhile.
+    node.ready().await.map_err(cluster_error)?;
+    let before = node.users();
+    let mut file = tempfile::tempfile_in(dir).map_err(unfit)?;
+    let mut responses = source.stream("Maintenance/Snapshot", &(), LONG_TIMEOUT).await?;
+    while let Some(response) = responses.next::<SnapshotResponse>(LONG_TIMEOUT).await? {
+        file.write_all(&response.blob).map_err(unfit)?;
+    }
+    let ((opened, head), (batches, records)) = (oneshot::channel(), mpsc::channel(4));
+    spawn_blocking(move || batches.blocking_send(read(file, opened, &batches).map(|()| None)));
+    let mut records = SnapshotRecords(records);
+    let Ok((compacted, users)) = head.await else {
+        return Err(records.next().await.err().unwrap_or(Error::NoStandby));
+    };
+    let commands = changes(before.whole_view(), users.whole_view());
+    replace_users(node, before.last_change(), commands).await?;
+    Ok((compacted, records))
+}
+
+fn read(
+    file: File,
+    opened: oneshot::Sender<(u64, Users)>,
+    batches: &mpsc::Sender<Batch>,
+) -> io::Result<()> {
+    let progress = &mut |_, _| {};
+    let mut database = Database::open(file, progress)?;
+    if !database.file.is_checked {
+        return Err(io::Error::other("it lacks its hash"));
+    }
+    // If nobody waits any more, the first batch ends this.
+    let _received = opened.send((database.compacted, database.users()?));
+    let send = |batch| {
+        batches.blocking_send(Ok(Some(batch))).map_err(|_| io::ErrorKind::BrokenPipe.into())
+    };
+    let (mut batch, mut bytes) = (Vec::new(), 0);
+    database.visit_changes(|key, value, numbers| {
+        let malformed =
+            || io::Error::other(format!("a key at revision {} is malformed", numbers[1]));
+        batch.push(Record::checked(key, value, numbers).ok_or_else(malformed)?);
+        bytes += key.len() + value.len();
+        if bytes < BATCH_BYTES {
+            return Ok(());
+        }
+        bytes = 0;
+        send(mem::take(&mut batch))
+    })?;
+    send(batch)
+}
+
+async fn replace_users(
+    node: &Node<Store>,
+    since: Index,
+    commands: Vec<AdminCommand>,
+) -> Result<(), Error> {
+    let command = AdminCommand::IfUnchanged { since, commands };
+    let (result, _) = node.administer(command).await.map_err(cluster_error)?;
+    result.map_err(|why| Error::Cluster(format!("cannot copy the users: {why}")))
+}
+
+/// Returns the commands that make users and roles equal to the wanted ones. Logins that are not affected stay valid.
+fn changes(own: &UsersView, wanted: &UsersView) -> Vec<AdminCommand> {
+    let users = own.users.keys().filter(|name| !wanted.users.contains_key(*name)).cloned();
+    let roles = own.roles.keys().filter(|name| !wanted.roles.contains_key(*name)).cloned();
+    let mut commands: Vec<_> = users.map(|name| AdminCommand::RemoveUser { name }).collect();
+    commands.extend(roles.map(|name| AdminCommand::RemoveRole { name }));
+    // A user can have the role root without an entry for it, but loses it with the entry.
+    let has_removed = !commands.is_empty();
+    for (name, role) in
+        wanted.roles.iter().filter(|(name, role)| own.roles.get(*name) != Some(role))
+    {
+        commands.push(AdminCommand::SetRole { name: name.clone(), permissions: role.0.clone() });
+    }
+    for (name, user) in &wanted.users {
+        let known = own.users.get(name);
+        if has_removed || known.is_none_or(|known| known.roles != user.roles) {
+            commands.push(AdminCommand::SetUser { name: name.clone(), roles: user.roles.clone() });
+        }
+        if known.map_or("", |known| &known.password_hash) != user.password_hash {
+            let (name, hash) = (name.clone(), user.password_hash.clone());
+            commands.push(AdminCommand::SetPassword { name, hash });
+        }
+    }
+    if own.token_key.is_some() != wanted.token_key.is_some() {
+        let token_key = wanted.token_key.is_some().then(new_token_key);
+        commands.push(AdminCommand::RequireLogins { token_key });
+    }
+    commands
+}
