@@ -6,7 +6,7 @@ use std::io::{self, Read, Write};
 use crate::snapshot::SnapshotReader;
 
 /// Maximum number of alarms. Further ones are ignored; the store refuses puts already.
-const ALARMS_MAX: usize = 128;
+pub(crate) const ALARMS_MAX: usize = 128;
 
 /// Members for which a client has set one kind of alarm: `NOSPACE`, or `CORRUPT`, which is a fence.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

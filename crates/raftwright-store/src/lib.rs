@@ -49,7 +49,7 @@ use raftwright_server::{
     Entry, Index, NotAdmitted, Output, Permissions, Show, Snapshot, StateMachine, Usage,
 };
 
-use alarms::Alarms;
+use alarms::{ALARMS_MAX, Alarms};
 use command::answer::encode_txn;
 use command::parse_single_put;
 use map::VersionedMap;
@@ -151,6 +151,9 @@ impl Store {
 
     /// Name of the staged bytes in the [`Usage`]. Only a standby reports them.
     pub const STAGED: &str = "staged";
+
+    /// Name of the ids of the fences in the [`Usage`]. Only a fenced store reports them.
+    pub const FENCES: &str = "fences";
 
     /// Creates an empty store.
     #[must_use]
@@ -603,11 +606,13 @@ impl StateMachine for Store {
             bytes_max,
         };
         let history = self.map.history_bytes();
+        let fences = (Self::FENCES, 8 * self.fences.0.len() as u64, 8 * ALARMS_MAX as u64);
         let staged = (Self::STAGED, self.staged.bytes, self.limits.map_bytes_max);
         [self.text_log_usage(), self.map_usage(history), self.history_usage()]
             .into_iter()
             .chain(self.memory_usage(history))
             .chain(self.is_following().then_some(staged))
+            .chain(Some(fences).filter(|(_, bytes, _)| *bytes > 0))
             .map(fill)
             .collect()
     }

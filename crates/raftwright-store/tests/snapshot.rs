@@ -163,7 +163,7 @@ fn the_snapshot_formats_do_not_change() {
     };
     let changes: String = replaced.map(change).collect();
     let map = format!("{}{}{current}{}{changes}", number(5), number(1), number(4));
-    let no_leases_or_flags = number(0).repeat(3);
+    let no_leases_or_flags = number(0).repeat(4) + "00000000" + &number(0);
     assert_eq!(hex(&saved(&small())), format!("{text}{map}{no_leases_or_flags}"));
 
     let put = Command::from(Txn::put("k", "v")).encode();

@@ -6,6 +6,7 @@
 //! once or repeatedly (`watch`).
 
 pub(super) mod report;
+pub(super) mod store;
 pub(super) mod survey;
 #[cfg(test)]
 mod tests;
@@ -15,18 +16,16 @@ mod watch;
 use std::time::Duration;
 
 use clap::Args;
-use raftwright_protocol::{Address, Consistency, NodeStatus, Sections, ServerReport};
-use raftwright_store::Store;
-use raftwright_store::standby::Phase;
+use raftwright_protocol::{Address, NodeStatus, Sections, ServerReport};
 use serde_json::Value;
 
-use super::take_over::read_standby;
 use crate::client::{ClientArgs, ClientConfig};
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::output::{Format, Printer};
 use crate::values::parse_interval;
 use report::StatusReport;
+use store::StoreState;
 use survey::SurveyedServer;
 
 #[derive(Debug, PartialEq, Args)]
@@ -56,19 +55,9 @@ fn show_status_once(config: &ClientConfig, output: &Printer) -> Result<StatusRep
     Ok(report)
 }
 
-/// Asks all servers for their status, and the most advanced one for the state of a standby.
 fn look(config: &ClientConfig, output: &Printer) -> Result<StatusReport, Problem> {
-    let mut report = StatusReport::of(survey::survey_servers(config, Sections::STATUS)?);
-    let answers = report.rows.iter().filter_map(|row| Some((row, row.answer.as_ref().ok()?)));
-    let newest = answers.max_by_key(|(_, status)| status.applied_index);
-    if let Some((row, status)) = newest
-        && status.stats.usage.iter().any(|usage| usage.what == Store::STAGED)
-    {
-        let endpoints = row.address.parse().into_iter().collect();
-        let read = read_standby(&ClientConfig { endpoints, ..*config }, output, Consistency::Local);
-        report.standby = read.ok().filter(|standby| standby.phase != Phase::Promoted);
-    }
-    Ok(report)
+    let report = StatusReport::of(survey::survey_servers(config, Sections::STATUS)?);
+    Ok(StatusReport { store: StoreState::of(&report, config, output), ..report })
 }
 
 /// Returns the status of one server that answered, as a JSON object.

@@ -91,11 +91,11 @@ pub(super) fn read_standby(
     config: &ClientConfig,
     output: &Printer,
     consistency: Consistency,
-) -> Result<Standby, Problem> {
+) -> Result<Option<Standby>, Problem> {
     let read = config.store_client(output)?.read(Query::Standby.encode(), consistency).wait();
     match Answer::decode(&read.map_err(|error| config.problem(&error, READ))?.0.response) {
-        Ok(Answer::Standby(Some(standby))) => Ok(*standby),
-        _ => Err(problem(Error::NoStandby)),
+        Ok(Answer::Standby(standby)) => Ok(standby.map(|standby| *standby)),
+        _ => Ok(None),
     }
 }
 
@@ -108,7 +108,17 @@ impl TakeOverArgs {
                 "give the same --source as to the servers; if it is lost for good, --source-lost";
             return Err(Problem::usage("the take-over needs the URLs of the source").hint(hint));
         }
-        let state = read_standby(&config, output, Consistency::Linearizable)?;
+        let read = || read_standby(&config, output, Consistency::Linearizable);
+        let state = match read()? {
+            Some(state) => state,
+            None => {
+                // This changes nothing. A new leader with a source holds it back until its store is a standby.
+                let barrier =
+                    config.store_client(output)?.write(Command::RenewLeases(Vec::new()).encode());
+                barrier.wait().map_err(|error| config.problem(&error, READ))?;
+                read()?.ok_or_else(|| problem(Error::NoStandby))?
+            }
+        };
         if state.phase == Phase::Promoted && !self.abort {
             let object = json!({ "promoted": true, "revision": state.revision, "fenced_ms": null });
             return output.write_line("this cluster is promoted already", object);

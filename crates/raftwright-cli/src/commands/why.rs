@@ -11,6 +11,8 @@ mod wording;
 use raftwright_protocol::Sections;
 use serde_json::json;
 
+use super::status::report::StatusReport;
+use super::status::store::StoreState;
 use super::status::survey::survey_servers;
 
 pub use super::status::survey::{NoAnswer, SurveyedServer};
@@ -20,15 +22,25 @@ use crate::errors::Problem;
 use crate::output::{Format, with_format_version};
 
 pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> {
-    let heard = survey_servers(&client.load(context)?, Sections::DIAGNOSIS)?;
-    let (text, problem) = explain(&heard, context.output.format);
+    let config = client.load(context)?;
+    let heard = survey_servers(&config, Sections::DIAGNOSIS)?;
+    let store = StoreState::of(&StatusReport::of(heard.clone()), &config, &context.output);
+    let (text, problem) = explain_with(&heard, &store, context.output.format);
     context.output.write_text(&text)?;
     problem.map_or(Ok(()), Err)
 }
 
 /// Returns the output of `raft why` for these answers, and its error if anything is wrong.
 pub fn explain(heard: &[SurveyedServer], format: Format) -> (String, Option<Problem>) {
-    let verdict = findings::find_problems(heard);
+    explain_with(heard, &StoreState::default(), format)
+}
+
+fn explain_with(
+    heard: &[SurveyedServer],
+    store: &StoreState,
+    format: Format,
+) -> (String, Option<Problem>) {
+    let verdict = findings::find_problems(heard, store);
     let line = |finding| with_format_version(json!(finding)).to_string() + "\n";
     let text = match format {
         Format::Table => view::format_findings(&verdict),

@@ -64,6 +64,7 @@ const VARIABLES: &str = "\
 | `RAFT_LOCAL_USERS` | `--local-users` of a server |
 | `RAFT_INSECURE` | `--insecure` of a server; for a client, that the servers have it: `true` or `false` |
 | `RAFT_PEER_CERT`, `RAFT_PEER_KEY`, `RAFT_PEER_CA`, `RAFT_PEER_PLAINTEXT` | `--peer-cert`, `--peer-key`, `--peer-ca`, `--peer-plaintext` of a server |
+| `RAFT_SOURCE`, `RAFT_SOURCE_CA`, `RAFT_SOURCE_CERT`, `RAFT_SOURCE_KEY`, `RAFT_SOURCE_USER`, `RAFT_SOURCE_PASSWORD_FILE` | `--source` and its options, of a server and of `raft take-over` |
 | `RAFT_ENDPOINTS`, `RAFT_TIMEOUT` | `--endpoints`, `--timeout` of a client |
 | `RAFT_OUTPUT` | `--output` |
 ";

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use crate::Store;
 use crate::command::refusal::Refusal;
 use crate::command::txn::Keys;
+use crate::standby::Phase;
 
 use super::VersionedMap;
 use super::history::ChangeId;
@@ -24,15 +25,12 @@ impl Store {
     /// with the id of its record exists any more, because its owner has lost it. Returns the number of those.
     ///
     /// The store keeps its newest revision, so that the bump of a restore leads above all that clients have seen.
-    /// It must serve nobody before that bump. Leases and messages stay as they are.
+    /// It must serve nobody before that bump. Leases and messages stay as they are. A standby is promoted.
     ///
     /// # Errors
-    /// The revision is compacted, or in the future, or the store is a standby. Nothing was changed.
+    /// The revision is compacted, or in the future. Nothing was changed.
     pub fn rewind(&mut self, revision: u64) -> Result<u64, Refusal> {
         let (old, all) = (&self.map, Keys::From(Bytes::new()));
-        if self.is_following() {
-            return Err(Refusal::Standby);
-        }
         if revision == 0 {
             return Err(Refusal::Compacted { oldest: old.oldest });
         }
@@ -53,6 +51,10 @@ impl Store {
             map.bytes += record.size();
         }
         self.map = map;
+        if let Some(mut standby) = self.standby.take_if(|it| it.phase != Phase::Promoted) {
+            self.promote(&mut standby);
+            self.standby = Some(standby);
+        }
         Ok(left_out)
     }
 }

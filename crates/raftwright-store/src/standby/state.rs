@@ -64,6 +64,8 @@ pub struct Standby {
     pub complete_ms: u64,
     /// Revision and date of the look that will be the next `complete_ms`.
     awaited: [u64; 2],
+    /// Cluster time of the last step.
+    time_ms: u64,
     /// Number of the last step that has staged bytes.
     pub piece: u64,
     /// Version of the source's users and roles that were copied. An error says why they could not be; it is empty
@@ -110,6 +112,7 @@ impl Standby {
             seen_ms: 0,
             complete_ms: date_ms,
             awaited: [0; 2],
+            time_ms: 0,
             piece: 0,
             users: Err(String::new()),
             problem: String::new(),
@@ -204,7 +207,7 @@ impl Standby {
         }
         let ids = [self.epoch, self.first_epoch, self.source, self.piece];
         let revisions = [self.revision, self.source_revision, self.final_revision, self.awaited[0]];
-        let dates = [self.awaited[1], self.seen_ms, self.complete_ms];
+        let dates = [self.awaited[1], self.seen_ms, self.complete_ms, self.time_ms];
         ids.iter().chain(&revisions).chain(&dates).for_each(|number| to.put_u64_le(*number));
         put_piece(to, self.problem.as_bytes());
         put_list(to, &self.addresses, |old, to| {
@@ -230,6 +233,7 @@ impl Standby {
             awaited: [from.u64()?, from.u64()?],
             seen_ms: from.u64()?,
             complete_ms: from.u64()?,
+            time_ms: from.u64()?,
             problem: from.text()?,
             addresses: from.list(usize::MAX, old)?,
         })
@@ -293,6 +297,7 @@ impl Store {
             Some(standby) if standby.allows(&step, has_unknown_lease) => standby.clone(),
             _ => return Answer::Refused(Refusal::OutOfTurn),
         };
+        standby.time_ms = time_ms;
         match step {
             Step::Begin => {}
             Step::Seen { revision, date_ms } => standby.see(revision, date_ms),
@@ -333,16 +338,19 @@ impl Store {
             Step::Hold { address, .. } => {
                 standby.addresses.iter_mut().for_each(|old| old.is_held |= old.address == address);
             }
-            Step::Promote { .. } | Step::PromoteAlone => {
-                if step == Step::PromoteAlone {
-                    self.map.bump_revision(date_ms);
-                }
-                self.map.restart_leases(time_ms, UNKNOWN_TTL_MS);
-                (standby.phase, self.staged) = (Phase::Promoted, Staged::default());
+            Step::Promote { .. } => self.promote(&mut standby),
+            Step::PromoteAlone => {
+                self.map.bump_revision(date_ms);
+                self.promote(&mut standby);
             }
             Step::Abort => standby.abort(),
         }
         Answer::Standby(Some(self.standby.insert(standby).clone().into()))
+    }
+
+    pub(crate) fn promote(&mut self, standby: &mut Standby) {
+        self.map.restart_leases(standby.time_ms, UNKNOWN_TTL_MS);
+        (standby.phase, self.staged) = (Phase::Promoted, Staged::default());
     }
 
     /// Returns the staged bytes that a step continues, with its own. Any others are dropped.

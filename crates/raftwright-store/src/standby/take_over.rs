@@ -147,16 +147,22 @@ pub async fn abort<S: Source>(
 /// # Errors
 /// It has no data, or the source answers.
 pub async fn check_lost(cluster: &impl Cluster) -> Result<Standby, Error> {
-    // A look that began before the loss may still be on its way into the log.
-    cluster.sleep(LOOK_MS).await;
-    let before = read_state(cluster).await?;
-    cluster.sleep(SILENCE_MS).await;
-    match read_state(cluster).await? {
-        Standby { phase: Phase::Promoted, .. } => Err(Error::Promoted),
-        Standby { phase: Phase::Importing, .. } => Err(Error::Stalled("it has no data yet".into())),
-        state if state.seen_ms != before.seen_ms => Err(Error::NotLost),
-        state => Ok(state),
+    let (mut state, mut looks) = (read_state(cluster).await?, 0);
+    for _ in 0..SILENCE_MS / LOOK_MS {
+        match state.phase {
+            Phase::Promoted => return Err(Error::Promoted),
+            Phase::Importing => return Err(Error::Stalled("it has no data yet".into())),
+            _ => cluster.sleep(LOOK_MS).await,
+        }
+        // This changes nothing, but shows that a look could have been committed.
+        let before = std::mem::replace(&mut state, apply_step(cluster, Step::Compact(0)).await?);
+        looks += u32::from(state.seen_ms != before.seen_ms);
+        // One look from before the loss may have been on its way into the log.
+        if looks > 1 {
+            return Err(Error::NotLost);
+        }
     }
+    Ok(state)
 }
 
 /// Promotes a standby whose source is lost for good. Returns the state with which it ended.

@@ -1,13 +1,12 @@
 //! Status report of a cluster, derived from its members' answers: the problems, the reason for a missing
 //! leader, and the next step for an operator. Sends no requests.
 
-use raftwright_etcd::source::date_ms;
 use raftwright_protocol::{
     KnownMember, MembershipState, NodeId, NodeStatus, ProblemKind, ServerRole, SnapshotsView,
 };
 use raftwright_server::notice::{add_command, replace_command};
-use raftwright_store::standby::{Phase, Standby};
 
+use super::store::StoreState;
 use super::survey::{self, NoAnswer, SurveyedServer};
 use crate::commands::recover;
 use crate::commands::verify::refill_command;
@@ -19,9 +18,6 @@ use crate::values::address;
 /// Number of missing entries above which a member is reported as behind.
 const LAG_HIGH: u64 = 10_000;
 
-/// Time without a look at its source after which a standby is reported, in milliseconds.
-const SILENCE_MS: u64 = 15_000;
-
 /// Report of `raft status`: the state of a cluster, as far as its members answered.
 #[derive(Debug)]
 pub(in crate::commands) struct StatusReport {
@@ -32,7 +28,7 @@ pub(in crate::commands) struct StatusReport {
     pub(in crate::commands) why: Option<String>,
     /// Members in the order of their ids, then other servers that were asked.
     pub(in crate::commands) rows: Vec<ServerRow>,
-    pub(super) standby: Option<Standby>,
+    pub(super) store: StoreState,
 }
 
 /// One server in the report of `raft status`.
@@ -81,25 +77,6 @@ pub(in crate::commands) enum IssueKind {
     Other,
 }
 
-/// Returns what is wrong with a standby.
-pub(super) fn standby_problem(standby: &Standby) -> Option<String> {
-    let is_silent = date_ms().saturating_sub(standby.seen_ms.max(standby.complete_ms)) > SILENCE_MS;
-    Some(match (standby.phase, standby.trouble()) {
-        (Phase::Fencing | Phase::Stopping, _) => {
-            "the source may be fenced; if raft take-over has ended, run it again, or with --abort"
-                .into()
-        }
-        (_, Some(why)) if standby.has_diverged => {
-            format!("the standby has stopped following: {why}")
-        }
-        (_, Some(why)) => why.into(),
-        _ if is_silent => {
-            "the leader does not follow the source; start all servers with --source".into()
-        }
-        _ => return None,
-    })
-}
-
 impl StatusReport {
     pub(in crate::commands) fn of(mut seen: Vec<SurveyedServer>) -> Self {
         let cluster = survey::choose_cluster(&seen);
@@ -133,11 +110,11 @@ impl StatusReport {
             row.find_issues(cluster, commit, contact.as_deref());
         }
         let why = leader.is_none().then(|| explain_missing_leader(&rows, cluster));
-        Self { cluster, leader, why, rows, standby: None }
+        Self { cluster, leader, why, rows, store: StoreState::default() }
     }
 
     pub(in crate::commands) fn has_no_problem(&self) -> bool {
-        self.are_servers_well() && self.standby.as_ref().and_then(standby_problem).is_none()
+        self.are_servers_well() && self.store.problem().is_none()
     }
 
     fn are_servers_well(&self) -> bool {
@@ -156,7 +133,7 @@ impl StatusReport {
     /// `None` if all is well.
     pub(in crate::commands) fn problem(&self) -> Option<Problem> {
         if self.are_servers_well() {
-            let what = self.standby.as_ref().and_then(standby_problem)?;
+            let what = self.store.problem()?;
             return Some(Problem::failed_check(Exit::NotFound, what));
         }
         if let Some(problem) = self.overriding_problem() {

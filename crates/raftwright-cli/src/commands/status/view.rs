@@ -1,13 +1,11 @@
 //! Output of the status report: a table and lines for people, one document for programs.
 
 use anstyle::{AnsiColor, Style};
-use raftwright_etcd::source::date_ms;
 use raftwright_protocol::{Index, MembershipState, NodeStatus, ServerRole, fill};
-use raftwright_store::standby::{Phase, Standby};
 use serde_json::{Map, Value, json};
 
-use super::report::{IssueKind, ServerRow, StatusReport, standby_problem};
-use crate::output::text::{format_count, format_seconds, format_size_or_dash};
+use super::report::{IssueKind, ServerRow, StatusReport};
+use crate::output::text::format_size_or_dash;
 use crate::output::{Table, with_format_version};
 
 const HEADINGS: [&str; 13] = [
@@ -36,26 +34,13 @@ pub(super) fn format_report(report: &StatusReport) -> String {
         text.push('\n');
     }
     lines.iter().for_each(|line| text.push_str(&format!("{line}\n")));
-    if let Some(standby) = &report.standby {
-        text.push_str(&format!("\n{}\n", describe_standby(standby)));
+    if let Some(standby) = report.store.describe() {
+        text.push_str(&format!("\n{standby}\n"));
     }
     if let Some(upgrade) = unfinished_upgrade(report) {
         text.push_str(&format!("\n{upgrade}\n"));
     }
     text
-}
-
-fn describe_standby(standby: &Standby) -> String {
-    let lag = format_seconds(standby.lag_ms(date_ms()));
-    match standby.phase {
-        Phase::Importing => format!("standby: importing the source, for {lag} so far"),
-        phase => format!(
-            "standby: {} at revision {}, {lag} and {} behind the source",
-            phase.name(),
-            standby.revision,
-            format_count(standby.lag_revisions() as usize, "revision")
-        ),
-    }
 }
 
 /// Returns a notice if a server supports a newer format version than the cluster uses.
@@ -159,14 +144,8 @@ fn report_object(report: &StatusReport) -> Value {
         "format": report.format(),
         "members": report.rows.iter().map(row_object).collect::<Vec<_>>(),
     });
-    if let Some(standby) = &report.standby {
-        object["standby"] = json!({
-            "phase": standby.phase.name(),
-            "revision": standby.revision,
-            "source_revision": standby.source_revision,
-            "lag_ms": standby.lag_ms(date_ms()),
-            "problem": standby_problem(standby),
-        });
+    if let Some(standby) = report.store.object() {
+        object["standby"] = standby;
     }
     object
 }

@@ -21,6 +21,7 @@ use crate::commands::status::report::{
     IssueKind, ServerRow, StatusReport, describe_incoming_snapshot, explain_missing_majority,
     join_words,
 };
+use crate::commands::status::store::StoreState;
 use crate::commands::status::survey::SurveyedServer;
 use crate::errors::Problem;
 use crate::exit::Exit;
@@ -94,7 +95,7 @@ pub(super) struct ClusterAnswers<'a> {
 }
 
 /// Returns all problems of the cluster that the servers' answers show.
-pub(super) fn find_problems(heard: &[SurveyedServer]) -> ClusterFindings {
+pub(super) fn find_problems(heard: &[SurveyedServer], store: &StoreState) -> ClusterFindings {
     let report = StatusReport::of(heard.to_vec());
     let all = heard.iter().filter_map(|seen| seen.answer.as_ref().ok());
     let is_member = |said: &&ServerReport| {
@@ -109,11 +110,14 @@ pub(super) fn find_problems(heard: &[SurveyedServer]) -> ClusterFindings {
     let mut findings: Vec<Finding> = case.find_leader_problems();
     findings.extend(case.find_member_problems());
     findings.extend(case.find_change_problems());
+    let of_store = |says| Finding::new(FindingSubject::Requests, says, Vec::new());
+    findings.extend(store.problem().map(of_store));
     findings.extend(case.find_refused_requests());
     let problem = (!findings.is_empty()).then(|| case.problem(&findings));
     if findings.is_empty() {
         findings.push(case.report_no_problem());
     }
+    findings.extend(store.describe().map(of_store));
     ClusterFindings { findings, problem }
 }
 

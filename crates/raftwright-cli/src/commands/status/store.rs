@@ -1,0 +1,91 @@
+//! What `raft status` and `raft why` say about a store that accepts no writes: a standby, or a fenced one.
+
+use raftwright_etcd::source::date_ms;
+use raftwright_protocol::{Consistency, NodeStatus};
+use raftwright_store::Store;
+use raftwright_store::standby::{Phase, Standby};
+use serde_json::{Value, json};
+
+use super::report::StatusReport;
+use crate::client::ClientConfig;
+use crate::commands::take_over::read_standby;
+use crate::output::Printer;
+use crate::output::text::{format_count, format_seconds};
+
+/// Time without a look at its source after which a standby is reported, in milliseconds.
+const SILENCE_MS: u64 = 15_000;
+
+#[derive(Debug, Default)]
+pub(in crate::commands) struct StoreState {
+    standby: Option<Standby>,
+    is_fenced: bool,
+}
+
+impl StoreState {
+    /// Takes the state of the most advanced member. Only a standby is asked again.
+    pub(in crate::commands) fn of(
+        report: &StatusReport,
+        config: &ClientConfig,
+        output: &Printer,
+    ) -> Self {
+        let has = |status: &NodeStatus, what| status.stats.usage.iter().any(|it| it.what == what);
+        let answers = report.rows.iter().filter_map(|row| Some((row, row.answer.as_ref().ok()?)));
+        let stores = answers.filter(|(_, status)| has(status, Store::MAP));
+        let Some((row, status)) = stores.max_by_key(|(_, status)| status.applied_index) else {
+            return Self::default();
+        };
+        let config =
+            ClientConfig { endpoints: row.address.parse().into_iter().collect(), ..*config };
+        let read = || read_standby(&config, output, Consistency::Local).ok().flatten();
+        let standby = has(status, Store::STAGED).then(read).flatten();
+        Self {
+            standby: standby.filter(|it| it.phase != Phase::Promoted),
+            is_fenced: has(status, Store::FENCES),
+        }
+    }
+
+    /// Returns what an operator should look into.
+    pub(in crate::commands) fn problem(&self) -> Option<String> {
+        let Some(standby) = &self.standby else {
+            let text = "the cluster is fenced, and refuses writes; unless a take-over is in progress, \
+                        raft fence --lift or etcdctl alarm disarm ends that";
+            return self.is_fenced.then(|| text.into());
+        };
+        let silence_ms = date_ms().saturating_sub(standby.seen_ms.max(standby.complete_ms));
+        Some(match (standby.phase, standby.trouble()) {
+            (Phase::Fencing | Phase::Stopping, _) => {
+                "the source may be fenced; if raft take-over has ended, run it again, or with --abort".into()
+            }
+            (_, Some(why)) if standby.has_diverged => format!("the standby has stopped following: {why}"),
+            (_, Some(why)) => why.into(),
+            _ if silence_ms > SILENCE_MS => "the leader does not follow the source; start all servers with --source".into(),
+            _ => return None,
+        })
+    }
+
+    /// Returns the line about a standby.
+    pub(in crate::commands) fn describe(&self) -> Option<String> {
+        let standby = self.standby.as_ref()?;
+        let (lag, revision) = (format_seconds(standby.lag_ms(date_ms())), standby.revision);
+        let revisions = format_count(standby.lag_revisions() as usize, "revision");
+        Some(match standby.phase {
+            Phase::Importing => format!("standby: importing the source, for {lag} so far"),
+            phase => format!(
+                "standby: {} at revision {revision}, {lag} and {revisions} behind the source",
+                phase.name()
+            ),
+        })
+    }
+
+    /// Returns a standby as a JSON object.
+    pub(super) fn object(&self) -> Option<Value> {
+        let standby = self.standby.as_ref()?;
+        Some(json!({
+            "phase": standby.phase.name(),
+            "revision": standby.revision,
+            "source_revision": standby.source_revision,
+            "lag_ms": standby.lag_ms(date_ms()),
+            "problem": self.problem(),
+        }))
+    }
+}
