@@ -89,28 +89,55 @@ func (a *api) call(method, path, body string, result any) error {
 	return err
 }
 
-// cachesBuilt returns how often the API server has filled a watch cache.
-func (a *api) cachesBuilt() (sum int, err error) {
-	const metric = "apiserver_watch_cache_initializations_total"
+// metric returns the values of a metric of the API server, by their labels.
+func (a *api) metric(name string) (map[string]int, error) {
 	response, err := a.open("GET", "/metrics", "")
 	if err != nil {
-		return 0, err
+		return nil, err
 	}
 	defer response.Close()
+	values := map[string]int{}
 	lines := bufio.NewScanner(response)
 	for lines.Scan() {
-		if name, value, _ := strings.Cut(lines.Text(), " "); strings.HasPrefix(name, metric) {
-			count, err := strconv.Atoi(value)
-			if err != nil {
-				return 0, err
+		if rest, found := strings.CutPrefix(lines.Text(), name+"{"); found {
+			labels, value, _ := strings.Cut(rest, "} ")
+			if values[labels], err = strconv.Atoi(value); err != nil {
+				return nil, err
 			}
-			sum += count
 		}
 	}
-	if sum == 0 {
-		return 0, errors.New("the API server has no metric " + metric)
+	if len(values) == 0 {
+		return nil, errors.New("the API server has no metric " + name)
 	}
-	return sum, lines.Err()
+	return values, lines.Err()
+}
+
+// cachesBuilt returns how often the API server has filled a watch cache.
+func (a *api) cachesBuilt() (sum int, err error) {
+	counts, err := a.metric("apiserver_watch_cache_initializations_total")
+	for _, count := range counts {
+		sum += count
+	}
+	return sum, err
+}
+
+func (a *api) checkCachesBuilt(before int) error {
+	now, err := a.cachesBuilt()
+	if err == nil && now != before {
+		err = fmt.Errorf("caches were built %d times before, and %d times by now", before, now)
+	}
+	return err
+}
+
+// oldestCache returns the watch cache with the lowest revision, and that revision.
+func (a *api) oldestCache() (name string, revision int, err error) {
+	revisions, err := a.metric("apiserver_watch_cache_resource_version")
+	for labels, value := range revisions {
+		if name == "" || value < revision {
+			name, revision = labels, value
+		}
+	}
+	return name, revision, err
 }
 
 // register creates a node and the mirror of its static pod, in which kubeadm finds the member.

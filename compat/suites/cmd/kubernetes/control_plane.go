@@ -26,9 +26,10 @@ type controlPlane struct {
 	apiServer   *process
 	controllers []*process
 	pods        int // the size of the deployment
+	// With leader election, the controllers end by themselves if they cannot write for ten seconds.
+	hasLeaderElection bool
 }
 
-// With leader election, the controllers would end by themselves while the store is restored.
 const initConfig = `apiVersion: kubeadm.k8s.io/v1beta4
 kind: InitConfiguration
 localAPIEndpoint: {advertiseAddress: %[2]s}
@@ -38,8 +39,8 @@ apiVersion: kubeadm.k8s.io/v1beta4
 kind: ClusterConfiguration
 kubernetesVersion: %[3]s
 controlPlaneEndpoint: %[2]s:6443
-controllerManager: {extraArgs: [{name: leader-elect, value: "false"}]}
-scheduler: {extraArgs: [{name: leader-elect, value: "false"}]}
+controllerManager: {extraArgs: [{name: leader-elect, value: "%[4]t"}]}
+scheduler: {extraArgs: [{name: leader-elect, value: "%[4]t"}]}
 `
 
 const joinConfig = `apiVersion: kubeadm.k8s.io/v1beta4
@@ -78,7 +79,7 @@ func (c *controlPlane) kubernetes(name string) string {
 func (c *controlPlane) processes() []*process {
 	all := append(slices.Clone(c.controllers), c.apiServer)
 	for _, n := range c.nodes {
-		all = append(all, n.etcd)
+		all = append(all, n.etcd, n.standby)
 	}
 	return all
 }
@@ -126,7 +127,7 @@ func (c *controlPlane) create(etcd string) error {
 	if err != nil {
 		return fmt.Errorf("asking kubeadm for its version: %w", err)
 	}
-	if err := n.configure(fmt.Sprintf(initConfig, n.Name, n.IP, bytes.TrimSpace(version))); err != nil {
+	if err := n.configure(fmt.Sprintf(initConfig, n.Name, n.IP, bytes.TrimSpace(version), c.hasLeaderElection)); err != nil {
 		return err
 	}
 	phases := func(phases ...string) error {
@@ -163,7 +164,7 @@ func (c *controlPlane) create(etcd string) error {
 }
 
 // join runs the phases of `kubeadm join --control-plane` that concern etcd.
-func (c *controlPlane) join(n *node) error {
+func (c *controlPlane) join(n *node, etcd string) error {
 	if err := n.configure(fmt.Sprintf(joinConfig, n.Name, n.IP)); err != nil {
 		return err
 	}
@@ -191,7 +192,7 @@ func (c *controlPlane) join(n *node) error {
 	if err != nil {
 		return err
 	}
-	if err := errors.Join(c.startMember(n, c.Program), kubeadm.wait()); err != nil {
+	if err := errors.Join(c.startMember(n, etcd), kubeadm.wait()); err != nil {
 		return err
 	}
 	if !kubeadm.command.ProcessState.Success() {
@@ -205,6 +206,10 @@ func (c *controlPlane) startMember(n *node, program string) (err error) {
 	if n.etcd, err = n.startPod("etcd", program); err != nil {
 		return err
 	}
+	return c.waitForProbes(n)
+}
+
+func (c *controlPlane) waitForProbes(n *node) error {
 	return c.waitFor("the probes of "+n.Name, func() error {
 		return n.run("curl", "-sS", "--fail-early", "--fail-with-body", "--max-time", "15",
 			"http://127.0.0.1:2381/readyz", "http://127.0.0.1:2381/livez")

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 
@@ -29,13 +30,18 @@ func main() {
 
 func run() error {
 	flags := flag.NewFlagSet("kubernetes", flag.ExitOnError)
-	only := flags.String("only", "", "the check to run: grow or move")
+	only := flags.String("only", "", "the check to run: grow, move or take-over")
 	options, err := cluster.ParseArguments(flags, usage)
 	if err != nil {
 		return err
 	}
-	if *only != "" && *only != "grow" && *only != "move" {
-		return fmt.Errorf("there is no check %q; see --help", *only)
+	checks := []check{{"grow", growSteps}, {"move", moveSteps}}
+	if !options.IsEtcd {
+		checks = append(checks, check{"take-over", takeOverSteps})
+	}
+	checks = slices.DeleteFunc(checks, func(c check) bool { return *only != "" && *only != c.name })
+	if len(checks) == 0 {
+		return fmt.Errorf("there is no check %q for this program; see --help", *only)
 	}
 	if err := cluster.Isolate(); err != nil {
 		return err
@@ -50,13 +56,7 @@ func run() error {
 	if err := createMountPoints(options.Dir); err != nil {
 		return err
 	}
-	for _, check := range []struct {
-		name  string
-		steps func(*controlPlane) []step
-	}{{"grow", growSteps}, {"move", moveSteps}} {
-		if *only != "" && *only != check.name {
-			continue
-		}
+	for _, check := range checks {
 		c := newControlPlane(options, check.name, machines)
 		for _, s := range check.steps(c) {
 			if err := s.run(); err != nil {
@@ -69,6 +69,11 @@ func run() error {
 	return nil
 }
 
+type check struct {
+	name  string
+	steps func(*controlPlane) []step
+}
+
 type step struct {
 	name string
 	run  func() error
@@ -79,8 +84,8 @@ func growSteps(c *controlPlane) []step {
 	var writer *writer
 	steps := []step{
 		{"kubeadm starts the first member and the control plane", func() error { return c.create(c.Program) }},
-		{"kubeadm adds the second member as a learner, and promotes it", func() error { return c.join(c.nodes[1]) }},
-		{"kubeadm adds the third member", func() error { return c.join(c.nodes[2]) }},
+		{"kubeadm adds the second member as a learner, and promotes it", func() error { return c.join(c.nodes[1], c.Program) }},
+		{"kubeadm adds the third member", func() error { return c.join(c.nodes[2], c.Program) }},
 		{"pods are created and scheduled", c.addPod},
 		{"a client starts to write and to watch", func() (err error) {
 			if cachesBuilt, err = c.api.cachesBuilt(); err == nil {
@@ -95,13 +100,7 @@ func growSteps(c *controlPlane) []step {
 	}
 	return append(steps,
 		step{"one watch has got each acknowledged write once", func() error { return writer.finish() }},
-		step{"no watch cache was rebuilt", func() error {
-			now, err := c.api.cachesBuilt()
-			if err == nil && now != cachesBuilt {
-				err = fmt.Errorf("caches were built %d times before the faults, and %d times by now", cachesBuilt, now)
-			}
-			return err
-		}})
+		step{"no watch cache was rebuilt", func() error { return c.api.checkCachesBuilt(cachesBuilt) }})
 }
 
 func (c *controlPlane) killLeader() error {

@@ -19,8 +19,9 @@ const pki = "/etc/kubernetes/pki/etcd/"
 // node is a machine whose /etc/kubernetes and /var/lib/etcd are the folders of these names in dir.
 type node struct {
 	cluster.Machine
-	dir  string
-	etcd *process
+	dir     string
+	etcd    *process
+	standby *process // runs beside etcd, and takes over from it
 }
 
 // createMountPoints creates the folders of kubeadm, so that only this program and its children see them.
@@ -59,8 +60,8 @@ func (n *node) readManifest(name string, pod any) error {
 	return yaml.Unmarshal(text, pod)
 }
 
-// startPod starts a program with the name and the arguments that its static pod has.
-func (n *node) startPod(name, program string) (*process, error) {
+// podArguments returns the command line of a static pod, without the program.
+func (n *node) podArguments(name string) ([]string, error) {
 	var pod struct {
 		Spec struct{ Containers []struct{ Command []string } }
 	}
@@ -70,12 +71,21 @@ func (n *node) startPod(name, program string) (*process, error) {
 	if len(pod.Spec.Containers) != 1 {
 		return nil, fmt.Errorf("the manifest of %s on %s has no single container", name, n.Name)
 	}
+	return pod.Spec.Containers[0].Command[1:], nil
+}
+
+// startPod starts a program with the name and the arguments that its static pod has.
+func (n *node) startPod(name, program string) (*process, error) {
+	arguments, err := n.podArguments(name)
+	if err != nil {
+		return nil, err
+	}
 	link := filepath.Join(n.dir, "bin", name)
 	os.Remove(link)
 	if err := errors.Join(os.MkdirAll(filepath.Dir(link), 0o755), os.Symlink(program, link)); err != nil {
 		return nil, err
 	}
-	return n.start(name, append([]string{link}, pod.Spec.Containers[0].Command[1:]...)...)
+	return n.start(name, append([]string{link}, arguments...)...)
 }
 
 // start starts a program, and appends its output to NAME.log.

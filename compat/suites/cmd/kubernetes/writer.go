@@ -13,12 +13,16 @@ const configMaps = "/api/v1/namespaces/default/configmaps"
 
 // writer creates objects during the faults, and has one watch that must outlast them.
 type writer struct {
-	api          *api
-	watch        io.ReadCloser
-	stop         chan struct{}
-	acknowledged chan []string
-	seen         map[string]int
-	watched      chan error
+	api     *api
+	watch   io.ReadCloser
+	stop    chan struct{}
+	stopped chan struct{}
+	seen    map[string]int
+	watched chan error
+	// These may be read after finish.
+	acknowledged map[string]string // the resourceVersion of each name
+	failed       int
+	longestPause time.Duration
 }
 
 func startWriter(a *api) (*writer, error) {
@@ -26,26 +30,36 @@ func startWriter(a *api) (*writer, error) {
 	if err != nil {
 		return nil, err
 	}
-	w := &writer{a, watch, make(chan struct{}), make(chan []string), map[string]int{}, make(chan error, 1)}
+	w := &writer{api: a, watch: watch, stop: make(chan struct{}), stopped: make(chan struct{}),
+		seen: map[string]int{}, watched: make(chan error, 1), acknowledged: map[string]string{}}
 	go w.write()
 	go func() { w.watched <- w.readUntil("last") }()
 	return w, nil
 }
 
 func (w *writer) create(name string) error {
-	return w.api.call("POST", configMaps, fmt.Sprintf(`{"metadata": {"name": %q}}`, name), nil)
+	var created struct {
+		Metadata struct{ ResourceVersion string }
+	}
+	err := w.api.call("POST", configMaps, fmt.Sprintf(`{"metadata": {"name": %q}}`, name), &created)
+	if err == nil {
+		w.acknowledged[name] = created.Metadata.ResourceVersion
+	}
+	return err
 }
 
 func (w *writer) write() {
-	var names []string
+	defer close(w.stopped)
+	last := time.Now()
 	for number := 0; ; number++ {
 		// A write may fail while the member of the API server is down.
-		if name := fmt.Sprint("map-", number); w.create(name) == nil {
-			names = append(names, name)
+		if w.create(fmt.Sprint("map-", number)) == nil {
+			w.longestPause, last = max(w.longestPause, time.Since(last)), time.Now()
+		} else {
+			w.failed++
 		}
 		select {
 		case <-w.stop:
-			w.acknowledged <- names
 			return
 		case <-time.After(50 * time.Millisecond):
 		}
@@ -74,7 +88,7 @@ func (w *writer) readUntil(name string) error {
 
 func (w *writer) finish() error {
 	close(w.stop)
-	names := <-w.acknowledged
+	<-w.stopped
 	if err := w.create("last"); err != nil {
 		return err
 	}
@@ -83,7 +97,7 @@ func (w *writer) finish() error {
 	if err := <-w.watched; err != nil {
 		return err
 	}
-	for _, name := range names {
+	for name := range w.acknowledged {
 		if w.seen[name] != 1 {
 			return fmt.Errorf("the watch has got %s %d times", name, w.seen[name])
 		}
