@@ -125,6 +125,9 @@ class Cluster:
         return self
 
     def __exit__(self, *_):
+        self.close()
+
+    def close(self):
         for process in self.processes:
             process.kill()
             process.wait()
@@ -132,24 +135,32 @@ class Cluster:
         self.log.close()
 
     def start(self, member):
+        if self.kind == "etcd":
+            return self.spawn(member, ["etcd", *self.etcd_flags(member)], ETCD_INITIAL_CLUSTER=self.initial_cluster())
+        peers = [f":{port + 1}" for port in self.ports]
+        return self.spawn(member, ["raft", "-c", ",".join(peers), "-p", peers[member],
+                                   "--http", f":{self.ports[member]}", "--election-timeout", "1s", "--local-users", "all"])
+
+    def peer_urls(self):
+        return [f"http://127.0.0.1:{port + 1}" for port in self.ports]
+
+    def initial_cluster(self):
+        return ",".join(f"pifpaf{member}={url}" for member, url in enumerate(self.peer_urls()))
+
+    def etcd_flags(self, member):
+        url, peer = self.urls[member], self.peer_urls()[member]
+        return ["--listen-client-urls", url, "--advertise-client-urls", url,
+                "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
+
+    def spawn(self, member, command, **variables):
         # The Python suites find the members that they pause by "--name pifpaf1" in the command line. So the names
         # of the other members must not be there.
-        name, url, peer = f"pifpaf{member}", self.urls[member], self.ports[member] + 1
-        variables = dict(os.environ)
-        if self.kind == "etcd":
-            peers = [f"pifpaf{at}=http://127.0.0.1:{port + 1}" for at, port in enumerate(self.ports)]
-            variables["ETCD_INITIAL_CLUSTER"] = ",".join(peers)
-            command = ["etcd", "--name", name,
-                       "--listen-client-urls", url, "--advertise-client-urls", url,
-                       "--listen-peer-urls", f"http://127.0.0.1:{peer}",
-                       "--initial-advertise-peer-urls", f"http://127.0.0.1:{peer}"]
-        else:
-            peers = [f":{port + 1}" for port in self.ports]
-            command = ["raft", "--name", name, "-c", ",".join(peers), "-p", f":{peer}",
-                       "--http", f":{self.ports[member]}", "--election-timeout", "1s", "--local-users", "all"]
-        return subprocess.Popen([*command, "--data-dir", f"{self.data.name}/{member}"],
-                                executable="etcd" if self.kind == "etcd" else RAFT, env=variables,
+        return subprocess.Popen([*command, *self.identity(member)],
+                                executable="etcd" if self.kind == "etcd" else RAFT, env=os.environ | variables,
                                 stdin=subprocess.DEVNULL, stdout=self.log, stderr=self.log)
+
+    def identity(self, member):
+        return ["--name", f"pifpaf{member}", "--data-dir", f"{self.data.name}/{member}"]
 
     def kill(self, member):
         self.processes[member].kill()
