@@ -64,7 +64,7 @@ impl SourceArgs {
             let what = "certificates for the source protect nothing at a URL without https";
             return Err(Problem::usage(what).hint("begin each URL in --source with https://"));
         }
-        let config = SourceConfig { urls, ca, certificate, login };
+        let config = SourceConfig { urls, ca, certificate, login, proxies: Vec::new() };
         config.check().map_err(|why| Problem::usage(format!("cannot use the source: {why}")))?;
         Ok(Some(config))
     }

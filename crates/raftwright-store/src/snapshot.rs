@@ -21,7 +21,7 @@ use crate::standby::{Staged, Standby};
 use crate::text_log::{Messages, Segment};
 
 /// Format version of both kinds of parts.
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 
 const SEGMENT: u8 = 1;
 const REST: u8 = 2;

@@ -153,7 +153,7 @@ fn the_snapshot_formats_do_not_change() {
         let head = format!("{length}{created}{modified}{version}{}", number(0));
         format!("{head}01000000{}{}", hex(key.as_bytes()), hex(value.as_bytes()))
     };
-    let text = format!("0201{}{}0400000062656572", number(0), number(1));
+    let text = format!("0202{}{}0400000062656572", number(0), number(1));
     let current = format!("{}{}", number(1), record("z", "", [5, 5, 1]));
     // The record that each revision replaced: none, `v`, `w`, none.
     let replaced = [("k", "", [0, 0, 0]), ("k", "v", [2, 2, 1]), ("k", "w", [2, 3, 2])];

@@ -6,14 +6,16 @@ use std::process::{self, Stdio};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use raftwright_etcd::source::{Connector, StandbyCluster, date_ms};
-use raftwright_protocol::Consistency;
-use raftwright_store::standby::{self, Error, Operator, Phase, Probe, Progress, Standby};
+use raftwright_etcd::MEMBER_CLIENT_URLS;
+use raftwright_etcd::source::{Connector, SourceConfig, SourceUrl, StandbyCluster, date_ms};
+use raftwright_protocol::{Consistency, Sections};
+use raftwright_store::standby::{self, Error, Operator, Phase, Probe, Progress, Source, Standby};
 use raftwright_store::{Answer, Command, Query};
 use serde_json::json;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
+use super::status::survey::survey_servers;
 use crate::client::{ClientArgs, ClientConfig, exit_on_interrupt};
 use crate::context::Context;
 use crate::errors::{Problem, READ};
@@ -32,6 +34,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Id of the fence of `raft fence`.
 const FENCE: u64 = 1;
 
+pub(super) const STILL_FENCED: &str =
+    "the source may still be fenced, and refuse writes; run: raft take-over --abort";
+
 const GO_ON: &str = "run the same command again to go on, or add --abort to go back to the source";
 
 #[derive(Debug, PartialEq, Args)]
@@ -39,6 +44,9 @@ pub(crate) struct TakeOverArgs {
     /// Shell command that disables and kills all members of the source at once [default: ask for that, and wait]
     #[arg(long, value_name = "COMMAND")]
     stop: Option<String>,
+    /// Client addresses in the source's list of members that belong to a proxy, and so stay open
+    #[arg(long, value_name = "ADDRESSES", value_delimiter = ',')]
+    proxy: Vec<String>,
     /// Check everything, compare all keys, and print the plan
     #[arg(long)]
     dry_run: bool,
@@ -67,6 +75,7 @@ pub(crate) struct FenceArgs {
 struct Terminal {
     output: Printer,
     stop: Option<String>,
+    proxies: Vec<String>,
     compared: RefCell<ProgressLine>,
     fenced: Cell<Option<Instant>>,
 }
@@ -99,6 +108,28 @@ pub(super) fn read_standby(
     }
 }
 
+fn await_standby(config: &ClientConfig, output: &Printer) -> Result<Standby, Problem> {
+    let read = || read_standby(config, output, Consistency::Linearizable);
+    if let Some(state) = read()? {
+        return Ok(state);
+    }
+    // This changes nothing. A new leader with a source holds it back until its store is a standby.
+    let barrier = config.store_client(output)?.write(Command::RenewLeases(Vec::new()).encode());
+    barrier.wait().map_err(|error| config.problem(&error, READ))?;
+    read()?.ok_or_else(|| problem(Error::NoStandby))
+}
+
+/// Returns the client URLs that the servers of the standby advertise.
+fn own_urls(config: &ClientConfig) -> Result<Vec<SourceUrl>, Problem> {
+    let reports =
+        survey_servers(config, Sections::STATUS)?.into_iter().filter_map(|it| it.answer.ok());
+    let lists =
+        reports.filter_map(|mut report| report.status.stats.member_data.remove(MEMBER_CLIENT_URLS));
+    Ok(lists
+        .flat_map(|list| Vec::from_iter(list.split(',').filter_map(|url| url.parse().ok())))
+        .collect())
+}
+
 impl TakeOverArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
         let (mut config, output) = (self.client.load(context)?, &context.output);
@@ -108,27 +139,29 @@ impl TakeOverArgs {
                 "give the same --source as to the servers; if it is lost for good, --source-lost";
             return Err(Problem::usage("the take-over needs the URLs of the source").hint(hint));
         }
-        let read = || read_standby(&config, output, Consistency::Linearizable);
-        let state = match read()? {
-            Some(state) => state,
-            None => {
-                // This changes nothing. A new leader with a source holds it back until its store is a standby.
-                let barrier =
-                    config.store_client(output)?.write(Command::RenewLeases(Vec::new()).encode());
-                barrier.wait().map_err(|error| config.problem(&error, READ))?;
-                read()?.ok_or_else(|| problem(Error::NoStandby))?
-            }
-        };
+        let state = await_standby(&config, output)?;
         if state.phase == Phase::Promoted && !self.abort {
             let object = json!({ "promoted": true, "revision": state.revision, "fenced_ms": null });
             return output.write_line("this cluster is promoted already", object);
         }
+        let is_new = matches!(state.phase, Phase::Importing | Phase::Following)
+            && !self.abort
+            && !self.source_lost;
+        let own_urls = is_new.then(|| own_urls(&config)).transpose()?;
         config.timeout.get_or_insert(TIMEOUT);
         let cluster = &StandbyCluster::Client(config.store_client(output)?);
-        let connector = &Connector::new(source.unwrap_or_default());
+        let connector = &Connector::new(SourceConfig {
+            proxies: self.proxy.clone(),
+            ..source.unwrap_or_default()
+        });
         let compared = ProgressLine::new("comparing").into();
-        let terminal =
-            &Terminal { output: *output, stop: self.stop, compared, fenced: None.into() };
+        let terminal = &Terminal {
+            output: *output,
+            stop: self.stop,
+            proxies: self.proxy,
+            compared,
+            fenced: None.into(),
+        };
         if !self.dry_run {
             exit_on_interrupt(
                 "interrupted: the source may be fenced. Run the command again, or with --abort",
@@ -137,8 +170,16 @@ impl TakeOverArgs {
         }
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.map_err(|error| Problem::of_thread(&error))?.block_on(async {
+            if let Some(own_urls) = own_urls {
+                let mut warnings = connector.warnings(&own_urls).await.map_err(problem)?;
+                warnings.extend(state.may_be_fenced.then(|| STILL_FENCED.into()));
+                warnings.iter().for_each(|text| output.write_note(&format!("warning: {text}")));
+            }
             match (self.source_lost, self.abort, self.dry_run) {
-                (true, ..) => promote_without_source(cluster, output, self.dry_run).await,
+                (true, ..) => {
+                    check_silent(connector, &state).await?;
+                    promote_without_source(cluster, output, self.dry_run).await
+                }
                 (_, true, _) => abort(cluster, connector, output).await,
                 (.., true) => terminal.show_plan(cluster, connector, &state).await,
                 _ => terminal.take_over(cluster, connector).await,
@@ -225,6 +266,17 @@ async fn abort(
     output.write_line(&text, json!({ "promoted": false, "lifted_fences": lifted }))
 }
 
+/// Refuses to give up a source that answers this machine, and has all that the standby has.
+async fn check_silent(connector: &Connector, state: &Standby) -> Result<(), Problem> {
+    let look = async { connector.connect().await?.revision().await };
+    match timeout(PROBE_TIMEOUT, look).await {
+        Ok(Ok((id, _))) if id == state.source && !state.has_diverged => {
+            Err(problem(Error::NotLost))
+        }
+        _ => Ok(()),
+    }
+}
+
 async fn promote_without_source(
     cluster: &StandbyCluster,
     output: &Printer,
@@ -235,6 +287,9 @@ async fn promote_without_source(
         false => standby::promote_without_source(cluster).await,
     };
     let state = state.map_err(problem)?;
+    if let Some(why) = state.trouble() {
+        output.write_note(&format!("the standby's last problem was: {why}"));
+    }
     let (revision, lag_ms) = (state.revision, state.lag_ms(date_ms()));
     let text = format!(
         "{} without the source. These may be missing:\n\
@@ -271,12 +326,16 @@ impl Operator for Terminal {
             Progress::Copied(revision) => {
                 format!("copied revision {revision}, the leases and the users")
             }
+            Progress::NotAborted => format!("warning: {STILL_FENCED}"),
             Progress::Aborted => "aborted: the source accepts writes again".into(),
         };
         self.output.write_note(&note);
     }
 
     async fn probe(&self, address: &str) -> Probe {
+        if self.proxies.iter().any(|proxy| proxy == address) {
+            return Probe::Refuses;
+        }
         let attempt = async {
             for socket in lookup_host(address).await? {
                 match TcpStream::connect(socket).await {
@@ -335,7 +394,10 @@ fn problem(error: Error) -> Problem {
             Exit::Refused,
             "find its cause: damage, or another standby; etcdctl alarm disarm clears it",
         ),
-        Error::FenceLifted => (Exit::Refused, "run raft take-over --abort, and then begin again"),
+        Error::FenceLifted | Error::UsersChanged => (
+            Exit::Refused,
+            "see to it that nobody disarms alarms or changes users, and begin again",
+        ),
         Error::Unreachable(..) => (
             Exit::Refused,
             "start or remove that member, or run this command on a machine that reaches all these addresses",

@@ -4,18 +4,18 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use raftwright_store::standby::{Error, Records, Source};
 use raftwright_store::{Keys, Record};
 
-use super::connection::{Connection, Responses, says};
+use super::connection::{Connection, says};
+use super::watch::{Changes, Watch};
 use super::{SourceUrl, snapshot};
 use crate::messages::alarm_request::AlarmAction;
-use crate::messages::watch_request::RequestUnion;
 use crate::messages::{
     AlarmRequest, AlarmResponse, AlarmType, AuthStatusResponse, KeyValue, LeaseLeasesResponse,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, MemberListResponse, RangeRequest,
-    RangeResponse, WatchCreateRequest, WatchRequest, WatchResponse,
+    RangeResponse, StatusResponse,
 };
 
 /// Time limit for a response that takes much work.
@@ -24,70 +24,16 @@ pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of leases that are asked for at once.
 const PARALLEL_CALLS: usize = 64;
 
-/// Bytes of events that have arrived from which on no more are taken for the next log entry.
-const BATCH_BYTES: usize = 1 << 20;
-
 /// The lowest key, and as an end the one above all keys.
-const ZERO: Bytes = Bytes::from_static(&[0]);
+pub(super) const ZERO: Bytes = Bytes::from_static(&[0]);
 
 const COMPACTED: &str = "required revision has been compacted";
 
-/// The events of all keys.
-struct Events {
-    responses: Responses,
-    /// The source has compacted the next events, and those before this revision.
-    compacted: Option<u64>,
-}
-
-fn record_of(kv: &KeyValue) -> Result<Record, Error> {
+pub(super) fn record_of(kv: &KeyValue) -> Result<Record, Error> {
     let numbers = [kv.create_revision, kv.mod_revision, kv.version, kv.lease];
     let record = Record::checked(&kv.key, &kv.value, numbers.map(i64::cast_unsigned));
     record
         .ok_or_else(|| Error::Unfit(format!("a key at revision {} is malformed", kv.mod_revision)))
-}
-
-impl Events {
-    /// Waits for a response.
-    async fn receive(&mut self) -> Result<WatchResponse, Error> {
-        // The looks at the source find out if the connection is dead.
-        match self.responses.next::<WatchResponse>(Duration::MAX).await? {
-            Some(response) if response.compact_revision > 0 => {
-                self.compacted = Some(response.compact_revision.cast_unsigned());
-                Ok(response)
-            }
-            Some(response) if !response.canceled => Ok(response),
-            end => {
-                let why = end.unwrap_or_default().cancel_reason;
-                Err(self.responses.failed(format_args!("the watch has ended: {why}")))
-            }
-        }
-    }
-}
-
-impl Records for Events {
-    async fn next(&mut self) -> Result<Option<Vec<Record>>, Error> {
-        // A fragment may end within a revision.
-        let (mut records, mut bytes, mut is_whole) = (Vec::new(), 0, true);
-        while self.compacted.is_none() {
-            let response = match is_whole && !records.is_empty() {
-                false => self.receive().await,
-                true => match self.receive().now_or_never() {
-                    Some(response) => response,
-                    None => break,
-                },
-            }?;
-            for kv in response.events.iter().filter_map(|event| event.kv.as_ref()) {
-                bytes += kv.key.len() + kv.value.len();
-                records.push(record_of(kv)?);
-            }
-            // Only the last fragment ends the others.
-            is_whole = if response.events.is_empty() { is_whole } else { !response.fragment };
-            if is_whole && bytes >= BATCH_BYTES {
-                break;
-            }
-        }
-        Ok(Some(records).filter(|records| is_whole && !records.is_empty()))
-    }
 }
 
 impl Connection {
@@ -98,17 +44,50 @@ impl Connection {
         self.call("KV/Range", &request).await
     }
 
-    async fn events(&self, after: u64) -> Result<Events, Error> {
-        let create = WatchCreateRequest {
-            key: ZERO,
-            range_end: ZERO,
-            start_revision: after.cast_signed() + 1,
-            fragment: true,
-            ..Default::default()
-        };
-        let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        let responses = self.stream("Watch/Watch", &request, LONG_TIMEOUT).await?;
-        Ok(Events { responses, compacted: None })
+    /// Returns what the operator should know before a take-over. `own_urls` are the client URLs of the standby.
+    pub(super) async fn warnings(&self, own_urls: &[SourceUrl]) -> Result<Vec<String>, Error> {
+        let StatusResponse { version, messages, .. } = self.call("Maintenance/Status", &()).await?;
+        let mut warnings = Vec::new();
+        if messages > 0 {
+            warnings.push(format!(
+                "the source has {messages} messages of raft append, which a standby does not copy"
+            ));
+        }
+        if version.starts_with("3.4.") || version.starts_with("3.5.") {
+            warnings.push(format!(
+                "while etcd {version} is fenced, it lets every client change its users and roles"
+            ));
+        }
+        for [peers, clients] in self.members().await? {
+            for url in clients {
+                let address = url.authority();
+                if !peers.iter().any(|peer| peer.host() == url.host() || peer.address.is_loopback())
+                {
+                    warnings.push(format!("{address} is not the host of its member; if it is a proxy, name it in --proxy"));
+                } else if !own_urls.iter().any(|own| own.address.is_same_address(&url.address)) {
+                    warnings.push(format!("no server of the standby has the client URL {url}; its clients will need another"));
+                }
+            }
+        }
+        Ok(warnings)
+    }
+
+    /// Returns the peer URLs and the client URLs of each member that mean the same on all machines.
+    async fn members(&self) -> Result<Vec<[Vec<SourceUrl>; 2]>, Error> {
+        let list: MemberListResponse = self.call("Cluster/MemberList", &()).await?;
+        let tcp = |urls: &[String]| Vec::from_iter(urls.iter().filter_map(|url| url.parse().ok()));
+        let is_local =
+            |url: &SourceUrl| url.address.is_loopback() || matches!(url.host(), "0.0.0.0" | "::");
+        let urls = list.members.iter().map(|member| {
+            let (peers, mut clients) = (tcp(&member.peer_ur_ls), tcp(&member.client_ur_ls));
+            clients.retain(|url| !is_local(url) || peers.iter().all(is_local));
+            clients.retain(|url| !self.proxies.contains(&url.authority()));
+            match peers.is_empty() {
+                true => Err(Error::Unfit(format!("its member {:x} has no peer port", member.id))),
+                false => Ok([peers, clients]),
+            }
+        });
+        urls.collect()
     }
 
     async fn alarm(&self, action: AlarmAction, member_id: u64) -> Result<AlarmResponse, Error> {
@@ -129,7 +108,7 @@ impl Source for Connection {
     }
 
     async fn watch(&self, after: u64) -> Result<impl Records, Error> {
-        self.events(after).await
+        Changes::after(self, after).await
     }
 
     async fn compacted_above(&self, revision: u64) -> Result<Option<u64>, Error> {
@@ -138,9 +117,7 @@ impl Source for Connection {
             result => return result.map(|_| None),
         }
         // Only a watch is told the revision of the compaction.
-        let mut events = self.events(revision - 1).await?;
-        while events.receive().await?.created && events.compacted.is_none() {}
-        Ok(events.compacted)
+        Watch::open(self, revision).await?.first_compacted().await
     }
 
     async fn range(&self, keys: Keys, revision: u64, limit: u64) -> Result<Vec<Record>, Error> {
@@ -191,20 +168,7 @@ impl Source for Connection {
     /// etcd closes its client ports at the beginning of a stop, and goes on serving the open connections. Only the end
     /// of its peer port shows that it has stopped.
     async fn addresses(&self) -> Result<Vec<String>, Error> {
-        let list: MemberListResponse = self.call("Cluster/MemberList", &()).await?;
-        let tcp = |urls: &[String]| Vec::from_iter(urls.iter().filter_map(|url| url.parse().ok()));
-        let is_local =
-            |url: &SourceUrl| url.address.is_loopback() || matches!(url.host(), "0.0.0.0" | "::");
-        let mut addresses = BTreeSet::new();
-        for member in &list.members {
-            let (peers, mut clients) = (tcp(&member.peer_ur_ls), tcp(&member.client_ur_ls));
-            // Such an address means another machine at each member.
-            clients.retain(|url| !is_local(url) || peers.iter().all(is_local));
-            if peers.is_empty() {
-                return Err(Error::Unfit(format!("its member {:x} has no peer port", member.id)));
-            }
-            addresses.extend(peers.iter().chain(&clients).map(SourceUrl::authority));
-        }
-        Ok(addresses.into_iter().collect())
+        let urls = self.members().await?.into_iter().flatten().flatten();
+        Ok(BTreeSet::from_iter(urls.map(|url| url.authority())).into_iter().collect())
     }
 }

@@ -31,8 +31,8 @@ use crate::messages::{AuthPasswordRequest, AuthenticateResponse};
 /// Time limit for a connection, and for a short call.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Bytes that the source may send ahead on a stream. etcd serves a watcher that has once stalled much more slowly.
-const WINDOW_BYTES: u32 = 16 << 20;
+/// Bytes that the source may send ahead on a stream. New events wait there while the standby fetches older ones.
+const WINDOW_BYTES: u32 = 256 << 20;
 
 /// Bytes before each message: a flag for compression, and the length.
 const HEAD_BYTES: usize = 5;
@@ -47,6 +47,7 @@ pub(super) struct Connection {
     sender: SendRequest<Bytes>,
     login: Option<AuthPasswordRequest>,
     token: RefCell<String>,
+    pub(super) proxies: Vec<String>,
     pub(super) member: Option<(Node<Store>, PathBuf)>,
     /// Runs the connection, until it is dropped.
     _task: JoinSet<()>,
@@ -121,7 +122,7 @@ async fn start_http2(
     task: &mut JoinSet<()>,
 ) -> Result<SendRequest<Bytes>, Failure> {
     let mut builder = h2::client::Builder::new();
-    builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(4 * WINDOW_BYTES);
+    builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(3 * WINDOW_BYTES);
     let (sender, connection) = builder.handshake(stream).await?;
     // Each call gets the error, too.
     task.spawn(async { _ = connection.await });
@@ -154,7 +155,15 @@ impl Connection {
                 start_http2(stream, &mut task).await?
             };
             let (url, login, token) = (url.clone(), config.login()?, RefCell::default());
-            Ok(Self { url, sender, login, token, member, _task: task })
+            Ok(Self {
+                url,
+                sender,
+                login,
+                token,
+                proxies: config.proxies.clone(),
+                member,
+                _task: task,
+            })
         };
         let connection = within(url, TIMEOUT, open).await?;
         connection.log_in().await.map(|()| connection)

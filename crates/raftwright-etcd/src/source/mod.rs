@@ -4,6 +4,7 @@
 mod calls;
 mod connection;
 mod snapshot;
+mod watch;
 
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -49,6 +50,8 @@ pub struct SourceConfig {
     pub certificate: Option<(PathBuf, PathBuf)>,
     /// Name of a user, and the file with the password.
     pub login: Option<(String, PathBuf)>,
+    /// Client addresses in the source's list of members that stay open without it, as `HOST:PORT`.
+    pub proxies: Vec<String>,
 }
 
 /// Connects to the members of a source in turn.
@@ -112,6 +115,18 @@ impl Connector {
     /// # Errors
     /// None can. The text has the reason for each.
     pub async fn connect(&self) -> Result<impl Source + use<>, Error> {
+        self.open().await
+    }
+
+    /// Returns what the operator should know before a take-over. `own_urls` are the client URLs of the standby.
+    ///
+    /// # Errors
+    /// No member answers.
+    pub async fn warnings(&self, own_urls: &[SourceUrl]) -> Result<Vec<String>, Error> {
+        self.open().await?.warnings(own_urls).await
+    }
+
+    async fn open(&self) -> Result<Connection, Error> {
         let (urls, mut failures) = (&self.config.urls, Vec::new());
         for _ in urls {
             let url = &urls[self.next.replace(self.next.get() + 1) % urls.len()];

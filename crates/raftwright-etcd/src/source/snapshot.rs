@@ -6,7 +6,7 @@ use std::mem;
 
 use raftwright::Node;
 use raftwright::users::{AdminCommand, Users, UsersView};
-use raftwright_protocol::Index;
+use raftwright_protocol::{Consistency, Index};
 use raftwright_store::standby::{Error, Records};
 use raftwright_store::{Record, Store};
 use tokio::sync::{mpsc, oneshot};
@@ -22,13 +22,19 @@ use crate::services::auth::new_token_key;
 /// Bytes of records that are passed on at once.
 const BATCH_BYTES: usize = 1 << 20;
 
+/// Kind of the error for a source that has lost changes. No file has it.
+const RESTORED: io::ErrorKind = io::ErrorKind::ConnectionReset;
+
 /// Records, or the end of them. A channel that is just closed is no end.
 type Batch = io::Result<Option<Vec<Record>>>;
 
 pub(super) struct SnapshotRecords(mpsc::Receiver<Batch>);
 
 fn unfit(error: io::Error) -> Error {
-    Error::Unfit(format!("its snapshot: {error}"))
+    match error.kind() {
+        RESTORED => Error::Diverged(error.to_string()),
+        _ => Error::Unfit(format!("its snapshot: {error}")),
+    }
 }
 
 impl Records for SnapshotRecords {
@@ -42,7 +48,9 @@ impl Records for SnapshotRecords {
 pub(super) async fn take(source: &Connection) -> Result<(u64, SnapshotRecords), Error> {
     let (node, dir) = source.member.as_ref().ok_or(Error::NoStandby)?;
     // Another leader may copy newer users meanwhile.
-    node.ready().await.map_err(cluster_error)?;
+    let revision = node.read_inline(Consistency::Linearizable, Store::revision, |_, _| true);
+    let revision = revision.await.map_err(cluster_error)?;
+    tracing::info!(target: "raft", "downloading a snapshot of the source, for its users or its keys");
     let before = node.users();
     let mut file = tempfile::tempfile_in(dir).map_err(unfit)?;
     let mut responses = source.stream("Maintenance/Snapshot", &(), LONG_TIMEOUT).await?;
@@ -50,7 +58,9 @@ pub(super) async fn take(source: &Connection) -> Result<(u64, SnapshotRecords), 
         file.write_all(&response.blob).map_err(unfit)?;
     }
     let ((opened, head), (batches, records)) = (oneshot::channel(), mpsc::channel(4));
-    spawn_blocking(move || batches.blocking_send(read(file, opened, &batches).map(|()| None)));
+    spawn_blocking(move || {
+        batches.blocking_send(read(file, revision, opened, &batches).map(|()| None))
+    });
     let mut records = SnapshotRecords(records);
     let Ok((compacted, users)) = head.await else {
         return Err(records.next().await.err().unwrap_or(Error::NoStandby));
@@ -62,6 +72,7 @@ pub(super) async fn take(source: &Connection) -> Result<(u64, SnapshotRecords), 
 
 fn read(
     file: File,
+    own_revision: u64,
     opened: oneshot::Sender<(u64, Users)>,
     batches: &mpsc::Sender<Batch>,
 ) -> io::Result<()> {
@@ -87,6 +98,10 @@ fn read(
         bytes = 0;
         send(mem::take(&mut batch))
     })?;
+    // Otherwise this would look like a compaction, and replace changes that only the standby still has.
+    if own_revision > 1 && database.bumped > own_revision {
+        return Err(io::Error::new(RESTORED, "the source was restored from a backup"));
+    }
     send(batch)
 }
 

@@ -42,19 +42,35 @@ pub async fn follow<S: Source>(
     loop {
         let Err(error) = follow_member(cluster, &connect).await;
         match (&error, read_state(cluster).await) {
-            (Error::Diverged(_), _) => return log(&error),
             (_, Ok(state)) if state.phase == Phase::Promoted => return log(&Error::Promoted),
+            (_, Ok(state)) if state.has_diverged => return log(&Error::Diverged(state.problem)),
             // The source is meant to stop then.
             (Error::Source(_), Ok(state)) if state.phase == Phase::Stopping => {}
             (Error::Cluster(_) | Error::OutOfTurn, _) | (_, Err(_)) => {}
+            (Error::Diverged(why), _) => _ = apply_step(cluster, Step::Diverged(why.clone())).await,
             (_, Ok(state)) if state.problem == error.to_string() => {}
             (_, Ok(_)) => {
                 log(&error);
                 let _for_display = apply_step(cluster, Step::Problem(error.to_string())).await;
             }
         }
-        cluster.sleep(if matches!(error, Error::Unfit(_)) { UNFIT_MS } else { LOOK_MS }).await;
+        if matches!(error, Error::Unfit(_)) {
+            let _tried_again = only_look(cluster, &connect).await;
+        }
+        cluster.sleep(LOOK_MS).await;
     }
+}
+
+/// Pauses after a failure that would only be repeated. The looks go on, so that the source does not seem lost.
+async fn only_look<S: Source>(
+    cluster: &impl Cluster,
+    connect: impl AsyncFn() -> Result<S, Error>,
+) -> Result<(), Error> {
+    let (source, mut state) = (connect().await?, read_following(cluster).await?);
+    for _ in 0..UNFIT_MS / LOOK_MS {
+        state = record_look(cluster, &source, &state).await?;
+    }
+    Ok(())
 }
 
 async fn follow_member<S: Source>(
@@ -63,15 +79,35 @@ async fn follow_member<S: Source>(
 ) -> Result<Infallible, Error> {
     let state = read_following(cluster).await?;
     let source = &connect().await?;
-    let (id, _) = look(cluster, source, &state).await?;
+    let (id, _) = look(source, &state).await?;
     let is_importing = &Cell::new(false);
     let all = try_join4(
         copy_revisions(cluster, source, id, state, is_importing),
-        measure_lag(cluster, source),
-        copy_leases_and_compactions(cluster, source),
-        copy_changed_users(cluster, source, is_importing),
+        beside_import(cluster, is_importing, async || measure_lag(cluster, source).await),
+        beside_import(cluster, is_importing, async || {
+            copy_leases_and_compactions(cluster, source).await
+        }),
+        beside_import(cluster, is_importing, async || {
+            watch_users_and_fence(cluster, source, is_importing).await
+        }),
     );
     Ok(all.await?.0)
+}
+
+/// Runs a task, whose passing failures do not end an import. That may have taken minutes, and has its own time limits.
+async fn beside_import(
+    cluster: &impl Cluster,
+    is_importing: &Cell<bool>,
+    task: impl AsyncFn() -> Result<Infallible, Error>,
+) -> Result<Infallible, Error> {
+    loop {
+        match task().await {
+            Err(Error::Source(_) | Error::Cluster(_)) if is_importing.get() => {
+                cluster.sleep(LOOK_MS).await
+            }
+            end => return end,
+        }
+    }
 }
 
 /// Returns the state of a standby that can still follow.
@@ -85,18 +121,13 @@ pub(super) async fn read_following(cluster: &impl Cluster) -> Result<Standby, Er
 
 /// Returns the id and the revision of the source, if it is the one that a state from before is a copy of. A source that
 /// was wiped or restored must not overwrite its standby, which may be the only copy.
-pub(super) async fn look(
-    cluster: &impl Cluster,
-    source: &impl Source,
-    before: &Standby,
-) -> Result<(u64, u64), Error> {
+pub(super) async fn look(source: &impl Source, before: &Standby) -> Result<(u64, u64), Error> {
     let (id, revision) = source.revision().await?;
     if before.phase != Phase::Importing && id != before.source {
         return Err(Error::OtherSource { found: id, wanted: before.source });
     }
     if revision < before.revision {
         let why = format!("the source went back from revision {} to {revision}", before.revision);
-        apply_step(cluster, Step::Diverged(why.clone())).await?;
         return Err(Error::Diverged(why));
     }
     Ok((id, revision))
@@ -109,10 +140,32 @@ async fn measure_lag(cluster: &impl Cluster, source: &impl Source) -> Result<Inf
         if looks >= GOOD_LOOKS && !state.problem.is_empty() {
             apply_step(cluster, Step::Problem(String::new())).await?;
         }
-        let date_ms = cluster.date_ms();
-        let (_, revision) = look(cluster, source, &state).await?;
-        state = apply_step(cluster, Step::Seen { revision, date_ms }).await?;
-        cluster.sleep(LOOK_MS).await;
+        state = record_look(cluster, source, &state).await?;
+    }
+}
+
+/// Looks at the source, records its revision, and waits until the next look is due.
+async fn record_look(
+    cluster: &impl Cluster,
+    source: &impl Source,
+    before: &Standby,
+) -> Result<Standby, Error> {
+    let date_ms = cluster.date_ms();
+    let (_, revision) = look(source, before).await?;
+    let state = apply_step(cluster, Step::Seen { revision, date_ms }).await?;
+    cluster.sleep(LOOK_MS).await;
+    Ok(state)
+}
+
+/// Checks that nobody has disarmed the fence of a take-over, or has changed what it does not protect.
+pub(super) async fn check_intact(source: &impl Source, state: &Standby) -> Result<(), Error> {
+    let has_grown = state.phase == Phase::Stopping && state.source_revision > state.final_revision;
+    if has_grown || !source.fences().await?.contains(&state.epoch) {
+        return Err(Error::FenceLifted);
+    }
+    match source.users_version().await? {
+        Some(version) if state.users != Ok(version) => Err(Error::UsersChanged),
+        _ => Ok(()),
     }
 }
 
@@ -140,9 +193,12 @@ async fn copy_watched(
     mut revision: u64,
 ) -> Result<(), Error> {
     let mut watch = source.watch(revision).await?;
+    // Before 3.5.16, etcd leaves the deletions of its compacted revision out of a watch, without an error.
+    if source.compacted_above(revision).await?.is_some() {
+        return Ok(());
+    }
     while let Some(records) = watch.next().await? {
         for record in &records {
-            // Some versions of etcd skip a compacted deletion without an error.
             if record.mod_revision() > revision + 1 {
                 return Ok(());
             }
@@ -166,7 +222,11 @@ async fn import(cluster: &impl Cluster, source: &impl Source, id: u64) -> Result
     }
     let (after, bytes) = (upload.after, upload.rest.into());
     let state = apply_step(cluster, Step::Import { after, source: id, compacted, bytes }).await?;
-    if state.problem.is_empty() { Ok(state) } else { Err(Error::Unfit(state.problem)) }
+    match state.problem.is_empty() {
+        true => Ok(state),
+        false if state.has_diverged => Err(Error::Diverged(state.problem)),
+        false => Err(Error::Unfit(state.problem)),
+    }
 }
 
 /// Records on their way into the log. All but the last piece are staged.
@@ -198,14 +258,15 @@ async fn copy_users(
     source: &impl Source,
 ) -> Result<(u64, impl Records), Error> {
     let version = source.users_version().await?;
-    // No take-over ends meanwhile.
+    // No take-over begins meanwhile.
     apply_step(cluster, Step::Users(Err(String::new()))).await?;
     let snapshot = source.snapshot().await?;
     apply_step(cluster, Step::Users(Ok(version.unwrap_or(0)))).await?;
     Ok(snapshot)
 }
 
-async fn copy_changed_users(
+/// Copies the users when they change. While the source waits to be stopped, a change aborts the take-over instead.
+async fn watch_users_and_fence(
     cluster: &impl Cluster,
     source: &impl Source,
     is_importing: &Cell<bool>,
@@ -214,17 +275,24 @@ async fn copy_changed_users(
     loop {
         cluster.sleep(LOOK_MS).await;
         let (state, now) = (read_following(cluster).await?, cluster.date_ms());
+        if state.phase == Phase::Stopping {
+            match check_intact(source, &state).await {
+                Err(Error::FenceLifted | Error::UsersChanged) => {
+                    if read_state(cluster).await?.epoch == state.epoch {
+                        apply_step(cluster, Step::Abort).await?;
+                    }
+                }
+                result => result?,
+            }
+        }
         let is_due = match state.users {
             // An import copies them, too.
-            _ if is_importing.get() => false,
+            _ if is_importing.get() || state.phase != Phase::Following => false,
             Err(why) => why.is_empty() || now.abs_diff(copied_ms) >= UNFIT_MS,
-            Ok(_) if state.phase == Phase::Following && now.abs_diff(checked_ms) < USERS_MS => {
-                false
-            }
+            Ok(_) if now.abs_diff(checked_ms) < USERS_MS => false,
             Ok(copied) => {
                 checked_ms = now;
                 let is_old = now.abs_diff(copied_ms) >= UNVERSIONED_USERS_MS;
-                let is_old = is_old && state.phase == Phase::Following;
                 source.users_version().await?.map_or(is_old, |version| version != copied)
             }
         };

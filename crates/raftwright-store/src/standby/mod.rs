@@ -101,7 +101,9 @@ pub enum Error {
     NoStandby,
     #[error("this cluster is promoted")]
     Promoted,
-    #[error("another command has changed the take-over meanwhile")]
+    #[error(
+        "the take-over was ended or overtaken: by another command, or because the source's fence or users changed"
+    )]
     OutOfTurn,
     #[error("the source has the cluster id {found:x}, but this standby is a copy of {wanted:x}")]
     OtherSource { found: u64, wanted: u64 },
@@ -115,13 +117,15 @@ pub enum Error {
     ForeignFence(u64),
     #[error("the fence of the source was lifted, so it may have accepted writes")]
     FenceLifted,
+    #[error("the users or roles of the source have changed during the take-over")]
+    UsersChanged,
     #[error("the source's address {0} accepts no connections: {1}")]
     Unreachable(String, String),
     #[error("the command that stops the source has failed: {0}")]
     StopFailed(String),
     #[error("the source has not stopped: {0} {1}")]
     NotStopped(String, String),
-    #[error("the source is not lost: it answers the standby")]
+    #[error("the source is not lost: it still answers")]
     NotLost,
 }
 

@@ -75,6 +75,8 @@ pub struct Standby {
     pub problem: String,
     /// The problem is permanent: the source has lost changes that the standby has.
     pub has_diverged: bool,
+    /// The source may have a fence of this standby.
+    pub may_be_fenced: bool,
     /// Addresses of the source, in [`Phase::Stopping`].
     pub addresses: Vec<OldAddress>,
 }
@@ -117,6 +119,7 @@ impl Standby {
             users: Err(String::new()),
             problem: String::new(),
             has_diverged: false,
+            may_be_fenced: false,
             addresses: Vec::new(),
         }
     }
@@ -147,7 +150,7 @@ impl Standby {
         let continues = |after: &u64| !self.has_diverged && (*after == 0 || *after == self.piece);
         let has_all = |revision| {
             let is_final = self.revision == revision && self.source_revision <= revision;
-            is_final && self.users.is_ok() && !self.has_diverged && !has_unknown_lease()
+            is_final && !self.has_diverged && !has_unknown_lease()
         };
         match step {
             _ if self.phase == Phase::Promoted => false,
@@ -158,14 +161,16 @@ impl Standby {
                 continues(after) && (self.phase == Phase::Importing || self.source == *source)
             }
             Step::Leases { epoch, .. } => is(Phase::Following, epoch) || is(Phase::Fencing, epoch),
-            Step::Fence { epoch } => is(Phase::Following, epoch),
+            // The fence does not protect the users. In etcd 3.5 and before, it even lets everybody change them.
+            Step::Users(_) => matches!(self.phase, Phase::Importing | Phase::Following),
+            Step::Fence { epoch } => is(Phase::Following, epoch) && self.users.is_ok(),
+            Step::Lifted { epoch } => is(Phase::Following, epoch),
             Step::Stop { epoch, revision, .. } => is(Phase::Fencing, epoch) && has_all(*revision),
             Step::Hold { epoch, .. } => is(Phase::Stopping, epoch),
             Step::Promote { epoch } => is(Phase::Stopping, epoch) && has_all(self.final_revision),
             Step::PromoteAlone => self.phase != Phase::Importing,
             Step::Problem(_) => !self.has_diverged,
-            Step::Seen { .. } | Step::Compact(_) | Step::Users(_) => true,
-            Step::Diverged(_) | Step::Abort => true,
+            Step::Seen { .. } | Step::Compact(_) | Step::Diverged(_) | Step::Abort => true,
         }
     }
 
@@ -200,7 +205,8 @@ impl Standby {
     }
 
     pub(crate) fn encode(&self, to: &mut Vec<u8>) {
-        to.put_slice(&[self.phase as u8, self.has_diverged.into(), self.users.is_ok().into()]);
+        to.put_u8(self.phase as u8);
+        to.put_slice(&[self.has_diverged, self.may_be_fenced, self.users.is_ok()].map(u8::from));
         match &self.users {
             Ok(version) => to.put_u64_le(*version),
             Err(why) => put_piece(to, why.as_bytes()),
@@ -222,6 +228,7 @@ impl Standby {
         Ok(Self {
             phase: *Phase::ALL.get(usize::from(from.u8()?)).ok_or(Refusal::Malformed)?,
             has_diverged: from.flag()?,
+            may_be_fenced: from.flag()?,
             users: if from.flag()? { Ok(from.u64()?) } else { Err(from.text()?) },
             epoch: from.u64()?,
             first_epoch: from.u64()?,
@@ -310,15 +317,7 @@ impl Store {
             }
             Step::Import { after, source, compacted, bytes } => {
                 let staged = self.take_staged(&mut standby, after, bytes);
-                match self.import(staged, compacted) {
-                    Ok(()) if standby.phase == Phase::Importing => {
-                        (standby.phase, standby.source) = (Phase::Following, source);
-                        standby.problem.clear();
-                    }
-                    Ok(()) => standby.problem.clear(),
-                    Err(error) => standby.problem = format!("in its snapshot, {error}"),
-                }
-                standby.reach(self.revision());
+                self.import(&mut standby, staged, source, compacted);
             }
             Step::Compact(revision) => _ = self.compact(revision),
             Step::Leases { ttls_ms, .. } => {
@@ -329,6 +328,7 @@ impl Store {
             Step::Diverged(why) => (standby.has_diverged, standby.problem) = (true, why),
             Step::Fence { epoch } => {
                 (standby.phase, standby.epoch) = (Phase::Fencing, epoch.wrapping_add(1));
+                standby.may_be_fenced = true;
             }
             Step::Stop { revision, addresses, .. } => {
                 (standby.phase, standby.final_revision) = (Phase::Stopping, revision);
@@ -344,6 +344,7 @@ impl Store {
                 self.promote(&mut standby);
             }
             Step::Abort => standby.abort(),
+            Step::Lifted { .. } => standby.may_be_fenced = false,
         }
         Answer::Standby(Some(self.standby.insert(standby).clone().into()))
     }
@@ -377,17 +378,41 @@ impl Store {
         }
     }
 
-    /// Replaces the map by a snapshot, unless that is older. The leases keep their times.
-    fn import(&mut self, staged: Staged, compacted: u64) -> io::Result<()> {
+    /// Replaces the map by a snapshot, if that can be a later state of it.
+    fn import(&mut self, standby: &mut Standby, staged: Staged, source: u64, compacted: u64) {
+        let new = match self.read_import(staged, compacted) {
+            Ok(new) => new,
+            Err(error) => return standby.problem = format!("in its snapshot, {error}"),
+        };
+        standby.problem.clear();
+        if standby.phase == Phase::Importing {
+            (standby.phase, standby.source) = (Phase::Following, source);
+        } else if new.revision() < self.revision() {
+            // It is late: another leader has gone on meanwhile.
+            return;
+        } else if !self.is_continued_by(&new) {
+            standby.problem = "the source has an older state of some key; it was restored".into();
+            return standby.has_diverged = true;
+        }
+        self.map = new.map;
+        standby.reach(self.revision());
+    }
+
+    /// Builds the map of a snapshot. The leases keep their times.
+    fn read_import(&self, staged: Staged, compacted: u64) -> io::Result<Self> {
         let mut import = MapImport::new(compacted, true, u64::MAX)?;
         for (id, lease) in self.map.leases().iter() {
             import.add_lease(id, lease.ttl_ms, 0)?;
         }
         staged.visit(|record| import.add_copy(record))?;
-        if import.revision() < self.revision() {
-            return Err(io::Error::other("the revision is older than that of the standby"));
-        }
-        self.map = import.finish()?.map;
-        Ok(())
+        import.finish()
+    }
+
+    /// Returns `true` if all keys of a newer store that have not changed since this revision are the same here.
+    fn is_continued_by(&self, newer: &Self) -> bool {
+        let (own, newer) = (self.read_view(u64::MAX), newer.map_view());
+        let mut unchanged =
+            newer.records().filter(|record| record.mod_revision() <= own.revision());
+        unchanged.all(|record| own.get(record.key()) == Some(record))
     }
 }

@@ -51,6 +51,8 @@ pub enum Step {
     PromoteAlone,
     /// Ends a take-over, and with it the epoch. Only then may its fence be lifted.
     Abort,
+    /// The fences of all earlier epochs are lifted.
+    Lifted { epoch: u64 },
 }
 
 impl Step {
@@ -81,6 +83,7 @@ impl Step {
             Self::Promote { epoch } => (13, &[*epoch], b""),
             Self::PromoteAlone => (14, &[], b""),
             Self::Abort => (15, &[], b""),
+            Self::Lifted { epoch } => (16, &[*epoch], b""),
         };
         let mut bytes = vec![STANDBY_FORMAT, kind];
         put_list(&mut bytes, numbers, |number, to| to.put_u64_le(*number));
@@ -118,6 +121,7 @@ impl Step {
             (13, &[epoch], true) => Self::Promote { epoch },
             (14, [], true) => Self::PromoteAlone,
             (15, [], true) => Self::Abort,
+            (16, &[epoch], true) => Self::Lifted { epoch },
             _ => return Err(Refusal::Malformed),
         })
     }

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-use super::follow::{LOOK_MS, copy_leases, look, read_following};
+use super::follow::{LOOK_MS, check_intact, copy_leases, look, read_following};
 use super::{Cluster, Error, Phase, Source, Standby, Step, apply_step, decode, read_state};
 use crate::{Answer, Keys, Query, Range, Record};
 
@@ -58,6 +58,8 @@ pub enum Progress {
     Copied(u64),
     /// A failure has aborted the take-over, and the source accepts writes again.
     Aborted,
+    /// The abort after a failure has failed, too.
+    NotAborted,
 }
 
 /// What the checks before a take-over have found.
@@ -86,7 +88,7 @@ pub async fn check(
         operator.report(Progress::Importing);
     }
     let state = wait(cluster, |state| state.phase != Phase::Importing).await?;
-    look(cluster, source, &state).await?;
+    look(source, &state).await?;
     own_fences(source, &state).await?;
     let addresses = live_addresses(source, operator).await?;
     await_users(cluster, source).await?;
@@ -98,7 +100,7 @@ pub async fn check(
 /// Takes over from the source, or goes on with a take-over. Returns the state after the promotion.
 ///
 /// # Errors
-/// The obstacle. If the source was not to be stopped yet, an abort was attempted.
+/// The obstacle. If it has come up before the source was to be stopped, an abort was attempted.
 pub async fn take_over<S: Source>(
     cluster: &impl Cluster,
     connect: impl AsyncFn() -> Result<S, Error>,
@@ -107,25 +109,34 @@ pub async fn take_over<S: Source>(
     let state = read_state(cluster).await?;
     let source = match state.phase {
         Phase::Promoted => return Ok(state),
-        Phase::Stopping => {
-            // If a member has stopped, an attempt to reach it could prolong the pause.
-            let is_whole = open_addresses(operator, &state).await.len() == state.addresses.len();
-            let source = if is_whole { connect().await.ok() } else { None };
-            return stop_and_promote(cluster, source.as_ref(), operator, state.epoch).await;
+        // If a member has stopped, an attempt to reach it could prolong the pause.
+        Phase::Stopping if open_addresses(operator, &state).await.len() < state.addresses.len() => {
+            None
         }
-        _ => connect().await?,
+        Phase::Stopping => connect().await.ok(),
+        _ => Some(connect().await?),
     };
-    let epoch = match state.phase {
-        Phase::Fencing => state.epoch,
-        _ => prepare(cluster, &source, operator).await?,
-    };
-    if let Err(error) = fence_and_copy(cluster, &source, operator, epoch).await {
-        if give_up(cluster, connect, epoch).await == Ok(true) {
-            operator.report(Progress::Aborted);
+    let epoch = match (state.phase, &source) {
+        (Phase::Importing | Phase::Following, Some(source)) => {
+            prepare(cluster, source, operator).await?
         }
-        return Err(error);
+        _ => state.epoch,
+    };
+    let finish = async {
+        if let Some(source) = source.as_ref().filter(|_| state.phase != Phase::Stopping) {
+            fence_and_copy(cluster, source, operator, epoch).await?;
+        }
+        stop_and_promote(cluster, source.as_ref(), operator, epoch).await
+    };
+    let result = finish.await;
+    if let Err(error) = &result {
+        match give_up(cluster, connect, epoch, error).await {
+            Ok(false) => {}
+            Ok(true) => operator.report(Progress::Aborted),
+            Err(_) => operator.report(Progress::NotAborted),
+        }
     }
-    stop_and_promote(cluster, Some(&source), operator, epoch).await
+    result
 }
 
 /// Ends a take-over, if there is one, and then lifts all fences of this standby. Returns their number.
@@ -182,9 +193,8 @@ async fn prepare(
 ) -> Result<u64, Error> {
     let epoch = read_following(cluster).await?.epoch;
     check(cluster, source, operator).await?;
-    if source.users_version().await?.is_none() {
-        apply_step(cluster, Step::Users(Err(String::new()))).await?;
-    }
+    // The standby's own users may have been changed, and etcd 3.4 does not tell if its users have.
+    apply_step(cluster, Step::Users(Err(String::new()))).await?;
     await_users(cluster, source).await?;
     copy_leases(cluster, source, epoch, usize::MAX).await?;
     catch_up(cluster, source).await?;
@@ -198,32 +208,39 @@ async fn fence_and_copy(
     epoch: u64,
 ) -> Result<(), Error> {
     let state = read_following(cluster).await?;
-    look(cluster, source, &state).await?;
+    if state.epoch != epoch {
+        return Err(Error::OutOfTurn);
+    }
+    look(source, &state).await?;
     operator.report(Progress::Fencing);
     source.set_fence(epoch, true).await?;
     let revision = catch_up(cluster, source).await?;
     copy_leases(cluster, source, epoch, RECHECKED_LEASES).await?;
-    await_users(cluster, source).await?;
     let addresses = live_addresses(source, operator).await?;
     // Of two standbys that take over at once, at least one sees the fence of the other.
-    if !own_fences(source, &state).await?.contains(&epoch) {
-        return Err(Error::FenceLifted);
-    }
+    own_fences(source, &state).await?;
+    check_intact(source, &state).await?;
     match apply_step(cluster, Step::Stop { epoch, revision, addresses }).await {
         Err(Error::OutOfTurn) => Err(explain_refusal(cluster, epoch).await?),
         result => result.map(|_| operator.report(Progress::Copied(revision))),
     }
 }
 
-/// Aborts a take-over that has failed, unless the source may be stopped already. Returns `true` if it is aborted.
+/// Aborts a take-over that has failed, unless the source is to be stopped and nothing speaks against that. Returns
+/// `true` if it is aborted.
 async fn give_up<S: Source>(
     cluster: &impl Cluster,
     connect: impl AsyncFn() -> Result<S, Error>,
     epoch: u64,
+    error: &Error,
 ) -> Result<bool, Error> {
     let state = read_state(cluster).await?;
+    let is_spoilt =
+        state.phase == Phase::Fencing || matches!(error, Error::FenceLifted | Error::UsersChanged);
     match state.phase {
-        Phase::Fencing if state.epoch == epoch => abort(cluster, connect).await.map(|_| true),
+        Phase::Fencing | Phase::Stopping if is_spoilt && state.epoch == epoch => {
+            abort(cluster, connect).await.map(|_| true)
+        }
         // This fence may have been set after another command's abort.
         Phase::Following => lift_fences(cluster, &connect().await?, &state).await.map(|_| true),
         _ => Ok(false),
@@ -236,13 +253,16 @@ async fn lift_fences(
     source: &impl Source,
     state: &Standby,
 ) -> Result<usize, Error> {
-    look(cluster, source, state).await?;
+    look(source, state).await?;
     let mut fences = source.fences().await?;
     fences.retain(|id| (state.first_epoch..state.epoch).contains(id));
     for id in &fences {
         source.set_fence(*id, false).await?;
     }
-    Ok(fences.len())
+    match apply_step(cluster, Step::Lifted { epoch: state.epoch }).await {
+        Ok(_) | Err(Error::OutOfTurn) => Ok(fences.len()),
+        Err(error) => Err(error),
+    }
 }
 
 async fn stop_and_promote(
@@ -268,9 +288,10 @@ async fn stop_and_promote(
         };
         // An operator who sees the alarm may disarm it. A source that is stopping gives no answer.
         if let Some(source) = source.filter(|_| open.len() == state.addresses.len())
-            && source.fences().await.is_ok_and(|fences| !fences.contains(&epoch))
+            && let Err(error @ (Error::FenceLifted | Error::UsersChanged)) =
+                check_intact(source, &state).await
         {
-            return Err(Error::FenceLifted);
+            return Err(error);
         }
         match stopped {
             None => stopped = Some((operator.stop_source().await, cluster.date_ms())),
@@ -303,7 +324,6 @@ async fn explain_refusal(cluster: &impl Cluster, epoch: u64) -> Result<Error, Er
     let leases = decode(&cluster.read(Query::Leases.encode()).await?)?;
     Ok(match leases {
         _ if state.epoch != epoch => Error::OutOfTurn,
-        _ if state.users.is_err() => Error::Stalled("the users of the source have changed".into()),
         _ if state.phase == Phase::Stopping && state.source_revision > state.final_revision => {
             Error::FenceLifted
         }
@@ -345,7 +365,7 @@ async fn own_fences(source: &impl Source, state: &Standby) -> Result<Vec<u64>, E
 
 /// Waits until the standby has the revision that the source has now, and returns it.
 async fn catch_up(cluster: &impl Cluster, source: &impl Source) -> Result<u64, Error> {
-    let (_, revision) = look(cluster, source, &read_following(cluster).await?).await?;
+    let (_, revision) = look(source, &read_following(cluster).await?).await?;
     wait(cluster, |state| state.revision >= revision).await.map(|_| revision)
 }
 
@@ -366,16 +386,19 @@ async fn wait(
     is_reached: impl Fn(&Standby) -> bool,
 ) -> Result<Standby, Error> {
     let begun = cluster.date_ms();
-    let (mut seen_ms, mut well_ms) = (None, begun);
+    let (mut progress, mut well_ms) = (None, begun);
     loop {
         let state = read_following(cluster).await?;
         if is_reached(&state) {
             return Ok(state);
         }
-        if seen_ms.replace(state.seen_ms) != Some(state.seen_ms) && state.trouble().is_none() {
+        // While writes pause, it is not enough that the standby looks at the source.
+        let is_fencing = state.phase == Phase::Fencing;
+        let now = if is_fencing { state.revision + state.piece } else { state.seen_ms };
+        if progress.replace(now) != Some(now) && state.trouble().is_none() {
             well_ms = cluster.date_ms();
         } else if cluster.date_ms().abs_diff(well_ms) > PATIENCE_MS {
-            let why = state.trouble().unwrap_or("its leader does not look at the source");
+            let why = state.trouble().unwrap_or("its leader gets nothing from the source");
             return Err(Error::Stalled(why.into()));
         }
         cluster.sleep(pause_ms(cluster, begun)).await;

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::report::StatusReport;
 use crate::client::ClientConfig;
-use crate::commands::take_over::read_standby;
+use crate::commands::take_over::{STILL_FENCED, read_standby};
 use crate::output::Printer;
 use crate::output::text::{format_count, format_seconds};
 
@@ -56,6 +56,7 @@ impl StoreState {
             (Phase::Fencing | Phase::Stopping, _) => {
                 "the source may be fenced; if raft take-over has ended, run it again, or with --abort".into()
             }
+            _ if standby.may_be_fenced => STILL_FENCED.into(),
             (_, Some(why)) if standby.has_diverged => format!("the standby has stopped following: {why}"),
             (_, Some(why)) => why.into(),
             _ if silence_ms > SILENCE_MS => "the leader does not follow the source; start all servers with --source".into(),

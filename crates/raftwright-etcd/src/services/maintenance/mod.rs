@@ -96,10 +96,6 @@ impl Etcd {
         Ok(view.out_of_space.iter().map(|id| (AlarmType::Nospace, id.0)).collect())
     }
 
-    async fn revision(&self) -> Result<u64, Status> {
-        Ok(self.read_own(Store::revision).await?)
-    }
-
     pub(crate) async fn status(&self, _: StatusRequest) -> Result<StatusResponse, Status> {
         let status = self.node.status().await?;
         let map = status.stats.usage.iter().find(|usage| usage.what == Store::MAP);
@@ -109,8 +105,10 @@ impl Etcd {
         let alarms = alarms
             .iter()
             .map(|(kind, member)| format!("memberID:{member} alarm:{}", kind.as_str_name()));
+        let (revision, messages) =
+            self.read_own(|it| (it.revision(), it.messages().count())).await?;
         Ok(StatusResponse {
-            header: self.header(self.revision().await?).await?,
+            header: self.header(revision).await?,
             version: ETCD_VERSION.into(),
             db_size: bytes.cast_signed(),
             db_size_in_use: bytes.cast_signed(),
@@ -123,6 +121,7 @@ impl Etcd {
             storage_version: ETCD_VERSION.into(),
             db_size_quota: quota.cast_signed(),
             downgrade_info: Some(DowngradeInfo {}),
+            messages,
         })
     }
 
