@@ -404,7 +404,7 @@ fn problem(error: Error) -> Problem {
         ),
         Error::StopFailed(_) | Error::NotStopped(..) => (
             Exit::Refused,
-            "the source is still fenced; run the command again, or with --abort; if a machine is lost, --source-lost",
+            "the source is still fenced; run the command again, or with --abort; for a proxy add --proxy, for a lost machine --source-lost",
         ),
         Error::NotLost => (Exit::Refused, "leave out --source-lost, and nothing is lost"),
         Error::Unfit(_) | Error::Stalled(_) | Error::OutOfTurn => {

@@ -65,7 +65,7 @@ impl Connection {
                 {
                     warnings.push(format!("{address} is not the host of its member; if it is a proxy, name it in --proxy"));
                 } else if !own_urls.iter().any(|own| own.address.is_same_address(&url.address)) {
-                    warnings.push(format!("no server of the standby has the client URL {url}; its clients will need another"));
+                    warnings.push(format!("no server of the standby has the client URL {url}; its clients will need another, unless it is a proxy: then name it in --proxy"));
                 }
             }
         }
