@@ -318,7 +318,11 @@ async fn copy_leases_and_compactions(
         let (state, mut leases) = (read_following(cluster).await?, 0);
         // Only a take-over knows when the source is fenced, and its list is final.
         if state.phase == Phase::Following {
-            leases = copy_leases(cluster, source, state.epoch, 0).await?;
+            leases = match copy_leases(cluster, source, state.epoch, 0).await {
+                // A take-over has just begun, and must not wait for a new connection.
+                Err(Error::OutOfTurn) => 0,
+                result => result?,
+            };
             if let Some(first) = source.compacted_above(compacted).await?
                 && first <= state.revision
             {
