@@ -8,6 +8,9 @@ import (
 	"path/filepath"
 )
 
+// reference is the path of the reference etcd in the folder target.
+const reference = "compat/bin/etcd"
+
 // ParseArguments reads the command line of a check: `[RAFT] [--etcd]` and the given flags. The
 // folder in the result is target/compat/NAME, with the name of the flags.
 func ParseArguments(flags *flag.FlagSet, usage string) (options Options, err error) {
@@ -24,15 +27,13 @@ func ParseArguments(flags *flag.FlagSet, usage string) (options Options, err err
 	if flags.NArg() > 0 {
 		return options, fmt.Errorf("unexpected argument %q; see --help", flags.Arg(0))
 	}
-	// This program is in target/compat/bin.
-	self, err := os.Executable()
+	target, err := targetDir()
 	if err != nil {
 		return options, err
 	}
-	target := filepath.Join(self, "../../..")
 	options.Dir = filepath.Join(target, "compat", flags.Name())
 	if options.Program == "" && options.IsEtcd {
-		options.Program = filepath.Join(target, "compat/bin/etcd")
+		options.Program = filepath.Join(target, reference)
 	} else if options.Program == "" {
 		options.Program = filepath.Join(target, "debug/raft")
 	}
@@ -43,4 +44,16 @@ func ParseArguments(flags *flag.FlagSet, usage string) (options Options, err err
 		return options, fmt.Errorf("%w; the first argument is the path of the program raft", err)
 	}
 	return options, nil
+}
+
+// Reference returns the path of the reference etcd.
+func Reference() (string, error) {
+	target, err := targetDir()
+	return filepath.Join(target, reference), err
+}
+
+func targetDir() (string, error) {
+	// This program is in target/compat/bin.
+	self, err := os.Executable()
+	return filepath.Join(self, "../../.."), err
 }

@@ -7,6 +7,7 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -60,6 +61,7 @@ type Cluster struct {
 	Members []*Member
 	options Options
 	tls     *tls.Config
+	source  *Cluster // the etcd on whose machines this cluster runs, if it began as a [Standby]
 }
 
 // Start creates a cluster, and waits until all members serve clients.
@@ -92,15 +94,21 @@ func With(options Options, check func(*Cluster) error) (err error) {
 
 // Close kills the servers and removes their network. The files stay.
 func (c *Cluster) Close() error {
+	c.stop()
 	var errs []error
+	for _, m := range c.Members {
+		errs = append(errs, m.removeNetwork())
+	}
+	return errors.Join(errs...)
+}
+
+func (c *Cluster) stop() {
 	for _, m := range c.Members {
 		m.kill()
 		if m.probe != nil {
 			m.probe.Close()
 		}
-		errs = append(errs, m.removeNetwork())
 	}
-	return errors.Join(errs...)
 }
 
 // Client returns a new etcd client that spreads its calls over these members.
@@ -209,10 +217,7 @@ func (c *Cluster) requirePasswords() error {
 	_, addError := admin.UserAdd(ctx, "root", rootPassword)
 	_, grantError := admin.UserGrantRole(ctx, "root", "root")
 	_, enableError := admin.AuthEnable(ctx)
-	for _, m := range c.Members {
-		m.probe.Close()
-		m.kill()
-	}
+	c.stop()
 	c.options.Access, c.tls.GetClientCertificate = Password, nil
 	return errors.Join(addError, grantError, enableError)
 }
@@ -226,6 +231,13 @@ func (c *Cluster) startMembers() error {
 	if err := c.createUser(); err != nil {
 		return err
 	}
+	if err := c.connectProbes(); err != nil {
+		return err
+	}
+	return c.WaitHealthy()
+}
+
+func (c *Cluster) connectProbes() error {
 	for _, m := range c.Members {
 		// With a password, a new client logs in at once, which fails while there is no leader.
 		err := c.WaitFor(m.Name+" to accept a client", func(context.Context) (err error) {
@@ -236,7 +248,7 @@ func (c *Cluster) startMembers() error {
 			return err
 		}
 	}
-	return c.WaitHealthy()
+	return nil
 }
 
 // createUser gives all rights to the user of the client certificate. In etcd, it has them already.
@@ -248,13 +260,15 @@ func (c *Cluster) createUser() error {
 		"--secret-file", c.path("secret"), "--endpoints", c.list((*Member).peerAddress))
 }
 
-// arguments returns the command line of a server, without the program.
-func (c *Cluster) arguments(m *Member) []string {
-	own := c.raftArguments
-	if c.options.IsEtcd {
+// command returns the command line of a server.
+func (c *Cluster) command(m *Member) []string {
+	program, own := []string{c.options.Program}, c.raftArguments
+	if c.source != nil {
+		program, own = c.standbyProgram(m), c.etcdArguments
+	} else if c.options.IsEtcd {
 		own = c.etcdArguments
 	}
-	return slices.Concat([]string{"--name", m.Name, "--data-dir", c.path(m.Name)}, c.options.Flags, own(m))
+	return slices.Concat(program, []string{"--name", m.Name, "--data-dir", c.path(m.Name)}, c.options.Flags, own(m))
 }
 
 func (c *Cluster) raftArguments(m *Member) []string {
@@ -274,21 +288,28 @@ func (c *Cluster) raftArguments(m *Member) []string {
 
 func (c *Cluster) etcdArguments(m *Member) []string {
 	peerURL := func(m *Member) string { return c.scheme() + m.peerAddress() }
+	host := c.host()
+	clientURL := host.Members[m.index].URL()
 	arguments := []string{
 		"--initial-cluster", c.list(func(m *Member) string { return m.Name + "=" + peerURL(m) }),
 		"--listen-peer-urls", peerURL(m), "--initial-advertise-peer-urls", peerURL(m),
-		"--listen-client-urls", m.URL(), "--advertise-client-urls", m.URL(),
+		"--listen-client-urls", clientURL, "--advertise-client-urls", clientURL,
 	}
 	if c.options.Access == Plain {
 		return arguments
 	}
-	cert, key, ca := c.path(m.Name+".pem"), c.path(m.Name+".key"), c.path("ca.pem")
+	cert, key, ca := host.path(m.Name+".pem"), host.path(m.Name+".key"), host.path("ca.pem")
 	arguments = append(arguments, "--cert-file", cert, "--key-file", key,
 		"--peer-cert-file", cert, "--peer-key-file", key, "--peer-trusted-ca-file", ca, "--peer-client-cert-auth")
 	if c.options.Access == Password {
 		return arguments
 	}
 	return append(arguments, "--trusted-ca-file", ca, "--client-cert-auth")
+}
+
+// host returns the cluster that has created the machines and the certificates.
+func (c *Cluster) host() *Cluster {
+	return cmp.Or(c.source, c)
 }
 
 func (c *Cluster) scheme() string {

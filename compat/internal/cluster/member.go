@@ -32,14 +32,13 @@ func (m *Member) URL() string {
 
 // ClientAddress returns the host and the port of [Member.URL].
 func (m *Member) ClientAddress() string {
-	return m.ip() + ":2379"
+	return m.address(2379)
 }
 
 // Start starts the server, unless it runs. Its output is appended to NAME.log.
 func (m *Member) Start() (err error) {
 	if m.server == nil {
-		command := append(m.inNetwork(m.cluster.options.Program), m.cluster.arguments(m)...)
-		m.server, err = startProcess(m.logPath(), command...)
+		m.server, err = startProcess(m.logPath(), m.inNetwork(m.cluster.command(m)...)...)
 	}
 	return err
 }

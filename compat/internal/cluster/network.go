@@ -61,11 +61,19 @@ func createRouter() error {
 }
 
 func (m *Member) ip() string          { return fmt.Sprintf("198.18.1.%d", m.index+1) }
-func (m *Member) peerAddress() string { return m.ip() + ":9990" }
+func (m *Member) peerAddress() string { return m.address(9990) }
+
+// address returns an address of this member. A standby has other ports than its source.
+func (m *Member) address(port int) string {
+	if m.cluster.source != nil {
+		port += 100
+	}
+	return fmt.Sprint(m.ip(), ":", port)
+}
 
 // namespace returns the file that holds the member's network namespace.
 func (m *Member) namespace() string {
-	return m.cluster.path(m.Name + ".net")
+	return m.cluster.host().path(m.Name + ".net")
 }
 
 // inNetwork returns a command that runs on the member's machine.

@@ -32,6 +32,15 @@ func (m *Member) ID(ctx context.Context) (uint64, error) {
 	return response.Header.MemberId, nil
 }
 
+// Revision returns the revision that this member has, whatever the others have.
+func (m *Member) Revision(ctx context.Context) (int64, error) {
+	response, err := m.probe.Get(ctx, "revision", clientv3.WithSerializable())
+	if err != nil {
+		return 0, fmt.Errorf("asking %s for its revision: %w", m.Name, err)
+	}
+	return response.Header.Revision, nil
+}
+
 // Get fetches a path such as /readyz on a new connection, as a supervisor does. Each status but 200
 // is an error.
 func (m *Member) Get(ctx context.Context, path string) (string, error) {

@@ -1,0 +1,182 @@
+package cluster
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"slices"
+	"strings"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// Standby is a cluster of raft that follows an etcd, on its machines and with its flags. So it gets
+// etcd's client addresses in a take-over. [Member.URL] is a further address, which is always open.
+type Standby struct {
+	*Cluster
+}
+
+// WithStandby runs a check on a new standby of this etcd, which may not have the data yet. The
+// program is raft. The files are in the folder "standby" of the etcd.
+func (c *Cluster) WithStandby(program string, check func(Standby) error) error {
+	s := Standby{&Cluster{
+		options: Options{Program: program, Dir: c.path("standby"), Access: c.options.Access},
+		tls:     c.tls,
+		source:  c,
+	}}
+	for _, m := range c.Members {
+		s.Members = append(s.Members, &Member{Name: m.Name, index: m.index, cluster: s.Cluster})
+	}
+	defer s.stop()
+	if err := s.start(); err != nil {
+		return err
+	}
+	return errors.Join(check(s), s.CheckAlive())
+}
+
+// WaitHealthy waits until each member has the revision that the source has now. A standby answers
+// no linearizable read.
+func (s Standby) WaitHealthy() error {
+	var wanted int64
+	err := s.source.WaitFor("the revision of the source", func(ctx context.Context) error {
+		response, err := s.source.Members[0].probe.Get(ctx, "health")
+		if err == nil {
+			wanted = response.Header.Revision
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	return s.WaitFor(fmt.Sprint("the standby to reach revision ", wanted), func(ctx context.Context) error {
+		for _, m := range s.Members {
+			if revision, err := m.Revision(ctx); err != nil {
+				return err
+			} else if revision < wanted {
+				return fmt.Errorf("%s has revision %d", m.Name, revision)
+			}
+		}
+		return nil
+	})
+}
+
+// WhileDown kills all members, does something, and starts them again.
+func (s Standby) WhileDown(do func() error) (err error) {
+	for _, m := range s.Members {
+		err = errors.Join(err, m.Kill())
+	}
+	err = errors.Join(err, do())
+	for _, m := range s.Members {
+		err = errors.Join(err, m.Start())
+	}
+	return err
+}
+
+// Phase returns the phase of the standby in `raft status`, or nothing after the promotion.
+func (s Standby) Phase(ctx context.Context) (string, error) {
+	// The command also fails for a mere warning, so its output decides.
+	output, runError := s.raft(ctx, "status").Output()
+	var status struct{ Standby struct{ Phase string } }
+	if err := json.NewDecoder(bytes.NewReader(output)).Decode(&status); err != nil {
+		return "", fmt.Errorf("raft status: %w", errors.Join(err, runError))
+	}
+	return status.Standby.Phase, nil
+}
+
+// TakeOver runs `raft take-over` with these options, and returns its JSON. The end of the context
+// kills it. Its messages are appended to take-over.log.
+func (s Standby) TakeOver(ctx context.Context, options ...string) ([]byte, error) {
+	log, err := os.OpenFile(s.path("take-over.log"), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
+	if err != nil {
+		return nil, err
+	}
+	defer log.Close()
+	line := fmt.Sprintf("raft take-over %q", options)
+	fmt.Fprintln(log, "$", line)
+	command := s.raft(ctx, "take-over", options...)
+	command.Stderr = log
+	output, err := command.Output()
+	if err != nil {
+		return output, fmt.Errorf("%s: %w, see %s", line, err, log.Name())
+	}
+	return output, nil
+}
+
+// StopCommand returns a shell command that kills the source's servers, also if they have ended.
+func (s Standby) StopCommand() string {
+	var ids []string
+	for _, m := range s.source.Members {
+		ids = append(ids, fmt.Sprint(m.server.command.Process.Pid))
+	}
+	return "kill -KILL " + strings.Join(ids, " ") + " 2>/dev/null || true"
+}
+
+func (s Standby) start() error {
+	err := errors.Join(s.createUserInSource(), os.Mkdir(s.options.Dir, 0o700),
+		os.WriteFile(s.path("password"), []byte(rootPassword), 0o600),
+		run(s.options.Program, "secret", "--secret-file", s.path("secret")))
+	if err != nil {
+		return err
+	}
+	for _, m := range s.Members {
+		if err := m.Start(); err != nil {
+			return err
+		}
+	}
+	// A new client would wait long for a server that has ended.
+	for _, m := range s.Members {
+		err := s.WaitFor(m.Name+" of the standby to listen", func(ctx context.Context) error {
+			_, err := m.Get(ctx, "/metrics")
+			return err
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return s.connectProbes()
+}
+
+// createUserInSource opens the standby's further addresses to the client certificate. They need a
+// user for it, and a standby has those of its source.
+func (s Standby) createUserInSource() error {
+	if s.options.Access != Certificate {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), Timeout)
+	defer cancel()
+	admin := s.source.Members[0].probe
+	_, addError := admin.UserAddWithOptions(ctx, clientName, "", &clientv3.UserAddOptions{NoPassword: true})
+	_, grantError := admin.UserGrantRole(ctx, clientName, "root")
+	return errors.Join(addError, grantError)
+}
+
+func (s Standby) raft(ctx context.Context, name string, options ...string) *exec.Cmd {
+	command := exec.CommandContext(ctx, s.options.Program,
+		slices.Concat([]string{name, "-o", "json", "--endpoints", s.list((*Member).peerAddress)}, options)...)
+	command.Env = append(os.Environ(), s.standbyVariables()...)
+	return command
+}
+
+// standbyProgram returns what takes the place of the word etcd in the command line of a server.
+func (c *Cluster) standbyProgram(m *Member) []string {
+	return slices.Concat([]string{"env", "RAFT_HTTP=" + m.ClientAddress()}, c.standbyVariables(),
+		[]string{c.options.Program, "etcd"})
+}
+
+// standbyVariables returns the variables that the servers and the commands of a standby need.
+func (c *Cluster) standbyVariables() []string {
+	variables := []string{"RAFT_SECRET_FILE=" + c.path("secret"), "RAFT_SOURCE=" + c.source.list((*Member).URL)}
+	ca := "RAFT_SOURCE_CA=" + c.source.path("ca.pem")
+	switch c.options.Access {
+	case Certificate:
+		client := c.source.path(clientName)
+		return append(variables, ca, "RAFT_SOURCE_CERT="+client+".pem", "RAFT_SOURCE_KEY="+client+".key")
+	case Password:
+		return append(variables, ca, "RAFT_SOURCE_USER=root", "RAFT_SOURCE_PASSWORD_FILE="+c.path("password"))
+	}
+	return variables
+}
