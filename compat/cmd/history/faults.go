@@ -65,23 +65,41 @@ var opening = []fault{
 	{kind: pause, victims: leader, length: 3 * time.Second},
 }
 
-// injectFaults injects one fault after the other. The cluster must recover from each of them.
-func injectFaults(c *cluster.Cluster, clock clock, random *rand.Rand, length time.Duration) ([]history.Fault, error) {
-	var done []history.Fault
-	for len(done) < len(opening) || clock.now() < length {
-		next := randomFault(random)
-		next.length = min(next.length, max(length-clock.now(), time.Second))
-		if len(done) < len(opening) {
-			next = opening[len(done)]
-		}
-		time.Sleep(between(random, time.Second, 3*time.Second))
-		record, err := next.run(c, clock)
-		done = append(done, record)
-		if err != nil {
-			return done, err
+// side is a cluster that can suffer faults. A take-over has two.
+type side struct {
+	servers interface {
+		Leader() (*cluster.Member, error)
+		WaitHealthy() error
+	}
+	members []*cluster.Member
+	label   string
+}
+
+// injectFaults injects the first faults into each side, and then random ones until the clock shows
+// the end. The cluster must recover from each of them.
+func (r *round) injectFaults(first []fault, end time.Duration, sides ...side) error {
+	for _, s := range sides {
+		for _, f := range first {
+			if err := r.inject(f, s); err != nil {
+				return err
+			}
 		}
 	}
-	return done, nil
+	for clock := r.workload.clock; clock.now() < end; {
+		next := randomFault(r.random)
+		next.length = min(next.length, max(end-clock.now(), time.Second))
+		if err := r.inject(next, sides[r.random.IntN(len(sides))]); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (r *round) inject(f fault, s side) error {
+	time.Sleep(between(r.random, time.Second, 3*time.Second))
+	record, err := f.run(s, r.workload.clock)
+	r.faults = append(r.faults, record)
+	return err
 }
 
 func randomFault(random *rand.Rand) fault {
@@ -99,12 +117,12 @@ func randomFault(random *rand.Rand) fault {
 }
 
 // run injects the fault, heals it, and waits until all members serve clients.
-func (f fault) run(c *cluster.Cluster, clock clock) (record history.Fault, err error) {
-	current, err := c.Leader()
+func (f fault) run(s side, clock clock) (record history.Fault, err error) {
+	current, err := s.servers.Leader()
 	if err != nil {
 		return record, err
 	}
-	byRole := append([]*cluster.Member{current}, without(c.Members, current)...)
+	byRole := append([]*cluster.Member{current}, without(s.members, current)...)
 	forVictims := func(do func(*cluster.Member, []*cluster.Member) error) (err error) {
 		for _, role := range f.victims {
 			err = errors.Join(err, do(byRole[role], without(byRole, byRole[role])))
@@ -113,21 +131,25 @@ func (f fault) run(c *cluster.Cluster, clock clock) (record history.Fault, err e
 	}
 	// The fault should meet calls that are under way.
 	time.Sleep(clock.untilBurst() + rand.N(5*time.Millisecond))
-	record = history.Fault{Start: clock.now(), What: f.describe(byRole)}
-	fmt.Printf("  %5.1f s  %s\n", record.Start.Seconds(), record.What)
+	record = history.Fault{Start: clock.now(), What: s.label + f.describe(byRole)}
+	announce(record)
 	if err = forVictims(f.kind.inject); err == nil {
 		time.Sleep(f.length)
 	}
 	if f.endsInKill {
 		err = errors.Join(err, forVictims(kill.inject))
 	}
-	for _, m := range c.Members {
+	for _, m := range s.members {
 		err = errors.Join(err, m.Heal())
 	}
 	if record.End = clock.now(); err != nil {
 		return record, err
 	}
-	return record, c.WaitHealthy()
+	return record, s.servers.WaitHealthy()
+}
+
+func announce(record history.Fault) {
+	fmt.Printf("  %5.1f s  %s\n", record.Start.Seconds(), record.What)
 }
 
 func (f fault) describe(byRole []*cluster.Member) string {

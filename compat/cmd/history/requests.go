@@ -55,6 +55,9 @@ func outcome(err error, reason string) history.Outcome {
 		return history.Done
 	case errors.Is(err, rpctypes.ErrNoLeader), errors.Is(err, rpctypes.ErrTooManyRequests), errors.Is(err, rpctypes.ErrNoSpace):
 		return history.NotApplied
+	case errors.Is(err, rpctypes.ErrCorrupt):
+		// The answer of a fenced cluster.
+		return history.NotApplied
 	case strings.HasPrefix(reason, "not applied:"), strings.HasPrefix(reason, "nothing was sent:"):
 		return history.NotApplied
 	}

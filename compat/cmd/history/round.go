@@ -31,13 +31,19 @@ func runRound(s settings, seed uint64, length time.Duration) (int, error) {
 	if err != nil {
 		return 0, err
 	}
+	options, play := s.servers, playFaults
+	if s.takeOver {
+		options.IsEtcd, play = true, takeOverBy(s.servers.Program)
+		if options.Program, err = cluster.Reference(); err != nil {
+			return 0, err
+		}
+	}
 	// Frequent snapshots make a member that was away catch up from one.
-	options := s.servers
 	options.Dir, options.Flags = dir, []string{"--snapshot-entries", "300"}
 	if options.IsEtcd {
 		options.Flags = []string{"--snapshot-count", "300", "--snapshot-catchup-entries", "100"}
 	}
-	h, err := record(options, seed, length)
+	h, err := record(options, play, seed, length)
 	// A round that broke off may show the cause in its history, too.
 	result := history.Check(h)
 	printSummary(h, result)
@@ -51,11 +57,28 @@ func runRound(s settings, seed uint64, length time.Duration) (int, error) {
 		save(filepath.Join(dir, "history.json"), func(file io.Writer) error { return json.NewEncoder(file).Encode(h) }),
 		save(filepath.Join(dir, "history.html"), result.Visualize),
 		fmt.Errorf("history.json, Porcupine's history.html, and the servers' logs and data are in %s", dir),
-		fmt.Errorf("to repeat the faults of this round, use --seed %d --duration %v", seed, length))
+		fmt.Errorf("to repeat the faults of this round, use %s", s.roundOptions(seed, length)))
+}
+
+// round is a cluster under load, and the faults that it has suffered.
+type round struct {
+	cluster  *cluster.Cluster
+	workload *workload
+	random   *rand.Rand
+	length   time.Duration
+	faults   []history.Fault
+}
+
+// playFaults is an ordinary round.
+func playFaults(r *round) error {
+	if err := r.injectFaults(opening, r.length, side{r.cluster, r.cluster.Members, ""}); err != nil {
+		return err
+	}
+	return errors.Join(r.workload.finish(), r.cluster.CheckAlive())
 }
 
 // record runs a cluster under load and faults. After an error, it returns the history so far.
-func record(options cluster.Options, seed uint64, length time.Duration) (*history.History, error) {
+func record(options cluster.Options, play func(*round) error, seed uint64, length time.Duration) (*history.History, error) {
 	c, err := cluster.Start(options)
 	if err != nil {
 		return &history.History{}, err
@@ -64,12 +87,10 @@ func record(options cluster.Options, seed uint64, length time.Duration) (*histor
 	if err != nil {
 		return &history.History{}, errors.Join(err, c.Close())
 	}
-	faults, err := injectFaults(c, w.clock, rand.New(rand.NewPCG(seed, 0)), length)
-	if err == nil {
-		err = errors.Join(w.finish(), c.CheckAlive())
-	}
+	r := round{cluster: c, workload: w, random: rand.New(rand.NewPCG(seed, 0)), length: length}
+	err = play(&r)
 	h := w.close()
-	h.Faults = faults
+	h.Faults = r.faults
 	return h, errors.Join(err, c.Close())
 }
 
@@ -128,6 +149,9 @@ func printSummary(h *history.History, result history.Result) {
 	}
 	fmt.Printf("  %d calls, %d revisions, %d steps of Porcupine\n", len(h.Calls), h.Last-h.First, result.Steps)
 	fmt.Printf("  %d watches, %d events, %d progress notifications\n", len(h.Watches), events, notifications)
+	if len(h.Leases) > 0 {
+		fmt.Printf("  %d leases\n", len(h.Leases))
+	}
 	fmt.Printf("  writes with errors, of which %d with an unknown outcome took effect:\n", result.UnknownApplied)
 	for _, failure := range slices.Sorted(maps.Keys(failures)) {
 		fmt.Printf("  %7d  %s\n", failures[failure], failure)

@@ -42,13 +42,25 @@ func (w *workload) startWatchers(route *clientv3.Client, member string, random *
 
 // watchBriefly begins up to 100 revisions in the past, or at one that a slow member does not have yet.
 func (w *workload) watchBriefly(route *clientv3.Client, member string, random *rand.Rand) {
+	w.brief.RLock()
+	defer w.brief.RUnlock()
 	w.mutex.Lock()
-	from := max(w.history.First, w.history.Last-random.Int64N(2)*random.Int64N(100)) + 1
+	from := max(w.oldest, w.history.Last-random.Int64N(2)*random.Int64N(100)) + 1
 	w.mutex.Unlock()
 	ctx, cancel := context.WithTimeout(w.calling, between(random, time.Second, 6*time.Second))
 	defer cancel()
 	w.watch(clientv3.WithRequireLeader(ctx), route, newWatch(member, random.IntN(history.Keys+1)-1, from))
 	<-ctx.Done()
+}
+
+// releaseHistory returns a recent revision. No short watch needs it any more, or an older one.
+func (w *workload) releaseHistory() int64 {
+	w.brief.Lock()
+	defer w.brief.Unlock()
+	w.mutex.Lock()
+	defer w.mutex.Unlock()
+	w.oldest = w.history.Last
+	return w.oldest
 }
 
 func newWatch(member string, key int, from int64) history.Watch {

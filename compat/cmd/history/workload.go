@@ -55,6 +55,10 @@ type workload struct {
 	endCalls, endAll  context.CancelFunc
 	callers, watchers sync.WaitGroup
 
+	// brief is held by each short watch, and guards oldest, the revision after which they begin.
+	brief  sync.RWMutex
+	oldest int64
+
 	mutex   sync.Mutex
 	history history.History
 	newest  map[int]history.Record // of each key, as far as a watch has told
@@ -98,7 +102,7 @@ func (w *workload) connect(c *cluster.Cluster) error {
 	ctx, cancel := context.WithTimeout(w.watching, cluster.Timeout)
 	defer cancel()
 	response, err := send(ctx, w.routes[0], history.Request{Kind: history.Get, Key: history.AllKeys})
-	w.history.First, w.history.Last = response.Revision, response.Revision
+	w.history.First, w.history.Last, w.oldest = response.Revision, response.Revision, response.Revision
 	return err
 }
 

@@ -18,6 +18,9 @@ var (
 	ErrWatchOrder      = errors.New("a watch repeated an event, or got it out of order")
 	ErrWatchGap        = errors.New("a watch missed an event")
 	ErrWatchEvent      = errors.New("a watch got wrong events")
+	ErrLeaseEarly      = errors.New("a lease ended early")
+	ErrLeaseBack       = errors.New("a lease came back after its end")
+	ErrLeaseEndless    = errors.New("a lease or its key did not end")
 )
 
 // Result is the verdict on a history.
@@ -67,5 +70,6 @@ func check(h *History, stepsMax int) Result {
 			result.Err = errors.Join(result.Err, fmt.Errorf("%s: %w", watch.Name, err))
 		}
 	}
+	result.Err = errors.Join(result.Err, checkLeases(h.Leases))
 	return result
 }

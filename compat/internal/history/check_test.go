@@ -12,7 +12,7 @@ import (
 
 var rules = []error{
 	ErrAppliedTwice, ErrNotApplied, ErrNoWriter, ErrNotLinearizable, ErrUndecided,
-	ErrWatchOrder, ErrWatchGap, ErrWatchEvent,
+	ErrWatchOrder, ErrWatchGap, ErrWatchEvent, ErrLeaseEarly, ErrLeaseBack, ErrLeaseEndless,
 }
 
 // Indexes of the calls of sample.

@@ -22,6 +22,7 @@ type History struct {
 	Last    int64
 	Calls   []Call
 	Watches []Watch
+	Leases  []Lease `json:",omitempty"`
 	Faults  []Fault
 }
 
@@ -55,6 +56,7 @@ const (
 	Swap   Kind = "swap"   // if Key has the mod revision Expected, sets it to Value; else reads it
 	Move   Kind = "move"   // as Swap, but also deletes the next key in the same revision
 	Fill   Kind = "fill"   // sets all keys to Value
+	Other  Kind = "other"  // makes a revision that changes none of these keys
 )
 
 // Request is the input of a call. No two requests have the same value.
@@ -127,6 +129,9 @@ func (c Call) String() string {
 }
 
 func (r Request) String() string {
+	if r.Kind == Other {
+		return "change of another key"
+	}
 	text := fmt.Sprint(r.Kind, " ", keyName(r.Key))
 	if r.Value != "" {
 		text += "=" + r.Value

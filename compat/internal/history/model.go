@@ -36,6 +36,9 @@ func (s store) apply(request Request) (store, Response, []Event) {
 		for key := range Keys {
 			events = append(events, s.put(key, request.Value)...)
 		}
+	case Other:
+		s.revision++
+		return s, Response{Revision: s.revision, Changed: true}, nil
 	}
 	for _, event := range events {
 		s.revision = event.revision()
