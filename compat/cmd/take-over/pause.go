@@ -1,0 +1,196 @@
+package main
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"raft/compat/internal/cluster"
+)
+
+const (
+	pauseEmpty = "pause/empty"
+	pauseFull  = "pause/full"
+
+	valueBytes      = 4000
+	keysPerMegabyte = 250
+
+	writeInterval = 5 * time.Millisecond
+	// margin is the time for which the writer runs before the command, and after its first write since.
+	margin = time.Second
+	// reconnectMax is the longest that gRPC waits after its first failed attempt to connect.
+	reconnectMax = 1200 * time.Millisecond
+)
+
+const pauseLegend = `
+Times are in seconds. "import" ends when each member of the standby has the data. "command" is the
+whole of raft take-over, and "fenced" the part of it from the fence to the promotion. "pause" is the
+longest time between two acknowledged writes of etcd's Go client, with its default settings.
+
+`
+
+const pauseColumns = "%-14s%8v%9v%9v%9v%9v%9v%8v\n"
+
+type pause struct {
+	imported, command, fenced, longest time.Duration
+	failed                             int
+}
+
+func measurePauses(s settings) error {
+	var errs []error
+	pauses := map[string]pause{}
+	for index, name := range s.selected(pauseEmpty, pauseFull) {
+		if index == 0 {
+			fmt.Print(pauseLegend)
+			fmt.Printf(pauseColumns, "", "MB", "keys", "import", "command", "fenced", "pause", "failed")
+		}
+		var p pause
+		megabytes := map[string]int{pauseFull: s.megabytes}[name]
+		if err := cluster.With(s.etcd, func(etcd *cluster.Cluster) error { return p.measure(etcd, s.raft, megabytes) }); err != nil {
+			errs = append(errs, fmt.Errorf("%s: %w", name, err))
+			continue
+		}
+		fmt.Printf(pauseColumns, name, megabytes, megabytes*keysPerMegabyte,
+			seconds(p.imported), seconds(p.command), seconds(p.fenced), seconds(p.longest), p.failed)
+		if pauses[name] = p; p.longest > pauseMax {
+			errs = append(errs, fmt.Errorf("%s: the pause is longer than %v", name, pauseMax))
+		}
+	}
+	if len(pauses) == 2 && pauses[pauseFull].exceeds(pauses[pauseEmpty]) {
+		errs = append(errs, fmt.Errorf("the pause grows with the data, by more than %v", growthMax))
+	}
+	return errors.Join(errs...)
+}
+
+// exceeds reports whether a pause is clearly longer than another one. It is chance whether the
+// client's first attempt to connect comes too early, so that wait does not count as growth.
+func (p pause) exceeds(other pause) bool {
+	return p.fenced > other.fenced+growthMax || p.longest > max(other.longest, other.fenced+reconnectMax)+growthMax
+}
+
+func (p *pause) measure(etcd *cluster.Cluster, raft string, megabytes int) error {
+	if err := fill(etcd, megabytes); err != nil {
+		return err
+	}
+	config := etcd.Config(etcd.Members...)
+	// The pause includes the time for which gRPC waits before it connects again.
+	config.DialOptions = nil
+	client, err := clientv3.New(config)
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	start := time.Now()
+	return etcd.WithStandby(raft, func(standby cluster.Standby) error {
+		if err := standby.WaitHealthy(); err != nil {
+			return err
+		}
+		p.imported = time.Since(start)
+		ctx, cancel := context.WithTimeout(context.Background(), cluster.Timeout)
+		defer cancel()
+		revisions, err := p.takeOver(ctx, standby, client)
+		if err != nil {
+			return err
+		}
+		return checkData(ctx, client, megabytes*keysPerMegabyte, revisions)
+	})
+}
+
+func fill(etcd *cluster.Cluster, megabytes int) error {
+	// etcd takes at most 128 operations in a transaction.
+	const keysPerWrite, writers = keysPerMegabyte / 2, 4
+	leader, err := etcd.Leader()
+	if err != nil {
+		return err
+	}
+	var group sync.WaitGroup
+	errs := make([]error, writers)
+	for writer := range writers {
+		group.Go(func() {
+			for first := writer * keysPerWrite; first < megabytes*keysPerMegabyte && errs[writer] == nil; first += writers * keysPerWrite {
+				errs[writer] = putData(leader.Probe(), first, keysPerWrite)
+			}
+		})
+	}
+	group.Wait()
+	return errors.Join(append(errs, etcd.WaitHealthy())...)
+}
+
+func putData(client *clientv3.Client, first, count int) error {
+	var puts []clientv3.Op
+	value := make([]byte, valueBytes)
+	for number := range count {
+		rand.Read(value)
+		puts = append(puts, clientv3.OpPut(fmt.Sprintf("data/%09d", first+number), string(value)))
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), cluster.Timeout)
+	defer cancel()
+	if _, err := client.Txn(ctx).Then(puts...).Commit(); err != nil {
+		return fmt.Errorf("filling etcd: %w", err)
+	}
+	return nil
+}
+
+// takeOver runs the command beside a writer. It returns the revision of each acknowledged key.
+func (p *pause) takeOver(ctx context.Context, standby cluster.Standby, client *clientv3.Client) (map[string]int64, error) {
+	ended := make(chan error, 1)
+	go func() {
+		time.Sleep(margin)
+		start := time.Now()
+		output, err := standby.TakeOver(ctx, "--stop", standby.StopCommand())
+		var result struct {
+			Fenced int64 `json:"fenced_ms"`
+		}
+		if err == nil {
+			err = json.Unmarshal(output, &result)
+		}
+		p.command, p.fenced = time.Since(start), time.Duration(result.Fenced)*time.Millisecond
+		ended <- err
+	}()
+	revisions, last := map[string]int64{}, time.Now()
+	var resumed time.Time
+	for number := 0; resumed.IsZero() || last.Sub(resumed) < margin; number++ {
+		key := fmt.Sprint("writer/", number)
+		response, err := client.Put(ctx, key, "")
+		if ctx.Err() != nil {
+			return nil, errors.Join(<-ended, fmt.Errorf("the writer gives up after %v: %w", cluster.Timeout, err))
+		}
+		if err != nil {
+			p.failed++
+		} else {
+			revisions[key], p.longest, last = response.Header.Revision, max(p.longest, time.Since(last)), time.Now()
+			if resumed.IsZero() && len(ended) > 0 {
+				resumed = last
+			}
+		}
+		time.Sleep(writeInterval)
+	}
+	return revisions, <-ended
+}
+
+// checkData returns an error if the take-over has lost a key, or changed the revision of one.
+func checkData(ctx context.Context, client *clientv3.Client, keys int, revisions map[string]int64) error {
+	data, err := client.Get(ctx, "data/", clientv3.WithPrefix(), clientv3.WithCountOnly())
+	if err != nil {
+		return err
+	}
+	written, err := client.Get(ctx, "writer/", clientv3.WithPrefix())
+	if err != nil {
+		return err
+	}
+	for _, kv := range written.Kvs {
+		if revisions[string(kv.Key)] == kv.ModRevision {
+			delete(revisions, string(kv.Key))
+		}
+	}
+	if data.Count != int64(keys) || len(revisions) > 0 {
+		return fmt.Errorf("%d of %d keys are there, and %d acknowledged writes are missing", data.Count, keys, len(revisions))
+	}
+	return nil
+}
