@@ -185,6 +185,7 @@ async fn renew_as(node: Node<Store>, requests: Vec<Request>) {
 async fn write(node: &Node<Store>, ids: Vec<u64>) -> Result<Renewed, Status> {
     match Answer::decode(&node.write(Command::RenewLeases(ids).encode()).await?)? {
         Answer::Renewed { revision, ttls_ms } => Ok((revision, ttls_ms)),
+        Answer::Refused(refusal) => Err(refusal.into()),
         _ => Err(Refusal::Malformed.into()),
     }
 }
