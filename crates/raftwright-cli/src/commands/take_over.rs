@@ -114,8 +114,12 @@ fn await_standby(config: &ClientConfig, output: &Printer) -> Result<Standby, Pro
         return Ok(state);
     }
     // This changes nothing. A new leader with a source holds it back until its store is a standby.
-    let barrier = config.store_client(output)?.write(Command::RenewLeases(Vec::new()).encode());
-    barrier.wait().map_err(|error| config.problem(&error, READ))?;
+    let barrier = Command::RenewLeases(Vec::new()).encode();
+    config
+        .store_client(output)?
+        .write(barrier)
+        .wait()
+        .map_err(|error| config.problem(&error, READ))?;
     read()?.ok_or_else(|| problem(Error::NoStandby))
 }
 
