@@ -45,6 +45,7 @@ mod revisions;
 mod security;
 mod sizes;
 mod snapshots;
+mod standby;
 mod state_machines;
 mod stopping;
 mod systemd;

@@ -13,7 +13,7 @@ use raftwright_testkit::e2e::{
 };
 
 /// Writes keys with values from nothing to 1 MiB, a lease, and a history that is compacted in part.
-fn fill(port: u16) {
+pub(crate) fn fill(port: u16) {
     ask(port, "lease/grant", r#"{"ID":"7","TTL":"1000"}"#);
     for part in 0..40 {
         let put = |number: usize| {
@@ -35,7 +35,7 @@ fn fill(port: u16) {
 }
 
 /// Runs `etcdctl`, which must succeed. Returns its output.
-fn etcdctl(scene: &Scene, port: u16, args: &[&str]) -> String {
+pub(crate) fn etcdctl(scene: &Scene, port: u16, args: &[&str]) -> String {
     let mut command = clean("etcdctl");
     command.args(args).args(["--dial-timeout", "60s", "--command-timeout", "60s"]);
     command.args(["--endpoints", &format!("127.0.0.1:{port}")]);
@@ -43,7 +43,7 @@ fn etcdctl(scene: &Scene, port: u16, args: &[&str]) -> String {
 }
 
 /// Runs `etcdutl`, which must succeed.
-fn etcdutl(scene: &Scene, args: &[&str]) {
+pub(crate) fn etcdutl(scene: &Scene, args: &[&str]) {
     let mut command = clean("etcdutl");
     command.args(args);
     run(scene, command).exits(0);
@@ -63,7 +63,7 @@ fn start_etcd(scene: &Scene) -> (Process, u16) {
 }
 
 /// Creates root, and alice who may read the keys below `2/`, and requires logins.
-fn add_users(scene: &Scene, port: u16) {
+pub(crate) fn add_users(scene: &Scene, port: u16) {
     for line in [
         "user add root:pw",
         "role add app",
@@ -77,7 +77,7 @@ fn add_users(scene: &Scene, port: u16) {
 }
 
 /// Returns what clients see of keys, history, the lease and permissions.
-fn state(scene: &Scene, port: u16) -> Vec<Value> {
+pub(crate) fn state(scene: &Scene, port: u16) -> Vec<Value> {
     let ask = |line: &str| {
         let args: Vec<&str> = line.split(' ').chain(["--write-out", "json"]).collect();
         serde_json::from_str::<Value>(&etcdctl(scene, port, &args)).expect("JSON")

@@ -34,4 +34,5 @@ mod readme;
 mod reads;
 mod security;
 mod stopping;
+mod take_over;
 mod users;

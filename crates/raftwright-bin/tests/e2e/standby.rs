@@ -1,0 +1,543 @@
+//! Tests of a standby whose source is a cluster of this program, and of its promotion.
+
+use std::io::BufRead;
+use std::net::{TcpListener, TcpStream};
+use std::process::Command;
+use std::time::Instant;
+use std::{fs, thread};
+
+use serde_json::{Value, json};
+
+use raftwright_testkit::e2e::etcd::{open, start_raft};
+use raftwright_testkit::e2e::leases::{TTL, health, wait_until};
+use raftwright_testkit::e2e::logins::{ask, log_in};
+use raftwright_testkit::e2e::{
+    Cluster, Ended, Process, Scene, Server, TIMEOUT, address_list, free_ports, http, raft,
+    readable, run, shell,
+};
+
+use crate::etcd_logins::require_logins;
+
+const FENCED: &str = "etcdserver: corrupt cluster";
+const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
+
+/// The servers of a source, and after them those of its standby.
+struct Pair {
+    cluster: Cluster,
+    /// The HTTP port of each server.
+    http: Vec<u16>,
+    /// The peer ports of the source.
+    source: Vec<u16>,
+    /// The peer ports of the standby.
+    standby: Vec<u16>,
+}
+
+impl Pair {
+    /// Starts only the source. The first server of the standby also waits for the HTTP address of the source's first.
+    fn new(sources: usize, standbys: usize) -> Self {
+        let mut cluster = Cluster::new(sources);
+        let mut http = cluster.add_http_addresses();
+        cluster.start_all();
+        cluster.leader();
+        let source = cluster.running();
+        let standby: Vec<u16> = (0..standbys).map(|_| free_ports::<1>()[0]).collect();
+        for &port in &standby {
+            let mut server = Server::new(&cluster.scene, &address_list(&standby), port);
+            let [own] = free_ports();
+            let addresses = [own, http[0]];
+            let addresses = address_list(&addresses[..if port == standby[0] { 2 } else { 1 }]);
+            server.add_arguments(&["--http", &addresses, "--source", &urls(&http[..sources])]);
+            cluster.servers.push(server);
+            http.push(own);
+        }
+        Self { cluster, http, source, standby }
+    }
+
+    /// A command of `raft` for the cluster with these peer ports.
+    fn command(ports: &[u16], line: &str) -> Command {
+        let mut command = raft(line.split_whitespace());
+        command.args(["--endpoints", &address_list(ports)]);
+        command
+    }
+
+    fn at_source(&self, line: &str) -> Ended {
+        run(&self.cluster.scene, Self::command(&self.source, line))
+    }
+
+    fn at_standby(&self, line: &str) -> Ended {
+        run(&self.cluster.scene, Self::command(&self.standby, line))
+    }
+
+    fn take_over_line(&self, options: &str) -> String {
+        format!("take-over --source {} {options}", urls(&self.http[..self.source.len()]))
+    }
+
+    fn take_over(&self, options: &str) -> Ended {
+        self.at_standby(&self.take_over_line(options))
+    }
+
+    /// Starts a take-over, and returns when it waits for the end of the source.
+    fn begin_take_over(&self) -> Process {
+        let command = Self::command(&self.standby, &self.take_over_line("-o plain"));
+        let process = Process::spawn(command, "take-over", &self.cluster.scene.record("take-over"));
+        process.wait_err("now disable and kill all members of the source");
+        process
+    }
+
+    /// Waits until a field of the standby's status contains a text, and returns that status.
+    fn wait_status(&self, field: &str, text: &str) -> Value {
+        let mut status = Value::Null;
+        wait_until(&format!("the {field} of the standby has `{text}`"), || {
+            let out = self.at_standby("status -o json").out;
+            status = out.parse::<Value>().unwrap_or_default()["standby"].take();
+            status[field].to_string().contains(text)
+        });
+        status
+    }
+
+    /// Kills the leader of the cluster with these peer ports, and waits for the next one.
+    fn kill_leader(&mut self, ports: &[u16]) -> usize {
+        let leader = self.cluster.leader_among(ports);
+        self.cluster.servers[leader].kill();
+        let others = ports.iter().copied().filter(|&port| port != self.cluster.port(leader));
+        self.cluster.leader_among(&others.collect::<Vec<_>>())
+    }
+
+    /// Starts all stopped servers, and waits until they serve HTTP.
+    fn start_all(&mut self) {
+        self.cluster.start_all();
+        self.http.iter().for_each(|&port| wait_until("a port opens", || accepts(port)));
+    }
+}
+
+fn urls(ports: &[u16]) -> String {
+    ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect::<Vec<_>>().join(",")
+}
+
+fn accepts(port: u16) -> bool {
+    TcpStream::connect(("127.0.0.1", port)).is_ok()
+}
+
+/// A client of etcd's API at one server.
+struct Caller {
+    port: u16,
+    token: String,
+}
+
+impl Caller {
+    const fn at(port: u16) -> Self {
+        Self { port, token: String::new() }
+    }
+
+    fn as_user(port: u16, name: &str) -> Self {
+        Self { port, token: log_in(port, name) }
+    }
+
+    fn ask(&self, path: &str, request: &Value) -> Value {
+        ask(self.port, &self.token, path, &request.to_string())
+    }
+
+    /// Makes a call that must succeed. Returns the revision in its answer.
+    #[track_caller]
+    fn done(&self, path: &str, request: &Value) -> u64 {
+        let answer = self.ask(path, request);
+        revision_in(&answer).unwrap_or_else(|| panic!("{path}: {answer}"))
+    }
+
+    #[track_caller]
+    fn put(&self, key: &str) -> u64 {
+        self.done("kv/put", &json!({ "key": key, "value": "v" }))
+    }
+
+    fn put_error(&self) -> Value {
+        self.ask("kv/put", &json!({ "key": "refused" }))["error"].take()
+    }
+
+    /// Makes four revisions with every kind of change, and a lease with a key. Returns the last revision.
+    fn change(&self, lease: u64) -> u64 {
+        self.done("lease/grant", &json!({ "ID": lease, "TTL": 1000 + lease }));
+        self.put("b/often");
+        self.done("kv/put", &json!({ "key": format!("leased/{lease}"), "lease": lease }));
+        let put = |key| json!({ "request_put": { "key": key, "value": lease.to_string() } });
+        self.done("kv/txn", &json!({ "success": [put("t/2"), put("t/1"), put("u")] }));
+        self.done("kv/deleterange", &json!({ "key": "t/", "range_end": "t0" }))
+    }
+
+    /// Returns the answer to a read of all keys at a revision; 0 is the newest.
+    fn keys(&self, revision: u64) -> Value {
+        let all =
+            json!({ "key": "a", "range_end": "z", "revision": revision, "serializable": true });
+        self.ask("kv/range", &all)
+    }
+
+    /// Returns the keys at each revision, or the error, and the leases with their keys.
+    fn state(&self, last: u64) -> Vec<Value> {
+        let mut state: Vec<Value> = (0..=last).map(|revision| self.keys(revision)).collect();
+        let leases = self.ask("lease/leases", &json!({}));
+        for lease in leases["leases"].as_array().into_iter().flatten() {
+            let mut lease =
+                self.ask("lease/timetolive", &json!({ "ID": lease["ID"], "keys": true }));
+            state.extend(["ID", "grantedTTL", "keys"].map(|field| lease[field].take()));
+        }
+        state
+    }
+
+    /// Waits until this server has the state of another one, whose newest revision is `last`.
+    fn wait_equal(&self, source: &Self, last: u64) {
+        source.wait_for(last);
+        self.wait_state(&source.state(last), last);
+    }
+
+    /// The same after an import, which lacks the revision of the source's last compaction.
+    fn wait_imported(&self, source: &Self, last: u64, compacted: u64) {
+        let mut wanted = source.state(last);
+        wanted[usize::try_from(compacted).expect("small")] = source.keys(compacted - 1);
+        self.wait_state(&wanted, last);
+    }
+
+    fn wait_state(&self, wanted: &[Value], last: u64) {
+        self.wait_for(last);
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            let found = self.state(last);
+            if found == wanted {
+                return;
+            }
+            let difference = found.iter().zip(wanted).enumerate().find(|(_, (a, b))| a != b);
+            assert!(Instant::now() < deadline, "the standby differs: {difference:?}");
+        }
+    }
+
+    fn wait_for(&self, revision: u64) {
+        wait_until(&format!("{} has revision {revision}", self.port), || {
+            let one = json!({ "key": "a", "serializable": true });
+            revision_in(&self.ask("kv/range", &one)) >= Some(revision)
+        });
+    }
+}
+
+fn revision_in(answer: &Value) -> Option<u64> {
+    answer["header"]["revision"].as_str()?.parse().ok()
+}
+
+fn metric(port: u16, name: &str) -> Option<f64> {
+    let page = http::get(port, "/metrics").body;
+    page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+}
+
+#[test]
+fn a_standby_equals_its_source_through_new_leaders_restarts_and_compactions() {
+    let mut pair = Pair::new(3, 3);
+    let (sources, standbys) = (pair.source.clone(), pair.standby.clone());
+    let callers: Vec<Caller> = pair.http.iter().copied().map(Caller::at).collect();
+    let source = &callers[pair.cluster.leader_among(&sources)];
+    source.change(1);
+    source.done("kv/compaction", &json!({ "revision": 3 }));
+    let last = source.change(2);
+    pair.start_all();
+    callers[3].wait_imported(source, last, 3);
+
+    // Leases without keys and compactions make no events.
+    source.done("lease/grant", &json!({ "ID": 99, "TTL": 999 }));
+    source.done("kv/compaction", &json!({ "revision": 5 }));
+    let last = source.done("lease/revoke", &json!({ "ID": 1 }));
+    callers[4].wait_equal(source, last);
+
+    let source = &callers[pair.kill_leader(&sources)];
+    source.change(3);
+    let standby = &callers[pair.kill_leader(&standbys)];
+    standby.wait_equal(source, source.change(4));
+
+    pair.cluster.kill_all();
+    pair.start_all();
+    let source = &callers[pair.cluster.leader_among(&sources)];
+    callers[5].wait_equal(source, source.change(5));
+
+    // The source compacts what the standby lacks.
+    let running = &mut pair.cluster.servers[3..];
+    running.iter_mut().for_each(Server::kill);
+    let compacted = source.change(6);
+    source.done("kv/compaction", &json!({ "revision": compacted }));
+    source.done("lease/revoke", &json!({ "ID": 2 }));
+    let last = source.change(7);
+    pair.start_all();
+    callers[3].wait_imported(source, last, compacted);
+    let last = source.change(8);
+    callers[3..].iter().for_each(|standby| standby.wait_imported(source, last, compacted));
+}
+
+#[test]
+fn a_standby_copies_users_and_a_revision_larger_than_an_entry_and_changes_nothing_itself() {
+    let mut pair = Pair::new(1, 1);
+    require_logins(pair.http[0]);
+    let password = pair.cluster.scene.join("password");
+    fs::write(&password, "pw\n").expect("written");
+    let login = format!("--source-user root --source-password-file {}", password.display());
+    pair.cluster.servers[1].add_arguments(&login.split(' ').collect::<Vec<_>>());
+    let source = Caller::as_user(pair.http[0], "root");
+    let last = source.change(1);
+    pair.start_all();
+    pair.wait_status("phase", "following");
+    let standby = Caller::as_user(pair.http[1], "root");
+    standby.wait_equal(&source, last);
+
+    for (path, request) in [
+        ("kv/put", json!({ "key": "a" })),
+        ("kv/deleterange", json!({ "key": "u" })),
+        ("kv/txn", json!({ "success": [{ "request_put": { "key": "a" } }] })),
+        ("kv/compaction", json!({ "revision": 3 })),
+        ("kv/range", json!({ "key": "u" })),
+        ("lease/grant", json!({ "TTL": 60 })),
+        ("lease/revoke", json!({ "ID": 1 })),
+        ("auth/role/add", json!({ "name": "own" })),
+    ] {
+        let answer = standby.ask(path, &request).to_string();
+        assert!(answer.contains("this cluster is a standby"), "{path}: {answer}");
+    }
+    // The error of a stream is an object. This code is `FailedPrecondition`.
+    assert_eq!(standby.ask("lease/keepalive", &json!({ "ID": 1 }))["error"]["code"], 9);
+    for line in ["put a b", "append beer"] {
+        pair.at_standby(line).exits(1).says(["this cluster is a standby"]);
+    }
+    assert_eq!(pair.at_standby("get u").exits(0).out, "1\n");
+    assert_eq!(http::get(standby.port, "/readyz").status, 503);
+    assert_eq!(standby.state(last), source.state(last));
+
+    // The deletion of these keys takes 17 MiB.
+    for number in 0..12 {
+        let key = format!("~{number}{}", "k".repeat(1450 * 1024));
+        let put = source.ask("kv/put", &json!({ "key": key }));
+        assert_eq!(put["error"], Value::Null);
+    }
+    let last = source.done("kv/deleterange", &json!({ "key": "~", "range_end": "~~" }));
+    standby.wait_for(last);
+    for (revision, count) in [(last - 1, json!("12")), (last, Value::Null)] {
+        let mut range = json!({ "key": "~", "range_end": "~~", "revision": revision });
+        (range["count_only"], range["serializable"]) = (true.into(), true.into());
+        let answer = standby.ask("kv/range", &range);
+        assert_eq!((revision_in(&answer), &answer["count"]), (Some(last), &count));
+    }
+    assert_eq!(pair.wait_status("phase", "following")["revision"], last);
+
+    source.done("auth/user/add", &json!({ "name": "bob", "password": "pw" }));
+    source.done("auth/user/grant", &json!({ "user": "bob", "role": "app" }));
+    source.done("auth/user/delete", &json!({ "name": "alice" }));
+    pair.take_over("--dry-run").exits(4).says(["cannot use the source"]);
+    pair.take_over(&format!("--dry-run {login}")).exits(0);
+    for list in ["user list -o json", "role list -o json"] {
+        assert_eq!(pair.at_standby(list).exits(0).out, pair.at_source(list).exits(0).out);
+    }
+    log_in(standby.port, "bob");
+}
+
+#[test]
+fn no_lease_ends_at_a_fenced_source_or_at_its_standby() {
+    let mut pair = Pair::new(1, 1);
+    let (_clock, clock) = start_raft(&pair.cluster.scene);
+    let [source, standby] = [0, 1].map(|at| Caller::at(pair.http[at]));
+    source.done("lease/grant", &json!({ "ID": 7, "TTL": TTL.as_secs() }));
+    let last = source.done("kv/put", &json!({ "key": "lock", "lease": 7 }));
+    let fenced = pair.at_source("fence").exits(0).out;
+    assert_eq!(fenced, "the cluster is fenced at revision 2\n");
+    pair.start_all();
+    standby.wait_equal(&source, last);
+
+    // A longer lease in a third cluster shows that the time has passed.
+    Caller::at(clock).done("lease/grant", &json!({ "ID": 7, "TTL": TTL.as_secs() + 1 }));
+    Caller::at(clock).done("kv/put", &json!({ "key": "clock", "lease": 7 }));
+    assert_eq!(source.put_error(), FENCED);
+    assert_eq!(source.ask("lease/revoke", &json!({ "ID": 7 }))["error"], FENCED);
+    pair.at_source("status").exits(3).says(["the cluster is fenced"]);
+    assert_eq!(health(source.port, ""), (503, "ALARM CORRUPT".into()));
+    pair.take_over("").exits(1).says(["an alarm CORRUPT for 1, which this standby has not set"]);
+    assert!(pair.take_over("--abort").exits(0).out.contains("had no fence of this standby"));
+    let watch = open(clock, "watch", r#"{"create_request":{"key":"clock","start_revision":2}}"#);
+    assert!(watch.lines().any(|line| line.expect("a line").contains("DELETE")));
+    assert_eq!([&source, &standby].map(|at| at.keys(0)["count"].take()), ["1", "1"]);
+
+    pair.at_source("fence --lift").exits(0);
+    standby.wait_for(last + 1);
+    standby.wait_equal(&source, last + 1);
+    assert_eq!(standby.keys(0)["count"], Value::Null);
+    assert_eq!(source.put("free"), last + 2);
+}
+
+#[test]
+fn a_take_over_under_load_keeps_the_address_and_every_acknowledged_write() {
+    let mut pair = Pair::new(1, 3);
+    let client = Caller::at(pair.http[0]);
+    let last = client.change(1);
+    pair.start_all();
+    let plan: Value = pair.take_over("--dry-run -o json").exits(0).out.parse().expect("JSON");
+    assert_eq!(["revision", "keys", "leases"].map(|field| &plan[field]), [last, 3, 1]);
+    assert_eq!(plan["addresses"].as_array().map(Vec::len), Some(2));
+    for &port in &pair.http[1..] {
+        wait_until("each member is a standby", || metric(port, "raft_standby") == Some(1.0));
+    }
+    assert!(pair.at_standby("status").out.contains("standby: following at revision 5"));
+
+    let (command, last) = thread::scope(|scope| {
+        let write = |number| client.ask("kv/put", &json!({ "key": format!("w/{}", number % 9) }));
+        let writer = scope.spawn(move || {
+            let (mut refusal, mut last) = (Value::Null, last);
+            wait_until("a write is refused", || {
+                refusal = write(last);
+                revision_in(&refusal).map(|revision| last = revision).is_none()
+            });
+            assert_eq!(refusal["error"], FENCED);
+            last
+        });
+        (pair.begin_take_over(), writer.join().expect("the writer ends"))
+    });
+    let wanted = (client.keys(0), client.state(5));
+    pair.cluster.servers[0].kill();
+    let ended = Ended::new("take-over".into(), &command.wait_end()).exits(0);
+    assert!(ended.out.starts_with(&format!("promoted at revision {last},")), "{ended:?}");
+    wait_until("the standby has the address", || accepts(client.port));
+    assert_eq!((client.keys(0), client.state(5)), wanted);
+    assert_eq!(client.put("next"), last + 1);
+    let renewed = client.ask("lease/keepalive", &json!({ "ID": 1 }));
+    assert_eq!(renewed["result"]["TTL"], "1001");
+    wait_until("the server is ready", || http::get(client.port, "/readyz").status == 200);
+    assert_eq!(metric(client.port, "raft_standby"), Some(0.0));
+
+    assert_eq!(pair.take_over("").exits(0).out, "this cluster is promoted already\n");
+    pair.take_over("--abort").exits(1).says(["this cluster is promoted"]);
+    // With the same arguments, the server serves the address again.
+    pair.cluster.servers[1].kill();
+    pair.cluster.servers[1].start(&pair.cluster.scene).wait_err("this server now serves");
+    pair.cluster.leader_among(&pair.standby);
+    assert_eq!(client.put("next"), last + 2);
+    let status = pair.at_standby("status -o json").out.parse::<Value>().expect("JSON");
+    assert_eq!(status.get("standby"), None);
+}
+
+#[test]
+fn an_interrupted_take_over_is_aborted_or_goes_on_and_waits_for_each_old_address() {
+    let mut pair = Pair::new(1, 1);
+    let [client, standby] = [0, 1].map(|at| Caller::at(pair.http[at]));
+    pair.start_all();
+    pair.begin_take_over().kill();
+    assert_eq!(client.put_error(), FENCED);
+    pair.wait_status("phase", "stopping");
+    pair.at_standby("status").exits(3).says(["the source may be fenced"]);
+    pair.take_over("--dry-run").exits(1).says(["phase stopping"]);
+    assert!(pair.take_over("--abort").exits(0).out.contains("the source accepts writes again"));
+    standby.wait_equal(&client, client.change(1));
+
+    // The fence does not protect the users, so a change of them aborts the take-over.
+    let command = pair.begin_take_over();
+    client.done("auth/role/add", &json!({ "name": "late" }));
+    Ended::new("take-over".into(), &command.wait_end()).exits(1).says(["aborted"]);
+    client.put("again");
+
+    // An abort after the end of the source gives the address back.
+    pair.begin_take_over().kill();
+    pair.cluster.servers[0].kill();
+    wait_until("the standby has the address", || accepts(client.port));
+    pair.take_over("--abort").exits(4).says(["the abort is committed"]);
+    wait_until("the address is free", || !accepts(client.port));
+    pair.start_all();
+    pair.cluster.leader_among(&pair.source);
+    assert_eq!(client.put_error(), FENCED);
+    pair.take_over("--abort").exits(0);
+    let last = client.change(2);
+
+    // A stop command that fails leaves the fence. Then another program takes the peer address.
+    pair.take_over("--stop false").exits(1).says(["stops the source has failed"]);
+    assert_eq!(client.put_error(), FENCED);
+    pair.cluster.servers[0].kill();
+    let listener = TcpListener::bind(("127.0.0.1", pair.source[0])).expect("a free port");
+    let command = pair.begin_take_over();
+    for _ in 0..10 {
+        assert!(readable(&listener, TIMEOUT), "the command does not try the address again");
+        listener.accept().expect("a connection");
+    }
+    assert!(standby.put_error().to_string().contains("this cluster is a standby"));
+    drop(listener);
+    assert_eq!(command.wait_end().code(), Some(0));
+    wait_until("the standby has the address", || accepts(client.port));
+    assert_eq!(client.put("next"), last + 1);
+    assert!(pair.at_standby("role list").exits(0).out.contains("late"));
+}
+
+#[test]
+fn a_source_that_has_lost_its_data_is_not_followed_and_the_standby_is_promoted_alone() {
+    let mut pair = Pair::new(1, 1);
+    let [source, standby] = [0, 1].map(|at| Caller::at(pair.http[at]));
+    let (dir, old) = (pair.cluster.servers[0].dir().to_owned(), pair.cluster.scene.join("old"));
+    pair.cluster.servers[0].kill();
+    let copy = shell(&format!("cp -a '{}' '{}'", dir.display(), old.display()));
+    run(&pair.cluster.scene, copy).exits(0);
+    pair.start_all();
+    pair.cluster.leader_among(&pair.source);
+    let last = source.change(1);
+    standby.wait_equal(&source, last);
+    let kept = standby.state(last);
+    pair.take_over("--source-lost").exits(1).says(["the source is not lost"]);
+
+    pair.cluster.servers[0].kill();
+    fs::remove_dir_all(&dir).expect("removed");
+    pair.wait_status("problem", "cannot use the source");
+    pair.start_all();
+    pair.cluster.leader_among(&pair.source);
+    (2..4).for_each(|lease| _ = source.change(lease));
+    let lag_ms = pair.wait_status("problem", "but this standby is a copy of")["lag_ms"].as_f64();
+    assert!(metric(standby.port, "raft_standby_lag_seconds") >= lag_ms.map(|ms| ms / 1000.0));
+    assert_eq!(metric(standby.port, "raft_standby_lag_revisions"), Some(0.0));
+    pair.take_over("").exits(10).says(["but this standby is a copy of"]);
+    source.put("not fenced");
+
+    // An old copy of the source has the right id.
+    pair.cluster.servers[0].kill();
+    fs::remove_dir_all(&dir).and_then(|()| fs::rename(&old, &dir)).expect("replaced");
+    pair.start_all();
+    pair.wait_status("problem", "the source went back from revision 5 to 1");
+    (2..4).for_each(|lease| _ = source.change(lease));
+    pair.take_over("").exits(7).says(["the standby has stopped following"]);
+    pair.cluster.servers[0].kill();
+
+    let plan = pair.at_standby("take-over --source-lost --dry-run").exits(0).out;
+    assert!(plan.contains("all changes after revision 5"), "{plan}");
+    assert_eq!(standby.state(last), kept);
+    pair.at_standby("take-over --source-lost").exits(0);
+    assert_eq!(standby.keys(0)["kvs"], kept[0]["kvs"]);
+    assert_eq!(standby.keys(last)["error"], COMPACTED);
+    assert!(standby.put("next") > 1_000_000_000);
+}
+
+#[test]
+fn wrong_settings_are_refused() {
+    let scene = Scene::new();
+    let (plain, https) = ("--source http://127.0.0.1:1", "--source https://127.0.0.1:1");
+    fs::write(scene.join("empty"), "").expect("written");
+    let refuses = |line: &str, code, text| {
+        let mut command = raft(line.split_whitespace());
+        command.current_dir(scene.path());
+        run(&scene, command).exits(code).says([text]).shows_nothing();
+    };
+    for (options, text) in [
+        ("--source ftp://a:1", "is not a client URL"),
+        (https, "--source-ca"),
+        (&format!("{https} --source-ca empty"), "no certificate"),
+        (&format!("{plain} --source-ca empty"), "without https"),
+        (&format!("{https} --source-cert empty"), "--source-key"),
+        (&format!("{plain} --source-user root"), "--source-password-file"),
+        (&format!("{plain} --source-user root --source-password-file gone"), "gone"),
+    ] {
+        refuses(&format!("take-over {options}"), 2, text);
+        refuses(&format!("server --data-dir data --listen :1 {options}"), 2, text);
+    }
+    assert!(!scene.join("data").exists());
+    refuses("take-over", 2, "needs the URLs of the source");
+    refuses("take-over --abort --source-lost", 2, "--abort");
+
+    // A cluster with data never becomes a standby.
+    let (mut server, http) = start_raft(&scene);
+    Caller::at(http).put("own");
+    server.kill();
+    server.add_arguments(&["--source", "http://127.0.0.1:1"]);
+    server.start(&scene).wait_err("--source is ignored");
+    refuses(&format!("take-over {plain} --endpoints {}", server.address()), 1, "is no standby");
+    assert_eq!(Caller::at(http).put("own"), 3);
+}

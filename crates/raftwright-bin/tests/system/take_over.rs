@@ -1,0 +1,97 @@
+//! A take-over from a real etcd, and the way back.
+
+use std::fs;
+use std::process::Command;
+
+use raftwright_testkit::e2e::{
+    Company, Process, Scene, as_etcd, clean, free_ports, raft, require, run,
+};
+
+use crate::etcd_snapshot::{add_users, etcdctl, etcdutl, fill, state};
+
+/// A client of the https URL, with a certificate and a password.
+const CLIENT: &str = "--cacert ca.pem --cert client.pem --key client.key --user root:pw \
+                      --dial-timeout 60s --command-timeout 60s --write-out json";
+
+/// Flags that etcd and its successor share, except for the directory and the peer port.
+fn flags(dir: &str, peer: u16, [secure, plain]: [u16; 2]) -> String {
+    let urls = format!("https://127.0.0.1:{secure},http://127.0.0.1:{plain}");
+    let peer = format!("https://127.0.0.1:{peer}");
+    format!(
+        "--name a --data-dir {dir} --listen-client-urls {urls} --advertise-client-urls {urls} \
+         --listen-peer-urls {peer} --initial-advertise-peer-urls {peer} --initial-cluster a={peer} \
+         --cert-file server.pem --key-file server.key --trusted-ca-file ca.pem --client-cert-auth \
+         --peer-cert-file server.pem --peer-key-file server.key --peer-trusted-ca-file ca.pem"
+    )
+}
+
+fn start_etcd(scene: &Scene, flags: &str) -> Process {
+    let mut command = clean("etcd");
+    command.args(flags.split_whitespace()).current_dir(scene.path());
+    let etcd = Process::spawn(command, "etcd", &scene.record("etcd"));
+    etcd.wait_err("serving client traffic insecurely");
+    etcd
+}
+
+#[test]
+fn clients_with_tls_and_passwords_keep_everything_in_a_take_over_and_on_the_way_back() {
+    require(&["etcd", "etcdctl", "etcdutl"]);
+    let (scene, [old_peer, new_peer, secure, plain]) = (Scene::new(), free_ports());
+    let company = Company::create(&scene);
+    for name in ["server", "client"] {
+        company.issue(name, "IP:127.0.0.1", 9);
+    }
+    fs::write(scene.join("password"), "pw\n").expect("written");
+    fs::write(scene.join("wrong"), "beer\n").expect("written");
+    let url = format!("https://127.0.0.1:{secure}");
+    let configured = |mut command: Command| {
+        command.current_dir(scene.path()).envs([
+            ("RAFT_ENDPOINTS", &*format!("127.0.0.1:{new_peer}")),
+            ("RAFT_SECRET_FILE", "secret"),
+            ("RAFT_SOURCE", &url),
+            ("RAFT_SOURCE_CA", "ca.pem"),
+            ("RAFT_SOURCE_CERT", "client.pem"),
+            ("RAFT_SOURCE_KEY", "client.key"),
+            ("RAFT_SOURCE_USER", "root"),
+            ("RAFT_SOURCE_PASSWORD_FILE", "password"),
+        ]);
+        command
+    };
+    let own = |args: &[&str]| run(&scene, configured(raft(args)));
+    let put_gets = |revision: u64| {
+        let mut command = clean("etcdctl");
+        command.args(["put", "~", "next", "--endpoints", &url]).args(CLIENT.split_whitespace());
+        command.current_dir(scene.path());
+        let out = run(&scene, command).exits(0).out;
+        assert!(out.contains(&format!(r#""revision":{revision},"#)), "{out}");
+    };
+
+    let old = start_etcd(&scene, &flags("old", old_peer, [secure, plain]));
+    fill(plain);
+    own(&["secret"]).exits(0);
+    let command = configured(as_etcd::command(&scene, &flags("new", new_peer, [secure, plain])));
+    let new = Process::spawn(command, "standby", &scene.record("standby"));
+    own(&["take-over", "--dry-run"]).exits(0).says(["compared 3922 keys"]);
+    // These reach the standby after its import.
+    add_users(&scene, plain);
+    put_gets(66);
+    own(&["take-over", "--source-password-file", "wrong"]).exits(4).says(["authentication failed"]);
+    own(&["take-over", "--source-ca", "client.pem"]).exits(4).says(["certificate"]);
+
+    let before = state(&scene, plain);
+    own(&["take-over", "--stop", &format!("kill -KILL {}", old.pid())]).exits(0);
+    old.wait_end();
+    assert!(state(&scene, plain) == before, "the take-over has changed the state");
+    put_gets(67);
+
+    let before = state(&scene, plain);
+    own(&["fence"]).exits(0);
+    let paths = ["back.db", "back"].map(|name| scene.join(name));
+    let [file, dir] = paths.each_ref().map(|path| path.to_str().expect("text"));
+    etcdctl(&scene, plain, &["--user", "root:pw", "snapshot", "save", file]);
+    new.kill();
+    etcdutl(&scene, &["snapshot", "restore", file, "--data-dir", dir]);
+    let _back = start_etcd(&scene, &flags("back", old_peer, [secure, plain]));
+    assert!(state(&scene, plain) == before, "the way back has changed the state");
+    put_gets(68);
+}
