@@ -83,6 +83,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: refuses requests; see raft why"
+      - alert: RaftStandbyBehind
+        expr: raft_standby_lag_seconds > 10
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: the standby is {{ $value | humanizeDuration }} behind its source; see raft status"
       - alert: RaftRestarted
         expr: raft_uptime_seconds < 60
         labels: {severity: info}

@@ -5,6 +5,9 @@ use std::fs;
 
 use super::{Ended, Process, Scene, TIMEOUT, free_ports, run, search_path, shell, unstamped};
 
+/// The ports that documents may use.
+const PORTS: [u16; 6] = [2379, 2380, 9990, 9991, 9992, 9993];
+
 /// A code block of a document.
 struct Block {
     language: String,
@@ -42,6 +45,9 @@ fn commands(block: &Block) -> Vec<(String, String)> {
                 let command = command.replace("cargo run --release -- ", "raft ");
                 commands.push((command, String::new()));
             }
+            (None, Some((command, _))) if command.ends_with('\\') => {
+                *command += &format!("\n{line}");
+            }
             (None, Some((_, shown))) => *shown += &format!("{line}\n"),
             (None, None) => panic!("line {}: output without a command", block.line),
         }
@@ -56,7 +62,8 @@ fn commands(block: &Block) -> Vec<(String, String)> {
 fn normalized(out: &str, any_port: bool) -> String {
     let mut text = String::new();
     let (mut in_number, mut is_kept) = (false, false);
-    for char in out.chars() {
+    // The id of a restored cluster is random.
+    for char in out.split(" of the new cluster ").next().unwrap_or_default().chars() {
         let is_digit = char.is_ascii_digit();
         if is_digit && !in_number {
             is_kept = text.ends_with(':') && !any_port;
@@ -75,48 +82,56 @@ fn normalized(out: &str, any_port: bool) -> String {
 
 /// The servers that the document has started, by port, and its exported variables.
 struct Terminals {
-    scene: Scene,
     servers: BTreeMap<u16, Process>,
     dev: Option<Process>,
+    /// The programs in the background, by the variable that has their process id.
+    jobs: BTreeMap<String, Process>,
     /// Address of the server that `raft dev kill leader` has killed.
     killed: String,
     /// For each port in the document, the port that is used instead.
     ports: BTreeMap<u16, u16>,
     exported: Vec<(String, String)>,
+    // This is the last field, so that the programs end before their folder is removed.
+    scene: Scene,
 }
 
 impl Terminals {
     fn new() -> Self {
-        let free: [u16; 4] = free_ports();
         Self {
             scene: Scene::new(),
             servers: BTreeMap::new(),
             dev: None,
+            jobs: BTreeMap::new(),
             killed: String::new(),
-            ports: (9990..).zip(free).collect(),
+            ports: PORTS.into_iter().zip(free_ports::<6>()).collect(),
             exported: Vec::new(),
         }
     }
 
     /// Replaces the ports in a text.
     fn here(&self, text: &str) -> String {
-        let mut text = text.to_owned();
-        // In descending order, because `raft dev` may use ports that are also in the document.
-        for (shown, used) in self.ports.iter().rev() {
-            for before in [":", "-p ", "_"] {
-                text = text.replace(&format!("{before}{shown}"), &format!("{before}{used}"));
+        let mut replaced = String::new();
+        for piece in text.as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit()) {
+            let piece = String::from_utf8_lossy(piece);
+            let is_port = [":", "-p ", "_"].iter().any(|before| replaced.ends_with(before));
+            match piece.parse().ok().filter(|_| is_port).and_then(|port| self.ports.get(&port)) {
+                Some(used) => replaced += &used.to_string(),
+                None => replaced += &piece,
             }
         }
-        text
+        replaced
     }
 
     fn command(&self, line: &str) -> std::process::Command {
-        let mut command = shell(&format!("exec {line}"));
+        let mut command = shell(&format!("exec env {line}"));
         let program = crate::profile_dir().display().to_string();
         let path = search_path();
         let here = self.scene.path();
         command.env("PATH", format!("{program}:{path}")).env("HOME", here).current_dir(here);
         command.env("TMPDIR", here).env("XDG_RUNTIME_DIR", here);
+        // `etcdctl` waits this long for a server that has just been started.
+        command.env("ETCDCTL_DIAL_TIMEOUT", "40s").env("ETCDCTL_COMMAND_TIMEOUT", "40s");
+        command.envs(self.jobs.iter().map(|(name, job)| (name, job.pid().to_string())));
         command.envs(self.exported.iter().map(|(name, value)| (name, self.here(value))));
         command
     }
@@ -128,8 +143,7 @@ impl Terminals {
         {
             // The text says to stop `raft dev` with Ctrl-C.
             stopped("raft dev", &dev);
-            let free: [u16; 4] = free_ports();
-            self.ports = (9990..).zip(free).collect();
+            self.ports = PORTS.into_iter().zip(free_ports::<6>()).collect();
         }
         let line = match shown.starts_with("raft dev restart ") {
             // The text says to restart the server that was the leader.
@@ -140,6 +154,17 @@ impl Terminals {
             shown.strip_prefix("export ").and_then(|set| set.split_once('='))
         {
             self.exported.push((name.to_owned(), value.trim_matches('\'').to_owned()));
+        } else if let Some((line, name)) =
+            line.strip_suffix("=$!").and_then(|line| line.rsplit_once(" & "))
+        {
+            let job = Process::spawn(self.command(line), line, &self.scene.record(name));
+            self.jobs.insert(name.to_owned(), job);
+        } else if let Some((_, name)) =
+            shown.strip_prefix("kill $").and_then(|rest| rest.split_once("; wait $"))
+        {
+            let job = self.jobs.remove(name).unwrap_or_else(|| panic!("{place}: no job {name}"));
+            job.signal(super::Signal::TERM);
+            job.wait_end();
         } else if shown == "raft dev" {
             self.start_dev();
         } else if shown == "raft learn" {

@@ -1,13 +1,6 @@
-//! Tests of the examples in the documents: each command is run, and its output is compared.
+//! Tests of the documents whose examples need etcd's programs. `e2e/readme.rs` describes the rules.
 //!
-//! A block marked `console` is a separate terminal. After `$ ` follows a command, and below it its
-//! complete standard output. A server keeps running when the next block begins. If it is started
-//! again, it was stopped with Ctrl-C before. In a block marked `text`, every server must print each
-//! line with a time stamp; in the guides, such blocks may also contain other text.
-//!
-//! Ports are replaced with free ones. Time stamps, indexes and terms are not compared. Of the
-//! tables of `raft status` and `raft member list`, only the columns are compared, because the
-//! leader and the measurements differ.
+//! A command that ends with `& NAME=$!` runs in the background, until `kill $NAME; wait $NAME`.
 
 use raftwright_testkit::e2e::documents::follow;
 use raftwright_testkit::e2e::require;
@@ -17,4 +10,11 @@ fn the_commands_of_the_etcd_guide_work_as_shown() {
     require(&["etcdctl"]);
     let entered = follow("docs/etcd.md");
     assert!(entered >= 4, "the guide contains only {entered} commands");
+}
+
+#[test]
+fn the_commands_of_the_migration_guide_work_as_shown() {
+    require(&["etcd", "etcdctl", "etcdutl"]);
+    let entered = follow("docs/migrate.md");
+    assert!(entered >= 25, "the guide contains only {entered} commands");
 }
