@@ -101,9 +101,12 @@ func (a *api) metric(name string) (map[string]int, error) {
 	for lines.Scan() {
 		if rest, found := strings.CutPrefix(lines.Text(), name+"{"); found {
 			labels, value, _ := strings.Cut(rest, "} ")
-			if values[labels], err = strconv.Atoi(value); err != nil {
+			// Large numbers have an exponent.
+			number, err := strconv.ParseFloat(value, 64)
+			if err != nil {
 				return nil, err
 			}
+			values[labels] = int(number)
 		}
 	}
 	if len(values) == 0 {
