@@ -77,8 +77,9 @@ async fn follow_member<S: Source>(
     cluster: &impl Cluster,
     connect: impl AsyncFn() -> Result<S, Error>,
 ) -> Result<Infallible, Error> {
-    let state = read_following(cluster).await?;
     let source = &connect().await?;
+    // While this connects, the first import may end, and the source be wiped.
+    let state = read_following(cluster).await?;
     let (id, _) = look(source, &state).await?;
     let is_importing = &Cell::new(false);
     let all = try_join4(
@@ -179,6 +180,10 @@ async fn copy_revisions(
     loop {
         if state.phase != Phase::Importing {
             copy_watched(cluster, source, state.revision).await?;
+        }
+        // The source has compacted its last changes before the fence. Writes must not pause for an import.
+        if read_following(cluster).await?.phase == Phase::Fencing {
+            apply_step(cluster, Step::Abort).await?;
         }
         is_importing.set(true);
         state = import(cluster, source, id).await?;

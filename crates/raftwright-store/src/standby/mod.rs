@@ -102,7 +102,7 @@ pub enum Error {
     #[error("this cluster is promoted")]
     Promoted,
     #[error(
-        "the take-over was ended or overtaken: by another command, or because the source's fence or users changed"
+        "the take-over was ended or overtaken: by another command, or because the source has changed its fence or users, or compacted too early"
     )]
     OutOfTurn,
     #[error("the source has the cluster id {found:x}, but this standby is a copy of {wanted:x}")]

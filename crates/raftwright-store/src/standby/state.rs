@@ -147,6 +147,7 @@ impl Standby {
     /// Returns `true` if a step fits this state. These are the rules that keep a take-over safe.
     fn allows(&self, step: &Step, has_unknown_lease: impl FnOnce() -> bool) -> bool {
         let is = |phase, epoch: &u64| self.phase == phase && self.epoch == *epoch;
+        let is_before_stop = |epoch| is(Phase::Following, epoch) || is(Phase::Fencing, epoch);
         let continues = |after: &u64| !self.has_diverged && (*after == 0 || *after == self.piece);
         let has_all = |revision| {
             let is_final = self.revision == revision && self.source_revision <= revision;
@@ -160,10 +161,10 @@ impl Standby {
             Step::Import { after, source, .. } => {
                 continues(after) && (self.phase == Phase::Importing || self.source == *source)
             }
-            Step::Leases { epoch, .. } => is(Phase::Following, epoch) || is(Phase::Fencing, epoch),
+            Step::Leases { epoch, .. } => is_before_stop(epoch),
             // The fence does not protect the users. In etcd 3.5 and before, it even lets everybody change them.
             Step::Users(_) => matches!(self.phase, Phase::Importing | Phase::Following),
-            Step::Fence { epoch } => is(Phase::Following, epoch) && self.users.is_ok(),
+            Step::Fence { epoch } => is_before_stop(epoch) && self.users.is_ok(),
             Step::Lifted { epoch } => is(Phase::Following, epoch),
             Step::Stop { epoch, revision, .. } => is(Phase::Fencing, epoch) && has_all(*revision),
             Step::Hold { epoch, .. } => is(Phase::Stopping, epoch),
@@ -393,6 +394,9 @@ impl Store {
         } else if !self.is_continued_by(&new) {
             standby.problem = "the source has an older state of some key; it was restored".into();
             return standby.has_diverged = true;
+        } else if new.revision() == self.revision() {
+            // It would bring back the ended leases of its history, perhaps after the last copy of the leases.
+            return;
         }
         self.map = new.map;
         standby.reach(self.revision());

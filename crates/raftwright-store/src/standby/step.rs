@@ -39,7 +39,7 @@ pub enum Step {
     Problem(String),
     /// Ends following for good, because the source has lost changes that the standby has.
     Diverged(String),
-    /// Begins a take-over, and with it the next epoch, which is the id of its fence.
+    /// Begins a take-over, or another attempt, and with it the next epoch, which is the id of its fence.
     Fence { epoch: u64 },
     /// The source is fenced at this revision, and the standby has all of it. The source may now be stopped.
     Stop { epoch: u64, revision: u64, addresses: Vec<String> },

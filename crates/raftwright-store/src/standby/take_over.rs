@@ -120,6 +120,8 @@ pub async fn take_over<S: Source>(
         (Phase::Importing | Phase::Following, Some(source)) => {
             prepare(cluster, source, operator).await?
         }
+        // Each attempt sets a fence of its own, once. So one that is there at the end was there all the time.
+        (Phase::Fencing, _) => apply_step(cluster, Step::Fence { epoch: state.epoch }).await?.epoch,
         _ => state.epoch,
     };
     let finish = async {
@@ -386,10 +388,12 @@ async fn wait(
     is_reached: impl Fn(&Standby) -> bool,
 ) -> Result<Standby, Error> {
     let begun = cluster.date_ms();
-    let (mut progress, mut well_ms) = (None, begun);
+    let (mut progress, mut well_ms, mut epoch) = (None, begun, None);
     loop {
         let state = read_following(cluster).await?;
-        if is_reached(&state) {
+        if *epoch.get_or_insert(state.epoch) != state.epoch {
+            return Err(Error::OutOfTurn);
+        } else if is_reached(&state) {
             return Ok(state);
         }
         // While writes pause, it is not enough that the standby looks at the source.
