@@ -10,7 +10,8 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use raftwright_server::{Index, StateMachine};
-use raftwright_store::{Answer, Command, Keys, Query, Range, Refusal, Store, message};
+use raftwright_store::standby::Step;
+use raftwright_store::{Answer, Command, Keys, Query, Range, Record, Refusal, Store, message};
 
 use raftwright_testkit::fuzz::{Cap, Named, Target, Verdict, fuzz, within};
 use support::chance::Chance;
@@ -43,6 +44,41 @@ fn old() -> Store {
     store
 }
 
+/// Each kind of step, in an order in which a standby accepts most of them.
+fn steps() -> Vec<Bytes> {
+    let record = Record::checked(b"k", b"v", [2, 2, 1, 5]).expect("a record");
+    let length = (record.as_bytes().len() as u32).to_le_bytes();
+    let bytes = Bytes::from([&length, record.as_bytes()].concat());
+    let steps = [
+        Step::Begin,
+        Step::Users(Err("why".into())),
+        Step::Stage { after: 0, bytes: bytes.slice(..9) },
+        Step::Import { after: 1, source: 7, compacted: 1, bytes: bytes.slice(9..) },
+        Step::Seen { revision: 2, date_ms: 1000 },
+        Step::Publish { after: 0, bytes },
+        Step::Compact(2),
+        Step::Leases { epoch: 1, ttls_ms: vec![[5, 9000], [6, 0]] },
+        Step::Users(Ok(3)),
+        Step::Problem("why".into()),
+        Step::Lifted { epoch: 1 },
+        Step::Fence { epoch: 1 },
+        Step::Stop { epoch: 2, revision: 2, addresses: vec!["a:1".into(), "b:2".into()] },
+        Step::Hold { epoch: 2, address: "a:1".into() },
+        Step::Promote { epoch: 2 },
+        Step::PromoteAlone,
+        Step::Abort,
+        Step::Diverged("why".into()),
+    ];
+    steps.map(|step| Command::Standby(step).encode()).into()
+}
+
+/// A standby after some of these steps.
+fn standby(count: usize) -> Store {
+    let mut store = Store::default();
+    steps().iter().take(count).for_each(|step| drop(apply(&mut store, step)));
+    store
+}
+
 fn target(name: &'static str, check: fn(&[u8]) -> Verdict) -> Target {
     let words: &[&[u8]] = &[&[0; 4], &[0xff; 4], &[1, 0, 0, 0], &[0; 8], b"k", &[2]];
     Target { name, words, bytes_max: 1 << 14, runs: 2000, check }
@@ -56,6 +92,8 @@ fn named(what: &str, bytes: impl IntoIterator<Item = Bytes>) -> Vec<Named> {
 fn command() {
     fuzz(&target("command", check_command), || {
         let mut made = named("a command", lived(1, 12).1);
+        made.extend(named("a step of a standby", steps()));
+        made.extend(named("a fence", [Command::SetFence { id: 7, is_on: true }.encode()]));
         made.extend(named("not a command", [Bytes::new(), Bytes::from_static(&[9, 9])]));
         made
     });
@@ -84,6 +122,13 @@ fn check_command(input: &[u8]) -> Verdict {
         }
     };
     assert_eq!(command.encode(), bytes);
+    if let Command::Standby(_) = command {
+        // Whatever a step does to a standby, that can be saved and restored.
+        for mut standby in [1, 3, 4, 12, 13].map(standby) {
+            apply(&mut standby, &bytes);
+            Store::default().restore(&mut &*saved(&standby)).expect("a valid snapshot");
+        }
+    }
     match &command {
         Command::Message(_) => assert_eq!(store.messages().count(), said + 1),
         _ => drop(Answer::decode(&response).expect("an answer")),
@@ -101,6 +146,7 @@ fn query() {
             made.push(Query::Events { keys: chance.some_keys(), after: revision, skip: 0 });
         }
         let mut made = named("a question", made.iter().map(Query::encode));
+        made.extend(named("of a standby", [Query::Standby.encode(), Query::Leases.encode()]));
         made.extend(named("not a question", [Bytes::new(), Bytes::from_static(&[1, 9])]));
         made
     });
@@ -140,6 +186,9 @@ fn answer() {
         let txns = commands.iter().skip(2);
         made.extend(txns.map(|command| apply(&mut again, command)));
         let mut made = named("an answer", made);
+        let states = [0, 2, 14].map(|count| standby(count).ask(&Query::Standby).encode());
+        made.extend(named("of a standby", states));
+        made.extend(named("leases", [standby(14).ask(&Query::Leases).encode()]));
         made.extend(named("not an answer", [Bytes::new(), Bytes::from_static(&[1, 9])]));
         made
     });
@@ -160,6 +209,7 @@ fn snapshot() {
         let snapshots = [(0, 0), (5, 0), (5, 1), (5, 4), (6, 12), (7, 30)];
         let snapshots = snapshots.map(|(seed, steps)| saved(&lived(seed, steps).0).into());
         let mut made = named("a snapshot", snapshots);
+        made.extend(named("a standby", [3, 4, 14, 15].map(|count| saved(&standby(count)).into())));
         made.extend(named("nothing", [saved(&Store::default()).into(), Bytes::new()]));
         made
     });

@@ -4,6 +4,7 @@
 mod commands;
 mod leases;
 mod permissions;
+mod standby;
 #[path = "../support/mod.rs"]
 mod support;
 mod text_log;
