@@ -21,7 +21,7 @@ use raftwright_cli::errors::Problem;
 use raftwright_cli::exit::Exit;
 use raftwright_cli::host::machine;
 use raftwright_cli::output::Printer;
-use raftwright_sim::{Plan, Probe};
+use raftwright_sim::Plan;
 use serde_json::Map;
 
 use crate::terminal::stop_on_signal;
@@ -42,6 +42,7 @@ impl SimArgs {
         stop_on_signal(move || !on_signal.swap(true, Ordering::Relaxed))?;
         let plan = Plan {
             seed: args.seed.unwrap_or_default(),
+            standby: args.standby,
             schedule: args.schedule,
             members: args.members.map(usize::from),
             storage: args.storage,
@@ -128,8 +129,7 @@ fn check_simulation_coverage(summary: &SimulationSummary, args: &SimArgs) -> Res
         )
         .hint("use longer runs, or other options: raft sim -h"));
     }
-    let missed = summary.missed_probes();
-    let reached = Probe::ALL.len() - missed.len();
+    let (missed, reached) = (summary.missed_probes(), summary.reached_probe_count());
     if args.probes_all && !missed.is_empty() {
         let what = format!("{} probes were not reached: {}", missed.len(), missed.join("; "));
         return Err(

@@ -24,6 +24,7 @@ pub mod plan;
 mod probes;
 mod run;
 mod schedule;
+mod standby;
 pub mod story;
 pub mod trace;
 mod world;

@@ -10,6 +10,8 @@ use crate::schedule::Schedule;
 pub struct Plan {
     /// Seed of all random numbers.
     pub seed: u64,
+    /// `true` simulates a standby and its source instead of a cluster.
+    pub standby: bool,
     /// Fault schedule; drawn from the seed if `None`.
     pub schedule: Option<Schedule>,
     /// Number of servers that create the cluster; drawn from the seed if `None`.
@@ -89,7 +91,7 @@ impl Plan {
 /// Prints the options of `raft sim` that produce this run.
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "--seed {}", self.seed)?;
+        write!(f, "--seed {}{}", self.seed, if self.standby { " --standby" } else { "" })?;
         if let Some(schedule) = self.schedule {
             write!(f, " --schedule {schedule}")?;
         }

@@ -11,7 +11,7 @@
     reason = "a failed run prints its events and the command that repeats it"
 )]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::env;
 use std::process::Command;
 
@@ -24,6 +24,9 @@ const PROBES_MIN: usize = 80;
 
 /// Number of runs that reach this many probes.
 const RUNS: u64 = 150;
+
+/// Number of runs of a standby that reach all its steps and faults.
+const STANDBY_RUNS: u64 = 200;
 
 /// Set in the child process of the test `a_run_depends_only_on_its_plan`.
 const CHILD: &str = "RAFT_SIM_CHILD";
@@ -103,6 +106,20 @@ fn damage_beyond_repair_is_refused() {
     assert!(runs < 40 || refused > runs / 10, "only {refused} disks were refused in {runs} runs");
 }
 
+#[test]
+fn a_standby_takes_over_after_each_kind_of_step_and_fault() {
+    let plan = |seed| Plan { standby: true, ..Plan::of_seed(seed) };
+    let reports = Vec::from_iter((0..STANDBY_RUNS).map(|seed| run_plan(&plan(seed), false)));
+    let names = reports.iter().flat_map(|report| report.probes.keys().chain(report.kinds.keys()));
+    let wanted = "seen,stage,publish,import,compact,leases,users,problem,diverged,fence,stop,hold,promote,\
+        promote alone,abort,lifted,refusal,slow,request lost,request unanswered,request late,call lost,\
+        call unanswered,call late,follower killed,command killed,second follower,second command,standby restarted,\
+        source compacted,watch skips,users changed,member killed,member stops slowly,fence disarmed,foreign fence,\
+        source lost,source wiped";
+    assert_eq!(BTreeSet::from_iter(names.copied()), wanted.split(',').collect());
+    assert_eq!(run_plan(&plan(1), true).hash, reports[1].hash, "a run depends only on its plan");
+}
+
 /// Parses the options of `raft sim`, exactly as a plan prints them.
 fn parse_plan(text: &str) -> Plan {
     let words: Vec<&str> = text.split_whitespace().collect();
@@ -110,6 +127,7 @@ fn parse_plan(text: &str) -> Plan {
     let number = |option: &str| value(option)?.trim_end_matches("ms").parse::<u64>().ok();
     let plan = Plan {
         seed: number("--seed").expect(text),
+        standby: words.contains(&"--standby"),
         schedule: Schedule::ALL.into_iter().find(|it| value("--schedule") == Some(it.name())),
         members: number("--members").map(|members| members as usize),
         storage: Storage::ALL.into_iter().find(|it| value("--storage") == Some(it.name())),

@@ -20,6 +20,9 @@ pub(crate) struct SimArgs {
     /// Run new seeds for this many minutes
     #[arg(long, value_name = "M", value_parser = parse_minutes)]
     pub(crate) minutes: Option<Duration>,
+    /// Simulate a standby, its source and take-overs instead of a cluster
+    #[arg(long, conflicts_with_all = ["schedule", "members", "storage", "network", "short", "probes_all"])]
+    pub(crate) standby: bool,
     /// Schedule of the faults [default: each seed chooses]
     #[arg(long, value_name = "NAME", value_parser = one_of(&Schedule::ALL, Schedule::name))]
     pub(crate) schedule: Option<Schedule>,

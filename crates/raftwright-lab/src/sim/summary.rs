@@ -86,11 +86,12 @@ impl SimulationSummary {
     /// Returns the names of the simulator's probes that no run reached.
     pub(super) fn missed_probes(&self) -> Vec<&'static str> {
         let names = Probe::ALL.iter().map(|probe| probe.name());
-        names.filter(|name| !self.probes.contains_key(name)).collect()
+        // The runs of a standby have no schedule, and their probes are its steps.
+        names.filter(|name| !self.schedules.is_empty() && !self.probes.contains_key(name)).collect()
     }
 
-    fn reached_probe_count(&self) -> usize {
-        Probe::ALL.len() - self.missed_probes().len()
+    pub(super) fn reached_probe_count(&self) -> usize {
+        self.probes.len()
     }
 
     /// Returns a description if so few writes were acknowledged that the simulated runs are no
@@ -177,8 +178,8 @@ impl SimulationSummary {
             1 => format!(" (seed {first})"),
             _ => format!(" (seeds {first} to {last})"),
         };
-        let minutes = self.time as f64 / 60_000.0;
-        let healed = match self.healed {
+        let (minutes, reached) = (self.time as f64 / 60_000.0, self.reached_probe_count());
+        let healed = match self.healed.filter(|_| !self.schedules.is_empty()) {
             Some((after, seed)) => format!("after at most {after} ms, with seed {seed}"),
             None => "-".into(),
         };
@@ -204,7 +205,7 @@ impl SimulationSummary {
             ),
             ("WAN", format!("{} runs, with longer election timeouts", self.wide)),
             ("recovered", healed),
-            ("probes", format!("{} of {} reached", self.reached_probe_count(), Probe::ALL.len())),
+            ("probes", format!("{reached} of {} reached", reached + self.missed_probes().len())),
         ]
     }
 
@@ -232,9 +233,11 @@ impl SimulationSummary {
 
     fn probe_table(&self, format: Format) -> String {
         let mut table = Table::new(&["probe", "count", "meaning"]);
-        for probe in Probe::ALL {
-            let count = self.probes.get(probe.name()).copied().unwrap_or_default();
-            table.add_row(vec![probe.name().into(), count.to_string(), probe.meaning().into()]);
+        let all = Probe::ALL.map(|probe| (probe.name(), probe.meaning())).into();
+        let steps = Vec::from_iter(self.probes.keys().map(|name| (*name, "a step of the standby")));
+        for (name, meaning) in if self.schedules.is_empty() { steps } else { all } {
+            let count = self.probes.get(name).copied().unwrap_or_default();
+            table.add_row(vec![name.into(), count.to_string(), meaning.into()]);
         }
         format_table(&table, format)
     }

@@ -3,8 +3,8 @@
 pub(crate) mod recovery;
 pub(crate) mod shrink;
 
-use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::{any::Any, collections::BTreeMap};
 
 use crate::checkers::Violation;
 use crate::cluster::Cluster;
@@ -71,13 +71,13 @@ pub struct RunFailure {
 /// # Errors
 /// Returns the first violation.
 pub fn run(plan: &Plan, tracing: bool) -> Result<RunReport, Box<RunFailure>> {
+    if plan.standby {
+        return crate::standby::run(plan, tracing);
+    }
     let mut cluster = Cluster::new(plan, RunSettings::draw(plan), tracing);
     let ran = catch_unwind(AssertUnwindSafe(|| run_cluster(&mut cluster)));
     let healed_after = ran.unwrap_or_else(|panic| {
-        let text = panic.downcast_ref::<String>().map(String::as_str);
-        let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-        let what = text.unwrap_or("something without words").to_owned();
-        cluster.world.checkers.fail("panic", what);
+        cluster.world.checkers.fail("panic", panic_text(&*panic));
         0
     });
     let world = &mut cluster.world;
@@ -110,6 +110,12 @@ pub fn run(plan: &Plan, tracing: bool) -> Result<RunReport, Box<RunFailure>> {
         trace: world.checkers.observer().take_trace(),
         hash,
     })
+}
+
+pub(crate) fn panic_text(panic: &dyn Any) -> String {
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
+    text.unwrap_or("something without words").to_owned()
 }
 
 /// Runs the cluster with faults for the planned time, and longer if too few events have happened by

@@ -8,6 +8,7 @@ fn a_plan_is_a_command_line() {
     assert_eq!(Plan::of_seed(7).to_string(), "--seed 7");
     let plan = Plan {
         seed: 8,
+        standby: false,
         schedule: Some(Schedule::Random),
         members: Some(3),
         storage: Some(Storage::Exceeded),

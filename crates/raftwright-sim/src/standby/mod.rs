@@ -1,0 +1,112 @@
+//! Simulation of a standby and its source. It runs the production code that follows and takes over, and a `Store` for
+//! each side. Their logs are models: a call takes effect at one moment, or never.
+
+mod process;
+mod world;
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::{cell::RefCell, pin::Pin, task::Context, task::Waker};
+
+use raftwright_store::standby::{self, Cluster, Error, Phase};
+
+use crate::{Plan, RunFailure, RunReport, run::panic_text};
+use {process::Process, world::SOURCE, world::World};
+
+/// The command that promotes the standby: with its source, and without.
+const PROMOTIONS: [&str; 2] = ["take-over", "promotion alone"];
+
+/// Whether a task is a follower, the time at which it is killed, and its work.
+type Task<'a> = (bool, u64, Pin<Box<dyn Future<Output = ()> + 'a>>);
+
+pub(crate) fn run(plan: &Plan, is_tracing: bool) -> Result<RunReport, Box<RunFailure>> {
+    let world = RefCell::new(World::new(plan, is_tracing));
+    let length = plan.length.unwrap_or(world.borrow_mut().below(10_000));
+    let process = Process { world: &world, is_follower: false, connection: (0, false, 1) };
+    let ran = catch_unwind(AssertUnwindSafe(|| run_tasks(process, length)));
+    let mut world = world.into_inner();
+    ran.unwrap_or_else(|panic| world.require(false, "panic", &panic_text(&*panic)));
+    let report = RunReport { time: world.now, hash: world.hash.digest(), ..world.report };
+    let Some(violation) = world.violation else { return Ok(report) };
+    let RunReport { time, faults, trace, .. } = report;
+    Err(Box::new(RunFailure { violation, time, length, members: 1, faults, trace }))
+}
+
+fn run_tasks(process: Process<'_>, length: u64) {
+    let (mut tasks, context) = (Vec::new(), &mut Context::from_waker(Waker::noop()));
+    let (mut end, mut tick_ms) = (Box::pin(finish(process, length)), 0);
+    while process.world().violation.is_none() {
+        let now = process.world().advance(tick_ms);
+        if now == tick_ms {
+            tick_ms += process.world().tick();
+            start_tasks(process, &mut tasks);
+        }
+        tasks.retain_mut(|(_, killed_ms, work)| {
+            let goes_on = now < *killed_ms && work.as_mut().poll(context).is_pending();
+            !std::mem::take(&mut process.world().is_task_killed) && goes_on
+        });
+        let result = end.as_mut().poll(context);
+        if result.is_ready() || now > length + 30_000 {
+            let what = format!("after the faults, the promotion is {result:?}");
+            return process.world().require(result == Ok(()).into(), "standby liveness", &what);
+        }
+    }
+}
+
+fn start_tasks<'a>(process: Process<'a>, tasks: &mut Vec<Task<'a>>) {
+    let (world, commands) = (&mut *process.world(), tasks.iter().filter(|task| !task.0).count());
+    let (is_alone, until) = (world.busy_ms < world.now, world.now + world.below(2000));
+    if commands == tasks.len() || world.fault("second follower", 60) {
+        tasks.iter_mut().for_each(|task| task.1 = task.1.min(until));
+        let follower = Process { is_follower: true, ..process };
+        let connect = async move || follower.connect().await;
+        let work = async move { standby::follow(&follower, connect, |_| {}).await };
+        tasks.push((true, u64::MAX, Box::pin(work)));
+    }
+    let is_first = commands == 0 && world.has_faults && world.below(5) == 0;
+    if is_first || commands == 1 && world.fault("second command", 12) {
+        world.commands += 1;
+        let alone = (is_first && is_alone).then_some(world.commands);
+        let kind =
+            ["abort", "take-over", PROMOTIONS[usize::from(world.is_lost)]][world.below(3) as usize];
+        tasks.push((
+            false,
+            until,
+            Box::pin(async move { _ = command(process, kind, alone).await }),
+        ));
+    }
+}
+
+/// Runs a command of the operator. `alone` is its number, if all earlier ones have had their effects.
+async fn command(process: Process<'_>, kind: &str, alone: Option<u64>) -> Result<(), Error> {
+    let connect = async || process.connect().await;
+    let was_promoted = process.world().state().phase == Phase::Promoted;
+    let result = match kind {
+        "abort" => standby::abort(&process, connect).await.map(drop),
+        "take-over" => standby::take_over(&process, connect, &process).await.map(drop),
+        _ => standby::promote_without_source(&process).await.map(drop),
+    };
+    let world = &mut *process.world();
+    world.note(format_args!("the {kind} ends: {result:?}"));
+    if kind == "abort" && result.is_ok() {
+        world.require(!was_promoted, "standby final", "an abort succeeds after the promotion");
+        let is_open = world.source.fences().all(|id| id == SOURCE) || world.is_lost;
+        world.require(is_open || alone != Some(world.commands), "standby abort", "a fence is left");
+    }
+    result
+}
+
+/// Ends the faults, and promotes the standby.
+async fn finish(process: Process<'_>, length: u64) -> Result<(), Error> {
+    process.until(|world| world.now >= length || world.state().phase == Phase::Promoted).await;
+    process.world().has_faults = false;
+    process.sleep(2000).await;
+    process.until(|world| world.busy_ms + 500 < world.now).await;
+    let (phase, is_lost) = (standby::read_state(&process).await?.phase, process.world().is_lost);
+    match command(process, PROMOTIONS[usize::from(is_lost)], None).await {
+        Err(_) if is_lost && matches!(phase, Phase::Importing | Phase::Promoted) => {}
+        // They have changed since an earlier attempt began.
+        Err(Error::UsersChanged) => command(process, "take-over", None).await?,
+        result => result?,
+    }
+    command(process, "abort", None).await.or(Ok(()))
+}
