@@ -30,7 +30,8 @@ fn main() {
     for seed in 0..runs_max {
         let runs = seed + 1;
         began.send(seed).expect("the watcher thread never ends");
-        let plan = Plan { network: Some(Reach::Local), ..Plan::of_seed(seed) };
+        let standby = checker.starts_with("standby");
+        let plan = Plan { standby, network: Some(Reach::Local), ..Plan::of_seed(seed) };
         let Err(failure) = raftwright_sim::run(&plan, false) else { continue };
         let found = failure.violation;
         if checker == "any" || checker == found.checker {

@@ -11,6 +11,7 @@ mod disk;
 mod membership;
 mod server;
 mod snapshots;
+mod standby;
 mod state_machine;
 mod store;
 mod users;
@@ -50,6 +51,7 @@ pub(crate) fn all() -> Vec<Mutant> {
         database::ALL,
         store::ALL,
         users::ALL,
+        standby::ALL,
     ]
     .concat()
 }

@@ -1,0 +1,267 @@
+//! Mutants of a standby and of its take-over. `raftwright-store/tests/store/standby.rs` covers the rules whose
+//! absence the simulator seldom notices.
+
+use super::{Edit, Mutant};
+
+const STATE: &str = "raftwright-store/src/standby/state.rs";
+const FOLLOW: &str = "raftwright-store/src/standby/follow.rs";
+const TAKE_OVER: &str = "raftwright-store/src/standby/take_over.rs";
+const STORE: &str = "raftwright-store/src/lib.rs";
+const SNAPSHOT: &str = "raftwright-store/src/snapshot.rs";
+
+pub(super) const ALL: &[Mutant] = &[
+    Mutant {
+        name: "standby-accepts-writes",
+        what: "a standby applies the commands of clients",
+        escaped: "invented for this project",
+        caught_by: "standby closed",
+        edits: &[Edit {
+            file: STORE,
+            find: "self.is_following().then_some(Refusal::Standby)",
+            replace: "(!MUTATED && self.is_following()).then_some(Refusal::Standby)",
+        }],
+    },
+    Mutant {
+        name: "standby-ends-leases",
+        what: "a standby ends leases by itself",
+        escaped: "invented for this project",
+        caught_by: "standby copy",
+        edits: &[Edit {
+            file: STORE,
+            find: ".filter(|_| self.closed().is_none())",
+            replace: ".filter(|_| MUTATED || self.closed().is_none())",
+        }],
+    },
+    Mutant {
+        name: "fence-lets-writes-pass",
+        what: "a fenced store applies the commands of clients",
+        escaped: "invented for this project",
+        caught_by: "standby complete",
+        edits: &[Edit {
+            file: STORE,
+            find: "(!self.fences.0.is_empty()).then_some",
+            replace: "(!MUTATED && !self.fences.0.is_empty()).then_some",
+        }],
+    },
+    Mutant {
+        name: "pieces-of-two-leaders",
+        what: "a piece continues the staged bytes of another leader",
+        escaped: "invented for this project",
+        caught_by: "standby copy",
+        edits: &[Edit {
+            file: STATE,
+            find: "*after == 0 || *after == self.piece",
+            replace: "MUTATED || *after == 0 || *after == self.piece",
+        }],
+    },
+    Mutant {
+        name: "staged-bytes-not-restored",
+        what: "a restart loses the staged bytes",
+        escaped: "invented for this project",
+        caught_by: "standby copy",
+        edits: &[Edit {
+            file: SNAPSHOT,
+            find: "    from.end()?;",
+            replace: "    if MUTATED { staged = Staged::default(); }
+    from.end()?;",
+        }],
+    },
+    Mutant {
+        name: "gap-in-watch-published",
+        what: "the leader does not notice that a watch skips compacted revisions",
+        escaped: "invented for this project",
+        caught_by: "standby copy",
+        edits: &[Edit {
+            file: FOLLOW,
+            find: "if record.mod_revision() > revision + 1",
+            replace: "if !MUTATED && record.mod_revision() > revision + 1",
+        }],
+    },
+    Mutant {
+        name: "older-snapshot-imported",
+        what: "a snapshot replaces a standby that is newer",
+        escaped: "invented for this project",
+        caught_by: "standby copy",
+        edits: &[Edit {
+            file: STATE,
+            find: "if new.revision() < self.revision() {",
+            replace: "if MUTATED {
+        } else if new.revision() < self.revision() {",
+        }],
+    },
+    Mutant {
+        name: "other-source-followed",
+        what: "a source with another cluster id is followed",
+        escaped: "invented for this project",
+        caught_by: "standby copy",
+        edits: &[Edit {
+            file: FOLLOW,
+            find: "&& id != before.source",
+            replace: "&& id != before.source && !MUTATED",
+        }],
+    },
+    Mutant {
+        name: "wiped-source-followed",
+        what: "a source whose revision went back is followed",
+        escaped: "invented for this project",
+        caught_by: "standby copy",
+        edits: &[Edit {
+            file: FOLLOW,
+            find: "if revision < before.revision",
+            replace: "if !MUTATED && revision < before.revision",
+        }],
+    },
+    Mutant {
+        name: "revision-read-before-fence",
+        what: "the final revision is read before the source is fenced",
+        escaped: "invented for this project",
+        caught_by: "standby liveness",
+        edits: &[Edit {
+            file: TAKE_OVER,
+            find: "    source.set_fence(epoch, true).await?;
+    let revision = catch_up(cluster, source).await?;",
+            replace: "    let early = if MUTATED { Some(catch_up(cluster, source).await?) } else { None };
+    source.set_fence(epoch, true).await?;
+    let revision = match early { Some(it) => it, None => catch_up(cluster, source).await? };",
+        }],
+    },
+    Mutant {
+        name: "leases-read-before-fence",
+        what: "the leases are not read again once the source is fenced",
+        escaped: "invented for this project",
+        caught_by: "standby complete",
+        edits: &[Edit {
+            file: TAKE_OVER,
+            find: "    copy_leases(cluster, source, epoch, RECHECKED_LEASES).await?;",
+            replace: "    if !MUTATED { copy_leases(cluster, source, epoch, RECHECKED_LEASES).await?; }",
+        }],
+    },
+    Mutant {
+        name: "lease-id-granted-again",
+        what: "the time of a known lease is never read again",
+        escaped: "invented for this project",
+        caught_by: "standby complete",
+        edits: &[Edit {
+            file: FOLLOW,
+            find: ".saturating_add(rechecked)",
+            replace: ".saturating_add(if MUTATED { 0 } else { rechecked })",
+        }],
+    },
+    Mutant {
+        name: "users-read-before-fence",
+        what: "the users are not checked again once the source is fenced",
+        escaped: "invented for this project",
+        caught_by: "standby complete",
+        edits: &[Edit {
+            file: FOLLOW,
+            find: "Some(version) if state.users != Ok(version)",
+            replace: "Some(version) if !MUTATED && state.users != Ok(version)",
+        }],
+    },
+    Mutant {
+        name: "late-hold",
+        what: "an address counts as ours because it was in an aborted take-over",
+        escaped: "invented for this project",
+        caught_by: "standby alone",
+        edits: &[Edit {
+            file: STATE,
+            find: "Step::Hold { epoch, .. } => is(",
+            replace: "Step::Hold { epoch, .. } => MUTATED || is(",
+        }],
+    },
+    Mutant {
+        name: "abort-after-promotion",
+        what: "a promoted store accepts an abort",
+        escaped: "invented for this project",
+        caught_by: "standby final",
+        edits: &[Edit {
+            file: STATE,
+            find: "_ if self.phase == Phase::Promoted",
+            replace: "_ if !MUTATED && self.phase == Phase::Promoted",
+        }],
+    },
+    Mutant {
+        name: "timeout-counts-as-refusal",
+        what: "an address that gives no answer counts as closed",
+        escaped: "invented for this project",
+        caught_by: "standby alone",
+        edits: &[Edit {
+            file: TAKE_OVER,
+            find: "        Probe::Refuses => None,",
+            replace: "        Probe::Unknown(_) if MUTATED => None,
+        Probe::Refuses => None,",
+        }],
+    },
+    Mutant {
+        name: "abort-keeps-epoch",
+        what: "an abort does not end the epoch, so its fence is not lifted",
+        escaped: "invented for this project",
+        caught_by: "standby abort",
+        edits: &[Edit {
+            file: STATE,
+            find: "self.epoch = self.epoch.wrapping_add(1);",
+            replace: "self.epoch = self.epoch.wrapping_add(u64::from(!MUTATED));",
+        }],
+    },
+    Mutant {
+        name: "fence-lifted-before-abort",
+        what: "the fence is lifted before the abort is committed",
+        escaped: "invented for this project",
+        caught_by: "standby fence",
+        edits: &[Edit {
+            file: TAKE_OVER,
+            find: "    match apply_step(cluster, Step::Abort).await {",
+            replace: "    if MUTATED {
+        let (source, state) = (connect().await?, read_following(cluster).await?);
+        look(&source, &state).await?;
+        source.set_fence(state.epoch, false).await?;
+        }
+    match apply_step(cluster, Step::Abort).await {",
+        }],
+    },
+    Mutant {
+        name: "disarmed-fence-unnoticed",
+        what: "a take-over does not check that its fence is still there",
+        escaped: "invented for this project",
+        caught_by: "standby complete",
+        edits: &[Edit {
+            file: FOLLOW,
+            find: "|| !source.fences().await?",
+            replace: "|| !MUTATED && !source.fences().await?",
+        }],
+    },
+    Mutant {
+        name: "foreign-fence-ignored",
+        what: "a take-over goes on although another standby has fenced the source",
+        escaped: "invented for this project",
+        caught_by: "standby alone",
+        edits: &[Edit {
+            file: TAKE_OVER,
+            find: "        Some(id) => Err(Error::ForeignFence",
+            replace: "        Some(_) if MUTATED => Ok(fences),
+        Some(id) => Err(Error::ForeignFence",
+        }],
+    },
+    Mutant {
+        name: "leases-not-restarted",
+        what: "the leases do not get their full time at the promotion",
+        escaped: "invented for this project",
+        caught_by: "standby complete",
+        edits: &[Edit {
+            file: STATE,
+            find: "restart_leases(standby.time_ms,",
+            replace: "restart_leases(if MUTATED { 0 } else { standby.time_ms },",
+        }],
+    },
+    Mutant {
+        name: "promotion-alone-without-jump",
+        what: "the revisions of a lost source are used again",
+        escaped: "invented for this project",
+        caught_by: "standby complete",
+        edits: &[Edit {
+            file: STATE,
+            find: "self.map.bump_revision(date_ms);",
+            replace: "if !MUTATED { self.map.bump_revision(date_ms); }",
+        }],
+    },
+];
