@@ -1,7 +1,6 @@
 //! The world as the code of a standby reaches it. Each call can have each fault.
 
-use std::cell::{Cell, RefCell, RefMut};
-use std::{future::poll_fn, rc::Rc, task::Poll};
+use std::{cell::Cell, cell::RefCell, cell::RefMut, future::poll_fn, rc::Rc, task::Poll};
 
 use bytes::Bytes;
 use raftwright_server::StateMachine;

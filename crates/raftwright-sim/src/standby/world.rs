@@ -19,12 +19,14 @@ pub(super) const SOURCE: u64 = 7;
 const STEPS: &str = "begin,seen,stage,publish,import,compact,leases,users,problem,diverged,fence,stop,hold,promote,\
                      promote alone,abort,lifted";
 
+type Effect = Box<dyn FnOnce(&mut World)>;
+
 #[derive(Default)]
 pub(super) struct World {
     plan: Plan,
     random: u64,
     is_tracing: bool,
-    effects: BTreeMap<[u64; 2], Box<dyn FnOnce(&mut Self)>>,
+    effects: BTreeMap<[u64; 2], Effect>,
     pub report: RunReport,
     pub hash: TraceHash,
     pub violation: Option<Violation>,
@@ -244,9 +246,8 @@ impl World {
         let is_down = self.is_lost || self.is_up == [false; 3];
         self.require(is_down, "standby alone", "a member of the source still serves");
         let leases = Vec::from_iter(self.source.map_view().leases());
-        let left = |id| self.standby.lease(id).map(|it| (id, it.ends_at.saturating_sub(self.now)));
-        let own = Vec::from_iter(self.standby.lease_ids().into_iter().filter_map(left));
-        let has_leases = own == leases && self.standby.map_view().leases().eq(leases);
+        let full = |&(id, ms)| self.standby.lease(id).is_some_and(|it| it.ends_at == self.now + ms);
+        let has_leases = leases.iter().all(full) && self.standby.map_view().leases().eq(leases);
         self.require(has_leases, "standby complete", "the leases differ");
         self.require(revision == self.source.revision(), "standby complete", "a write is lost");
         self.require(self.users[1] > self.users[2], "standby complete", "the users are old");

@@ -137,6 +137,17 @@ pub(super) const ALL: &[Mutant] = &[
         }],
     },
     Mutant {
+        name: "import-while-fenced",
+        what: "writes pause until the take-over times out, if the source compacts just before its fence",
+        escaped: "found by the simulator in this project",
+        caught_by: "standby liveness",
+        edits: &[Edit {
+            file: FOLLOW,
+            find: ".await?.phase == Phase::Fencing {",
+            replace: ".await?.phase == Phase::Fencing && !MUTATED {",
+        }],
+    },
+    Mutant {
         name: "lease-id-granted-again",
         what: "the time of a known lease is never read again",
         escaped: "invented for this project",
@@ -167,6 +178,17 @@ pub(super) const ALL: &[Mutant] = &[
             file: STATE,
             find: "Step::Hold { epoch, .. } => is(",
             replace: "Step::Hold { epoch, .. } => MUTATED || is(",
+        }],
+    },
+    Mutant {
+        name: "late-promotion",
+        what: "a promotion follows the abort of its take-over",
+        escaped: "invented for this project",
+        caught_by: "standby alone",
+        edits: &[Edit {
+            file: STATE,
+            find: "is(Phase::Stopping, epoch) && has_all(self.final",
+            replace: "(MUTATED || is(Phase::Stopping, epoch)) && has_all(self.final",
         }],
     },
     Mutant {
