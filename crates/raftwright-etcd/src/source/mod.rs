@@ -1,4 +1,4 @@
-//! The input and output of a [standby](raftwright_store::standby): a client of its source, and the thread on which its
+//! The input and output of a [standby]: a client of its source, and the thread on which its
 //! leader follows. The decisions are in the store.
 
 mod calls;
