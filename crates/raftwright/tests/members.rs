@@ -10,7 +10,6 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
 use std::path::PathBuf;
-use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use raftwright::client::{Changed, Reason, redeem_join_token};
@@ -18,7 +17,7 @@ use raftwright::{
     Address, Builder, Bytes, Changes, FailureClass, JoinToken, KnownMember, Membership,
     MembershipState, Node, Secret, block_on, node,
 };
-use support::{Echo, Messages, TIMEOUT};
+use support::{Echo, TIMEOUT, with_messages};
 use tempfile::TempDir;
 
 /// So long that no member counts as silent on a loaded machine. No test waits for an election.
@@ -156,9 +155,7 @@ fn a_node_joins_with_a_token_that_does_no_harm_later() {
 
     // The start does not even need the member that created the token.
     block_on(first.shutdown()).expect("a clean end");
-    let (sender, notices) = mpsc::channel();
-    let again = || start(b.builder().join(token));
-    let second = tracing::subscriber::with_default(Messages(sender), again);
+    let (second, notices) = with_messages(|| start(b.builder().join(token)));
     assert!(notices.try_iter().any(|line| line.starts_with("the join token adds nobody")));
     assert!(is_removed(&block_on(second.membership().next()).expect("the present state")));
 }

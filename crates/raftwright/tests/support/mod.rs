@@ -5,7 +5,7 @@
 use std::fmt::Debug;
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,9 +20,10 @@ use raftwright_protocol::wire::{Admit, FRAME_BYTES_MAX, Frame, FrameDecoder, Raw
 use raftwright_server::{Entry, Snapshot, StateMachine};
 use tempfile::TempDir;
 use tracing::field::{Field, Visit};
+use tracing::level_filters::LevelFilter;
 use tracing::span::{Attributes, Id, Record};
 use tracing::subscriber::with_default;
-use tracing::{Event, Metadata, Subscriber};
+use tracing::{Dispatch, Event, Metadata, Subscriber};
 
 /// Limit for every wait. Nothing takes this long on a working system.
 pub const TIMEOUT: Duration = Duration::from_secs(20);
@@ -143,11 +144,10 @@ impl Place {
     }
 
     pub fn start(self, election_timeout: Duration) -> Running {
-        let (sender, notices) = mpsc::channel();
         let address = format!(":{}", self.port).parse().expect("an address");
         let builder = node(self.dir.path()).listen(address).election_timeout(election_timeout);
         let start = || builder.start(|| Echo).expect("a node");
-        let node = with_default(Messages(sender), start);
+        let (node, notices) = with_messages(start);
         Running { place: self, node, notices }
     }
 
@@ -194,9 +194,23 @@ impl Place {
 }
 
 /// Sends the messages of a node's events to the test.
-pub struct Messages(pub mpsc::Sender<String>);
+struct Messages(mpsc::Sender<String>, LevelFilter);
+
+/// Runs a function, and returns the messages of the nodes that it starts.
+pub fn with_messages<T>(run: impl FnOnce() -> T) -> (T, mpsc::Receiver<String>) {
+    // While only one subscriber exists, `tracing` turns an event off for all threads if a thread without it is the
+    // first to reach that event. Other tests have such threads.
+    static SECOND: OnceLock<Dispatch> = OnceLock::new();
+    SECOND.get_or_init(|| Dispatch::new(Messages(mpsc::channel().0, LevelFilter::OFF)));
+    let (sender, messages) = mpsc::channel();
+    (with_default(Messages(sender, LevelFilter::TRACE), run), messages)
+}
 
 impl Subscriber for Messages {
+    fn max_level_hint(&self) -> Option<LevelFilter> {
+        Some(self.1)
+    }
+
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         metadata.is_event() && metadata.target() == "raft"
     }
