@@ -22,25 +22,19 @@ use crate::services::auth::new_token_key;
 /// Bytes of records that are passed on at once.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// Kind of the error for a source that has lost changes. No file has it.
-const RESTORED: io::ErrorKind = io::ErrorKind::ConnectionReset;
-
 /// Records, or the end of them. A channel that is just closed is no end.
-type Batch = io::Result<Option<Vec<Record>>>;
+type Batch = Result<Option<Vec<Record>>, Error>;
 
 pub(super) struct SnapshotRecords(mpsc::Receiver<Batch>);
 
 fn unfit(error: io::Error) -> Error {
-    match error.kind() {
-        RESTORED => Error::Diverged(error.to_string()),
-        _ => Error::Unfit(format!("its snapshot: {error}")),
-    }
+    Error::Unfit(format!("its snapshot: {error}"))
 }
 
 impl Records for SnapshotRecords {
     async fn next(&mut self) -> Result<Option<Vec<Record>>, Error> {
-        let lost = || Err(io::ErrorKind::UnexpectedEof.into());
-        self.0.recv().await.unwrap_or_else(lost).map_err(unfit)
+        let lost = || Err(unfit(io::ErrorKind::UnexpectedEof.into()));
+        self.0.recv().await.unwrap_or_else(lost)
     }
 }
 
@@ -59,7 +53,13 @@ pub(super) async fn take(source: &Connection) -> Result<(u64, SnapshotRecords), 
     }
     let ((opened, head), (batches, records)) = (oneshot::channel(), mpsc::channel(4));
     spawn_blocking(move || {
-        batches.blocking_send(read(file, revision, opened, &batches).map(|()| None))
+        batches.blocking_send(match read(file, opened, &batches) {
+            // Otherwise this would look like a compaction, and replace changes that only the standby still has.
+            Ok(bumped) if revision > 1 && bumped > revision => {
+                Err(Error::Diverged("the source was restored from a backup".into()))
+            }
+            result => result.map(|_| None).map_err(unfit),
+        })
     });
     let mut records = SnapshotRecords(records);
     let Ok((compacted, users)) = head.await else {
@@ -70,12 +70,12 @@ pub(super) async fn take(source: &Connection) -> Result<(u64, SnapshotRecords), 
     Ok((compacted, records))
 }
 
+/// Sends the records of a file. Returns the revision to which a restore has bumped it, or 0.
 fn read(
     file: File,
-    own_revision: u64,
     opened: oneshot::Sender<(u64, Users)>,
     batches: &mpsc::Sender<Batch>,
-) -> io::Result<()> {
+) -> io::Result<u64> {
     let progress = &mut |_, _| {};
     let mut database = Database::open(file, progress)?;
     if !database.file.is_checked {
@@ -98,11 +98,7 @@ fn read(
         bytes = 0;
         send(mem::take(&mut batch))
     })?;
-    // Otherwise this would look like a compaction, and replace changes that only the standby still has.
-    if own_revision > 1 && database.bumped > own_revision {
-        return Err(io::Error::new(RESTORED, "the source was restored from a backup"));
-    }
-    send(batch)
+    send(batch).map(|()| database.bumped)
 }
 
 async fn replace_users(
