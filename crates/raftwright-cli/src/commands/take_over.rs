@@ -215,8 +215,8 @@ impl Terminal {
             .map_or("wait until you stop the source".into(), |it| format!("run: {it}"));
         let text = format!(
             "The standby equals the source at revision {}: {}. Nothing was changed. A take-over would:\n\
-             1. fence the source with the alarm CORRUPT; from then on, writes fail\n\
-             2. copy the last revisions, the users, and {}\n\
+             1. copy the users again, and fence the source with the alarm CORRUPT; from then on, writes fail\n\
+             2. copy the last revisions and {}\n\
              3. {stop}\n\
              4. wait until each of these is ours or refuses connections: {}\n\
              5. promote the standby; writes work again, and each lease has its full TTL",
@@ -328,7 +328,7 @@ impl Operator for Terminal {
                 "fencing the source: writes pause".into()
             }
             Progress::Copied(revision) => {
-                format!("copied revision {revision}, the leases and the users")
+                format!("copied revision {revision} and the leases")
             }
             Progress::NotAborted => format!("warning: {STILL_FENCED}"),
             Progress::Aborted => "aborted: the source accepts writes again".into(),

@@ -13,7 +13,7 @@ use crate::{Answer, Keys, Query, Range, Record};
 /// Time for which a standby may have a problem, or not look at its source, before a take-over gives up.
 const PATIENCE_MS: u64 = 15_000;
 
-/// Time for which the source may go on after the command that stops it. After SIGTERM, etcd takes up to 7 s.
+/// Time for which the source may go on after the command that stops it. After SIGTERM, etcd has taken up to 14 s.
 const STOP_MS: u64 = 30_000;
 
 /// Time without a look at the source after which it can be declared lost.
