@@ -10,6 +10,8 @@ import (
 	"sync"
 	"time"
 
+	clientv3 "go.etcd.io/etcd/client/v3"
+
 	"raft/compat/internal/cluster"
 )
 
@@ -18,8 +20,9 @@ const (
 	lagBusy    = "lag/busy-start"
 	lagRestart = "lag/restart"
 
-	loadKeys       = 10_000
-	loadValueBytes = 256
+	loadConnections = 8
+	loadKeys        = 10_000
+	loadValueBytes  = 256
 	// aloneTime is the time for which etcd has the load before the standby starts, or starts again.
 	aloneTime = 5 * time.Second
 
@@ -210,14 +213,19 @@ func (l *load) start(etcd *cluster.Cluster, callers int) error {
 	if err != nil {
 		return err
 	}
-	client, err := etcd.Client(leader)
-	if err != nil {
-		return err
+	var clients []*clientv3.Client
+	for range loadConnections {
+		client, err := etcd.Client(leader)
+		if err != nil {
+			return err
+		}
+		context.AfterFunc(l.running, func() { client.Close() })
+		clients = append(clients, client)
 	}
-	context.AfterFunc(l.running, func() { client.Close() })
 	value := strings.Repeat("v", loadValueBytes)
 	for caller := range callers {
 		l.callers.Go(func() {
+			client := clients[caller%loadConnections]
 			for number := caller; l.running.Err() == nil; number += callers {
 				// An overloaded etcd refuses some.
 				if response, err := client.Put(l.running, fmt.Sprint("load/", number%loadKeys), value); err == nil {
