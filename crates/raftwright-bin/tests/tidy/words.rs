@@ -57,7 +57,9 @@ pub(crate) fn tests_sleep_only_in(tree: &Tree, sleepers: &[(&str, &str)]) -> Vec
     let mut sleepers_seen = Vec::new();
     for file in tree.rust() {
         let tokens = source::tokens(&file.tests);
-        let sleeps = tokens.iter().filter(|token| matches!(token.text, "sleep" | "sleep_until"));
+        // A fake clock may define such a function.
+        let used = tokens.windows(2).filter(|pair| pair[0].text != "fn").map(|pair| &pair[1]);
+        let sleeps = used.filter(|token| matches!(token.text, "sleep" | "sleep_until"));
         let lines: Vec<_> = sleeps.map(|token| token.line).collect();
         if sleepers.iter().any(|(path, _)| *path == file.path) {
             if !lines.is_empty() {

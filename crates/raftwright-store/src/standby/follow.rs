@@ -182,8 +182,9 @@ async fn copy_revisions(
             copy_watched(cluster, source, state.revision).await?;
         }
         // The source has compacted its last changes before the fence. Writes must not pause for an import.
-        if read_following(cluster).await?.phase == Phase::Fencing {
-            apply_step(cluster, Step::Abort).await?;
+        let Standby { phase, epoch, .. } = read_following(cluster).await?;
+        if phase == Phase::Fencing {
+            apply_step(cluster, Step::Abort { epoch }).await?;
         }
         is_importing.set(true);
         state = import(cluster, source, id).await?;
@@ -283,9 +284,7 @@ async fn watch_users_and_fence(
         if state.phase == Phase::Stopping {
             match check_intact(source, &state).await {
                 Err(Error::FenceLifted | Error::UsersChanged) => {
-                    if read_state(cluster).await?.epoch == state.epoch {
-                        apply_step(cluster, Step::Abort).await?;
-                    }
+                    apply_step(cluster, Step::Abort { epoch: state.epoch }).await?;
                 }
                 result => result?,
             }

@@ -171,7 +171,8 @@ impl Standby {
             Step::Promote { epoch } => is(Phase::Stopping, epoch) && has_all(self.final_revision),
             Step::PromoteAlone => self.phase != Phase::Importing,
             Step::Problem(_) => !self.has_diverged,
-            Step::Seen { .. } | Step::Compact(_) | Step::Diverged(_) | Step::Abort => true,
+            Step::Abort { epoch } => self.epoch == *epoch,
+            Step::Seen { .. } | Step::Compact(_) | Step::Diverged(_) => true,
         }
     }
 
@@ -344,7 +345,7 @@ impl Store {
                 self.map.bump_revision(date_ms);
                 self.promote(&mut standby);
             }
-            Step::Abort => standby.abort(),
+            Step::Abort { .. } => standby.abort(),
             Step::Lifted { .. } => standby.may_be_fenced = false,
         }
         Answer::Standby(Some(self.standby.insert(standby).clone().into()))

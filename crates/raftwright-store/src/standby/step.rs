@@ -50,7 +50,7 @@ pub enum Step {
     /// The same without the source. The revision is bumped, as after a restore.
     PromoteAlone,
     /// Ends a take-over, and with it the epoch. Only then may its fence be lifted.
-    Abort,
+    Abort { epoch: u64 },
     /// The fences of all earlier epochs are lifted.
     Lifted { epoch: u64 },
 }
@@ -82,7 +82,7 @@ impl Step {
             Self::Hold { epoch, address } => (12, &[*epoch], address.as_bytes()),
             Self::Promote { epoch } => (13, &[*epoch], b""),
             Self::PromoteAlone => (14, &[], b""),
-            Self::Abort => (15, &[], b""),
+            Self::Abort { epoch } => (15, &[*epoch], b""),
             Self::Lifted { epoch } => (16, &[*epoch], b""),
         };
         let mut bytes = vec![STANDBY_FORMAT, kind];
@@ -120,7 +120,7 @@ impl Step {
             (12, &[epoch], _) => Self::Hold { epoch, address: text()? },
             (13, &[epoch], true) => Self::Promote { epoch },
             (14, [], true) => Self::PromoteAlone,
-            (15, [], true) => Self::Abort,
+            (15, &[epoch], true) => Self::Abort { epoch },
             (16, &[epoch], true) => Self::Lifted { epoch },
             _ => return Err(Refusal::Malformed),
         })

@@ -144,13 +144,25 @@ pub async fn take_over<S: Source>(
 /// Ends a take-over, if there is one, and then lifts all fences of this standby. Returns their number.
 ///
 /// # Errors
-/// The standby is promoted, or one of the clusters does not answer. The abort can be repeated.
+/// The standby is promoted, another command came first, or one of the clusters does not answer. The abort can be repeated.
 pub async fn abort<S: Source>(
     cluster: &impl Cluster,
     connect: impl AsyncFn() -> Result<S, Error>,
 ) -> Result<usize, Error> {
-    match apply_step(cluster, Step::Abort).await {
-        Err(Error::OutOfTurn) => read_state(cluster).await.and(Err(Error::Promoted)),
+    abort_epoch(cluster, connect, read_state(cluster).await?.epoch).await
+}
+
+/// An abort that arrives late must not end a later attempt, whose source may have stopped already.
+async fn abort_epoch<S: Source>(
+    cluster: &impl Cluster,
+    connect: impl AsyncFn() -> Result<S, Error>,
+    epoch: u64,
+) -> Result<usize, Error> {
+    match apply_step(cluster, Step::Abort { epoch }).await {
+        Err(Error::OutOfTurn) => match read_state(cluster).await?.phase {
+            Phase::Promoted => Err(Error::Promoted),
+            _ => Err(Error::OutOfTurn),
+        },
         state => lift_fences(cluster, &connect().await?, &state?).await,
     }
 }
@@ -241,7 +253,7 @@ async fn give_up<S: Source>(
         state.phase == Phase::Fencing || matches!(error, Error::FenceLifted | Error::UsersChanged);
     match state.phase {
         Phase::Fencing | Phase::Stopping if is_spoilt && state.epoch == epoch => {
-            abort(cluster, connect).await.map(|_| true)
+            abort_epoch(cluster, connect, epoch).await.map(|_| true)
         }
         // This fence may have been set after another command's abort.
         Phase::Following => lift_fences(cluster, &connect().await?, &state).await.map(|_| true),

@@ -66,7 +66,7 @@ fn steps() -> Vec<Bytes> {
         Step::Hold { epoch: 2, address: "a:1".into() },
         Step::Promote { epoch: 2 },
         Step::PromoteAlone,
-        Step::Abort,
+        Step::Abort { epoch: 2 },
         Step::Diverged("why".into()),
     ];
     steps.map(|step| Command::Standby(step).encode()).into()

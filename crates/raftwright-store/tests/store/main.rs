@@ -4,6 +4,7 @@
 mod commands;
 mod leases;
 mod permissions;
+mod races;
 mod standby;
 #[path = "../support/mod.rs"]
 mod support;

@@ -8,7 +8,7 @@ use raftwright_store::{Answer, Command, Keys, Limits, Record, Refusal, Store, Tx
 use crate::support::{apply, saved};
 
 /// Id of the source, and the first epoch at the date 0.
-const SOURCE: u64 = 7;
+pub(crate) const SOURCE: u64 = 7;
 const EPOCH: u64 = 1;
 
 /// A key, the revisions that created and changed it, its version, and its lease.
@@ -26,7 +26,7 @@ fn publish(changes: &[Change]) -> Step {
     Step::Publish { after: 0, bytes: encode(changes) }
 }
 
-fn import(source: u64, compacted: u64, changes: &[Change]) -> Step {
+pub(crate) fn import(source: u64, compacted: u64, changes: &[Change]) -> Step {
     Step::Import { after: 0, source, compacted, bytes: encode(changes) }
 }
 
@@ -34,12 +34,12 @@ fn stop(epoch: u64, revision: u64) -> Step {
     Step::Stop { epoch, revision, addresses: vec!["a:1".into()] }
 }
 
-fn run(store: &mut Store, command: impl Into<Command>) -> Answer {
+pub(crate) fn run(store: &mut Store, command: impl Into<Command>) -> Answer {
     Answer::decode(&apply(store, &command.into().encode())).expect("an answer")
 }
 
 /// Returns a standby after some steps, each of which it must accept.
-fn after(steps: &[Step]) -> Store {
+pub(crate) fn after(steps: &[Step]) -> Store {
     let mut store = Store::default();
     for step in [Step::Begin].iter().chain(steps) {
         let answer = run(&mut store, Command::Standby(step.clone()));
@@ -49,11 +49,11 @@ fn after(steps: &[Step]) -> Store {
 }
 
 /// The same for a standby that has imported the key `a` at revision 2.
-fn following(steps: &[Step]) -> Store {
+pub(crate) fn following(steps: &[Step]) -> Store {
     after(&[&[import(SOURCE, 1, &[("a", [2, 2, 1, 0])]), Step::Users(Ok(1))], steps].concat())
 }
 
-fn state(store: &Store) -> &Standby {
+pub(crate) fn state(store: &Store) -> &Standby {
     store.standby().expect("a standby")
 }
 
@@ -64,14 +64,15 @@ fn refuses(mut store: Store, step: Step) {
     assert!(saved(&store) == before, "a refused step has changed the store");
 }
 
-const FENCE: Step = Step::Fence { epoch: EPOCH };
-const FENCED: u64 = EPOCH + 1;
+pub(crate) const FENCE: Step = Step::Fence { epoch: EPOCH };
+const ABORT: Step = Step::Abort { epoch: EPOCH };
+pub(crate) const FENCED: u64 = EPOCH + 1;
 const PROMOTE: Step = Step::Promote { epoch: FENCED };
 
 #[test]
 fn only_an_unused_store_becomes_a_standby() {
     refuses(after(&[]), Step::Begin);
-    refuses(Store::default(), Step::Abort);
+    refuses(Store::default(), ABORT);
     for command in [Txn::put("a", "").into(), Command::GrantLease { id: 1, ttl_ms: 1 }] {
         let mut store = Store::default();
         run(&mut store, command);
@@ -96,10 +97,20 @@ fn a_step_counts_only_in_its_phase_and_epoch() {
         let hold = Step::Hold { epoch, address: "a:1".into() };
         let leases = Step::Leases { epoch, ttls_ms: Vec::new() };
         let (fence, promote) = (Step::Fence { epoch }, Step::Promote { epoch });
-        [Step::Lifted { epoch }, leases, fence, stop(epoch, 2), hold, promote]
+        [
+            Step::Lifted { epoch },
+            leases,
+            fence,
+            Step::Abort { epoch },
+            stop(epoch, 2),
+            hold,
+            promote,
+        ]
     };
     let way = [FENCE, stop(FENCED, 2), PROMOTE];
-    for (count, allowed) in [0..3, 1..4, 4..6, 0..0].into_iter().enumerate() {
+    for (count, allowed) in
+        [&[0, 1, 2, 3][..], &[1, 2, 3, 4], &[3, 5, 6], &[]].into_iter().enumerate()
+    {
         let epoch = state(&following(&way[..count])).epoch;
         for (place, step) in of(epoch).into_iter().enumerate() {
             match allowed.contains(&place) {
@@ -111,7 +122,7 @@ fn a_step_counts_only_in_its_phase_and_epoch() {
             refuses(following(&way[..count]), step);
         }
     }
-    for step in [Step::Abort, Step::PromoteAlone, publish(&[]), Step::Compact(2)] {
+    for step in [Step::PromoteAlone, publish(&[]), Step::Compact(2)] {
         refuses(following(&way), step);
     }
 }
@@ -193,7 +204,7 @@ fn the_quota_limits_staged_and_published_bytes() {
     assert!(is_full(&[stage(0), stage(2)], stage(3)));
     assert!(!is_full(&[stage(0), stage(2)], stage(0)), "a new attempt frees them");
     assert!(is_full(&[], Step::Publish { after: 0, bytes: vec![0; 1000].into() }));
-    assert!(!is_full(&[stage(0), stage(2)], Step::Abort));
+    assert!(!is_full(&[stage(0), stage(2)], ABORT));
 }
 
 #[test]

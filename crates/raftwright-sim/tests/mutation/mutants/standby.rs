@@ -143,8 +143,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "standby liveness",
         edits: &[Edit {
             file: FOLLOW,
-            find: ".await?.phase == Phase::Fencing {",
-            replace: ".await?.phase == Phase::Fencing && !MUTATED {",
+            find: "        if phase == Phase::Fencing {",
+            replace: "        if phase == Phase::Fencing && !MUTATED {",
         }],
     },
     Mutant {
@@ -232,13 +232,13 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "standby fence",
         edits: &[Edit {
             file: TAKE_OVER,
-            find: "    match apply_step(cluster, Step::Abort).await {",
+            find: "    match apply_step(cluster, Step::Abort { epoch }).await {",
             replace: "    if MUTATED {
         let (source, state) = (connect().await?, read_following(cluster).await?);
         look(&source, &state).await?;
         source.set_fence(state.epoch, false).await?;
         }
-    match apply_step(cluster, Step::Abort).await {",
+    match apply_step(cluster, Step::Abort { epoch }).await {",
         }],
     },
     Mutant {

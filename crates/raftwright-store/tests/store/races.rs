@@ -1,0 +1,153 @@
+//! Races around a standby that are too rare for the simulator. In each, something happens while a connection to the
+//! source is opened.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::future::pending;
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use raftwright_server::StateMachine;
+use raftwright_store::standby::{
+    self, Cluster, Error, Operator, Phase, Probe, Progress, Records, Source, Step,
+};
+use raftwright_store::{Command, Keys, Record, Store};
+
+use crate::standby::{FENCE, FENCED, SOURCE, after, following, import, run, state};
+use crate::support::apply;
+
+/// A standby, and an idle source at revision 2. Time does not pass.
+struct Pair {
+    standby: RefCell<Store>,
+    source_id: u64,
+    fences: RefCell<BTreeSet<u64>>,
+}
+
+struct NoRecords;
+
+impl Pair {
+    fn new(standby: Store, source_id: u64) -> Self {
+        Self { standby: standby.into(), source_id, fences: RefCell::default() }
+    }
+
+    fn apply(&self, step: Step) {
+        run(&mut self.standby.borrow_mut(), Command::Standby(step));
+    }
+}
+
+#[test]
+fn each_attempt_has_a_fence_of_its_own() {
+    // The first command may still run, and set its fence again after somebody has disarmed it.
+    let pair = &Pair::new(following(&[FENCE]), SOURCE);
+    let waits = standby::take_over(pair, async || Ok(pair), pair).now_or_never().is_none();
+    assert!(waits && state(&pair.standby.borrow()).phase == Phase::Stopping);
+    assert_eq!(pair.fences.take(), [FENCED + 1].into());
+}
+
+#[test]
+fn an_abort_leaves_the_fence_of_a_later_take_over() {
+    let pair = &Pair::new(following(&[FENCE]), SOURCE);
+    let connect = async || {
+        pair.apply(Step::Fence { epoch: FENCED + 1 });
+        pair.fences.replace([FENCED, FENCED + 2].into());
+        Ok(pair)
+    };
+    assert_eq!(standby::abort(pair, connect).now_or_never(), Some(Ok(1)));
+    assert_eq!(pair.fences.take(), [FENCED + 2].into());
+}
+
+#[test]
+fn a_source_that_is_replaced_right_after_the_first_import_is_not_read() {
+    let (pair, logged) = (&Pair::new(after(&[]), SOURCE + 1), RefCell::new(None));
+    let connect = async || {
+        pair.apply(import(SOURCE, 1, &[("a", [2, 2, 1, 0])]));
+        Ok(pair)
+    };
+    standby::follow(pair, connect, |error| *logged.borrow_mut() = Some(error.clone()))
+        .now_or_never();
+    assert_eq!(logged.take(), Some(Error::OtherSource { found: SOURCE + 1, wanted: SOURCE }));
+}
+
+impl Cluster for Pair {
+    async fn write(&self, command: Bytes) -> Result<Bytes, Error> {
+        Ok(apply(&mut self.standby.borrow_mut(), &command))
+    }
+
+    async fn read(&self, query: Bytes) -> Result<Bytes, Error> {
+        Ok(self.standby.borrow().query(&query))
+    }
+
+    async fn sleep(&self, _: u64) {
+        pending().await
+    }
+
+    fn date_ms(&self) -> u64 {
+        0
+    }
+}
+
+impl Operator for Pair {
+    fn report(&self, _: Progress) {}
+
+    async fn probe(&self, _: &str) -> Probe {
+        Probe::Accepts
+    }
+
+    async fn stop_source(&self) -> Result<bool, Error> {
+        Ok(false)
+    }
+}
+
+impl Source for &Pair {
+    async fn revision(&self) -> Result<(u64, u64), Error> {
+        Ok((self.source_id, 2))
+    }
+
+    async fn snapshot(&self) -> Result<(u64, impl Records), Error> {
+        Err::<(u64, NoRecords), _>(Error::Source("a snapshot was asked for".into()))
+    }
+
+    async fn watch(&self, _: u64) -> Result<impl Records, Error> {
+        Ok(NoRecords)
+    }
+
+    async fn compacted_above(&self, _: u64) -> Result<Option<u64>, Error> {
+        Ok(None)
+    }
+
+    async fn range(&self, _: Keys, _: u64, _: u64) -> Result<Vec<Record>, Error> {
+        pending().await
+    }
+
+    async fn leases(&self) -> Result<Vec<u64>, Error> {
+        Ok(Vec::new())
+    }
+
+    async fn ttls_ms(&self, _: &[u64]) -> Result<Vec<u64>, Error> {
+        Ok(Vec::new())
+    }
+
+    async fn users_version(&self) -> Result<Option<u64>, Error> {
+        Ok(Some(1))
+    }
+
+    async fn fences(&self) -> Result<Vec<u64>, Error> {
+        Ok(self.fences.borrow().iter().copied().collect())
+    }
+
+    async fn set_fence(&self, id: u64, is_on: bool) -> Result<(), Error> {
+        let mut fences = self.fences.borrow_mut();
+        _ = if is_on { fences.insert(id) } else { fences.remove(&id) };
+        Ok(())
+    }
+
+    async fn addresses(&self) -> Result<Vec<String>, Error> {
+        Ok(vec!["a:1".into()])
+    }
+}
+
+impl Records for NoRecords {
+    async fn next(&mut self) -> Result<Option<Vec<Record>>, Error> {
+        pending().await
+    }
+}
