@@ -267,6 +267,29 @@ fn a_standby_equals_its_source_through_new_leaders_restarts_and_compactions() {
 }
 
 #[test]
+fn a_standby_that_is_thousands_of_revisions_behind_needs_no_import() {
+    let mut pair = Pair::new(1, 1);
+    let [source, standby] = [0, 1].map(|at| Caller::at(pair.http[at]));
+    pair.start_all();
+    standby.wait_for(source.put("a"));
+    pair.cluster.servers[1].kill();
+    // The second slice of a thousand revisions is much larger than the first, so it is cut short.
+    for (puts, bytes) in [(1200, 1), (16, 400_000), (1200, 1)] {
+        let put = &json!({ "key": "a", "value": "v".repeat(bytes) });
+        thread::scope(|scope| {
+            for _ in 0..8 {
+                scope.spawn(|| (0..puts / 8).for_each(|_| _ = source.done("kv/put", put)));
+            }
+        });
+    }
+    pair.start_all();
+    standby.wait_for(source.put("b"));
+    assert_eq!(standby.keys(0)["kvs"], source.keys(0)["kvs"]);
+    let log = pair.cluster.servers[1].process().seen().story();
+    assert!(log.contains("follows") && !log.contains("downloading a snapshot"), "{log}");
+}
+
+#[test]
 fn a_standby_copies_users_and_a_revision_larger_than_an_entry_and_changes_nothing_itself() {
     let mut pair = Pair::new(1, 1);
     require_logins(pair.http[0]);

@@ -25,6 +25,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
+use super::watch::SLICES_MAX;
 use super::{SourceConfig, SourceUrl};
 use crate::messages::{AuthPasswordRequest, AuthenticateResponse};
 
@@ -123,6 +124,8 @@ async fn start_http2(
 ) -> Result<SendRequest<Bytes>, Failure> {
     let mut builder = h2::client::Builder::new();
     builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(3 * WINDOW_BYTES);
+    // Events of a dropped watch still arrive. On a stream that `h2` has forgotten, they would count as an attack.
+    builder.max_concurrent_reset_streams(16 * SLICES_MAX);
     let (sender, connection) = builder.handshake(stream).await?;
     // Each call gets the error, too.
     task.spawn(async { _ = connection.await });
@@ -199,6 +202,10 @@ impl Connection {
     ) -> Result<R, Error> {
         match self.call_once(method, request, limit).await {
             Err(error) if LOGIN_ERRORS.iter().any(|text| says(&error, text)) => {
+                if self.login.is_none() {
+                    let how = "give --source-user and --source-password-file, or their variables";
+                    return Err(failed(&self.url, format!("it needs a login: {how}")));
+                }
                 self.log_in().await?;
                 self.call_once(method, request, limit).await
             }

@@ -1,12 +1,15 @@
 //! The changes of all keys at a source.
 //!
-//! etcd sends a watcher that is behind at most 10,000 revisions a second, so under more load it would never catch up.
-//! Therefore one watch begins with the newest revision, and its events wait while a second one fills the gap.
+//! For watchers that are behind, etcd reads all revisions up to its newest, and then sends each watcher only 1,000 of
+//! them. Under load, a single one never catches up. Therefore one watch begins with the newest revision, and its events
+//! wait while many others fill the gap, a slice each. The same is done again whenever that watch falls behind.
 
+use std::collections::VecDeque;
 use std::mem;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::try_join_all;
 use raftwright_store::Record;
 use raftwright_store::standby::{Error, Records, Source};
 
@@ -18,13 +21,34 @@ use crate::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
 /// Bytes of events from which on no more are taken for the next log entry.
 const BATCH_BYTES: usize = 1 << 20;
 
+/// Revisions that etcd sends at once to a watcher that is behind.
+const SLICE_REVISIONS: u64 = 1000;
+
+/// Limits for the slices that are read at once: their number, and their bytes.
+pub(super) const SLICES_MAX: usize = 64;
+const SLICES_BYTES: usize = 128 << 20;
+
 /// All changes after a revision.
-pub(super) struct Changes {
-    /// Has the changes up to `newest`, until they are read.
-    gap: Option<Watch>,
+pub(super) struct Changes<'a> {
+    source: &'a Connection,
+    /// The gap: the revisions after `filled`, up to `newest`.
+    filled: u64,
     newest: u64,
+    /// Number of slices to read next, by the size of the last ones.
+    slices: usize,
+    /// Records of the gap that are read, in batches.
+    batches: VecDeque<Vec<Record>>,
     /// Has the changes after `newest`, and maybe some before.
     live: Watch,
+}
+
+/// The first whole revisions of a slice.
+#[derive(Default)]
+struct Slice {
+    batches: Vec<Vec<Record>>,
+    bytes: usize,
+    /// The last of these revisions.
+    reached: u64,
 }
 
 /// A watch of all keys.
@@ -34,31 +58,83 @@ pub(super) struct Watch {
     unfinished: Vec<Record>,
     /// The source has compacted the next events, and all before this revision.
     compacted: Option<u64>,
+    /// Revision of the source when it sent the last response.
+    source_revision: u64,
 }
 
-impl Changes {
-    pub(super) async fn after(source: &Connection, after: u64) -> Result<Self, Error> {
+impl<'a> Changes<'a> {
+    pub(super) async fn after(source: &'a Connection, after: u64) -> Result<Self, Error> {
         let live = Watch::open(source, 0).await?;
         let newest = source.revision().await?.1.max(after);
-        let gap = if newest > after { Some(Watch::open(source, after + 1).await?) } else { None };
-        Ok(Self { gap, newest, live })
+        Ok(Self { source, filled: after, newest, slices: 1, batches: VecDeque::new(), live })
+    }
+
+    /// Reads the next slices of the gap. Returns `false` if the source has compacted some of it.
+    async fn fill(&mut self) -> Result<bool, Error> {
+        let Self { source, filled, newest, slices, .. } = *self;
+        let starts = (filled..newest).step_by(SLICE_REVISIONS as usize).take(slices);
+        let read = |after: u64| {
+            let last = newest.min(after + SLICE_REVISIONS);
+            Slice::read(source, after, last, SLICES_BYTES / slices)
+        };
+        let all = try_join_all(starts.clone().map(read)).await?;
+        let largest = all.iter().map(|slice| slice.bytes).max().unwrap_or(0);
+        self.slices = (SLICES_BYTES / 2 / largest.max(1)).clamp(1, SLICES_MAX);
+        // Those after a slice that was cut short are read again.
+        for (after, slice) in starts.zip(all) {
+            if after == self.filled {
+                self.batches.extend(slice.batches);
+                self.filled = slice.reached;
+            }
+        }
+        // Before 3.5.16, a watch that begins at the compacted revision lacks its deletions, without an error.
+        Ok(self.filled > filled && source.compacted_above(filled).await?.is_none())
     }
 }
 
-impl Records for Changes {
+impl Records for Changes<'_> {
     async fn next(&mut self) -> Result<Option<Vec<Record>>, Error> {
         loop {
-            let is_gap = self.gap.is_some();
-            let Some(mut records) = self.gap.as_mut().unwrap_or(&mut self.live).next().await?
-            else {
-                return Ok(None);
-            };
-            self.gap.take_if(|_| records.iter().any(|record| record.mod_revision() >= self.newest));
-            records.retain(|record| (record.mod_revision() <= self.newest) == is_gap);
+            if let Some(records) = self.batches.pop_front() {
+                return Ok(Some(records));
+            } else if self.filled < self.newest {
+                if !self.fill().await? {
+                    return Ok(None);
+                }
+                continue;
+            }
+            let Some(mut records) = self.live.next().await? else { return Ok(None) };
+            records.retain(|record| record.mod_revision() > self.newest);
+            let reached = records.last().map_or(self.newest, Record::mod_revision);
+            if self.live.source_revision > reached + SLICE_REVISIONS {
+                *self = Self { slices: self.slices, ..Self::after(self.source, reached).await? };
+            }
             if !records.is_empty() {
                 return Ok(Some(records));
             }
         }
+    }
+}
+
+impl Slice {
+    /// Reads the revisions after one, up to the last, a compacted one, or about so many bytes.
+    async fn read(
+        source: &Connection,
+        after: u64,
+        last: u64,
+        bytes_max: usize,
+    ) -> Result<Self, Error> {
+        let mut watch = Watch::open(source, after + 1).await?;
+        let mut slice = Self { reached: after, ..Self::default() };
+        while slice.reached < last && slice.bytes < bytes_max {
+            let Some(mut records) = watch.next().await? else { break };
+            records.retain(|record| record.mod_revision() <= last);
+            let Some(newest) = records.last() else { break };
+            slice.reached = newest.mod_revision();
+            slice.bytes += records.iter().map(|record| record.as_bytes().len()).sum::<usize>();
+            slice.batches.push(records);
+        }
+        Ok(slice)
     }
 }
 
@@ -74,7 +150,8 @@ impl Watch {
         };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let responses = source.stream("Watch/Watch", &request, LONG_TIMEOUT).await?;
-        let mut watch = Self { responses, unfinished: Vec::new(), compacted: None };
+        let mut watch =
+            Self { responses, unfinished: Vec::new(), compacted: None, source_revision: 0 };
         watch.receive(LONG_TIMEOUT).await.map(|_created| watch)
     }
 
@@ -108,6 +185,7 @@ impl Watch {
             let next = self.receive(Duration::MAX);
             let response = if whole.is_empty() { Some(next.await) } else { next.now_or_never() };
             let Some(response) = response.transpose()? else { break };
+            self.source_revision = response.header.map_or(0, |it| it.revision.cast_unsigned());
             for kv in response.events.iter().filter_map(|event| event.kv.as_ref()) {
                 let record = record_of(kv)?;
                 if self
