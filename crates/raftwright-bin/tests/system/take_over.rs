@@ -95,3 +95,31 @@ fn clients_with_tls_and_passwords_keep_everything_in_a_take_over_and_on_the_way_
     assert!(state(&scene, plain) == before, "the way back has changed the state");
     put_gets(68);
 }
+
+#[test]
+fn an_etcd_that_was_restored_with_a_bumped_revision_does_not_overwrite_its_standby() {
+    require(&["etcd", "etcdctl", "etcdutl"]);
+    let (scene, [peer, own, secure, plain]) = (Scene::new(), free_ports());
+    Company::create(&scene).issue("server", "IP:127.0.0.1", 9);
+    let paths = ["old.db", "restored", "standby"].map(|name| scene.join(name));
+    let [file, restored, dir] = paths.each_ref().map(|path| path.to_str().expect("text"));
+    let (own, source) = (&*format!(":{own}"), &*format!("http://127.0.0.1:{plain}"));
+
+    let old = start_etcd(&scene, &flags("old", peer, [secure, plain]));
+    etcdctl(&scene, plain, &["snapshot", "save", file]);
+    etcdctl(&scene, plain, &["put", "precious", "beer"]);
+    let command = raft(&["server", "--listen", own, "--data-dir", dir, "--source", source]);
+    let standby = Process::spawn(command, "standby", &scene.record("standby"));
+    run(&scene, raft(&["take-over", "--dry-run", "--endpoints", own, "--source", source])).exits(0);
+    old.kill();
+
+    // The same member and token give the same cluster id, and the revision is higher.
+    let url = &*format!("https://127.0.0.1:{peer}");
+    let member = ["--name", "a", "--initial-advertise-peer-urls", url];
+    let cluster = ["--initial-cluster", &format!("a={url}"), "--data-dir", restored];
+    let restore = ["snapshot", "restore", file, "--bump-revision", "1000", "--mark-compacted"];
+    etcdutl(&scene, &[&restore[..], &member, &cluster].concat());
+    let _restored = start_etcd(&scene, &flags("restored", peer, [secure, plain]));
+    standby.wait_err("the source was restored from a backup");
+    assert_eq!(run(&scene, raft(&["get", "precious", "--endpoints", own])).exits(0).out, "beer\n");
+}
