@@ -55,6 +55,10 @@ func run() error {
 	if err := cluster.Isolate(); err != nil {
 		return fmt.Errorf("cannot create namespaces: %w", err)
 	}
+	// Go listens with Multipath TCP, whose sockets pause/frozen could not destroy.
+	if err := os.Setenv("GODEBUG", "multipathtcp=0"); err != nil {
+		return err
+	}
 	version, err := exec.Command(s.etcd.Program, "--version").Output()
 	if err != nil {
 		return fmt.Errorf("%s --version: %w", s.etcd.Program, err)
@@ -88,7 +92,7 @@ func parse() (s settings, err error) {
 	if s.only, err = regexp.Compile(*only); err != nil {
 		return s, err
 	}
-	names := []string{pauseEmpty, pauseFull, lagIdle, lagBusy, lagRestart}
+	names := []string{pauseEmpty, pauseFull, pauseFrozen, lagIdle, lagBusy, lagRestart}
 	if !slices.ContainsFunc(names, s.only.MatchString) {
 		return s, fmt.Errorf("no measurement matches %q; there are %v", *only, names)
 	}

@@ -17,6 +17,8 @@ import (
 const (
 	pauseEmpty = "pause/empty"
 	pauseFull  = "pause/full"
+	// pauseFrozen shows which part of pauseFull is not caused by the end of etcd's processes.
+	pauseFrozen = "pause/frozen"
 
 	valueBytes      = 4000
 	keysPerMegabyte = 250
@@ -30,48 +32,55 @@ const (
 
 const pauseLegend = `
 Times are in seconds. "import" ends when each member of the standby has the data. "command" is the
-whole of raft take-over, and "fenced" the part of it from the fence to the promotion. "pause" is the
-longest time between two acknowledged writes of etcd's Go client, with its default settings.
+whole of raft take-over, and "fenced" the part of it from the fence to the promotion. Of that, "exit"
+is the time in which the kernel ends the killed etcd. "pause" is the longest time between two
+acknowledged writes of etcd's Go client, with its default settings.
 
 `
 
-const pauseColumns = "%-14s%8v%9v%9v%9v%9v%9v%8v\n"
+const pauseColumns = "%-14s%8v%9v%9v%9v%9v%9v%9v%8v\n"
 
 type pause struct {
-	imported, command, fenced, longest time.Duration
-	failed                             int
+	stop                                     func(cluster.Standby) string
+	imported, command, fenced, exit, longest time.Duration
+	failed                                   int
 }
 
 func measurePauses(s settings) error {
 	var errs []error
 	pauses := map[string]pause{}
-	for index, name := range s.selected(pauseEmpty, pauseFull) {
+	for index, name := range s.selected(pauseEmpty, pauseFull, pauseFrozen) {
 		if index == 0 {
 			fmt.Print(pauseLegend)
-			fmt.Printf(pauseColumns, "", "MB", "keys", "import", "command", "fenced", "pause", "failed")
+			fmt.Printf(pauseColumns, "", "MB", "keys", "import", "command", "fenced", "exit", "pause", "failed")
 		}
-		var p pause
-		megabytes := map[string]int{pauseFull: s.megabytes}[name]
+		p := pause{stop: cluster.Standby.StopCommand}
+		if name == pauseFrozen {
+			p.stop = cluster.Standby.FreezeCommand
+		}
+		megabytes := map[string]int{pauseFull: s.megabytes, pauseFrozen: s.megabytes}[name]
 		if err := cluster.With(s.etcd, func(etcd *cluster.Cluster) error { return p.measure(etcd, s.raft, megabytes) }); err != nil {
 			errs = append(errs, fmt.Errorf("%s: %w", name, err))
 			continue
 		}
 		fmt.Printf(pauseColumns, name, megabytes, megabytes*keysPerMegabyte,
-			seconds(p.imported), seconds(p.command), seconds(p.fenced), seconds(p.longest), p.failed)
+			seconds(p.imported), seconds(p.command), seconds(p.fenced), seconds(p.exit), seconds(p.longest), p.failed)
 		if pauses[name] = p; p.longest > pauseMax {
 			errs = append(errs, fmt.Errorf("%s: the pause is longer than %v", name, pauseMax))
 		}
-	}
-	if len(pauses) == 2 && pauses[pauseFull].exceeds(pauses[pauseEmpty]) {
-		errs = append(errs, fmt.Errorf("the pause grows with the data, by more than %v", growthMax))
+		if empty, found := pauses[pauseEmpty]; found && p.exceeds(empty) {
+			errs = append(errs, fmt.Errorf("%s: the pause grows with the data, by more than %v", name, growthMax))
+		}
 	}
 	return errors.Join(errs...)
 }
 
 // exceeds reports whether a pause is clearly longer than another one. It is chance whether the
-// client's first attempt to connect comes too early, so that wait does not count as growth.
+// client's first attempt to connect comes too early, so that wait does not count as growth. Nor does
+// the exit of etcd, which no standby can hasten.
 func (p pause) exceeds(other pause) bool {
-	return p.fenced > other.fenced+growthMax || p.longest > max(other.longest, other.fenced+reconnectMax)+growthMax
+	allowed := growthMax + p.exit - other.exit
+	return p.fenced > other.fenced+allowed || p.longest > max(other.longest, other.fenced+reconnectMax)+allowed
 }
 
 func (p *pause) measure(etcd *cluster.Cluster, raft string, megabytes int) error {
@@ -94,8 +103,17 @@ func (p *pause) measure(etcd *cluster.Cluster, raft string, megabytes int) error
 		p.imported = time.Since(start)
 		ctx, cancel := context.WithTimeout(context.Background(), cluster.Timeout)
 		defer cancel()
+		exited := make(chan error, 1)
+		go func() {
+			var err error
+			p.exit, err = standby.TimeExit(ctx)
+			exited <- err
+		}()
 		revisions, err := p.takeOver(ctx, standby, client)
 		if err != nil {
+			return err
+		}
+		if err := <-exited; err != nil {
 			return err
 		}
 		return checkData(ctx, client, megabytes*keysPerMegabyte, revisions)
@@ -143,7 +161,7 @@ func (p *pause) takeOver(ctx context.Context, standby cluster.Standby, client *c
 	go func() {
 		time.Sleep(margin)
 		start := time.Now()
-		output, err := standby.TakeOver(ctx, "--stop", standby.StopCommand())
+		output, err := standby.TakeOver(ctx, "--stop", p.stop(standby))
 		var result struct {
 			Fenced int64 `json:"fenced_ms"`
 		}

@@ -6,10 +6,13 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"net"
 	"os"
 	"os/exec"
 	"slices"
 	"strings"
+	"syscall"
+	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
@@ -112,7 +115,42 @@ func (s Standby) StopCommand() string {
 	for _, m := range s.source.Members {
 		ids = append(ids, fmt.Sprint(m.server.command.Process.Pid))
 	}
-	return "kill -KILL " + strings.Join(ids, " ") + " 2>/dev/null || true"
+	return fmt.Sprintf(": >'%s'; kill -KILL %s 2>/dev/null || true", s.path("stopped"), strings.Join(ids, " "))
+}
+
+// FreezeCommand returns a shell command that freezes the source's servers and destroys their sockets.
+// To others, that looks like a kill, but the kernel has no memory to free.
+func (s Standby) FreezeCommand() string {
+	command := fmt.Sprintf(": >'%s'", s.path("stopped"))
+	for _, m := range s.source.Members {
+		filter := fmt.Sprintf("src %s or src %s", m.ClientAddress(), m.peerAddress())
+		command += fmt.Sprintf("; kill -STOP %d; %s >/dev/null",
+			m.server.command.Process.Pid, strings.Join(m.inNetwork("ss", "-Kt4", "state listening state established", filter), " "))
+	}
+	return command
+}
+
+// TimeExit waits for the stop command, and returns the time from it until the source's peer ports
+// are closed. Linux frees the memory of a killed process before it closes its sockets.
+func (s Standby) TimeExit(ctx context.Context) (time.Duration, error) {
+	const interval = 2 * time.Millisecond
+	for ; ctx.Err() == nil; time.Sleep(interval) {
+		if _, err := os.Stat(s.path("stopped")); err == nil {
+			break
+		}
+	}
+	start := time.Now()
+	for _, m := range s.source.Members {
+		for ; ctx.Err() == nil; time.Sleep(interval) {
+			connection, err := net.DialTimeout("tcp", m.peerAddress(), Timeout)
+			if err == nil {
+				connection.Close()
+			} else if errors.Is(err, syscall.ECONNREFUSED) {
+				break
+			}
+		}
+	}
+	return time.Since(start), ctx.Err()
 }
 
 func (s Standby) start() error {
