@@ -35,7 +35,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const FENCE: u64 = 1;
 
 pub(super) const STILL_FENCED: &str =
-    "the source may still be fenced, and refuse writes; run: raft take-over --abort";
+    "the source may still be fenced, and refuse writes; run: raft take-over --abort --source URLS";
 
 const GO_ON: &str = "run the same command again to go on, or add --abort to go back to the source";
 
@@ -168,7 +168,7 @@ impl TakeOverArgs {
         };
         if !self.dry_run {
             exit_on_interrupt(
-                "interrupted: the source may be fenced. Run the command again, or with --abort",
+                "interrupted: the source may be fenced. Run the same command again to go on, or add --abort to it",
                 output,
             )?;
         }
@@ -246,7 +246,7 @@ impl Terminal {
             &text,
             json!({ "promoted": true, "revision": revision, "fenced_ms": fenced_ms }),
         )?;
-        self.output.write_note("never start the source again; remove --source from these servers at their next restart");
+        self.output.write_note("never start the source again; remove --source or RAFT_SOURCE from these servers at their next restart");
         Ok(())
     }
 }

@@ -48,7 +48,7 @@ impl StoreState {
     pub(in crate::commands) fn problem(&self) -> Option<String> {
         let Some(standby) = &self.standby else {
             let text = "the cluster is fenced, and refuses writes; unless a take-over is in progress, \
-                        raft fence --lift or etcdctl alarm disarm ends that";
+                        raft fence --lift ends that";
             return self.is_fenced.then(|| text.into());
         };
         let silence_ms = date_ms().saturating_sub(standby.seen_ms.max(standby.complete_ms));
@@ -71,6 +71,12 @@ impl StoreState {
         let revisions = format_count(standby.lag_revisions() as usize, "revision");
         Some(match standby.phase {
             Phase::Importing => format!("standby: importing the source, for {lag} so far"),
+            Phase::Stopping => format!(
+                "standby: has all of the fenced source, up to revision {revision}; waits for it to stop"
+            ),
+            _ if !standby.problem.is_empty() => format!(
+                "standby: interrupted at revision {revision}, up to {lag} behind the source"
+            ),
             phase => format!(
                 "standby: {} at revision {revision}, {lag} and {revisions} behind the source",
                 phase.name()
