@@ -108,9 +108,9 @@ fn an_etcd_that_was_restored_with_a_bumped_revision_does_not_overwrite_its_stand
     let old = start_etcd(&scene, &flags("old", peer, [secure, plain]));
     etcdctl(&scene, plain, &["snapshot", "save", file]);
     etcdctl(&scene, plain, &["put", "precious", "beer"]);
-    let command = raft(&["server", "--listen", own, "--data-dir", dir, "--source", source]);
+    let command = raft(["server", "--listen", own, "--data-dir", dir, "--source", source]);
     let standby = Process::spawn(command, "standby", &scene.record("standby"));
-    run(&scene, raft(&["take-over", "--dry-run", "--endpoints", own, "--source", source])).exits(0);
+    run(&scene, raft(["take-over", "--dry-run", "--endpoints", own, "--source", source])).exits(0);
     old.kill();
 
     // The same member and token give the same cluster id, and the revision is higher.
@@ -121,5 +121,5 @@ fn an_etcd_that_was_restored_with_a_bumped_revision_does_not_overwrite_its_stand
     etcdutl(&scene, &[&restore[..], &member, &cluster].concat());
     let _restored = start_etcd(&scene, &flags("restored", peer, [secure, plain]));
     standby.wait_err("the source was restored from a backup");
-    assert_eq!(run(&scene, raft(&["get", "precious", "--endpoints", own])).exits(0).out, "beer\n");
+    assert_eq!(run(&scene, raft(["get", "precious", "--endpoints", own])).exits(0).out, "beer\n");
 }
