@@ -15,6 +15,7 @@ pub(crate) mod server;
 mod snapshot;
 mod status;
 mod take_over;
+mod top;
 mod transfer;
 mod upgrade;
 mod users;
@@ -81,6 +82,12 @@ pub(crate) enum Command<More: MoreCommands> {
     /// Explain why there is no leader, a member lags, a membership change waits or requests are
     /// refused; exit code 3 if there is a problem
     Why(ClientArgs),
+    /// Show who causes the load, and what fills the store
+    ///
+    /// Lists calls, bytes and time by client, by call and by key prefix, summed over all members; keys, bytes and
+    /// history by prefix; watchers and their lag; and the slowest calls. In a terminal it refreshes until q. It needs an
+    /// administrator.
+    Top(top::TopArgs),
     /// Compare a hash of the state on all members; exit code 3 if one differs or gives none
     ///
     /// A member stops serving if a majority of the voters has another hash. `raft member refill` mends it.
@@ -139,6 +146,7 @@ impl<More: MoreCommands> Command<More> {
             Self::Fence(args) => args.run(context),
             Self::Status(args) => args.run(context),
             Self::Why(client) => why::run(client, context),
+            Self::Top(args) => args.run(context),
             Self::Verify(client) => verify::run(client, context),
             Self::Result(args) => args.run(context),
             Self::Upgrade(args) => args.run(context),

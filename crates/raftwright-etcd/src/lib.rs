@@ -5,6 +5,7 @@
 //!
 //! `transport/` has the two protocols, and finds the call of a request. `services/` has a module for each gRPC
 //! service. `database/` reads and writes etcd's files. [`source`] is the client with which a standby follows.
+//! [`top`] measures the load and the sizes for `raft top`.
 //!
 //! [`Node`]: raftwright::Node
 
@@ -16,6 +17,7 @@ mod refusal_log;
 mod services;
 pub mod source;
 mod status;
+pub mod top;
 mod transport;
 
 /// Messages of etcd's API, generated from `proto/`.

@@ -102,6 +102,10 @@ impl Status {
             .because(format_args!("{what}; send fewer requests at once"))
     }
 
+    pub(crate) fn is_too_many_requests(&self) -> bool {
+        self.code == Code::ResourceExhausted && self.text.ends_with("too many requests")
+    }
+
     /// Creates the error that ends a stream, because this server stops or was removed.
     pub(crate) fn stopped() -> Self {
         Self::new(Code::Unavailable, "server stopped")

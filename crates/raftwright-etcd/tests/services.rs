@@ -42,11 +42,12 @@ impl Server {
         let builder = raftwright::node(dir.path()).listen(address.clone()).cluster([address]);
         let node =
             builder.commands_version(COMMANDS_VERSION).start(Store::default).expect("it starts");
-        let etcd = Etcd::start(node.clone(), raftwright_etcd::PROGRESS_INTERVAL, |_| {
+        let collector = raftwright_etcd::top::Collector::start(&node).expect("a thread");
+        let etcd = Etcd::start(node.clone(), collector, raftwright_etcd::PROGRESS_INTERVAL, |_| {
             Err(ErrorKind::Unsupported.into())
         });
         while !etcd.wait_for_users().await {}
-        let api = Api::new(&etcd.for_this_thread(), node.budget().account());
+        let api = Api::new(&etcd.for_this_thread(), node.budget().account(), [127, 0, 0, 1].into());
         Self { node, etcd, api, token: String::new(), _dir: dir }
     }
 

@@ -99,7 +99,7 @@ pub(crate) async fn serve(
         // If it is crowded, the first call learns that.
         let _authenticated = place.authenticate();
     }
-    let api = etcd.map(|etcd| Api::new(etcd, Arc::clone(place.account())));
+    let api = etcd.map(|etcd| Api::new(etcd, Arc::clone(place.account()), peer));
     let connection = Connection { site, place, peer, proof, api, is_unwanted: false.into() };
     // A removed server still answers its operator.
     let closing = match etcd.map(Etcd::phase) {

@@ -23,7 +23,7 @@ use crate::connection::{self, CONNECTION_BYTES};
 use crate::listen::{Content, HttpListeners, Listener};
 use crate::routes::App;
 use crate::site::Site;
-use crate::source::{HttpSource, TIMEOUT, create_client};
+use crate::source::{HttpSource, OwnServer, TIMEOUT, create_client};
 use crate::waiting::open_when_promoted;
 
 /// Default maximum of the threads for clients. More than these outrun the event loop.
@@ -97,7 +97,7 @@ impl Worker {
 
 /// Starts the threads for clients, and etcd's API on the first of them. They end with the node.
 fn start_workers(source: &HttpSource<'_>) -> io::Result<(Vec<Worker>, Option<Arc<Etcd>>)> {
-    let Some(node) = source.own.map(|own| own.node) else { return Ok((Vec::new(), None)) };
+    let Some(OwnServer { node, collector, .. }) = source.own else { return Ok((Vec::new(), None)) };
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
     let count = source.threads.map_or((cores / 2).clamp(1, THREADS_MAX), NonZero::get);
     let options = source.client_options;
@@ -109,6 +109,7 @@ fn start_workers(source: &HttpSource<'_>) -> io::Result<(Vec<Worker>, Option<Arc
             let _entered = runtime.enter();
             Etcd::start(
                 node.clone(),
+                Arc::clone(collector),
                 source.progress_interval.unwrap_or(raftwright_etcd::PROGRESS_INTERVAL),
                 connect,
             )

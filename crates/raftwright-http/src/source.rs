@@ -3,11 +3,13 @@
 use std::io;
 use std::num::NonZero;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
 use raftwright::client::{Client, ClientOptions};
 use raftwright::{Admin, Node};
+use raftwright_etcd::top::Collector;
 use raftwright_protocol::{Address, fill};
 use raftwright_store::Store;
 
@@ -46,6 +48,8 @@ pub struct OwnServer<'a> {
     pub node: &'a Node<Store>,
     /// Its address for other members.
     pub address: &'a Address,
+    /// The monitor of its node.
+    pub collector: &'a Arc<Collector>,
 }
 
 impl Default for HttpSource<'_> {

@@ -500,6 +500,8 @@ pub struct Sections {
     pub tail: u32,
     #[prost(bool, tag = "3")]
     pub diagnosis: bool,
+    #[prost(uint32, tag = "4")]
+    pub top_seconds: u32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Register {

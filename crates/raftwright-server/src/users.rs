@@ -142,7 +142,8 @@ impl Users {
     }
 
     /// Returns the name of a user.
-    pub(crate) fn name(&self, user: UserId) -> &str {
+    #[must_use]
+    pub fn name(&self, user: UserId) -> &str {
         match self.logins.get(&user) {
             Some(login) => &login.name,
             None if user.is_root() => "root",

@@ -60,7 +60,7 @@ use standby::{STANDBY_FORMAT, Staged, Standby, Step};
 
 pub use command::answer::{ANSWER_BYTES_MAX, Answer, Done, FORMAT, Found, Query};
 pub use command::compare::{Compare, Is, Test};
-pub use command::outline::outline;
+pub use command::outline::{outline, verb_and_key};
 pub use command::refusal::Refusal;
 pub use command::txn::{
     CHANGE_BYTES_MAX, COMMAND_OPS_MAX, KEY_BYTES_MAX, Keys, NESTED_OPS_MAX, NESTING_MAX, OPS_MAX,
@@ -148,6 +148,9 @@ impl Default for Limits {
 impl Store {
     /// Name of the map in the [`Usage`] that the store reports.
     pub const MAP: &str = "map";
+
+    /// Name of the text log in the [`Usage`].
+    pub const TEXT_LOG: &str = "text log";
 
     /// Name of the staged bytes in the [`Usage`]. Only a standby reports them.
     pub const STAGED: &str = "staged";
@@ -319,7 +322,7 @@ impl Store {
     /// Returns the size of the text log and its limit.
     const fn text_log_usage(&self) -> StoreUsage {
         let bytes = self.messages.bytes() + self.messages.count() * MESSAGE_BYTES;
-        ("text log", bytes, self.limits.text_bytes_max)
+        (Self::TEXT_LOG, bytes, self.limits.text_bytes_max)
     }
 
     /// Returns the size of the key-value map with a history of `history` bytes, and its limit.

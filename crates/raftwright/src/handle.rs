@@ -24,6 +24,7 @@ use crate::clients::pending::{Pending, block_on};
 use crate::clients::remote_client::{ClientOptions, Written, written_from};
 use crate::health::Checks;
 use crate::join::Join;
+use crate::monitor::Monitor;
 use crate::runtime::incoming::{NodeRequest, ReactorEvent};
 use crate::runtime::node_threads::End;
 use crate::runtime::observe::Observed;
@@ -298,6 +299,12 @@ impl<M: StateMachine> Node<M> {
     /// replicated. Use a few short names, because the whole status has to fit into one report.
     pub fn set_gauge(&self, name: &'static str, value: u64) {
         self.shared.observed.set_gauge(name, value);
+    }
+
+    /// Tells a monitor about the calls of clients in other processes from now on, and adds its part to reports. The
+    /// node keeps it until it ends. So if it holds a handle, only [`Node::stop`] ends the node.
+    pub fn set_monitor(&self, monitor: Arc<dyn Monitor>) {
+        self.shared.send(NodeRequest::SetMonitor(monitor));
     }
 
     /// Sends a probe to each other member. The status of this node has the results in `stats.probes`.

@@ -69,6 +69,7 @@ mod handle;
 mod health;
 mod join;
 pub mod metrics;
+pub mod monitor;
 mod net;
 mod runtime;
 mod security;

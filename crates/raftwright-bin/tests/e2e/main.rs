@@ -50,6 +50,7 @@ mod state_machines;
 mod stopping;
 mod systemd;
 mod text_log;
+mod top;
 mod users;
 mod verify;
 mod why;

@@ -22,6 +22,7 @@ use raftwright::{
     Builder, CertificateFiles, Failure, FailureClass, Node, ServerCertificates, block_on,
 };
 use raftwright_etcd::source::{SourceConfig, follow_source};
+use raftwright_etcd::top::Collector;
 use raftwright_http::{
     self as http, AccessError, BindError, HttpAddress, HttpListeners, HttpServer,
 };
@@ -139,7 +140,9 @@ fn run_node(args: &ServerArgs, context: &Context, notices: &Notices) -> Result<(
     faults.inspect(|faults| stdin::give_faults_to(faults, &node));
     let follow = || source.map_or(Ok(()), |source| follow_source(&node, source, dir.clone()));
     with_default(notices.clone(), follow).map_err(|error| Problem::of_thread(&error))?;
-    let serve = || serve_http(listeners, args, selection.address(), &node, certificates);
+    let collector = Collector::start(&node).map_err(|error| Problem::of_thread(&error))?;
+    let own = http::OwnServer { node: &node, address: selection.address(), collector: &collector };
+    let serve = || serve_http(listeners, args, own, certificates);
     let mut on_stop = stop.lock().unwrap_or_else(PoisonError::into_inner);
     *on_stop = Some((node.clone(), with_default(notices.clone(), serve)?));
     drop(on_stop);
@@ -204,8 +207,7 @@ fn server_problem(
 fn serve_http(
     listeners: Vec<HttpListeners>,
     args: &ServerArgs,
-    own: &Address,
-    node: &Node<Store>,
+    own: http::OwnServer<'_>,
     certificates: Option<Arc<ServerCertificates>>,
 ) -> Result<Option<HttpServer>, Problem> {
     if listeners.is_empty() {
@@ -214,7 +216,7 @@ fn serve_http(
     let tuning = &args.tuning;
     let common_name_users = tuning.common_name_users;
     let source = http::HttpSource {
-        own: Some(http::OwnServer { node, address: own }),
+        own: Some(own),
         known: args.cluster.as_deref().unwrap_or_default(),
         backup_dir: tuning.backup_dir.clone(),
         tls: certificates.map(|certificates| http::Tls { certificates, common_name_users }),

@@ -11,7 +11,7 @@ pub(super) mod survey;
 #[cfg(test)]
 mod tests;
 pub(super) mod view;
-mod watch;
+pub(super) mod watch;
 
 use std::time::Duration;
 
@@ -43,7 +43,19 @@ impl StatusArgs {
         let (config, output) = (&self.client.load(context)?, &context.output);
         let report = match self.watch {
             None => show_status_once(config, output)?,
-            Some(interval) => watch::run(config, interval, output)?,
+            Some(interval) => {
+                let document = |report: &StatusReport| match output.format {
+                    Format::Plain => view::member_table(report).format_plain(),
+                    _ => view::report_json_line(report),
+                };
+                watch::run(
+                    || look(config, output),
+                    view::format_report,
+                    document,
+                    interval,
+                    output,
+                )?
+            }
         };
         report.problem().map_or(Ok(()), Err)
     }

@@ -2,18 +2,21 @@
 //! refused, or reports that nothing is wrong. The exit code is 3 if anything is wrong.
 //!
 //! All servers are asked at once, as by `raft status`. Their answers are judged without further
-//! requests (`findings`), described (`wording`), and written for people or programs (`view`).
+//! requests (`findings`, and `load` for the data of `raft top`), described (`wording`), and written for people or programs (`view`).
 
 mod findings;
+mod load;
 mod view;
 mod wording;
 
+use raftwright_etcd::top::Report;
 use raftwright_protocol::Sections;
 use serde_json::json;
 
 use super::status::report::StatusReport;
 use super::status::store::StoreState;
-use super::status::survey::survey_servers;
+use super::status::survey::{ask_servers, survey_servers};
+use super::top::{self, ClusterTop};
 
 pub use super::status::survey::{NoAnswer, SurveyedServer};
 use crate::client::ClientArgs;
@@ -25,22 +28,35 @@ pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> 
     let config = client.load(context)?;
     let heard = survey_servers(&config, Sections::DIAGNOSIS)?;
     let store = StoreState::of(&StatusReport::of(heard.clone()), &config, &context.output);
-    let (text, problem) = explain_with(&heard, &store, context.output.format);
+    // A request of its own, so that the diagnosis never waits for it.
+    let answering = heard.iter().filter(|seen| seen.answer.is_ok());
+    let answering: Vec<_> = answering.map(|seen| seen.address.clone()).collect();
+    let ask = || ask_servers(&answering, top::sections(top::SECONDS), config.timeout);
+    let top = match heard
+        .iter()
+        .filter_map(|seen| seen.answer.as_ref().ok())
+        .any(load::is_full_of_keys)
+    {
+        true => ClusterTop::with_sizes(ask, None).unwrap_or_default(),
+        false => ClusterTop::of(&ask()?, None),
+    };
+    let (text, problem) = explain_with(&heard, &store, &top.report, context.output.format);
     context.output.write_text(&text)?;
     problem.map_or(Ok(()), Err)
 }
 
 /// Returns the output of `raft why` for these answers, and its error if anything is wrong.
 pub fn explain(heard: &[SurveyedServer], format: Format) -> (String, Option<Problem>) {
-    explain_with(heard, &StoreState::default(), format)
+    explain_with(heard, &StoreState::default(), &Report::default(), format)
 }
 
 fn explain_with(
     heard: &[SurveyedServer],
     store: &StoreState,
+    top: &Report,
     format: Format,
 ) -> (String, Option<Problem>) {
-    let verdict = findings::find_problems(heard, store);
+    let verdict = findings::find_problems(heard, store, top);
     let line = |finding| with_format_version(json!(finding)).to_string() + "\n";
     let text = match format {
         Format::Table => view::format_findings(&verdict),

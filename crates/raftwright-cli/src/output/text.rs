@@ -87,6 +87,17 @@ pub(crate) fn format_seconds(ms: u64) -> String {
     format!("{}.{:02} s", ms / 1000, ms % 1000 / 10)
 }
 
+/// Formats microseconds, with a dash for 0, which means that nothing was measured.
+pub(crate) fn format_duration(micros: u64) -> String {
+    match micros {
+        0 => "-".into(),
+        1..1_000 => format!("{micros} µs"),
+        1_000..10_000 => format!("{}.{} ms", micros / 1000, micros % 1000 / 100),
+        10_000..10_000_000 => format!("{} ms", micros / 1000),
+        _ => format!("{} s", micros / 1_000_000),
+    }
+}
+
 /// Formats a number of things, as in `1 segment` or `2 segments`.
 pub(crate) fn format_count(number: usize, what: &str) -> String {
     if number == 1 { format!("1 {what}") } else { format!("{number} {what}s") }

@@ -43,6 +43,7 @@ use crate::services::request_limits::check_request;
 use crate::services::watch::feed::Feed;
 use crate::source::date_ms;
 use crate::status::{Code, Status};
+use crate::top::{ClientName, Collector, Recorder, Recording};
 use crate::transport::long_responses::LongResponses;
 
 /// Pause after an error of the node, before the next question.
@@ -79,8 +80,10 @@ pub struct Etcd {
     /// Handle with the client and the user.
     pub(crate) node: Node<Store>,
     pub(crate) caller: Arc<Caller>,
-    /// Counters of the thread that serves the client.
+    pub(crate) client: Arc<ClientName>,
+    /// Counters and recorder of the thread that serves the client.
     pub(crate) counters: Arc<CallCounters>,
+    pub(crate) recorder: Arc<Recorder>,
     shared: Arc<Shared>,
 }
 
@@ -115,6 +118,13 @@ pub struct Shared {
     pub(crate) snapshots: Arc<Semaphore>,
     pub(crate) long_responses: LongResponses,
     pub(crate) all_counters: Mutex<Vec<Arc<CallCounters>>>,
+    collector: Arc<Collector>,
+}
+
+impl Shared {
+    pub(crate) fn feed(&self) -> MutexGuard<'_, Feed> {
+        self.feed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Deref for Etcd {
@@ -149,6 +159,7 @@ impl Etcd {
     /// the node. `connect` creates clients for servers that are to be added.
     pub fn start(
         node: Node<Store>,
+        collector: Arc<Collector>,
         progress_interval: Duration,
         connect: impl Fn(Address) -> io::Result<Client> + Send + Sync + 'static,
     ) -> Arc<Self> {
@@ -174,9 +185,12 @@ impl Etcd {
             snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
             long_responses: LongResponses::default(),
             all_counters: Mutex::new(vec![Arc::clone(&counters)]),
+            collector,
         });
+        shared.collector.etcd.get_or_init(|| Arc::downgrade(&shared));
+        let (client, recorder) = (Arc::default(), shared.collector.add_recorder());
         let caller = Arc::new(Caller::new(node.budget().account()));
-        let service = Arc::new(Self { node, caller, counters, shared });
+        let service = Arc::new(Self { node, caller, client, counters, recorder, shared });
         tokio::spawn(Arc::clone(&service).follow_health());
         tokio::spawn(Arc::clone(&service).follow_changes());
         tokio::spawn(Arc::clone(&service).report_counts());
@@ -193,7 +207,7 @@ impl Etcd {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .push(Arc::clone(&counters));
-        Self { node, counters, ..self.clone() }
+        Self { node, counters, recorder: self.collector.add_recorder(), ..self.clone() }
     }
 
     /// Returns the service for a new connection, whose client has not logged in.
@@ -279,10 +293,6 @@ impl Etcd {
         let mut through = self.changes();
         // The sender lives as long as this service.
         let _reached = through.wait_for(|through| *through >= revision).await;
-    }
-
-    pub(crate) fn feed(&self) -> MutexGuard<'_, Feed> {
-        self.feed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the numbers of keys, leases and watchers, unless the state cannot be read soon. Metrics must not
@@ -387,7 +397,13 @@ impl Etcd {
         self: &Arc<Self>,
         method: &str,
         request: Bytes,
+        recording: &mut Recording<'_>,
     ) -> Result<Message, Status> {
+        recording.set_request(method, &request);
+        self.dispatch(method, request).await.inspect(|response| recording.set_response(response))
+    }
+
+    async fn dispatch(self: &Arc<Self>, method: &str, request: Bytes) -> Result<Message, Status> {
         let operation_bytes = check_request(method, &request)? * OPERATION_BYTES;
         let _decoded = self.charge(operation_bytes)?;
         self.spend(operation_bytes).await;

@@ -19,6 +19,9 @@ const JSON_VALUES_MAX: usize = 16 * NESTED_OPS_MAX;
 const BRANCHES: [u32; 2] = [2, 3];
 const INNER_TXN: u32 = 4;
 
+/// Number of the field with the key of a `Compare`. In requests, the key is the first field.
+const COMPARED_KEY: u32 = 3;
+
 /// Checks the encoded request of a call with one request. Returns the number of compares and operations in it.
 pub(crate) fn check_request(call: &str, request: &[u8]) -> Result<usize, Status> {
     let mut count = 0;
@@ -69,23 +72,58 @@ fn count_operations(txn: &[u8], depth: usize, count: &mut usize) -> Result<(), S
     })
 }
 
+/// Returns the first key in an encoded request: of a transaction, that of its first compare or operation.
+pub(crate) fn first_key<'a>(call: &str, request: &'a [u8]) -> Option<&'a [u8]> {
+    match call {
+        "KV/Txn" => first_key_of_txn(request, 0),
+        "KV/Range" | "KV/RangeStream" | "KV/Put" | "KV/DeleteRange" | "Lock/Lock"
+        | "Lock/Unlock" | "Election/Campaign" | "Election/Leader" => find_field(request, 1),
+        _ => None,
+    }
+}
+
+fn first_key_of_txn(mut txn: &[u8], depth: usize) -> Option<&[u8]> {
+    let (number, mut first) = next_message(&mut txn).ok()??;
+    if !BRANCHES.contains(&number) {
+        return find_field(first, COMPARED_KEY);
+    }
+    match next_message(&mut first).ok()?? {
+        (INNER_TXN, inner) if depth < NESTING_MAX => first_key_of_txn(inner, depth + 1),
+        (_, request) => find_field(request, 1),
+    }
+}
+
+fn find_field(mut message: &[u8], wanted: u32) -> Option<&[u8]> {
+    let mut fields = std::iter::from_fn(|| next_message(&mut message).ok()?);
+    fields.find(|(number, _)| *number == wanted).map(|(_, bytes)| bytes)
+}
+
 /// Calls `visit` with the number and the bytes of each field of a message that has a length.
 fn visit_messages(
     mut message: &[u8],
     mut visit: impl FnMut(u32, &[u8]) -> Result<(), Status>,
 ) -> Result<(), Status> {
-    while !message.is_empty() {
-        let (number, kind) = decode_key(&mut message).map_err(Status::malformed)?;
-        if kind == WireType::LengthDelimited {
-            let length = decode_varint(&mut message).map_err(Status::malformed)?;
-            let field = usize::try_from(length).ok().and_then(|length| message.split_off(..length));
-            visit(number, field.ok_or_else(|| Status::malformed("a field is cut short"))?)?;
-        } else {
-            let skipped = skip_field(kind, number, &mut message, DecodeContext::default());
-            skipped.map_err(Status::malformed)?;
-        }
+    while let Some((number, field)) = next_message(&mut message)? {
+        visit(number, field)?;
     }
     Ok(())
+}
+
+/// Takes the next field that has a length from a message, and returns its number and its bytes.
+fn next_message<'a>(message: &mut &'a [u8]) -> Result<Option<(u32, &'a [u8])>, Status> {
+    while !message.is_empty() {
+        let (number, kind) = decode_key(message).map_err(Status::malformed)?;
+        if kind == WireType::LengthDelimited {
+            let length = decode_varint(message).map_err(Status::malformed)?;
+            let field = usize::try_from(length).ok().and_then(|length| message.split_off(..length));
+            return Ok(Some((
+                number,
+                field.ok_or_else(|| Status::malformed("a field is cut short"))?,
+            )));
+        }
+        skip_field(kind, number, message, DecodeContext::default()).map_err(Status::malformed)?;
+    }
+    Ok(None)
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ use crate::services::lease::renewals::REQUEST_IDS_MAX;
 use crate::services::watch;
 use crate::services::{Etcd, REQUEST_TIMEOUT, decode, encode};
 use crate::status::{Code, Status, header_value};
+use crate::top::Recording;
 use crate::transport::call_limits::{check_leader, limit_stream, time_limit};
 use crate::transport::long_responses::chunks;
 use crate::transport::request_body::{BodyReader, discard};
@@ -44,9 +45,10 @@ pub(super) async fn answer(
     (method, call): (usize, &str),
     headers: &HeaderMap,
     body: Body,
+    recording: &mut Recording<'_>,
 ) -> Result<Response, Status> {
     let mut counted = etcd.counters.begin_call(method);
-    let answered = answer_within_limits(etcd, call, headers, body).await;
+    let answered = answer_within_limits(etcd, call, headers, body, recording).await;
     match answered {
         Ok(response) if json::is_stream(call) => Ok(count_at_end(response, counted)),
         _ => {
@@ -73,6 +75,7 @@ async fn answer_within_limits(
     call: &str,
     headers: &HeaderMap,
     body: Body,
+    recording: &mut Recording<'_>,
 ) -> Result<Response, Status> {
     let needs_leader = needs_leader(headers);
     if needs_leader && let Err(status) = Box::pin(check_leader(etcd)).await {
@@ -83,7 +86,7 @@ async fn answer_within_limits(
     if json::is_stream(call) {
         return Box::pin(answer_stream(Arc::clone(etcd), call, needs_leader, reader)).await;
     }
-    let answer = async { etcd.call(call, only_message(etcd, &mut reader).await?).await };
+    let answer = async { etcd.call(call, only_message(etcd, &mut reader).await?, recording).await };
     let message = match time_limit(headers) {
         // The limit may be that of a proxy, and the client may still wait.
         Some(limit) => timeout(limit, answer).await.map_err(|_| Status::timed_out())??,
@@ -180,11 +183,18 @@ fn keep_leases_alive(etcd: Arc<Etcd>, reader: BodyReader) -> impl Stream<Item = 
             let _charge =
                 etcd.caller.renewal_account.charge(RENEWAL_BYTES + requests.len() * LEASE_BYTES)?;
             let requests = requests.into_iter().collect::<Result<Vec<_>, _>>()?;
-            Ok(etcd.renew_leases(&requests).await?.iter().map(encode).collect())
+            let responses = etcd.renew_leases(&requests).await?;
+            let bytes = [encoded_bytes(&requests), encoded_bytes(&responses)];
+            etcd.record_messages("LeaseKeepAlive", b"", requests.len(), bytes);
+            Ok(responses.iter().map(encode).collect())
         }
     };
     // A renewal does not wait for the answers to earlier ones, because its lease may end meanwhile.
     groups.map(renew).buffered(RENEWALS_MAX)
+}
+
+fn encoded_bytes(messages: &[impl prost::Message]) -> usize {
+    messages.iter().map(prost::Message::encoded_len).sum()
 }
 
 /// Returns `true` if a request is a gRPC call. A web page of another site cannot send this type without

@@ -27,6 +27,7 @@ use crate::services::request_limits::check_json;
 use crate::services::{Etcd, REQUEST_TIMEOUT, decode};
 use crate::services::{auth, watch};
 use crate::status::{Code, Status};
+use crate::top::Recording;
 use crate::transport::call_limits::limit_stream;
 use crate::transport::request_body::{BodyReader, check_message_size};
 use crate::transport::streams::{Responses, observe, snapshot};
@@ -237,6 +238,7 @@ pub(super) async fn answer(
     call: Option<&str>,
     head: &Parts,
     body: Body,
+    recording: &mut Recording<'_>,
 ) -> Result<Response, Status> {
     let refusal = |code, text: &str, why| Err(Status::with_text(code, text.into()).because(why));
     let method = match call {
@@ -257,7 +259,7 @@ pub(super) async fn answer(
         "Maintenance/Snapshot" => snapshot(service, from_json(&json, request)?)?.boxed(),
         "Election/Observe" => observe(service, from_json(&json, request)?)?.boxed(),
         _ => {
-            let message = etcd.call(method, from_json(&json, request)?).await?;
+            let message = etcd.call(method, from_json(&json, request)?, recording).await?;
             let around = if is_stream(method) { ["{\"result\":", "}"] } else { ["", ""] };
             return Ok(json_response(200, convert(&etcd, message, response, around).await?));
         }

@@ -8,11 +8,13 @@ mod request_body;
 mod streams;
 
 use std::io;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use axum::body::Body;
+use axum::http::header::{CONTENT_TYPE, USER_AGENT};
 use axum::http::request::Parts;
-use axum::http::{Method, StatusCode};
+use axum::http::{HeaderValue, Method, StatusCode};
 use bytes::Bytes;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full};
@@ -25,6 +27,7 @@ use crate::services::auth::login::Client;
 use crate::services::health::HEALTH_CHECK;
 use crate::services::lock;
 use crate::status::{Code, Status};
+use crate::top::{ClientName, NAME_BYTES};
 
 /// Header that only etcd's Go client sends.
 const GO_CLIENT: &str = "client-api-version";
@@ -45,8 +48,9 @@ pub type Response = axum::http::Response<ResponseBody>;
 /// etcd's API for one HTTP connection: gRPC, JSON and `/version`.
 #[derive(Debug)]
 pub struct Api {
-    /// The service for the user of the last call. Nearly all connections have only one.
-    last: Mutex<Arc<Etcd>>,
+    peer: IpAddr,
+    /// The service for the user and the user agent of the last call. Nearly all connections have only one.
+    last: Mutex<(Arc<Etcd>, Option<Vec<u8>>)>,
 }
 
 /// Kind of an HTTP request. It decides the form of an error.
@@ -119,8 +123,8 @@ pub fn error_response(head: &Parts, status: Status) -> Response {
             let mut response = Response::new(whole_body(text.into()));
             *response.status_mut() =
                 StatusCode::from_u16(status.http_status()).unwrap_or(StatusCode::FORBIDDEN);
-            let plain = axum::http::HeaderValue::from_static("text/plain; charset=utf-8");
-            response.headers_mut().insert(axum::http::header::CONTENT_TYPE, plain);
+            let plain = HeaderValue::from_static("text/plain; charset=utf-8");
+            response.headers_mut().insert(CONTENT_TYPE, plain);
             response
         }
     };
@@ -131,17 +135,26 @@ pub fn error_response(head: &Parts, status: Status) -> Response {
 impl Api {
     /// Creates the API for a connection with this account. It is a client of its own for the server.
     #[must_use]
-    pub fn new(etcd: &Etcd, account: Arc<Account>) -> Self {
-        Self { last: Mutex::new(Arc::new(etcd.for_connection(account))) }
+    pub fn new(etcd: &Etcd, account: Arc<Account>, peer: IpAddr) -> Self {
+        Self { peer, last: Mutex::new((Arc::new(etcd.for_connection(account)), None)) }
     }
 
-    /// Returns the service for a user, or for any.
-    fn service(&self, user: Option<UserId>) -> Arc<Etcd> {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(user) = user.filter(|user| *user != last.node.user()) {
-            *last = Arc::new(last.as_user(user));
+    /// Returns the service of the last call.
+    fn any_service(&self) -> Arc<Etcd> {
+        Arc::clone(&self.last.lock().unwrap_or_else(PoisonError::into_inner).0)
+    }
+
+    /// Returns the service for a request of a user.
+    fn service(&self, user: UserId, head: &Parts) -> Arc<Etcd> {
+        let agent = head.headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
+        let agent = &agent[..agent.len().min(NAME_BYTES)];
+        let (etcd, last_agent) = &mut *self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        if user != etcd.node.user() || last_agent.as_deref() != Some(agent) {
+            let mut service = etcd.as_user(user);
+            service.client = ClientName::new(etcd.node.users().name(user), self.peer, agent).into();
+            (*etcd, *last_agent) = (Arc::new(service), Some(agent.into()));
         }
-        Arc::clone(&last)
+        Arc::clone(etcd)
     }
 
     /// Finds the call of a request for the API, and its user.
@@ -163,35 +176,43 @@ impl Api {
             // The version and the health need no user.
             None | Some(HEALTH_CHECK) => (UserId::ANONYMOUS, false),
             Some(call) => {
-                let found = self.service(None).find_user(call, &head.headers, client).await;
+                let found = self.any_service().find_user(call, &head.headers, client).await;
                 found.map_err(|status| lock::login_error(call, status))?
             }
         };
         Ok(Call { name, method, protocol, user, is_authenticated })
     }
 
-    /// Counts a request that is refused before [`Self::answer`], if it is a gRPC call.
+    /// Counts a call that is refused before [`Self::answer`], for the user of the last one.
     pub fn count_refusal(&self, head: &Parts, status: &Status) {
-        if let (Protocol::Grpc, Ok((method, _))) =
-            (Protocol::of(head), grpc::call_of(head.uri.path()))
-        {
-            self.service(None).counters.begin_call(method).set_code(status.code as usize);
-        }
+        let (etcd, path) = (self.service(self.any_service().node.user(), head), head.uri.path());
+        let name = match (Protocol::of(head), grpc::call_of(path)) {
+            (Protocol::Grpc, Ok((method, name))) => {
+                etcd.counters.begin_call(method).set_code(status.code as usize);
+                Some(name)
+            }
+            _ => json::call_of(path),
+        };
+        name.inspect(|name| etcd.begin_recording(name).set_error(status));
     }
 
     /// Answers a request, with the rights of its user.
     pub async fn answer(&self, call: Call, head: &Parts, body: Body) -> Response {
-        let (etcd, name) = (self.service(Some(call.user)), call.name.unwrap_or_default());
+        let (etcd, name) = (self.service(call.user, head), call.name.unwrap_or_default());
+        let recording = &mut etcd.begin_recording(call.name.unwrap_or("Version"));
         if !LEARNER_CALLS.contains(&name)
             && let Err(status) = etcd.check_not_learner().await
         {
             return Box::pin(refuse(head, body, status)).await;
         }
         let answered = match call.protocol {
-            Protocol::Grpc => grpc::answer(&etcd, (call.method, name), &head.headers, body).await,
-            _ => Box::pin(json::answer(etcd, call.name, head, body)).await,
+            Protocol::Grpc => {
+                grpc::answer(&etcd, (call.method, name), &head.headers, body, recording).await
+            }
+            _ => Box::pin(json::answer(Arc::clone(&etcd), call.name, head, body, recording)).await,
         };
         answered.unwrap_or_else(|status| {
+            recording.set_error(&status);
             let is_repeated =
                 REPEATED_WRITES.contains(&name) && head.headers.contains_key(GO_CLIENT);
             error_response(head, if is_repeated { status.without_retry() } else { status })

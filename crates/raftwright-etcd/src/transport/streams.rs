@@ -23,8 +23,8 @@ pub(super) fn snapshot(
 ) -> Result<impl Stream<Item = Responses>, Status> {
     let SnapshotRequest {} = decode(request)?;
     let (sender, receiver) = mpsc::channel(RESPONSES_AHEAD);
-    tokio::spawn(maintenance::snapshot::serve(etcd, sender));
-    Ok(encoded(receiver))
+    tokio::spawn(maintenance::snapshot::serve(Arc::clone(&etcd), sender));
+    Ok(encoded(etcd, "Snapshot", receiver))
 }
 
 pub(super) fn observe(
@@ -32,14 +32,19 @@ pub(super) fn observe(
     request: Bytes,
 ) -> Result<impl Stream<Item = Responses>, Status> {
     let (sender, receiver) = mpsc::channel(RESPONSES_AHEAD);
-    tokio::spawn(lock::observe(etcd, decode(request)?, sender));
-    Ok(encoded(receiver))
+    tokio::spawn(lock::observe(Arc::clone(&etcd), decode(request)?, sender));
+    Ok(encoded(etcd, "Observe", receiver))
 }
 
 fn encoded<M: prost::Message>(
+    etcd: Arc<Etcd>,
+    call: &'static str,
     mut receiver: mpsc::Receiver<Result<M, Status>>,
 ) -> impl Stream<Item = Responses> {
     stream::poll_fn(move |context| {
-        receiver.poll_recv(context).map_ok(|message| vec![encode(&message)])
+        receiver.poll_recv(context).map_ok(|message| {
+            etcd.record_messages(call, b"", 0, [0, message.encoded_len()]);
+            vec![encode(&message)]
+        })
     })
 }

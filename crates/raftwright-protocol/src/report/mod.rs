@@ -12,6 +12,7 @@ pub mod verification;
 
 use raftwright_core::{Index, NodeId, Term};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use self::diagnosis::{ChangeView, PastRefusal, PeerView};
 use self::status::NodeStatus;
@@ -29,11 +30,13 @@ pub struct Sections {
     pub tail: u32,
     /// This server's data for a diagnosis of the cluster.
     pub diagnosis: bool,
+    /// The report of the server's monitor about this many of the last seconds; 0 for none.
+    pub top_seconds: u32,
 }
 
 impl Sections {
     /// Only the status.
-    pub const STATUS: Self = Self { events_after: None, tail: 0, diagnosis: false };
+    pub const STATUS: Self = Self { events_after: None, tail: 0, diagnosis: false, top_seconds: 0 };
     /// The status and the diagnosis.
     pub const DIAGNOSIS: Self = Self { diagnosis: true, ..Self::STATUS };
 }
@@ -62,13 +65,20 @@ pub struct ServerReport {
     pub change: Option<ChangeView>,
     /// Diagnosis: milliseconds since the start of the oldest unfinished write to the server's disk.
     pub write_out_ms: Option<u64>,
+    /// As in the request.
+    #[serde(skip)]
+    pub top_seconds: u32,
+    /// Report of the monitor, in a form that the program chooses; `None` if it has no monitor.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub top: Option<Value>,
 }
 
 impl ServerReport {
     /// Creates the report of a server that has only its status so far.
     #[must_use]
     pub fn of(status: NodeStatus, sections: Sections) -> Self {
-        Self { status, events_after: sections.events_after, ..Self::default() }
+        let Sections { events_after, top_seconds, .. } = sections;
+        Self { status, events_after, top_seconds, ..Self::default() }
     }
 }
 

@@ -96,6 +96,7 @@ counters! {
     peer_bytes_received, "etcd_network_peer_received_bytes_total", "Bytes received from other servers.";
     requests, "client_requests_total", "Requests of clients, forwarded ones included.";
     refused, "client_requests_refused_total", "Requests of clients that were refused.";
+    delayed, "client_requests_delayed_total", "Requests of busy clients that had to wait for their turn.";
     wakeups, "wakeups_total", "Times that the server woke up.";
     leader_changes, "etcd_server_leader_changes_seen_total", "Times that a new leader was seen.";
 }

@@ -67,8 +67,8 @@ pub(super) fn encode_request(
         }
         Request::Transfer { to } => RequestVariant::Transfer(pb::Transfer { to: to.clone() }),
         Request::Snapshot => RequestVariant::Snapshot(Empty {}),
-        &Request::Report(Sections { events_after, tail, diagnosis }) => {
-            RequestVariant::Report(pb::Sections { events_after, tail, diagnosis })
+        &Request::Report(Sections { events_after, tail, diagnosis, top_seconds }) => {
+            RequestVariant::Report(pb::Sections { events_after, tail, diagnosis, top_seconds })
         }
         Request::Init => RequestVariant::Init(Empty {}),
         Request::Verify => RequestVariant::Verify(Empty {}),
@@ -152,8 +152,8 @@ fn decode_ask(fields: Fields, ask: RequestVariant, trailer: Bytes) -> Result<Req
             Request::Transfer { to: to.map(|to| fields.client_given_address(to)).transpose()? }
         }
         RequestVariant::Snapshot(Empty {}) => Request::Snapshot,
-        RequestVariant::Report(pb::Sections { events_after, tail, diagnosis }) => {
-            Request::Report(Sections { events_after, tail, diagnosis })
+        RequestVariant::Report(pb::Sections { events_after, tail, diagnosis, top_seconds }) => {
+            Request::Report(Sections { events_after, tail, diagnosis, top_seconds })
         }
         RequestVariant::Init(Empty {}) => Request::Init,
         RequestVariant::Verify(Empty {}) => Request::Verify,

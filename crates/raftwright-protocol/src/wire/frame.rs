@@ -31,7 +31,8 @@ pub const HELLO_BYTES_MAX: usize = 64 * 1024;
 /// than writing two.
 const INLINE_BYTES_MAX: usize = 1024;
 
-/// Offset of the checksum in the header.
+/// Offsets of the kind and of the checksum in the header.
+const KIND_AT: usize = 4;
 const CRC_AT: usize = 16;
 
 /// Kind of a message between servers and clients, as its frame's header names it. The numbers are
@@ -192,6 +193,17 @@ impl EncodedFrame {
     #[must_use]
     pub fn byte_count(&self) -> usize {
         self.slices().map(Bytes::len).sum()
+    }
+
+    /// Returns the id of the request, if this is a reply to a client.
+    #[must_use]
+    pub fn reply_id(&self) -> Option<u64> {
+        self.head.get(KIND_AT).filter(|kind| **kind == Kind::Reply as u8)?;
+        // The id is the first field, and protobuf leaves out a zero.
+        match self.head.get(HEADER_BYTES..)?.strip_prefix(&[1 << 3]) {
+            Some(mut id) => prost::encoding::decode_varint(&mut id).ok(),
+            None => Some(0),
+        }
     }
 
     /// Returns the pieces of an encoded frame in the order in which they must be sent.

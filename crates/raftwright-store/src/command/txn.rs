@@ -118,7 +118,8 @@ impl Keys {
     }
 
     /// Returns the lower bound of the selected keys.
-    pub(crate) fn first(&self) -> &[u8] {
+    #[must_use]
+    pub fn first(&self) -> &[u8] {
         let (Self::One(key) | Self::Between(key, _) | Self::From(key)) = self;
         key
     }

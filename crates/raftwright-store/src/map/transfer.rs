@@ -10,7 +10,7 @@ use crate::command::txn::{CHANGE_BYTES_MAX, KEY_BYTES_MAX, Keys};
 
 use super::history::ChangeId;
 use super::tree::LeafRecord;
-use super::{MapView, Record, VersionedMap};
+use super::{KeyChange, MapView, Record, VersionedMap};
 
 /// Highest revision from which a map continues. It leaves room for changes and restores.
 const REVISION_MAX: u64 = 1 << 60;
@@ -18,11 +18,19 @@ const REVISION_MAX: u64 = 1 << 60;
 /// Bytes of a key that an error shows.
 const SHOWN_BYTES: usize = 200;
 
+static ALL: Keys = Keys::From(Bytes::new());
+
 impl MapView {
+    /// Returns the records that only the history keeps: replaced ones, and deletions.
+    pub fn history_records(&self) -> impl Iterator<Item = &Record> {
+        self.history.of(&ALL, self.oldest, u64::MAX).flat_map(|KeyChange { record, before }| {
+            before.iter().chain(Some(record).filter(|record| record.is_deleted()))
+        })
+    }
+
     /// Returns the records of the oldest revision and of all later changes, in the order of their revisions.
     #[must_use]
     pub fn all_records(&self) -> Vec<&Record> {
-        static ALL: Keys = Keys::From(Bytes::new());
         let changes = || self.history.of(&ALL, self.oldest, u64::MAX);
         let records = self.records().chain(changes().filter_map(|change| change.before.as_ref()));
         let mut records: Vec<_> = records.filter(|old| old.mod_revision() <= self.oldest).collect();

@@ -18,6 +18,7 @@ use crate::budget::Budget;
 use crate::changes::{Membership, Watched};
 use crate::clients::batch::Caller;
 use crate::handle::Leadership;
+use crate::monitor::Monitor;
 use crate::net::handshake_threads::HandshakeThreads;
 use crate::runtime::faults::FaultState;
 use crate::runtime::incoming::{NodeRequest, ReactorEvent};
@@ -45,6 +46,7 @@ pub(crate) struct NodeContext {
     incoming: mpsc::UnboundedReceiver<ReactorEvent>,
     pub(crate) sender: mpsc::UnboundedSender<ReactorEvent>,
     pub(crate) faults: FaultState,
+    pub(crate) monitor: Option<Arc<dyn Monitor>>,
     last_connection: u64,
     reported: Reported,
 }
@@ -74,6 +76,7 @@ impl NodeContext {
             incoming,
             sender,
             faults: FaultState::new(),
+            monitor: None,
             last_connection: 0,
             reported: Reported::default(),
         }
@@ -107,6 +110,7 @@ impl NodeContext {
             NodeRequest::WatchLeadership(watch) => self.leadership.watch(watch),
             NodeRequest::WatchMembership(watch) => self.membership.watch(watch),
             NodeRequest::SetFaults(faults) => self.faults.set(faults, &self.sender),
+            NodeRequest::SetMonitor(monitor) => self.monitor = Some(monitor),
             request => return matches!(request, NodeRequest::Stop),
         }
         false

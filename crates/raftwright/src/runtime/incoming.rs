@@ -5,8 +5,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use raftwright_log::SpareSegmentError;
+use raftwright_protocol::Reply;
 use raftwright_protocol::wire::Frame;
-use raftwright_server::replica::{Chunk, MachineResult};
+use raftwright_server::replica::{Chunk, MachineResult, Origin};
 use raftwright_server::server::DialId;
 use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::storage::snapshots::SnapshotDone;
@@ -15,6 +16,7 @@ use tokio::sync::mpsc;
 use crate::budget::Place;
 use crate::clients::batch::{Call, Inbox};
 use crate::clients::driver::Submission;
+use crate::monitor::Monitor;
 use crate::net::transport::NewConnection;
 use crate::security::policy::DeniedMember;
 use crate::{Failure, Faults, Leadership, Membership};
@@ -56,6 +58,8 @@ pub(crate) enum ReactorEvent {
     Disk { used: u64, free: u64 },
     /// Result of a job of the state machine during which another thread took over the event loop.
     MachineDone(Box<MachineResult>),
+    /// A report to which the monitor has added its part.
+    Reported { origin: Origin, reply: Box<Reply> },
     /// Result of a snapshot job.
     Snapshot(SnapshotDone),
     /// Request of the program that embeds this node.
@@ -82,6 +86,8 @@ pub(crate) enum NodeRequest {
     /// Let the cluster time jump forward, and report that of the last applied entry.
     #[cfg(feature = "testing")]
     SkipTimeTo(u64, tokio::sync::oneshot::Sender<u64>),
+    /// Tell this monitor about the calls of clients from now on.
+    SetMonitor(Arc<dyn Monitor>),
     /// Send a probe to each other member.
     Probe,
     /// Return the snapshots in the data directory.

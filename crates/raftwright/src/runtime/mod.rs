@@ -1,5 +1,6 @@
 //! The event loop that runs the server, and the threads that drive it.
 
+mod calls;
 pub(crate) mod context;
 pub(crate) mod faults;
 pub(crate) mod incoming;

@@ -19,7 +19,7 @@ use raftwright_protocol::stats::complete_status;
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Answer, MembershipState, Reply};
 use raftwright_server::notice::Notice;
-use raftwright_server::replica::MachineResult;
+use raftwright_server::replica::{MachineResult, Origin};
 use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{Action, LogSpace, Member, Next, Server};
 use raftwright_server::storage::snapshots::SnapshotJob;
@@ -33,6 +33,7 @@ use crate::net::connection::let_readers_deliver;
 use crate::net::dial::no_connection;
 use crate::net::sockets::Sockets;
 use crate::net::transport::NewConnection;
+use crate::runtime::calls::CallTracker;
 use crate::runtime::context::NodeContext;
 use crate::runtime::incoming::{NodeRequest, ReactorEvent};
 use crate::runtime::notice;
@@ -81,6 +82,7 @@ pub(crate) struct Reactor<'a> {
     sockets: Sockets,
     actions: Vec<Action>,
     prober: Prober,
+    calls: CallTracker,
     /// Start of the last job of the state machine.
     job_began: Instant,
     /// The last cycle was short.
@@ -109,6 +111,7 @@ impl<'a> Reactor<'a> {
             sockets: Sockets::default(),
             actions: Vec::new(),
             prober: Prober::default(),
+            calls: CallTracker::default(),
             job_began: Instant::now(),
             was_short: false,
             idle_polls: 0,
@@ -285,6 +288,9 @@ impl<'a> Reactor<'a> {
             self.context.membership.set(Membership { state: MembershipState::Member, members });
         }
         deliver(self.context.clients.take_results());
+        if let Some(monitor) = self.context.monitor.as_deref() {
+            self.calls.record(monitor);
+        }
     }
 
     /// Records the counts of this cycle of the event loop, the durations of the requests that it
@@ -292,7 +298,11 @@ impl<'a> Reactor<'a> {
     fn record_measurements(&mut self) {
         let Some(member) = self.server.member_mut() else { return };
         let observed = &self.context.observed;
-        observed.add_counts(&member.take_counts());
+        let counts = member.take_counts();
+        observed.add_counts(&counts);
+        if let Some(monitor) = self.context.monitor.as_ref().filter(|_| counts.delayed > 0) {
+            monitor.record_delays(counts.delayed);
+        }
         let mut answered = member.take_answered().peekable();
         if answered.peek().is_some() {
             let now = observed.now_us();
@@ -302,7 +312,9 @@ impl<'a> Reactor<'a> {
 
     /// Passes a new inbound connection to the server, unless its socket is broken already.
     fn accept(&mut self, now: Time, connection: NewConnection, place: Place) {
+        let Ok(peer) = connection.stream.peer_addr() else { return };
         if let Ok((id, credential)) = self.sockets.add(self.context, connection, Some(place)) {
+            self.calls.add_connection(id, peer.ip());
             self.server.handle_inbound_connection(now, id, credential);
         }
     }
@@ -330,7 +342,7 @@ impl<'a> Reactor<'a> {
             }
             ReactorEvent::Cut(connection) => {
                 self.server.handle_closed_connection(now, connection, None);
-                self.sockets.close(connection);
+                self.close(connection);
             }
             ReactorEvent::Wrote { connection } => {
                 if let Some(flushed) = self.sockets.write_status(connection) {
@@ -365,6 +377,7 @@ impl<'a> Reactor<'a> {
                     member.snapshot_done(now, done);
                 }
             }
+            ReactorEvent::Reported { origin, reply } => self.execute(Action::reply(origin, *reply)),
             ReactorEvent::NodeRequest(request) => self.handle_node_request(request),
             // `disturb` has unpacked it.
             ReactorEvent::Delayed(_) => {}
@@ -376,7 +389,18 @@ impl<'a> Reactor<'a> {
         if let Some(member) = self.server.member_mut() {
             self.prober.receive(now_us, member, connection, &frames);
         }
+        let monitor = self.context.monitor.as_deref();
+        let is_new = monitor.is_some_and(|monitor| self.calls.begin(monitor, connection, &frames));
         self.server.handle_frames(now, connection, frames, now_us);
+        if is_new {
+            let user = self.server.member_mut().and_then(|member| member.user_at(connection));
+            self.calls.set_user(connection, user);
+        }
+    }
+
+    fn close(&mut self, connection: ConnectionId) {
+        self.calls.remove_connection(self.context.monitor.as_deref(), connection);
+        self.sockets.close(connection);
     }
 
     fn handle_denied_member(&mut self, cause: DeniedMember, from: IpAddr) {
@@ -414,6 +438,7 @@ impl<'a> Reactor<'a> {
             NodeRequest::WatchLeadership(watch) => context.leadership.watch(watch),
             NodeRequest::WatchMembership(watch) => context.membership.watch(watch),
             NodeRequest::SetFaults(faults) => context.faults.set(faults, &context.sender),
+            NodeRequest::SetMonitor(monitor) => context.monitor = Some(monitor),
             #[cfg(feature = "testing")]
             NodeRequest::SkipTimeTo(time, applied) => {
                 if let Some(member) = self.server.member_mut() {
@@ -450,7 +475,10 @@ impl<'a> Reactor<'a> {
     /// Carries out one action of the server.
     fn execute(&mut self, action: Action) {
         match action {
-            Action::Push { to, frame, entries } => self.sockets.push(to, frame, entries),
+            Action::Push { to, frame, entries } => {
+                self.calls.answer(to, &frame);
+                self.sockets.push(to, frame, entries);
+            }
             Action::Resume(id) => self.sockets.resume(id),
             Action::AllowLargeFrames(id) => self.sockets.allow_large_frames(id),
             Action::SetUserTimeout(id) => {
@@ -458,7 +486,7 @@ impl<'a> Reactor<'a> {
             }
             Action::Close(id) => {
                 self.context.faults.remove(id);
-                self.sockets.close(id);
+                self.close(id);
             }
             Action::Dial { dial, address, with_keys } => {
                 self.sockets.dial(self.context, dial, address, with_keys);
@@ -492,10 +520,7 @@ impl<'a> Reactor<'a> {
                 let now = self.context.now();
                 self.context.clients.handle_reply(now, request, *reply);
             }
-            Action::Report { origin, reply } => {
-                let reply = self.add_runtime_status(*reply);
-                self.execute(Action::reply(origin, reply));
-            }
+            Action::Report { origin, reply } => self.send_report(origin, *reply),
             Action::Tell(notice) => {
                 match &notice {
                     Notice::Leads { address, term, own } => {
@@ -538,6 +563,27 @@ impl<'a> Reactor<'a> {
                 ),
             });
         }
+    }
+
+    /// Completes a report, and sends it. The monitor may take its time.
+    fn send_report(&mut self, origin: Origin, reply: Reply) {
+        let mut reply = self.add_runtime_status(reply);
+        let seconds = match &reply.answer {
+            Answer::Report(report) => report.top_seconds,
+            _ => 0,
+        };
+        let Some(monitor) = self.context.monitor.as_ref().filter(|_| seconds > 0) else {
+            return self.execute(Action::reply(origin, reply));
+        };
+        let events = self.context.sender.clone();
+        let done = move |top| {
+            if let Answer::Report(report) = &mut reply.answer {
+                report.top = Some(top);
+            }
+            // The run may have ended.
+            let _sent = events.send(ReactorEvent::Reported { origin, reply: Box::new(reply) });
+        };
+        monitor.report(seconds, Box::new(done));
     }
 
     /// Adds the values that only the runtime knows to the server's status.

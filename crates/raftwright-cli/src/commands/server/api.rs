@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
 use axum::extract::{Request, State};
-use axum::http::{StatusCode, header};
+use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Router};
@@ -18,12 +18,15 @@ use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Address, Outcome, Reason, fill};
 use raftwright_store::Store;
 use serde_json::Value;
-use tokio::sync::Semaphore;
+use tokio::sync::{Mutex, Semaphore};
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::commands::append::append_result_json;
 use crate::commands::member::members_object;
 use crate::commands::status::member_object;
+use crate::commands::status::survey::{SurveyedServer, survey_others};
+use crate::commands::top::{self, ClusterTop};
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
 use crate::output::with_format_version;
@@ -49,6 +52,8 @@ struct Api {
     node: Admin,
     writer: Writer,
     room: Semaphore,
+    /// Held while the members are asked, which takes a thread for each.
+    survey: Arc<Mutex<()>>,
 }
 
 /// Appends messages, in one session.
@@ -84,9 +89,11 @@ fn routes(source: &HttpSource<'_>) -> io::Result<Router> {
             }
         },
         room: Semaphore::new(MESSAGES_MAX),
+        survey: Arc::default(),
     };
     let mut router =
         Router::new().route("/v1/members", get(get_members)).route("/v1/log", post(post_message));
+    router = router.route("/v1/top", get(get_top));
     if let Some(own) = source.own.map(|own| own.address.clone()) {
         router = router.route("/v1/status", get(async move |api| get_status(&own, api).await));
     }
@@ -105,6 +112,39 @@ async fn get_members(State(api): State<Arc<Api>>) -> Response {
     match answer_within(2 * READ_TIMEOUT, || api.node.members()).await {
         Ok(view) => json_response(StatusCode::OK, members_object(&view)),
         Err(error) => failed_request_response(&error, READ, &api.asked),
+    }
+}
+
+/// Answers with the document of `raft top`. The parameters `last` and `depth` are its options.
+async fn get_top(State(api): State<Arc<Api>>, uri: Uri) -> Response {
+    let parameter = |name| uri.query()?.split('&').find_map(|pair| pair.strip_prefix(name));
+    let last = parameter("last=").map_or(Ok(top::SECONDS), top::parse_seconds);
+    let (sections, depth) = match (last, parameter("depth=").map(top::parse_depth).transpose()) {
+        (Ok(last), Ok(depth)) => (top::sections(last), depth),
+        (Err(why), _) => {
+            return not_attempted_response(StatusCode::BAD_REQUEST, &format!("last {why}"));
+        }
+        (_, Err(why)) => {
+            return not_attempted_response(StatusCode::BAD_REQUEST, &format!("depth {why}"));
+        }
+    };
+    let turn = Arc::clone(&api.survey).lock_owned().await;
+    let report = match answer_within(READ_TIMEOUT, || api.node.report(sections)).await {
+        Ok(report) => report,
+        Err(error) => return failed_request_response(&error, READ, &api.asked),
+    };
+    let survey = move || {
+        let _turn = turn;
+        let first =
+            SurveyedServer { address: report.status.address.parse().ok()?, answer: Ok(report) };
+        Some(ClusterTop::of(&survey_others(vec![first], sections, None).ok()?, depth).object())
+    };
+    match spawn_blocking(survey).await {
+        Ok(Some(object)) => json_response(StatusCode::OK, object),
+        _ => not_attempted_response(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "cannot ask the other members; try again",
+        ),
     }
 }
 

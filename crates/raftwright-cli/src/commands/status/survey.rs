@@ -1,6 +1,5 @@
 //! Status requests to all members at once, including those that were not named.
 
-use std::io;
 use std::time::Duration;
 
 use raftwright::client::{Client, ClientOptions};
@@ -69,26 +68,25 @@ pub(in crate::commands) fn survey_servers(
     config: &ClientConfig,
     sections: Sections,
 ) -> Result<Vec<SurveyedServer>, Problem> {
-    let timeout = config.timeout.unwrap_or(TIMEOUT);
-    let mut seen = Vec::new();
-    let mut wanted = config.endpoints.clone();
-    for _ in 0..ROUNDS_MAX {
-        let answers = ask_all_servers(&wanted, sections, timeout).map_err(|error| {
-            Problem::new(Exit::NotSent, format!("cannot start a client: {error}"))
-                .hint("check the limits on processes and open files of this user")
-        })?;
-        seen.extend(answers);
-        wanted = members_not_asked(&seen);
-        if wanted.is_empty() {
-            break;
-        }
+    let named = ask_servers(&config.endpoints, sections, config.timeout)?;
+    survey_others(named, sections, config.timeout)
+}
+
+/// Adds the answers of all members that these servers lead to.
+pub(in crate::commands) fn survey_others(
+    mut seen: Vec<SurveyedServer>,
+    sections: Sections,
+    timeout: Option<Duration>,
+) -> Result<Vec<SurveyedServer>, Problem> {
+    for _ in 1..ROUNDS_MAX {
+        seen.extend(ask_servers(&members_not_asked(&seen), sections, timeout)?);
     }
     Ok(seen)
 }
 
 /// Returns the id of the cluster that `raft status` reports on: the one in most answers, and among
 /// equals the one that was named first.
-pub(super) fn choose_cluster(seen: &[SurveyedServer]) -> Option<u128> {
+pub(in crate::commands) fn choose_cluster(seen: &[SurveyedServer]) -> Option<u128> {
     let clusters = || seen.iter().filter_map(|seen| seen.status()?.cluster);
     let count = |cluster| clusters().filter(|other| *other == cluster).count();
     // `max_by_key` returns the last maximum, which is the first one in reversed order.
@@ -122,15 +120,18 @@ fn known_addresses(status: &NodeStatus) -> impl Iterator<Item = &String> {
 }
 
 /// Requests the status of all servers at once. The answers are in the order of `targets`.
-fn ask_all_servers(
+pub(in crate::commands) fn ask_servers(
     targets: &[Address],
     sections: Sections,
-    timeout: Duration,
-) -> io::Result<Vec<SurveyedServer>> {
-    let mut asked = Vec::new();
+    timeout: Option<Duration>,
+) -> Result<Vec<SurveyedServer>, Problem> {
+    let (mut asked, timeout) = (Vec::new(), timeout.unwrap_or(TIMEOUT));
     for address in targets {
         let options = fill!(ClientOptions { timeout, fail_fast: true, ..secret::client_options() });
-        let client = Client::new([address.clone()], options)?;
+        let client = Client::new([address.clone()], options).map_err(|error| {
+            Problem::new(Exit::NotSent, format!("cannot start a client: {error}"))
+                .hint("check the limits on processes and open files of this user")
+        })?;
         asked.push((address.clone(), client.report(sections), client));
     }
     let seen = asked.into_iter().map(|(address, answer, _client)| SurveyedServer {

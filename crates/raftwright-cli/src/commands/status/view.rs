@@ -5,7 +5,7 @@ use raftwright_protocol::{Index, MembershipState, NodeStatus, ServerRole, fill};
 use serde_json::{Map, Value, json};
 
 use super::report::{IssueKind, ServerRow, StatusReport};
-use crate::output::text::format_size_or_dash;
+use crate::output::text::{format_duration, format_size_or_dash};
 use crate::output::{Table, with_format_version};
 
 const HEADINGS: [&str; 13] = [
@@ -114,17 +114,6 @@ fn role_colour(cell: &str) -> Style {
         Ok(ServerRole::Leader) => AnsiColor::Cyan.on_default().bold(),
         Ok(ServerRole::Candidate | ServerRole::PreCandidate) => AnsiColor::Yellow.on_default(),
         _ => Style::new(),
-    }
-}
-
-/// Formats microseconds, with a dash for 0, which means that nothing was measured.
-fn format_duration(micros: u64) -> String {
-    match micros {
-        0 => "-".into(),
-        1..1_000 => format!("{micros} µs"),
-        1_000..10_000 => format!("{}.{} ms", micros / 1000, micros % 1000 / 100),
-        10_000..10_000_000 => format!("{} ms", micros / 1000),
-        _ => format!("{} s", micros / 1_000_000),
     }
 }
 

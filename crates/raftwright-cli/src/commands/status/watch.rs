@@ -1,4 +1,4 @@
-//! Repeated status reports: in place on a terminal, otherwise one document after the other.
+//! Repeated reports of `raft status` and `raft top`: in place on a terminal, otherwise one document after the other.
 
 use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
@@ -8,43 +8,38 @@ use std::{env, process};
 use anstream::adapter::strip_str;
 use anstream::{AutoStream, ColorChoice};
 
-use super::report::StatusReport;
-use super::view;
-use crate::client::ClientConfig;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::host::signals;
 use crate::output::terminal::{self, Interactive};
 use crate::output::{Format, Printer};
 
-/// Repeats the report of `raft status` until the user stops it. Returns the last one.
-pub(super) fn run(
-    config: &ClientConfig,
+/// Repeats a report until the user stops it. Returns the last one. `text` formats it for a terminal, and `document` for
+/// other outputs.
+pub(in crate::commands) fn run<T>(
+    look: impl FnMut() -> Result<T, Problem>,
+    text: impl Fn(&T) -> String,
+    document: impl Fn(&T) -> String,
     interval: Duration,
     output: &Printer,
-) -> Result<StatusReport, Problem> {
+) -> Result<T, Problem> {
     let (stop, stopped) = mpsc::channel();
-    let in_place = output.format == Format::Table && is_interactive_terminal();
+    let in_place = draws_in_place(output);
     let screen = in_place.then(|| Interactive::full_screen(stop_on_key(stop.clone())));
     stop_on_signal(stop)?;
-    let look = || super::look(config, output);
     let footer = format!("refreshed every {}; q or Ctrl-C to quit", format_interval(interval));
-    let draw = |report: &StatusReport| match (in_place, output.format) {
-        (true, _) => {
-            let picture =
-                full_screen_text(&strip_unwanted_colours(view::format_report(report)), &footer);
-            write_unless_closed(&picture, &mut io::stdout())
-        }
-        (false, Format::Plain) => {
-            write_unless_closed(&view::member_table(report).format_plain(), &mut io::stdout())
-        }
-        (false, _) => write_unless_closed(&view::report_json_line(report), &mut io::stdout()),
+    let draw = |report: &T| {
+        let picture = match in_place {
+            true => full_screen_text(&strip_unwanted_colours(text(report)), &footer),
+            false => document(report),
+        };
+        write_unless_closed(&picture, &mut io::stdout())
     };
     let last = repeat_report(look, draw, &stopped, interval);
     drop(screen);
     let last = last?;
     if in_place {
-        output.write_text(&view::format_report(&last))?;
+        output.write_text(&text(&last))?;
     }
     Ok(last)
 }
@@ -65,7 +60,7 @@ pub(super) fn repeat_report<T>(
     }
 }
 
-/// Returns the text that clears the screen and draws the status report in one step.
+/// Returns the text that clears the screen and draws the report in one step.
 pub(super) fn full_screen_text(text: &str, footer: &str) -> String {
     format!("\x1b[H\x1b[2J{text}\n{footer}\n")
 }
@@ -75,7 +70,7 @@ pub(super) fn format_interval(interval: Duration) -> String {
     format!("{} s", interval.as_secs_f64())
 }
 
-/// Removes colours from the status report if they are not wanted. Cursor movements are added later,
+/// Removes colours from the report if they are not wanted. Cursor movements are added later,
 /// because they must stay.
 fn strip_unwanted_colours(text: String) -> String {
     match AutoStream::choice(&io::stdout()) {
@@ -96,12 +91,13 @@ fn write_unless_closed(text: &str, to: &mut impl Write) -> Result<bool, Problem>
     }
 }
 
-/// Returns `true` if standard output is a terminal that supports cursor movements.
-fn is_interactive_terminal() -> bool {
-    io::stdout().is_terminal() && env::var_os("TERM").is_none_or(|term| term != "dumb")
+/// Returns `true` if the output is a table on a terminal that supports cursor movements.
+pub(in crate::commands) fn draws_in_place(output: &Printer) -> bool {
+    let is_capable = env::var_os("TERM").is_none_or(|term| term != "dumb");
+    output.format == Format::Table && io::stdout().is_terminal() && is_capable
 }
 
-/// Ends the repeated status report on the first signal, after the current one, and the program on
+/// Ends the repeated report on the first signal, after the current one, and the program on
 /// the second.
 fn stop_on_signal(stop: Sender<()>) -> Result<(), Problem> {
     let on_signal = move |number| {
@@ -113,7 +109,7 @@ fn stop_on_signal(stop: Sender<()>) -> Result<(), Problem> {
     signals::watch_signals(on_signal)
 }
 
-/// Ends the repeated status report on q, on Ctrl-D and at the end of the input.
+/// Ends the repeated report on q, on Ctrl-D and at the end of the input.
 fn stop_on_key(stop: Sender<()>) -> impl Fn(Option<u8>) + Send + 'static {
     move |key| {
         // Ctrl-D arrives as an ordinary byte here.

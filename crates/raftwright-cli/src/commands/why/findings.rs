@@ -8,6 +8,7 @@
 
 use std::fmt;
 
+use raftwright_etcd::top::Report;
 use raftwright_protocol::diagnosis::{
     Asked, ChangeView, PastRefusal, PeerView, RefusedItem, RefusedRequest, VoteRefusal,
 };
@@ -16,7 +17,7 @@ use raftwright_protocol::{
 };
 use serde::Serialize;
 
-use super::wording;
+use super::{load, wording};
 use crate::commands::status::report::{
     IssueKind, ServerRow, StatusReport, describe_incoming_snapshot, explain_missing_majority,
     join_words,
@@ -27,7 +28,7 @@ use crate::errors::Problem;
 use crate::exit::Exit;
 
 /// Age in milliseconds up to which a refusal counts as a current problem.
-const RECENT: u64 = 10_000;
+pub(super) const RECENT: u64 = 10_000;
 
 /// Milliseconds without an answer to the leader after which a member counts as absent.
 const SILENCE: u64 = 2_000;
@@ -95,7 +96,11 @@ pub(super) struct ClusterAnswers<'a> {
 }
 
 /// Returns all problems of the cluster that the servers' answers show.
-pub(super) fn find_problems(heard: &[SurveyedServer], store: &StoreState) -> ClusterFindings {
+pub(super) fn find_problems(
+    heard: &[SurveyedServer],
+    store: &StoreState,
+    top: &Report,
+) -> ClusterFindings {
     let report = StatusReport::of(heard.to_vec());
     let all = heard.iter().filter_map(|seen| seen.answer.as_ref().ok());
     let is_member = |said: &&ServerReport| {
@@ -113,10 +118,14 @@ pub(super) fn find_problems(heard: &[SurveyedServer], store: &StoreState) -> Clu
     let of_store = |says| Finding::new(FindingSubject::Requests, says, Vec::new());
     findings.extend(store.problem().map(of_store));
     findings.extend(case.find_refused_requests());
+    findings.extend(load::find_refused_client(top));
     let problem = (!findings.is_empty()).then(|| case.problem(&findings));
     if findings.is_empty() {
         findings.push(case.report_no_problem());
     }
+    // These explain the problems above. Throttling alone is none: it protects the other clients.
+    findings.extend(case.find_largest_prefix(top));
+    findings.extend(load::find_busiest_client(top));
     findings.extend(store.describe().map(of_store));
     ClusterFindings { findings, problem }
 }

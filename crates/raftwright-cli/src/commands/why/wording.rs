@@ -129,6 +129,6 @@ pub(super) fn format_span(ms: u64) -> String {
 }
 
 /// Formats a number of bytes as `raft status` does.
-fn format_size(count: u64) -> String {
+pub(super) fn format_size(count: u64) -> String {
     if count == 0 { "0 B".into() } else { format_size_or_dash(count) }
 }

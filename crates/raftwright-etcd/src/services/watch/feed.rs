@@ -13,6 +13,8 @@ use raftwright_store::watcher::{EventBatch, RecentChanges, Selection};
 use raftwright_store::{KeyChange, Keys};
 use tokio::sync::Notify;
 
+use crate::top::{ClientName, Lag};
+
 /// Bytes of events that are sent at once, if no single revision has more. Tests reach the small limit.
 pub(crate) const EVENT_BYTES: usize = if cfg!(test) { 1024 } else { 64 * 1024 };
 
@@ -39,8 +41,10 @@ pub(crate) struct Feed {
 }
 
 /// Watchers of one stream with unread changes. The number is a revision; all unread changes are after it.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Marks {
+    /// The client of the stream.
+    pub(crate) client: Arc<ClientName>,
     unread: Mutex<BTreeMap<i64, u64>>,
     changes: Notify,
 }
@@ -58,6 +62,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Marks {
+    pub(crate) fn new(client: Arc<ClientName>) -> Self {
+        Self { client, unread: Mutex::default(), changes: Notify::new() }
+    }
+
     pub(crate) fn mark(&self, watch_id: i64, after: u64) {
         let mut unread = lock(&self.unread);
         unread.entry(watch_id).and_modify(|mark| *mark = after.min(*mark)).or_insert(after);
@@ -114,6 +122,20 @@ impl Feed {
     /// Returns the number of watchers.
     pub(crate) const fn watchers(&self) -> usize {
         self.watchers
+    }
+
+    /// Returns the stream, the first key and the lag of each watcher.
+    pub(crate) fn lags(&self) -> Vec<(Arc<Marks>, Bytes, Lag)> {
+        let ranges = self.ranges.iter().map(|((from, _), watchers)| (from, watchers));
+        let mut lags = Vec::with_capacity(self.watchers);
+        for (key, watchers) in self.single.iter().chain(ranges) {
+            for ((_, id), marks) in watchers {
+                let mark = lock(&marks.unread).get(id).copied();
+                let lag_revisions = mark.map_or(0, |mark| self.through().saturating_sub(mark));
+                lags.push((Arc::clone(marks), key.clone(), Lag { watchers: 1, lag_revisions }));
+            }
+        }
+        lags
     }
 
     fn watchers_mut(&mut self, keys: &Keys) -> &mut Watchers {

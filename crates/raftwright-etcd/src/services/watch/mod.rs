@@ -11,13 +11,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
+use prost::Message as _;
 use raftwright::budget::Charge;
 use raftwright::users::Access;
 use raftwright_protocol::Consistency;
 use raftwright_store::watcher::{
     Cursor, EventBatch, Selection, allows_progress, compacted_revision,
 };
-use raftwright_store::{KeyChange, Keys, Refusal, Store};
+use raftwright_store::{KeyChange, Keys, Record, Refusal, Store};
 use tokio::time::{Interval, MissedTickBehavior, interval, timeout};
 
 use crate::log_refusal;
@@ -111,6 +112,7 @@ impl WatchStream {
         let number = etcd.feed().number_stream();
         Self {
             charge: etcd.caller.watcher_account.empty_charge(),
+            marks: Arc::new(Marks::new(Arc::clone(&etcd.client))),
             etcd,
             // A client that has no more requests still wants its events.
             requests: Box::pin(requests.chain(stream::pending())),
@@ -118,7 +120,6 @@ impl WatchStream {
             watchers: BTreeMap::new(),
             work: 0,
             next_id: 0,
-            marks: Arc::default(),
             last_served: NO_WATCHER,
             newest: 0,
             wants_progress: false,
@@ -161,9 +162,15 @@ impl WatchStream {
         let header = self.etcd.header(revision).await?;
         self.newest = self.newest.max(revision);
         self.work += RESPONSE_WORK + events.len() * EVENT_WORK;
-        let shared_at = events.first().map(|event| event.record.mod_revision() - 1);
+        let first = events.first().map(|event| event.record.clone());
         let mut message = Message::of(&WatchResponse { header, ..response }).with_events(events);
-        message.shared_at = shared_at;
+        message.shared_at = first.as_ref().map(|record| record.mod_revision() - 1);
+        self.etcd.record_messages(
+            "Watch",
+            first.as_ref().map_or(b"", Record::key),
+            0,
+            [0, message.len()],
+        );
         self.responses.push(message);
         Ok(())
     }
@@ -194,6 +201,7 @@ impl WatchStream {
     }
 
     async fn create(&mut self, request: WatchCreateRequest) -> Result<(), Status> {
+        self.etcd.record_messages("WatchCreate", &request.key, 1, [request.encoded_len(), 0]);
         // After a start, the node first applies old commands.
         let started = timeout(START_TIMEOUT, self.etcd.reach(1)).await;
         started.map_err(|_| Status::starting())?;

@@ -115,7 +115,13 @@ async fn start() -> (TempDir, Arc<Etcd>) {
         .commands_version(raftwright_store::COMMANDS_VERSION)
         .start(Store::default)
         .expect("it starts");
-    (dir, Etcd::start(node, PROGRESS_INTERVAL, |_| Err(std::io::ErrorKind::Unsupported.into())))
+    let collector = crate::top::Collector::start(&node).expect("a thread");
+    (
+        dir,
+        Etcd::start(node, collector, PROGRESS_INTERVAL, |_| {
+            Err(std::io::ErrorKind::Unsupported.into())
+        }),
+    )
 }
 
 /// Changes some of the keys `a` to `h` at one revision, which is returned.

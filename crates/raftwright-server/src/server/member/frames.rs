@@ -4,7 +4,7 @@ use bytes::Bytes;
 use raftwright_core::{Direction, Input, Message, NodeId, Time};
 use raftwright_log::decode_entries;
 use raftwright_protocol::wire::{AppendHead, Frame, PeerContent, PeerMessage};
-use raftwright_protocol::{Reason, Refusal, Reply, Request};
+use raftwright_protocol::{Reason, Refusal, Reply, Request, UserId};
 
 use super::{Action, ConnectionKind, Member};
 use crate::replica::{Chunk, Origin, entry_metadata};
@@ -27,6 +27,12 @@ impl Member {
             ConnectionKind::Inbound(peer) | ConnectionKind::Outbound(peer) => Some(peer),
             _ => None,
         }
+    }
+
+    /// Returns the user of a connection, if it is that of a client.
+    pub fn user_at(&mut self, id: ConnectionId) -> Option<UserId> {
+        self.connections.kind(id).filter(|kind| *kind == ConnectionKind::Client)?;
+        self.connections.other_end(id).map(|end| end.client.1)
     }
 
     /// Returns the other members, each with the connection that this one has dialled, if there is one.
@@ -160,12 +166,13 @@ impl Member {
         if origin.is_urgent() || matches!(request, Request::Read { wait: Some(_), .. }) {
             return self.requests.push((origin, request));
         }
-        let command_cost = self.replica.command_cost(&request);
+        let (command_cost, begun) = (self.replica.command_cost(&request), self.requests.len());
         if !self.connections.admit(now, origin, request, command_cost, &mut self.requests) {
             let what = "too many requests wait for their turn".into();
             let answer = Refusal::not_applied(Reason::Busy { what }).into();
             self.actions.push(Action::reply(origin, Reply { answer, forwarded_to: None }));
         }
+        self.counts.delayed += u64::from(self.requests.len() == begun);
     }
 
     /// Drops a request whose caller has gone, if it still waits for its turn.

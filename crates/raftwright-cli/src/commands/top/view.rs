@@ -1,0 +1,301 @@
+//! The tables of `raft top`. All have the same columns, so that they read as one page.
+
+use std::cmp::Reverse;
+use std::io;
+
+use anstyle::{AnsiColor, Style};
+use raftwright_etcd::source::date_ms;
+use raftwright_etcd::top::{Amount, ClientName, Group, Load, Prefix, Ranking, Report};
+use raftwright_server::notice::escaped;
+use rustix::termios::tcgetwinsize;
+
+use super::{ClusterTop, Order};
+use crate::output::text::{format_count, format_duration, format_size_or_dash};
+
+const HEADING: Style = Style::new().bold();
+const BAR: Style = AnsiColor::Cyan.on_default();
+
+/// Default number of rows of a table.
+const ROWS: usize = 10;
+
+/// Widths of the columns after the name, and of the bar for a share.
+const WIDTHS: [usize; 5] = [9, 9, 9, 8, 6];
+const BAR_WIDTH: usize = 10;
+
+/// Size of a terminal from which on there are bars, and empty lines between the tables.
+const WIDE: usize = 100;
+const TALL: usize = 36;
+
+/// Lines below the tables in a full screen, with that of the cursor.
+const FOOTER_LINES: usize = 3;
+
+/// How the tables are shown.
+#[derive(Clone, Copy)]
+pub(super) struct Layout {
+    pub(super) order: Order,
+    pub(super) rows: Option<usize>,
+    pub(super) fits_height: bool,
+}
+
+struct Section {
+    title: String,
+    headings: [&'static str; 5],
+    rows: Vec<Row>,
+}
+
+struct Row {
+    name: String,
+    cells: [String; 4],
+    /// The row's part of its table, and the whole.
+    share: Option<(u64, u64)>,
+}
+
+/// Describes a client, as in `alice 10.0.0.5 grpc-go/1.72`.
+pub(in crate::commands) fn describe_client(client: &ClientName) -> String {
+    match [&*client.user, &client.address, &client.agent] {
+        ["", ..] => "(other clients)".into(),
+        [user, "", _] => format!("{user} (other addresses)"),
+        all => escaped(all.join(" ").trim_end()).into(),
+    }
+}
+
+/// Describes the keys of a row. Those of narrower rows are not among them.
+pub(in crate::commands) fn describe_prefix<A: Amount>(
+    prefix: &Prefix,
+    table: &Ranking<Prefix, A>,
+) -> String {
+    let has_narrower =
+        table.rows().iter().any(|(other, _)| *other != prefix && prefix.contains(other));
+    match &*prefix.prefix {
+        "" => "(other keys)".into(),
+        text => format!("{}{}", escaped(text), if has_narrower { " (other keys)" } else { "" }),
+    }
+}
+
+/// Formats a part of a whole, as in `42 %`.
+pub(in crate::commands) fn format_share(part: u64, whole: u64) -> String {
+    format!("{:.0} %", 100.0 * part as f64 / whole.max(1) as f64)
+}
+
+fn per_second(count: u64, report: &Report) -> f64 {
+    count as f64 * 1000.0 / report.period_ms.max(1) as f64
+}
+
+/// Formats calls, bytes in and bytes out, each for one second, and the mean time.
+fn load_cells(load: &Load, report: &Report) -> [String; 4] {
+    let calls = per_second(load.calls, report);
+    let bytes = |bytes| format_size_or_dash(per_second(bytes, report).ceil() as u64);
+    [
+        if calls < 10.0 { format!("{calls:.1}") } else { format!("{calls:.0}") },
+        bytes(load.received_bytes),
+        bytes(load.sent_bytes),
+        format_duration(load.time_us / load.calls.max(1)),
+    ]
+}
+
+fn format_age(date: u64) -> String {
+    format!("{} s", date_ms().saturating_sub(date) / 1000)
+}
+
+impl Layout {
+    /// Returns the summary and the tables, cut to the size of the terminal.
+    pub(super) fn format(self, top: &ClusterTop) -> String {
+        let size = tcgetwinsize(io::stdout()).ok().filter(|size| size.ws_col > 0);
+        let (width, height) =
+            size.map_or((usize::MAX, usize::MAX), |it| (it.ws_col.into(), it.ws_row.into()));
+        let height = if self.fits_height { height } else { usize::MAX };
+        let (mut lines, mut sections) = (summary(top), self.sections(&top.report));
+        lines.iter_mut().for_each(|line| *line = cut(line, width));
+        let gap = usize::from(height >= TALL);
+        let room = height.saturating_sub(lines.len() + FOOTER_LINES + (1 + gap) * sections.len());
+        while sections.iter().map(|section| section.rows.len()).sum::<usize>() > room {
+            sections.iter_mut().max_by_key(|section| section.rows.len()).map(|it| it.rows.pop());
+        }
+        let bar_width = if width >= WIDE { 1 + BAR_WIDTH } else { 0 };
+        let names =
+            sections.iter().flat_map(|it| it.rows.iter().map(|row| &row.name).chain([&it.title]));
+        let longest = names.map(|name| name.chars().count()).max().unwrap_or(0);
+        let name_width =
+            longest.min(width.saturating_sub(WIDTHS.iter().sum::<usize>() + bar_width + 1));
+        let line = |name: &str, cells: [&str; 5]| {
+            let cells =
+                cells.iter().zip(WIDTHS).map(|(cell, width)| format!(" {cell:>0$}", width - 1));
+            format!("{:name_width$}{}", cut(name, name_width), cells.collect::<String>())
+        };
+        for Section { title, headings, rows } in &sections {
+            lines.extend(std::iter::repeat_n(String::new(), gap));
+            lines.push(format!("{HEADING}{}{HEADING:#}", line(title, *headings).trim_end()));
+            for row in rows {
+                let cells = row.all_cells();
+                let text = line(&row.name, cells.each_ref().map(String::as_str));
+                let bar = row.share.filter(|_| bar_width > 0).map(draw_bar);
+                lines.push(text.trim_end().to_owned() + &bar.unwrap_or_default());
+            }
+        }
+        lines.join("\n") + "\n"
+    }
+
+    /// Returns one line for each row: the first word of its table, its name and its cells, separated by tabs.
+    pub(super) fn format_plain(self, top: &ClusterTop) -> String {
+        let mut text = String::new();
+        for Section { title, rows, .. } in self.sections(&top.report) {
+            let table = title.split(' ').next().unwrap_or_default();
+            let line =
+                |row: &Row| format!("{table}\t{}\t{}\n", row.name, row.all_cells().join("\t"));
+            text.extend(rows.iter().map(line));
+        }
+        text
+    }
+
+    /// Returns the tables that have rows.
+    fn sections(self, report: &Report) -> Vec<Section> {
+        let calls = &report.calls;
+        let mut sections = vec![
+            self.load_section("client", &calls.clients, report, describe_client),
+            self.load_section("call", &calls.calls, report, |it| escaped(&it.call).into()),
+            self.load_section("prefix", &calls.prefixes, report, |it| {
+                describe_prefix(it, &calls.prefixes)
+            }),
+        ];
+        sections.extend(size_section(report));
+        sections.extend([watcher_section(report), slow_section(report)]);
+        sections.retain(|section| !section.rows.is_empty());
+        sections.iter_mut().for_each(|section| section.rows.truncate(self.rows.unwrap_or(ROWS)));
+        sections
+    }
+
+    fn load_section<G: Group>(
+        self,
+        title: &str,
+        table: &Ranking<G, Load>,
+        report: &Report,
+        describe: impl Fn(&G) -> String,
+    ) -> Section {
+        let weight = |load: &Load| match self.order {
+            Order::Load => load.weight(),
+            Order::Calls => load.calls,
+            Order::Bytes => load.bytes(),
+            Order::Time => load.time_us,
+        };
+        let (mut rows, whole) = (table.rows(), weight(&table.total()));
+        rows.sort_by_key(|(_, load)| Reverse(weight(load)));
+        let row = |(group, load): (&G, &Load)| Row {
+            name: match load.refused {
+                0 => describe(group),
+                refused => format!("{} ({refused} refused)", describe(group)),
+            },
+            cells: load_cells(load, report),
+            share: Some((weight(load), whole)),
+        };
+        let headings = ["calls/s", "in/s", "out/s", "mean", "share"];
+        Section { title: title.into(), headings, rows: rows.into_iter().map(row).collect() }
+    }
+}
+
+impl Row {
+    fn all_cells(&self) -> [String; 5] {
+        let [first, second, third, fourth] = self.cells.clone();
+        let share = self.share.map(|(part, whole)| format_share(part, whole));
+        [first, second, third, fourth, share.unwrap_or_default()]
+    }
+}
+
+fn summary(top: &ClusterTop) -> Vec<String> {
+    let report = &top.report;
+    let (total, seconds) = (report.calls.calls.total(), report.period_ms.max(1000) / 1000);
+    let [calls, received, sent, _] = load_cells(&total, report);
+    let mut first = format!("{}, last {seconds} s: ", format_count(top.members.len(), "member"));
+    first += &match total.weight() {
+        0 => "no calls".into(),
+        _ => format!("{calls} calls/s, {received}/s in, {sent}/s out").replace("-/s", "nothing"),
+    };
+    let mut lines = vec![first];
+    if report.calls.delayed > 0 {
+        lines.push(format!(
+            "busy clients had to wait for their turn {} times",
+            report.calls.delayed
+        ));
+    }
+    if report.sizes.is_none() && !top.members.is_empty() {
+        lines.push("the sizes are not counted yet".into());
+    }
+    let missing =
+        top.missing.iter().map(|(address, why)| format!("without {address}: {}", escaped(why)));
+    lines.into_iter().chain(missing).collect()
+}
+
+fn size_section(report: &Report) -> Option<Section> {
+    let sizes = report.sizes.as_ref()?;
+    let (table, whole) = (&sizes.prefixes, sizes.prefixes.total().weight());
+    let rows = table.rows().into_iter().map(|(prefix, size)| {
+        let [values, history, total] =
+            [size.bytes, size.history_bytes, size.weight()].map(format_size_or_dash);
+        Row {
+            name: describe_prefix(prefix, table),
+            cells: [size.keys.to_string(), values, history, total],
+            share: Some((size.weight(), whole)),
+        }
+    });
+    let title = match date_ms().saturating_sub(sizes.counted_ms) {
+        ..5000 => "stored".into(),
+        _ => format!("stored ({} ago)", format_age(sizes.counted_ms)),
+    };
+    Some(Section {
+        title,
+        headings: ["keys", "present", "history", "total", "share"],
+        rows: rows.collect(),
+    })
+}
+
+fn watcher_section(report: &Report) -> Section {
+    let rows = report.watchers.rows().into_iter().map(|(watched, lag)| Row {
+        name: match &*watched.prefix.prefix {
+            "" => describe_client(&watched.client),
+            prefix => format!("{}  {}", escaped(prefix), describe_client(&watched.client)),
+        },
+        cells: [
+            lag.watchers.to_string(),
+            lag.lag_revisions.to_string(),
+            String::new(),
+            String::new(),
+        ],
+        share: None,
+    });
+    Section {
+        title: "watched".into(),
+        headings: ["watchers", "lag", "", "", ""],
+        rows: rows.collect(),
+    }
+}
+
+fn slow_section(report: &Report) -> Section {
+    let rows = report.calls.slowest.iter().map(|slow| {
+        let call = format!("{} {}", slow.call, cut(&slow.key, 40));
+        Row {
+            name: format!("{}  {}", escaped(call.trim_end()), describe_client(&slow.client)),
+            cells: [
+                format_duration(slow.time_us),
+                format_age(slow.ended_ms),
+                String::new(),
+                String::new(),
+            ],
+            share: None,
+        }
+    });
+    Section { title: "slowest".into(), headings: ["time", "ago", "", "", ""], rows: rows.collect() }
+}
+
+fn draw_bar((part, whole): (u64, u64)) -> String {
+    match (BAR_WIDTH as f64 * part as f64 / whole.max(1) as f64).round() as usize {
+        0 => String::new(),
+        length => format!(" {BAR}{}{BAR:#}", "■".repeat(length)),
+    }
+}
+
+/// Shortens a text to a number of characters.
+fn cut(text: &str, width: usize) -> String {
+    match text.chars().count() > width {
+        true => text.chars().take(width.saturating_sub(1)).chain(['…']).collect(),
+        false => text.into(),
+    }
+}

@@ -1,0 +1,75 @@
+//! Findings that name the prefix that fills the store, and the client that causes the load.
+
+use raftwright_etcd::top::{Amount, Report};
+use raftwright_protocol::diagnosis::RefusedItem;
+use raftwright_protocol::{ProblemKind, Reason, ServerReport};
+use raftwright_server::Usage;
+use raftwright_store::Store;
+
+use super::findings::{ClusterAnswers, Finding, FindingSubject, RECENT};
+use super::wording::format_size;
+use crate::commands::top::{describe_client, describe_prefix, format_share};
+use crate::output::text::format_count;
+
+/// Returns `true` if a member is short of room, and its keys take more than its text log.
+pub(super) fn is_full_of_keys(said: &ServerReport) -> bool {
+    let stats = &said.status.stats;
+    let is_refused = said.refused.iter().any(|past| {
+        let RefusedItem::Client { refusal, .. } = &past.what else { return false };
+        past.last_ms <= RECENT && matches!(refusal.reason, Reason::Full { .. })
+    });
+    let is_short = [ProblemKind::StateNearlyFull, ProblemKind::HistoryShortened]
+        .into_iter()
+        .any(|kind| stats.problem(kind).is_some());
+    let bytes = |what| stats.usage.iter().find(|it| it.what == what).map(|it: &Usage| it.bytes);
+    (is_refused || is_short) && bytes(Store::MAP) >= bytes(Store::TEXT_LOG)
+}
+
+impl ClusterAnswers<'_> {
+    /// Names the largest prefix of a store that is nearly full.
+    pub(super) fn find_largest_prefix(&self, top: &Report) -> Option<Finding> {
+        let table = &top.sizes.as_ref().filter(|_| self.answers().any(is_full_of_keys))?.prefixes;
+        let (prefix, size) = *table.rows().first()?;
+        let says = format!(
+            "{} takes {} of the store: {} in {}, and {} of history; for the rest, run: raft top",
+            describe_prefix(prefix, table),
+            format_share(size.weight(), table.total().weight()),
+            format_size(size.bytes),
+            format_count(size.keys as usize, "key"),
+            format_size(size.history_bytes),
+        );
+        Some(Finding::new(FindingSubject::Requests, says, Vec::new()))
+    }
+}
+
+/// Names the client with the most refused calls.
+pub(super) fn find_refused_client(top: &Report) -> Option<Finding> {
+    let rows = top.calls.clients.rows().into_iter();
+    let (client, load) =
+        rows.filter(|(_, load)| load.refused > 0).max_by_key(|(_, load)| load.refused)?;
+    let says = format!(
+        "the client {} sends too much at once: {} of its {} calls in the last {} s were refused",
+        describe_client(client),
+        load.refused,
+        load.calls,
+        top.period_ms / 1000,
+    );
+    Some(Finding::new(FindingSubject::Requests, says, Vec::new()))
+}
+
+/// Names the busiest client, if clients are throttled.
+pub(super) fn find_busiest_client(top: &Report) -> Option<Finding> {
+    let (clients, total) = (&top.calls.clients, top.calls.clients.total());
+    let (client, load) =
+        *clients.rows().first().filter(|_| top.calls.delayed + total.refused > 0)?;
+    let says = format!(
+        "busy clients are throttled: {} causes {} of the load, with {} and {} in the last {} s; for the rest, \
+         run: raft top",
+        describe_client(client),
+        format_share(load.weight(), total.weight()),
+        format_count(load.calls as usize, "call"),
+        format_size(load.bytes()),
+        top.period_ms / 1000,
+    );
+    Some(Finding::new(FindingSubject::Requests, says, Vec::new()))
+}

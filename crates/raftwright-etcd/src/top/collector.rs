@@ -1,0 +1,192 @@
+//! The monitor of a server. Its thread builds the reports, so that they delay no client and no heartbeat.
+
+use std::net::IpAddr;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::time::{Duration, Instant};
+use std::{io, iter, thread};
+
+use bytes::Bytes;
+use raftwright::monitor::{Call, Monitor, Value};
+use raftwright::{Consistency, Node, UserId, block_on};
+use raftwright_store::{MESSAGE_FORMAT, Query, Record, Store, verb_and_key};
+
+use super::recorder::{Recorder, SECONDS_MAX};
+use super::report::{ClientName, Load, Report, Size, Sizes};
+use super::{Prefix, Ranking, Watched};
+use crate::services::Shared;
+use crate::source::date_ms;
+
+/// Maximum number of requests for a report that wait. Further ones get no answer.
+const WAITING_MAX: usize = 64;
+
+/// Maximum time for which a report waits for the sizes.
+const PATIENCE: Duration = Duration::from_millis(300);
+
+/// The pause after a count of the sizes, as a multiple of its duration. So counting takes 1 % of a core at most.
+const PAUSES: u32 = 100;
+
+/// Time after that pause for which the sizes are still reported while they are counted again.
+const STALE_AFTER: Duration = Duration::from_secs(10);
+
+/// Number of records that take no time worth a pause, and between two looks at the clock.
+const SLICE_RECORDS: u64 = 16 * 1024;
+
+/// A request for a report: the number of seconds, and its receiver.
+type Asked = (u32, Box<dyn FnOnce(Value) + Send>);
+
+/// Collects the calls of all clients of a server, in whichever protocol, and reports them.
+#[derive(Debug)]
+pub struct Collector {
+    node: Node<Store>,
+    started: Instant,
+    /// A whole second of the wall clock before the start, so that all members report the same period.
+    epoch: Instant,
+    recorders: Mutex<Vec<Arc<Recorder>>>,
+    /// The recorder for the own protocol, and its last client.
+    own: Arc<Recorder>,
+    last_client: Mutex<Option<(UserId, IpAddr, ClientName)>>,
+    /// etcd's API with its watchers, if the server has it.
+    pub(crate) etcd: OnceLock<Weak<Shared>>,
+    asked: SyncSender<Asked>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Collector {
+    /// Becomes the monitor of a node, until that is stopped.
+    ///
+    /// # Errors
+    /// The system has no thread left.
+    pub fn start(node: &Node<Store>) -> io::Result<Arc<Self>> {
+        let started = Instant::now();
+        let epoch = started.checked_sub(Duration::from_millis(date_ms() % 1000)).unwrap_or(started);
+        let (own, (asked, requests)) = (Arc::new(Recorder::new(epoch)), sync_channel(WAITING_MAX));
+        let collector = Arc::new(Self {
+            node: node.with_timeout(PATIENCE),
+            started,
+            epoch,
+            recorders: Mutex::new(vec![Arc::clone(&own)]),
+            own,
+            last_client: Mutex::default(),
+            etcd: OnceLock::new(),
+            asked,
+        });
+        let weak = Arc::downgrade(&collector);
+        thread::Builder::new().name("top".into()).spawn(move || serve(&weak, &requests))?;
+        node.set_monitor(Arc::<Self>::clone(&collector));
+        Ok(collector)
+    }
+
+    /// Returns a recorder for one more thread.
+    pub(crate) fn add_recorder(&self) -> Arc<Recorder> {
+        let recorder = Arc::new(Recorder::new(self.epoch));
+        lock(&self.recorders).push(Arc::clone(&recorder));
+        recorder
+    }
+
+    fn answer(&self, asked: impl Iterator<Item = Asked>, sizes: Option<&Sizes>) {
+        for (seconds, done) in asked.take(WAITING_MAX) {
+            let first =
+                self.epoch.elapsed().as_secs().saturating_sub(seconds.min(SECONDS_MAX).into());
+            let began = self.started.max(self.epoch + Duration::from_secs(first));
+            let period_ms = began.elapsed().as_millis() as u64;
+            let mut report = Report { period_ms, sizes: sizes.cloned(), ..Report::default() };
+            let recorders = lock(&self.recorders).clone();
+            recorders.iter().for_each(|recorder| recorder.add_to(&mut report.calls, first));
+            report.calls.shrink();
+            // Only the copy of this list holds up the feed.
+            let etcd = self.etcd.get().and_then(Weak::upgrade);
+            for (marks, key, lag) in etcd.map(|etcd| etcd.feed().lags()).unwrap_or_default() {
+                let client = ClientName::clone(&marks.client);
+                report.watchers.add(&Watched { client, prefix: Prefix::of(&key) }, &lag);
+            }
+            report.watchers.shrink();
+            done(serde_json::to_value(report).unwrap_or_default());
+        }
+    }
+
+    /// Counts the sizes, and calls `meanwhile` whenever that has taken too long. Returns the number of records, too.
+    fn count_sizes(&self, mut meanwhile: impl FnMut()) -> Option<(Sizes, u64)> {
+        let read = self.node.read_inline(Consistency::Local, Store::map_view, |_, _| true);
+        let (view, counted_ms) = (block_on(read).ok()?, date_ms());
+        let bytes = |record: &Record| record.as_bytes().len() as u64;
+        let present =
+            view.records().map(|it| (it, Size { keys: 1, bytes: bytes(it), history_bytes: 0 }));
+        let past = view
+            .history_records()
+            .map(|it| (it, Size { history_bytes: bytes(it), ..Size::default() }));
+        let (mut prefixes, mut records, mut since) = (Ranking::default(), 0, Instant::now());
+        for (record, size) in present.chain(past) {
+            prefixes.add_key(record.key(), &size);
+            records += 1;
+            if records % SLICE_RECORDS == 0 && since.elapsed() > PATIENCE {
+                meanwhile();
+                since = Instant::now();
+            }
+        }
+        prefixes.shrink();
+        Some((Sizes { revision: view.revision(), counted_ms, prefixes }, records))
+    }
+}
+
+/// Answers requests for reports. The sizes are only counted when somebody asks.
+fn serve(collector: &Weak<Collector>, requests: &Receiver<Asked>) {
+    let (mut sizes, mut due) = (None, Instant::now());
+    while let Some((first, collector)) = requests.recv().ok().zip(collector.upgrade()) {
+        let (began, mut asked) = (Instant::now(), iter::once(first));
+        if began >= due {
+            sizes = sizes.filter(|_| began < due + STALE_AFTER);
+            let answer_early =
+                || collector.answer(asked.by_ref().chain(requests.try_iter()), sizes.as_ref());
+            if let Some((counted, records)) = collector.count_sizes(answer_early) {
+                let pauses = if records < SLICE_RECORDS { 0 } else { PAUSES };
+                (sizes, due) = (Some(counted), Instant::now() + began.elapsed() * pauses);
+            }
+        }
+        collector.answer(asked, sizes.as_ref());
+    }
+}
+
+impl Monitor for Collector {
+    fn describe(&self, call: &mut Call, bytes: &Bytes, is_query: bool) {
+        let mut set = |name, key: &[u8]| {
+            call.name = name;
+            call.set_key(key);
+        };
+        if is_query {
+            return match Query::decode(bytes) {
+                Ok(Query::Range(range)) => set("Range", range.keys.first()),
+                Ok(Query::Events { keys, .. }) => set("Watch", keys.first()),
+                _ => set("Query", b""),
+            };
+        }
+        match verb_and_key(bytes) {
+            Some(("put", key)) => set("Put", &key),
+            Some(("del", key)) => set("DeleteRange", &key),
+            Some((_, key)) => set("Txn", &key),
+            None if bytes.first() == Some(&MESSAGE_FORMAT) => set("Append", b""),
+            None => set("Command", b""),
+        }
+    }
+
+    fn record(&self, user: UserId, address: IpAddr, calls: &[Call]) {
+        let mut last = lock(&self.last_client);
+        last.take_if(|last| (last.0, last.1) != (user, address));
+        let (.., client) = last.get_or_insert_with(|| {
+            (user, address, ClientName::new(self.node.users().name(user), address, b"raft"))
+        });
+        self.own.record(client, calls, Load { calls: 1, ..Load::default() });
+    }
+
+    fn record_delays(&self, requests: u64) {
+        self.own.record_delays(requests);
+    }
+
+    fn report(&self, seconds: u32, done: Box<dyn FnOnce(Value) + Send>) {
+        // If too many wait, the asker times out.
+        let _queued = self.asked.try_send((seconds, done));
+    }
+}

@@ -1,0 +1,114 @@
+//! The prefix of a key. The store knows no directories, so it is found from the key itself.
+
+use std::borrow::{Borrow, Cow};
+use std::fmt::Write;
+
+use raftwright::monitor::KEY_BYTES;
+use serde::{Deserialize, Serialize};
+
+use super::ranking::{Amount, Group, Ranking};
+
+/// Maximum number of levels of a prefix. `/registry/pods/` has two.
+pub const DEPTH_MAX: usize = 4;
+
+/// A group of keys with a common beginning. The empty one has all keys.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Prefix {
+    /// The beginning. Bytes that are not printable text are written as `\xff`.
+    pub prefix: String,
+}
+
+const fn is_separator(byte: u8) -> bool {
+    matches!(byte, b'/' | b':')
+}
+
+/// Returns the length of a key up to the end of each level.
+fn level_ends(key: &[u8]) -> impl Iterator<Item = usize> {
+    (1..key.len()).filter(|at| is_separator(key[*at])).map(|at| at + 1)
+}
+
+/// Returns the prefix of a key: its levels, or else its first word, as `order-` of `order-17` or `user` of `user17`.
+fn prefix_of(key: &[u8]) -> Cow<'_, str> {
+    let key = &key[..key.len().min(KEY_BYTES)];
+    let word_end = || {
+        key.iter().enumerate().find_map(|(at, byte)| match byte {
+            b'-' | b'_' | b'.' => Some(at + 1),
+            // A range of all keys begins with a zero.
+            b'0'..=b'9' | 0 => Some(at),
+            _ => None,
+        })
+    };
+    printable(&key[..level_ends(key).take(DEPTH_MAX).last().or_else(word_end).unwrap_or(key.len())])
+}
+
+/// Returns text that has no effect on a terminal. A second call changes nothing.
+pub(super) fn printable(bytes: &[u8]) -> Cow<'_, str> {
+    if bytes.iter().all(|byte| matches!(byte, b' '..=b'~')) {
+        return String::from_utf8_lossy(bytes);
+    }
+    let mut text = String::new();
+    let escape = |text: &mut String, bytes: &[u8]| {
+        bytes.iter().for_each(|byte| _ = write!(text, "\\x{byte:02x}"));
+    };
+    for chunk in bytes.utf8_chunks() {
+        for character in chunk.valid().chars() {
+            match matches!(character, ' '..='~') || character.escape_debug().len() == 1 {
+                true => text.push(character),
+                false => escape(&mut text, character.encode_utf8(&mut [0; 4]).as_bytes()),
+            }
+        }
+        escape(&mut text, chunk.invalid());
+    }
+    text.into()
+}
+
+impl Prefix {
+    /// Returns the prefix of a key.
+    #[must_use]
+    pub fn of(key: &[u8]) -> Self {
+        Self { prefix: prefix_of(key).into() }
+    }
+
+    /// Returns the first levels of this prefix.
+    #[must_use]
+    pub fn cut(&self, depth: usize) -> Self {
+        let end = level_ends(self.prefix.as_bytes()).take(depth).last();
+        Self { prefix: self.prefix[..end.unwrap_or(self.prefix.len())].into() }
+    }
+}
+
+impl Group for Prefix {
+    fn parent(&self) -> Self {
+        let ends = level_ends(self.prefix.as_bytes()).filter(|end| *end < self.prefix.len());
+        Self { prefix: self.prefix[..ends.last().unwrap_or(0)].into() }
+    }
+
+    fn contains(&self, other: &Self) -> bool {
+        other.prefix.starts_with(&self.prefix)
+            && self.prefix.bytes().last().is_none_or(is_separator)
+            || self == other
+    }
+}
+
+impl Borrow<str> for Prefix {
+    fn borrow(&self) -> &str {
+        &self.prefix
+    }
+}
+
+impl<A: Amount> Ranking<Prefix, A> {
+    /// Adds an amount to the prefix of a key.
+    pub fn add_key(&mut self, key: &[u8], amount: &A) {
+        let prefix = prefix_of(key);
+        self.add_by(&*prefix, || Prefix { prefix: prefix.to_string() }, amount);
+    }
+
+    /// Returns the table with prefixes of this many levels. The default is two, or as many more as it takes to get a
+    /// second row.
+    #[must_use]
+    pub fn at_depth(&self, depth: Option<usize>) -> Self {
+        let at = |depth| self.regroup(|prefix| prefix.cut(depth));
+        let telling = || (2..=DEPTH_MAX).find(|depth| at(*depth).rows().len() > 1);
+        at(depth.or_else(telling).unwrap_or(2))
+    }
+}

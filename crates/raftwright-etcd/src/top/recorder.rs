@@ -1,0 +1,152 @@
+//! The calls that one thread has answered in the last minute. Only a report competes for its lock.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use raftwright::monitor::Call;
+
+use super::prefix::printable;
+use super::ranking::Amount;
+use super::report::{Calls, ClientName, Load, Method, SlowCall};
+use crate::message::Message;
+use crate::services::Etcd;
+use crate::services::request_limits::first_key;
+use crate::source::date_ms;
+use crate::status::Status;
+
+/// Number of seconds for which calls are kept.
+pub const SECONDS_MAX: u32 = 60;
+
+/// Calls that wait for other clients, so that their duration says nothing about the server.
+const WAITING_CALLS: [&str; 2] = ["Lock/Lock", "Election/Campaign"];
+
+/// The calls of one thread, by the second in which they ended.
+#[derive(Debug)]
+pub(crate) struct Recorder {
+    /// Beginning of second 0.
+    epoch: Instant,
+    seconds: Mutex<Seconds>,
+}
+
+#[derive(Debug, Default)]
+struct Seconds {
+    number: u64,
+    current: Calls,
+    /// A report shares these, and adds them up without the lock.
+    past: VecDeque<(u64, Arc<Calls>)>,
+}
+
+/// A call of etcd's API in progress. It is recorded when it is dropped, so also if its client cancels it.
+pub(crate) struct Recording<'a> {
+    etcd: &'a Etcd,
+    call: Call,
+    count: Load,
+}
+
+impl Recorder {
+    pub(super) fn new(epoch: Instant) -> Self {
+        Self { epoch, seconds: Mutex::default() }
+    }
+
+    fn lock(&self, now: Instant) -> MutexGuard<'_, Seconds> {
+        let mut seconds = self.seconds.lock().unwrap_or_else(PoisonError::into_inner);
+        let number = now.saturating_duration_since(self.epoch).as_secs();
+        if number > seconds.number {
+            let mut calls = std::mem::take(&mut seconds.current);
+            calls.shrink();
+            let ended = std::mem::replace(&mut seconds.number, number);
+            seconds.past.push_back((ended, Arc::new(calls)));
+            seconds.past.retain(|(past, _)| past + u64::from(SECONDS_MAX) >= number);
+        }
+        seconds
+    }
+
+    /// Records calls of a client that end now. `count` has the number of calls that each stands for.
+    pub(super) fn record(&self, client: &ClientName, calls: &[Call], count: Load) {
+        let now = Instant::now();
+        let tables = &mut self.lock(now).current;
+        let mut sum = Load::default();
+        for call in calls {
+            let time_us = call.began.map_or(0, |began| (now - began).as_micros() as u64);
+            let (received_bytes, sent_bytes) = (call.received as u64, call.sent as u64);
+            let load = Load { received_bytes, sent_bytes, time_us, ..count };
+            sum.add(&load);
+            tables.calls.add(&Method { call: call.name.into() }, &load);
+            if !call.key().is_empty() {
+                tables.prefixes.add_key(call.key(), &load);
+            }
+            tables.add_if_slow(time_us, || SlowCall {
+                client: client.clone(),
+                call: call.name.into(),
+                key: printable(call.key()).into(),
+                time_us,
+                ended_ms: date_ms(),
+            });
+        }
+        tables.clients.add(client, &sum);
+    }
+
+    pub(super) fn record_delays(&self, requests: u64) {
+        self.lock(Instant::now()).current.delayed += requests;
+    }
+
+    /// Adds the calls from this second on to a sum.
+    pub(super) fn add_to(&self, sum: &mut Calls, first: u64) {
+        let seconds = self.lock(Instant::now());
+        let (current, past) = (seconds.current.clone(), seconds.past.clone());
+        drop(seconds);
+        sum.merge(&current);
+        past.iter().filter(|(number, _)| *number >= first).for_each(|(_, calls)| sum.merge(calls));
+    }
+}
+
+impl Etcd {
+    /// Begins to record a call such as `KV/Put`.
+    pub(crate) fn begin_recording(&self, name: &'static str) -> Recording<'_> {
+        let began = (!WAITING_CALLS.contains(&name)).then(Instant::now);
+        let call = Call::new(name.rsplit('/').next().unwrap_or(name), began);
+        Recording { etcd: self, call, count: Load { calls: 1, ..Load::default() } }
+    }
+
+    /// Records messages within a stream: this many requests, and the bytes of requests and responses.
+    pub(crate) fn record_messages(
+        &self,
+        name: &'static str,
+        key: &[u8],
+        calls: usize,
+        bytes: [usize; 2],
+    ) {
+        let mut call = Call::new(name, None);
+        call.set_key(key);
+        [call.received, call.sent] = bytes;
+        self.recorder.record(
+            &self.client,
+            &[call],
+            Load { calls: calls as u64, ..Load::default() },
+        );
+    }
+}
+
+impl Recording<'_> {
+    /// Notes the encoded request of a call with one request.
+    pub(crate) fn set_request(&mut self, name: &str, request: &[u8]) {
+        self.call.received = request.len();
+        self.call.set_key(first_key(name, request).unwrap_or_default());
+    }
+
+    pub(crate) fn set_response(&mut self, response: &Message) {
+        self.call.sent = response.len();
+    }
+
+    pub(crate) fn set_error(&mut self, status: &Status) {
+        self.call.sent = 0;
+        self.count.refused = status.is_too_many_requests().into();
+    }
+}
+
+impl Drop for Recording<'_> {
+    fn drop(&mut self) {
+        self.etcd.recorder.record(&self.etcd.client, std::slice::from_ref(&self.call), self.count);
+    }
+}

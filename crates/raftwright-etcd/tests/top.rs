@@ -1,0 +1,45 @@
+//! Tests of the tables behind `raft top`.
+
+use raftwright_etcd::top::{ClientName, Group, Load, Prefix, Ranking, Size};
+
+#[test]
+fn a_prefix_has_up_to_four_levels_or_is_the_first_word() {
+    let cases: [(&[u8], &str); 10] = [
+        (b"/registry/pods/default/web", "/registry/pods/default/"),
+        (b"a/b/c/d/e/f", "a/b/c/d/"),
+        (b"user:17", "user:"),
+        (b"order-17", "order-"),
+        (b"key000017", "key"),
+        (b"beer", "beer"),
+        (b"17", ""),
+        (b"\0", ""),
+        ("größe/\u{202e}/a".as_bytes(), "größe/\\xe2\\x80\\xae/"),
+        (b"\xff\n/a", "\\xff\\x0a/"),
+    ];
+    cases.iter().for_each(|(key, prefix)| assert_eq!(Prefix::of(key).prefix, *prefix));
+}
+
+#[test]
+fn a_full_table_keeps_the_total_and_the_sums_of_large_groups() {
+    let (mut sizes, mut clients) = (Ranking::<Prefix, Size>::default(), Ranking::default());
+    let (size, load) =
+        (Size { keys: 1, bytes: 1, history_bytes: 0 }, Load { calls: 1, ..Load::default() });
+    for number in 0..30_000_u32 {
+        let keys = [
+            format!("/registry/pods/ns{number}/a/b"),
+            format!("{number}/x/y/z/"),
+            format!("a{number}/"),
+        ];
+        keys.iter().for_each(|key| sizes.add_key(key.as_bytes(), &size));
+        clients.add(&ClientName::new("noisy", [10, 0, 0, 1].into(), &number.to_be_bytes()), &load);
+        clients.add(&ClientName::new("many", number.to_be_bytes().into(), b"a"), &load);
+    }
+    assert!(sizes.rows().len() <= 256 && clients.rows().len() <= 256);
+    assert_eq!((sizes.total().keys, clients.total().calls), (90_000, 60_000));
+    let grouped = sizes.at_depth(None);
+    let pods = grouped.rows().into_iter().find(|(prefix, _)| prefix.prefix == "/registry/pods/");
+    assert_eq!(pods.map(|(_, size)| size.keys), Some(30_000));
+    let noisy = ClientName::new("noisy", [10, 0, 0, 1].into(), b"");
+    let within = clients.rows().into_iter().filter(|(client, _)| noisy.contains(client));
+    assert_eq!(within.map(|(_, load)| load.calls).sum::<u64>(), 30_000);
+}

@@ -1,0 +1,116 @@
+//! The writes and reads in progress on each inbound connection, for the [`Monitor`].
+//!
+//! The server answers each request or closes its connection, and limits the requests in progress. That bounds the
+//! memory here.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
+use std::time::Instant;
+
+use raftwright_protocol::wire::{EncodedFrame, Frame};
+use raftwright_protocol::{Request, UserId};
+use raftwright_server::server::binding::ConnectionId;
+
+use crate::monitor::{Call, Monitor};
+
+/// Number of calls for which a connection keeps room.
+const ROOM_MAX: usize = 256;
+
+/// Matches replies with their requests.
+#[derive(Debug, Default)]
+pub(crate) struct CallTracker {
+    connections: BTreeMap<ConnectionId, ConnectionCalls>,
+    /// Connections with calls that are answered and not recorded yet.
+    answered: Vec<ConnectionId>,
+}
+
+#[derive(Debug)]
+struct ConnectionCalls {
+    address: IpAddr,
+    /// `None` until the server has accepted the other end as a client.
+    user: Option<UserId>,
+    /// Calls by the id of their request. Most replies are for the first one.
+    open: VecDeque<(u64, Call)>,
+    answered: Vec<Call>,
+}
+
+impl CallTracker {
+    pub(crate) fn add_connection(&mut self, id: ConnectionId, address: IpAddr) {
+        let (user, open, answered) = Default::default();
+        self.connections.insert(id, ConnectionCalls { address, user, open, answered });
+    }
+
+    /// Begins a call for each write and read among these frames. Returns `true` if their user is not known yet.
+    pub(crate) fn begin(
+        &mut self,
+        monitor: &dyn Monitor,
+        id: ConnectionId,
+        frames: &[Frame],
+    ) -> bool {
+        let Some(connection) = self.connections.get_mut(&id) else { return false };
+        let mut now = None;
+        for frame in frames {
+            let Frame::Request { id, request } = frame else { continue };
+            let (bytes, is_query, waits) = match request {
+                Request::Write { command, .. } => (command, false, false),
+                Request::Read { query, wait, .. } => (query, true, wait.is_some()),
+                _ => continue,
+            };
+            let began = *now.get_or_insert_with(Instant::now);
+            let mut call = Call::new("", Some(began).filter(|_| !waits));
+            call.received = bytes.len();
+            monitor.describe(&mut call, bytes, is_query);
+            connection.open.push_back((*id, call));
+        }
+        now.is_some() && connection.user.is_none()
+    }
+
+    /// Sets the user of a connection. Without one, the server ignores its requests.
+    pub(crate) fn set_user(&mut self, id: ConnectionId, user: Option<UserId>) {
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        connection.user = user;
+        connection.open.retain(|_| user.is_some());
+    }
+
+    /// Ends the call that a frame answers, if there is one.
+    pub(crate) fn answer(&mut self, id: ConnectionId, frame: &EncodedFrame) -> Option<()> {
+        let request = frame.reply_id()?;
+        let connection = self.connections.get_mut(&id)?;
+        let place = connection.open.iter().position(|(open, _)| *open == request)?;
+        let (_, mut call) = connection.open.remove(place)?;
+        call.sent = frame.byte_count();
+        if connection.answered.is_empty() {
+            self.answered.push(id);
+        }
+        connection.answered.push(call);
+        Some(())
+    }
+
+    /// Gives the answered calls to the monitor.
+    pub(crate) fn record(&mut self, monitor: &dyn Monitor) {
+        for id in self.answered.drain(..) {
+            self.connections.get_mut(&id).into_iter().for_each(|calls| calls.record(monitor));
+        }
+    }
+
+    /// Forgets a connection. Its open calls have caused load, too.
+    pub(crate) fn remove_connection(&mut self, monitor: Option<&dyn Monitor>, id: ConnectionId) {
+        if let Some((mut connection, monitor)) = self.connections.remove(&id).zip(monitor) {
+            connection.answered.extend(connection.open.drain(..).map(|(_, call)| call));
+            connection.record(monitor);
+        }
+    }
+}
+
+impl ConnectionCalls {
+    fn record(&mut self, monitor: &dyn Monitor) {
+        if let Some(user) = self.user.filter(|_| !self.answered.is_empty()) {
+            monitor.record(user, self.address, &self.answered);
+        }
+        self.answered.clear();
+        self.answered.shrink_to(ROOM_MAX);
+        if self.open.is_empty() {
+            self.open.shrink_to(ROOM_MAX);
+        }
+    }
+}
