@@ -1,4 +1,4 @@
-"""Makes the text of docs/etcd-speed.md from what bench/etcd has measured."""
+"""Makes the text of docs/etcd/speed.md from what bench/etcd has measured."""
 
 import statistics
 
@@ -118,7 +118,7 @@ def line(found):
 
 HEAD = """# Speed beside etcd
 
-This page is written by `bench/etcd`, which anybody can run: [bench/README.md](../bench/README.md)."""
+This page is written by `bench/etcd`, which anybody can run: [bench/README.md](../../bench/README.md)."""
 
 ABOUT = """Measured on {date}: {cores} cores ({processor}), {gib} GiB, {filesystem}, {system}. Three durable
 members and the client share these cores and one disk. Pairs: {pairs}, with {seconds:g} s for each load."""
@@ -143,6 +143,6 @@ with the number of writes in which a server sends its answers.
 - **TLS** is version 1.3 between the client and the server, with certificates on both sides. etcd then gets another port
   for HTTP, so that it uses its faster server for gRPC.
 - The **own protocol** is spoken only by the command `raft` and the Rust library. Its load is `raft bench`;
-  [performance.md](performance.md) has more of it.
+  [Performance](../internals/performance.md) has more of it.
 - After the **kill**, the other members of raft see the connections close. If a machine is lost, they wait for the
   election timeout, as those of etcd do in both cases."""

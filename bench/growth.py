@@ -6,7 +6,7 @@ and the delay of the network.
     bench/growth.py draw                                 SVG plots of what was measured
 
 Servers are real processes of the release program, on a disk below --dir, and the load is
-`raft bench`. What it found goes to docs/growth/CELL.json; docs/growth.md shows it.
+`raft bench`. What it found goes to docs/internals/growth/CELL.json; docs/internals/growth.md shows it.
 """
 
 import argparse
@@ -26,7 +26,7 @@ from pathlib import Path
 from growth_plots import draw
 
 ROOT = Path(__file__).resolve().parent.parent
-RESULTS = ROOT / "docs" / "growth"
+RESULTS = ROOT / "docs" / "internals" / "growth"
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
 
 

@@ -1,4 +1,4 @@
-"""The pictures of docs/growth.md, from what growth.py measured."""
+"""The pictures of docs/internals/growth.md, from what growth.py measured."""
 
 import json
 

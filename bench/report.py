@@ -1,4 +1,4 @@
-"""Writes docs/performance.md and its plots from what was measured."""
+"""Writes docs/internals/performance.md and its plots from what was measured."""
 
 import os
 import platform
@@ -10,8 +10,8 @@ import machine
 import rows
 from plot import Axis, plot
 
-PAGE = machine.ROOT / "docs" / "performance.md"
-PLOTS = machine.ROOT / "docs" / "performance"
+PAGE = machine.ROOT / "docs" / "internals" / "performance.md"
+PLOTS = machine.ROOT / "docs" / "internals" / "performance"
 OURS = "raft"
 MAJORITY = 2
 UNSYNCED = {"openraft", "raft-rs"}
@@ -238,8 +238,8 @@ NOTES = [
 PAGE_TEXT = """# Performance
 
 How fast the own protocol is, how far from what the machine can do at best, and how the parts compare with
-other libraries. This page is written by `bench/compare`, which anybody can run: [bench/README.md](../bench/README.md).
-The comparison with etcd has [its own page](etcd-speed.md).
+other libraries. This page is written by `bench/compare`, which anybody can run: [bench/README.md](../../bench/README.md).
+The comparison with etcd has [its own page](../etcd/speed.md).
 
 {about}
 

@@ -103,8 +103,8 @@ def encode(text):
 
 
 def example(heading):
-    """Returns the first code block below a heading of docs/etcd.md."""
-    section = (ROOT / "docs/etcd.md").read_text().split(f"\n## {heading}\n")[1]
+    """Returns the first code block below a heading of docs/etcd/clients.md."""
+    section = (ROOT / "docs/etcd/clients.md").read_text().split(f"\n## {heading}\n")[1]
     return re.search(r"```\w*\n(.*?)```", section, re.S)[1]
 
 

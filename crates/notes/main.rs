@@ -1,5 +1,5 @@
 //! A replicated store for notes: an HTTP service that keeps its state in redb.
-//! docs/embedding.md explains the program, and shows how to run it.
+//! docs/embed/service.md explains the program, and shows how to run it.
 
 #![expect(clippy::print_stdout, reason = "a program prints its results")]
 

@@ -1,4 +1,4 @@
-//! Runs the commands of docs/embedding.md on machines with a network between them.
+//! Runs the commands of docs/embed/ on machines with a network between them.
 //!
 //! A prompt names its machine. The lines below a command must be among those that it prints, and `…` stands for any
 //! text. The test does the job control of the shell, and fills in `TOKEN` and `ID` as a reader would.
@@ -35,7 +35,8 @@ fn the_commands_of_the_guide_work_as_shown() {
     require(&["curl"]);
     assert!(profile_dir().join("raft").exists(), "run `cargo test --workspace --test system`");
     let mut guide = Guide::new();
-    let text = fs::read_to_string(in_project("docs/embedding.md")).expect("the guide");
+    let pages = ["docs/embed/service.md", "docs/embed/operate.md"];
+    let text = pages.map(|page| fs::read_to_string(in_project(page)).expect(page)).concat();
     let blocks = text.split("\n```").filter_map(|block| block.strip_prefix("console\n"));
     let mut lines = blocks.flat_map(str::lines).peekable();
     let mut entered = 0;

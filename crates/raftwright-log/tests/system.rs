@@ -1,4 +1,4 @@
-//! Compares the log with `docs/read_log.py`, which was written from the documentation alone. Both
+//! Compares the log with `docs/reference/read_log.py`, which was written from the documentation alone. Both
 //! must give the same result for every directory, also for damaged ones.
 
 #![allow(clippy::print_stdout, reason = "the tests print their counts")]
@@ -48,7 +48,7 @@ struct Script {
 impl Script {
     fn start() -> Self {
         require(&["python3"]);
-        let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
+        let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference");
         let mut python = Command::new("python3");
         python.args(["-B", "-c", ONE_AFTER_THE_OTHER]).env("PYTHONPATH", docs);
         let mut process =

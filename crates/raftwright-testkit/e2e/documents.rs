@@ -273,12 +273,19 @@ fn stopped(what: &str, process: &Process) {
 
 /// Runs all commands of a document. Returns their number.
 pub fn follow(name: &str) -> usize {
-    let path = crate::in_project(name);
-    let document = fs::read_to_string(path).expect("the document");
+    follow_in_order(&[name])
+}
+
+/// Like [`follow`], for documents that continue with the servers of the ones before them.
+pub fn follow_in_order(names: &[&str]) -> usize {
+    let blocks = names.iter().flat_map(|&name| {
+        let document = fs::read_to_string(crate::in_project(name)).expect(name);
+        blocks(&document).into_iter().map(move |block| (name, block))
+    });
     let mut terminals = Terminals::new();
     let _dev_ports = super::share_dev_ports();
     let mut entered = 0;
-    for block in blocks(&document) {
+    for (name, block) in blocks {
         let place = format!("{name}:{}", block.line);
         match &*block.language {
             "console" => {

@@ -9,7 +9,7 @@
 //! tables of `raft status` and `raft member list`, only the columns are compared, because the
 //! leader and the measurements differ.
 
-use raftwright_testkit::e2e::documents::follow;
+use raftwright_testkit::e2e::documents::{follow, follow_in_order};
 
 #[test]
 fn the_commands_of_the_readme_work_as_shown() {
@@ -18,19 +18,25 @@ fn the_commands_of_the_readme_work_as_shown() {
 }
 
 #[test]
-fn the_commands_of_the_cluster_guide_work_as_shown() {
-    let entered = follow("docs/cluster.md");
-    assert!(entered >= 14, "the guide contains only {entered} commands");
+fn the_commands_of_the_classic_command_line_work_as_shown() {
+    let entered = follow("docs/start/classic.md");
+    assert!(entered >= 12, "the guide contains only {entered} commands");
 }
 
 #[test]
 fn the_commands_of_the_tutorial_work_as_shown() {
-    let entered = follow("docs/tutorial.md");
-    assert!(entered >= 15, "the tutorial contains only {entered} commands");
+    let entered = follow("docs/start/tutorial.md");
+    assert!(entered >= 20, "the tutorial contains only {entered} commands");
 }
 
 #[test]
-fn the_commands_of_the_operations_guide_work_as_shown() {
-    let entered = follow("docs/operations.md");
-    assert!(entered >= 10, "operations.md contains only {entered} commands");
+fn the_commands_of_the_operations_guides_work_as_shown() {
+    let entered = follow_in_order(&[
+        "docs/operate/troubleshooting.md",
+        "docs/operate/storage.md",
+        "docs/operate/members.md",
+        "docs/operate/backups.md",
+        "docs/operate/users.md",
+    ]);
+    assert!(entered >= 18, "the guides contain only {entered} commands");
 }

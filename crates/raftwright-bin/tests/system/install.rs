@@ -1,6 +1,6 @@
-//! Test of `docs/install.md`: its commands run on newly installed machines with a network between them. The
-//! test does the work of the programs `apt`, `systemctl` and `scp`, copies the join tokens, and causes the
-//! losses that the guide repairs.
+//! Test of `docs/operate/install.md`, and of the sections about the package on other pages: their commands run
+//! on newly installed machines with a network between them. The test does the work of the programs `apt`,
+//! `systemctl` and `scp`, copies the join tokens, and causes the losses that the guide repairs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,6 +17,16 @@ const FIRST_SERVERS: [usize; 3] = [0, 1, 2];
 
 /// The machine of the client. It uses the programs of the test's machine, which a new system lacks.
 const CLIENT: usize = 3;
+
+/// The sections that continue the installation guide, in the order in which they run.
+const SECTIONS: [(&str, &str); 6] = [
+    ("docs/operate/backups.md", "### Hourly backups"),
+    ("docs/operate/members.md", "### A new disk"),
+    ("docs/operate/backups.md", "### Recover with the Debian package"),
+    ("docs/operate/backups.md", "### Restore with the Debian package"),
+    ("docs/operate/members.md", "### A new machine"),
+    ("docs/etcd/binary.md", "### On Debian"),
+];
 
 /// The machines of the guide. Each server has a file system of its own.
 struct Guide<'a> {
@@ -45,9 +55,8 @@ pub(crate) fn follow_the_guide(system: &Path, folder: &Path, package: &Path) {
         fs::remove_file(root.join("etc/hosts")).ok();
         fs::write(root.join("etc/hosts"), Machines::hosts(&NAMES)).expect("written");
     }
-    let text = fs::read_to_string(in_project("docs/install.md")).expect("the guide");
     let (mut is_code, mut losses) = (false, 0);
-    for line in text.replace("\\\n", "").lines() {
+    for line in text_of_the_guide().replace("\\\n", "").lines() {
         is_code ^= line.starts_with("```");
         if !is_code {
             losses += usize::from(guide.cause_loss(line));
@@ -62,6 +71,17 @@ pub(crate) fn follow_the_guide(system: &Path, folder: &Path, package: &Path) {
         }
     }
     assert_eq!(losses, 4, "a heading has changed");
+}
+
+fn text_of_the_guide() -> String {
+    let read = |page: &str| fs::read_to_string(in_project(page)).expect(page);
+    let mut text = read("docs/operate/install.md");
+    for (page, heading) in SECTIONS {
+        let page = read(page);
+        let rest = &page[page.find(heading).expect(heading)..];
+        text += rest.split("\n##").next().unwrap_or_default();
+    }
+    text
 }
 
 impl Guide<'_> {
@@ -86,8 +106,8 @@ impl Guide<'_> {
     fn cause_loss(&mut self, heading: &str) -> bool {
         let (places, lost): (&[usize], _) = match heading {
             "### A new disk" => (&[0], "var/lib/raft"),
-            "### A lost majority" => (&[1, 2], "var/lib/raft"),
-            "### Restore a backup" => (&FIRST_SERVERS, "var/lib/raft/.goraft"),
+            "### Recover with the Debian package" => (&[1, 2], "var/lib/raft"),
+            "### Restore with the Debian package" => (&FIRST_SERVERS, "var/lib/raft/.goraft"),
             "### A new machine" => (&[2], "var/lib/raft"),
             _ => return false,
         };

@@ -2,19 +2,19 @@
 //!
 //! A command that ends with `& NAME=$!` runs in the background, until `kill $NAME; wait $NAME`.
 
-use raftwright_testkit::e2e::documents::follow;
+use raftwright_testkit::e2e::documents::{follow, follow_in_order};
 use raftwright_testkit::e2e::require;
 
 #[test]
 fn the_commands_of_the_etcd_guide_work_as_shown() {
     require(&["etcdctl"]);
-    let entered = follow("docs/etcd.md");
+    let entered = follow("docs/etcd/clients.md");
     assert!(entered >= 4, "the guide contains only {entered} commands");
 }
 
 #[test]
 fn the_commands_of_the_migration_guide_work_as_shown() {
     require(&["etcd", "etcdctl", "etcdutl"]);
-    let entered = follow("docs/migrate.md");
+    let entered = follow_in_order(&["docs/etcd/migrate.md", "docs/etcd/standby.md"]);
     assert!(entered >= 25, "the guide contains only {entered} commands");
 }

@@ -7,10 +7,10 @@ use crate::tree::{Finding, Tree, has_extension};
 
 const README: &str = "README.md";
 const EXAMPLE: &str = "crates/raftwright/examples/counter.rs";
-const GUIDE: &str = "docs/embedding.md";
+const GUIDE: &str = "docs/embed/";
 const SERVICE: &str = "crates/notes/main.rs";
 const SERVICE_LINES_MAX: usize = 300;
-const PAPER_TO_CODE: &str = "docs/paper-to-code.md";
+const PAPER_TO_CODE: &str = "docs/learn/paper-to-code.md";
 
 /// A link in a Markdown document.
 struct Link<'a> {
@@ -45,7 +45,7 @@ pub(crate) fn links_resolve(tree: &Tree) -> Vec<Finding> {
 /// The last column contains links to files. Each link is followed by names in that file:
 /// ``[election.rs] `campaign`, `on_timer`; [raft.rs] `Raft::observe_term` ``.
 pub(crate) fn the_paper_leads_to_code(tree: &Tree) -> Vec<Finding> {
-    check_table(tree, PAPER_TO_CODE, "docs")
+    check_table(tree, PAPER_TO_CODE, "docs/learn")
 }
 
 /// Every statement in the table of the security page has a test, which is in the file that the table gives
@@ -168,18 +168,19 @@ pub(crate) fn the_guide_shows_the_examples(tree: &Tree) -> Vec<Finding> {
     let unindented = |text: &str| text.lines().map(str::trim_start).collect::<Vec<_>>().join("\n");
     let [counter, service] = [EXAMPLE, SERVICE].map(|path| tree.text(path).unwrap_or_default());
     let code = unindented(&[counter, service].concat());
-    let guide = tree.text(GUIDE).unwrap_or_default();
     let mut findings = Vec::new();
-    for (at, fence) in guide.match_indices("```rust\n") {
-        let block = guide[at + fence.len()..].split("```").next().unwrap_or_default();
-        if !code.contains(&unindented(block)) {
-            findings.push(Finding {
-                path: GUIDE.to_owned(),
-                line: guide[..at].lines().count() + 1,
-                what: "the block is in no example".to_owned(),
-                why: "readers copy this code, so it must compile",
-                remedy: format!("copy it from {SERVICE} or {EXAMPLE}"),
-            });
+    for (path, page) in tree.files().filter(|(path, _)| path.starts_with(GUIDE)) {
+        for (at, fence) in page.match_indices("```rust\n") {
+            let block = page[at + fence.len()..].split("```").next().unwrap_or_default();
+            if !code.contains(&unindented(block)) {
+                findings.push(Finding {
+                    path: path.to_owned(),
+                    line: page[..at].lines().count() + 1,
+                    what: "the block is in no example".to_owned(),
+                    why: "readers copy this code, so it must compile",
+                    remedy: format!("copy it from {SERVICE} or {EXAMPLE}"),
+                });
+            }
         }
     }
     if service.lines().count() > SERVICE_LINES_MAX {
@@ -299,7 +300,7 @@ fn slug(heading: &str) -> String {
 }
 
 /// Returns the target of a link that is defined on a line of its own, such as
-/// `[raft.rs]: ../crates/raftwright-core/src/raft.rs`.
+/// `[raft.rs]: ../../crates/raftwright-core/src/raft.rs`.
 fn definition<'a>(text: &'a str, label: &str) -> Option<&'a str> {
     text.lines()
         .find_map(|line| line.strip_prefix('[')?.strip_prefix(label)?.strip_prefix("]: "))

@@ -77,10 +77,10 @@ fn links_without_a_target() {
 #[test]
 fn names_that_are_not_in_their_file() {
     let rule = documents::the_paper_leads_to_code;
-    let path = "docs/paper-to-code.md";
+    let path = "docs/learn/paper-to-code.md";
     let code = (CORE, "// lost\nimpl Raft { fn campaign() {} }");
     let table =
-        |cell: &str| format!("| a | b |\n|---|---|\n| 5.2 | {cell} |\n\n[lib.rs]: ../{CORE}\n");
+        |cell: &str| format!("| a | b |\n|---|---|\n| 5.2 | {cell} |\n\n[lib.rs]: ../../{CORE}\n");
     let at = format!("{path}:3");
     red(rule, &[(path, &table("[lib.rs] `Raft::campaign`, `lost`")), code], &at);
     red(rule, &[(path, &table("[lib.rs] `Raft`; [gone.rs] `x`")), code], &at);
@@ -96,7 +96,8 @@ fn names_that_are_not_in_their_file() {
 #[test]
 fn rules_without_an_explanation() {
     let rule = documents::quoted_rules_are_explained;
-    let table = ("docs/paper-to-code.md", "| rule | says |\n|---|---|\n| R7 | only above |\n");
+    let table =
+        ("docs/learn/paper-to-code.md", "| rule | says |\n|---|---|\n| R7 | only above |\n");
     red(rule, &[table, (CORE, "fn f() {}\n// Not here (R8): it waits.")], &format!("{CORE}:2"));
     red(rule, &[(CLI_TEST, "const A: &str = \"R7\";")], &format!("{CLI_TEST}:1"));
     green(rule, &[table, (CORE, "// R7: struct R, fn r8(), R2D2, R100, XR9.")]);
@@ -120,9 +121,9 @@ fn examples_that_differ() {
 fn excerpts_that_differ() {
     let (rule, service) = (documents::the_guide_shows_the_examples, "crates/notes/main.rs");
     let code = (service, "fn f() {\n    g();\n    h();\n}\n");
-    let guide = |text: &'static str| ("docs/embedding.md", text);
+    let guide = |text: &'static str| ("docs/embed/service.md", text);
     green(rule, &[code, guide("# G\n```rust\ng();\nh();\n```\n```text\ni\n```\n")]);
-    red(rule, &[code, guide("# G\n```rust\nh();\ng();\n```\n")], "docs/embedding.md:2");
+    red(rule, &[code, guide("# G\n```rust\nh();\ng();\n```\n")], "docs/embed/service.md:2");
     red(rule, &[(service, &"\n".repeat(301))], &format!("{service}:301"));
 }
 

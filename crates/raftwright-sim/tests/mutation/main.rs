@@ -9,7 +9,7 @@
 //!
 //! The first command takes about ten minutes, so only `.ci/run --long` runs it; `.ci/run` skips the search, and
 //! checks that all mutants still apply. The second command searches for one fault only, and prints what other checkers report. The third
-//! writes the table of `docs/mutation-tests.md` again, with the times of this machine.
+//! writes the table of `docs/internals/mutation-tests.md` again, with the times of this machine.
 
 #![allow(
     clippy::print_stdout,
@@ -141,7 +141,7 @@ fn names_are_unique_and_rows_complete() {
         );
         assert!(
             table::explains(caught_by),
-            "docs/mutation-tests.md does not describe the checker `{caught_by}`"
+            "docs/internals/mutation-tests.md does not describe the checker `{caught_by}`"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! The table of `docs/mutation-tests.md`, with one row for each fault. The numbers of runs and seconds are
+//! The table of `docs/internals/mutation-tests.md`, with one row for each fault. The numbers of runs and seconds are
 //! those of the last time that the table was written.
 
 use std::fs;
@@ -16,7 +16,7 @@ const BEGIN: &str = "<!-- written by the test: UPDATE_GOLDENFILES=1 cargo test -
 const END: &str = "<!-- end -->";
 
 fn document() -> PathBuf {
-    root().join("docs/mutation-tests.md")
+    root().join("docs/internals/mutation-tests.md")
 }
 
 /// The rows of the table, with the results of the searches.
@@ -42,7 +42,7 @@ fn known(mutant: &Mutant) -> String {
 
 /// Returns true if the document describes the checker. Some checkers share a row.
 pub(crate) fn explains(checker: &str) -> bool {
-    let text = fs::read_to_string(document()).expect("docs/mutation-tests.md");
+    let text = fs::read_to_string(document()).expect("docs/internals/mutation-tests.md");
     let (_, after) = text.split_once(END).expect("the line where the table ends");
     let firsts = after.lines().filter_map(|row| row.strip_prefix("| ")?.split(" |").next());
     firsts.flat_map(|names| names.split(", ")).any(|name| name == checker)
@@ -57,7 +57,7 @@ pub(crate) fn median_runs(hunts: &[Hunt]) -> u64 {
 
 /// Returns the text before the table, the table, and the text after it.
 fn parts() -> [String; 3] {
-    let text = fs::read_to_string(document()).expect("docs/mutation-tests.md");
+    let text = fs::read_to_string(document()).expect("docs/internals/mutation-tests.md");
     let (before, rest) = text.split_once(BEGIN).expect("the line where the table begins");
     let (table, after) = rest.split_once(END).expect("the line where the table ends");
     [before, table, after].map(str::to_owned)
@@ -73,7 +73,7 @@ pub(crate) fn write(mutants: &[Mutant], hunts: &[Hunt]) {
     );
     let table = rows(mutants, hunts);
     let text = format!("{before}{BEGIN}\n\n{summary}\n\n{table}\n{END}{after}");
-    fs::write(document(), text).expect("docs/mutation-tests.md can be written");
+    fs::write(document(), text).expect("docs/internals/mutation-tests.md can be written");
 }
 
 /// Checks that the document has exactly one row for each fault, with its checker.
@@ -84,6 +84,6 @@ pub(crate) fn compare(mutants: &[Mutant]) {
         && written.iter().zip(mutants).all(|(row, mutant)| row.starts_with(&known(mutant)));
     assert!(
         same,
-        "docs/mutation-tests.md is outdated; run {UPDATE}=1 cargo test -p raftwright-sim --test mutation"
+        "docs/internals/mutation-tests.md is outdated; run {UPDATE}=1 cargo test -p raftwright-sim --test mutation"
     );
 }
