@@ -71,17 +71,17 @@ func check(c *cluster.Cluster, calls func() error) error {
 	if err := waitForMemory(c, idle); err != nil {
 		return err
 	}
-	if err := revokeLeases(c); err != nil {
+	if err := c.RevokeLeases(); err != nil {
 		return err
 	}
-	before, err := commonHash(c, 0)
+	before, err := c.CommonHash(0)
 	if err != nil {
 		return err
 	}
 	if err := killAndStart(c); err != nil {
 		return err
 	}
-	after, err := commonHash(c, before.revision)
+	after, err := c.CommonHash(before.Revision)
 	if err != nil {
 		return fmt.Errorf("after the restart: %w", err)
 	}
@@ -120,49 +120,6 @@ func waitForMemory(c *cluster.Cluster, idle map[string]float64) error {
 		}
 		return err
 	})
-}
-
-// revokeLeases makes sure that no key changes by itself.
-func revokeLeases(c *cluster.Cluster) error {
-	client := c.Members[0].Probe()
-	return c.WaitFor("the end of all leases", func(ctx context.Context) error {
-		list, err := client.Leases(ctx)
-		if err != nil || len(list.Leases) == 0 {
-			return err
-		}
-		for _, lease := range list.Leases {
-			// It may have ended by itself. The next list tells.
-			_, err = client.Revoke(ctx, lease.ID)
-		}
-		return errors.Join(fmt.Errorf("there were still %d leases", len(list.Leases)), err)
-	})
-}
-
-type hash struct {
-	revision, compacted int64
-	value               uint32
-}
-
-// commonHash returns the hash that all members have at a revision, or at the newest one for 0.
-func commonHash(c *cluster.Cluster, revision int64) (hash, error) {
-	var hashes [cluster.Size]hash
-	err := c.WaitFor("all members to have the same revisions", func(ctx context.Context) error {
-		for at, m := range c.Members {
-			response, err := m.Probe().HashKV(ctx, m.URL(), revision)
-			if err != nil {
-				return err
-			}
-			hashes[at] = hash{response.HashRevision, response.CompactRevision, response.Hash}
-			if hashes[at].revision != hashes[0].revision || hashes[at].compacted != hashes[0].compacted {
-				return fmt.Errorf("they have %+v", hashes[:at+1])
-			}
-		}
-		return nil
-	})
-	if err == nil && (hashes[1] != hashes[0] || hashes[2] != hashes[0]) {
-		err = fmt.Errorf("the members differ in HashKV: %+v", hashes)
-	}
-	return hashes[0], err
 }
 
 func killAndStart(c *cluster.Cluster) error {

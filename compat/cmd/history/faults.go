@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"slices"
 	"strings"
 	"time"
 
@@ -16,30 +15,6 @@ import (
 // deadline of a client that waits long.
 const longOutage = 10 * time.Second
 
-// kind is a kind of fault. Member.Heal ends each of them.
-type kind struct {
-	name   string
-	inject func(victim *cluster.Member, others []*cluster.Member) error
-}
-
-var (
-	kill      = kind{"kill", alone((*cluster.Member).Kill)}
-	terminate = kind{"terminate", alone((*cluster.Member).Terminate)}
-	pause     = kind{"pause", alone((*cluster.Member).Pause)}
-	stall     = kind{"stall the disk of", alone((*cluster.Member).StallDisk)}
-	mute      = kind{"drop the responses of", alone((*cluster.Member).DropToClients)}
-	isolate   = kind{"isolate", func(m *cluster.Member, others []*cluster.Member) error {
-		return errors.Join(cut(m, others[0]), cut(m, others[1]))
-	}}
-	cutOne = kind{"cut one link of", func(m *cluster.Member, others []*cluster.Member) error {
-		return cut(m, others[0])
-	}}
-	deafen = kind{"drop the peers' packets to", func(m *cluster.Member, others []*cluster.Member) error {
-		return errors.Join(others[0].DropTo(m), others[1].DropTo(m))
-	}}
-	kinds = []kind{kill, terminate, pause, stall, mute, isolate, cutOne, deafen}
-)
-
 // Victims are roles: 0 is the leader, 1 and 2 are the followers.
 var (
 	leader    = []int{0}
@@ -48,7 +23,7 @@ var (
 )
 
 type fault struct {
-	kind    kind
+	kind    cluster.Fault
 	victims []int
 	length  time.Duration
 	// endsInKill kills the victims before the fault ends, with whatever they still had to write or send.
@@ -58,11 +33,11 @@ type fault struct {
 // opening is the beginning of each round, so that a short one has all that it needs. In the first
 // fault, the leader has writes in its log that time out, and are committed later.
 var opening = []fault{
-	{kind: pause, victims: followers, length: longOutage},
-	{kind: kill, victims: leader, length: 2 * time.Second},
-	{kind: isolate, victims: leader, length: 4 * time.Second},
-	{kind: stall, victims: leader, length: 4 * time.Second},
-	{kind: pause, victims: leader, length: 3 * time.Second},
+	{kind: cluster.Pause, victims: followers, length: longOutage},
+	{kind: cluster.Kill, victims: leader, length: 2 * time.Second},
+	{kind: cluster.Partition, victims: leader, length: 4 * time.Second},
+	{kind: cluster.Stall, victims: leader, length: 4 * time.Second},
+	{kind: cluster.Pause, victims: leader, length: 3 * time.Second},
 }
 
 // side is a cluster that can suffer faults. A take-over has two.
@@ -104,7 +79,7 @@ func (r *round) inject(f fault, s side) error {
 
 func randomFault(random *rand.Rand) fault {
 	f := fault{
-		kind:       kinds[random.IntN(len(kinds))],
+		kind:       cluster.Faults[random.IntN(len(cluster.Faults))],
 		victims:    victims[random.IntN(len(victims))],
 		length:     between(random, 100*time.Millisecond, 4*time.Second),
 		endsInKill: random.IntN(4) == 0,
@@ -112,7 +87,7 @@ func randomFault(random *rand.Rand) fault {
 	if random.IntN(5) == 0 {
 		f.length += longOutage
 	}
-	f.endsInKill = f.endsInKill && f.kind.name != kill.name && f.kind.name != terminate.name
+	f.endsInKill = f.endsInKill && !f.kind.Restarts
 	return f
 }
 
@@ -122,10 +97,10 @@ func (f fault) run(s side, clock clock) (record history.Fault, err error) {
 	if err != nil {
 		return record, err
 	}
-	byRole := append([]*cluster.Member{current}, without(s.members, current)...)
+	byRole := append([]*cluster.Member{current}, cluster.Without(s.members, current)...)
 	forVictims := func(do func(*cluster.Member, []*cluster.Member) error) (err error) {
 		for _, role := range f.victims {
-			err = errors.Join(err, do(byRole[role], without(byRole, byRole[role])))
+			err = errors.Join(err, do(byRole[role], cluster.Without(byRole, byRole[role])))
 		}
 		return err
 	}
@@ -133,11 +108,11 @@ func (f fault) run(s side, clock clock) (record history.Fault, err error) {
 	time.Sleep(clock.untilBurst() + rand.N(5*time.Millisecond))
 	record = history.Fault{Start: clock.now(), What: s.label + f.describe(byRole)}
 	announce(record)
-	if err = forVictims(f.kind.inject); err == nil {
+	if err = forVictims(f.kind.Inject); err == nil {
 		time.Sleep(f.length)
 	}
 	if f.endsInKill {
-		err = errors.Join(err, forVictims(kill.inject))
+		err = errors.Join(err, forVictims(cluster.Kill.Inject))
 	}
 	for _, m := range s.members {
 		err = errors.Join(err, m.Heal())
@@ -161,24 +136,11 @@ func (f fault) describe(byRole []*cluster.Member) string {
 		}
 		names = append(names, name)
 	}
-	text := fmt.Sprintf("%s %s for %.1f s", f.kind.name, strings.Join(names, ", "), f.length.Seconds())
+	text := fmt.Sprintf("%s %s for %.1f s", f.kind.Name, strings.Join(names, ", "), f.length.Seconds())
 	if f.endsInKill {
 		text += ", then kill"
 	}
 	return text
-}
-
-// alone adapts a fault that needs no other member.
-func alone(inject func(*cluster.Member) error) func(*cluster.Member, []*cluster.Member) error {
-	return func(m *cluster.Member, _ []*cluster.Member) error { return inject(m) }
-}
-
-func cut(a, b *cluster.Member) error {
-	return errors.Join(a.DropTo(b), b.DropTo(a))
-}
-
-func without(members []*cluster.Member, m *cluster.Member) []*cluster.Member {
-	return slices.DeleteFunc(slices.Clone(members), func(other *cluster.Member) bool { return other == m })
 }
 
 func between(random *rand.Rand, least, most time.Duration) time.Duration {

@@ -14,9 +14,9 @@ import (
 
 // whileFollowing is what etcd, and then the standby, suffer in each round.
 var whileFollowing = []fault{
-	{kind: kill, victims: leader, length: 2 * time.Second},
-	{kind: isolate, victims: leader, length: 3 * time.Second},
-	{kind: pause, victims: leader, length: 3 * time.Second},
+	{kind: cluster.Kill, victims: leader, length: 2 * time.Second},
+	{kind: cluster.Partition, victims: leader, length: 3 * time.Second},
+	{kind: cluster.Pause, victims: leader, length: 3 * time.Second},
 }
 
 // takeOver is a round that begins on etcd. The clients keep their connections and settings.

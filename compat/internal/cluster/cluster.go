@@ -268,7 +268,7 @@ func (c *Cluster) command(m *Member) []string {
 	} else if c.options.IsEtcd {
 		own = c.etcdArguments
 	}
-	return slices.Concat(program, []string{"--name", m.Name, "--data-dir", c.path(m.Name)}, c.options.Flags, own(m))
+	return slices.Concat(program, []string{"--name", m.Name, "--data-dir", m.DataDir()}, c.options.Flags, own(m))
 }
 
 func (c *Cluster) raftArguments(m *Member) []string {

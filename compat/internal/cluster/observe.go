@@ -75,8 +75,28 @@ func (m *Member) Metric(ctx context.Context, name string) (value float64, found 
 // PeakMemory returns the most resident memory, in bytes, that the running server has had since its
 // start or [Member.ResetPeakMemory].
 func (m *Member) PeakMemory() (float64, error) {
+	return m.memory("VmHWM")
+}
+
+// Memory returns the resident memory of the running server, in bytes.
+func (m *Member) Memory() (float64, error) {
+	return m.memory("VmRSS")
+}
+
+// Descriptors returns the number of open files and sockets of the running server.
+func (m *Member) Descriptors() (float64, error) {
+	open, err := os.ReadDir(m.procPath("fd"))
+	return float64(len(open)), err
+}
+
+// DataDir returns the path of the data directory.
+func (m *Member) DataDir() string {
+	return m.cluster.path(m.Name)
+}
+
+func (m *Member) memory(field string) (float64, error) {
 	status, err := os.ReadFile(m.procPath("status"))
-	match := regexp.MustCompile(`VmHWM:\s*(\d+) kB`).FindSubmatch(status)
+	match := regexp.MustCompile(field + `:\s*(\d+) kB`).FindSubmatch(status)
 	if err != nil || match == nil {
 		return 0, fmt.Errorf("%s has ended, see %s", m.Name, m.logPath())
 	}
