@@ -1,0 +1,125 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"raft/compat/internal/cluster"
+)
+
+const mebibyte = 1 << 20
+
+// judgedMin is the shortest run that has enough samples after its warm-up.
+const judgedMin = time.Hour
+
+// resource is something that a member uses. Its curve is flat if it grows by at most slack, and a
+// share of its level.
+type resource struct {
+	name, unit   string
+	slack, share float64
+	measure      func(*cluster.Member) (float64, error)
+}
+
+// The log and the other files are judged apart, or the steps of the log would hide a leak of files.
+var resources = [...]resource{
+	{"memory", "MiB", 8, 0.1, func(m *cluster.Member) (float64, error) {
+		bytes, err := m.Memory()
+		return bytes / mebibyte, err
+	}},
+	// Segments have 64 MiB, and are reused but never removed. Each start begins one, so a few restarts
+	// between two snapshots set a new record. A log that is not reused grows by a segment in six minutes.
+	{"log", "MiB", 3 * 64, 0, func(m *cluster.Member) (float64, error) { return diskUse(m, true) }},
+	// A snapshot has between five and ten minutes of history.
+	{"snapshots", "MiB", 8, 0.5, func(m *cluster.Member) (float64, error) { return diskUse(m, false) }},
+	// Each segment takes two.
+	{"descriptors", "open", 10, 0, (*cluster.Member).Descriptors},
+}
+
+// sample has each resource of each member at one time.
+type sample struct {
+	at     time.Duration
+	values [len(resources)][cluster.Size]float64
+}
+
+func takeSample(c *cluster.Cluster, at time.Duration) (s sample, err error) {
+	s.at = at
+	for kind, r := range resources {
+		for member, m := range c.Members {
+			if s.values[kind][member], err = r.measure(m); err != nil {
+				return s, err
+			}
+		}
+	}
+	return s, nil
+}
+
+func (s sample) String() string {
+	var texts []string
+	for kind, r := range resources {
+		texts = append(texts, fmt.Sprintf("%s %3.0f", r.name, s.values[kind]))
+	}
+	return strings.Join(texts, "  ")
+}
+
+// diskUse returns the mebibytes in the files of the log, or in all other files of a member.
+func diskUse(m *cluster.Member, ofLog bool) (total float64, err error) {
+	err = filepath.Walk(m.DataDir(), func(path string, file fs.FileInfo, err error) error {
+		if errors.Is(err, fs.ErrNotExist) {
+			return nil // The server has just removed it.
+		}
+		if err == nil && (filepath.Base(filepath.Dir(path)) == "wal") == ofLog {
+			total += float64(file.Size()) / mebibyte
+		}
+		return err
+	})
+	return total, err
+}
+
+// warmUp returns the time in which the curves may rise. The history needs ten minutes to reach its
+// size, and the log a few snapshots after that.
+func warmUp(duration time.Duration) time.Duration {
+	return max(duration/3, judgedMin/2)
+}
+
+// judge prints a table, and returns an error for each curve that is not flat. It compares the first
+// and the last third of the time after the warm-up. Medians ignore the peaks that faults cause.
+func judge(out io.Writer, samples []sample, duration time.Duration) (err error) {
+	start := warmUp(duration)
+	third := (duration - start) / 3
+	early, late := between(samples, start, start+third), between(samples, duration-third, duration)
+	if len(early) == 0 || len(late) == 0 {
+		return errors.New("there are too few samples after the warm-up")
+	}
+	fmt.Fprintf(out, "%-22s %8s %8s %8s\n", "median", "early", "late", "limit")
+	for kind, r := range resources {
+		for member := range cluster.Size {
+			before, after := median(early, kind, member), median(late, kind, member)
+			limit := before*(1+r.share) + r.slack
+			name := fmt.Sprintf("%s of n%d", r.name, member+1)
+			fmt.Fprintf(out, "%-22s %8.1f %8.1f %8.1f %s\n", name, before, after, limit, r.unit)
+			if after > limit {
+				err = errors.Join(err, fmt.Errorf("not flat: %s, from %.1f to %.1f %s", name, before, after, r.unit))
+			}
+		}
+	}
+	return err
+}
+
+func between(samples []sample, from, to time.Duration) []sample {
+	return slices.DeleteFunc(slices.Clone(samples), func(s sample) bool { return s.at < from || s.at > to })
+}
+
+func median(samples []sample, kind, member int) float64 {
+	var values []float64
+	for _, s := range samples {
+		values = append(values, s.values[kind][member])
+	}
+	slices.Sort(values)
+	return values[len(values)/2]
+}
