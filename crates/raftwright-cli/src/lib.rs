@@ -16,6 +16,7 @@ mod input;
 pub mod local_cluster;
 mod offline;
 pub mod output;
+mod overview;
 mod program;
 pub mod secret;
 mod source;

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use std::{env, mem};
 
 use clap::error::ErrorKind;
-use clap::{CommandFactory, Parser, ValueEnum};
+use clap::{CommandFactory, FromArgMatches, Parser, ValueEnum};
 
 use crate::classic::Classic;
 use crate::commands::{Command, MoreCommands};
@@ -18,6 +18,7 @@ use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::host::environment::or_variable;
 use crate::output::{Format, Printer};
+use crate::overview::with_overview;
 use crate::usage;
 
 const USAGE: &str = "raft <COMMAND> [OPTIONS]
@@ -89,7 +90,7 @@ impl<More: MoreCommands> Cli<More> {
     pub fn run(self, output: Printer) -> Result<ExitCode, Problem> {
         let Self { command, secret_file, .. } = self.without_classic_flags()?;
         let Some(command) = command else {
-            let _ = Self::command().print_help();
+            let _ = with_overview(Self::command()).print_help();
             return Ok(Exit::Usage.into());
         };
         command.run(&Context { output, secret_file, definition: Self::command })?;
@@ -103,7 +104,12 @@ pub fn main<More: MoreCommands>() -> ExitCode {
     if args.first().is_some_and(|program| Path::new(program).ends_with("etcd")) {
         args.insert(1, "etcd".into());
     }
-    let cli = match Cli::<More>::try_parse_from(args) {
+    let mut definition = Cli::<More>::command();
+    if !args.iter().any(|arg| arg == "--help") {
+        definition = with_overview(definition);
+    }
+    let matches = definition.try_get_matches_from(args);
+    let cli = match matches.and_then(|matches| Cli::<More>::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => return report_parse_error(&error, &Cli::<More>::command()),
     };

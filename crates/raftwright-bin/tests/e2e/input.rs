@@ -64,14 +64,35 @@ fn requested_help_is_printed_on_standard_output() {
     let scene = Scene::new();
     let bare = typed(&scene, "").exits(2);
     assert_eq!(bare.err, "", "the same help, on standard output");
-    for line in ["-h", "--help"] {
+    for line in ["-h", "--h", "--help"] {
         let help = typed(&scene, line).exits(0);
         assert_eq!(help.err, "");
-        for named in ["-c", "-p", "-C", "-m", "-S", "addserver", "removeserver", "Exit codes"] {
+        for named in ["-c", "-p", "-C", "-m", "-S", "addserver", "removeserver"] {
             assert!(help.out.contains(named), "{line} lacks {named}: {}", help.out);
-            assert!(bare.out.contains(named), "bare raft lacks {named}: {}", bare.out);
         }
+        assert_eq!(help.out == bare.out, line != "--help", "{line}: {}", help.out);
     }
+    let details = typed(&scene, "--help").out;
+    assert!(details.contains("Classic flags:") && details.contains("Exit codes:"), "{details}");
+}
+
+#[test]
+fn the_short_help_fits_one_screen_and_has_each_command_in_one_group() {
+    let scene = Scene::new();
+    let short = typed(&scene, "-h").exits(0).out;
+    // The last line is for the prompt.
+    assert!(short.lines().count() < 24 && short.lines().all(|line| line.len() <= 80), "{short}");
+
+    let groups = short.split("\n\n").nth(2).expect("the groups").lines();
+    let names = groups.map(|line| line.trim_start().split_once("  ").expect("a title").1);
+    let mut grouped: Vec<_> = names.flat_map(str::split_whitespace).collect();
+    let long = typed(&scene, "--help").exits(0).out;
+    let list = long.split("\n\n").find_map(|part| part.strip_prefix("Commands:\n"));
+    let rows = list.expect("the commands").lines().filter(|line| !line.starts_with("   "));
+    let mut all: Vec<_> = rows.filter_map(|line| line.split_whitespace().next()).collect();
+    grouped.sort_unstable();
+    all.sort_unstable();
+    assert_eq!(grouped, all, "see GROUPS in raftwright-cli/src/overview.rs");
 }
 
 #[test]
