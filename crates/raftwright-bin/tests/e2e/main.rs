@@ -39,6 +39,7 @@ mod peers;
 mod readme;
 mod reads;
 mod recovery;
+mod released;
 mod result;
 mod retries;
 mod revisions;

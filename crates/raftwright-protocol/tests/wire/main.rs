@@ -2,7 +2,8 @@
 //! unknown input.
 //!
 //! `UPDATE_GOLDENFILES=1 cargo test -p raftwright-protocol --test wire` writes the golden bytes again.
-//! Servers of other versions would have to understand every difference.
+//! Servers of other versions would have to understand every difference. The files in `released/` are copies of
+//! the golden bytes at each release. Nothing writes them, and they never change.
 #![allow(missing_docs)]
 
 mod samples;
@@ -21,9 +22,10 @@ use raftwright_protocol::wire::{
 use samples::{ENTRY, all_frames, bytes_of, decode, decoder, demoting, membership, replacing};
 
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/wire_golden.txt");
+const RELEASED: &[&str] = &[include_str!("released/0.3.0.txt")];
 
-#[test]
-fn the_bytes_never_change() {
+/// Returns a line with the name and the bytes of each sample.
+fn encoded_samples() -> String {
     let mut found = String::new();
     for (name, frame) in all_frames() {
         writeln!(found, "{name}: {}", hex(&bytes_of(&frame))).expect("a string takes all");
@@ -31,6 +33,12 @@ fn the_bytes_never_change() {
     for whole in [membership(), replacing(), demoting()] {
         writeln!(found, "membership: {}", hex(&encode_membership(&whole))).expect("as above");
     }
+    found
+}
+
+#[test]
+fn the_bytes_never_change() {
+    let found = encoded_samples();
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
         std::fs::write(GOLDEN, &found).expect("a writable golden file");
     }
@@ -39,6 +47,20 @@ fn the_bytes_never_change() {
         assert_eq!(found, golden);
     }
     assert_eq!(found.lines().count(), golden.lines().count());
+}
+
+#[test]
+fn the_frames_of_each_release_keep_their_meaning() {
+    let today = encoded_samples();
+    for line in RELEASED.iter().flat_map(|file| file.lines()) {
+        let bytes = unhex(line.rsplit_once(' ').expect("a name and bytes").1);
+        // A report is JSON, and may gain fields.
+        if bytes.windows(2).any(|pair| pair == b"{\"") {
+            assert!(matches!(decode(&bytes), Ok(Some(_))), "no longer understood: {line}");
+        } else {
+            assert!(today.lines().any(|same| same == line), "no sample has these bytes: {line}");
+        }
+    }
 }
 
 #[test]
@@ -56,10 +78,13 @@ fn the_stored_code_is_that_of_the_proto_file() {
 fn the_hello_of_a_development_version_offers_no_format() {
     let old = "390000000100000000000000000000009c8d603f390000000a040801100110021a121a1000000000\
                000000000000000000000000221b08021210000000000000000000000000000000221a053a39393932";
-    let byte = |at| u8::from_str_radix(&old[at..at + 2], 16).expect("hexadecimal");
-    let bytes: Vec<u8> = (0..old.len()).step_by(2).map(byte).collect();
-    let Ok(Some(Frame::Hello(hello))) = decode(&bytes) else { panic!("no hello") };
+    let Ok(Some(Frame::Hello(hello))) = decode(&unhex(old)) else { panic!("no hello") };
     assert_eq!(hello.protocol.max, 0);
+}
+
+fn unhex(text: &str) -> Vec<u8> {
+    let byte = |at| u8::from_str_radix(&text[at..at + 2], 16).expect("hexadecimal");
+    (0..text.len()).step_by(2).map(byte).collect()
 }
 
 fn hex(bytes: &[u8]) -> String {
