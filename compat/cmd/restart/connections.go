@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -116,7 +115,7 @@ func checkRemoved(s settings, c *cluster.Cluster) error {
 	if err != nil {
 		return err
 	}
-	members := append(others(c, leader), leader)
+	members := append(cluster.Without(c.Members, leader), leader)
 	client, err := newCountingClient(c, members...)
 	if err != nil {
 		return err
@@ -193,10 +192,6 @@ func expectEvent(stream pb.Watch_WatchClient, value string) error {
 		err = fmt.Errorf("expected the event of the put, got %.200s", response)
 	}
 	return err
-}
-
-func others(c *cluster.Cluster, member *cluster.Member) []*cluster.Member {
-	return slices.DeleteFunc(slices.Clone(c.Members), func(m *cluster.Member) bool { return m == member })
 }
 
 // poll waits for a condition. It returns false if the context ends first.

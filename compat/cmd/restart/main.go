@@ -53,6 +53,7 @@ func run() error {
 	flags.IntVar(&s.rounds, "rounds", 1, "number of rolling restarts, each of both followers and twice of the leader")
 	flags.DurationVar(&s.idle, "idle", 6*time.Second, "time for which idle connections must stay open")
 	flags.DurationVar(&s.timeout, "timeout", cluster.Timeout, "time after which a call counts as unanswered")
+	previous := flags.String("previous", "", "program of the previous release; checks a rolling upgrade from it, and nothing else")
 	options, err := cluster.ParseArguments(flags, usage)
 	if err != nil {
 		return err
@@ -63,6 +64,9 @@ func run() error {
 	}
 	if err := cluster.Isolate(); err != nil {
 		return fmt.Errorf("cannot create namespaces: %w", err)
+	}
+	if *previous != "" {
+		return checkUpgrade(s, options, *previous)
 	}
 	var errs []error
 	for _, options.Access = range []cluster.Access{cluster.Plain, cluster.Password, cluster.Certificate} {

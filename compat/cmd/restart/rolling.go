@@ -10,6 +10,16 @@ import (
 
 // checkRollingRestart restarts one member at a time, as the guide for upgrades says, under load.
 func checkRollingRestart(s settings, c *cluster.Cluster) error {
+	return underLoad(s, c, func(load *load) (err error) {
+		for round := 0; round < s.rounds && err == nil; round++ {
+			err = restartAll(c, load)
+		}
+		return err
+	})
+}
+
+// underLoad does some work while a client calls all members, and returns all that went wrong.
+func underLoad(s settings, c *cluster.Cluster, work func(*load) error) error {
 	client, err := c.Client(c.Members...)
 	if err != nil {
 		return err
@@ -19,10 +29,7 @@ func checkRollingRestart(s settings, c *cluster.Cluster) error {
 	if err != nil {
 		return err
 	}
-	for round := 0; round < s.rounds && err == nil; round++ {
-		err = restartAll(c, load)
-	}
-	return errors.Join(err, load.finish(), c.CheckAlive())
+	return errors.Join(work(load), load.finish(), c.CheckAlive())
 }
 
 // restartAll restarts both followers, the leader, and then its successor.
@@ -31,7 +38,7 @@ func restartAll(c *cluster.Cluster, load *load) error {
 	if err != nil {
 		return err
 	}
-	for _, m := range others(c, leader) {
+	for _, m := range cluster.Without(c.Members, leader) {
 		if err := restart(c, load, m, "follower"); err != nil {
 			return err
 		}

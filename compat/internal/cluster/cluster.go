@@ -256,13 +256,18 @@ func (c *Cluster) createUser() error {
 	if c.options.IsEtcd || c.options.Access != Certificate {
 		return nil
 	}
-	return run(c.options.Program, "user", "set", clientName, "--role", "root", "--timeout", Timeout.String(),
-		"--secret-file", c.path("secret"), "--endpoints", c.list((*Member).peerAddress))
+	return c.Run(c.options.Program, "user", "set", clientName, "--role", "root")
+}
+
+// Run runs a command of a program raft as a client of this cluster.
+func (c *Cluster) Run(command ...string) error {
+	return run(append(command, "--timeout", Timeout.String(),
+		"--secret-file", c.path("secret"), "--endpoints", c.list((*Member).peerAddress))...)
 }
 
 // command returns the command line of a server.
 func (c *Cluster) command(m *Member) []string {
-	program, own := []string{c.options.Program}, c.raftArguments
+	program, own := []string{cmp.Or(m.Program, c.options.Program)}, c.raftArguments
 	if c.source != nil {
 		program, own = c.standbyProgram(m), c.etcdArguments
 	} else if c.options.IsEtcd {

@@ -17,6 +17,7 @@ import (
 // Member is one machine with its server.
 type Member struct {
 	Name    string
+	Program string // what the next start runs, if not the program of the cluster
 	index   int
 	cluster *Cluster
 	probe   *clientv3.Client
