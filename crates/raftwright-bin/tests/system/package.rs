@@ -25,10 +25,17 @@ pub(crate) fn done(command: &mut Command) -> String {
 }
 
 /// Builds the package of the tested program in this folder. Returns its path.
-fn build(folder: &Path, name: &str) -> PathBuf {
-    let folder = folder.join(name);
-    fs::create_dir(&folder).expect("a new folder");
+fn build(folder: &Path) -> PathBuf {
     done(Command::new(in_project("packaging/build-deb")).arg(binary()).arg(folder)).into()
+}
+
+/// Builds the files of a release in a new folder, and checks the archive and the checksums.
+fn build_release(folder: &Path) {
+    done(Command::new(in_project("packaging/build-release")).arg(binary()).arg(folder));
+    let shell = |line| done(Command::new("sh").args(["-c", line]).current_dir(folder));
+    assert_eq!(shell("sha256sum --check SHA256SUMS").lines().count(), 2);
+    let version = shell("tar -xf raft-*.tar.gz && raft-*/raft --version");
+    assert_eq!(version, format!("raft {}", env!("CARGO_PKG_VERSION")));
 }
 
 /// A newly installed Debian system, with nothing but its essential packages.
@@ -69,8 +76,10 @@ fn the_package_works_in_a_new_system() {
     require_root();
     require(&programs);
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
-    let package = build(folder.path(), "first");
-    let again = build(folder.path(), "second");
+    let package = build(folder.path());
+    let release = folder.path().join("release");
+    build_release(&release);
+    let again = release.join(package.file_name().expect("a name"));
     let bytes = |path| fs::read(path).expect("a package");
     assert!(bytes(&package) == bytes(&again), "two packages of one program differ");
 
