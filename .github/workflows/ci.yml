@@ -28,6 +28,8 @@ jobs:
       - if: github.event_name != 'schedule'
         run: .ci/run
       - if: github.event_name == 'schedule'
+        uses: mamba-org/setup-micromamba@v2
+      - if: github.event_name == 'schedule'
         run: .ci/run --long
 
   advisories:
