@@ -116,11 +116,15 @@ fn a_watcher_that_does_not_read_lags() {
     slow.flush();
     slow.wait_for(raftwright_testkit::e2e::http2::DATA);
     let mut writer = Http2::open(port, 1 << 20);
-    (0..100).for_each(|_| drop(writer.ask("KV/Put", &put("busy/a", 100_000))));
-    let watchers = &top(&scene, &server.address(), &[])["watchers"];
-    assert_eq!(columns(watchers, &["prefix", "watchers"]), ["busy/ 1", "quiet/ 1"]);
-    assert!(watchers[0]["lag_revisions"].as_u64() > Some(50), "{watchers}");
-    assert_eq!(watchers[1]["lag_revisions"], 0);
+    (0..100).for_each(|_| drop(writer.ask("KV/Put", &put("busy/a", 10_000))));
+    // The watchers learn of a change a moment after its writer.
+    let mut looks = (0..1000).map(|_| top(&scene, &server.address(), &[])["watchers"].take());
+    let watchers = looks.find(|it| it[0]["lag_revisions"].as_u64() > Some(50)).expect("a lag");
+    assert_eq!(columns(&watchers, &["prefix", "watchers"]), ["busy/ 1", "quiet/ 1"]);
+    assert_eq!(
+        (&watchers[1]["prefix"], &watchers[1]["lag_revisions"]),
+        (&json!("quiet/"), &json!(0))
+    );
 }
 
 #[test]

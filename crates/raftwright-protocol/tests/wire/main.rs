@@ -64,6 +64,19 @@ fn the_frames_of_each_release_keep_their_meaning() {
 }
 
 #[test]
+fn only_an_encoded_reply_has_the_id_of_a_request() {
+    for (name, frame) in all_frames() {
+        let Frame::Reply { reply, .. } = frame else {
+            assert_eq!(frame.encode().reply_id(), None, "{name}");
+            continue;
+        };
+        for id in [0, 1, 300, u64::MAX] {
+            assert_eq!(Frame::Reply { id, reply: reply.clone() }.encode().reply_id(), Some(id));
+        }
+    }
+}
+
+#[test]
 fn the_stored_code_is_that_of_the_proto_file() {
     let generated = include_str!(concat!(env!("OUT_DIR"), "/raft.rs"));
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/proto/raft.rs");
