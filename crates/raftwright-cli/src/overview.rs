@@ -8,7 +8,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Messages", &["append", "count", "print"]),
     ("Cluster", &["server", "init", "member", "transfer", "upgrade"]),
     ("From etcd", &["etcd", "take-over", "fence"]),
-    ("Diagnosis", &["status", "why", "verify", "result", "log"]),
+    ("Diagnosis", &["status", "why", "top", "verify", "result", "log"]),
     ("Backups", &["snapshot", "recover"]),
     ("Access", &["user", "role", "audit", "secret", "join-token", "login"]),
     ("Shell", &["completions", "man"]),

@@ -103,9 +103,9 @@ impl CallCounters {
     }
 
     /// Counts the start of a call. `method` is its position in [`grpc::calls`].
-    pub(crate) fn begin_call(self: &Arc<Self>, method: usize) -> CountedCall {
+    pub(crate) fn begin_call(self: &Arc<Self>, method: usize, began: Instant) -> CountedCall {
         add(&self.methods[method].started, 1);
-        CountedCall { counters: Arc::clone(self), method, began: Instant::now(), code: CANCELED }
+        CountedCall { counters: Arc::clone(self), method, began, code: CANCELED }
     }
 
     pub(crate) const fn begin_write(&self) -> CountedWrite<'_> {

@@ -198,6 +198,13 @@ impl Terminals {
             assert_eq!(columns(&ended.out), columns(expected), "{place}: {line}: {ended:?}");
             return;
         }
+        // Its rows depend on the moment.
+        if shown.starts_with("raft top") {
+            return assert!(
+                ended.code == Some(0) || ended.err.contains("no server answers"),
+                "{place}: {ended:?}"
+            );
+        }
         let ended = ended.exits(0);
         // The leader and the ports of `raft dev` may differ.
         let any_port = shown.starts_with("raft dev ");

@@ -54,6 +54,7 @@ func takeOverSteps(c *controlPlane) []step {
 		{"one watch has got each acknowledged write once", t.finishWriter},
 		{"keys and resourceVersions are equal", t.checkKeys},
 		{"Events have kept their leases", t.checkLeases},
+		{"raft top names the API server, and agrees with etcdctl on the keys", t.checkTop},
 		{"the API server is ready", func() error {
 			return c.waitFor("the API server", func() error { return c.api.call("GET", "/readyz", "", nil) })
 		}},

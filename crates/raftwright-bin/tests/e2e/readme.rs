@@ -30,6 +30,11 @@ fn the_commands_of_the_tutorial_work_as_shown() {
 }
 
 #[test]
+fn the_commands_of_the_page_on_top_work() {
+    assert!(follow("docs/operate/top.md") >= 4);
+}
+
+#[test]
 fn the_commands_of_the_operations_guides_work_as_shown() {
     let entered = follow_in_order(&[
         "docs/operate/troubleshooting.md",

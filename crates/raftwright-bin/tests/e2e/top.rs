@@ -87,6 +87,18 @@ fn the_calls_of_all_members_and_protocols_are_counted_exactly() {
     );
     assert_eq!(all["slowest"].as_array().map(Vec::len), Some(10));
 
+    let guide = include_str!("../../../../docs/operate/top.md");
+    let rows = guide
+        .split("## JSON")
+        .nth(1)
+        .expect("a section")
+        .lines()
+        .filter(|line| line.starts_with("| `"));
+    for field in rows.flat_map(|row| row.split('`').skip(1).step_by(2)) {
+        let is_of_empty_table = ["error", "lag_revisions"].contains(&field);
+        assert!(is_of_empty_table || all.to_string().contains(&format!("\"{field}\":")), "{field}");
+    }
+
     let deeper = top(scene, address, &["--depth", "3"]);
     assert!(
         columns(&deeper["prefixes"], &["prefix", "calls"])

@@ -24,7 +24,7 @@ const fn is_separator(byte: u8) -> bool {
 
 /// Returns the length of a key up to the end of each level.
 fn level_ends(key: &[u8]) -> impl Iterator<Item = usize> {
-    (1..key.len()).filter(|at| is_separator(key[*at])).map(|at| at + 1)
+    (1..).zip(key).filter(|(end, byte)| is_separator(**byte) && *end > 1).map(|(end, _)| end)
 }
 
 /// Returns the prefix of a key: its levels, or else its first word, as `order-` of `order-17` or `user` of `user17`.
@@ -43,8 +43,10 @@ fn prefix_of(key: &[u8]) -> Cow<'_, str> {
 
 /// Returns text that has no effect on a terminal. A second call changes nothing.
 pub(super) fn printable(bytes: &[u8]) -> Cow<'_, str> {
-    if bytes.iter().all(|byte| matches!(byte, b' '..=b'~')) {
-        return String::from_utf8_lossy(bytes);
+    // Without an early exit, the compiler checks many bytes at once.
+    let is_plain = bytes.iter().fold(true, |all, byte| all & matches!(byte, b' '..=b'~'));
+    if is_plain && let Ok(text) = str::from_utf8(bytes) {
+        return text.into();
     }
     let mut text = String::new();
     let escape = |text: &mut String, bytes: &[u8]| {

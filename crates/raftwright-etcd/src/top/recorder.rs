@@ -129,6 +129,11 @@ impl Etcd {
 }
 
 impl Recording<'_> {
+    /// Returns the time of the call's arrival. A look at the clock is a quarter of a percent of a read.
+    pub(crate) fn began(&self) -> Instant {
+        self.call.began.unwrap_or_else(Instant::now)
+    }
+
     /// Notes the encoded request of a call with one request.
     pub(crate) fn set_request(&mut self, name: &str, request: &[u8]) {
         self.call.received = request.len();

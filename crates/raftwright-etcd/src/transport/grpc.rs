@@ -47,7 +47,7 @@ pub(super) async fn answer(
     body: Body,
     recording: &mut Recording<'_>,
 ) -> Result<Response, Status> {
-    let mut counted = etcd.counters.begin_call(method);
+    let mut counted = etcd.counters.begin_call(method, recording.began());
     let answered = answer_within_limits(etcd, call, headers, body, recording).await;
     match answered {
         Ok(response) if json::is_stream(call) => Ok(count_at_end(response, counted)),

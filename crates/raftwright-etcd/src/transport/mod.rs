@@ -10,6 +10,7 @@ mod streams;
 use std::io;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
 
 use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, USER_AGENT};
@@ -188,7 +189,7 @@ impl Api {
         let (etcd, path) = (self.service(self.any_service().node.user(), head), head.uri.path());
         let name = match (Protocol::of(head), grpc::call_of(path)) {
             (Protocol::Grpc, Ok((method, name))) => {
-                etcd.counters.begin_call(method).set_code(status.code as usize);
+                etcd.counters.begin_call(method, Instant::now()).set_code(status.code as usize);
                 Some(name)
             }
             _ => json::call_of(path),

@@ -19,7 +19,7 @@ const BAR: Style = AnsiColor::Cyan.on_default();
 const ROWS: usize = 10;
 
 /// Widths of the columns after the name, and of the bar for a share.
-const WIDTHS: [usize; 5] = [9, 9, 9, 8, 6];
+const WIDTHS: [usize; 5] = [8, 9, 9, 9, 6];
 const BAR_WIDTH: usize = 10;
 
 /// Size of a terminal from which on there are bars, and empty lines between the tables.
@@ -123,6 +123,12 @@ impl Layout {
             format!("{:name_width$}{}", cut(name, name_width), cells.collect::<String>())
         };
         for Section { title, headings, rows } in &sections {
+            let name_width = line_width.saturating_sub(cells_width(*headings));
+            let line = |name: &str, cells: [&str; 5]| {
+                let columns = cells.iter().zip(WIDTHS).skip(unused_columns(*headings));
+                let cells = columns.map(|(cell, width)| format!(" {cell:>0$}", width - 1));
+                format!("{:name_width$}{}", cut(name, name_width), cells.collect::<String>())
+            };
             lines.extend(std::iter::repeat_n(String::new(), gap));
             lines.push(format!("{HEADING}{}{HEADING:#}", line(title, *headings).trim_end()));
             for row in rows {
@@ -200,6 +206,15 @@ impl Row {
     }
 }
 
+/// Returns the number of columns that a table leaves to its names.
+fn unused_columns(headings: [&str; 5]) -> usize {
+    headings.iter().take_while(|heading| heading.is_empty()).count()
+}
+
+fn cells_width(headings: [&str; 5]) -> usize {
+    WIDTHS.iter().skip(unused_columns(headings)).sum()
+}
+
 fn summary(top: &ClusterTop) -> Vec<String> {
     let report = &top.report;
     let (total, seconds) = (report.calls.calls.total(), report.period_ms.max(1000) / 1000);
@@ -254,16 +269,16 @@ fn watcher_section(report: &Report) -> Section {
             prefix => format!("{}  {}", escaped(prefix), describe_client(&watched.client)),
         },
         cells: [
+            String::new(),
+            String::new(),
             lag.watchers.to_string(),
             lag.lag_revisions.to_string(),
-            String::new(),
-            String::new(),
         ],
         share: None,
     });
     Section {
         title: "watched".into(),
-        headings: ["watchers", "lag", "", "", ""],
+        headings: ["", "", "watchers", "lag", ""],
         rows: rows.collect(),
     }
 }
@@ -274,15 +289,15 @@ fn slow_section(report: &Report) -> Section {
         Row {
             name: format!("{}  {}", escaped(call.trim_end()), describe_client(&slow.client)),
             cells: [
+                String::new(),
+                String::new(),
                 format_duration(slow.time_us),
                 format_age(slow.ended_ms),
-                String::new(),
-                String::new(),
             ],
             share: None,
         }
     });
-    Section { title: "slowest".into(), headings: ["time", "ago", "", "", ""], rows: rows.collect() }
+    Section { title: "slowest".into(), headings: ["", "", "time", "ago", ""], rows: rows.collect() }
 }
 
 fn draw_bar((part, whole): (u64, u64)) -> String {

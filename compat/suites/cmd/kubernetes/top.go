@@ -1,0 +1,70 @@
+package main
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+)
+
+// topRow has the fields of all tables of `raft top -o json`.
+type topRow struct {
+	Address, Agent, Prefix       string
+	Calls, Keys, Bytes, Watchers int
+}
+
+// checkTop compares what `raft top` says with what is known about this control plane.
+func (t *takeOver) checkTop() error {
+	var top struct {
+		Members                     []string
+		Clients, Prefixes, Watchers []topRow
+		Sizes                       struct {
+			Revision int
+			Prefixes []topRow
+		}
+	}
+	command := t.raft("top", "--last", "60", "--timeout", "30s", "--endpoints", t.list("%[1]s:2390"))
+	if err := t.ask(&top, append(command, "-o", "json")...); err != nil {
+		return err
+	}
+	text, err := t.nodes[0].command(append(command, "--rows", "4")...).Output()
+	if err != nil {
+		return err
+	}
+	fmt.Printf("%s", text)
+	has := func(rows []topRow, prefix string) bool {
+		return slices.ContainsFunc(rows, func(row topRow) bool { return row.Prefix == prefix })
+	}
+	isAPIServer := func(row topRow) bool { return strings.HasPrefix(row.Agent, "grpc-go/") && row.Calls > 0 }
+	switch {
+	case len(top.Members) != len(t.nodes):
+		return fmt.Errorf("only %v have reported", top.Members)
+	case !slices.ContainsFunc(top.Clients, isAPIServer):
+		return fmt.Errorf("the API server is not among the clients %v", top.Clients)
+	case !has(top.Prefixes, "/registry/leases/") || !has(top.Watchers, "/registry/pods/"):
+		return fmt.Errorf("leases are not written in %v, or pods not watched in %v", top.Prefixes, top.Watchers)
+	case !has(top.Sizes.Prefixes, "/registry/pods/"):
+		return fmt.Errorf("pods take no room in %v", top.Sizes.Prefixes)
+	}
+	var all pb.RangeResponse
+	if err := t.readKeys(&all, fmt.Sprint("--rev=", top.Sizes.Revision)); err != nil {
+		return err
+	}
+	for _, row := range top.Sizes.Prefixes {
+		// Shorter prefixes have only what no other row has.
+		if strings.Count(row.Prefix, "/") < 3 {
+			continue
+		}
+		keys, bytes := 0, 0
+		for _, kv := range all.Kvs {
+			if strings.HasPrefix(string(kv.Key), row.Prefix) {
+				keys, bytes = keys+1, bytes+36+len(kv.Key)+len(kv.Value)
+			}
+		}
+		if keys != row.Keys || bytes != row.Bytes {
+			return fmt.Errorf("%s has %d keys with %d bytes, but raft top says %+v", row.Prefix, keys, bytes, row)
+		}
+	}
+	return nil
+}
