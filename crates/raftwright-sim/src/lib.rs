@@ -11,6 +11,29 @@
 
 #![warn(clippy::disallowed_types, clippy::disallowed_methods)]
 
+/// Declares an enum whose variants have names, with the list of all of them.
+macro_rules! named_enum {
+    ($(#[$meta:meta])* pub enum $kind:ident {
+        $($(#[$own:meta])* $variant:ident = $name:literal,)*
+    }) => {
+        $(#[$meta])*
+        pub enum $kind {
+            $($(#[$own])* $variant,)*
+        }
+
+        impl $kind {
+            /// All values, in the order of their declaration.
+            pub const ALL: [Self; [$($name),*].len()] = [$(Self::$variant),*];
+
+            /// Returns the name, as on the command line and in reports.
+            #[must_use]
+            pub const fn name(self) -> &'static str {
+                match self { $(Self::$variant => $name,)* }
+            }
+        }
+    };
+}
+
 mod checkers;
 mod client;
 mod cluster;

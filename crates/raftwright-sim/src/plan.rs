@@ -31,52 +31,28 @@ pub struct Plan {
 /// Minimum number of events in the fault phase of a short run, which ends soon after them.
 pub const EVENTS_MIN: u64 = 1500;
 
-/// Worst disk damage in a run.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Storage {
-    /// Damage that a cluster must survive: a quorum keeps an intact copy of everything.
-    #[default]
-    Tolerated,
-    /// More damage than that: the cluster may stop, but must say why, and never serve wrong data.
-    Exceeded,
-}
-
-impl Storage {
-    /// Both values.
-    pub const ALL: [Self; 2] = [Self::Tolerated, Self::Exceeded];
-
-    /// Returns the name that the command line uses.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Tolerated => "tolerated",
-            Self::Exceeded => "exceeded",
-        }
+named_enum! {
+    /// Worst disk damage in a run.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+    pub enum Storage {
+        /// Damage that a cluster must survive: a quorum keeps an intact copy of everything.
+        #[default]
+        Tolerated = "tolerated",
+        /// More damage than that: the cluster may stop, but must say why, and never serve wrong data.
+        Exceeded = "exceeded",
     }
 }
 
-/// Distance between the machines, with an election timeout to match.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reach {
-    /// One room, or one city: the election timeout is one second.
-    #[default]
-    Local,
-    /// Far apart, 20 to 150 ms one way between any two places: the election timeout is 2 to 5
-    /// seconds, and the fault phase lasts longer in proportion.
-    Wide,
-}
-
-impl Reach {
-    /// Both values.
-    pub const ALL: [Self; 2] = [Self::Local, Self::Wide];
-
-    /// Returns the name that the command line uses.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Local => "local",
-            Self::Wide => "wide",
-        }
+named_enum! {
+    /// Distance between the machines, with an election timeout to match.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+    pub enum Reach {
+        /// One room, or one city: the election timeout is one second.
+        #[default]
+        Local = "local",
+        /// Far apart, 20 to 150 ms one way between any two places: the election timeout is 2 to
+        /// 5 seconds, and the fault phase lasts longer in proportion.
+        Wide = "wide",
     }
 }
 

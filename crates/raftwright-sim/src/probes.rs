@@ -7,22 +7,15 @@
 /// Declares all probes: variant, printed name, and meaning.
 macro_rules! probes {
     ($($probe:ident $name:literal $meaning:literal,)*) => {
-        /// A situation that a run may reach.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-        pub enum Probe {
-            $(#[doc = $meaning] $probe,)*
+        named_enum! {
+            /// A situation that a run may reach.
+            #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+            pub enum Probe {
+                $(#[doc = $meaning] $probe = $name,)*
+            }
         }
 
         impl Probe {
-            /// All probes, in the order of this list.
-            pub const ALL: [Self; [$($name),*].len()] = [$(Self::$probe),*];
-
-            /// Returns the name that is printed.
-            #[must_use]
-            pub const fn name(self) -> &'static str {
-                match self { $(Self::$probe => $name,)* }
-            }
-
             /// Returns the meaning of the probe.
             #[must_use]
             pub const fn meaning(self) -> &'static str {

@@ -19,66 +19,34 @@ pub(crate) use injected_faults::InjectedFaults;
 pub(crate) use leadership::LeadershipWatch;
 pub(crate) use shapes::PartitionShape;
 
-/// Fault schedule of a simulation run: the strategy that selects faults, victims and times.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Schedule {
-    /// Any fault, at any time, on any server.
-    Random,
-    /// One server after another is cut off from all others.
-    IsolateOne,
-    /// The servers are split into two halves that share one member.
-    Bridge,
-    /// Each server reaches only its neighbours, or a majority that differs from all others.
-    Ring,
-    /// Connections are cut and restored in quick succession.
-    Flap,
-    /// The leader is killed, stopped, or cut off.
-    ChaseTheLeader,
-    /// All power is cut at once, again and again, during writes.
-    CrashAll,
-    /// Members are added and removed while leadership is transferred.
-    ChurnWhileTransferring,
-    /// The leader is paused for a while, and continues as if it were still the leader.
-    PauseTheLeader,
-    /// The leader's disk hangs: another server must become leader in time.
-    SlowLeaderDisk,
-    /// The disks of a few followers hang until nothing more can be sent to them: a healthy leader
-    /// must stay.
-    FullWindow,
-}
-
-impl Schedule {
-    /// All schedules.
-    pub const ALL: [Self; 11] = [
-        Self::Random,
-        Self::IsolateOne,
-        Self::Bridge,
-        Self::Ring,
-        Self::Flap,
-        Self::ChaseTheLeader,
-        Self::CrashAll,
-        Self::ChurnWhileTransferring,
-        Self::PauseTheLeader,
-        Self::SlowLeaderDisk,
-        Self::FullWindow,
-    ];
-
-    /// Returns the name of the fault schedule, as on the command line.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Random => "random",
-            Self::IsolateOne => "isolate-one",
-            Self::Bridge => "bridge",
-            Self::Ring => "ring",
-            Self::Flap => "flap",
-            Self::ChaseTheLeader => "chase-the-leader",
-            Self::CrashAll => "crash-all",
-            Self::ChurnWhileTransferring => "churn-while-transferring",
-            Self::PauseTheLeader => "pause-the-leader",
-            Self::SlowLeaderDisk => "slow-leader-disk",
-            Self::FullWindow => "full-window",
-        }
+named_enum! {
+    /// Fault schedule of a simulation run: the strategy that selects faults, victims and times.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+    pub enum Schedule {
+        /// Any fault, at any time, on any server.
+        #[default]
+        Random = "random",
+        /// One server after another is cut off from all others.
+        IsolateOne = "isolate-one",
+        /// The servers are split into two halves that share one member.
+        Bridge = "bridge",
+        /// Each server reaches only its neighbours, or a majority that differs from all others.
+        Ring = "ring",
+        /// Connections are cut and restored in quick succession.
+        Flap = "flap",
+        /// The leader is killed, stopped, or cut off.
+        ChaseTheLeader = "chase-the-leader",
+        /// All power is cut at once, again and again, during writes.
+        CrashAll = "crash-all",
+        /// Members are added and removed while leadership is transferred.
+        ChurnWhileTransferring = "churn-while-transferring",
+        /// The leader is paused for a while, and continues as if it were still the leader.
+        PauseTheLeader = "pause-the-leader",
+        /// The leader's disk hangs: another server must become leader in time.
+        SlowLeaderDisk = "slow-leader-disk",
+        /// The disks of a few followers hang until nothing more can be sent to them: a healthy
+        /// leader must stay.
+        FullWindow = "full-window",
     }
 }
 
