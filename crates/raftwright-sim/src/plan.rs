@@ -38,7 +38,8 @@ named_enum! {
         /// Damage that a cluster must survive: a quorum keeps an intact copy of everything.
         #[default]
         Tolerated = "tolerated",
-        /// More damage than that: the cluster may stop, but must say why, and never serve wrong data.
+        /// More damage than that: the cluster may stop, but must say why, and never serve wrong
+        /// data.
         Exceeded = "exceeded",
     }
 }

@@ -122,8 +122,7 @@ impl DiskModels {
         if write.first.0 <= held && write.truncate_from.is_none() && write.count > 0 {
             return Err(format!("entry {} is written again without a cut", write.first));
         }
-        let placed = model.append_write(write)?;
-        Ok(placed)
+        model.append_write(write)
     }
 
     /// Records writes that the log confirmed as durable.

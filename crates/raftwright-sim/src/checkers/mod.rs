@@ -31,7 +31,6 @@ mod waiting_requests;
 mod watches;
 
 use std::collections::BTreeSet;
-use std::fmt;
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, Message, NodeId, Raft, Snapshot, Term, Time};
@@ -91,18 +90,13 @@ pub(crate) struct Checkers {
 }
 
 /// A broken rule of Raft or of the client interface, which ends the run as failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{checker}: {what}")]
 pub struct Violation {
     /// Checker that found it.
     pub checker: &'static str,
     /// Description of the violation.
     pub what: String,
-}
-
-impl fmt::Display for Violation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.checker, self.what)
-    }
 }
 
 /// Term and checksum of a log entry, in place of its bytes.

@@ -281,9 +281,7 @@ impl VirtualClient {
                 self.run_core(world, |core, now, outputs| core.reply(now, id, reply, outputs));
             }
             Frame::Pong { .. } => self.run_core(world, ClientCore::heard),
-            Frame::Ping { nonce } => {
-                world.send((wire, WireEnd::Dialler), Frame::Pong { nonce }.encode());
-            }
+            Frame::Ping { nonce } => self.send(world, &Frame::Pong { nonce }),
             frame => {
                 let what = format!("client {} is told {frame:?}", self.index);
                 world.checkers.fail("conversation", what);
@@ -328,6 +326,10 @@ impl VirtualClient {
         }
     }
 
+    fn send(&self, world: &mut World, frame: &Frame) {
+        self.wire.iter().for_each(|wire| world.send((*wire, WireEnd::Dialler), frame.encode()));
+    }
+
     /// Gives the client's core an input, and carries out its outputs.
     fn run_core(
         &mut self,
@@ -357,16 +359,9 @@ impl VirtualClient {
                         Request::EndSession { session } => _ = self.sessions.remove(session),
                         _ => {}
                     }
-                    if let Some(wire) = self.wire {
-                        let frame = Frame::Request { id: request, request: body };
-                        world.send((wire, WireEnd::Dialler), frame.encode());
-                    }
+                    self.send(world, &Frame::Request { id: request, request: body });
                 }
-                Output::Ping(nonce) => {
-                    if let Some(wire) = self.wire {
-                        world.send((wire, WireEnd::Dialler), Frame::Ping { nonce }.encode());
-                    }
-                }
+                Output::Ping(nonce) => self.send(world, &Frame::Ping { nonce }),
                 Output::Done(id, result) => self.finish_operation(world, id, result),
                 Output::Notice(_) => {}
             }

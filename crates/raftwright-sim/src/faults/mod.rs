@@ -220,7 +220,7 @@ impl FaultKind {
 }
 
 /// Random settings of a simulation run: its network, times, faults and number of servers.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct RunSettings {
     /// Kind of network.
     pub reach: Reach,
@@ -317,9 +317,10 @@ pub(crate) struct RunSettings {
 }
 
 /// Servers that the injected faults hit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(crate) enum Victims {
     /// Any server; the leader more often.
+    #[default]
     Any,
     /// The leader.
     Leader,
@@ -416,7 +417,6 @@ impl RunSettings {
             reach,
             t,
             schedule,
-            storage: Storage::Tolerated,
             initial_members,
             joiners: pick(random, [0, 1, 1, 2]),
             clients: pick(random, [1, 2, 3, 4]),
@@ -426,13 +426,8 @@ impl RunSettings {
             starts_within: pick(random, [t / 10, t / 10, t / 10, 2 * t]),
             initial_member_dies: random.below(2) == 0,
             fault_phase: 3 * t + pick(random, [0, 3 * t, 12 * t]) * random.below(100) / 100,
-            events_min: 0,
             fault_every: scaled(pick(random, [40, 150, 400, 1000])),
             faults,
-            rare_one_in: 0,
-            overlap_one_in: 0,
-            shared_rot_one_in: 0,
-            victims: Victims::Any,
             change_every: scaled(pick(random, [0, 300, 1000, 2000])),
             delays: Delays {
                 usual: pick(random, [3, 15, 60]),
@@ -447,23 +442,12 @@ impl RunSettings {
             window: pick(random, [(1, 1, 16), (300, 500, 4), (300, 5000, 1), (2000, 500, 4)]),
             segment_bytes_max: pick(random, [1, 1, 2, 4]) * SEGMENT_BYTES_MIN,
             few_sessions: random.below(4) == 0,
-            text_bytes_max: None,
-            snapshots: None,
-            commit_interval: None,
-            chunk_bytes: 0,
-            slow_restore: false,
-            machine_delay_max: 0,
             input_delay_max: pick(random, [0, 0, 5, 50]),
             skew: pick(random, [0, 0, 10, 50]),
             byzantine: (random.below(8) == 0).then_some(byzantine),
             minority_stays_dead: random.below(3) == 0,
             last_blackout: random.below(2) == 0,
-            mixed_versions: false,
-            has_users: false,
-            has_leases: false,
-            has_compactions: false,
-            has_invitations: false,
-            verify_interval: None,
+            ..Self::default()
         }
     }
 

@@ -75,13 +75,11 @@ impl Process {
 
     /// Runs the first snapshot job in the queue, and queues its result for the server.
     fn run_next_snapshot_job(&mut self, world: &mut World) {
-        let Some(jobs) = self.workers.as_mut().map(|workers| &mut workers.snapshots) else {
-            return;
-        };
-        let Some(job) = jobs.queue.pop_front() else { return };
+        let Some(workers) = &mut self.workers else { return };
+        let Some(job) = workers.snapshots.queue.pop_front() else { return };
         world.trace(format_args!("{} works on {job:?}", self.address));
         let discards = matches!(job, SnapshotJob::Discard(_));
-        let result = jobs.worker.run(job);
+        let result = workers.snapshots.worker.run(job);
         record_misdirected_write(world, self.index, &self.sim_disk);
         match result {
             Ok(None) if discards => world.checkers.files_discarded(self.index, &self.sim_disk),
@@ -129,16 +127,14 @@ impl Process {
     /// Ends the server's process during a snapshot job: some, all or nothing of the job takes
     /// effect.
     pub(super) fn interrupt_snapshot_job(&mut self, world: &mut World) {
-        let Some(jobs) = self.workers.as_mut().map(|workers| &mut workers.snapshots) else {
-            return;
-        };
-        let Some(job) = jobs.queue.pop_front() else { return };
+        let Some(workers) = &mut self.workers else { return };
+        let Some(job) = workers.snapshots.queue.pop_front() else { return };
         if self.sim_disk.has_stopped() || world.random.below(2) == 0 {
             return;
         }
         self.sim_disk.set_crash_point(world.random.below(OPERATIONS_MAX), FailureMode::Stop);
         // The disk stops during this job, or just after.
-        let _ended = jobs.worker.run(job);
+        let _ended = workers.snapshots.worker.run(job);
         if self.sim_disk.has_stopped() {
             world.checkers.probe(Probe::SnapshotCut);
         }

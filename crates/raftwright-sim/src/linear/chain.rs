@@ -5,7 +5,6 @@
 //! is known of the order, use [`check`](super::check()).
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 /// Outcome of a write, as its client knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,19 +34,25 @@ pub struct ClientWrite<S> {
 }
 
 /// Reason why the writes cannot have taken effect in this order.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Broken<S> {
     /// Two writes have this serial, so the order cannot be checked.
+    #[error("two writes are called {0}")]
     Ambiguous(S),
     /// The write is in the order twice.
+    #[error("{0} took effect twice")]
     Twice(S),
     /// The write is in the order, but no client sent it.
+    #[error("{0} took effect, and nobody wanted it")]
     FromNowhere(S),
     /// The write is in the order, but its client was told that it surely has no effect.
+    #[error("{0} took effect, and its client was told that it surely does not")]
     Failed(S),
     /// The write is not in the order, but its client was told that it took effect.
+    #[error("{0} was acknowledged and is lost")]
     Lost(S),
     /// The number of the write's place is not higher than that of an earlier one.
+    #[error("{serial} is at {place}, behind something that is at {before}")]
     PlaceFalls {
         /// Serial of the write.
         serial: S,
@@ -57,6 +62,7 @@ pub enum Broken<S> {
         before: u64,
     },
     /// The write was called after a later one in the order had been answered.
+    #[error("{serial} was called after {later} was answered, and stands before it")]
     TooEarly {
         /// Serial of the write.
         serial: S,
@@ -133,24 +139,4 @@ fn times<S: Ord + Clone>(order: &[ClientWrite<S>]) -> Result<(), Broken<S>> {
         }
     }
     Ok(())
-}
-
-impl<S: fmt::Display> fmt::Display for Broken<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Ambiguous(serial) => write!(f, "two writes are called {serial}"),
-            Self::Twice(serial) => write!(f, "{serial} took effect twice"),
-            Self::FromNowhere(serial) => write!(f, "{serial} took effect, and nobody wanted it"),
-            Self::Failed(serial) => {
-                write!(f, "{serial} took effect, and its client was told that it surely does not")
-            }
-            Self::Lost(serial) => write!(f, "{serial} was acknowledged and is lost"),
-            Self::PlaceFalls { serial, place, before } => {
-                write!(f, "{serial} is at {place}, behind something that is at {before}")
-            }
-            Self::TooEarly { serial, later } => {
-                write!(f, "{serial} was called after {later} was answered, and stands before it")
-            }
-        }
-    }
 }

@@ -12,7 +12,7 @@ const WAY_MIN: u64 = 20;
 const WAY_MAX: u64 = 150;
 
 /// Distribution of the message delays in the simulated network, in milliseconds.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Delays {
     /// Highest usual delay, in addition to the latency.
     pub usual: u64,

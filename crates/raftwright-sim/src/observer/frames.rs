@@ -125,26 +125,22 @@ impl Observer {
 
     /// Counts the kind of answer that a client received.
     fn count_answer(&mut self, answer: &Answer) {
-        match answer {
-            Answer::Registered { .. } => self.count_probe(Probe::Registered),
-            Answer::Written { .. } => self.count_probe(Probe::Written),
-            Answer::SessionEnded => self.count_probe(Probe::SessionEnded),
-            Answer::Members(_) => self.count_probe(Probe::MembersAsked),
-            Answer::Read(ReadAnswer { stale: false, .. }) => self.count_probe(Probe::ReadConfirmed),
-            Answer::Read(ReadAnswer { stale: true, .. }) => self.count_probe(Probe::ReadLocally),
-            Answer::Snapshot { .. } => self.count_probe(Probe::SnapshotAsked),
-            Answer::Report(_) => self.count_probe(Probe::StatusAsked),
-            Answer::WriteResult(WriteResult::Applied { .. }) => {
-                self.count_probe(Probe::ResultApplied)
-            }
-            Answer::WriteResult(WriteResult::Withdrawn { .. }) => {
-                self.count_probe(Probe::ResultWithdrawn)
-            }
-            Answer::UpgradeFinished { .. } => self.count_probe(Probe::UpgradeFinished),
-            Answer::Refused(refusal) => self.count_refused_request(&refusal.reason),
+        self.count_probe(match answer {
+            Answer::Registered { .. } => Probe::Registered,
+            Answer::Written { .. } => Probe::Written,
+            Answer::SessionEnded => Probe::SessionEnded,
+            Answer::Members(_) => Probe::MembersAsked,
+            Answer::Read(ReadAnswer { stale: false, .. }) => Probe::ReadConfirmed,
+            Answer::Read(ReadAnswer { stale: true, .. }) => Probe::ReadLocally,
+            Answer::Snapshot { .. } => Probe::SnapshotAsked,
+            Answer::Report(_) => Probe::StatusAsked,
+            Answer::WriteResult(WriteResult::Applied { .. }) => Probe::ResultApplied,
+            Answer::WriteResult(WriteResult::Withdrawn { .. }) => Probe::ResultWithdrawn,
+            Answer::UpgradeFinished { .. } => Probe::UpgradeFinished,
+            Answer::Refused(refusal) => return self.count_refused_request(&refusal.reason),
             // Changes and transfers are counted when the client gets the answer.
-            _ => {}
-        }
+            _ => return,
+        });
     }
 
     /// Counts an answer to a forwarded request. A client that sent a write over two ways waits for
@@ -193,58 +189,38 @@ struct FrameDescription {
     idle: bool,
 }
 
-impl FrameDescription {
-    /// Describes a frame by the same text in both forms, long and brief.
-    fn new(text: impl Into<String>) -> Self {
-        let text = text.into();
-        Self { brief: text.clone(), text, idle: false }
-    }
-
-    /// Describes a routine frame, which diagrams leave out.
-    fn routine(text: impl Into<String>) -> Self {
-        Self { idle: true, ..Self::new(text) }
-    }
-}
-
 /// Describes a frame for the trace of a simulation run.
 fn describe_frame(frame: &Frame) -> FrameDescription {
-    match frame {
-        Frame::Hello(hello) => FrameDescription::routine(format!("Hello as {:?}", hello.role)),
-        Frame::Welcome(_) => FrameDescription::routine("Welcome"),
-        Frame::Refused(refused) => FrameDescription::new(format!("Refused {:?}", refused.reason)),
-        Frame::Bootstrap(_) => FrameDescription::new("Bootstrap"),
-        Frame::Admit(admit) => FrameDescription::new(format!("Admit {}", admit.id)),
-        Frame::Message(message) => match &message.content {
-            PeerContent::Whole(message) => FrameDescription {
-                text: message.to_string(),
-                brief: describe_message_briefly(message),
-                idle: matches!(message, Message::AppendEntries(_)),
-            },
-            PeerContent::Append(head, _) => describe_append(head),
-        },
-        Frame::Request { request, .. } => FrameDescription::new(describe_request(request)),
-        Frame::Forward { request, .. } => {
-            FrameDescription::new(format!("Forward {}", describe_request(request)))
+    let (text, idle) = match frame {
+        Frame::Message(message) => {
+            return match &message.content {
+                PeerContent::Whole(message) => FrameDescription {
+                    text: message.to_string(),
+                    brief: describe_message_briefly(message),
+                    idle: matches!(message, Message::AppendEntries(_)),
+                },
+                PeerContent::Append(head, _) => describe_append(head),
+            };
         }
-        Frame::Reply { reply, .. } => FrameDescription::new(describe_answer(&reply.answer)),
+        Frame::Hello(hello) => (format!("Hello as {:?}", hello.role), true),
+        Frame::Welcome(_) => ("Welcome".into(), true),
+        Frame::Refused(refused) => (format!("Refused {:?}", refused.reason), false),
+        Frame::Bootstrap(_) => ("Bootstrap".into(), false),
+        Frame::Admit(admit) => (format!("Admit {}", admit.id), false),
+        Frame::Request { request, .. } => (describe_request(request), false),
+        Frame::Forward { request, .. } => (format!("Forward {}", describe_request(request)), false),
+        Frame::Reply { reply, .. } => (describe_answer(&reply.answer), false),
         Frame::ForwardReply { reply, .. } => {
-            FrameDescription::new(format!("ForwardReply {}", describe_answer(&reply.answer)))
+            (format!("ForwardReply {}", describe_answer(&reply.answer)), false)
         }
-        Frame::SnapshotOffer { info, .. } => {
-            FrameDescription::new(format!("SnapshotOffer {}", info.id))
-        }
-        Frame::SnapshotWant { offset } => {
-            FrameDescription::routine(format!("SnapshotWant {offset}"))
-        }
-        Frame::SnapshotChunk { offset, .. } => {
-            FrameDescription::routine(format!("SnapshotChunk {offset}"))
-        }
-        Frame::SnapshotAnswer(answer) => {
-            FrameDescription::new(format!("SnapshotAnswer {answer:?}"))
-        }
-        Frame::Ping { .. } => FrameDescription::routine("Ping"),
-        Frame::Pong { .. } => FrameDescription::routine("Pong"),
-    }
+        Frame::SnapshotOffer { info, .. } => (format!("SnapshotOffer {}", info.id), false),
+        Frame::SnapshotWant { offset } => (format!("SnapshotWant {offset}"), true),
+        Frame::SnapshotChunk { offset, .. } => (format!("SnapshotChunk {offset}"), true),
+        Frame::SnapshotAnswer(answer) => (format!("SnapshotAnswer {answer:?}"), false),
+        Frame::Ping { .. } => ("Ping".into(), true),
+        Frame::Pong { .. } => ("Pong".into(), true),
+    };
+    FrameDescription { brief: text.clone(), text, idle }
 }
 
 /// Describes an `AppendEntries` message by its header.

@@ -177,15 +177,13 @@ impl Observer {
                     self.count_probe(Probe::VoteForTransfer);
                 }
             }
-            Message::PreVoteResponse(answer) => match answer.refusal {
-                None => self.count_probe(Probe::PreVoteGranted),
-                Some(VoteRefusal::StaleTerm) => self.count_probe(Probe::PreVoteStale),
-                Some(VoteRefusal::LogBehind { .. }) => self.count_probe(Probe::PreVoteBehind),
-                Some(VoteRefusal::LeaderAlive { .. }) => {
-                    self.count_probe(Probe::PreVoteLeaderAlive)
-                }
-                Some(VoteRefusal::AlreadyVoted { .. }) => {}
-            },
+            Message::PreVoteResponse(answer) => self.count_probe(match answer.refusal {
+                None => Probe::PreVoteGranted,
+                Some(VoteRefusal::StaleTerm) => Probe::PreVoteStale,
+                Some(VoteRefusal::LogBehind { .. }) => Probe::PreVoteBehind,
+                Some(VoteRefusal::LeaderAlive { .. }) => Probe::PreVoteLeaderAlive,
+                Some(VoteRefusal::AlreadyVoted { .. }) => return,
+            }),
             Message::RequestVoteResponse(answer) => self.count_probe(match answer.refusal {
                 None => Probe::VoteGranted,
                 Some(VoteRefusal::StaleTerm) => Probe::VoteStale,
