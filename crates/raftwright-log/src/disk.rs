@@ -167,12 +167,6 @@ impl RealDisk {
         Self::open_existing(root.into(), true)
     }
 
-    /// Returns the path of the directory.
-    #[must_use]
-    pub fn root(&self) -> &Path {
-        &self.root
-    }
-
     fn open_existing(root: PathBuf, read_only: bool) -> io::Result<Self> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let directory = rustix::fs::open(&root, flags, Mode::empty())?;
@@ -199,15 +193,9 @@ impl RealDisk {
         Ok(Arc::new(RealFile { file, direct, staging, read_only: self.read_only }))
     }
 
-    #[cfg(target_os = "linux")]
     fn open_direct(&self, name: &str) -> Option<File> {
         let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::DIRECT;
         rustix::fs::openat(&self.directory, name, flags, Mode::empty()).ok().map(File::from)
-    }
-
-    #[cfg(not(target_os = "linux"))]
-    fn open_direct(&self, _name: &str) -> Option<File> {
-        None
     }
 
     fn open_dir(&self, name: &str) -> io::Result<OwnedFd> {

@@ -1,6 +1,5 @@
 //! Errors of opening, writing and reading. Every message says what failed and why.
 
-use std::fmt;
 use std::io;
 use std::path::PathBuf;
 
@@ -15,7 +14,7 @@ const TOO_OLD: &str =
 pub enum OpenError {
     /// Durable data is damaged. It is never repaired silently, because the part to cut away could
     /// be what a client was promised.
-    #[error("{}: damaged at byte {offset}: {what}{}", file.display(), IndexRange(*first, *last))]
+    #[error("{}: damaged at byte {offset}: {what}{}", file.display(), affected_indexes(*first, *last))]
     Damaged {
         /// Damaged file.
         file: PathBuf,
@@ -47,7 +46,7 @@ pub enum OpenError {
         bytes: u64,
     },
     /// Another process holds the lock on the directory.
-    #[error("{}: in use by {}", path.display(), HolderText(*pid, address.as_deref()))]
+    #[error("{}: in use by {}", path.display(), holder_text(*pid, address.as_deref()))]
     Locked {
         /// Lock file.
         path: PathBuf,
@@ -279,29 +278,21 @@ fn names(found: &[String]) -> String {
     found.iter().map(|name| name.escape_debug().to_string()).collect::<Vec<_>>().join(", ")
 }
 
-struct IndexRange(Option<Index>, Option<Index>);
-
-impl fmt::Display for IndexRange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (self.0, self.1) {
-            (Some(first), Some(last)) if first < last => {
-                write!(f, " (log indexes {first} to {last})")
-            }
-            (Some(first), Some(_)) => write!(f, " (log index {first})"),
-            (Some(first), None) => write!(f, " (log indexes from {first} on)"),
-            (None, _) => Ok(()),
-        }
+/// Describes the log indexes that damage affects, as the end of a message.
+fn affected_indexes(first: Option<Index>, last: Option<Index>) -> String {
+    match (first, last) {
+        (Some(first), Some(last)) if first < last => format!(" (log indexes {first} to {last})"),
+        (Some(first), Some(_)) => format!(" (log index {first})"),
+        (Some(first), None) => format!(" (log indexes from {first} on)"),
+        (None, _) => String::new(),
     }
 }
 
-struct HolderText<'a>(Option<u32>, Option<&'a str>);
-
-impl fmt::Display for HolderText<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (self.0, self.1) {
-            (Some(pid), Some(address)) => write!(f, "process {pid}, which serves {address}"),
-            (Some(pid), None) => write!(f, "process {pid}"),
-            _ => write!(f, "another process"),
-        }
+/// Describes the process that holds the lock.
+fn holder_text(pid: Option<u32>, address: Option<&str>) -> String {
+    match (pid, address) {
+        (Some(pid), Some(address)) => format!("process {pid}, which serves {address}"),
+        (Some(pid), None) => format!("process {pid}"),
+        _ => "another process".into(),
     }
 }

@@ -113,12 +113,7 @@ impl NodeFile {
             NodeState::Member(identity) => ("member", Some(identity), None),
             NodeState::Removed(identity, at) => ("removed", Some(identity), Some(*at)),
         };
-        let mut line = |key: &str, value: String| {
-            text.push_str(key);
-            text.push(' ');
-            text.push_str(&value);
-            text.push('\n');
-        };
+        let mut line = |key: &str, value: String| text += &format!("{key} {value}\n");
         if let Some(state_machine) = &self.state_machine {
             line("state-machine", check_state_machine_name(state_machine)?);
         }

@@ -64,34 +64,30 @@ impl ShownMark {
 
     /// Opens the file SHOWN; creates it anew if it is unusable.
     pub(crate) fn open(disk: &dyn Disk, cluster: u128) -> io::Result<(Self, Shown)> {
-        let file = match disk.open(SHOWN_NAME) {
-            Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Self::recreate_shown_file(
-                    disk,
-                    cluster,
-                    format!("{SHOWN_NAME} is missing"),
-                );
+        Ok(match Self::find(disk, cluster)? {
+            Ok(mark @ Self { index, .. }) => (mark, Shown::At(index)),
+            Err(what) => {
+                let file = Self::create(disk, cluster)?;
+                (Self { file, cluster, index: Index(0), turn: 0 }, Shown::Lost(what))
             }
-            Err(error) => return Err(error),
-        };
-        match read(&*file, cluster)? {
-            Ok((index, turn)) => Ok((Self { file, cluster, index, turn }, Shown::At(index))),
-            Err(what) => Self::recreate_shown_file(disk, cluster, what),
-        }
+        })
     }
 
     /// Reads from the file SHOWN up to which log index lines were printed, without changing
     /// anything.
     pub(crate) fn read_shown_index(disk: &dyn Disk, cluster: u128) -> io::Result<Shown> {
+        Ok(Self::find(disk, cluster)?.map_or_else(Shown::Lost, |mark| Shown::At(mark.index)))
+    }
+
+    /// Returns the mark in the file, or the reason why it is lost.
+    fn find(disk: &dyn Disk, cluster: u128) -> io::Result<Result<Self, String>> {
         let file = match disk.open(SHOWN_NAME) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Ok(Shown::Lost(format!("{SHOWN_NAME} is missing")));
+                return Ok(Err(format!("{SHOWN_NAME} is missing")));
             }
             opened => opened?,
         };
-        let read = read(&*file, cluster)?;
-        Ok(read.map_or_else(Shown::Lost, |(index, _)| Shown::At(index)))
+        Ok(read(&*file, cluster)?.map(|(index, turn)| Self { file, cluster, index, turn }))
     }
 
     /// Creates the file SHOWN with index 0: no lines were printed.
@@ -103,15 +99,6 @@ impl ShownMark {
         file.write_at(&[&copy], COPY_DISTANCE)?;
         disk.rename(SHOWN_TEMPORARY_NAME, SHOWN_NAME)?;
         Ok(file)
-    }
-
-    fn recreate_shown_file(
-        disk: &dyn Disk,
-        cluster: u128,
-        what: String,
-    ) -> io::Result<(Self, Shown)> {
-        let file = Self::create(disk, cluster)?;
-        Ok((Self { file, cluster, index: Index(0), turn: 0 }, Shown::Lost(what)))
     }
 }
 

@@ -165,9 +165,7 @@ impl BlockHeader {
 }
 
 fn header_crc(bytes: &[u8; BLOCK_HEADER_BYTES], offset: u64) -> u32 {
-    let crc = crc32c::crc32c(&bytes[..CRC_AT]);
-    let crc = crc32c::crc32c_append(crc, &bytes[CRC_AT + 4..]);
-    crc32c::crc32c_append(crc, &offset.to_le_bytes())
+    crc32c::crc32c_append(le::crc_without(bytes, CRC_AT), &offset.to_le_bytes())
 }
 
 #[cfg(test)]

@@ -200,7 +200,7 @@ pub(crate) fn encode_entry_into(
     le::put_u64(&mut header, 16, term.0);
     le::put_u32(&mut header, 24, payload_crc);
     header[28] = kind.0;
-    let header_crc = header_crc(&header);
+    let header_crc = le::crc_without(&header, 4);
     le::put_u32(&mut header, 4, header_crc);
 
     out.reserve(encoded_len(length));
@@ -301,7 +301,7 @@ pub(crate) fn decode_entry_header(bytes: &[u8], at: usize) -> Result<EntryHeader
     let Some(header) = rest.first_chunk::<ENTRY_HEADER_BYTES>() else {
         return Err(EntryError::Short { at });
     };
-    if header_crc(header) != le::u32_at(header, 4) {
+    if le::crc_without(header, 4) != le::u32_at(header, 4) {
         return Err(EntryError::HeaderChecksum { at });
     }
     let index = Index(le::u64_at(header, 8));
@@ -324,9 +324,4 @@ pub(crate) fn decode_entry_header(bytes: &[u8], at: usize) -> Result<EntryHeader
     }
     let (kind, flags) = (Kind(header[28]), header[29]);
     Ok(EntryHeader { index, term, kind, flags, encoded_len: encoded_len(length) })
-}
-
-/// Returns the checksum of a log entry's header, which covers all of it but the checksum itself.
-fn header_crc(header: &[u8; ENTRY_HEADER_BYTES]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&header[..4]), &header[8..])
 }

@@ -32,6 +32,11 @@ pub(crate) fn put_u128(bytes: &mut [u8], at: usize, value: u128) {
     put(bytes, at, &value.to_le_bytes());
 }
 
+/// Returns the checksum of a header, without the four bytes at `at` that store it.
+pub(crate) fn crc_without(bytes: &[u8], at: usize) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(&bytes[..at]), &bytes[at + 4..])
+}
+
 fn array_at<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     let mut raw = [0; N];
     raw.copy_from_slice(&bytes[at..at + N]);

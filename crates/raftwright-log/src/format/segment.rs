@@ -254,9 +254,7 @@ pub(crate) fn decode_peers(table: &[u8]) -> Vec<PeerBoot> {
 /// Returns the checksum of a segment header's page, without its checksum field, and of the page's
 /// offset.
 fn page_crc(page: &[u8; PAGE_BYTES], offset: u64) -> u32 {
-    let crc = crc32c::crc32c(&page[..CRC_AT]);
-    let crc = crc32c::crc32c_append(crc, &page[CRC_AT + 4..]);
-    crc32c::crc32c_append(crc, &offset.to_le_bytes())
+    crc32c::crc32c_append(le::crc_without(page, CRC_AT), &offset.to_le_bytes())
 }
 
 #[cfg(test)]

@@ -308,7 +308,8 @@ pub(crate) fn replay_segment(
 pub(crate) fn find_segments(disk: &dyn Disk, owner: &LogOwner) -> Result<SegmentSet, OpenError> {
     let mut segments = Vec::new();
     for (number, name) in list_segments(disk)? {
-        segments.push(load_segment(disk, number, &name, owner)?);
+        let file = disk.open(&name).map_err(|source| io_error(disk, &name, "open", source))?;
+        segments.push(load_and_check_segment(disk, number, &name, file, owner)?);
     }
     let mut by_seq = BTreeMap::new();
     for (at, segment) in segments.iter().enumerate() {
@@ -376,16 +377,6 @@ fn list_segments(disk: &dyn Disk) -> Result<BTreeMap<u32, String>, OpenError> {
     let names = disk.list(WAL_DIR).map_err(|source| io_error(disk, WAL_DIR, "list", source))?;
     let numbers = names.iter().filter_map(|name| segment_number(name));
     Ok(numbers.map(|number| (number, segment_name(number))).collect())
-}
-
-fn load_segment(
-    disk: &dyn Disk,
-    number: u32,
-    name: &str,
-    owner: &LogOwner,
-) -> Result<FoundSegment, OpenError> {
-    let file = disk.open(name).map_err(|source| io_error(disk, name, "open", source))?;
-    load_and_check_segment(disk, number, name, file, owner)
 }
 
 /// Reads the header of a segment file and checks that the segment belongs to this member's log.

@@ -77,7 +77,7 @@ pub(crate) struct LogTail {
     /// Number of the last block that is proven durable.
     pub(crate) proven_seq: u64,
     /// The same, proven by the blocks of this segment alone, without its header.
-    own_proof: u64,
+    pub(super) own_proof: u64,
     /// Number of the next segment file, if a SEAL block at the end names it.
     pub(crate) successor: Option<u32>,
 }
@@ -159,11 +159,8 @@ impl Replay {
     pub(crate) fn recovered(&self, boot: Boot) -> RecoveredLog {
         let Self { state, memberships, tail_ambiguous, notes, .. } = self;
         RecoveredLog {
-            is_start_uncounted: false,
             hard_state: state.hard_state,
             start: state.start(),
-            snapshot: None,
-            older_snapshots: Vec::new(),
             last_index: state.last().index,
             term_starts: state.runs().to_vec(),
             commit_hint: state.commit_hint,
@@ -173,6 +170,7 @@ impl Replay {
             boot,
             tail_ambiguous: *tail_ambiguous,
             notes: notes.clone(),
+            ..RecoveredLog::default()
         }
     }
 
@@ -376,12 +374,6 @@ impl Replay {
 }
 
 impl LogTail {
-    /// Returns `true` if a block of the newest segment file proves another of its blocks durable.
-    /// The segment begins with block `base`.
-    pub(crate) fn blocks_prove_from(&self, base: u64) -> bool {
-        self.own_proof >= base
-    }
-
     fn push_block(&mut self, block: &Block<'_>, offset: u64, state: &LogState) {
         let header = &block.header;
         self.own_proof = self.own_proof.max(header.synced_seq);

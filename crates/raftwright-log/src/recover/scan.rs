@@ -79,12 +79,7 @@ impl<'a> SegmentScan<'a> {
         let length = BLOCK_HEADER_BYTES.saturating_add(header.body_len as usize);
         let body = self.read_bytes(offset, length)?.map(|bytes| &bytes[BLOCK_HEADER_BYTES..]);
         match body.filter(|body| crc32c::crc32c(body) == header.body_crc) {
-            // Looked up again to end the borrow of the failing case.
-            Some(_) => {
-                let body =
-                    self.read_bytes(offset, length)?.map(|bytes| &bytes[BLOCK_HEADER_BYTES..]);
-                Ok(Ok(Block { header, crc, body: body.unwrap_or_default() }))
-            }
+            Some(body) => Ok(Ok(Block { header, crc, body })),
             None => {
                 let what = "the block's body does not match its checksum";
                 Ok(Err(BlockFlaw { what, ambiguous: true, header: Some(header) }))

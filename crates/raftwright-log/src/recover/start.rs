@@ -126,7 +126,7 @@ impl StartupState {
         };
         let used: u64 = tail.blocks.iter().map(|block| block.bytes).sum();
         let little = used <= (header.segment_bytes / 4).min(LITTLE_BYTES_MAX);
-        let by_own_block = tail.blocks_prove_from(header.base_block_seq);
+        let by_own_block = tail.own_proof >= header.base_block_seq;
         let proven = tail.blocks.iter().rposition(|block| block.seq <= tail.proven_seq);
         // ATTEST and SEAL blocks at the very end have no contents that a copy must repeat.
         let end = tail.blocks.iter().rposition(|block| !block.mark).map_or(0, |at| at + 1);

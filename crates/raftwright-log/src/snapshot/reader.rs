@@ -243,10 +243,7 @@ impl StateReader<'_> {
                 }
                 self.leave_part()?;
             } else if self.left > 0 {
-                let next = match self.ahead.take() {
-                    Some(ahead) => Some(ahead),
-                    None => self.main.next()?.map(|(head, body)| (head.kind, head.part, body)),
-                };
+                let next = self.next_main_section()?;
                 let wanted = u32::try_from(self.part).unwrap_or(u32::MAX);
                 let right = next.filter(|(kind, part, body)| {
                     *kind == SectionKind::Part && *part == wanted && body.len() as u64 <= self.left
@@ -279,19 +276,19 @@ impl StateReader<'_> {
     /// Reads and verifies the rest of the snapshot file after the state machine's data: the list of
     /// parts, and the last section.
     fn check_file_end(&mut self) -> Result<(), SnapshotError> {
-        let mut next = self.ahead.take().map(|(kind, ..)| kind);
-        loop {
-            let kind = match next.take() {
-                Some(kind) => Some(kind),
-                None => self.main.next()?.map(|(section, _)| section.kind),
-            };
-            match kind {
-                None => return Ok(()),
-                Some(SectionKind::Table) => {}
-                Some(_) => {
-                    return Err(self.main.damaged(0, "other sections than the list of parts says"));
-                }
+        while let Some((kind, ..)) = self.next_main_section()? {
+            if kind != SectionKind::Table {
+                return Err(self.main.damaged(0, "other sections than the list of parts says"));
             }
+        }
+        Ok(())
+    }
+
+    /// Returns the next section of the snapshot's own file, with its kind and its part's number.
+    fn next_main_section(&mut self) -> Result<Option<(SectionKind, u32, Vec<u8>)>, SnapshotError> {
+        match self.ahead.take() {
+            None => Ok(self.main.next()?.map(|(head, body)| (head.kind, head.part, body))),
+            ahead => Ok(ahead),
         }
     }
 }
@@ -308,8 +305,7 @@ impl Read for StateReader<'_> {
             }
         }
         let count = buffer.len().min(self.ready.len());
-        let (now, to) = (self.ready.split_to(count), buffer.get_mut(..count));
-        to.unwrap_or_default().copy_from_slice(&now);
+        buffer[..count].copy_from_slice(&self.ready.split_to(count));
         Ok(count)
     }
 }

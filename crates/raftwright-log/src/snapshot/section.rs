@@ -96,44 +96,32 @@ impl FileId {
         le::put_u128(&mut bytes, 32, self.cluster);
         le::put_u64(&mut bytes, 48, self.numbers.0);
         le::put_u64(&mut bytes, 56, self.numbers.1);
-        let crc = crc_without(&bytes, 12);
+        let crc = le::crc_without(&bytes, 12);
         le::put_u32(&mut bytes, 12, crc);
         bytes
     }
 
-    /// Checks that the header of a snapshot file has this identity.
-    fn check(&self, bytes: &[u8; HEADER_BYTES]) -> Result<(), FileRefusal> {
-        let found = Self::decode(self.kind, bytes)?;
-        if found.cluster != self.cluster {
-            let (found, ours) = (found.cluster, self.cluster);
-            return Err(FileRefusal::OtherCluster(format!(
-                "a snapshot of cluster {found:032x}; this is cluster {ours:032x}"
-            )));
-        }
-        if found.numbers != self.numbers {
-            return Err(FileRefusal::Damaged("it was made under another name".into()));
-        }
-        Ok(())
-    }
-
     /// Decodes the header of a snapshot file of this kind.
-    fn decode(kind: FileKind, bytes: &[u8; HEADER_BYTES]) -> Result<Self, FileRefusal> {
-        let damaged = |what: &str| Err(FileRefusal::Damaged(what.into()));
+    fn decode(
+        kind: FileKind,
+        bytes: &[u8; HEADER_BYTES],
+        of: &SectionReader,
+    ) -> Result<Self, SnapshotError> {
+        let damaged = |what| Err(of.damaged(0, what));
         if !bytes.starts_with(&kind.magic()) {
             return damaged("no snapshot, or its first bytes are damaged");
         }
-        if le::u32_at(bytes, 12) != crc_without(bytes, 12) {
+        if le::u32_at(bytes, 12) != le::crc_without(bytes, 12) {
             return damaged("the header does not match its checksum");
         }
         let (major, features) = (le::u16_at(bytes, 8), le::u64_at(bytes, 16));
         if major < MAJOR {
-            return Err(FileRefusal::TooOld);
+            return Err(SnapshotError::TooOld { file: of.path.clone() });
         }
         if major > MAJOR || features != 0 {
             let minor = le::u16_at(bytes, 10);
-            return Err(FileRefusal::TooNew(format!(
-                "{major}.{minor} with features {features:#x}"
-            )));
+            let version = format!("{major}.{minor} with features {features:#x}");
+            return Err(SnapshotError::TooNew { file: of.path.clone(), version });
         }
         let numbers = (le::u64_at(bytes, 48), le::u64_at(bytes, 56));
         Ok(Self { kind, cluster: le::u128_at(bytes, 32), numbers })
@@ -148,13 +136,15 @@ impl Section {
         le::put_u32(&mut bytes, 12, part);
         le::put_u64(&mut bytes, 16, body.len() as u64);
         le::put_u32(&mut bytes, 24, crc32c::crc32c(body));
-        let crc = crc_without(&bytes, 4);
+        let crc = le::crc_without(&bytes, 4);
         le::put_u32(&mut bytes, 4, crc);
         bytes
     }
 
     fn decode(bytes: &[u8; SECTION_HEADER_BYTES]) -> Result<Self, &'static str> {
-        if le::u32_at(bytes, 0) != SECTION_MAGIC || le::u32_at(bytes, 4) != crc_without(bytes, 4) {
+        if le::u32_at(bytes, 0) != SECTION_MAGIC
+            || le::u32_at(bytes, 4) != le::crc_without(bytes, 4)
+        {
             return Err("a section's header does not match its checksum");
         }
         let kind = match le::u32_at(bytes, 8) {
@@ -193,15 +183,6 @@ impl EndSection {
     }
 }
 
-/// Reason why the header of a snapshot file is refused.
-#[derive(Clone, Debug)]
-pub(super) enum FileRefusal {
-    Damaged(String),
-    TooOld,
-    TooNew(String),
-    OtherCluster(String),
-}
-
 /// Reads and verifies the sections of a snapshot file, one after another.
 #[derive(Debug)]
 pub(super) struct SectionReader {
@@ -220,7 +201,15 @@ impl SectionReader {
     /// Opens a snapshot file, and checks its header and its end.
     pub(super) fn open(disk: &dyn Disk, name: &str, id: FileId) -> Result<Self, SnapshotError> {
         let (reader, header) = Self::begin(disk, name)?;
-        id.check(&header).map_err(|verdict| reader.refusal_error(verdict))?;
+        let found = FileId::decode(id.kind, &header, &reader)?;
+        if found.cluster != id.cluster {
+            let (found, ours) = (found.cluster, id.cluster);
+            let what = format!("a snapshot of cluster {found:032x}; this is cluster {ours:032x}");
+            return Err(SnapshotError::OtherCluster { file: reader.path, what });
+        }
+        if found.numbers != id.numbers {
+            return Err(reader.damaged(0, "it was made under another name"));
+        }
         reader.read_end_section(&header)
     }
 
@@ -230,8 +219,7 @@ impl SectionReader {
         name: &str,
     ) -> Result<(Self, FileId), SnapshotError> {
         let (reader, header) = Self::begin(disk, name)?;
-        let id = FileId::decode(FileKind::Snapshot, &header);
-        let id = id.map_err(|verdict| reader.refusal_error(verdict))?;
+        let id = FileId::decode(FileKind::Snapshot, &header, &reader)?;
         let (index, term) = id.numbers;
         if index == 0 || index.max(term) >= NUMBER_MAX {
             return Err(reader.damaged(0, "the snapshot has an impossible index or term"));
@@ -319,16 +307,6 @@ impl SectionReader {
 
     pub(super) fn damaged(&self, offset: u64, what: &str) -> SnapshotError {
         SnapshotError::Damaged { file: self.path.clone(), offset, what: what.into() }
-    }
-
-    fn refusal_error(&self, verdict: FileRefusal) -> SnapshotError {
-        let file = self.path.clone();
-        match verdict {
-            FileRefusal::Damaged(what) => SnapshotError::Damaged { file, offset: 0, what },
-            FileRefusal::TooOld => SnapshotError::TooOld { file },
-            FileRefusal::TooNew(version) => SnapshotError::TooNew { file, version },
-            FileRefusal::OtherCluster(what) => SnapshotError::OtherCluster { file, what },
-        }
     }
 
     fn read_end(&self, at: u64) -> Result<EndSection, SnapshotError> {
@@ -424,10 +402,4 @@ pub(super) fn sealed_bytes(part_bytes: u64) -> u64 {
     let sections = part_bytes.div_ceil(SECTION_BYTES_MAX as u64);
     let heads = sections.saturating_mul(SECTION_HEADER_BYTES as u64);
     part_bytes.saturating_add(heads).saturating_add((HEADER_BYTES + END_BYTES) as u64)
-}
-
-/// Returns the checksum of all bytes except the four at `at`.
-fn crc_without(bytes: &[u8], at: usize) -> u32 {
-    let crc = crc32c::crc32c(bytes.get(..at).unwrap_or_default());
-    crc32c::crc32c_append(crc, bytes.get(at + 4..).unwrap_or_default())
 }

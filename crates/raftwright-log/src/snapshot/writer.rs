@@ -177,10 +177,8 @@ impl TemporaryFile {
         let temporary = Self { store: Arc::clone(store), name };
         let removed = remove_file_if_exists(&*store.disk, &temporary.name);
         let file = removed.and_then(|()| SectionWriter::create(&*store.disk, &temporary.name, id));
-        match file {
-            Ok(file) => Ok((temporary, file)),
-            Err(source) => Err(store.error(&temporary.name, "make", source)),
-        }
+        let file = file.map_err(|source| store.error(&temporary.name, "make", source))?;
+        Ok((temporary, file))
     }
 }
 

@@ -2,7 +2,6 @@
 //! contains the state that the writer, the readers and the helper share.
 
 use std::io;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
@@ -96,7 +95,8 @@ impl SpareMaker {
             let used = free.saturating_sub(self.free_bytes());
             let is_late =
                 u128::from(2 * used) * u128::from(bytes) > u128::from(filled) * u128::from(free);
-            if is_late || filled == bytes || self.shared.is_writer_waiting() || pause() {
+            let is_awaited = self.shared.waits.load(Ordering::Relaxed);
+            if is_late || filled == bytes || is_awaited || pause() {
                 return Ok(());
             }
             Err(io::Error::new(io::ErrorKind::Interrupted, "the log is closed"))
@@ -225,11 +225,6 @@ impl SharedLogState {
         self.making.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns `true` if the log writer is blocked until a segment file is created.
-    fn is_writer_waiting(&self) -> bool {
-        self.waits.load(Ordering::Relaxed)
-    }
-
     /// Takes a spare segment file for the log; creates one if there is none.
     pub(crate) fn take_spare(
         &self,
@@ -272,7 +267,10 @@ impl SharedLogState {
                 let path = self.disk.path(&segment_name(number));
                 // Best effort: it is removed again before the next attempt.
                 drop(self.disk.remove(&temporary_name(number)));
-                return Err(make_error(error, path, bytes));
+                return Err(match is_full(&error) {
+                    true => SpareSegmentError::NoSpace { path, bytes },
+                    false => SpareSegmentError::Io { path, source: error },
+                });
             }
         };
         let mut pool = self.pool();
@@ -317,12 +315,4 @@ pub(crate) fn segment_bytes_for_block(block: u64) -> u64 {
 
 fn temporary_name(number: u32) -> String {
     format!("{WAL_DIR}/{number:02}.tmp")
-}
-
-fn make_error(source: io::Error, path: PathBuf, bytes: u64) -> SpareSegmentError {
-    if is_full(&source) {
-        SpareSegmentError::NoSpace { path, bytes }
-    } else {
-        SpareSegmentError::Io { path, source }
-    }
 }
