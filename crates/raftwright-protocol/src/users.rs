@@ -371,15 +371,14 @@ impl fmt::Display for AdminCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::SetUser { name, roles } => {
-                let roles: Vec<&str> = roles.iter().map(String::as_str).collect();
-                write!(f, "set user {name}, roles: {}", join_or_none(&roles))
+                write!(f, "set user {name}, roles: {}", join_or_none(roles))
             }
             Self::RemoveUser { name } => write!(f, "remove user {name}"),
             Self::SetRole { name, permissions } => {
-                write!(f, "set role {name}, may {}", list_permissions(permissions))
+                write!(f, "set role {name}, may {}", join_or_none(permissions))
             }
             Self::ChangeRole { name, granted, revoked } => {
-                let [granted, revoked] = [granted, revoked].map(|list| list_permissions(list));
+                let [granted, revoked] = [granted, revoked].map(join_or_none);
                 write!(f, "change role {name}, granted: {granted}; revoked: {revoked}")
             }
             Self::RemoveRole { name } => write!(f, "remove role {name}"),
@@ -401,11 +400,6 @@ impl fmt::Display for AdminCommand {
     }
 }
 
-fn list_permissions(permissions: &[Permission]) -> String {
-    let texts: Vec<String> = permissions.iter().map(ToString::to_string).collect();
-    join_or_none(&texts.iter().map(String::as_str).collect::<Vec<_>>())
-}
-
 impl fmt::Display for Permission {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let access = match (self.read, self.write) {
@@ -418,6 +412,7 @@ impl fmt::Display for Permission {
     }
 }
 
-fn join_or_none(texts: &[&str]) -> String {
+fn join_or_none(items: impl IntoIterator<Item: ToString>) -> String {
+    let texts: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
     if texts.is_empty() { "none".into() } else { texts.join(", ") }
 }

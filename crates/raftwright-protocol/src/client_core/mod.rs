@@ -232,12 +232,7 @@ impl ClientCore {
                 return;
             }
             Op::EndSession if !matches!(self.session, Session::Open(_)) => {
-                let success = Success {
-                    answer: Answer::SessionEnded,
-                    contacted: String::new(),
-                    forwarded_to: None,
-                };
-                out.push(Output::Done(id, Ok(Box::new(success))));
+                out.push(Output::Done(id, Ok(Box::new(session_ended(String::new())))));
                 return;
             }
             _ => {}
@@ -277,13 +272,8 @@ impl ClientCore {
             self.waive_token(id);
             let is_unknown = self.ops.get(&id).is_some_and(|op| op.unknown);
             let outcome = if is_unknown { Outcome::Unknown } else { Outcome::NotApplied };
-            let what =
-                "another cluster answers now, such as one that was restored from a backup".into();
-            self.finish_operation(
-                id,
-                Err(ClientError { outcome, reason: None, what, request: None }),
-                out,
-            );
+            let what = "another cluster answers now, such as one that was restored from a backup";
+            self.finish_operation(id, Err(ClientError::new(outcome, None, what)), out);
         }
     }
 
@@ -352,11 +342,8 @@ impl ClientCore {
             if op.may_repeat() {
                 self.ready.push_back(id);
             } else {
-                self.finish_operation(
-                    id,
-                    Err(ClientError::unknown("the connection was lost", None)),
-                    out,
-                );
+                let error = ClientError::new(Outcome::Unknown, None, "the connection was lost");
+                self.finish_operation(id, Err(error), out);
             }
         }
         self.send_pending_operations(now, out);
@@ -552,16 +539,15 @@ impl ClientCore {
         let Some(op) = self.ops.get_mut(&id) else { return };
         let Some(body) = op.to_request(lowest, open) else {
             // Only ending a session that no longer exists needs no request.
-            let success = Success {
-                answer: Answer::SessionEnded,
-                contacted: self.endpoint(),
-                forwarded_to: None,
-            };
-            self.finish_operation(id, Ok(success), out);
-            return;
+            return self.finish_operation(id, Ok(session_ended(self.endpoint())), out);
         };
         (op.sent, op.request) = (true, Some(request));
         self.in_flight.insert(request, id);
         out.push(Output::Send { request, body, op: Some(id) });
     }
+}
+
+/// Returns the result of ending a session that is not open.
+const fn session_ended(contacted: String) -> Success {
+    Success { answer: Answer::SessionEnded, contacted, forwarded_to: None }
 }

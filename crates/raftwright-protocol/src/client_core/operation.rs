@@ -181,10 +181,10 @@ impl PendingOperation {
             }
             // An earlier attempt may have been carried out, so the outcome of the operation is
             // unknown.
-            reason if self.unknown => AnswerVerdict::Failure(ClientError::unknown(
-                &reason.to_string(),
-                Some(reason.clone()),
-            )),
+            reason if self.unknown => AnswerVerdict::Failure(ClientError {
+                outcome: Outcome::Unknown,
+                ..ClientError::refused(reason)
+            }),
             reason => AnswerVerdict::Failure(ClientError::refused(reason)),
         }
     }

@@ -17,8 +17,9 @@ pub struct Success {
 }
 
 /// Reason why a client's operation did not succeed, and whether it may have been applied.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[error("{outcome}: {what}")]
 pub struct ClientError {
     /// Outcome of the operation.
     pub outcome: Outcome,
@@ -83,23 +84,10 @@ impl ClientError {
         Self { outcome: Outcome::NotApplied, reason: Some(reason), what, request: None }
     }
 
-    pub(super) fn unknown(what: &str, reason: Option<Reason>) -> Self {
-        Self { outcome: Outcome::Unknown, reason, what: what.into(), request: None }
-    }
-
     pub(super) fn unexpected_answer(outcome: Outcome) -> Self {
-        let what = "the server's answer does not fit the question".into();
-        Self { outcome, reason: None, what, request: None }
+        Self::new(outcome, None, "the server's answer does not fit the question")
     }
 }
-
-impl fmt::Display for ClientError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.outcome, self.what)
-    }
-}
-
-impl std::error::Error for ClientError {}
 
 impl fmt::Display for ClientNotice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

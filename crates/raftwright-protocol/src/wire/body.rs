@@ -160,8 +160,7 @@ impl RawFrame {
         match self.kind {
             Kind::Hello => peer::decode_hello(fields, self.body).map(Frame::Hello),
             Kind::Welcome => peer::decode_welcome(fields, self.body).map(Frame::Welcome),
-            Kind::Refused => refused::decode_refused(fields, self.body)
-                .map(|refused| Frame::Refused(Box::new(refused))),
+            Kind::Refused => Ok(Frame::Refused(refused::decode_refused(fields, self.body)?.into())),
             Kind::Bootstrap => peer::decode_report(fields, self.body).map(Frame::Bootstrap),
             Kind::Admit => peer::decode_admit(fields, self.body).map(Frame::Admit),
             Kind::Message => message::decode(fields, self.body, self.trailer).map(Frame::Message),

@@ -29,11 +29,23 @@ pub fn encode_message(
 ) -> EncodedFrame {
     let content = match message {
         Message::AppendEntries(append) => {
-            return encode_append(append, entries, free_log_bytes, digest);
+            let AppendEntries { term, prev_log_id, commit_index, round, .. } = *append;
+            let count = u32::try_from(append.entries.len()).unwrap_or(u32::MAX);
+            let head = AppendHead { term, prev_log_id, commit_index, count, round };
+            return seal_append(head, entries, free_log_bytes, digest);
         }
-        whole => encode_content(whole),
+        Message::PreVote(vote) => Content::PreVote(vote.into()),
+        Message::PreVoteResponse(response) => Content::PreVoteResponse(response.into()),
+        Message::RequestVote(vote) => Content::RequestVote(vote.into()),
+        Message::RequestVoteResponse(response) => Content::RequestVoteResponse(response.into()),
+        Message::AppendEntriesResponse(response) => Content::AppendEntriesResponse(response.into()),
+        Message::TimeoutNow { term } => Content::TimeoutNow(pb::TimeoutNow { term: term.0 }),
+        Message::ReadIndex(ReadIndex { term, request }) => {
+            Content::ReadIndex(pb::ReadIndex { term: term.0, request: *request })
+        }
+        Message::ReadIndexResponse(response) => Content::ReadIndexResponse(response.into()),
     };
-    let body = pb::PeerMessage { free_log_bytes, content, digest: None };
+    let body = pb::PeerMessage { free_log_bytes, content: Some(content), digest: None };
     EncodedFrame::seal(Kind::Message, &body, Vec::new())
 }
 
@@ -46,22 +58,6 @@ pub(super) fn reencode_message(message: &PeerMessage) -> EncodedFrame {
             seal_append(*head, std::slice::from_ref(entries), free_log_bytes, message.digest)
         }
     }
-}
-
-fn encode_append(
-    append: &AppendEntries,
-    entries: &[Bytes],
-    free_log_bytes: u64,
-    digest: Option<LogDigest>,
-) -> EncodedFrame {
-    let head = AppendHead {
-        term: append.term,
-        prev_log_id: append.prev_log_id,
-        commit_index: append.commit_index,
-        count: u32::try_from(append.entries.len()).unwrap_or(u32::MAX),
-        round: append.round,
-    };
-    seal_append(head, entries, free_log_bytes, digest)
 }
 
 fn seal_append(
@@ -86,24 +82,6 @@ fn seal_append(
     let body =
         pb::PeerMessage { free_log_bytes, content: Some(Content::AppendEntries(append)), digest };
     EncodedFrame::seal(Kind::Message, &body, entries.to_vec())
-}
-
-/// Encodes a Raft message without entries; returns `None` for `AppendEntries`.
-fn encode_content(message: &Message) -> Option<Content> {
-    Some(match message {
-        Message::PreVote(vote) => Content::PreVote(vote.into()),
-        Message::PreVoteResponse(response) => Content::PreVoteResponse(response.into()),
-        Message::RequestVote(vote) => Content::RequestVote(vote.into()),
-        Message::RequestVoteResponse(response) => Content::RequestVoteResponse(response.into()),
-        Message::AppendEntriesResponse(response) => Content::AppendEntriesResponse(response.into()),
-        Message::TimeoutNow { term } => Content::TimeoutNow(pb::TimeoutNow { term: term.0 }),
-        Message::ReadIndex(asked) => {
-            let (term, request) = (asked.term.0, asked.request);
-            Content::ReadIndex(pb::ReadIndex { term, request })
-        }
-        Message::ReadIndexResponse(response) => Content::ReadIndexResponse(response.into()),
-        Message::AppendEntries(_) => return None,
-    })
 }
 
 pub(super) fn decode(

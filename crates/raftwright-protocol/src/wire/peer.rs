@@ -300,10 +300,7 @@ fn decode_initial_members(
             Ok(InitialMember { address, incarnation })
         })
         .collect::<Result<Vec<_>, WireError>>()?;
-    let in_order = initial_members.windows(2).all(|pair| match pair {
-        [first, second] => first.address < second.address,
-        _ => false,
-    });
+    let in_order = initial_members.is_sorted_by(|first, second| first.address < second.address);
     if initial_members.is_empty() || !in_order {
         return Err(fields.invalid("a list of initial members that is empty or out of order"));
     }
