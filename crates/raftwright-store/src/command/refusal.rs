@@ -1,54 +1,67 @@
 //! Reasons for refusing a transaction or a query. A refused request changes nothing.
 
-use std::fmt;
-
 use bytes::BufMut;
 
 use crate::command::codec::Reader;
 use crate::command::txn::{CHANGE_BYTES_MAX, KEY_BYTES_MAX, NESTED_OPS_MAX, OPS_MAX};
 
 /// Reason for refusing a transaction or a query.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// This version does not know the format.
+    #[error("format {format} is not known to this version")]
     UnknownFormat {
         /// Format number in the first byte.
         format: u8,
     },
     /// The bytes are not a valid encoding.
+    #[error("the bytes are not what they claim to be")]
     Malformed,
     /// More than [`OPS_MAX`] compares, or operations in one branch. Or more than
     /// [`NESTED_OPS_MAX`] with those of inner transactions.
+    #[error("more than {OPS_MAX} compares or operations, or {NESTED_OPS_MAX} with inner ones")]
     TooManyOps,
     /// A key is empty.
+    #[error("a key is empty")]
     EmptyKey,
     /// A key has more than [`KEY_BYTES_MAX`] bytes.
+    #[error("a key has more than {KEY_BYTES_MAX} bytes")]
     KeyTooLong,
     /// One branch changes the same key twice.
+    #[error("a key is changed twice")]
     DuplicateKey,
     /// The changes take more than [`CHANGE_BYTES_MAX`] bytes.
+    #[error("the changes take more than {CHANGE_BYTES_MAX} bytes")]
     TooLarge,
     /// An operation keeps the value or the lease of a key that does not exist.
+    #[error("the key does not exist")]
     KeyNotFound,
     /// The lease does not exist, or not any more.
+    #[error("the lease does not exist, or not any more")]
     LeaseNotFound,
     /// There is a lease with this id already.
+    #[error("the lease exists already")]
     LeaseExists,
     /// The revision is older than the history.
+    #[error("the history begins after revision {oldest}")]
     Compacted {
         /// Revision after which the history begins.
         oldest: u64,
     },
     /// The revision does not exist yet.
+    #[error("the newest revision is {revision}")]
     Future {
         /// Newest revision.
         revision: u64,
     },
     /// The store is a standby, and only its source changes it.
+    #[error("this cluster is a standby of another one")]
     Standby,
     /// The store is fenced.
+    #[error("this cluster is fenced against writes")]
     Fenced,
     /// A step does not fit the state of the standby, or the store is none.
+    #[error("the step does not fit the state of the standby")]
     OutOfTurn,
 }
 
@@ -100,34 +113,3 @@ impl Refusal {
         Ok(refusal)
     }
 }
-
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::UnknownFormat { format } => {
-                write!(f, "format {format} is not known to this version")
-            }
-            Self::Malformed => f.write_str("the bytes are not what they claim to be"),
-            Self::TooManyOps => write!(
-                f,
-                "more than {OPS_MAX} compares or operations, or {NESTED_OPS_MAX} with inner ones"
-            ),
-            Self::EmptyKey => f.write_str("a key is empty"),
-            Self::KeyTooLong => write!(f, "a key has more than {KEY_BYTES_MAX} bytes"),
-            Self::DuplicateKey => f.write_str("a key is changed twice"),
-            Self::TooLarge => write!(f, "the changes take more than {CHANGE_BYTES_MAX} bytes"),
-            Self::KeyNotFound => f.write_str("the key does not exist"),
-            Self::LeaseNotFound => f.write_str("the lease does not exist, or not any more"),
-            Self::LeaseExists => f.write_str("the lease exists already"),
-            Self::Compacted { oldest } => {
-                write!(f, "the history begins after revision {oldest}")
-            }
-            Self::Future { revision } => write!(f, "the newest revision is {revision}"),
-            Self::Standby => f.write_str("this cluster is a standby of another one"),
-            Self::Fenced => f.write_str("this cluster is fenced against writes"),
-            Self::OutOfTurn => f.write_str("the step does not fit the state of the standby"),
-        }
-    }
-}
-
-impl std::error::Error for Refusal {}

@@ -66,12 +66,6 @@ impl MapImport {
         Ok(Self { store, compacted, oldest, quota })
     }
 
-    /// Returns the newest revision so far.
-    #[must_use]
-    pub const fn revision(&self) -> u64 {
-        self.store.revision()
-    }
-
     /// Adds a lease, which has `left_ms` until its end.
     ///
     /// # Errors
