@@ -277,9 +277,7 @@ impl Replica {
         if is_file && applied == self.snapshots.newest.index && !self.snapshots.wanted {
             let asked = std::mem::take(&mut self.snapshots.asked);
             let answer = Answer::Snapshot { at: self.snapshots.newest, bytes: 0 };
-            for origin in asked {
-                self.ready.reply(origin, answer.clone());
-            }
+            self.answer_all(asked, &answer);
             return None;
         }
         self.applied_position()
@@ -324,10 +322,7 @@ impl Replica {
                         false => commits.backup_until = until,
                     }
                 }
-                let answer = Answer::Snapshot { at, bytes };
-                for origin in waiting {
-                    self.ready.reply(origin, answer.clone());
-                }
+                self.answer_all(waiting, &Answer::Snapshot { at, bytes });
                 self.compact_log();
             }
             Err(_) => {

@@ -288,7 +288,11 @@ impl Replica {
         self.answer_all(clients, &Refusal::unknown(Reason::LeaderLost).into());
     }
 
-    fn answer_all(&mut self, clients: impl IntoIterator<Item = Origin>, answer: &Answer) {
+    pub(super) fn answer_all(
+        &mut self,
+        clients: impl IntoIterator<Item = Origin>,
+        answer: &Answer,
+    ) {
         clients.into_iter().for_each(|origin| self.ready.reply(origin, answer.clone()));
     }
 
