@@ -221,8 +221,8 @@ impl Terminal {
              4. wait until each of these is ours or refuses connections: {}\n\
              5. promote the standby; writes work again, and each lease has its full TTL",
             plan.revision,
-            format_count(plan.keys as usize, "key"),
-            format_count(plan.leases as usize, "lease"),
+            format_count(plan.keys, "key"),
+            format_count(plan.leases, "lease"),
             plan.addresses.join(", "),
         );
         let object = json!({
@@ -321,7 +321,7 @@ impl Operator for Terminal {
             }
             Progress::Compared(all, _) => {
                 self.compared.borrow_mut().clear();
-                format!("compared {}: no difference", format_count(all as usize, "key"))
+                format!("compared {}: no difference", format_count(all, "key"))
             }
             Progress::Fencing => {
                 self.fenced.set(Some(Instant::now()));

@@ -174,9 +174,7 @@ impl ItemCounts {
 
 impl fmt::Display for ItemCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let count = |number: u64, what| {
-            text::format_count(usize::try_from(number).unwrap_or(usize::MAX), what)
-        };
-        write!(f, "{} and {}", count(self.messages, "message"), count(self.keys, "key"))
+        let messages = text::format_count(self.messages, "message");
+        write!(f, "{messages} and {}", text::format_count(self.keys, "key"))
     }
 }

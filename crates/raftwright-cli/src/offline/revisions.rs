@@ -38,7 +38,7 @@ impl RevisionArgs {
              messages stay as they are"
         ));
         if left_out > 0 {
-            let keys = format_count(usize::try_from(left_out).unwrap_or(usize::MAX), "key");
+            let keys = format_count(left_out, "key");
             output.write_note(&format!("left out: {keys} whose lease has ended since then"));
         }
         Ok(())

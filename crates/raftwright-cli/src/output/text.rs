@@ -88,8 +88,9 @@ pub(crate) fn format_seconds(ms: u64) -> String {
 }
 
 /// Formats a number of things, as in `1 segment` or `2 segments`.
-pub(crate) fn format_count(number: usize, what: &str) -> String {
-    if number == 1 { format!("1 {what}") } else { format!("{number} {what}s") }
+pub(crate) fn format_count(number: impl ToString, what: &str) -> String {
+    let number = number.to_string();
+    format!("{number} {what}{}", if number == "1" { "" } else { "s" })
 }
 
 /// Formats a time as Go's `log` package does: `2024/02/23 18:42:30`.

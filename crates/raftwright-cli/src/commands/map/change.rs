@@ -17,6 +17,7 @@ use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::input::{self, InputSource};
+use crate::output::text::format_count;
 use crate::output::{Format, Printer, Table};
 
 /// Help text on the syntax of transactions.
@@ -105,7 +106,7 @@ impl DelArgs {
             return Err(no_such_key_problem(&Range::of(keys)));
         }
         let text =
-            format!("deleted {} at revision {}", describe_key_count(count), outcome.revision);
+            format!("deleted {} at revision {}", format_count(count, "key"), outcome.revision);
         output.write_line(&text, outcome.object(json!({ "deleted": count })))
     }
 }
@@ -250,7 +251,7 @@ fn add_operation_rows(step: &Op, done: &Done, table: &mut Table) {
     match (step, done) {
         (Op::Put(key, _), _) => row("put", key, "done".into()),
         (Op::Delete(keys), Done::Deleted(count)) => {
-            row("del", first_key(keys), format!("{} deleted", describe_key_count(*count)));
+            row("del", first_key(keys), format!("{} deleted", format_count(count, "key")));
         }
         (Op::Get(range), Done::Got(found)) if found.records.is_empty() => {
             row("get", first_key(&range.keys), "-".into());
@@ -283,10 +284,6 @@ fn operation_result_object(done: &Done) -> Value {
 fn first_key(keys: &Keys) -> &[u8] {
     let (Keys::One(key) | Keys::Between(key, _) | Keys::From(key)) = keys;
     key
-}
-
-fn describe_key_count(count: u64) -> String {
-    if count == 1 { "1 key".into() } else { format!("{count} keys") }
 }
 
 #[cfg(test)]
