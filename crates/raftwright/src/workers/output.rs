@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use raftwright_core::Index;
 use raftwright_log::ShownMark;
@@ -99,17 +99,10 @@ impl Drop for OutputThread {
         let mut queue = self.shared.lock();
         queue.stop = true;
         self.shared.ready.notify_all();
-        let until = Instant::now() + LAST_LINES_TIMEOUT;
-        while !queue.ended {
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                // The next process that opens the directory shows them.
-                queue.waiting.clear();
-                return;
-            }
-            let waited = self.shared.ready.wait_timeout(queue, left);
-            queue = waited.unwrap_or_else(PoisonError::into_inner).0;
-        }
+        let waited =
+            self.shared.ready.wait_timeout_while(queue, LAST_LINES_TIMEOUT, |queue| !queue.ended);
+        // The next process that opens the directory shows the lines that still wait.
+        waited.unwrap_or_else(PoisonError::into_inner).0.waiting.clear();
     }
 }
 
