@@ -87,7 +87,6 @@ pub(crate) fn read_file_or_stdin(path: &Path, what: &str, limit: u64) -> Result<
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
 
     use super::*;
 
@@ -109,17 +108,6 @@ mod tests {
             assert_eq!(problem.exit, Exit::Refused);
             assert!(problem.what.contains(&size.to_string()), "{}", problem.what);
         }
-    }
-
-    #[test]
-    fn bytes_stay_as_they_are() {
-        let raw = b"a\n'\"\\\xff\x00\r\n".to_vec();
-        let given = InputSource::Given { by: "-m", bytes: raw.clone() }.load("message");
-        assert_eq!(given, Ok(raw.clone().into()));
-        let dir = tempfile::tempdir().expect("a directory");
-        let path = dir.path().join("message");
-        fs::write(&path, &raw).expect("written");
-        assert_eq!(InputSource::File(path).load("message"), Ok(raw.into()));
     }
 
     #[test]

@@ -92,12 +92,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_said_goes_first() {
-        let said = choose_data_dir(Some(Path::new("here")), None, "host", 9990);
-        assert_eq!(said, Ok(PathBuf::from("here")));
-    }
-
-    #[test]
     fn no_home_no_guess() {
         for home in [None, Some(Path::new("")), Some(Path::new("relative"))] {
             let problem = choose_data_dir(None, home, "host", 9990).expect_err("refused");

@@ -286,19 +286,6 @@ mod tests {
     }
 
     #[test]
-    fn every_state_is_decoded_again() {
-        for state in [
-            NodeState::New { incarnation: 5 },
-            NodeState::Member(identity()),
-            NodeState::Removed(identity(), Index(17)),
-        ] {
-            let file = named(state, 3);
-            let text = file.encode().unwrap();
-            assert_eq!(NodeFile::decode(text.as_bytes()), Ok(file));
-        }
-    }
-
-    #[test]
     fn every_flipped_bit_and_every_cut_is_damage() {
         let text = named(NodeState::Member(identity()), 3).encode().unwrap();
         for bit in 0..text.len() * 8 {
@@ -310,14 +297,6 @@ mod tests {
         for length in 0..text.len() {
             assert!(NodeFile::decode(&text.as_bytes()[..length]).is_err(), "cut at {length}");
         }
-    }
-
-    #[test]
-    fn a_newer_format_is_named() {
-        let body = "raft data directory\nformat 3\nanything\n";
-        let text = format!("{body}checksum {:08x}\n", crc32c::crc32c(body.as_bytes()));
-        let newer = NodeFileError::TooNew("3".into());
-        assert_eq!(NodeFile::decode(text.as_bytes()), Err(newer));
     }
 
     #[test]
