@@ -87,7 +87,6 @@ pub(crate) fn read_file_or_stdin(path: &Path, what: &str, limit: u64) -> Result<
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     fn load_file_of_size(size: u64) -> Result<usize, Problem> {
