@@ -10,7 +10,7 @@ import (
 
 // topRow has the fields of all tables of `raft top -o json`.
 type topRow struct {
-	Address, Agent, Prefix       string
+	User, Prefix                 string
 	Calls, Keys, Bytes, Watchers int
 }
 
@@ -36,7 +36,7 @@ func (t *takeOver) checkTop() error {
 	has := func(rows []topRow, prefix string) bool {
 		return slices.ContainsFunc(rows, func(row topRow) bool { return row.Prefix == prefix })
 	}
-	isAPIServer := func(row topRow) bool { return strings.HasPrefix(row.Agent, "grpc-go/") && row.Calls > 0 }
+	isAPIServer := func(row topRow) bool { return row.User == "kube-apiserver-etcd-client" && row.Calls > 0 }
 	switch {
 	case len(top.Members) != len(t.nodes):
 		return fmt.Errorf("only %v have reported", top.Members)

@@ -9,7 +9,7 @@ mod streams;
 
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Instant;
 
 use axum::body::Body;
@@ -24,7 +24,7 @@ use raftwright_protocol::UserId;
 
 use crate::message::Chunk;
 use crate::services::Etcd;
-use crate::services::auth::login::Client;
+use crate::services::auth::login::{Client, runs_as_root};
 use crate::services::health::HEALTH_CHECK;
 use crate::services::lock;
 use crate::status::{Code, Status};
@@ -50,8 +50,17 @@ pub type Response = axum::http::Response<ResponseBody>;
 #[derive(Debug)]
 pub struct Api {
     peer: IpAddr,
-    /// The service for the user and the user agent of the last call. Nearly all connections have only one.
-    last: Mutex<(Arc<Etcd>, Option<Vec<u8>>)>,
+    /// Name in the client's certificate. `raft top` shows it while no login is required.
+    certificate: OnceLock<String>,
+    last: Mutex<LastCall>,
+}
+
+/// The service for the last call of a connection. Nearly all connections have only one user and one user agent.
+#[derive(Debug)]
+struct LastCall {
+    etcd: Arc<Etcd>,
+    /// The user and the user agent that `raft top` shows.
+    client: Option<(UserId, Vec<u8>)>,
 }
 
 /// Kind of an HTTP request. It decides the form of an error.
@@ -137,23 +146,30 @@ impl Api {
     /// Creates the API for a connection with this account. It is a client of its own for the server.
     #[must_use]
     pub fn new(etcd: &Etcd, account: Arc<Account>, peer: IpAddr) -> Self {
-        Self { peer, last: Mutex::new((Arc::new(etcd.for_connection(account)), None)) }
+        let last = LastCall { etcd: Arc::new(etcd.for_connection(account)), client: None };
+        Self { peer, certificate: OnceLock::new(), last: last.into() }
     }
 
     /// Returns the service of the last call.
     fn any_service(&self) -> Arc<Etcd> {
-        Arc::clone(&self.last.lock().unwrap_or_else(PoisonError::into_inner).0)
+        Arc::clone(&self.last.lock().unwrap_or_else(PoisonError::into_inner).etcd)
     }
 
-    /// Returns the service for a request of a user.
-    fn service(&self, user: UserId, head: &Parts) -> Arc<Etcd> {
+    /// Returns the service with the rights of a user. If that is not the client's own, the request counts for the
+    /// user of the last call.
+    fn service(&self, user: UserId, is_own: bool, head: &Parts) -> Arc<Etcd> {
         let agent = head.headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
         let agent = &agent[..agent.len().min(NAME_BYTES)];
-        let (etcd, last_agent) = &mut *self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        if user != etcd.node.user() || last_agent.as_deref() != Some(agent) {
-            let mut service = etcd.as_user(user);
-            service.client = ClientName::new(etcd.node.users().name(user), self.peer, agent).into();
-            (*etcd, *last_agent) = (Arc::new(service), Some(agent.into()));
+        let LastCall { etcd, client } =
+            &mut *self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = client.as_ref().map(|(user, agent)| (*user, &agent[..]));
+        let shown = if is_own { user } else { last.map_or(UserId::ANONYMOUS, |(user, _)| user) };
+        if user != etcd.node.user() || last != Some((shown, agent)) {
+            let (mut service, users) = (etcd.as_user(user), etcd.node.users());
+            let certificate = self.certificate.get().filter(|_| shown == UserId::ANONYMOUS);
+            let name = certificate.map_or_else(|| users.name(shown), String::as_str);
+            service.client = ClientName::new(name, self.peer, agent).into();
+            (*etcd, *client) = (Arc::new(service), Some((shown, agent.into())));
         }
         Arc::clone(etcd)
     }
@@ -163,6 +179,9 @@ impl Api {
     /// # Errors
     /// There is no such call, or the client may not make it.
     pub async fn find_call(&self, head: &Parts, client: &Client) -> Result<Call, Status> {
+        if let Client::Certificate(name) | Client::TrustedAs(name) = client {
+            self.certificate.get_or_init(|| name.clone());
+        }
         let protocol = Protocol::of(head);
         let (method, name) = match protocol {
             Protocol::Grpc if head.method == Method::POST => {
@@ -186,7 +205,7 @@ impl Api {
 
     /// Counts a call that is refused before [`Self::answer`], for the user of the last one.
     pub fn count_refusal(&self, head: &Parts, status: &Status) {
-        let (etcd, path) = (self.service(self.any_service().node.user(), head), head.uri.path());
+        let (etcd, path) = (self.service(UserId::ANONYMOUS, false, head), head.uri.path());
         let name = match (Protocol::of(head), grpc::call_of(path)) {
             (Protocol::Grpc, Ok((method, name))) => {
                 etcd.counters.begin_call(method, Instant::now()).set_code(status.code as usize);
@@ -199,7 +218,8 @@ impl Api {
 
     /// Answers a request, with the rights of its user.
     pub async fn answer(&self, call: Call, head: &Parts, body: Body) -> Response {
-        let (etcd, name) = (self.service(call.user, head), call.name.unwrap_or_default());
+        let name = call.name.unwrap_or_default();
+        let etcd = self.service(call.user, !(call.user.is_root() && runs_as_root(name)), head);
         let recording = &mut etcd.begin_recording(call.name.unwrap_or("Version"));
         if !LEARNER_CALLS.contains(&name)
             && let Err(status) = etcd.check_not_learner().await

@@ -112,16 +112,8 @@ impl Layout {
             sections.iter_mut().max_by_key(|section| section.rows.len()).map(|it| it.rows.pop());
         }
         let bar_width = if width >= WIDE { 1 + BAR_WIDTH } else { 0 };
-        let names =
-            sections.iter().flat_map(|it| it.rows.iter().map(|row| &row.name).chain([&it.title]));
-        let longest = names.map(|name| name.chars().count()).max().unwrap_or(0);
-        let name_width =
-            longest.min(width.saturating_sub(WIDTHS.iter().sum::<usize>() + bar_width + 1));
-        let line = |name: &str, cells: [&str; 5]| {
-            let cells =
-                cells.iter().zip(WIDTHS).map(|(cell, width)| format!(" {cell:>0$}", width - 1));
-            format!("{:name_width$}{}", cut(name, name_width), cells.collect::<String>())
-        };
+        let line_width = sections.iter().map(Section::width).max().unwrap_or(0);
+        let line_width = line_width.min(width.saturating_sub(bar_width + 1));
         for Section { title, headings, rows } in &sections {
             let name_width = line_width.saturating_sub(cells_width(*headings));
             let line = |name: &str, cells: [&str; 5]| {
@@ -195,6 +187,13 @@ impl Layout {
         };
         let headings = ["calls/s", "in/s", "out/s", "mean", "share"];
         Section { title: title.into(), headings, rows: rows.into_iter().map(row).collect() }
+    }
+}
+
+impl Section {
+    fn width(&self) -> usize {
+        let names = self.rows.iter().map(|row| &row.name).chain([&self.title]);
+        names.map(|name| name.chars().count()).max().unwrap_or(0) + cells_width(self.headings)
     }
 }
 

@@ -163,6 +163,11 @@ fn token_of(headers: &HeaderMap) -> Option<&str> {
     Some(token.strip_prefix("Bearer ").unwrap_or(token))
 }
 
+/// Returns `true` for the calls that the server makes with its own rights, whoever has asked.
+pub(crate) fn runs_as_root(call: &str) -> bool {
+    REPORTS.contains(&call) || BEFORE_LOGIN.contains(&call)
+}
+
 /// Returns `true` if the client wants an error from a member that has no leader.
 pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
     headers.get("hasleader").is_some_and(|value| value == "true")
@@ -210,7 +215,7 @@ impl Etcd {
         };
         self.authorize(user, call)?;
         // A new leader refuses other users until it has committed an entry. And another member may require logins already.
-        Ok((if is_report || BEFORE_LOGIN.contains(&call) { UserId::ROOT } else { user }, true))
+        Ok((if runs_as_root(call) { UserId::ROOT } else { user }, true))
     }
 
     /// Returns the user of a client without a token.
