@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use raftwright_sim::story::{
-    Flight, LESSONS, Lesson, LogEntry, MessageKind, Recording, Rule, Sentence, ServerState,
+    Call, Flight, Idea, LESSONS, Lesson, LogEntry, MessageKind, Recording, Rule, Sentence,
+    ServerState, Sketch,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -48,6 +49,7 @@ fn lesson_object(lesson: &Lesson) -> Result<Value, String> {
         "servers": lesson.servers(),
         "seed": recorded.seed,
         "run": run_object(&recorded.main),
+        "ideas": recorded.main.ideas.iter().map(|(_, idea)| format!("{idea:?}")).collect::<Value>(),
         "branches": recorded.branches.iter().map(branch).collect::<Value>(),
     }))
 }
@@ -83,16 +85,30 @@ fn run_object(run: &Recording) -> Value {
             logs.get(&*state.log)
         ])
     };
-    let event = |(at, Sentence { host, rule, text }): &(u64, Sentence)| json!({ "at": at, "host": host, "rule": rule.map(|rule| rule as usize), "text": text });
+    let event = |(at, Sentence { host, rule, text }): &(u64, Sentence)| {
+        let idea = in_force(&run.ideas, *at).unwrap_or(Idea::Index);
+        let Sketch { groups, lists } = in_force(&run.sketches, *at).unwrap_or_default();
+        json!({
+            "at": at, "host": host, "rule": rule.map(|rule| rule as usize), "text": text,
+            "idea": format!("{idea:?}"), "groups": groups, "lists": lists,
+        })
+    };
+    let call = |Call { server, text, sent, end }: &Call| json!([sent, server, text, end]);
     json!({
         "begin": run.begin,
         "end": run.end,
         "actions": run.actions.iter().map(|(at, action)| json!([at, action.to_string()])).collect::<Value>(),
         "events": run.sentences.iter().map(event).collect::<Value>(),
+        "calls": run.calls.iter().map(call).collect::<Value>(),
         "states": run.states.iter().map(state).collect::<Value>(),
         "logs": logs.keys().map(log).collect::<Value>(),
         "messages": run.flights.iter().map(message_array).collect::<Value>(),
     })
+}
+
+/// Returns the last value that was set up to a time.
+fn in_force<T: Copy>(changes: &[(u64, T)], time: u64) -> Option<T> {
+    changes.iter().rfind(|(at, _)| *at <= time).map(|(_, value)| *value)
 }
 
 fn message_array(flight: &Flight) -> Value {

@@ -14,14 +14,15 @@ use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 
 /// Styles and JavaScript modules of the live page that this page shares.
-const SHARED_STYLES: [&str; 3] = ["/page.css", "/parts.css", "/figures.css"];
-const SHARED_MODULES: [&str; 5] = ["/dom.js", "/state.js", "/members.js", "/ring.js", "/logs.js"];
+const SHARED_STYLES: [&str; 2] = ["/page.css", "/parts.css"];
+const SHARED_MODULES: [&str; 1] = ["/dom.js"];
 
 /// JavaScript modules, each after those that it imports.
-const MODULES: [&str; 5] = [
+const MODULES: [&str; 6] = [
     include_str!("files/run.js"),
     include_str!("files/player.js"),
     include_str!("files/picture.js"),
+    include_str!("files/tables.js"),
     include_str!("files/what_if.js"),
     include_str!("files/main.js"),
 ];

@@ -33,6 +33,8 @@ pub enum Action {
     Add(usize, usize),
     /// Asks the first server to remove the second one.
     Remove(usize, usize),
+    /// Asks the first server to replace the second one with the third one.
+    Replace(usize, usize, usize),
 }
 
 impl Action {
@@ -51,6 +53,7 @@ impl Action {
             | Self::Repair(one, other)
             | Self::Add(one, other)
             | Self::Remove(one, other) => vec![one, other],
+            Self::Replace(one, old, new) => vec![one, old, new],
         }
     }
 
@@ -70,6 +73,9 @@ impl Action {
             Self::Command(one, text) => format!("A client gives n{one} the command \"{text}\"."),
             Self::Add(one, other) => format!("An operator asks n{one} to add n{other}."),
             Self::Remove(one, other) => format!("An operator asks n{one} to remove n{other}."),
+            Self::Replace(one, old, new) => {
+                format!("An operator asks n{one} to replace n{old} with n{new}.")
+            }
         })
     }
 }
@@ -90,6 +96,7 @@ impl fmt::Display for Action {
             Self::Command(..) => "command",
             Self::Add(..) => "add",
             Self::Remove(..) => "remove",
+            Self::Replace(..) => "replace",
         })?;
         self.servers().iter().try_for_each(|server| write!(f, " {server}"))?;
         if let Self::Command(_, text) = self { write!(f, " {text}") } else { Ok(()) }
@@ -115,6 +122,10 @@ impl FromStr for Action {
             ["repair", one, other] => Self::Repair(number(one)?, number(other)?),
             ["add", one, other] => Self::Add(number(one)?, number(other)?),
             ["remove", one, other] => Self::Remove(number(one)?, number(other)?),
+            ["replace", one, rest] => {
+                let (old, new) = rest.split_once(' ').ok_or_else(wrong)?;
+                Self::Replace(number(one)?, number(old)?, number(new)?)
+            }
             ["command", one, command] if (1..=COMMAND_MAX).contains(&command.chars().count()) => {
                 Self::Command(number(one)?, command.into())
             }

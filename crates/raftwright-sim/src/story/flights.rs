@@ -41,7 +41,7 @@ pub struct Flight {
 /// Messages that are under way, and those that have arrived.
 #[derive(Debug, Default)]
 pub(crate) struct Flights {
-    under_way: Vec<Flight>,
+    pub(super) under_way: Vec<Flight>,
     pub(super) arrived: Vec<Flight>,
 }
 

@@ -6,6 +6,7 @@
 
 mod action;
 mod flights;
+mod idea;
 mod lessons;
 mod narrator;
 mod recording;
@@ -17,9 +18,10 @@ use std::collections::BTreeMap;
 
 pub use action::Action;
 pub use flights::{Flight, MessageKind};
+pub use idea::{Idea, Sketch};
 pub use lessons::{LESSONS, Lesson, RecordedLesson};
 pub(crate) use narrator::Narrator;
-pub use recording::{LogEntry, Recording, ServerState};
+pub use recording::{Call, LogEntry, Recording, ServerState};
 pub use rule::{Rule, RuleText};
 pub use stage::{ACTIONS_MAX, TIME_MAX};
 

@@ -8,6 +8,7 @@ use raftwright_core::{
     VoteRefusal,
 };
 use raftwright_log::{Entry, Write, decode_entries};
+use raftwright_protocol::Answer;
 use raftwright_protocol::payload::Payload;
 use raftwright_server::replica::{OutgoingMessage, Ready, Replica};
 use raftwright_server::server::LOCAL;
@@ -22,6 +23,8 @@ use crate::trace::{TraceEvent, TraceLine};
 pub(crate) struct Narrator {
     pub(super) names: Names,
     pub(crate) flights: Flights,
+    /// Time of the answer to each request of a lesson, and `true` if it confirms a command.
+    pub(super) answers: BTreeMap<u64, (u64, bool)>,
     /// Contents of every entry that a leader has appended.
     pub(super) entries: BTreeMap<(Index, Term), LogEntry>,
     /// Status and configuration of each host after its last step.
@@ -89,6 +92,7 @@ impl Narrator {
         let known = self.members.insert(host, (status.clone(), Arc::clone(membership)));
         let (before, old_membership) =
             known.unwrap_or_else(|| (status.clone(), Arc::clone(membership)));
+        self.names.learn(membership);
         let name = self.names.of(status.id);
         let step =
             &mut Step { replica, status: &status, before: &before, name, sentences: Vec::new() };
@@ -118,7 +122,10 @@ impl Narrator {
         if let Some((_, write)) = &ready.write {
             self.log_write(step, write);
         }
-        for (_, reply) in ready.replies.iter().filter(|(origin, _)| origin.connection == LOCAL) {
+        for (origin, reply) in ready.replies.iter().filter(|(origin, _)| origin.connection == LOCAL)
+        {
+            let is_confirmed = matches!(reply.answer, Answer::Written { .. });
+            self.answers.insert(origin.request, (now.0, is_confirmed));
             step.sentences.extend(
                 sentences::answer(&step.name, &reply.answer).map(|text| (Rule::Answer, text)),
             );
@@ -327,12 +334,11 @@ impl Narrator {
             write.truncate_from.filter(|first| *first <= step.before.last_log_id.index)
         {
             let removed = entries(first, step.before.last_log_id.index);
-            let why =
-                "The leader has all committed entries, so no client loses a confirmed command";
-            step.sentences.push((
-                Rule::Repair,
-                format!("{} removes {removed} from its log. {why}.", step.name),
-            ));
+            let text = format!(
+                "{} removes {removed}, where its log differs from the leader's. Nothing committed is lost.",
+                step.name
+            );
+            step.sentences.push((Rule::Repair, text));
         }
         let written =
             write.entries.iter().flat_map(|bytes| decode_entries(bytes).unwrap_or_default());
@@ -340,7 +346,7 @@ impl Narrator {
             if self.entries.contains_key(&(index, term)) {
                 continue;
             }
-            let entry = LogEntry::new(term, Payload::decode(kind, &payload).ok(), &self.names);
+            let entry = LogEntry::new(term, Payload::decode(kind, &payload).ok());
             if entry.kind == "command" {
                 let text = format!(
                     "{} appends \"{}\" to its log, as entry {index} of term {term}.",

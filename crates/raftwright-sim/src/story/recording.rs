@@ -5,8 +5,7 @@ use raftwright_protocol::ServerRole;
 use raftwright_core::Term;
 use raftwright_protocol::payload::Payload;
 
-use super::sentences::Names;
-use super::{Action, Flight, Sentence};
+use super::{Action, Flight, Idea, Sentence, Sketch};
 use crate::host::observed_store::message_text;
 
 /// Number of characters of a command that are shown.
@@ -27,6 +26,25 @@ pub struct Recording {
     pub states: Vec<(u64, usize, ServerState)>,
     /// Messages between the servers.
     pub flights: Vec<Flight>,
+    /// Commands of the client.
+    pub calls: Vec<Call>,
+    /// The newest idea that the reader knows, from each time on. Without any, the reader knows all.
+    pub ideas: Vec<(u64, Idea)>,
+    /// The sketch that is shown from each time on.
+    pub sketches: Vec<(u64, Sketch)>,
+}
+
+/// A command of the client, and its fate.
+#[derive(Clone, Debug)]
+pub struct Call {
+    /// Number of the server that gets it.
+    pub server: usize,
+    /// The command.
+    pub text: String,
+    /// Time of sending.
+    pub sent: u64,
+    /// Time at which the client stops waiting, and `true` if the command was confirmed.
+    pub end: Option<(u64, bool)>,
 }
 
 /// State of a server.
@@ -49,14 +67,14 @@ pub struct ServerState {
 pub struct LogEntry {
     /// Term of the entry.
     pub term: u64,
-    /// `noop`, `command`, `client` or `voters`.
+    /// `noop`, `command`, `session`, `audit` or `voters`.
     pub kind: &'static str,
     /// Short description.
     pub text: String,
 }
 
 impl LogEntry {
-    pub(super) fn new(Term(term): Term, payload: Option<Payload>, names: &Names) -> Self {
+    pub(super) fn new(Term(term): Term, payload: Option<Payload>) -> Self {
         let (kind, text) = match payload {
             Some(Payload::Command { bytes, .. }) => {
                 let text = match raftwright_store::Command::decode(&bytes) {
@@ -69,17 +87,17 @@ impl LogEntry {
                 )
             }
             Some(Payload::Membership(membership)) => {
-                let learner = membership.members.keys().find(|id| !membership.is_voter(**id));
-                let text = match learner {
-                    _ if membership.is_joint() => "old + new".into(),
-                    Some(learner) => format!("learner {}", names.of(*learner)),
-                    None => "new voters".into(),
+                let has_learner = membership.members.keys().any(|id| !membership.is_voter(*id));
+                let text = match (membership.is_joint(), has_learner) {
+                    (true, _) => "joint",
+                    (false, true) => "learner",
+                    (false, false) => "new list",
                 };
-                ("voters", text)
+                ("voters", text.into())
             }
-            Some(Payload::Register { .. }) => ("client", "new client".into()),
-            Some(Payload::Admin { .. }) => ("client", "audit note".into()),
-            _ => ("noop", String::new()),
+            Some(Payload::Register { .. }) => ("session", "session".into()),
+            Some(Payload::Admin { .. }) => ("audit", "audit".into()),
+            _ => ("noop", "no-op".into()),
         };
         Self { term, kind, text }
     }

@@ -45,11 +45,11 @@ pub struct RuleText {
 #[rustfmt::skip]
 const TEXTS: [(Rule, &str, &str, &str, &str); 22] = [
     (Rule::Timeout, "§5.2", "rules/election.rs", "on_election_timeout",
-     "A follower that hears from no leader before its random timer runs out tries to become the leader. It begins a new term only if a majority would vote for it (thesis 9.6), because a new term makes a working leader step down."),
+     "A follower whose timer runs out tries to become the leader. It begins a new term only if a majority would vote for it (thesis 9.6), so that it does not disturb a working leader."),
     (Rule::Campaign, "§5.2", "raft.rs", "become_candidate",
      "A candidate begins a new term, votes for itself, and asks all others for their votes."),
     (Rule::Vote, "§5.2", "rules/election.rs", "on_request_vote",
-     "A server votes for the first candidate of a term whose log is not behind. A log is behind if its last entry has an older term, or the same term and a lower number."),
+     "A server votes for the first candidate of a term that asks, unless the candidate's log is behind its own."),
     (Rule::OneVote, "§5.2", "rules/election.rs", "find_vote_refusal",
      "A server has one vote in each term, and any two majorities share a server. So a term has at most one leader."),
     (Rule::UpToDate, "§5.4.1", "state/log.rs", "is_up_to_date",

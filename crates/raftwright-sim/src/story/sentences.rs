@@ -1,25 +1,36 @@
 //! Names of members, and the longer sentences of a story.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raftwright_core::{Index, LogId, Membership, NodeId};
 use raftwright_protocol::Answer;
 
 use super::{Rule, Sentence};
+use crate::host::address;
 
 /// Milliseconds within which similar events count as one.
 const SIMILAR_MS: u64 = 20;
 
-/// Names of members. A member's name is its id. Ids above `highest` are shown as `highest`.
+/// Names of members. A member's name is its id. In a lesson it is the number of its host, because a member that
+/// joins later has a much higher id.
 #[derive(Debug, Default)]
 pub(super) struct Names {
-    /// In a lesson, the one member that joins later gets the next number, although its id is higher.
-    pub(super) highest: Option<u64>,
+    /// Number of hosts in a lesson; 0 in other runs.
+    pub(super) hosts: usize,
+    numbers: BTreeMap<NodeId, u64>,
 }
 
 impl Names {
+    /// Finds the hosts of the members.
+    pub(super) fn learn(&mut self, membership: &Membership) {
+        for (id, member) in &membership.members {
+            let host = (0..self.hosts).find(|host| address(*host) == member.address);
+            self.numbers.extend(host.map(|host| (*id, host as u64 + 1)));
+        }
+    }
+
     pub(super) fn of(&self, id: NodeId) -> String {
-        format!("n{}", self.highest.map_or(id.0, |highest| id.0.min(highest)))
+        format!("n{}", self.numbers.get(&id).unwrap_or(&id.0))
     }
 
     /// Returns a list such as `n1, n2 and n3`.

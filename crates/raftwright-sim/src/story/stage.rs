@@ -1,5 +1,6 @@
 //! The cluster of a lesson: it has no random faults, carries out actions, and is recorded.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use raftwright_core::{Index, Raft, RequestId, Time};
@@ -8,7 +9,7 @@ use raftwright_server::replica::Origin;
 use raftwright_server::server::LOCAL;
 
 use super::sentences::merge_similar;
-use super::{Action, Lesson, Recording, Rule, Sentence, ServerState};
+use super::{Action, Call, Lesson, MessageKind, Recording, Rule, Sentence, ServerState};
 use crate::cluster::Cluster;
 use crate::faults::{FaultKind, RunSettings, T};
 use crate::host::{Incoming, address};
@@ -33,13 +34,19 @@ const SESSION: u64 = 2;
 #[derive(Debug)]
 pub(super) struct Stage {
     cluster: Cluster,
-    recording: Recording,
+    pub(super) recording: Recording,
     /// Last recorded state of each server.
     states: Vec<ServerState>,
     /// Number of requests so far.
     requests: u64,
     /// Lines of the trace whose sentences are left out.
-    skipped: Vec<Range<usize>>,
+    pub(super) skipped: Vec<Range<usize>>,
+    /// Lines of the trace with the script's own sentences, which are never left out.
+    own: BTreeSet<usize>,
+    /// First line of the trace in which [`Self::until_rule`] looks.
+    unread: usize,
+    /// Commands by the numbers of their requests.
+    calls: BTreeMap<u64, Call>,
 }
 
 /// Returns the settings of a run in which only the actions disturb the cluster.
@@ -95,7 +102,7 @@ impl Stage {
         // The simulator then sends no requests of its own.
         cluster.resting = true;
         let hosts = cluster.hosts.len();
-        cluster.world.checkers.observer().narrator().names.highest = Some(hosts as u64);
+        cluster.world.checkers.observer().narrator().names.hosts = hosts;
         for (from, to) in (0..hosts * hosts).map(|pair| (pair / hosts, pair % hosts)) {
             let (from, to) = (Participant::Host(from), Participant::Host(to));
             cluster.world.network.link_faults.add_fault(
@@ -106,7 +113,16 @@ impl Stage {
             );
         }
         let states = vec![ServerState::default(); hosts];
-        Self { cluster, recording: Recording::default(), states, requests: 0, skipped: Vec::new() }
+        Self {
+            cluster,
+            recording: Recording::default(),
+            states,
+            requests: 0,
+            skipped: Vec::new(),
+            own: BTreeSet::new(),
+            unread: 0,
+            calls: BTreeMap::new(),
+        }
     }
 
     pub(super) const fn now(&self) -> u64 {
@@ -132,9 +148,28 @@ impl Stage {
         self.recording.begin = self.now();
     }
 
-    /// Adds an explanation.
-    pub(super) fn say(&mut self, text: &str) {
-        let sentence = Sentence { host: None, rule: None, text: text.into() };
+    /// Returns `true` if a server obeys a joint configuration.
+    pub(super) fn is_joint(&self, number: usize) -> bool {
+        self.raft(number).is_some_and(|raft| raft.membership().is_joint())
+    }
+
+    /// Returns `true` if all these servers know that a command is committed.
+    pub(super) fn have_applied(&self, servers: &[usize], command: &str) -> bool {
+        servers.iter().map(|number| self.server(*number)).all(|server| {
+            server.log.iter().take(server.commit as usize).any(|entry| entry.text == command)
+        })
+    }
+
+    /// Adds a sentence of the script. The next action comes a millisecond later, so that the page does not show it
+    /// yet.
+    pub(super) fn tell(&mut self, sentence: Sentence) {
+        let line = self.trace_length();
+        self.own.insert(line);
+        self.record_sentence(sentence);
+        self.wait(1);
+    }
+
+    fn record_sentence(&mut self, sentence: Sentence) {
         let now = self.cluster.world.time();
         let observer = self.cluster.world.checkers.observer();
         observer.set_time(now);
@@ -143,12 +178,6 @@ impl Stage {
 
     pub(super) fn trace_length(&mut self) -> usize {
         self.cluster.world.checkers.observer().trace().len()
-    }
-
-    /// Leaves out the sentences from this line of the trace until now.
-    pub(super) fn leave_out_since(&mut self, first: usize) {
-        let end = self.trace_length();
-        self.skipped.push(first..end);
     }
 
     /// Runs the cluster for some milliseconds.
@@ -170,6 +199,37 @@ impl Stage {
         None
     }
 
+    /// Runs the cluster until a rule acts, and returns the narrator's sentence about that. The rule may have acted
+    /// already, after the last action and the last rule that was waited for.
+    pub(super) fn until_rule(&mut self, rule: Rule) -> Option<Sentence> {
+        for _ in 0..4 * T {
+            let trace = self.cluster.world.checkers.observer().trace();
+            while let Some(line) = trace.get(self.unread) {
+                self.unread += 1;
+                if let TraceEvent::Story(sentence) = &line.what
+                    && sentence.rule == Some(rule)
+                    && !self.own.contains(&(self.unread - 1))
+                {
+                    return Some(sentence.clone());
+                }
+            }
+            self.wait(1);
+        }
+        None
+    }
+
+    /// Runs the cluster until a message of this kind is under way.
+    pub(super) fn until_sent(&mut self, kind: MessageKind) -> Option<()> {
+        for _ in 0..T {
+            self.wait(1);
+            let flights = &self.cluster.world.checkers.observer().narrator().flights;
+            if flights.under_way.iter().any(|flight| flight.kind == kind) {
+                return Some(());
+            }
+        }
+        None
+    }
+
     /// Returns `true` if a rule has acted since the replay begins.
     pub(super) fn has_seen(&mut self, rule: Rule) -> bool {
         let trace = self.cluster.world.checkers.observer().trace();
@@ -181,8 +241,9 @@ impl Stage {
 
     /// Carries out an action. It must name servers that exist.
     pub(super) fn act(&mut self, action: Action) {
+        self.unread = self.trace_length();
         if let Some(text) = action.describe() {
-            self.say(&text);
+            self.record_sentence(Sentence { host: None, rule: None, text });
         }
         let now = self.cluster.world.time();
         self.cluster.world.checkers.observer().set_time(now);
@@ -190,6 +251,11 @@ impl Stage {
         match action {
             Action::Kill(server) => self.kill(server - 1),
             Action::Restart(server) => {
+                // A server that was down never answers.
+                if self.server(server).role.is_none() {
+                    let calls = self.calls.values_mut().filter(|call| call.server == server);
+                    calls.for_each(|call| call.end = call.end.or(Some((now.0, false))));
+                }
                 self.cluster.dead.remove(&(server - 1));
                 self.cluster.start_server(server - 1);
             }
@@ -216,8 +282,14 @@ impl Stage {
             Action::Remove(server, old) => {
                 self.change(server, MemberChange::Remove(MemberName::Address(address(old - 1))));
             }
+            Action::Replace(server, old, new) => {
+                let old = MemberName::Address(address(old - 1));
+                self.change(server, MemberChange::Replace { old, new: address(new - 1) });
+            }
         }
         self.recording.actions.push((now.0, action));
+        // The state at this time must show what the sentences at this time say.
+        self.cluster.run_until(now);
         self.record_states();
     }
 
@@ -229,19 +301,23 @@ impl Stage {
         let end = self.now();
         let observer = self.cluster.world.checkers.observer();
         let flights = std::mem::take(&mut observer.narrator().flights.arrived);
+        let answers = std::mem::take(&mut observer.narrator().answers);
+        let answered = |(request, call): (u64, Call)| Call {
+            end: answers.get(&request).copied().or(call.end),
+            ..call
+        };
+        let calls = self.calls.into_iter().map(answered).collect();
+        let is_told = |place: &usize| {
+            self.own.contains(place) || !self.skipped.iter().any(|lines| lines.contains(place))
+        };
         let sentences =
             observer.take_trace().into_iter().enumerate().filter_map(|(place, line)| {
                 match line.what {
-                    TraceEvent::Story(_)
-                        if self.skipped.iter().any(|lines| lines.contains(&place)) =>
-                    {
-                        None
-                    }
-                    TraceEvent::Story(sentence) => Some((line.at.0, sentence)),
+                    TraceEvent::Story(sentence) if is_told(&place) => Some((line.at.0, sentence)),
                     _ => None,
                 }
             });
-        Ok(Recording { end, sentences: merge_similar(sentences), flights, ..self.recording })
+        Ok(Recording { end, sentences: merge_similar(sentences), flights, calls, ..self.recording })
     }
 
     fn kill(&mut self, host: usize) {
@@ -273,6 +349,8 @@ impl Stage {
     }
 
     fn command(&mut self, server: usize, text: &str) {
+        let call = Call { server, text: text.into(), sent: self.now(), end: None };
+        self.calls.insert(self.requests + 1, call);
         // The checkers tell commands apart by their texts. The page does not show the line breaks at the end.
         let text = format!("{text}{}", "\n".repeat(1 + self.requests as usize));
         let now = self.cluster.world.time();

@@ -98,6 +98,12 @@ impl Browser {
         self.emulate("setEmulatedMedia", &json!({ "features": features }));
     }
 
+    /// Gives the page the size of a small laptop.
+    pub(crate) fn use_laptop(&self) {
+        let size = json!({ "width": 1366, "height": 768, "deviceScaleFactor": 1, "mobile": false });
+        self.emulate("setDeviceMetricsOverride", &size);
+    }
+
     /// Gives the page the size of a phone.
     pub(crate) fn use_phone(&self) {
         let size = json!({ "width": 390, "height": 844, "deviceScaleFactor": 1, "mobile": true });

@@ -1,10 +1,10 @@
-//! Tests of `raft learn`: a browser follows the tutorial, and opens the written file.
+//! Tests of `raft learn`: a browser follows docs/learn/stories.md, visits every step, and opens the written file.
 
+use std::fs;
 use std::io::{BufRead, BufReader};
-use std::path::Path;
 use std::process::{Child, Stdio};
-use std::{env, fs};
 
+use serde_json::json;
 use tempfile::TempDir;
 
 use super::browser::Browser;
@@ -46,10 +46,6 @@ impl Drop for Learn {
     }
 }
 
-fn document(name: &str) -> std::path::PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(name)
-}
-
 fn text_of(browser: &Browser, element: &str) -> String {
     browser.run(&format!("return {element}.textContent")).as_str().expect("text").to_owned()
 }
@@ -80,44 +76,50 @@ fn press_at_end(browser: &Browser, label: &str) {
     browser.until("document.body.dataset.atEnd === 'false'");
 }
 
-/// Presses each button that the tutorial has in bold, and reads each sentence that it quotes.
-fn follow_tutorial(browser: &Browser, picture: &str) {
-    let learn = Learn::start();
-    browser.go(&learn.url);
-    let tutorial = fs::read_to_string(document("tutorial.md")).expect("the tutorial");
-    let section = tutorial
-        .split("\n## ")
-        .find(|section| section.starts_with("Watch Raft"))
-        .expect("a section");
+/// Presses each button that the guide has in bold, and reads each sentence that it quotes.
+fn follow_guide(browser: &Browser, url: &str) {
+    browser.go(url);
     let mut quotes = 0;
-    for line in section.lines() {
+    for line in include_str!("../../../../../docs/learn/stories.md").lines() {
         line.split("**").skip(1).step_by(2).for_each(|label| press_at_end(browser, label));
         if let Some(quote) = line.strip_prefix("> ") {
             read_until(browser, quote);
             quotes += 1;
             assert_eq!(faint_texts(browser), "", "{quote}");
-            let fits = "return document.documentElement.scrollWidth <= visualViewport.width && visualViewport.scale === 1";
-            assert_eq!(browser.run(fits), true, "the page is wider than the window: {quote}");
         }
     }
-    assert!(quotes >= 8, "the tutorial quotes only {quotes} sentences");
-    assert_eq!(browser.complaints(), Vec::<String>::new());
+    assert!(quotes >= 8, "the guide quotes only {quotes} sentences");
+}
+
+/// Checks that every step fits the screen, is counted by the slider, and shows no idea before its introduction.
+fn visit_all_steps(browser: &Browser) {
+    let visited = browser.run(include_str!("learn_steps.js"));
+    assert_eq!(visited["faults"], json!([]));
+    assert!(visited["steps"].as_u64() > Some(150), "{visited}");
+}
+
+fn read_everything(browser: &Browser, picture: &str) {
+    let learn = Learn::start();
+    follow_guide(browser, &learn.url);
     browser.screenshot(picture);
+    visit_all_steps(browser);
+    assert_eq!(browser.complaints(), Vec::<String>::new());
 }
 
 #[test]
-fn the_tutorial_works_by_keyboard_in_a_wide_window() {
+fn the_stories_work_by_keyboard_and_fit_a_laptop() {
     let browser = Browser::open();
     browser.prefer(&[NO_MOTION]);
-    follow_tutorial(&browser, "learn-wide.png");
+    browser.use_laptop();
+    read_everything(&browser, "learn-laptop.png");
 }
 
 #[test]
-fn the_tutorial_works_on_a_phone_in_dark_colours() {
+fn the_stories_fit_a_phone_in_dark_colours() {
     let browser = Browser::open();
     browser.prefer(&[NO_MOTION, ("prefers-color-scheme", "dark")]);
     browser.use_phone();
-    follow_tutorial(&browser, "learn-phone.png");
+    read_everything(&browser, "learn-phone.png");
 }
 
 #[test]
@@ -125,7 +127,7 @@ fn clicks_on_servers_and_connections_change_the_run() {
     let browser = Browser::open();
     browser.prefer(&[NO_MOTION]);
     let learn = Learn::start();
-    browser.go(&learn.url);
+    browser.go(&format!("{}#cut-off", learn.url));
     let act = |label: &str, sentence: &str| {
         browser.run(&format!(
             "[...document.querySelectorAll('#actions button')].find((button) => button.textContent === '{label}').click()"
@@ -134,10 +136,10 @@ fn clicks_on_servers_and_connections_change_the_run() {
             "document.querySelector('#sentence').textContent.includes('{sentence}')"
         ));
     };
-    browser.click("#ring .connection[data-name='1 2'] .target");
+    browser.click("#cluster .connection[data-name='1 2'] .target");
     act("Cut", "between n1 and n2 is cut");
-    browser.click("#ring .node[data-role=leader] .name");
-    act("Give it a command", "A client gives n1");
+    browser.click("#cluster .node[data-role=leader] .name");
+    act("Send y=1", "A client gives n1");
     read_until(&browser, "It is on the disks of n1 and n3");
 
     browser.click("#function");
@@ -182,17 +184,20 @@ fn the_written_file_is_small_and_needs_no_network() {
     assert!(written.status.success(), "{written:?}");
     let page = fs::read(&path).expect("the file");
     assert!(page.len() < 1_000_000, "{} bytes", page.len());
-    if env::var_os("UPDATE_GOLDENFILES").is_some() {
-        fs::write(document("learn.html"), &page).expect("written");
-    }
-    let is_current = fs::read(document("learn.html")).is_ok_and(|kept| kept == page);
-    assert!(is_current, "docs/learn.html is out of date: raft learn --write docs/learn.html");
 
     let browser = Browser::open();
     browser.prefer(&[NO_MOTION]);
     browser.go(&format!("file://{}#figure-8", path.display()));
     press_at_end(&browser, "What if n1 lives until its own entry 5 is on a majority?");
     read_until(&browser, "x=1 stays");
+    browser.click("#lessons a[href='#members']");
+    browser.until("document.querySelector('#title').textContent === 'Changing members'");
+    read_until(&browser, "two majorities with no server in common");
+    let majorities = "return [...document.querySelectorAll('.band text:last-child, #lists em')].map((it) => it.textContent)";
+    assert_eq!(
+        browser.run(majorities),
+        json!(["the old voters", "the new voters", "majority: n2, n3", "majority: n1, n4"])
+    );
     assert_eq!(browser.run("return performance.getEntriesByType('resource').length"), 0);
     assert_eq!(browser.complaints(), Vec::<String>::new());
 }

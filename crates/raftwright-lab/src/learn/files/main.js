@@ -3,13 +3,14 @@
 import { byId, make, setAttribute, setText } from "./dom.js";
 import { Picture } from "./picture.js";
 import { Player } from "./player.js";
-import { Run } from "./run.js";
+import { course, knows, Run } from "./run.js";
+import { showTables } from "./tables.js";
 import { button, WhatIf } from "./what_if.js";
 
 const PAPER = "https://raft.github.io/raft.pdf";
 const THESIS = "https://github.com/ongardie/dissertation";
 
-const { lessons, rules, can_run: canRun } = JSON.parse(byId("data").textContent);
+const { lessons, rules, can_run: canRun } = course;
 const player = new Player(show);
 const whatIf = new WhatIf(player, load);
 
@@ -20,9 +21,9 @@ let shownEvent;
 
 function openLesson() {
   lesson = lessons.find(({ name }) => `#${name}` === location.hash) ?? lessons[0];
-  story = new Run(lesson.run, lesson.servers);
-  picture = new Picture(story, (target) => {
-    if (!canRun) return;
+  story = new Run(lesson.run, lesson);
+  picture = new Picture(story.servers, (target) => {
+    if (!canRun || byId("what-if").hidden) return;
     whatIf.select(target);
     byId("actions").firstChild.focus();
   });
@@ -30,57 +31,57 @@ function openLesson() {
   for (const link of byId("lessons").children) {
     setAttribute(link, "aria-current", link.hash === `#${lesson.name}` ? "page" : "false");
   }
-  byId("lessons").querySelector("[aria-current=page]").scrollIntoView({ block: "nearest", inline: "center" });
   load(story);
 }
 
 function load(run, place) {
-  const back = run === story ? [] : [backButton()];
-  byId("branches").replaceChildren(...lesson.branches.map(branchButton), ...back);
-  byId("time").max = run.end;
+  byId("step").max = run.events.length - run.first;
   shownEvent = null;
   player.load(run, place);
   if (place !== undefined) byId("next").focus();
 }
 
-function jumpTo(run) {
-  load(run, run.first);
-}
-
 function backButton() {
-  return button("Back to the story", () => jumpTo(story));
+  return button("Back to the story", () => load(story, story.first));
 }
 
 function branchButton({ question, run }) {
   return button(question, () => {
-    const branch = new Run(run, lesson.servers);
+    const branch = new Run(run, lesson);
     branch.first = branch.events.findIndex(({ text }) => text === question);
-    jumpTo(branch);
+    load(branch, branch.first);
   });
 }
 
 function show() {
-  const { run, time, place } = player;
-  const event = run.events[place];
-  picture.show(run, time, event?.at === time ? event.host : null, whatIf.selected);
-  if (canRun) whatIf.show();
-  byId("time").value = time;
-  setText(byId("clock"), seconds(time));
-  setText(byId("play"), player.isPlaying ? "Pause" : "Play");
+  const { run, time, event } = player;
+  const servers = run.serversAt(time).slice(0, knows(event, "Cluster") ? Infinity : 1);
   if (event !== shownEvent) showEvent((shownEvent = event));
+  if (canRun) whatIf.show();
+  showTables(player, servers);
+  // The picture comes last, because it takes the room that is left.
+  picture.show(player, servers, whatIf.selected);
+  setText(byId("clock"), knows(event, "Timer") ? `${((time - lesson.run.begin) / 1000).toFixed(3)} s` : "");
+  setText(byId("play"), player.isPlaying ? "Pause" : "Play");
 }
 
 function showEvent(event) {
-  const { run, place } = player;
-  const position = `step ${place - run.first + 1} of ${run.events.length - run.first}`;
-  setText(byId("position"), `${lesson.title}: ${place < run.first ? "before the story" : position}`);
-  setText(byId("sentence"), event?.text ?? "The servers start, and connect to each other.");
-  const rule = rules[event?.rule];
+  const step = player.place - player.run.first + 1;
+  byId("step").value = step;
+  setText(byId("position"), `step ${step} of ${byId("step").max}`);
+  setText(byId("title"), lesson.title);
+  byId("sentence").replaceChildren(...event.text.split("*").map((part, place) => (place % 2 ? make("b", "", part) : part)));
+  byId("story-card").scrollTop = 0;
+  // The statements of the rules speak of terms.
+  const rule = knows(event, "Term") && rules[event.rule];
   byId("rule").hidden = !rule;
   if (rule) showRule(rule);
-  const line = ({ at, text }) => make("li", "", make("time", "", seconds(at)), text);
-  byId("events").replaceChildren(...run.events.slice(place < run.first ? 0 : run.first, place + 1).reverse().map(line));
+  byId("welcome").hidden = knows(event, "Log") || step > 1;
+  // The reader's own actions can cause anything.
+  byId("what-if").hidden = !knows(event, "Index");
   byId("onward").replaceChildren(...(player.isAtEnd ? onwardButtons() : []));
+  setAttribute(byId("back"), "aria-disabled", step === 1);
+  setAttribute(byId("next"), "aria-disabled", player.isAtEnd);
   document.body.dataset.atEnd = player.isAtEnd;
 }
 
@@ -97,28 +98,23 @@ function onwardButtons() {
 function showRule(rule) {
   const isPaper = !rule.section.startsWith("thesis");
   setText(byId("statement"), rule.statement);
-  setText(byId("section"), isPaper ? `Raft paper ${rule.section}` : `Raft ${rule.section}`);
+  setText(byId("section"), isPaper ? `paper ${rule.section}` : rule.section);
   byId("section").href = isPaper ? PAPER : THESIS;
   setText(byId("function"), `${rule.function}()`);
   setText(byId("code-title"), rule.place);
   setText(byId("source"), rule.source);
 }
 
-function seconds(time) {
-  return `${(time / 1000).toFixed(3)} s`;
-}
-
 function handleKey(event) {
-  if (event.target.closest("input, select, dialog, .logs-frame") || event.altKey || event.ctrlKey || event.metaKey) return;
+  if (event.target.closest("input, select, dialog") || event.altKey || event.ctrlKey || event.metaKey) return;
   if (event.key === "ArrowRight") player.next();
   if (event.key === "ArrowLeft") player.back();
 }
 
 byId("lessons").append(...lessons.map(({ name, title }, place) =>
-  Object.assign(make("a", "", `${place + 1}. ${title}`), { href: `#${name}` })));
+  Object.assign(make("a", "", place + 1, make("span", "", `. ${title}`)), { href: `#${name}`, title })));
 byId("own").hidden = !canRun;
 byId("no-simulator").hidden = canRun;
-byId("ring").style.setProperty("--cursor", canRun ? "pointer" : "default");
 byId("back").addEventListener("click", () => player.back());
 byId("next").addEventListener("click", () => player.next());
 byId("play").addEventListener("click", () => {
@@ -130,7 +126,7 @@ byId("speed").addEventListener("change", (event) => {
   player.speed = Number(event.target.value);
   if (player.isPlaying) player.play();
 });
-byId("time").addEventListener("input", (event) => player.goToTime(Number(event.target.value)));
+byId("step").addEventListener("input", (event) => player.goToEvent(player.run.first + event.target.valueAsNumber - 1));
 byId("function").addEventListener("click", (event) => {
   event.preventDefault();
   player.pause();

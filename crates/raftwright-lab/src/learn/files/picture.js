@@ -1,21 +1,22 @@
-// The ring and the logs of the live page, with timers, all connections, and single messages.
+// The ring: the servers with their timers, the client, the connections, and single messages.
 
 import { byId, setAttribute, setTerm, setText, shape } from "./dom.js";
-import { Logs } from "./logs.js";
-import { Ring } from "./ring.js";
-import { connectionOf } from "./run.js";
+import { connectionOf, knows } from "./run.js";
 
 /** Longest election timeout in milliseconds: a full circle. */
 const TIMEOUT_MAX = 2000;
 
-/** Distance from the centre of a server at which messages appear. */
-const EDGE = 40;
+const RADIUS = 150;
+const DISC = 32;
 
-const DIAMOND = "M0-8 8 0 0 8-8 0z";
+/** Distance from the centre of a server at which messages appear. */
+const EDGE = 46;
+
+const DIAMOND = "M0-9 9 0 0 9-9 0z";
 const MESSAGES = {
-  entry: ["circle", { r: 7 }],
-  beat: ["circle", { r: 3.5 }],
-  ack: ["circle", { r: 4 }],
+  entry: ["circle", { r: 9 }],
+  beat: ["circle", { r: 5 }],
+  ack: ["circle", { r: 5 }],
   ask: ["path", { d: DIAMOND }],
   vote: ["path", { d: DIAMOND }],
   no: ["path", { d: "M-5-5 5 5M5-5-5 5" }],
@@ -23,60 +24,126 @@ const MESSAGES = {
 
 export class Picture {
   /** `select` is called with the server or connection that somebody clicks: `2` or `1 3`. */
-  constructor(run, select) {
-    byId("ring").replaceChildren();
-    byId("logs").replaceChildren();
-    this.ring = new Ring(byId("ring"));
-    this.logs = new Logs(byId("logs"), byId("logs-frame"));
-    this.ring.place(run.stateAt(0));
+  constructor(servers, select) {
+    this.nodes = new Map(servers.map((number) => [number, newNode(number, (number - 1) / servers.length)]));
     this.connections = new Map();
-    const layer = shape("g");
-    this.ring.orbit.replaceWith(layer);
-    for (const one of run.servers) {
-      const node = this.ring.nodes.get(`n${one}`);
-      node.timer = shape("circle", { class: "timer", r: 37, pathLength: TIMEOUT_MAX });
-      node.group.prepend(shape("circle", { class: "spot", r: 46 }), node.timer);
+    for (const [one, node] of this.nodes) {
       node.group.addEventListener("click", () => select(String(one)));
-      for (const other of run.servers.filter((other) => other > one)) {
-        const [name, d] = [connectionOf(one, other), this.ring.edge(`n${one}`, `n${other}`).getAttribute("d")];
+      for (const other of servers.slice(one)) {
+        const [name, d] = [connectionOf(one, other), wire(node, this.nodes.get(other))];
         const connection = shape("g", { class: "connection", "data-name": name },
           shape("path", { class: "target", d }), shape("path", { class: "wire", d }));
         connection.addEventListener("click", () => select(name));
         this.connections.set(name, connection);
-        layer.append(connection);
       }
     }
+    byId("wires").replaceChildren(...this.connections.values());
+    byId("nodes").replaceChildren(...[...this.nodes.values()].map(({ group }) => group));
   }
 
-  /** Shows a run at a time. `host` acts at this moment, and `selected` was clicked. */
-  show(run, time, host, selected) {
-    const state = run.stateAt(time);
-    this.ring.show(state);
-    for (const member of state.members) {
-      const { group, role, timer } = this.ring.nodes.get(member.address);
-      const { term, role: word } = member.status;
-      setText(group.querySelector(".address"), word);
-      setText(role, term ? `term ${term}` : "");
-      setAttribute(timer, "stroke-dasharray", `${Math.max(0, member.timeout - time)} ${TIMEOUT_MAX}`);
-      setAttribute(group, "data-acts", member.id - 1 === host);
-      setAttribute(group, "data-selected", String(member.id) === selected);
+  /** Shows a run at a time, after an event. `selected` was clicked. */
+  show({ run, time, event }, servers, selected) {
+    const isWide = this.frame(servers);
+    for (const [number, { group }] of this.nodes) {
+      group.toggleAttribute("hidden", number > servers.length);
+      setAttribute(group, "data-acts", event.at === time && event.host === number - 1 && servers.length > 1);
+      setAttribute(group, "data-selected", String(number) === selected);
     }
+    for (const server of servers) showNode(this.nodes.get(server.number), server, time, event, isWide);
     const faults = run.faultsAt(time);
     for (const [name, connection] of this.connections) {
+      connection.toggleAttribute("hidden", servers.length === 1);
       setAttribute(connection, "data-state", faults.get(name) ?? "up");
       setAttribute(connection, "data-selected", name === selected);
     }
-    this.ring.pulseLayer.replaceChildren(...run.messagesAt(time).map((message) => this.message(message)));
-    this.logs.showAll(state);
+    byId("groups").replaceChildren(...event.groups.map((group, place) => this.band(group, place + event.groups.length)));
+    byId("client").toggleAttribute("hidden", !run.calls.length);
+    const call = run.callAt(time);
+    byId("call").replaceChildren(...(call ? [arrow(call, this.nodes.get(call.server))] : []));
+    byId("messages").replaceChildren(...run.messagesIn(time, time, event).map((message) => this.message(message, time, event)));
+    const described = servers.map(({ number }) => this.nodes.get(number).texts.map((text) => text.textContent).join(" "));
+    setAttribute(byId("cluster"), "aria-label", described.join(", "));
   }
 
-  message({ from, to, kind, term, part }) {
+  /** Fills the picture with these servers. Returns whether they are larger with their words beside them than above and below. */
+  frame(servers) {
+    const [svg, nodes] = [byId("cluster"), servers.map(({ number }) => this.nodes.get(number))];
+    const [right, bottom] = [Math.max(100, ...nodes.map(({ x }) => x)), Math.max(0, ...nodes.map(({ y }) => y))];
+    const [wide, tall] = [[190, 52], [80, 90]].map(([aside, above]) =>
+      [-right - aside, -RADIUS - above, 2 * (right + aside), RADIUS + bottom + 2 * above]);
+    const scale = ([, , width, height]) => Math.min(svg.clientWidth / width, svg.clientHeight / height);
+    const isWide = scale(wide) > scale(tall);
+    setAttribute(svg, "viewBox", (isWide ? wide : tall).join(" "));
+    return isWide;
+  }
+
+  /** A band around a group of servers, with its label on the outer side. */
+  band([label, numbers], colour) {
+    const [from, to] = [numbers[0], numbers.at(-1)].map((number) => this.nodes.get(number));
+    const middle = { x: (from.x + to.x) / 2, y: (from.y + to.y) / 2 };
+    const out = 1 + 110 / Math.hypot(middle.x, middle.y);
+    const line = (text, place) => shape("text", { x: middle.x * out, y: middle.y * out + 19 * place - 4 }, text);
+    return shape("g", { class: "band", "data-group": colour },
+      shape("path", { d: `M${from.x} ${from.y}L${to.x} ${to.y}` }), ...label.split("\n").map(line));
+  }
+
+  message({ sent, arrived, from, to, kind, term }, time, event) {
     const path = this.connections.get(connectionOf(from, to)).lastChild;
-    const way = path.getTotalLength() - 2 * EDGE;
+    const [way, part] = [path.getTotalLength() - 2 * EDGE, (time - sent) / (arrived - sent)];
     const { x, y } = path.getPointAtLength(EDGE + way * (from < to ? part : 1 - part));
     const [tag, attributes] = MESSAGES[kind];
     const element = shape(tag, { ...attributes, class: `pulse pulse-${kind}`, transform: `translate(${x} ${y})` });
-    setTerm(element, term);
+    setTerm(element, knows(event, "Term") ? term : 1);
     return element;
   }
+}
+
+/** A server at a share of the way around the ring. */
+function newNode(number, share) {
+  const [x, y] = [Math.sin(2 * Math.PI * share), -Math.cos(2 * Math.PI * share)].map((part) => Math.round(RADIUS * part));
+  const texts = ["name", "name value", "address", "role"].map((name) => shape("text", { class: name }));
+  const timer = shape("circle", { class: "timer", r: DISC + 7, pathLength: TIMEOUT_MAX });
+  const words = shape("g", {}, ...texts.slice(2));
+  const group = shape("g", { class: "node", transform: `translate(${x} ${y})` },
+    shape("circle", { class: "spot", r: DISC + 15 }), timer, shape("circle", { class: "disc", r: DISC }), ...texts.slice(0, 2), words);
+  return { group, timer, words, texts, x, y };
+}
+
+function showNode({ group, timer, words, texts, x, y }, server, time, event, isWide) {
+  const [name, value, role, term] = texts;
+  const word = knows(event, "Leader") || server.role === "down" ? server.role : "";
+  setAttribute(group, "data-role", word === "down" ? "silent" : word);
+  setTerm(group, (knows(event, "Term") && server.term) || 1);
+  setText(name, `n${server.number}`);
+  setText(value, server.value ?? "");
+  setText(role, word);
+  setText(term, knows(event, "Term") && server.term ? `term ${server.term}` : "");
+  setAttribute(name, "y", server.value ? -9 : 0);
+  setAttribute(value, "y", 11);
+  setAttribute(term, "y", 18);
+  setAttribute(timer, "stroke-dasharray", `${knows(event, "Timer") ? Math.max(0, server.timeout - time) : 0} ${TIMEOUT_MAX}`);
+  // The words stand on the outer side, where no connections are.
+  const side = Math.sign(x || -y);
+  const place = isWide ? [side * (DISC + 18), -2] : [0, y < -RADIUS / 2 ? -DISC - (term.textContent ? 36 : 18) : DISC + 29];
+  setAttribute(words, "transform", `translate(${place})`);
+  setAttribute(words, "data-side", isWide ? side : 0);
+}
+
+/** The line between two servers. It bends if the client in the middle is in its way. */
+function wire(from, to) {
+  if (Math.hypot(from.x + to.x, from.y + to.y) > 2) return `M${from.x} ${from.y}L${to.x} ${to.y}`;
+  return `M${from.x} ${from.y}Q${from.y * 0.7} ${from.x * 0.7} ${to.x} ${to.y}`;
+}
+
+/** An arrow from the client to a server with the command, or back with the answer. */
+function arrow({ text, state }, { x, y }) {
+  const isLevel = Math.abs(y) < RADIUS / 3;
+  const [near, far] = [Math.abs(x) < RADIUS / 3 ? 26 : 42, RADIUS - DISC - 11];
+  const d = state === "sent" ? `M${near} 0H${far}m-8-6 8 6-8 6` : `M${far} 0H${near}m8-6-8 6 8 6`;
+  const label = { sent: "", confirmed: "✓ ", failed: "✕ " }[state] + text;
+  const [share, width] = [(near + far) / 2 / RADIUS, 14 + 9 * label.length];
+  return shape("g", { "data-state": state },
+    shape("path", { d, transform: `rotate(${(Math.atan2(y, x) * 180) / Math.PI})` }),
+    shape("g", { transform: `translate(${x * share} ${y * share - (isLevel ? 22 : 0)})` },
+      shape("rect", { x: -width / 2, y: -12, width, height: 24, rx: 12 }), shape("text", {}, label)));
 }

@@ -1,6 +1,7 @@
 // The position in a run, and how it moves: by events, or with the time.
 
 import { isStill } from "./dom.js";
+import { knows } from "./run.js";
 
 /** Longest time for the way to the next event, and the time to read a character, in milliseconds. */
 const STEP_MS = 1600;
@@ -8,6 +9,9 @@ const READING_MS = 45;
 
 /** A step shows a millisecond of the run for at most this many milliseconds. */
 const SLOWDOWN_MAX = 60;
+
+/** Longest time for a step in which nothing moves. */
+const STILL_MS = 150;
 
 export class Player {
   /** `show` is called after each change. */
@@ -25,6 +29,10 @@ export class Player {
     this.goToEvent(place);
   }
 
+  get event() {
+    return this.run.events[this.place];
+  }
+
   get isAtEnd() {
     return this.place >= this.run.events.length - 1;
   }
@@ -37,12 +45,7 @@ export class Player {
 
   goToEvent(place) {
     this.pause();
-    this.set(this.run.events[place]?.at ?? this.run.begin, place);
-  }
-
-  goToTime(time) {
-    this.pause();
-    this.set(time, this.run.eventAt(time));
+    this.set(this.run.events[place].at, place);
   }
 
   set(time, place) {
@@ -51,7 +54,7 @@ export class Player {
   }
 
   back() {
-    this.goToEvent(Math.max(0, this.place - 1));
+    this.goToEvent(Math.max(this.run.first, this.place - 1));
   }
 
   /** Moves to the next event. If such a move is under way, it is completed at once. */
@@ -71,14 +74,13 @@ export class Player {
     this.animate(duration, (part) => {
       const time = from + part * (this.run.end - from);
       this.set(time, Math.max(this.place, this.run.eventAt(time)));
-    }, () => this.goToTime(this.run.end));
+    }, () => this.goToEvent(this.run.events.length - 1));
   }
 
   playEvents() {
     if (this.isAtEnd) return this.goToEvent(this.place);
     this.step(() => {
-      const { text } = this.run.events[this.place];
-      this.animate(1000 + READING_MS * text.length, () => {}, () => this.playEvents());
+      this.animate(1000 + READING_MS * this.event.text.length, () => {}, () => this.playEvents());
     });
   }
 
@@ -88,7 +90,8 @@ export class Player {
     const [from, target] = [this.time, this.place + 1];
     const length = this.run.events[target].at - from;
     this.target = target;
-    const duration = isStill() ? 0 : Math.min(STEP_MS, length * SLOWDOWN_MAX);
+    const isMoving = knows(this.event, "Timer") || this.run.messagesIn(from, from + length, this.event).length;
+    const duration = isStill() ? 0 : Math.min(isMoving ? STEP_MS : STILL_MS, length * SLOWDOWN_MAX);
     // The movement slows down at its end, where the messages that cause the event are under way.
     this.animate(duration, (part) => this.set(from + length * (1 - (1 - part) ** 3), this.place), () => {
       this.target = null;

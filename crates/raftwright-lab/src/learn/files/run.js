@@ -1,6 +1,22 @@
-// A recorded run: the state of servers, connections and messages at any time.
+// A recorded run: the state of servers, connections, messages and the client at any time.
 
-import { State } from "./state.js";
+import { byId } from "./dom.js";
+
+export const course = JSON.parse(byId("data").textContent);
+
+/** All ideas, in the order in which the stories introduce them. */
+const IDEAS = course.lessons.flatMap(({ ideas }) => ideas);
+
+/** The idea that each kind of message belongs to. */
+const MESSAGE_IDEAS = { entry: "Replication", ack: "Ack", beat: "Heartbeat", ask: "VoteRequest", vote: "Vote", no: "Index" };
+
+/** Milliseconds of the run for which the answer to the client is shown. */
+const ANSWER_MS = 40;
+
+/** Whether the reader knows an idea at an event. */
+export function knows(event, idea) {
+  return IDEAS.indexOf(idea) <= IDEAS.indexOf(event.idea);
+}
 
 /** Name of the connection between two servers, such as `1 3`. */
 export function connectionOf(one, other) {
@@ -8,33 +24,34 @@ export function connectionOf(one, other) {
 }
 
 export class Run {
-  constructor(data, servers) {
+  constructor(data, lesson) {
     Object.assign(this, data);
     /** Numbers of the servers, from 1 on. */
-    this.servers = Array.from({ length: servers }, (_, host) => host + 1);
-    /** Place of the event with which the replay begins: an explanation, if there is one then. */
-    const isFirst = (event) => event.at >= this.begin;
-    const explanation = this.events.findIndex((event) => event.at === this.begin && event.host === null);
-    this.first = explanation >= 0 ? explanation : Math.max(0, this.events.findIndex(isFirst));
+    this.servers = Array.from({ length: lesson.servers }, (_, host) => host + 1);
+    /** Place of the event with which the replay begins: an explanation. */
+    this.first = this.events.findIndex((event) => event.at === this.begin && event.host === null);
+    this.calls = data.calls.filter(([sent]) => sent >= lesson.run.begin);
+    this.logs = data.logs.map((log) => log.map(([term, kind, text]) => ({ term, kind, text })));
+    this.messages = data.messages.map(([sent, arrived, from, to, kind, term]) => {
+      const cause = kind === "ack" && data.messages.findLast(([, at, , receiver]) => at <= sent && receiver === from);
+      return { sent, arrived, from: from + 1, to: to + 1, kind, term, idea: MESSAGE_IDEAS[cause?.[4] === "beat" ? "beat" : kind] };
+    });
   }
 
-  /** Place of the last event up to a time; -1 before the first one. */
+  /** Place of the last event up to a time. */
   eventAt(time) {
     return this.events.findLastIndex((event) => event.at <= time);
   }
 
-  /** The cluster at a time, in the form that the ring and the logs of the live page show. */
-  stateAt(time) {
-    const state = new State();
-    state.tailMax = Infinity;
-    state.members = this.servers.map((number) => {
+  /** The servers at a time. `value` is the last command for x that a server has applied. */
+  serversAt(time) {
+    return this.servers.map((number) => {
       const found = this.states.findLast(([at, host]) => at <= time && host === number - 1);
-      const [, , role = "down", term = 0, commit = 0, timeout = 0, log] = found ?? [];
-      const tail = (this.logs[log] ?? []).map((entry, place) => [place + 1, ...entry]);
-      const status = { role, term, last_index: tail.length, commit_index: commit, applied_index: commit };
-      return { address: `n${number}`, id: number, voter: true, error: role === "down" && "down", status, tail, timeout };
+      const [, , role = "down", term = 0, commit = 0, timeout = 0, place] = found ?? [];
+      const log = this.logs[place] ?? [];
+      const applied = role === "down" ? [] : log.slice(0, commit);
+      return { number, role, term, commit, timeout, log, value: applied.findLast(({ text }) => text.startsWith("x="))?.text };
     });
-    return state;
   }
 
   /** The connections that are `cut` or `slow` at a time. */
@@ -51,11 +68,16 @@ export class Run {
     return faults;
   }
 
-  /** The messages that are under way at a time. `part` is the share of the way that each has covered. */
-  messagesAt(time) {
-    return this.messages
-      .filter(([sent, arrived]) => sent <= time && time < arrived)
-      .map(([sent, arrived, from, to, kind, term]) =>
-        ({ from: from + 1, to: to + 1, kind, term, part: (time - sent) / (arrived - sent) }));
+  /** The messages that are under way between two times, as far as the reader knows their kinds at an event. */
+  messagesIn(from, to, event) {
+    return this.messages.filter(({ sent, arrived, idea }) => sent <= to && from < arrived && knows(event, idea));
+  }
+
+  /** The client's command at a time, which is `sent`, `confirmed` or `failed`. */
+  callAt(time) {
+    const [, server, text, end] = this.calls.findLast(([sent]) => sent <= time) ?? [];
+    const [at, isConfirmed] = end ?? [Infinity];
+    if (!server || time > at + ANSWER_MS) return null;
+    return { server, text, state: time < at ? "sent" : isConfirmed ? "confirmed" : "failed" };
   }
 }

@@ -12,13 +12,13 @@ export function button(text, click, className = "quiet") {
 
 /** Describes the end of a run: the leader, and the fate of each command. */
 function outcome(run, begin) {
-  const { members } = run.stateAt(run.end);
-  const leader = members.find(({ status }) => status.role === "leader");
-  const committed = members.flatMap(({ status, tail }) => tail.slice(0, status.commit_index).map(([, , , text]) => text));
+  const servers = run.serversAt(run.end);
+  const leader = servers.find(({ role }) => role === "leader");
+  const committed = servers.flatMap(({ commit, log }) => log.slice(0, commit).map(({ text }) => text));
   const commands = run.actions.filter(([at, action]) => at >= begin && action.startsWith("command "));
   const fates = commands.map(([, action]) => action.split(" ")[2])
     .map((command) => ` "${command}" is ${committed.includes(command) ? "" : "not "}committed.`);
-  const state = leader ? `${leader.address} leads term ${leader.status.term} with a majority, so the cluster works.`
+  const state = leader ? `n${leader.number} leads term ${leader.term} with a majority, so the cluster works.`
     : "there is no leader, so the cluster accepts no commands.";
   return `Five seconds later, ${state}${fates.join("")} You can act again.`;
 }
@@ -37,8 +37,8 @@ export class WhatIf {
     this.selected = null;
     const pairs = servers.flatMap((one) => servers.filter((other) => other > one).map((other) => [one, other]));
     byId("target").replaceChildren(
-      ...servers.map((one) => new Option(`server n${one}`, one)),
-      ...pairs.map(([one, other]) => new Option(`connection n${one}–n${other}`, connectionOf(one, other))));
+      ...servers.map((one) => new Option(`n${one}`, one)),
+      ...pairs.map(([one, other]) => new Option(`n${one}–n${other}`, connectionOf(one, other))));
   }
 
   select(target) {
@@ -62,20 +62,20 @@ export class WhatIf {
   possibleActions(target) {
     const { run, time } = this.player;
     const faults = run.faultsAt(time);
-    const heal = faults.size ? [["Repair all connections", "heal"]] : [];
+    const heal = faults.size ? [["Repair all", "heal"]] : [];
     if (target.includes(" ")) {
       const fault = faults.get(target);
       const cut = fault === "cut" ? [] : [["Cut", `cut ${target}`]];
       return [...cut, fault ? ["Repair", `repair ${target}`] : ["Slow down", `slow ${target}`], ...heal];
     }
-    const { error, timeout } = run.stateAt(time).members[target - 1];
-    if (error) return [["Restart", `restart ${target}`], ...heal];
+    const { role, timeout } = run.serversAt(time)[target - 1];
+    if (role === "down") return [["Restart", `restart ${target}`], ...heal];
     const number = 1 + run.actions.filter(([at, action]) => at <= time && action.includes(" y=")).length;
     return [
       ["Kill", `kill ${target}`],
       ["Cut off", `isolate ${target}`],
-      ["Give it a command", `command ${target} y=${number}`],
-      ...(timeout ? [["Let its timer run out", `timeout ${target}`]] : []),
+      [`Send y=${number}`, `command ${target} y=${number}`],
+      ...(timeout ? [["Time out", `timeout ${target}`]] : []),
       ...heal,
     ];
   }
@@ -85,7 +85,7 @@ export class WhatIf {
     const { run: old, place } = this.player;
     const time = Math.floor(this.player.time);
     const actions = [...old.actions.filter(([at]) => at <= time), [time, action]];
-    const { name: lesson, seed, servers } = this.lesson;
+    const { name: lesson, seed } = this.lesson;
     try {
       const response = await fetch("/run", {
         method: "POST",
@@ -100,8 +100,9 @@ export class WhatIf {
       const isSame = (one, other) => one.at === other.at && (one.text.startsWith(other.text) || other.text.startsWith(one.text));
       const past = old.events.slice(0, place + 1).map((told) => answer.events.find((event) => isSame(event, told)) ?? told);
       const later = answer.events.filter((event) => event.at >= time && !past.includes(event));
-      const end = { at: answer.end, host: null, rule: null, text: outcome(new Run(answer, servers), this.lesson.run.begin) };
-      const run = new Run({ ...answer, events: [...past, ...later, end] }, servers);
+      const text = outcome(new Run(answer, this.lesson), this.lesson.run.begin);
+      const end = { ...answer.events.at(-1), at: answer.end, host: null, rule: null, text };
+      const run = new Run({ ...answer, events: [...past, ...later, end] }, this.lesson);
       run.first = Math.min(old.first, past.length);
       this.load(run, past.length);
     } catch {

@@ -1,19 +1,10 @@
 //! Lessons about elections.
 
+use super::basics::ELECTION;
 use super::{Lesson, Script};
 use crate::faults::T;
 use crate::story::{Action, Rule};
 use raftwright_protocol::ServerRole;
-
-pub(super) const ELECTION: Lesson = Lesson {
-    name: "election",
-    title: "An election",
-    members: 3,
-    joiners: 0,
-    latency: 12,
-    sends_single_entries: false,
-    script: election,
-};
 
 pub(super) const SPLIT_VOTE: Lesson = Lesson {
     name: "split-vote",
@@ -26,67 +17,23 @@ pub(super) const SPLIT_VOTE: Lesson = Lesson {
 pub(super) const CUT_OFF: Lesson =
     Lesson { name: "cut-off", title: "A leader cut off", script: cut_off, ..ELECTION };
 
-fn election(script: &mut Script) -> Option<()> {
-    script.start_with(1)?;
-    script.wait(100);
-    script.begin();
-    script.say(
-        "Raft keeps a service running when some of its servers crash. Each server has a log: a list of the commands that \
-         programs (clients) have sent. All servers carry out (apply) the same commands in the same order.",
-    );
-    script.say(
-        "One server is the leader, here n1, and the others follow. Time is divided into numbered terms, each with at most \
-         one leader. The logs have two entries so far: every leader begins with an empty one, and a client has connected.",
-    );
-    script.wait(100);
-    script.act(Action::Command(1, "x=1".into()));
-    script.wait_for_commit(3)?;
-    script.say(
-        "Entry 3 is committed: it will never be lost or changed. The leader now sends only heartbeats. Each one resets \
-         the follower's election timer (the arc around it) to a random time between 1 and 2 seconds.",
-    );
-    script.wait(600);
-    if script.branches("What if two of the three servers crash?") {
-        script.act(Action::Kill(1));
-        script.act(Action::Kill(2));
-        script.wait(3 * T);
-        script.say("One of three is no majority. n3 cannot win, and nothing is committed until a second server is back.");
-        script.act(Action::Restart(2));
-        script.wait_for_leader(1)?;
-        return script.wait_for_commit(4);
-    }
-    script.act(Action::Kill(1));
-    script.wait(50);
-    script.say(
-        "The heartbeats have stopped. Watch the two timers: the one that runs out first decides.",
-    );
-    let leader = script.wait_for_leader(1)?;
-    script.wait_for_commit(4)?;
-    script.say(&format!(
-        "n{leader} is no better than the other follower. It won because its random timer ran out first, its log was \
-         not behind, and two of three are a majority."
-    ));
-    script.wait(300);
-    script.act(Action::Restart(1));
-    script.wait_for_commit(4)?;
-    script.say("n1 has learned of term 2 from the new leader, follows it, and has the entry that it missed.");
-    (script.server(1).term == 2).then_some(())
-}
-
 fn split_vote(script: &mut Script) -> Option<()> {
     script.start_with(1)?;
     script.act(Action::Slow(2, 5));
     script.wait(100);
     script.begin();
     script.say(
-        "There are five servers, so a majority is three, however many are running. The connection between n2 and n5 \
-         is slow. In this story their timers run out at the same moment, which is rare by chance.",
+        "This cluster has five servers. So a majority is three, however many of them are running.",
+    );
+    script.say(
+        "The connection between n2 and n5 is slow. And in this story their timers will run out at the same moment, \
+         which is rare by chance.",
     );
     script.act(Action::Kill(1));
     script.wait(T + 20);
     if script.branches("What if the timer of n2 runs out a little earlier?") {
         script.elect(2, 2)?;
-        script.wait_for_commit(3)?;
+        script.wait_for_commit_at(&[3, 4], 3)?;
         script.say(
             "n2 had its votes before anybody else asked. Random timers make this the usual case.",
         );
@@ -99,13 +46,13 @@ fn split_vote(script: &mut Script) -> Option<()> {
         && [2, 5].iter().all(|server| script.server(*server).role == Some(ServerRole::Candidate));
     (is_split && script.has_seen(Rule::OneVote)).then_some(())?;
     script.say(
-        "n2 and n5 have two votes each, and nobody may vote twice. Term 2 has no leader. That does no harm: all wait \
+        "n2 and n5 have two votes each, and nobody may vote twice: a *split vote*. Term 2 has no leader. That does no harm: all wait \
          for their timers, which are random again.",
     );
     let leader = script.wait_for_leader(2)?;
-    script.wait_for_commit(3)?;
+    script.wait_for_commit_at(&[3, 4], 3)?;
     script.say(&format!(
-        "This time one timer ran out well before the others, and n{leader} won term 3. Messages on the slow connection came late, and changed nothing."
+        "This time one timer ran out well before the others, and n{leader} won term 3. That is why the timers are random."
     ));
     (script.server(leader).term == 3 && script.has_seen(Rule::SplitVote)).then_some(())
 }
@@ -134,9 +81,14 @@ fn cut_off(script: &mut Script) -> Option<()> {
     let leader = script.wait_for_leader(1)?;
     script.wait_for_commit_at(&[2, 3], 3)?;
     if script.branches("What if n1 campaigns with its longer log?") {
-        script.act(Action::Kill(leader));
-        script.act(Action::Heal);
-        script.wait(T + 20);
+        script.skip(|script| {
+            script.act(Action::Kill(leader));
+            script.act(Action::Heal);
+            script.wait(T + 20);
+            Some(())
+        })?;
+        script
+            .say(&format!("The network works again, but the new leader, n{leader}, has crashed."));
         script.act(Action::Timeout(1));
         script.wait_for_leader(2)?;
         script.wait_for_commit(4)?;

@@ -2,7 +2,7 @@
 
 use super::{Lesson, Script};
 use crate::faults::T;
-use crate::story::{Action, Rule};
+use crate::story::{Action, Rule, Sketch};
 
 pub(super) const FIGURE_7: Lesson = Lesson {
     name: "figure-7",
@@ -40,12 +40,15 @@ fn restart(script: &mut Script, servers: &[usize]) {
     script.wait(CONNECTING);
 }
 
-/// Lets a server campaign twice, because the first answers only tell it of the current term.
-fn campaign_in_vain(script: &mut Script, server: usize) {
-    for _ in 0..2 {
+/// Lets a server campaign twice. The first answers only tell it of the current term, and are left out.
+fn campaign_in_vain(script: &mut Script, server: usize) -> Option<()> {
+    let campaign = |script: &mut Script| {
         script.act(Action::Timeout(server));
         script.wait(20);
-    }
+        Some(())
+    };
+    script.skip(campaign)?;
+    campaign(script)
 }
 
 /// Creates the logs of figure 7: n1 is its leader, and n2 to n7 are the followers (a) to (f).
@@ -97,11 +100,18 @@ fn figure_7(script: &mut Script) -> Option<()> {
     create_figure_7(script)?;
     script.begin();
     script.say(
-        "Many leaders have crashed, and left these logs (figure 7 of the Raft paper). Compare them with that of n1: \
-         n2 and n3 lack entries, n4 and n5 have more, n6 and n7 have others. n4 and n5 will refuse n1, but a majority is enough.",
+        "Many leaders have crashed, and left these logs: figure 7 of the Raft paper. Each box shows the term of its \
+         entry. Compare the other logs with that of n1.",
     );
+    script.draw(Sketch::of(&[("", &[2, 3])]));
+    script.say("n2 and n3 lack entries. They were down while the leaders went on.");
+    script.draw(Sketch::of(&[("", &[4, 5])]));
+    script.say("n4 and n5 have more entries. Each was a leader, and crashed before it could send its last ones.");
+    script.draw(Sketch::of(&[("", &[6, 7])]));
+    script.say("n6 and n7 have other entries at the same indexes. They wrote them as leaders, and never committed them.");
+    script.draw(Sketch::default());
     if script.branches("What if n7 campaigns, with one of the longest logs?") {
-        campaign_in_vain(script, 7);
+        campaign_in_vain(script, 7)?;
         script.say("The log of n7 ends in term 3, and lacks committed entries of later terms. It cannot win.");
         return (script.leader().is_none() && script.has_seen(Rule::UpToDate)).then_some(());
     }
@@ -133,14 +143,22 @@ fn figure_8(script: &mut Script) -> Option<()> {
     script.expect_logs(&["1122", "1122", "11", "11", "1133"])?;
     script.begin();
     script.say(
-        "Is an entry safe once a majority has it? (Figure 8 of the paper.) In term 2, n1 sent x=1 (entry 4) to n2 only, and crashed. In term 3, n5 appended x=2 at the \
-         same place, and crashed before it sent anything. Neither is committed. Now n1 comes back, but cannot reach n4.",
+        "So far, an entry was committed as soon as a majority had it. This story shows the one exception: figure 8 of \
+         the Raft paper. Watch index 4.",
     );
+    script.draw(Sketch::of(&[("", &[1, 2])]));
+    script.say("As the leader of term 2, n1 appended x=1 there. It sent the entry only to n2, and crashed.");
+    script.draw(Sketch::of(&[("", &[5])]));
+    script.say(
+        "As the leader of term 3, n5 appended x=2 at the same index, and crashed before it sent anything. Neither \
+         command is committed.",
+    );
+    script.draw(Sketch::default());
     script.skip(|script| {
         restart(script, &[1]);
         script.elect(1, 4)
     })?;
-    script.say("n1 has won term 4 with the votes of n2 and n3, and appended an empty entry. It sends its log to n3.");
+    script.say("n1 is back, but cannot reach n4. It has won term 4 with the votes of n2 and n3, and appended a no-op. Now it sends its log to n3.");
     let n3_has_it = |raft: &raftwright_core::Raft| {
         raft.status().peers.iter().any(|peer| peer.id.0 == 3 && peer.match_index.0 == 4)
     };
@@ -162,19 +180,24 @@ fn figure_8(script: &mut Script) -> Option<()> {
     );
     script.wait_for_commit(5)?;
     script.say(
-        "x=1 was on a majority, and was overwritten all the same. So a leader counts copies only for entries of its \
-         own term. Once a majority has such an entry, no candidate without it can win.",
+        "x=1 was on a majority, and was overwritten all the same. So *a leader counts copies only for entries of its \
+         own term*. Once a majority has such an entry, no candidate without it can win.",
     );
     (script.server(3).log[3].term == 3 && script.has_seen(Rule::OldTerm)).then_some(())
 }
 
 fn figure_8_with_commit(script: &mut Script) -> Option<()> {
     script.until(T, |stage| stage.server(1).commit == 5)?;
-    script.act(Action::Kill(1));
-    script.act(Action::Heal);
-    restart(script, &[5]);
-    script.wait(T - CONNECTING);
-    campaign_in_vain(script, 5);
+    script.say("Entry 5 is of n1's own term. It is committed, and x=1 with it.");
+    script.skip(|script| {
+        script.act(Action::Kill(1));
+        script.act(Action::Heal);
+        restart(script, &[5]);
+        script.wait(T - CONNECTING);
+        Some(())
+    })?;
+    script.say("As before, n1 crashes, and n5 comes back.");
+    campaign_in_vain(script, 5)?;
     script.has_seen(Rule::UpToDate).then_some(())?;
     script.wait_for_leader(4)?;
     script.wait_for_commit(6)?;

@@ -3,6 +3,7 @@
 //! A script waits for the events that it explains. The timers of the servers are random, so with some seeds they do
 //! not happen. A lesson then uses the next seed.
 
+mod basics;
 mod elections;
 mod figures;
 mod members;
@@ -11,7 +12,7 @@ use raftwright_protocol::ServerRole;
 use std::ops::{Deref, DerefMut};
 
 use super::stage::{ACTIONS_MAX, Stage, TIME_MAX};
-use super::{Action, Recording};
+use super::{Action, Idea, Recording, Rule, Sentence, Sketch};
 use crate::faults::T;
 
 /// Number of seeds that a lesson tries.
@@ -21,8 +22,9 @@ const SEEDS_MAX: u64 = 300;
 const WHAT_IF_MS: u64 = 5000;
 
 /// All lessons, in the order in which they build on each other.
-pub const LESSONS: [Lesson; 6] = [
-    elections::ELECTION,
+pub const LESSONS: [Lesson; 7] = [
+    basics::REPLICATION,
+    basics::ELECTION,
     elections::SPLIT_VOTE,
     elections::CUT_OFF,
     figures::FIGURE_7,
@@ -39,7 +41,7 @@ pub struct Lesson {
     pub title: &'static str,
     /// Number of initial members.
     pub(super) members: usize,
-    /// Number of servers that wait to be added: 0 or 1.
+    /// Number of servers that wait to be added.
     pub(super) joiners: usize,
     /// Least time of a message in milliseconds.
     pub(super) latency: u64,
@@ -155,17 +157,43 @@ impl DerefMut for Script {
 }
 
 impl Script {
-    /// Adds an explanation. The next action comes a millisecond later, so that the page does not show it yet.
+    /// Begins the replay, and leaves out all sentences of the narrator.
+    fn begin_in_own_words(&mut self) {
+        self.begin();
+        self.skipped.push(0..usize::MAX);
+    }
+
+    /// Adds an explanation. Words between asterisks are stressed.
     fn say(&mut self, text: &str) {
-        self.stage.say(text);
-        self.wait(1);
+        self.tell(Sentence { host: None, rule: None, text: text.into() });
+    }
+
+    /// Waits until a rule acts, and tells that in other words than the narrator.
+    fn say_at(&mut self, rule: Rule, text: &str) -> Option<()> {
+        let event = self.until_rule(rule)?;
+        self.tell(Sentence { text: text.into(), ..event });
+        Some(())
+    }
+
+    /// Explains an idea. The page shows it from now on, and all ideas before it.
+    fn introduce(&mut self, idea: Idea, text: &str) {
+        let now = self.now();
+        self.recording.ideas.push((now, idea));
+        self.say(text);
+    }
+
+    /// Replaces the sketch that the page draws.
+    fn draw(&mut self, sketch: Sketch) {
+        let now = self.now();
+        self.recording.sketches.push((now, sketch));
     }
 
     /// Carries out steps without their sentences. An explanation sums them up afterwards.
     fn skip(&mut self, steps: impl FnOnce(&mut Self) -> Option<()>) -> Option<()> {
         let first = self.trace_length();
         steps(self)?;
-        self.leave_out_since(first);
+        let end = self.trace_length();
+        self.skipped.push(first..end);
         Some(())
     }
 

@@ -1,0 +1,99 @@
+// Visits every step of every story and of its branches. Returns the number of steps, and all faults.
+
+const one = (selector) => document.querySelector(selector);
+const all = (selector) => [...document.querySelectorAll(selector)]
+  .filter((element) => element.checkVisibility() && !element.closest("[hidden]"));
+const box = (element) => element.getBoundingClientRect();
+const isIn = (inner, outer) => ["left", "top"].every((side) => inner[side] >= outer[side] - 1)
+  && ["right", "bottom"].every((side) => inner[side] <= outer[side] + 1);
+const overlap = (a, b) => a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
+
+/** Each part of the page, and what must be inside it without scrolling. */
+const PARTS = {
+  ".top": "a",
+  "#story-card": "#sentence, #rule, #onward button",
+  "#cluster-card": ".disc, #cluster text, #client, #lists li, #symbols li, #target",
+  "#log-frame": "th, .slot",
+  "#controls": "button, input",
+};
+
+/** Words of the sentence that introduces an idea, and the elements or words that must not be shown before. */
+const IDEAS = [
+  ["its log", ".slot", /\blog/i],
+  ["new entry", null, /entr(y|ies)/],
+  ["two more servers", ".node:nth-child(2) .disc, .wire", /n2|cluster/],
+  ["is the leader", ".node[data-role=leader]", /leader|follower/],
+  ["dashed border", "[data-waits=true]", null],
+  ["sends the new entry", ".pulse", null],
+  ["acknowledges", ".pulse-ack", /acknowledge/],
+  ["is committed", null, /commit/],
+  ["sends a heartbeat", ".pulse-beat", /heartbeat/],
+  ["election timer", ".timer:not([stroke-dasharray^='0 '])", /timer/],
+  ["leads term 1", "#stage [data-term]:not([data-term='1'])", /\bterm/],
+  ["pre-vote", ".pulse-ask", /vote|candidate/],
+  ["says yes", ".pulse-vote", null],
+  ["a no-op", "[data-kind=noop]", /no-op/],
+  ["a session", "[data-kind=session]", /session/],
+  ["its index", "[data-kind=voters], [data-kind=audit], #target", /index/],
+];
+
+const faults = [];
+let steps = 0;
+/** Number of ideas that the stories have introduced. */
+let known = 0;
+
+function layoutFaults() {
+  const screen = { left: 0, top: 0, right: visualViewport.width, bottom: visualViewport.height };
+  const parts = all(Object.keys(PARTS).join());
+  const found = parts.flatMap((part) => [
+    !isIn(box(part), screen) && `${part.id} is not on the screen`,
+    parts.some((other) => other !== part && overlap(box(part), box(other))) && `${part.id} overlaps another part`,
+  ]);
+  for (const [part, inside] of Object.entries(PARTS)) {
+    const outside = all(`${part} :is(${inside})`).filter((element) => element.textContent || element.matches(".disc, input"))
+      .filter((element) => !isIn(box(element), box(one(part))));
+    found.push(...outside.map((element) => `"${element.textContent}" is outside of ${part}`));
+  }
+  found.push(known > 0 && all("#log-table tbody tr").length !== all(".disc").length && "a log is missing");
+  return [...found, visualViewport.scale !== 1 && "the page is zoomed"];
+}
+
+function earlyIdeas() {
+  if (known < IDEAS.length && one("#sentence").textContent.includes(IDEAS[known][0])) known += 1;
+  const text = one("#stage").innerText.replace(one("#title").innerText, "");
+  return IDEAS.slice(known).map(([words, elements, pattern]) =>
+    ((elements && all(elements).length) || pattern?.test(text)) && `it shows too early what "${words}" introduces`);
+}
+
+/** Goes through a run with the button Next. The slider must count the steps. */
+function visit(name) {
+  for (let step = 1; ; step += 1) {
+    const { value, max } = one("#step");
+    const isAtEnd = document.body.dataset.atEnd === "true";
+    const isCounted = Number(value) === step && isAtEnd === (value === max);
+    const found = [...earlyIdeas(), ...layoutFaults(), !isCounted && `the slider is at ${value} of ${max}`];
+    faults.push(...found.filter(Boolean).map((fault) => `${name}, step ${step}: ${fault}`));
+    steps += 1;
+    if (isAtEnd || !isCounted) return;
+    one("#next").click();
+  }
+}
+
+function openStory(hash) {
+  history.replaceState(null, "", hash);
+  dispatchEvent(new Event("hashchange"));
+}
+
+for (const { hash } of all("#lessons a")) {
+  openStory(hash);
+  visit(hash);
+  for (const [place, { textContent }] of all("#onward .quiet").entries()) {
+    openStory(hash);
+    one("#step").value = one("#step").max;
+    one("#step").dispatchEvent(new Event("input"));
+    all("#onward .quiet")[place].click();
+    visit(textContent);
+  }
+}
+if (known < IDEAS.length) faults.push(`no sentence has "${IDEAS[known][0]}"`);
+return { steps, faults };
