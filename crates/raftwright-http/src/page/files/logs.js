@@ -7,7 +7,6 @@ import { make, setTerm, setText } from "./dom.js";
 const NAME_WIDTH = 90;
 const ENTRY_WIDTH = 104;
 const ENTRY_WIDTH_NARROW = 68;
-const ENTRY_WIDTH_MIN = 62;
 
 /** When more arrive at once, none of them is made much of. */
 const FRESH_MAX = 4;
@@ -37,13 +36,6 @@ export class Logs {
     const room = this.frame.clientWidth - name - 1;
     const count = Math.max(1, Math.floor(room / (narrow ? ENTRY_WIDTH_NARROW : ENTRY_WIDTH)));
     this.showIndexes(state, shownIndexes(state, count), Math.floor(room / count));
-  }
-
-  /** Shows all entries. The frame scrolls if they need more room. */
-  showAll(state) {
-    const indexes = Array.from({ length: Math.max(1, state.highest("last_index")) }, (_, place) => place + 1);
-    const room = this.frame.clientWidth - (this.body.querySelector("th")?.offsetWidth || NAME_WIDTH) - 1;
-    this.showIndexes(state, indexes, Math.min(ENTRY_WIDTH, Math.max(ENTRY_WIDTH_MIN, Math.floor(room / indexes.length))));
   }
 
   showIndexes(state, indexes, width) {
