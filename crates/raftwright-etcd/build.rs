@@ -8,7 +8,8 @@ use prost::Message;
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=proto");
-    let descriptors = protox::compile(["etcd.proto", "auth.proto", "database.proto"], ["proto"])?;
+    let files = ["etcd.proto", "auth.proto", "console.proto", "database.proto"];
+    let descriptors = protox::compile(files, ["proto"])?;
     let out = env::var("OUT_DIR")?;
     fs::write(Path::new(&out).join("etcd.bin"), descriptors.encode_to_vec())?;
     prost_build::Config::new().bytes(["."]).compile_fds(descriptors)?;

@@ -3,6 +3,7 @@
 
 pub(crate) mod auth;
 pub(crate) mod cluster;
+mod console;
 pub(crate) mod health;
 pub(crate) mod kv;
 pub(crate) mod lease;
@@ -437,6 +438,8 @@ impl Etcd {
             "Cluster/MemberUpdate" => encode(&self.update_member(decode(request)?).await?),
             "Cluster/MemberPromote" => encode(&self.promote_member(decode(request)?).await?),
             "Cluster/MemberList" => encode(&self.list_members(decode(request)?).await?),
+            "Console/KeyList" => encode(&self.list_keys(decode(request)?).await?),
+            "Console/LeaseList" => encode(&self.list_lease_rows(decode(request)?).await?),
             "Maintenance/Alarm" => encode(&self.alarm(decode(request)?).await?),
             "Maintenance/Status" => encode(&self.status(decode(request)?).await?),
             // Memory is never fragmented in a way that needs this. In etcd, too, the response is empty.

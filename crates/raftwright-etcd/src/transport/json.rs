@@ -49,7 +49,7 @@ const STREAM_BYTES: usize = 8 * 1024;
 const REQUEST_BYTES_MAX: usize = 3 * 1024 * 1024;
 
 /// Paths below `/v3/`, and the calls behind them.
-const CALLS: [(&str, &str); 30] = [
+const CALLS: [(&str, &str); 32] = [
     ("kv/range", "KV/Range"),
     ("kv/put", "KV/Put"),
     ("kv/deleterange", "KV/DeleteRange"),
@@ -80,6 +80,8 @@ const CALLS: [(&str, &str); 30] = [
     ("election/proclaim", "Election/Proclaim"),
     ("election/leader", "Election/Leader"),
     ("election/resign", "Election/Resign"),
+    ("console/keys", "Console/KeyList"),
+    ("console/leases", "Console/LeaseList"),
 ];
 
 /// The same for calls with a stream of responses.
@@ -216,8 +218,11 @@ async fn read_body(headers: &HeaderMap, reader: &mut BodyReader) -> Result<Bytes
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let host = text("host").unwrap_or_default();
     let is_own = |origin: &str| origin.split_once("://").is_some_and(|(_, own)| own == host);
-    let is_foreign = text("origin").is_some_and(|origin| !is_own(origin))
-        || text("sec-fetch-site").is_some_and(|site| !matches!(site, "same-origin" | "none"));
+    // HTTP/2 has no host to compare with, but its browsers all tell the site.
+    let is_foreign = match text("sec-fetch-site") {
+        Some(site) => !matches!(site, "same-origin" | "none"),
+        None => text("origin").is_some_and(|origin| !is_own(origin)),
+    };
     if is_foreign {
         let text = "a page of another site asked; call the API from a program, not from a browser";
         return Err(Status::refusal(Code::PermissionDenied, text));

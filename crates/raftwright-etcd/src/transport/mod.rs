@@ -170,6 +170,14 @@ impl Api {
         Ok(Call { name, method, protocol, user, is_authenticated })
     }
 
+    /// Finds the user of a request that is not for the API, from its token or its connection.
+    ///
+    /// # Errors
+    /// The client has not proved to be a user.
+    pub async fn find_login(&self, head: &Parts, client: &Client) -> Result<UserId, Status> {
+        self.service(None).find_login(&head.headers, client).await
+    }
+
     /// Counts a request that is refused before [`Self::answer`], if it is a gRPC call.
     pub fn count_refusal(&self, head: &Parts, status: &Status) {
         if let (Protocol::Grpc, Ok((method, _))) =

@@ -47,7 +47,7 @@ const REPORTS: [&str; 2] = ["Cluster/MemberList", "Maintenance/Status"];
 
 /// Services and calls for all users: each checks the permissions that it needs. All others are for users with the
 /// role `root`.
-const FOR_USERS: [&str; 14] = [
+const FOR_USERS: [&str; 15] = [
     "KV/Range",
     "KV/Put",
     "KV/DeleteRange",
@@ -56,6 +56,7 @@ const FOR_USERS: [&str; 14] = [
     "Lease/",
     "Lock/",
     "Election/",
+    "Console/",
     "Cluster/MemberList",
     "Maintenance/Status",
     "Maintenance/Alarm",
@@ -211,6 +212,36 @@ impl Etcd {
         self.authorize(user, call)?;
         // A new leader refuses other users until it has committed an entry. And another member may require logins already.
         Ok((if is_report || BEFORE_LOGIN.contains(&call) { UserId::ROOT } else { user }, true))
+    }
+
+    /// Returns the user of a request that is no call.
+    pub(crate) async fn find_login(
+        &self,
+        headers: &HeaderMap,
+        client: &Client,
+    ) -> Result<UserId, Status> {
+        match token_of(headers).filter(|_| self.requires_logins()) {
+            Some(token) => self.log_in_with_token(token).await,
+            None => self.user_of(client),
+        }
+    }
+
+    /// Returns `true` if a request that began earlier would still be that of an administrator.
+    #[must_use]
+    pub fn is_administrator(&self, headers: &HeaderMap, client: &Client) -> bool {
+        let user = match token_of(headers).filter(|_| self.requires_logins()) {
+            Some(token) => self.user_of_token(token),
+            None => self.user_of(client).ok(),
+        };
+        user.is_some_and(|user| self.check_administrator(user).is_ok())
+    }
+
+    /// Returns the name of a user. A client that needs no login has none.
+    #[must_use]
+    pub fn name_of(&self, id: UserId) -> Option<String> {
+        let users = self.node.users();
+        let found = users.whole_view().users.iter().find(|(name, user)| user.id(name) == id);
+        found.map(|(name, _)| name.clone()).or_else(|| id.is_root().then(|| ROOT_ROLE.into()))
     }
 
     /// Returns the user of a client without a token.

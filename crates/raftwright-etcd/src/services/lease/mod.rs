@@ -26,7 +26,7 @@ const REQUEST_WORK: usize = 256;
 const LEASE_WORK: usize = 32;
 
 /// Work and memory for a key or a lease in a list.
-const LISTED_BYTES: usize = 128;
+pub(super) const LISTED_BYTES: usize = 128;
 
 /// Converts milliseconds to whole seconds.
 const fn seconds(milliseconds: u64) -> i64 {
@@ -98,7 +98,7 @@ impl Etcd {
     }
 
     /// Waits for the turns to build a list of keys or leases, and charges its memory.
-    async fn begin_list(&self, items: usize) -> Result<Charge, Status> {
+    pub(super) async fn begin_list(&self, items: usize) -> Result<Charge, Status> {
         self.spend(items * LISTED_BYTES).await;
         self.charge(items * LISTED_BYTES)
     }

@@ -1,0 +1,194 @@
+//! The service Console: pages of keys and leases for the live page.
+//!
+//! With etcd's calls, a browser would need a request for each folder and each lease, and all keys for a search. Those
+//! calls also refuse a range that the user may read only in part; these leave the rest out.
+
+use std::ops::Bound;
+
+use bytes::Bytes;
+use raftwright::users::{Permissions, Scope};
+use raftwright_protocol::Consistency;
+use raftwright_protocol::users::end_of_prefix;
+use raftwright_store::{Command, Keys, Lease, Record, Store};
+
+use crate::messages::{
+    KeyListRequest, KeyListResponse, KeyRow, LeaseListRequest, LeaseListResponse, LeaseRow,
+};
+use crate::services::Etcd;
+use crate::services::lease::LISTED_BYTES;
+use crate::services::view::View;
+use crate::status::Status;
+
+/// Maximum number of rows in a response.
+const ROWS_MAX: usize = 100;
+
+/// Work for a key that is looked at, besides its bytes, and for a row.
+const KEY_WORK: usize = 32;
+const ROW_WORK: usize = 2048;
+
+/// Work after which a list of keys ends, even if a search has found nothing. It is more than that for any one key.
+const WORK_MAX: usize = 4 << 20;
+
+/// Maximum number of keys that the row of a lease names, and maximum bytes of each.
+const LEASE_KEYS_MAX: usize = 10;
+const LEASE_KEY_BYTES_MAX: usize = 1024;
+
+/// The keys from the first (included) to the second (excluded), or to the end.
+type Span = (Bytes, Option<Bytes>);
+
+/// Returns the keys that these permissions allow to read, in order and without overlaps.
+fn readable_spans(permissions: &Permissions) -> Vec<Span> {
+    let mut scopes: Vec<_> =
+        permissions.0.iter().filter(|one| one.read).map(|one| &one.scope).collect();
+    scopes.sort();
+    let mut spans = Vec::<Span>::new();
+    for scope in scopes {
+        let Scope::Keys(from, until) = scope else { continue };
+        match spans.last_mut() {
+            Some((_, end)) if end.as_ref().is_none_or(|end| from <= end) => {
+                *end = end.take().zip(until.clone()).map(|(end, until)| end.max(until));
+            }
+            _ => spans.push((from.clone(), until.clone())),
+        }
+    }
+    spans
+}
+
+/// Returns the keys of a span that have a prefix and are not below `from`, if there can be any.
+fn part_of((start, end): &Span, prefix: &Bytes, from: &Bytes) -> Option<Keys> {
+    let start = start.max(prefix).max(from).clone();
+    match end.iter().cloned().chain(end_of_prefix(prefix)).min() {
+        Some(end) => (start < end).then_some(Keys::Between(start, end)),
+        None => Some(Keys::From(start)),
+    }
+}
+
+fn count_keys(view: &View<'_>, spans: &[Span], prefix: &Bytes) -> Result<u64, Status> {
+    let parts = spans.iter().filter_map(|span| part_of(span, prefix, prefix));
+    parts.map(|keys| view.count(&keys).map(|count| count as u64)).sum()
+}
+
+/// Returns the row that a record belongs to, and the lowest key after that row.
+fn key_row(
+    view: &View<'_>,
+    spans: &[Span],
+    request: &KeyListRequest,
+    record: &Record,
+) -> Result<(KeyRow, Bytes), Status> {
+    let (key, depth) = (record.key(), request.prefix.len());
+    let slash = key.iter().skip(depth).position(|byte| *byte == b'/');
+    if let Some(slash) = slash.filter(|_| request.search.is_empty()) {
+        let key = Bytes::copy_from_slice(&key[..=depth + slash]);
+        // `0` follows the slash.
+        let after = [&key[..depth + slash], b"0"].concat().into();
+        let count = count_keys(view, spans, &key)?;
+        return Ok((KeyRow { key, count, ..KeyRow::default() }, after));
+    }
+    let row = KeyRow {
+        key: Bytes::copy_from_slice(key),
+        count: 0,
+        value_bytes: record.value().len() as u64,
+        mod_revision: record.mod_revision(),
+        lease: record.lease(),
+    };
+    Ok((row, [key, b"\0"].concat().into()))
+}
+
+/// Returns the row of a lease, with its keys in these spans.
+fn lease_row(store: &Store, id: u64, lease: &Lease, spans: &[Span]) -> LeaseRow {
+    let keys = spans.iter().flat_map(|(start, end)| {
+        let keys = lease.keys.range::<Bytes, _>((Bound::Included(start), Bound::Unbounded));
+        keys.take_while(move |key| end.as_ref().is_none_or(|end| *key < end))
+    });
+    let first = keys.clone().take(LEASE_KEYS_MAX).filter(|key| key.len() <= LEASE_KEY_BYTES_MAX);
+    // The leases of a standby begin with its promotion.
+    let remaining_ms = match store.is_standby() {
+        true => lease.ttl_ms,
+        false => lease.ends_at.saturating_sub(store.time_ms()),
+    };
+    let count = match spans {
+        [(start, None)] if start.is_empty() => lease.keys.len(),
+        _ => keys.count(),
+    } as u64;
+    LeaseRow { id, ttl_ms: lease.ttl_ms, remaining_ms, count, keys: first.cloned().collect() }
+}
+
+impl Etcd {
+    /// Returns the keys that the user may read, and `true` for an administrator. Like [`Self::check_access`], this
+    /// must be called after the read.
+    fn readable(&self) -> Result<(Vec<Span>, bool), Status> {
+        let mut readable = (vec![(Bytes::new(), None)], true);
+        let checked = self.node.users().check(self.node.user(), |permissions| {
+            readable = (readable_spans(permissions), false);
+            true
+        });
+        checked.map(|()| readable).map_err(Status::permission_denied)
+    }
+
+    /// Lists the keys and folders below a prefix. Each row takes one search in the tree, however many keys it has.
+    pub(crate) async fn list_keys(
+        &self,
+        request: KeyListRequest,
+    ) -> Result<KeyListResponse, Status> {
+        // A standby refuses linearizable reads, because its source may be ahead.
+        let consistency = match self.read_own(Store::is_standby).await? {
+            true => Consistency::Local,
+            false => Consistency::Linearizable,
+        };
+        let mut view = self.view(consistency, u64::MAX).await?;
+        let (spans, _) = self.readable()?;
+        let header = self.header(view.revision()).await?;
+        let count = count_keys(&view, &spans, &request.prefix)?;
+        let mut response = KeyListResponse { header, count, ..KeyListResponse::default() };
+        let (mut from, mut work, mut memory) = (request.from.clone(), 0, self.charge(0)?);
+        'spans: for span in &spans {
+            while let Some(keys) = part_of(span, &request.prefix, &from) {
+                let mut found = None;
+                let visit = |record: &Record| {
+                    work += KEY_WORK + record.key().len();
+                    let has_text = String::from_utf8_lossy(record.key()).contains(&request.search);
+                    found = (has_text || work > WORK_MAX).then(|| record.clone());
+                    found.is_none().then_some(0)
+                };
+                view.scan(&keys, 0, visit).await?;
+                let Some(record) = found else { break };
+                memory.grow(record.key().len())?;
+                if response.rows.len() == ROWS_MAX || work > WORK_MAX {
+                    response.next = Bytes::copy_from_slice(record.key());
+                    break 'spans;
+                }
+                let (row, after) = key_row(&view, &spans, &request, &record)?;
+                response.rows.push(row);
+                (from, work) = (after, work + ROW_WORK);
+            }
+        }
+        self.spend(work).await;
+        Ok(response)
+    }
+
+    /// Lists leases. Only an administrator gets those without a key that the user may read.
+    pub(crate) async fn list_lease_rows(
+        &self,
+        request: LeaseListRequest,
+    ) -> Result<LeaseListResponse, Status> {
+        let count = self.read_own(Store::lease_count).await?;
+        let _list = self.begin_list(count).await?;
+        if count > 0 {
+            // This changes nothing, but tells the store the present cluster time.
+            self.write(Command::RenewLeases(Vec::new())).await?;
+        }
+        let read = |store: &Store| {
+            let (spans, is_administrator) = self.readable()?;
+            let ids = store.lease_ids().into_iter().filter(|id| *id >= request.from);
+            let rows = ids.filter_map(|id| Some(lease_row(store, id, store.lease(id)?, &spans)));
+            let rows = rows.filter(|row| is_administrator || row.count > 0);
+            Ok::<Vec<_>, Status>(rows.take(ROWS_MAX + 1).collect())
+        };
+        let mut rows =
+            self.node.read_inline(Consistency::Linearizable, read, |_, _| true).await??;
+        self.spend(rows.iter().map(|row| LISTED_BYTES + KEY_WORK * row.count as usize).sum()).await;
+        let next = rows.get(ROWS_MAX).map_or(0, |row| row.id);
+        rows.truncate(ROWS_MAX);
+        Ok(LeaseListResponse { rows, next })
+    }
+}
