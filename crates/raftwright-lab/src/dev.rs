@@ -14,6 +14,7 @@ mod cluster;
 mod cluster_dir;
 pub(crate) mod control;
 mod event;
+mod gateway;
 mod leader_tracker;
 mod remote;
 mod shell;
@@ -23,7 +24,6 @@ use std::path::PathBuf;
 use std::sync::mpsc::{self, Sender};
 use std::time::Duration;
 
-use axum::Router;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
@@ -134,8 +134,9 @@ fn serve_live_page(
     let opened = match listeners {
         Some(listeners) => {
             let url = listeners.url();
+            let routes = gateway::routes(&events);
             let button = post(async |headers, line| press_button(events, headers, line).await);
-            let routes = Router::new().route("/v1/dev", button);
+            let routes = routes.route("/v1/dev", button);
             let source = http::HttpSource { known: servers, routes, ..http::HttpSource::default() };
             api::serve_with_api(vec![listeners], source).map(|_| url)
         }

@@ -315,6 +315,7 @@ impl DevCluster {
                 "id": self.ids.get(&server.address.to_string()),
                 "address": server.address.to_string(),
                 "process": server.child.as_ref().map(|child| child.pid),
+                "etcd_port": self.cluster_dir.etcd_port(&server.address),
                 "data": self.cluster_dir.server_data_dir(&server.address).display().to_string(),
                 "log": self.cluster_dir.server_log_path(&server.address).display().to_string(),
             })

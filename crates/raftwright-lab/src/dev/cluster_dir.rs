@@ -129,8 +129,7 @@ impl ClusterDir {
             "--data-dir".into(),
             self.server_data_dir(address).into(),
         ];
-        let mut etcd_ports = self.addresses.iter().zip(&self.etcd_ports);
-        if let Some((_, port)) = etcd_ports.find(|(server, _)| *server == address) {
+        if let Some(port) = self.etcd_port(address) {
             arguments.extend(["--http".into(), port.to_string().into()]);
         }
         arguments
@@ -150,6 +149,12 @@ impl ClusterDir {
         // Ctrl-C must reach this process only.
         command.process_group(0).stdin(Stdio::piped());
         Ok(command)
+    }
+
+    /// Returns the port at which a server serves etcd's API.
+    pub(super) fn etcd_port(&self, address: &Address) -> Option<u16> {
+        let place = self.addresses.iter().position(|server| server == address)?;
+        self.etcd_ports.get(place).copied()
     }
 
     /// Reserves a port for etcd's API for each server that has none yet.

@@ -194,6 +194,13 @@ pub(super) fn handle_page_request(line: &str, events: &Sender<DevEvent>) -> Resu
     }
 }
 
+/// Returns the port at which the leader serves etcd's API.
+pub(super) fn etcd_port_of_leader(events: &Sender<DevEvent>) -> Option<u16> {
+    let all = ask_cluster_thread(ControlRequest::Servers, events).ok()?;
+    let leader = all["servers"].as_array()?.iter().find(|row| row["address"] == all["leader"])?;
+    leader["etcd_port"].as_u64()?.try_into().ok()
+}
+
 /// Sends a request to the thread that manages the local cluster, and waits for the answer.
 fn ask_cluster_thread(want: ControlRequest, events: &Sender<DevEvent>) -> Result<Value, Problem> {
     let ending = || Problem::new(Exit::NotFound, "the local cluster is shutting down");

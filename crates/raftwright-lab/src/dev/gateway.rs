@@ -1,0 +1,85 @@
+//! Calls of the live page to etcd's API. This process has no store, so it passes them on to the leader.
+
+use std::io;
+use std::net::Ipv4Addr;
+use std::sync::mpsc::Sender;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Bytes;
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::post;
+use raftwright_cli::api::not_attempted_response;
+use raftwright_http::cross_site_refusal;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use super::control::etcd_port_of_leader;
+use super::event::DevEvent;
+
+/// The calls that the page makes.
+const PATHS: [&str; 5] = [
+    "/v3/auth/authenticate",
+    "/v3/console/keys",
+    "/v3/console/leases",
+    "/v3/kv/put",
+    "/v3/kv/range",
+];
+
+/// Maximum time for a call. The leader may have been paused.
+const CALL_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Returns the routes for the calls of the page.
+pub(super) fn routes(events: &Sender<DevEvent>) -> Router {
+    PATHS.into_iter().fold(Router::new(), |router, path| {
+        let events = events.clone();
+        router.route(
+            path,
+            post(async move |headers, body| pass_on(events, path, headers, body).await),
+        )
+    })
+}
+
+async fn pass_on(
+    events: Sender<DevEvent>,
+    path: &str,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Response {
+    if let Some((status, what)) = cross_site_refusal(&headers) {
+        return not_attempted_response(status, &what);
+    }
+    let Ok(Some(port)) = spawn_blocking(move || etcd_port_of_leader(&events)).await else {
+        return not_attempted_response(StatusCode::SERVICE_UNAVAILABLE, "no server leads");
+    };
+    let token = headers.get(header::AUTHORIZATION);
+    match timeout(CALL_TIMEOUT, call(port, path, token, &body)).await {
+        Ok(Ok(response)) => response,
+        _ => (StatusCode::GATEWAY_TIMEOUT, "outcome unknown: the leader did not answer\n")
+            .into_response(),
+    }
+}
+
+/// Makes a call with HTTP/1.0, whose response ends with the connection.
+async fn call(
+    port: u16,
+    path: &str,
+    token: Option<&HeaderValue>,
+    body: &[u8],
+) -> io::Result<Response> {
+    let login =
+        token.and_then(|token| Some(format!("authorization: {}\r\n", token.to_str().ok()?)));
+    let (login, bytes) = (login.unwrap_or_default(), body.len());
+    let head = format!("POST {path} HTTP/1.0\r\n{login}content-length: {bytes}\r\n\r\n");
+    let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
+    stream.write_all(&[head.as_bytes(), body].concat()).await?;
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).await?;
+    let status = answer.split(' ').nth(1).and_then(|code| code.parse::<StatusCode>().ok());
+    let (status, (_, json)) =
+        status.zip(answer.split_once("\r\n\r\n")).ok_or(io::ErrorKind::InvalidData)?;
+    Ok((status, [(header::CONTENT_TYPE, "application/json")], json.to_owned()).into_response())
+}
