@@ -1,18 +1,26 @@
 //! Who may use an HTTP address. Each address has one [`Gate`], which finds out what a connection proves about its
-//! client. etcd's API then finds the user. The live page shows all data and has no login of its own, so it needs an
-//! administrator.
+//! client. etcd's API then finds the user. The live page logs in there and reads its keys there. The paths below `/v1/`
+//! show all data, so they need an administrator.
 
 use std::future::ready;
 use std::sync::Arc;
 
 use axum::body::{Body, HttpBody};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderValue};
 use axum::response::Response;
 use futures_util::StreamExt;
 use http_body_util::{BodyStream, StreamBody};
 use raftwright::users::CERTIFICATE_PREFIX;
 use raftwright::{LocalUsers, UserId};
-use raftwright_etcd::{Client, Code, Etcd, Phase, Status};
+use raftwright_etcd::{Api, Client, Code, Etcd, Phase, Status};
 use raftwright_protocol::Address;
+
+use crate::page::is_page_path;
+use crate::routes::SESSION_PATH;
+
+const LOGIN_NEEDED: &str = "the cluster requires logins; log in on the live page, or send a token from \
+                            /v3/auth/authenticate in the header authorization";
 
 /// Options of a server that decide who may use `--http`.
 #[derive(Clone, Debug, Default)]
@@ -60,6 +68,8 @@ pub(crate) enum Gate {
 pub(crate) struct Proof {
     /// What the TLS handshake proved; `None` without TLS.
     pub(crate) tls: Option<Client>,
+    /// Host that the client named in that handshake.
+    pub(crate) server_name: Option<HeaderValue>,
     /// Reason why the client, a process on this machine, is none of the users of [`Gate::LocalUsers`].
     pub(crate) local_refusal: Option<String>,
 }
@@ -128,9 +138,7 @@ impl Gate {
                 None => Client::Trusted,
             }),
             Self::Password { .. } => {
-                let why =
-                    "this address needs a name and a password, which only etcd clients can send";
-                Ok(Client::Untrusted(why.into()))
+                Ok(Client::Untrusted("this address needs a name and a password".into()))
             }
             Self::Certificate => proof.tls.clone().ok_or_else(not_ready),
             Self::Etcd { .. } => Ok(match &proof.tls {
@@ -161,20 +169,23 @@ fn not_ready() -> Status {
     )
 }
 
-/// Returns the user of a request for the live page or its API, who must be an administrator.
-pub(crate) async fn find_administrator(
-    etcd: Option<&Etcd>,
+/// Returns the user of a request for the live page or for `/v1/`, if that user may make it.
+pub(crate) async fn find_page_user(
+    own: Option<(&Etcd, &Api)>,
     client: &Client,
-    path: &str,
+    head: &Parts,
 ) -> Result<UserId, Status> {
-    let etcd = match (client, etcd) {
-        (Client::Untrusted(why), _) => return Err(Status::refusal(Code::PermissionDenied, why)),
+    let is_file = is_page_path(head.uri.path());
+    let (etcd, api) = match (client, own) {
+        // People need the page to log in.
+        (_, Some((etcd, _))) if is_file && etcd.requires_logins() => return Ok(UserId::ANONYMOUS),
+        (_, Some(own)) => own,
+        (Client::Untrusted(why), None) => return Err(Status::refusal(Code::PermissionDenied, why)),
         // The page of `raft dev` has no server of its own.
         (_, None) => return Ok(UserId::ROOT),
-        (_, Some(etcd)) => etcd,
     };
     let is_trusted = *client == Client::Trusted;
-    let needs_users = !is_trusted || path.starts_with("/v1/");
+    let needs_users = !is_trusted || !is_file;
     // Without a leader, people need the page to find the reason.
     if needs_users && !etcd.wait_for_users().await && (!is_trusted || etcd.is_serving()) {
         return Err(not_ready());
@@ -190,22 +201,29 @@ pub(crate) async fn find_administrator(
                     open the page of another one, or run: raft why";
         return Err(Status::refusal(Code::Unavailable, text));
     }
-    if is_trusted && etcd.requires_logins() {
-        let text = "the cluster requires logins (etcdctl auth enable), and this page has none; use the command \
-                    raft, or https and a certificate";
-        return Err(Status::refusal(Code::PermissionDenied, text));
+    let user = api.find_login(head, client).await.map_err(|status| match status.code() {
+        // This is etcd's code for a missing login.
+        Code::InvalidArgument => Status::refusal(Code::Unauthenticated, LOGIN_NEEDED),
+        _ => status,
+    })?;
+    if !is_file && head.uri.path() != SESSION_PATH {
+        etcd.check_administrator(user)?;
     }
-    let user = etcd.user_of(client)?;
-    etcd.check_administrator(user).map(|()| user)
+    Ok(user)
 }
 
-/// Ends the events for the live page when their user is no administrator any more, or the server stops.
-pub(crate) fn end_when_denied(response: Response, etcd: Arc<Etcd>, user: UserId) -> Response {
+/// Ends the events for the live page when their login is not that of an administrator any more, or the server stops.
+pub(crate) fn end_when_denied(
+    response: Response,
+    etcd: Arc<Etcd>,
+    headers: HeaderMap,
+    client: Client,
+) -> Response {
     if response.body().size_hint().exact().is_some() {
         return response;
     }
     let stop = etcd.reach_phase(|phase| phase == Phase::Stopping);
-    let is_allowed = move |_: &_| ready(etcd.check_administrator(user).is_ok());
+    let is_allowed = move |_: &_| ready(etcd.is_administrator(&headers, &client));
     response.map(|body| {
         Body::new(StreamBody::new(BodyStream::new(body).take_while(is_allowed).take_until(stop)))
     })

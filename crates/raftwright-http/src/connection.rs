@@ -21,7 +21,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use raftwright::budget::Place;
-use raftwright_etcd::{Api, Client, Etcd, Phase};
+use raftwright_etcd::{Api, Etcd, Phase};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::task::spawn_blocking;
@@ -158,10 +158,10 @@ async fn open(
     let mut stream = BufReader::with_capacity(READ_BYTES, stream);
     let mut proof = Proof::default();
     if *stream.fill_buf().await.ok()?.first()? == tls::TLS_START {
-        let (encrypted, client) =
+        let (encrypted, proved) =
             tls::accept(site.tls.as_ref(), stream, peer, offers_http2).await?;
         // The session has a buffer of its own. This one only shows the first bytes.
-        (stream, proof.tls) = (BufReader::with_capacity(2, encrypted), Some::<Client>(client));
+        (stream, proof) = (BufReader::with_capacity(2, encrypted), proved);
         stream.fill_buf().await.ok()?.first()?;
     }
     if let Some(users) = users {

@@ -12,10 +12,10 @@ use axum::http::header::{self, HeaderName, HeaderValue};
 use axum::http::{HeaderMap, StatusCode};
 use raftwright_etcd::{Code, Status};
 
-/// The page loads nothing from other sites, and cannot be framed.
+/// The page loads nothing from other sites, cannot be framed, and cannot turn text into markup.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
                       connect-src 'self'; base-uri 'none'; form-action 'none'; \
-                      frame-ancestors 'none'";
+                      frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 
 /// Content type of a message. A form cannot send it, and a script of another site needs permission
 /// for it first.

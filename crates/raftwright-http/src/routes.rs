@@ -12,6 +12,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Router};
 use futures_util::stream::{self, Stream};
+use raftwright::UserId;
 use raftwright::budget::Budget;
 use raftwright_etcd::{Etcd, READY_CHECKS};
 use serde_json::json;
@@ -25,6 +26,9 @@ use crate::{metrics, page};
 
 /// Delay before a page that lost its connection reconnects.
 const RETRY: Duration = Duration::from_secs(1);
+
+/// Path at which any user learns who that user is.
+pub(crate) const SESSION_PATH: &str = "/v1/session";
 
 /// Returns `true` for the paths that need no user.
 pub(crate) fn is_health_path(path: &str) -> bool {
@@ -74,7 +78,9 @@ pub(crate) fn router(app: Arc<App>, content: Content) -> Router {
     let (router, elsewhere) = match content {
         Content::Everything => {
             let others = app.other_routes.clone();
-            let router = page::add_page_routes(router.route("/v1/events", get(stream_events)));
+            let router = page::add_page_routes(router)
+                .route("/v1/events", get(stream_events))
+                .route(SESSION_PATH, get(get_session));
             (router.with_state(app).merge(others), "nothing is here; the page is /")
         }
         Content::Health => {
@@ -152,6 +158,18 @@ async fn get_health(Extension(etcd): Extension<Arc<Etcd>>, uri: Uri) -> Response
         }
     };
     (status, [(header::CONTENT_TYPE, "application/json")], json.to_string()).into_response()
+}
+
+/// Tells the live page which views it may show.
+async fn get_session(State(app): State<Arc<App>>, Extension(user): Extension<UserId>) -> Response {
+    let etcd = app.etcd.as_deref();
+    let json = json!({
+        "v": 1,
+        "user": etcd.and_then(|etcd| etcd.name_of(user)),
+        "is_administrator": etcd.is_none_or(|etcd| etcd.check_administrator(user).is_ok()),
+        "is_dev": etcd.is_none(),
+    });
+    ([(header::CONTENT_TYPE, "application/json")], json.to_string()).into_response()
 }
 
 /// Streams changes of the cluster to the live page until it disconnects.

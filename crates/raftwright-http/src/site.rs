@@ -15,14 +15,16 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use raftwright::UserId;
 use raftwright_etcd::{
-    Api, Call, Chunk, Code, Etcd, Protocol, Response, Status, error_response, log_refusal, refuse,
+    Api, Call, Chunk, Client, Code, Etcd, Protocol, Response, Status, error_response, log_refusal,
+    refuse,
 };
 use tower_service::Service;
 
-use crate::access::{Gate, end_when_denied, find_administrator};
+use crate::access::{Gate, end_when_denied, find_page_user};
 use crate::connection::{Connection, Tls};
 use crate::host_check::{add_security_headers, check_host};
 use crate::listen::{Content, HttpListeners};
+use crate::page::is_page_path;
 use crate::routes::{self, App, is_health_path};
 
 /// Room that a connection needs for a piece of a page, whatever its size: metrics may be above the share of a stranger.
@@ -42,7 +44,7 @@ pub(crate) struct Site {
 /// A request that has passed all checks.
 enum Admitted<'a> {
     Call(&'a Api, Call),
-    Other(UserId),
+    Other(UserId, Client),
 }
 
 impl Site {
@@ -60,9 +62,10 @@ impl Site {
     pub(crate) async fn answer(
         &self,
         connection: &Connection,
-        head: Parts,
+        mut head: Parts,
         body: Body,
     ) -> Response {
+        add_host(connection, &mut head);
         let response = match self.admit(connection, &head).await {
             Ok(Admitted::Call(api, call)) => {
                 let response = api.answer(call, &head, body).await;
@@ -72,8 +75,8 @@ impl Site {
                 }
                 response
             }
-            Ok(Admitted::Other(user)) => {
-                Box::pin(self.answer_other(connection, &head, body, user)).await
+            Ok(Admitted::Other(user, client)) => {
+                Box::pin(self.answer_other(connection, &head, body, (user, client))).await
             }
             Err(status) => Box::pin(self.refuse(connection, &head, body, status)).await,
         };
@@ -123,10 +126,15 @@ impl Site {
                     "this address does not serve etcd's API; use the address of a server's --http";
                 Err(Status::refusal(Code::Unimplemented, text))
             }
-            _ if is_health => Ok(Admitted::Other(UserId::ANONYMOUS)),
-            _ => Box::pin(find_administrator(etcd, &client, head.uri.path()))
-                .await
-                .map(Admitted::Other),
+            _ if is_health => Ok(Admitted::Other(UserId::ANONYMOUS, client)),
+            (api, _) => {
+                let user = Box::pin(find_page_user(etcd.zip(api.as_ref()), &client, head)).await?;
+                if etcd.is_some() && user != UserId::ANONYMOUS {
+                    // If it is crowded, the page works as well as it can for a stranger.
+                    let _authenticated = connection.place.authenticate();
+                }
+                Ok(Admitted::Other(user, client))
+            }
         }
     }
 
@@ -153,26 +161,39 @@ impl Site {
         connection: &Connection,
         head: &Parts,
         body: Body,
-        user: UserId,
+        (user, client): (UserId, Client),
     ) -> Response {
         let mut request = Request::from_parts(head.clone(), body);
         request.extensions_mut().insert(user);
         let Ok(mut response) = self.routes.clone().call(request).await;
         if let Some(etcd) = &self.etcd {
-            response = end_when_denied(response, Arc::clone(etcd), user);
+            response = end_when_denied(response, Arc::clone(etcd), head.headers.clone(), client);
         }
         let (account, version) = (Arc::clone(connection.place.account()), head.version);
+        // All connections share the bytes of the page itself.
+        let is_shared = is_page_path(head.uri.path());
         let charged = move |piece: Result<Bytes, axum::Error>| {
             let piece = piece.map_err(io::Error::other)?;
             // HTTP/1 has one response at a time. With HTTP/2, a connection above its share gets no further piece.
             let wanted = if version == Version::HTTP_2 { ROOM_BYTES } else { 0 };
             let mut charge = account.charge(wanted).map_err(io::Error::other)?;
-            charge.set(ROOM_BYTES + piece.len());
+            charge.set(ROOM_BYTES + if is_shared { 0 } else { piece.len() });
             let mut chunk = Chunk::from(piece);
             chunk.charge = Some(charge);
             Ok(Frame::data(chunk))
         };
         response.map(|body| StreamBody::new(body.into_data_stream().map(charged)).boxed_unsync())
+    }
+}
+
+/// Gives an HTTP/2 request the header that [`check_host`] reads. Its own name of the server has been overwritten, but
+/// browsers use HTTP/2 only with TLS, whose handshake has that name too.
+fn add_host(connection: &Connection, head: &mut Parts) {
+    if let Some(name) = &connection.proof.server_name
+        && head.version == Version::HTTP_2
+        && Protocol::of(head) != Protocol::Grpc
+    {
+        head.headers.entry(header::HOST).or_insert_with(|| name.clone());
     }
 }
 

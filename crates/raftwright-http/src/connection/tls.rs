@@ -13,6 +13,7 @@ use tokio_rustls::rustls::Error as TlsError;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 
 use super::Stream;
+use crate::access::Proof;
 
 /// First byte of a TLS connection, with which no HTTP request begins.
 pub(super) const TLS_START: u8 = 0x16;
@@ -66,7 +67,7 @@ pub(super) async fn accept(
     mut stream: impl Stream + 'static,
     peer: IpAddr,
     offers_http2: bool,
-) -> Option<(Box<dyn Stream>, Client)> {
+) -> Option<(Box<dyn Stream>, Proof)> {
     let Some(tls) = tls else {
         let cause = "this server has no certificate; use http, or give --cert and --key";
         log_refusal(format_args!("a TLS connection from {peer}"), cause);
@@ -81,6 +82,8 @@ pub(super) async fn accept(
     }
     let accepted = TlsAcceptor::from(config).accept(stream).await;
     let stream = accepted.inspect_err(|error| log_failed_handshake(peer, error)).ok()?;
-    let client = tls.client_of(stream.get_ref().1.peer_certificates().and_then(<[_]>::first));
-    Some((Box::new(stream), client))
+    let (_, session) = stream.get_ref();
+    let client = tls.client_of(session.peer_certificates().and_then(<[_]>::first));
+    let server_name = session.server_name().and_then(|name| name.parse().ok());
+    Some((Box::new(stream), Proof { tls: Some(client), server_name, local_refusal: None }))
 }

@@ -7,7 +7,7 @@ use raftwright_http::page_file;
 /// Returns the path and the text of each file. All files of the folder must be served.
 fn files() -> Vec<(String, &'static str)> {
     let served = |file: fs::DirEntry| {
-        let path = format!("/{}", file.file_name().display()).replace("index.html", "");
+        let path = format!("/{}", file.file_name().display());
         let text = page_file(&path).unwrap_or_else(|| panic!("{path} is not served"));
         (path, text)
     };

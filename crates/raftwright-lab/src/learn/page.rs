@@ -8,7 +8,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{Html, Response};
 use axum::routing::{get, post};
 use raftwright_cli::api::{json_response, not_attempted_response};
-use raftwright_http::{HttpListeners, check_host, cross_site_refusal, page_file};
+use raftwright_http::{HttpListeners, check_host, cross_site_refusal, inline_module, page_file};
 use serde_json::Value;
 use tokio::runtime::Builder;
 use tokio::task::JoinSet;
@@ -37,18 +37,6 @@ pub(crate) fn learn_page(lessons: &Value) -> String {
         .replace("/*styles*/", &styles)
         .replace("/*modules*/", &modules.map(inline_module).collect::<String>())
         .replace("/*lessons*/", &lessons)
-}
-
-/// Converts a module to a block in which only its exports are visible to the later ones.
-fn inline_module(module: &str) -> String {
-    let (mut body, mut exports) = (String::new(), Vec::new());
-    for line in module.lines().filter(|line| !line.starts_with("import ")) {
-        let declaration = line.strip_prefix("export ");
-        exports.extend(declaration.and_then(|declaration| declaration.split([' ', '(']).nth(1)));
-        body.extend([declaration.unwrap_or(line), "\n"]);
-    }
-    let exports = exports.join(", ");
-    format!("const {{ {exports} }} = (() => {{\n{body}return {{ {exports} }};\n}})();\n")
 }
 
 /// Serves the page until the process ends.

@@ -1,8 +1,9 @@
 // The box that appends a message, and what came of it.
 
+import { request } from "./api.js";
 import { byId, make } from "./dom.js";
 
-const ANSWERS_MAX = 4;
+const ANSWERS_MAX = 3;
 
 export function startAppending() {
   const form = byId("append");
@@ -21,24 +22,13 @@ export function startAppending() {
     input.select();
     input.focus();
   });
-  document.addEventListener("keydown", (event) => {
-    const writes = event.target.closest?.("input, textarea");
-    if (event.key !== "/" || writes || event.ctrlKey || event.metaKey || event.altKey) return;
-    event.preventDefault();
-    input.focus();
-  });
 }
 
 /** Sends it; the answer's outcome, words and remarks. */
 async function append(message) {
   const begun = performance.now();
   try {
-    const response = await fetch("/v1/log", {
-      method: "POST",
-      // A form of another site cannot send this type.
-      headers: { "content-type": "application/octet-stream" },
-      body: new TextEncoder().encode(message),
-    });
+    const response = await request("/v1/log", { body: message });
     const answer = await response.json();
     const took = `${Math.max(1, Math.round(performance.now() - begun))} ms`;
     if (answer.error) {

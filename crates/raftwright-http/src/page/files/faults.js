@@ -1,16 +1,13 @@
 // Buttons that disturb the servers. Only `raft dev` shows them.
 
+import { ask } from "./api.js";
 import { byId, make, setAttribute, setText } from "./dom.js";
 
 const REFRESH_MS = 1000;
 
 const rows = new Map();
-let isStarted = false;
 
-/** Shows the buttons, once it is known that `raft dev` serves the page. */
-export function showFaults(state) {
-  if (isStarted || !state.time || state.own) return;
-  isStarted = true;
+export function startFaults() {
   byId("faults").hidden = false;
   byId("heal").addEventListener("click", () => act({ ask: "heal" }));
   byId("slow").addEventListener("change", (event) => act({ ask: event.target.checked ? "slow" : "normal" }));
@@ -19,23 +16,17 @@ export function showFaults(state) {
   setInterval(refresh, REFRESH_MS);
 }
 
-async function ask(request) {
-  try {
-    // A form of another site cannot send this type.
-    const headers = { "content-type": "application/octet-stream" };
-    return await (await fetch("/v1/dev", { method: "POST", headers, body: JSON.stringify(request) })).json();
-  } catch {
-    return { error: { what: "raft dev does not answer" } };
-  }
+function askDev(message) {
+  return ask("/v1/dev", message).catch((failure) => ({ error: { what: failure.message } }));
 }
 
 async function act(request) {
-  setText(byId("fault-problem"), (await ask(request)).error?.what ?? "");
+  setText(byId("fault-problem"), (await askDev(request)).error?.what ?? "");
   refresh();
 }
 
 async function refresh() {
-  const { servers, is_slow } = await ask({ ask: "faults" });
+  const { servers, is_slow } = await askDev({ ask: "faults" });
   if (!servers) return;
   byId("slow").checked = is_slow;
   for (const { address, state } of servers) {
@@ -47,7 +38,7 @@ async function refresh() {
 
 function newRow(server) {
   const button = (text, verb) => {
-    const element = make("button", "quiet", text);
+    const element = make("button", "quiet small", text);
     element.setAttribute("aria-label", `${text} ${server}`);
     element.addEventListener("click", () => act({ ask: verb, server }));
     return element;

@@ -1,88 +1,110 @@
-// The live page: takes pictures of the cluster and shows them.
+// The live page: finds out who its user is, and keeps one view up to date.
 
-import { startAppending } from "./append.js";
-import { byId, setText } from "./dom.js";
-import { showEvents } from "./events.js";
-import { showFaults } from "./faults.js";
-import { Logs } from "./logs.js";
-import { showMembers, showStore, showSummary } from "./members.js";
-import { latencyPlot, ratePlot } from "./plot.js";
-import { Ring } from "./ring.js";
-import { follow } from "./source.js";
-import { State } from "./state.js";
+import { Failure, ask, endLogin, hasToken, takeNote } from "./api.js";
+import { clusterView } from "./cluster.js";
+import { byId, make, setAttribute, setText } from "./dom.js";
+import { keysView } from "./keys.js";
+import { leasesView } from "./leases.js";
+import { showLogin, showUser } from "./login.js";
 
-const state = new State();
-const ring = new Ring(byId("ring"));
-const logs = new Logs(byId("logs"), byId("logs-frame"));
-const plots = [ratePlot(byId("rate")), latencyPlot(byId("latency"))];
+/**
+ * A view has a `name`, a `title`, and the element with the id `view-NAME`. Its address is `#NAME/ARGUMENT`.
+ * `start(session, refreshNow)` is called once. `refresh(argument)` is called each second while the view is seen,
+ * never twice at a time, and may throw a `Failure`.
+ */
+const VIEWS = [clusterView, keysView, leasesView];
 
-/** After so many tries in vain the page of another member is opened. */
-const TRIES_MAX = 3;
+const PERIOD_MS = 1000;
 
-let lostAt = 0;
-let tries = 0;
-let isDrawn = true;
+let session = null;
+let views = [];
+let isWanted = false;
+let wake = () => {};
 
-function draw() {
-  isDrawn = true;
-  showSummary(state);
-  showMembers(state);
-  showStore(state);
-  showFaults(state);
-  ring.show(state);
-  logs.show(state);
-  for (const plot of plots) plot.show(state);
-  showEvents(state);
+function refreshNow() {
+  isWanted = true;
+  wake();
 }
 
-/** At most one drawing for each frame of the screen, and none while nobody sees it. */
-function drawSoon() {
-  if (!isDrawn) return;
-  isDrawn = false;
-  requestAnimationFrame(draw);
-}
-
-function onPicture(picture, isWhole) {
-  state.take(picture, isWhole);
-  ring.move(state);
-  drawSoon();
-}
-
-function onLink(link) {
-  const sign = byId("link");
-  if (link === "lost") lostAt ||= Date.now();
-  else lostAt = 0;
-  tries = link === "lost" ? tries + 1 : 0;
-  if (sign.dataset.state !== link) {
-    sign.dataset.state = link;
-    setText(sign, link === "live" ? "live" : "connection lost");
+/** Shows the view that the address names, or the first one. */
+function chooseView() {
+  const [, name, argument] = location.hash.match(/^#?([^/]*)\/?(.*)$/);
+  const chosen = views.find((view) => view.name === name) ?? views[0];
+  for (const view of views) {
+    byId(`view-${view.name}`).hidden = view !== chosen;
+    setAttribute(byId(`tab-${view.name}`), "aria-current", view === chosen ? "page" : "false");
   }
-  byId("main").classList.toggle("stale", link === "lost");
-  const banner = byId("banner");
-  banner.hidden = link !== "lost";
-  if (link === "lost") {
-    const since = new Date(lostAt).toLocaleTimeString([], { hour12: false });
-    const server = state.own ?? (state.time ? "raft dev" : "The server");
-    setText(banner, `${server}, which serves this page, has not answered since ${since}. Trying again; what is below is old.`);
-    const other = tries >= TRIES_MAX && otherPage(state.answering);
-    if (other) location.replace(other);
+  return [chosen, chosen?.name === name ? argument : ""];
+}
+
+function startViews() {
+  views = VIEWS.filter((view) => session.is_administrator || !view.isForAdministrators);
+  showUser(session);
+  for (const view of views) {
+    const tab = make("a", "", view.title);
+    Object.assign(tab, { id: `tab-${view.name}`, href: `#${view.name}` });
+    byId("tabs").append(tab);
+    view.start?.(session, refreshNow);
   }
 }
 
-/** The page of another member that answered when it was last asked, if this browser may reach it. */
-function otherPage(members) {
-  const split = (address) => address.match(/^(.*)(:\d+)$/)?.slice(1) ?? ["", ""];
-  for (const { own, address, status } of members) {
-    const [there] = split(address);
-    let [host, port] = split(status.stats.member_data?.http ?? "");
-    if (host === "0.0.0.0" || host === "[::]") host = there;
-    // Without a host it is for its own machine only, which is this one if the member has none either.
-    if (own || !port || (!host && there)) continue;
-    return `${location.protocol}//${host || location.hostname}${port}/`;
+async function refresh() {
+  const now = await ask("/v1/session");
+  if (!session) {
+    session = now;
+    startViews();
   }
-  return null;
+  // Another user, or one with other rights, must not keep what the page has.
+  if (JSON.stringify(now) !== JSON.stringify(session)) return location.reload();
+  const [view, argument] = chooseView();
+  await view.refresh(argument);
 }
 
-startAppending();
-follow("/v1/events", onPicture, onLink);
-addEventListener("resize", drawSoon);
+function showProblem(text) {
+  const [banner, sign] = [byId("banner"), byId("link")];
+  banner.hidden = !text;
+  setText(banner, text);
+  setAttribute(sign, "data-state", text ? "lost" : "live");
+  setText(sign, text ? "not live" : "live");
+  byId("main").classList.toggle("stale", Boolean(text));
+}
+
+async function run() {
+  let failedAt = null;
+  for (;;) {
+    isWanted = false;
+    try {
+      // A hidden page does not use its token, which then expires.
+      if (!document.hidden || !session) await refresh();
+      failedAt = null;
+      showProblem("");
+    } catch (failure) {
+      if (!(failure instanceof Failure)) reportError(failure);
+      if (failure.status === 401 || failure.status === 403) {
+        const note = hasToken() ? "Your login has ended. Log in again." : failure.status === 403 ? failure.message : "";
+        return session || hasToken() ? endLogin(note) : showLogin(note);
+      }
+      failedAt ??= new Date().toLocaleTimeString([], { hour12: false });
+      showProblem(`No update since ${failedAt}: ${failure.message}. The page keeps trying.`);
+    }
+    if (!isWanted) await new Promise((resolve) => setTimeout((wake = resolve), PERIOD_MS));
+  }
+}
+
+addEventListener("hashchange", () => {
+  chooseView();
+  refreshNow();
+});
+document.addEventListener("visibilitychange", refreshNow);
+// The button "Back" must not bring back what an earlier login has shown.
+addEventListener("pageshow", (event) => event.persisted && location.reload());
+document.addEventListener("keydown", (event) => {
+  const writes = event.target.closest?.("input, textarea");
+  if (event.key !== "/" || writes || event.ctrlKey || event.metaKey || event.altKey) return;
+  event.preventDefault();
+  document.querySelector(".view:not([hidden]) input[data-first]")?.focus();
+});
+
+const note = takeNote();
+if (note === null) run();
+else showLogin(note);

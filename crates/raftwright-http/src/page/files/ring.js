@@ -10,6 +10,7 @@ const DISC = 31;
 
 /** How far a member reaches, with its words. */
 const OUTER = 78;
+const HALF_WIDTH = 185;
 
 /** How close an edge may come to the words in the middle. */
 const MIDDLE = 70;
@@ -73,7 +74,7 @@ export class Ring {
       this.nodeLayer.append(this.nodes.get(address).group);
     });
     // As much as is used, so that it stands in the middle of its card.
-    setAttribute(this.svg, "viewBox", `0 ${top} ${2 * CENTRE.x} ${bottom - top}`);
+    setAttribute(this.svg, "viewBox", `${CENTRE.x - HALF_WIDTH} ${top} ${2 * HALF_WIDTH} ${bottom - top}`);
   }
 
   showNode(member) {

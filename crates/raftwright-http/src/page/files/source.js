@@ -1,4 +1,6 @@
-// The stream of pictures, and how it heals.
+// The stream of pictures, and how it heals. An `EventSource` could not send the token.
+
+import { request } from "./api.js";
 
 /** Without a picture for so long the connection counts as lost: one comes every 200 ms. */
 const SILENCE_MS = 3000;
@@ -6,36 +8,30 @@ const SILENCE_MS = 3000;
 /** How soon to try again. */
 const RETRY_MS = 1000;
 
-/**
- * Calls `onPicture(picture, isWhole)` for each picture, `onLink("live")` after it, and
- * `onLink("lost")` at each try that failed. Tries again for ever.
- */
-export function follow(url, onPicture, onLink) {
-  let source = null;
-  let watchdog = 0;
-
-  function lost() {
-    source?.close();
-    clearTimeout(watchdog);
-    onLink("lost");
-    watchdog = setTimeout(open, RETRY_MS);
+/** Calls `onPicture(picture, isWhole)` for each picture, and `onLost()` at each try that failed. Tries again for ever. */
+export async function follow(path, onPicture, onLost) {
+  for (;;) {
+    await read(path, onPicture).catch(() => {});
+    onLost();
+    await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
   }
+}
 
-  function take(event, isWhole) {
+/** Reads server-sent events until they end. */
+async function read(path, onPicture) {
+  const silence = new AbortController();
+  const watch = () => setTimeout(() => silence.abort(), SILENCE_MS);
+  let watchdog = watch();
+  const response = await request(path, { signal: silence.signal });
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  for (let rest = "", piece; response.ok && !(piece = await reader.read()).done; ) {
     clearTimeout(watchdog);
-    watchdog = setTimeout(lost, SILENCE_MS);
-    onPicture(JSON.parse(event.data), isWhole);
-    onLink("live");
+    watchdog = watch();
+    const events = (rest + piece.value).split("\n\n");
+    rest = events.pop();
+    for (const lines of events.map((event) => event.split("\n"))) {
+      const field = (name) => lines.find((line) => line.startsWith(`${name}:`))?.slice(name.length + 1).trim();
+      if (field("data")) onPicture(JSON.parse(field("data")), field("event") === "whole");
+    }
   }
-
-  function open() {
-    source = new EventSource(url);
-    source.addEventListener("whole", (event) => take(event, true));
-    source.addEventListener("changes", (event) => take(event, false));
-    source.addEventListener("error", lost);
-    clearTimeout(watchdog);
-    watchdog = setTimeout(lost, SILENCE_MS);
-  }
-
-  open();
 }
