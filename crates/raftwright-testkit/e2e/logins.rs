@@ -39,3 +39,23 @@ pub fn log_in(port: u16, name: &str) -> String {
     let answer = ask(port, "", "auth/authenticate", &request);
     answer["token"].as_str().unwrap_or_else(|| panic!("no token: {answer}")).to_owned()
 }
+
+/// Creates root, and alice with the role `app`, which may read a prefix that ends with a slash. Then requires logins,
+/// and returns a token of root.
+pub fn require_logins(port: u16, prefix: &str) -> String {
+    let end = format!("{}0", prefix.trim_end_matches('/'));
+    let permission = json!({ "permType": "READ", "key": prefix, "range_end": end });
+    for (path, request) in [
+        ("user/add", json!({ "name": "root", "password": "pw" })),
+        ("user/grant", json!({ "user": "root", "role": "root" })),
+        ("role/add", json!({ "name": "app" })),
+        ("role/grant", json!({ "name": "app", "perm": permission })),
+        ("user/add", json!({ "name": "alice", "password": "pw" })),
+        ("user/grant", json!({ "user": "alice", "role": "app" })),
+        ("enable", json!({})),
+    ] {
+        let answer = ask(port, "", &format!("auth/{path}"), &request.to_string());
+        assert!(answer["error"].is_null(), "{path}: {answer}");
+    }
+    log_in(port, "root")
+}

@@ -12,6 +12,7 @@ mod budget;
 mod changes;
 mod classic;
 mod connections;
+mod console;
 mod copies;
 mod crash;
 mod crowd;

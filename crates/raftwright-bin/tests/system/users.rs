@@ -49,13 +49,18 @@ fn clients_log_in_with_certificates_of_their_company() {
         command.args(["--key", &format!("{name}.key")]).args(args).current_dir(scene.path());
         run(&scene, command).exits(0).out
     };
-    // The page shows all data, so it needs an administrator.
+    // These paths show all data, so they need an administrator.
     let page = |name: &str, path: &str| {
         let url = format!("https://{http}{path}");
         let show = ["--silent", "--show-error", "--write-out", "\n%{http_code}", &url];
         with_certificate("curl", name, &show)
     };
     assert!(page("bob", "/v1/members").contains("403"), "{}", page("bob", "/v1/members"));
+    let session = page("bob", "/v1/session");
+    assert!(
+        session.contains("cert:bob.example") && session.contains(r#""is_administrator":false"#)
+    );
+    assert!(page("bob", "/").ends_with("\n200\n"));
     ask(None, &["user", "set", "cert:bob.example", "--role", "root"]).exits(0);
     assert!(page("bob", "/v1/members").ends_with("\n200\n"), "{}", page("bob", "/v1/members"));
     let metrics = page("bob", "/metrics");
@@ -124,7 +129,7 @@ fn other_machines_log_in_with_https_and_a_password() {
     assert!(post("https", "/v3/kv/range", read).contains("user name is empty"));
     assert!(post("https", "/v3/auth/authenticate", login).contains("token"));
     assert!(post("http", "/v3/auth/authenticate", login).contains(refusal));
-    assert!(post("https", "/v1/log", "x").contains("only etcd clients"));
+    assert!(post("https", "/v1/log", "x").contains("the cluster requires logins"));
     as_root("auth disable").exits(0);
     assert!(post("https", "/v3/kv/range", read).contains("the cluster has none yet"));
 }
@@ -171,7 +176,8 @@ fn plain_http_with_passwords_opens_nothing_else() {
     );
     assert!(remote("/v3/kv/range", read).contains("user name is empty"));
     assert!(remote("/v3/cluster/member/list", "-d {}").contains(r#"["http://10.99.0.1:2379"]"#));
-    assert!(remote("/v1/log", "-d x").contains("only etcd clients"));
+    assert!(remote("/v1/log", "-d x").contains("the cluster requires logins"));
+    assert!(remote("/v1/status", &format!("-H authorization:{token}")).contains("applied_index"));
     let mut other_port = command(2, binary(), "user list --endpoints 10.99.0.1:9990");
     other_port.env("RAFT_INSECURE", "true");
     run(&scene, other_port).exits(6).says(["must encrypt their connections"]);

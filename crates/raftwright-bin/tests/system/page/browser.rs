@@ -6,6 +6,7 @@ use std::fs;
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
+use std::time::Instant;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -57,6 +58,8 @@ impl Browser {
             Self { driver, port, session: String::new(), _profile: profile, _said: said };
         let wanted = json!({
             "goog:chromeOptions": { "args": flags },
+            // The issuer of the servers' certificates is made by the test.
+            "acceptInsecureCerts": true,
             "goog:loggingPrefs": { "browser": "ALL" },
             "timeouts": { "script": TIMEOUT.as_millis() as u64 },
         });
@@ -68,6 +71,10 @@ impl Browser {
 
     pub(crate) fn go(&self, url: &str) {
         self.post("/url", &json!({ "url": url }));
+    }
+
+    pub(crate) fn reload(&self) {
+        self.post("/refresh", &json!({}));
     }
 
     /// Runs a script in the page.
@@ -96,6 +103,12 @@ impl Browser {
         let features: Value =
             features.iter().map(|(name, value)| json!({ "name": name, "value": value })).collect();
         self.emulate("setEmulatedMedia", &json!({ "features": features }));
+    }
+
+    /// Gives the page the size of a small laptop.
+    pub(crate) fn use_laptop(&self) {
+        let size = json!({ "width": 1366, "height": 768, "deviceScaleFactor": 1, "mobile": false });
+        self.emulate("setDeviceMetricsOverride", &size);
     }
 
     /// Gives the page the size of a phone.
@@ -142,9 +155,12 @@ impl Browser {
         );
         let body = json!({ "script": script, "args": [] });
         let ask = || self.ask("POST", &format!("{}/execute/async", self.session), &body);
+        let until = Instant::now() + TIMEOUT;
         let is_gone = |answer: &Value| {
             let message = answer["value"]["message"].as_str().unwrap_or_default();
-            message.contains("unload") || message.contains("navigation")
+            // The driver may also report the end of a document as a timeout, before that is due.
+            let signs = ["unload", "navigation", "context", "script timeout"];
+            signs.iter().any(|sign| message.contains(sign)) && Instant::now() < until
         };
         let mut answer = ask();
         while is_gone(&answer) {

@@ -10,6 +10,7 @@ use tempfile::TempDir;
 
 use super::browser::Browser;
 use super::contrast::faint_texts;
+use super::keys::{attack, click, wait_for};
 use super::{ANSWER, append, http, leader_on};
 
 struct Dev {
@@ -24,9 +25,13 @@ struct Dev {
 impl Dev {
     /// Starts three servers, and waits until the table is printed.
     fn start() -> Self {
+        Self::start_with("3")
+    }
+
+    fn start_with(servers: &str) -> Self {
         let ports = raftwright_testkit::e2e::share_dev_ports();
         let dir = tempfile::tempdir().expect("a directory");
-        let mut command = raft(&dir, &["dev"]);
+        let mut command = raft(&dir, &["dev", "--nodes", servers]);
         let mut process = command.stdout(Stdio::piped()).spawn().expect("started");
         let mut shown = BufReader::new(process.stdout.take().expect("a pipe")).lines();
         let (mut url, mut addresses) = (None, Vec::new());
@@ -176,6 +181,53 @@ fn buttons_and_commands_disturb_the_servers() {
     dev.raft(&["put", "beer", "cold"]);
     assert_eq!(browser.complaints(), Vec::<String>::new());
     browser.screenshot("raft-dev-faults.png");
+}
+
+/// A script that returns the parts of the view of the cluster that are not completely on the screen.
+const OFF_SCREEN: &str = "
+const parts = '#ring, #logs, .members-card, #fault-rows, #faults button, #append';
+return [...document.querySelectorAll(parts)].filter((part) => {
+  const { top, left, bottom, right, width } = part.getBoundingClientRect();
+  return !width || top < 0 || left < 0 || bottom > innerHeight || right > innerWidth;
+}).map((part) => part.id || part.className).join();";
+
+#[test]
+fn the_ring_the_logs_and_the_controls_are_on_one_screen() {
+    let browser = Browser::open();
+    for servers in [3, 5] {
+        let dev = Dev::start_with(&servers.to_string());
+        browser.use_laptop();
+        browser.go(&dev.url);
+        browser.until(&format!("document.querySelectorAll('#fault-rows li').length === {servers}"));
+        append(&browser, "I like beer.");
+        browser.until(&format!("{ANSWER} && {}", boxes("I like beer.", servers)));
+        dev.raft(&["dev", "kill", "leader"]);
+        browser.until(
+            "document.querySelector('#members tr[data-role=silent]')
+             && document.querySelector('#faults [data-state=down]')",
+        );
+        assert_eq!(browser.run(OFF_SCREEN), "", "{servers} servers");
+        browser.screenshot(&format!("laptop-{servers}.png"));
+        browser.use_phone();
+        assert_eq!(browser.run("return document.documentElement.scrollWidth"), 390);
+    }
+}
+
+#[test]
+fn only_the_page_itself_puts_keys() {
+    let browser = Browser::open();
+    let dev = Dev::start();
+    attack(&browser, &dev.url);
+    browser.go(&dev.url);
+    click(&browser, "#tab-keys");
+    wait_for(&browser, "#key-count, #link", "live|0 keys");
+    browser.press("#put-key", "bar/beer");
+    browser.press("#put-value", "k\u{fc}hl\u{e007}");
+    wait_for(&browser, "#key-name, #value", "bar/beer|k\u{fc}hl");
+    assert_eq!(dev.raft(&["get", "bar/beer"]).trim(), "k\u{fc}hl");
+    dev.raft(&["dev", "kill", "leader"]);
+    dev.raft(&["put", "bar/beer", "warm", "--timeout", "60s"]);
+    wait_for(&browser, "#changes :is(del, ins)", "k\u{fc}hl|warm");
 }
 
 #[test]

@@ -3,6 +3,7 @@
 mod browser;
 mod contrast;
 mod dev;
+mod keys;
 mod learn;
 
 use raftwright_testkit::e2e::http;

@@ -1,0 +1,284 @@
+//! Tests of the views of keys and leases, of logins, and of hostile data and hostile sites.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+
+use serde_json::json;
+
+use raftwright_testkit::e2e::etcd::start_raft;
+use raftwright_testkit::e2e::logins::{ask, require_logins};
+use raftwright_testkit::e2e::{Company, Scene, Server, free_ports, http};
+
+use super::browser::Browser;
+use super::contrast::faint_texts;
+
+/// The last character is the Enter key.
+const PASSWORD: &str = "pw\u{e007}";
+
+fn put(port: u16, token: &str, key: &str, value: &str) {
+    let answer = ask(port, token, "kv/put", &json!({ "key": key, "value": value }).to_string());
+    assert!(answer["error"].is_null(), "{answer}");
+}
+
+/// Waits until the elements of a selector have these texts, with bars between them.
+pub(super) fn wait_for(browser: &Browser, selector: &str, texts: &str) {
+    let (selector, texts) = (json!(selector), json!(texts));
+    browser.until(&format!(
+        "[...document.querySelectorAll({selector})].map((it) => it.textContent).join('|') === {texts}"
+    ));
+}
+
+/// Waits for an element, and clicks it.
+pub(super) fn click(browser: &Browser, selector: &str) {
+    browser.until(&format!("document.querySelector({})?.checkVisibility()", json!(selector)));
+    browser.click(selector);
+}
+
+/// Checks the present view in both colour schemes.
+fn check_looks(browser: &Browser, name: &str) {
+    for scheme in ["dark", "light"] {
+        browser.prefer(&[("prefers-color-scheme", scheme)]);
+        assert_eq!(faint_texts(browser), "", "{name}, {scheme}");
+    }
+    let fits =
+        "return document.documentElement.scrollWidth <= document.documentElement.clientWidth";
+    assert_eq!(browser.run(fits), true, "{name} is wider than the screen");
+    browser.screenshot(&format!("{name}.png"));
+}
+
+#[test]
+fn the_page_shows_keys_with_their_history_and_their_leases() {
+    let (browser, scene) = (Browser::open(), Scene::new());
+    let (_server, port) = start_raft(&scene);
+    let config = |size: u8| format!(r#"{{"id":12345678901234567890,"size":{size},"tags":[]}}"#);
+    put(port, "", "app/config", &config(1));
+    put(port, "", "huge", &"line\n".repeat(250_000));
+    let puts = (0..120).map(|at| json!({ "request_put": { "key": format!("jobs/{at:03}") } }));
+    ask(port, "", "kv/txn", &json!({ "success": puts.collect::<Vec<_>>() }).to_string());
+    ask(port, "", "lease/grant", r#"{"ID":255,"TTL":7200}"#);
+    let binary = r#"{"key":"Yv8A","value":"AP9h","lease":255}"#;
+    http::send(port, "POST /v3/kv/put HTTP/1.1\r\n", binary);
+
+    browser.go(&format!("http://localhost:{port}/#keys"));
+    wait_for(&browser, "#tree .row", r"app/1 key|b\xff\x00lease · 3 B|huge1.3 MB|jobs/120 keys");
+    click(&browser, "#tree [title='jobs/']");
+    click(&browser, "#tree .pager button:last-child");
+    wait_for(&browser, "#tree .pager span", "page 2");
+    browser.until("document.querySelectorAll('#tree [title^=jobs]').length === 21");
+    click(&browser, "#tree [title=huge]");
+    wait_for(
+        &browser,
+        "#value .remark",
+        "This is only the beginning. The download has the whole value.",
+    );
+
+    browser.press("#search", "conf");
+    wait_for(&browser, "#tree .label", "app/config");
+    click(&browser, "#tree .key");
+    wait_for(&browser, "#value .json-word", "12345678901234567890|1");
+    put(port, "", "app/config", &config(2));
+    put(port, "", "app/config", &config(3));
+    wait_for(&browser, "#versions b", "version 3|version 2|version 1");
+    wait_for(&browser, "#changes :is(del, ins)", r#"  "size": 2,|  "size": 3,"#);
+    check_looks(&browser, "keys");
+    click(&browser, "#versions > :nth-child(2)");
+    wait_for(&browser, "#changes :is(del, ins)", r#"  "size": 1,|  "size": 2,"#);
+    click(&browser, "#formats [value=text]");
+    wait_for(&browser, "#value", &config(2));
+    assert_eq!(browser.complaints(), Vec::<String>::new());
+
+    let revision = &ask(port, "", "kv/range", r#"{"key":"a"}"#)["header"]["revision"];
+    ask(port, "", "kv/compaction", &json!({ "revision": revision }).to_string());
+    browser.reload();
+    wait_for(&browser, "#changes", "The older versions have been compacted.");
+    ask(port, "", "kv/deleterange", r#"{"key":"app/config"}"#);
+    wait_for(&browser, "#key-note", "This key has been deleted.");
+
+    browser.use_phone();
+    click(&browser, "#tab-leases");
+    wait_for(
+        &browser,
+        "#lease-rows :is(th, .left small, a)",
+        r"00000000000000ff|of 2 h 0 m|b\xff\x00",
+    );
+    browser.until("/^1 h \\d+ m$/.test(document.querySelector('#lease-rows b').textContent)");
+    check_looks(&browser, "leases-phone");
+    click(&browser, "#lease-rows a");
+    wait_for(&browser, "#value", &format!("0000  {:23}  ··a", "00 ff 61"));
+    check_looks(&browser, "keys-phone");
+}
+
+#[test]
+fn keys_and_values_are_never_markup() {
+    let (browser, scene) = (Browser::open(), Scene::new());
+    let (_server, port) = start_raft(&scene);
+    let evil = "\"'><img id=evil src=x onerror=alert(1)><script>alert(1)<\\/script>";
+    let key = format!("{evil}\u{202e}");
+    ask(port, "", "lease/grant", r#"{"ID":1,"TTL":7200}"#);
+    for value in [evil.to_owned(), json!({ evil: evil }).to_string()] {
+        ask(port, "", "kv/put", &json!({ "key": key, "value": value, "lease": 1 }).to_string());
+    }
+    http::append(port, evil);
+    browser.go(&format!("http://localhost:{port}/"));
+    browser.mark("injected", "document.querySelector('#evil')");
+    let shows = |selector: &str| {
+        browser.until(&format!(
+            "document.querySelector('{selector}').textContent.includes('<img id=evil')"
+        ));
+    };
+    shows("#logs");
+    click(&browser, "#tab-leases");
+    shows("#lease-rows");
+    click(&browser, "#lease-rows a");
+    ["#tree", "#key-name", "#value", "#changes"].into_iter().for_each(shows);
+    // A key cannot turn the text around.
+    browser.until(r"document.querySelector('#key-name').textContent.endsWith('\\xe2\\x80\\xae')");
+    browser.press("#search", "<img id=evil>");
+    wait_for(&browser, "#no-keys", "No key contains this text.");
+    browser.run("location.hash = 'keys/%3Cimg%20id=evil%3E'");
+    wait_for(&browser, "#key-name, #key-note", "<img id=evil>|There is no such key.");
+    assert_eq!(browser.run("return document.body.dataset.injected ?? false"), false);
+    assert_eq!(browser.complaints(), Vec::<String>::new());
+
+    // If the page had such a mistake, the browser would refuse it.
+    let mistake = "try { document.body.innerHTML += '<i>' } catch (error) { return error.name }";
+    assert_eq!(browser.run(mistake), "TypeError");
+}
+
+/// Serves an empty page, and returns its address.
+pub(super) fn other_site() -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let url = format!("http://localhost:{}/", listener.local_addr().expect("an address").port());
+    std::thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            // The browser also opens connections that it never uses.
+            std::thread::spawn(move || {
+                BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+                (&stream).write_all(b"HTTP/1.0 200 OK\r\ncontent-type: text/html\r\n\r\n<p>other")
+            });
+        }
+    });
+    url
+}
+
+/// From another site, tries to put the key `evil` at a page, to read its answers, and to show it in a frame.
+pub(super) fn attack(browser: &Browser, page: &str) {
+    browser.go(&other_site());
+    let outcomes = browser.run(&format!(
+        r#"const [put, method, body] = ['{page}v3/kv/put', 'POST', '{{"key":"ZXZpbA==","x":"="}}'];
+           const headers = {{ 'content-type': 'application/octet-stream' }};
+           const frame = document.body.appendChild(document.createElement('iframe'));
+           const framed = new Promise((done) => Object.assign(frame, {{ onload: done, src: '{page}' }}));
+           const tries = [
+             fetch(put, {{ method, body, mode: 'no-cors', credentials: 'include' }}),
+             fetch(put, {{ method, body, mode: 'no-cors', referrerPolicy: 'no-referrer' }}),
+             fetch(put, {{ method, body, headers }}),
+             fetch('{page}v3/console/keys', {{ method, body: '{{}}' }}),
+             fetch('{page}v1/session'),
+             fetch('{page}v1/events'),
+           ].map((sent) => sent.then((response) => response.type, () => 'refused'));
+           return framed.then(() => Promise.all(tries)).then((all) => all.join());"#
+    ));
+    assert_eq!(outcomes, "opaque,opaque,refused,refused,refused,refused");
+    assert!(browser.complaints().iter().any(|complaint| complaint.contains("frame-ancestors")));
+}
+
+/// Starts a server that also speaks https, and so HTTP/2 with a browser.
+fn start_with_https(scene: &Scene) -> (Server, u16) {
+    Company::create(scene).issue("server", "DNS:localhost", 9);
+    let [own, port] = free_ports();
+    let mut server = Server::new(scene, &format!(":{own}"), own);
+    let [cert, key] =
+        ["server.pem", "server.key"].map(|file| scene.join(file).display().to_string());
+    server.add_arguments(&["--http", &format!(":{port}"), "--cert", &cert, "--key", &key]);
+    server.start(scene).wait_err("this server leads");
+    (server, port)
+}
+
+#[test]
+fn other_sites_can_neither_read_nor_write() {
+    let (browser, scene) = (Browser::open(), Scene::new());
+    let (_server, port) = start_with_https(&scene);
+    for scheme in ["http", "https"] {
+        attack(&browser, &format!("{scheme}://localhost:{port}/"));
+        // The other site has made its own name resolve to this machine.
+        browser.go(&format!("{scheme}://other.localhost:{port}/v1/session"));
+        let refusal = browser.run("return document.body.textContent").to_string();
+        assert!(refusal.contains("does not answer to the name 'other.localhost'"), "{refusal}");
+    }
+    assert!(ask(port, "", "kv/range", r#"{"key":"evil"}"#)["kvs"].is_null());
+}
+
+fn log_in(browser: &Browser, name: &str) {
+    browser.until("document.activeElement?.id === 'name'");
+    browser.press("#name", name);
+    browser.press("#password", PASSWORD);
+    wait_for(browser, "#user", name);
+}
+
+fn shows_nothing_of(browser: &Browser, text: &str) {
+    let page = browser.run("return document.documentElement.outerHTML + location.hash");
+    assert!(!page.as_str().expect("text").contains(text), "{text} is in {page}");
+}
+
+#[test]
+fn a_login_has_the_rights_of_its_user_until_it_ends() {
+    let (browser, scene) = (Browser::open(), Scene::new());
+    let (_server, port) = start_with_https(&scene);
+    put(port, "", "team/app/colour", "violet");
+    put(port, "", "team/secret", "secret");
+    let root = require_logins(port, "team/app/");
+    browser.go(&format!("https://localhost:{port}/"));
+    browser.until("document.activeElement.id === 'name'");
+    browser.press("#name", "nobody");
+    browser.press("#password", PASSWORD);
+    wait_for(&browser, "#login-problem", "The name or the password is wrong.");
+    check_looks(&browser, "login");
+    browser
+        .run("document.querySelector('#login').reset(); document.querySelector('#name').focus()");
+
+    log_in(&browser, "alice");
+    assert_eq!(
+        browser.run("return performance.getEntriesByType('navigation')[0].nextHopProtocol"),
+        "h2"
+    );
+    wait_for(&browser, "#tabs a", "Keys|Leases");
+    wait_for(&browser, "#key-count, #tree .row", "1 key|team/1 key|app/1 key|colour6 B");
+    shows_nothing_of(&browser, "secret");
+    browser.run("location.hash = 'keys/team/secret'");
+    wait_for(&browser, "#key-note", "You may not read this key.");
+    click(&browser, "#tree .key");
+    wait_for(&browser, "#value", "violet");
+    let revoke = r#"{"role":"app","key":"team/app/","range_end":"team/app0"}"#;
+    ask(port, &root, "auth/role/revoke", revoke);
+    wait_for(
+        &browser,
+        "#no-keys, #key-note",
+        "There are no keys that you may read.|You may not read this key.",
+    );
+    shows_nothing_of(&browser, "violet");
+
+    // Each change of a user ends the tokens, as if they had expired.
+    ask(port, &root, "auth/user/grant", r#"{"user":"alice","role":"root"}"#);
+    wait_for(&browser, "#login-note", "Your login has ended. Log in again.");
+    log_in(&browser, "alice");
+    click(&browser, "#tab-cluster");
+    put(port, &root, "team/secret", "secret");
+    browser.until("document.querySelector('#logs').textContent.includes('secret')");
+    super::append(&browser, "I like beer.");
+    browser.until(&format!("{}?.dataset.outcome === 'applied'", super::ANSWER));
+    ask(port, &root, "auth/user/revoke", r#"{"name":"alice","role":"root"}"#);
+    wait_for(&browser, "#login-note", "Your login has ended. Log in again.");
+    shows_nothing_of(&browser, "secret");
+
+    log_in(&browser, "root");
+    browser.run("location.hash = 'keys/team/secret'");
+    wait_for(&browser, "#value", "secret");
+    click(&browser, "#logout");
+    wait_for(&browser, "#login-note", "You have logged out.");
+    shows_nothing_of(&browser, "secret");
+    assert_eq!(
+        browser.run("return sessionStorage.length + localStorage.length + document.cookie"),
+        "0"
+    );
+}
