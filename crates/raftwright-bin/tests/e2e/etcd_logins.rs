@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::etcd::start_raft;
 use raftwright_testkit::e2e::logins::{ask, log_in};
-use raftwright_testkit::e2e::{Cluster, Scene, raft, run};
+use raftwright_testkit::e2e::{Cluster, Scene, raft, run, shell};
 
 /// Creates root and alice, who may use the keys below `b/`, and requires logins.
 pub(crate) fn require_logins(port: u16) {
@@ -63,4 +63,20 @@ fn a_member_that_leaves_takes_no_key_for_tokens_with_it() {
     let new = log_in(port, "root");
     assert_eq!(read(&old), "etcdserver: invalid auth token");
     assert_eq!(read(&new), Value::Null);
+}
+
+#[test]
+fn root_gets_a_password_in_a_new_cluster() {
+    let scene = Scene::new();
+    let (server, port) = start_raft(&scene);
+    std::fs::write(scene.join("password"), "pw\n").expect("written");
+    let script = format!(
+        "export RAFT_ENDPOINTS={}; \"$0\" user password root <'{}' && \"$0\" user require-logins",
+        server.address(),
+        scene.join("password").display()
+    );
+    let mut command = shell(&script);
+    command.arg(env!("CARGO_BIN_EXE_raft"));
+    run(&scene, command).exits(0);
+    assert_eq!(ask(port, &log_in(port, "root"), "kv/put", r#"{"key":"a"}"#)["error"], Value::Null);
 }

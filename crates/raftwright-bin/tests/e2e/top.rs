@@ -4,11 +4,9 @@ use std::io::{BufRead, Read};
 
 use raftwright_testkit::e2e::etcd::{self, start_raft};
 use raftwright_testkit::e2e::http2::{Http2, field};
-use raftwright_testkit::e2e::logins::{self, log_in};
+use raftwright_testkit::e2e::logins::{self, log_in, require_logins};
 use raftwright_testkit::e2e::{Cluster, Scene, Server, free_ports, http, raft, run};
 use serde_json::{Value, json};
-
-use crate::etcd_logins::require_logins;
 
 fn top(scene: &Scene, endpoints: &str, more: &[&str]) -> Value {
     let mut command =
@@ -196,7 +194,10 @@ fn only_an_administrator_sees_the_load_and_it_names_the_users() {
         )
     };
     assert_eq!(get(&token, "").status, 403);
-    assert_eq!(get(&log_in(port, "root"), "?depth=9").status, 400);
+    assert_eq!(get("", "").status, 400, "etcd's status for a missing login");
+    let root = log_in(port, "root");
+    assert!(get(&root, "?depth=9").body.contains("depth must be a number from 1 to 4"));
+    assert_eq!(get(&root, "?last=60").json()["members"], json!([server.address()]));
 }
 
 #[test]

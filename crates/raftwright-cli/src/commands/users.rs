@@ -7,7 +7,8 @@ use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use raftwright::users::{
-    AdminCommand, AuditRecord, CERTIFICATE_PREFIX, Permission, Permissions, Scope, User, UsersView,
+    AdminCommand, AuditRecord, CERTIFICATE_PREFIX, Permission, Permissions, ROOT_ROLE, Scope, User,
+    Users, UsersView,
 };
 use raftwright_etcd::hash_password;
 use serde_json::json;
@@ -100,7 +101,8 @@ impl UserCommand {
             Self::Password { name, client } => {
                 let hash = hash_password(&read_password()?)
                     .map_err(|why| Problem::usage(why).hint("use a shorter one"))?;
-                (AdminCommand::SetPassword { name, hash }, client)
+                let config = client.load(context)?;
+                return change(&config, password_command(&config, name, hash, output)?, output);
             }
             // The first login creates the key for the tokens.
             Self::RequireLogins(client) => {
@@ -145,6 +147,26 @@ fn permissions(reads: &[Scope], writes: Vec<Scope>) -> Vec<Permission> {
         Permission { scope, read, write }
     };
     scopes.into_iter().map(permission).collect()
+}
+
+/// Returns the command that sets a password. The user root always exists, but has no entry until it needs one.
+fn password_command(
+    config: &ClientConfig,
+    name: String,
+    hash: String,
+    output: &Printer,
+) -> Result<AdminCommand, Problem> {
+    let command = AdminCommand::SetPassword { name: name.clone(), hash };
+    if name != ROOT_ROLE {
+        return Ok(command);
+    }
+    let users = view(config, u32::MAX, output)?;
+    if users.users.contains_key(&name) {
+        return Ok(command);
+    }
+    let add = AdminCommand::SetUser { roles: [name.clone()].into(), name };
+    let since = Users::checked(users).map_err(Problem::usage)?.last_change();
+    Ok(AdminCommand::IfUnchanged { since, commands: vec![add, command] })
 }
 
 /// Reads a password from the first line of standard input.

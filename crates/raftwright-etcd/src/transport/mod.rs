@@ -203,6 +203,14 @@ impl Api {
         Ok(Call { name, method, protocol, user, is_authenticated })
     }
 
+    /// Finds the user of a request that is not for the API, from its token or its connection.
+    ///
+    /// # Errors
+    /// The client has not proved to be a user.
+    pub async fn find_login(&self, head: &Parts, client: &Client) -> Result<UserId, Status> {
+        self.any_service().find_login(&head.headers, client).await
+    }
+
     /// Counts a call that is refused before [`Self::answer`], for the user of the last one.
     pub fn count_refusal(&self, head: &Parts, status: &Status) {
         let (etcd, path) = (self.service(UserId::ANONYMOUS, false, head), head.uri.path());

@@ -1,0 +1,136 @@
+// The view of `raft top`: who causes the load, and what fills the store.
+
+import { ask } from "./api.js";
+import { counted } from "./bytes.js";
+import { age, byId, bytes, make, micros, setText } from "./dom.js";
+
+/** For each answer, the server connects to all other members. */
+const ASK_MS = 2000;
+const ROWS = 7;
+
+/** What a row weighs in each order. In the load, 4 KiB count as one call. */
+const WEIGHTS = {
+  load: (row) => row.calls * 4096 + WEIGHTS.bytes(row),
+  calls: (row) => row.calls,
+  bytes: (row) => row.received_bytes + row.sent_bytes,
+  time: (row) => row.time_us,
+};
+
+let dueAt = 0;
+
+export const topView = {
+  name: "top",
+  title: "Top",
+  isForAdministrators: true,
+
+  start(session, refreshNow) {
+    byId("view-top").addEventListener("change", () => {
+      dueAt = 0;
+      refreshNow();
+    });
+  },
+
+  async refresh() {
+    // A new table would end the selection of somebody who copies a name.
+    const isSelected = !getSelection().isCollapsed && byId("rankings").contains(getSelection().anchorNode);
+    if (isSelected || performance.now() < dueAt) return;
+    dueAt = performance.now() + ASK_MS - 100;
+    const depth = byId("top-depth").value;
+    const report = await ask(`/v1/top?last=${byId("top-last").value}${depth && `&depth=${depth}`}`).catch((failure) => {
+      dueAt = 0;
+      throw failure;
+    });
+    setText(byId("top-summary"), summary(report));
+    byId("rankings").replaceChildren(
+      loadCard("clients", "Clients", report, clientName),
+      loadCard("prefixes", "Prefixes", report, (row) => prefixName(row, report.prefixes)),
+      loadCard("calls", "Calls", report, (row) => [row.call]),
+      sizeCard(report.sizes),
+      watcherCard(report.watchers),
+      slowCard(report.slowest),
+    );
+  },
+};
+
+function summary(report) {
+  const [calls, received, sent] = rates(report.total, report);
+  const parts = [`${calls} calls/s, ${received}/s in, ${sent}/s out at ${counted(report.members.length, "member")}`];
+  if (report.delayed) parts.push(`busy clients had to wait ${counted(report.delayed, "time")}`);
+  return [...parts, ...report.missing.map(({ address, error }) => `without ${address}: ${error}`)].join(" · ");
+}
+
+function rates(load, report) {
+  const [calls, received, sent] = [load.calls, load.received_bytes, load.sent_bytes].map(
+    (count) => (count * 1000) / Math.max(1, report.period_ms),
+  );
+  return [calls.toLocaleString("en", { maximumFractionDigits: calls < 10 ? 1 : 0 }), bytes(received), bytes(sent)];
+}
+
+/** A name is a text, and a remark in smaller type. */
+function clientName({ user, address, agent }) {
+  return user ? [`${user} ${address || "(other addresses)"}`, agent] : ["(other clients)"];
+}
+
+function prefixName({ prefix }, rows) {
+  const hasNarrower = /[/:]$/.test(prefix) && rows.some((row) => row.prefix !== prefix && row.prefix.startsWith(prefix));
+  return prefix ? [prefix, hasNarrower ? "(other keys)" : ""] : ["(other keys)"];
+}
+
+function loadCard(id, title, report, nameOf) {
+  const weigh = WEIGHTS[byId("top-order").value];
+  const rows = report[id].map((row) => {
+    const [name, remark = ""] = nameOf(row);
+    return {
+      name: [name, row.refused ? `${row.refused} refused · ${remark}` : remark],
+      cells: [...rates(row, report), micros(Math.round(row.time_us / Math.max(1, row.calls)))],
+      weight: weigh(row),
+    };
+  });
+  rows.sort((one, other) => other.weight - one.weight);
+  return card(id, title, ["calls/s", "in/s", "out/s", "mean"], rows, "There were no such calls.");
+}
+
+function sizeCard(sizes) {
+  const rows = (sizes?.prefixes ?? []).map((row, _, all) => ({
+    name: prefixName(row, all),
+    cells: [row.keys.toLocaleString("en"), bytes(row.bytes), bytes(row.history_bytes)],
+    weight: row.bytes + row.history_bytes,
+  }));
+  const old = Date.now() - sizes?.counted_ms;
+  const title = old > 5000 ? `Stored, ${age(old)} ago` : "Stored";
+  return card("sizes", title, ["keys", "present", "history"], rows, sizes ? "There are no keys." : "The keys are being counted.");
+}
+
+function watcherCard(watchers) {
+  const rows = watchers.map((row) => ({
+    name: [row.prefix || "(other keys)", clientName(row).join(" ")],
+    cells: [row.watchers, counted(row.lag_revisions, "revision")],
+  }));
+  return card("watchers", "Watchers", ["watchers", "lag"], rows, "Nobody watches.");
+}
+
+function slowCard(slowest) {
+  const rows = slowest.map((row) => ({
+    name: [`${row.call} ${row.key}`, clientName(row).join(" ")],
+    cells: [micros(row.time_us), age(Math.max(0, Date.now() - row.ended_ms))],
+  }));
+  return card("slowest", "Slowest calls", ["time", "ago"], rows, "There were no calls.");
+}
+
+/** A table. Rows with a weight get their share, and a bar behind the name. */
+function card(id, title, headings, rows, nothing) {
+  const whole = rows.reduce((sum, row) => sum + (row.weight ?? 0), 0);
+  const lines = rows.slice(0, ROWS).map(({ name: [name, remark = ""], cells, weight }) => {
+    const head = make("th", "", make("b", "", name), make("small", "", remark));
+    Object.assign(head, { scope: "row", title: `${name} ${remark}` });
+    const share = whole ? [`${Math.round((100 * weight) / whole)} %`] : [];
+    if (whole) head.style.setProperty("--share", `${(100 * weight) / whole}%`);
+    return make("tr", "", head, ...[...cells, ...share].map((cell) => make("td", "", cell)));
+  });
+  const columns = [make("h2", "", title), ...headings, ...(whole ? ["share"] : [])];
+  const head = make("tr", "", ...columns.map((text) => Object.assign(make("th", "", text), { scope: "col" })));
+  const content = rows.length
+    ? [make("table", "ranking", make("thead", "", head), make("tbody", "", ...lines))]
+    : [columns[0], make("p", "nothing", nothing)];
+  return Object.assign(make("section", "card", ...content), { id: `top-${id}` });
+}
