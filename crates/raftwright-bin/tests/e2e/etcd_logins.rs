@@ -70,13 +70,8 @@ fn root_gets_a_password_in_a_new_cluster() {
     let scene = Scene::new();
     let (server, port) = start_raft(&scene);
     std::fs::write(scene.join("password"), "pw\n").expect("written");
-    let script = format!(
-        "export RAFT_ENDPOINTS={}; \"$0\" user password root <'{}' && \"$0\" user require-logins",
-        server.address(),
-        scene.join("password").display()
-    );
-    let mut command = shell(&script);
-    command.arg(env!("CARGO_BIN_EXE_raft"));
+    let mut command = shell("$RAFT user password root <password && $RAFT user require-logins");
+    command.env("RAFT_ENDPOINTS", server.address()).current_dir(scene.path());
     run(&scene, command).exits(0);
     assert_eq!(ask(port, &log_in(port, "root"), "kv/put", r#"{"key":"a"}"#)["error"], Value::Null);
 }

@@ -4,9 +4,11 @@ use std::io::{BufRead, Read};
 
 use raftwright_testkit::e2e::etcd::{self, start_raft};
 use raftwright_testkit::e2e::http2::{Http2, field};
-use raftwright_testkit::e2e::logins::{self, log_in, require_logins};
+use raftwright_testkit::e2e::logins::{self, log_in};
 use raftwright_testkit::e2e::{Cluster, Scene, Server, free_ports, http, raft, run};
 use serde_json::{Value, json};
+
+use crate::etcd_logins::require_logins;
 
 fn top(scene: &Scene, endpoints: &str, more: &[&str]) -> Value {
     let mut command =

@@ -334,6 +334,7 @@ fn requests() -> Vec<(&'static str, Frame)> {
         Request::Transfer { to: Some(address.clone()) },
         Request::STATUS,
         Request::Report(fill!(Sections { events_after: Some(3), tail: 20, diagnosis: false })),
+        Request::Report(fill!(Sections { top_seconds: 10 })),
         Request::Users { audit_records: 5 },
         Request::Administer {
             session: 7,
