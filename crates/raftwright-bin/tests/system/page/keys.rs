@@ -111,7 +111,7 @@ fn the_page_shows_keys_with_their_history_and_their_leases() {
 /// Opens the view of `raft top` for the last minute.
 fn open_top(browser: &Browser) {
     click(browser, "#tab-top");
-    click(browser, "#top-last [value='60']");
+    browser.click("#top-last [value='60']");
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn the_page_shows_the_load_and_the_sizes() {
     wait_for(&browser, "#top-sizes td:is(:nth-child(2), :last-child)", "30|60 %|15|30 %|5|10 %");
     wait_for(&browser, "#top-watchers b", "/registry/pods/");
     check_looks(&browser, "top");
-    click(&browser, "#top-depth :nth-child(4)");
+    browser.click("#top-depth :nth-child(4)");
     wait_for(&browser, "#top-sizes tr:first-child b", "/registry/pods/default/");
     browser.use_phone();
     check_looks(&browser, "top-phone");
