@@ -4,7 +4,7 @@
 //! `wal/NN.seg`, and snapshots in `snap/`, which replace the log below them. The log is one stream
 //! of blocks in segments, which are filled with zeros once and then reused. Entries, term and vote,
 //! truncations and the starts of peers are all in this stream, so that one sync makes a whole group
-//! commit durable. `docs/disk-format.md` describes the bytes.
+//! commit durable. `docs/reference/disk-format.md` describes the bytes.
 //!
 //! - [`DataDir`] opens a directory; [`DataDir::open_log`] recovers the log in it.
 //! - [`LogWriter`] makes writes durable, many in one sync. After its first failure all calls fail.

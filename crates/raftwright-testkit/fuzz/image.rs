@@ -1,7 +1,7 @@
 //! A compact encoding of a data directory, as an input for fuzz targets. The first byte selects the
 //! checksums to correct. Then each file has its name, its size, and its parts that are not zero.
 //!
-//! The checksums are corrected at the offsets of `docs/disk-format.md`, so that a wrong checksum
+//! The checksums are corrected at the offsets of `docs/reference/disk-format.md`, so that a wrong checksum
 //! does not hide other errors.
 
 use std::collections::BTreeMap;

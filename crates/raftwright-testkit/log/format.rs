@@ -1,4 +1,4 @@
-//! Reads the disk format at the offsets of `docs/disk-format.md`, independently of the code under
+//! Reads the disk format at the offsets of `docs/reference/disk-format.md`, independently of the code under
 //! test.
 
 use super::MemDisk;

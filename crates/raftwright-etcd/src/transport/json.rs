@@ -33,7 +33,7 @@ use crate::transport::streams::{Responses, observe, snapshot};
 use crate::transport::{Response, whole_body};
 
 pub(super) const UNKNOWN_CALL: &str =
-    "this server does not have the call; docs/etcd.md lists the differences from etcd";
+    "this server does not have the call; docs/etcd/differences.md lists the differences from etcd";
 
 /// Work for a byte of JSON that is read or written.
 const BYTE_WORK: usize = 8;

@@ -1,4 +1,4 @@
-//! Formats of the bytes in the log. `docs/disk-format.md` describes them.
+//! Formats of the bytes in the log. `docs/reference/disk-format.md` describes them.
 
 pub(crate) mod block;
 pub(crate) mod entry;

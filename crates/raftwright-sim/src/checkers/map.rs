@@ -366,7 +366,7 @@ fn select_records(range: &Range, mut records: Vec<Record>) -> Found {
     Found { records, count: count as u64, more }
 }
 
-/// Encodes a record of the key-value map as `docs/store-format.md` describes it.
+/// Encodes a record of the key-value map as `docs/reference/store-format.md` describes it.
 fn encode_record(key: &[u8], value: &[u8], numbers: [u64; 4]) -> Record {
     let numbers = numbers.map(u64::to_le_bytes).concat();
     let length = (key.len() as u32).to_le_bytes();

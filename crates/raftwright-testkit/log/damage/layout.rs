@@ -1,4 +1,4 @@
-//! A simple second reader of the disk format, with the offsets of `docs/disk-format.md`. It
+//! A simple second reader of the disk format, with the offsets of `docs/reference/disk-format.md`. It
 //! computes the expected result for a damaged directory.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! All flags of etcd 3.5 to 3.7, and what happens to each. The help and docs/etcd-flags.md follow from it.
+//! All flags of etcd 3.5 to 3.7, and what happens to each. The help and docs/etcd/flags.md follow from it.
 
 use Treatment::{Honoured, Ignored, Refused};
 
