@@ -23,10 +23,10 @@ macro_rules! files {
 /// Path and text of each file. A script comes after those that it imports.
 const FILES: &[(&str, &str)] = files!(
     "index.html" "icon.svg"
-    "page.css" "parts.css" "figures.css" "console.css" "keys.css"
+    "page.css" "parts.css" "figures.css" "console.css" "keys.css" "top.css"
     "dom.js" "api.js" "login.js"
     "state.js" "members.js" "ring.js" "logs.js" "plot.js" "events.js" "faults.js" "append.js" "source.js" "cluster.js"
-    "bytes.js" "diff.js" "value.js" "tree.js" "keys.js" "leases.js"
+    "bytes.js" "diff.js" "value.js" "tree.js" "keys.js" "leases.js" "top.js"
     "main.js"
 );
 

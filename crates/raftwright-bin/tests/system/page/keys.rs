@@ -5,7 +5,7 @@ use std::net::TcpListener;
 
 use serde_json::json;
 
-use raftwright_testkit::e2e::etcd::start_raft;
+use raftwright_testkit::e2e::etcd::{self, start_raft};
 use raftwright_testkit::e2e::logins::{ask, require_logins};
 use raftwright_testkit::e2e::{Company, Scene, Server, free_ports, http};
 
@@ -108,6 +108,37 @@ fn the_page_shows_keys_with_their_history_and_their_leases() {
     check_looks(&browser, "keys-phone");
 }
 
+/// Opens the view of `raft top` for the last minute.
+fn open_top(browser: &Browser) {
+    click(browser, "#tab-top");
+    browser.click("#top-last [value='60']");
+}
+
+#[test]
+fn the_page_shows_the_load_and_the_sizes() {
+    let (browser, scene) = (Browser::open(), Scene::new());
+    let (_server, port) = start_raft(&scene);
+    browser.use_laptop();
+    browser.go(&format!("http://localhost:{port}/"));
+    let _watch = etcd::open(port, "watch", r#"{"create_request":{"key":"/registry/pods/a"}}"#);
+    for (kind, count) in [("pods/default", 30), ("events/default", 15), ("leases/nodes", 5)] {
+        (0..count)
+            .for_each(|at| put(port, "", &format!("/registry/{kind}/{at}"), &"v".repeat(900)));
+    }
+    open_top(&browser);
+    let prefixes = "/registry/pods/|/registry/events/|/registry/leases/";
+    wait_for(&browser, "#top-prefixes b", prefixes);
+    wait_for(&browser, "#top-sizes b", prefixes);
+    wait_for(&browser, "#top-sizes td:is(:nth-child(2), :last-child)", "30|60 %|15|30 %|5|10 %");
+    wait_for(&browser, "#top-watchers b", "/registry/pods/");
+    check_looks(&browser, "top");
+    browser.click("#top-depth :nth-child(4)");
+    wait_for(&browser, "#top-sizes tr:first-child b", "/registry/pods/default/");
+    browser.use_phone();
+    check_looks(&browser, "top-phone");
+    assert_eq!(browser.complaints(), Vec::<String>::new());
+}
+
 #[test]
 fn keys_and_values_are_never_markup() {
     let (browser, scene) = (Browser::open(), Scene::new());
@@ -123,10 +154,13 @@ fn keys_and_values_are_never_markup() {
     browser.mark("injected", "document.querySelector('#evil')");
     let shows = |selector: &str| {
         browser.until(&format!(
-            "document.querySelector('{selector}').textContent.includes('<img id=evil')"
+            "document.querySelector('{selector}')?.textContent.includes('<img id=evil')"
         ));
     };
     shows("#logs");
+    http::send(port, &format!("GET /version HTTP/1.1\r\nUser-Agent: {evil}\r\n"), "");
+    open_top(&browser);
+    ["#top-clients", "#top-prefixes", "#top-sizes"].into_iter().for_each(shows);
     click(&browser, "#tab-leases");
     shows("#lease-rows");
     click(&browser, "#lease-rows a");

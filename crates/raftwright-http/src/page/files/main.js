@@ -6,13 +6,14 @@ import { byId, make, setAttribute, setText } from "./dom.js";
 import { keysView } from "./keys.js";
 import { leasesView } from "./leases.js";
 import { showLogin, showUser } from "./login.js";
+import { topView } from "./top.js";
 
 /**
  * A view has a `name`, a `title`, and the element with the id `view-NAME`. Its address is `#NAME/ARGUMENT`.
  * `start(session, refreshNow)` is called once. `refresh(argument)` is called each second while the view is seen,
  * never twice at a time, and may throw a `Failure`.
  */
-const VIEWS = [clusterView, keysView, leasesView];
+const VIEWS = [clusterView, keysView, leasesView, topView];
 
 const PERIOD_MS = 1000;
 
