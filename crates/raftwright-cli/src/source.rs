@@ -58,6 +58,13 @@ impl SourceArgs {
         let certificate = both((cert, key), "--source-cert and --source-key")?;
         let user = or_variable(self.source_user, "RAFT_SOURCE_USER", |text| Ok(text.into()))?;
         let password = file(self.source_password_file, "RAFT_SOURCE_PASSWORD_FILE")?;
+        if let Some(pipe) =
+            password.as_ref().filter(|path| path.metadata().is_ok_and(|it| !it.is_file()))
+        {
+            let what = format!("--source-password-file {} is no regular file", pipe.display());
+            return Err(Problem::usage(what)
+                .hint("it is read at each login, so write the password to a file"));
+        }
         let login = both((user, password), "--source-user and --source-password-file")?;
         let Some(urls) = or_variable(self.source, "RAFT_SOURCE", urls)? else { return Ok(None) };
         if (ca.is_some() || certificate.is_some()) && urls.iter().any(|url| !url.is_tls) {

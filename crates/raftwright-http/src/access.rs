@@ -16,6 +16,7 @@ use raftwright::{LocalUsers, UserId};
 use raftwright_etcd::{Api, Client, Code, Etcd, Phase, Status};
 use raftwright_protocol::Address;
 
+use crate::host_check::other_site;
 use crate::page::is_page_path;
 use crate::routes::SESSION_PATH;
 
@@ -176,6 +177,10 @@ pub(crate) async fn find_page_user(
     head: &Parts,
 ) -> Result<UserId, Status> {
     let is_file = is_page_path(head.uri.path());
+    // Such a page could not read the answer, but could cause work. The handlers of changes have their own check.
+    if let Some(why) = other_site(&head.headers).filter(|_| !is_file && head.method.is_safe()) {
+        return Err(Status::refusal(Code::PermissionDenied, why));
+    }
     let (etcd, api) = match (client, own) {
         // People need the page to log in.
         (_, Some((etcd, _))) if is_file && etcd.requires_logins() => return Ok(UserId::ANONYMOUS),
@@ -186,8 +191,9 @@ pub(crate) async fn find_page_user(
     };
     let is_trusted = *client == Client::Trusted;
     let needs_users = !is_trusted || !is_file;
-    // Without a leader, people need the page to find the reason.
-    if needs_users && !etcd.wait_for_users().await && (!is_trusted || etcd.is_serving()) {
+    // Without a leader, people need the page to find the reason. They do not need the keys and clients of all members.
+    let is_needed = is_trusted && head.uri.path() != "/v1/top";
+    if needs_users && !etcd.wait_for_users().await && (!is_needed || etcd.is_serving()) {
         return Err(not_ready());
     }
     // A member that has diverged learns no changes of users, but could show the logs of the others.

@@ -49,14 +49,19 @@ pub(crate) fn add_security_headers(headers: &mut HeaderMap) {
     }
 }
 
+/// Returns the reason to refuse a request, if the browser says that another site's page has sent it.
+pub(crate) fn other_site(headers: &HeaderMap) -> Option<String> {
+    let site = headers.get("sec-fetch-site")?.to_str().ok()?;
+    (!matches!(site, "same-origin" | "none"))
+        .then(|| format!("a page of another site asked ({site})"))
+}
+
 /// Returns the reason to refuse an HTTP request that changes something, if another site's page may
 /// have sent it.
 pub fn cross_site_refusal(headers: &HeaderMap) -> Option<(StatusCode, String)> {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-    if let Some(site) =
-        text("sec-fetch-site").filter(|site| !matches!(*site, "same-origin" | "none"))
-    {
-        return Some((StatusCode::FORBIDDEN, format!("a page of another site asked ({site})")));
+    if let Some(why) = other_site(headers) {
+        return Some((StatusCode::FORBIDDEN, why));
     }
     let kind = text("content-type").unwrap_or_default().split(';').next().unwrap_or_default();
     if !kind.trim().eq_ignore_ascii_case(MESSAGE_TYPE) {

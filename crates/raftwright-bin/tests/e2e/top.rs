@@ -1,11 +1,14 @@
 //! Tests of `raft top` against loads with known shares, and of the causes that `raft why` names.
 
 use std::io::{BufRead, Read};
+use std::time::Instant;
 
+use raftwright::client::{Client, ClientOptions};
+use raftwright_protocol::{MembershipState, Sections, fill};
 use raftwright_testkit::e2e::etcd::{self, start_raft};
 use raftwright_testkit::e2e::http2::{Http2, field};
 use raftwright_testkit::e2e::logins::{self, log_in};
-use raftwright_testkit::e2e::{Cluster, Scene, Server, free_ports, http, raft, run};
+use raftwright_testkit::e2e::{Cluster, Scene, Server, TIMEOUT, free_ports, http, raft, run};
 use serde_json::{Value, json};
 
 use crate::etcd_logins::require_logins;
@@ -184,8 +187,11 @@ fn only_an_administrator_sees_the_load_and_it_names_the_users() {
     require_logins(port);
     let token = log_in(port, "alice");
     logins::ask(port, &token, "kv/put", r#"{"key":"b/a"}"#);
-    let clients = columns(&top(&scene, &server.address(), &[])["clients"], &["user", "calls"]);
-    assert!(clients.contains(&"alice 1".into()), "{clients:?}");
+    logins::ask(port, &token, "kv/put", r#"{"key":"forbidden"}"#);
+    logins::ask(port, &token, "maintenance/status", "{}");
+    let clients =
+        columns(&top(&scene, &server.address(), &[])["clients"], &["user", "calls", "failed"]);
+    assert!(clients.contains(&"alice 3 1".into()), "{clients:?}");
     let get = |token: &str, query| {
         http::send(
             port,
@@ -196,10 +202,33 @@ fn only_an_administrator_sees_the_load_and_it_names_the_users() {
         )
     };
     assert_eq!(get(&token, "").status, 403);
-    assert_eq!(get("", "").status, 400, "etcd's status for a missing login");
+    assert_eq!(get("", "").status, 401);
     let root = log_in(port, "root");
+    assert_eq!(get(&format!("{root}\r\nSec-Fetch-Site: cross-site"), "").status, 403);
     assert!(get(&root, "?depth=9").body.contains("depth must be a number from 1 to 4"));
     assert_eq!(get(&root, "?last=60").json()["members"], json!([server.address()]));
+}
+
+#[test]
+fn a_removed_member_shows_no_load() {
+    let cluster = Cluster::start(3);
+    let [leaving, leader] = [cluster.follower(), cluster.leader()].map(|at| &cluster.servers[at]);
+    let client = Client::new(
+        [leaving.address().parse().expect("an address")],
+        fill!(ClientOptions { timeout: TIMEOUT }),
+    );
+    let client = client.expect("a client");
+    let ask = || client.report(fill!(Sections { top_seconds: 10 })).wait().expect("a report");
+    assert!(ask().top.is_some());
+    run(
+        &cluster.scene,
+        raft(["member", "remove", &leaving.address(), "--endpoints", &leader.address()]),
+    )
+    .exits(0);
+    let deadline = Instant::now() + TIMEOUT;
+    let mut reports = std::iter::repeat_with(ask).take_while(|_| Instant::now() < deadline);
+    let removed = reports.find(|report| report.status.membership_state != MembershipState::Member);
+    assert_eq!(removed.expect("it learns of its removal").top, None);
 }
 
 #[test]

@@ -5,9 +5,11 @@ mod view;
 
 use std::time::Duration;
 
-use clap::{Args, ValueEnum, value_parser};
+use clap::{Args, ValueEnum};
 use raftwright_etcd::top::{DEPTH_MAX, Report, SECONDS_MAX};
-use raftwright_protocol::{Sections, fill};
+use raftwright_protocol::{MembershipState, Sections, ServerReport, fill};
+use raftwright_server::notice::escaped;
+use raftwright_store::Store;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -44,8 +46,8 @@ pub(crate) struct TopArgs {
     #[arg(long, value_enum, default_value_t)]
     sort: Order,
     /// Rows of each table [default: 10, or as many as fit the terminal]
-    #[arg(long, value_name = "NUMBER", value_parser = value_parser!(u16).range(1..))]
-    rows: Option<u16>,
+    #[arg(long, value_name = "NUMBER", value_parser = parse_rows)]
+    rows: Option<usize>,
     /// Print once, also in a terminal
     #[arg(long, conflicts_with = "watch")]
     once: bool,
@@ -86,6 +88,10 @@ pub(super) fn parse_seconds(text: &str) -> Result<u32, String> {
     seconds.filter(|seconds| *seconds <= SECONDS_MAX).ok_or_else(error)
 }
 
+fn parse_rows(text: &str) -> Result<usize, &'static str> {
+    text.parse().ok().filter(|rows| *rows > 0).ok_or("must be a number above zero")
+}
+
 pub(super) fn parse_depth(text: &str) -> Result<usize, String> {
     let depth = text.parse().ok().filter(|depth| (1..=DEPTH_MAX).contains(depth));
     depth.ok_or_else(|| format!("must be a number from 1 to {DEPTH_MAX}"))
@@ -96,17 +102,29 @@ pub(super) fn sections(top_seconds: u32) -> Sections {
     fill!(Sections { top_seconds })
 }
 
+const NEEDS_SECRET: &str = "it shows its load only to those who have the secret";
+
+fn explain_no_report(said: &ServerReport) -> &'static str {
+    // A server that knows its members by etcd's rules gives only its status to others.
+    match said.status.stats.state_machine == Store::NAME {
+        true => NEEDS_SECRET,
+        false => "its program does not measure the load",
+    }
+}
+
 impl TopArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
         let (config, output) = (self.client.load(context)?, &context.output);
         let ask = || survey_servers(&config, sections(self.last));
         // Only the first look must succeed: a cluster may be away for a moment.
         let first = ClusterTop::with_sizes(ask, self.depth)?;
-        let layout =
-            view::Layout { order: self.sort, rows: self.rows.map(Into::into), fits_height: false };
+        let layout = view::Layout { order: self.sort, rows: self.rows, fits_height: false };
         let document = |top: &ClusterTop| match output.format {
             Format::Table => layout.format(top),
-            Format::Plain => layout.format_plain(top),
+            Format::Plain => {
+                top.missing_lines().for_each(|line| output.write_note(&line));
+                layout.format_plain(top)
+            }
             Format::Json | Format::Jsonl => with_format_version(top.object()).to_string() + "\n",
         };
         let is_live = !self.once && watch::draws_in_place(output);
@@ -128,14 +146,17 @@ impl ClusterTop {
         for SurveyedServer { address, answer } in heard {
             let report = match answer {
                 Err(error) => Err(error.to_string()),
-                Ok(said) if cluster.is_none() || said.status.cluster != cluster => {
+                Ok(said)
+                    if said.status.membership_state != MembershipState::Member
+                        || said.status.cluster != cluster =>
+                {
                     Err("it is no member of this cluster".into())
                 }
                 // One server may have answered under two addresses.
                 Ok(said) if top.members.contains(&said.status.address) => continue,
                 Ok(said) => (said.top.as_ref().and_then(|json| Report::deserialize(json).ok()))
                     .map(|report| (said.status.address.clone(), report))
-                    .ok_or_else(|| "its program does not measure the load".into()),
+                    .ok_or_else(|| explain_no_report(said).into()),
             };
             match report {
                 Ok((address, report)) => {
@@ -159,16 +180,37 @@ impl ClusterTop {
             let heard = ask()?;
             top = Self::of(&heard, depth);
             if top.members.is_empty() {
-                return Err(StatusReport::of(heard).overriding_problem().unwrap_or_else(|| {
-                    Problem::new(Exit::NotFound, "these servers do not measure their load")
-                        .hint("only the program raft does; use: raft status")
-                }));
+                return Err(top.problem(heard));
             }
             if top.report.sizes.is_some() {
                 break;
             }
         }
         Ok(top)
+    }
+
+    /// Returns the error for answers of which none has a report.
+    fn problem(&self, heard: Vec<SurveyedServer>) -> Problem {
+        let (address, why) = self.missing.first().cloned().unwrap_or_default();
+        match StatusReport::of(heard).overriding_problem() {
+            Some(problem) if problem.exit == Exit::Denied => {
+                let what = format!("{}; raft top needs the role root", problem.what);
+                problem.with_description(what)
+            }
+            Some(problem) => problem,
+            None if self.needs_secret() => Problem::new(Exit::Denied, format!("access denied by {address}: {NEEDS_SECRET}"))
+                .hint("give the same file to all servers and to this command in RAFT_SECRET_FILE; raft secret creates one"),
+            None => Problem::new(Exit::NotFound, format!("no report from {address}: {why}")).hint("for the state of the members, run: raft status"),
+        }
+    }
+
+    pub(super) fn needs_secret(&self) -> bool {
+        self.missing.iter().any(|(_, why)| why == NEEDS_SECRET)
+    }
+
+    /// Returns a line for each server that has not reported.
+    fn missing_lines(&self) -> impl Iterator<Item = String> {
+        self.missing.iter().map(|(address, why)| format!("without {address}: {}", escaped(why)))
     }
 
     /// Returns the document of `-o json`.

@@ -42,6 +42,11 @@ pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> 
     };
     let (text, problem) = explain_with(&heard, &store, &top.report, context.output.format);
     context.output.write_text(&text)?;
+    if top.needs_secret() {
+        context.output.write_note(
+            "without the secret, only the status was checked, and neither refusals nor the load",
+        );
+    }
     problem.map_or(Ok(()), Err)
 }
 

@@ -54,17 +54,21 @@ fn readable_spans(permissions: &Permissions) -> Vec<Span> {
     spans
 }
 
-/// Returns the keys of a span that have a prefix and are not below `from`, if there can be any.
-fn part_of((start, end): &Span, prefix: &Bytes, from: &Bytes) -> Option<Keys> {
-    let start = start.max(prefix).max(from).clone();
-    match end.iter().cloned().chain(end_of_prefix(prefix)).min() {
-        Some(end) => (start < end).then_some(Keys::Between(start, end)),
+fn span_of(prefix: &Bytes) -> Span {
+    (prefix.clone(), end_of_prefix(prefix))
+}
+
+/// Returns the keys that are in both spans and not below `from`, if there can be any.
+fn part_of(one: &Span, other: &Span, from: &Bytes) -> Option<Keys> {
+    let start = (&one.0).max(&other.0).max(from).clone();
+    match one.1.iter().chain(&other.1).min() {
+        Some(end) => (start < end).then(|| Keys::Between(start, end.clone())),
         None => Some(Keys::From(start)),
     }
 }
 
-fn count_keys(view: &View<'_>, spans: &[Span], prefix: &Bytes) -> Result<u64, Status> {
-    let parts = spans.iter().filter_map(|span| part_of(span, prefix, prefix));
+fn count_keys(view: &View<'_>, spans: &[Span], within: &Span) -> Result<u64, Status> {
+    let parts = spans.iter().filter_map(|span| part_of(span, within, &within.0));
     parts.map(|keys| view.count(&keys).map(|count| count as u64)).sum()
 }
 
@@ -81,7 +85,7 @@ fn key_row(
         let key = Bytes::copy_from_slice(&key[..=depth + slash]);
         // `0` follows the slash.
         let after = [&key[..depth + slash], b"0"].concat().into();
-        let count = count_keys(view, spans, &key)?;
+        let count = count_keys(view, spans, &span_of(&key))?;
         return Ok((KeyRow { key, count, ..KeyRow::default() }, after));
     }
     let row = KeyRow {
@@ -135,14 +139,18 @@ impl Etcd {
             true => Consistency::Local,
             false => Consistency::Linearizable,
         };
+        // The read of each span is checked against all permissions.
+        let spans = self.readable()?.0.len();
+        self.spend(request.prefix.len() + spans * spans * KEY_WORK).await;
         let mut view = self.view(consistency, u64::MAX).await?;
         let (spans, _) = self.readable()?;
         let header = self.header(view.revision()).await?;
-        let count = count_keys(&view, &spans, &request.prefix)?;
+        let within = span_of(&request.prefix);
+        let count = count_keys(&view, &spans, &within)?;
         let mut response = KeyListResponse { header, count, ..KeyListResponse::default() };
         let (mut from, mut work, mut memory) = (request.from.clone(), 0, self.charge(0)?);
         'spans: for span in &spans {
-            while let Some(keys) = part_of(span, &request.prefix, &from) {
+            while let Some(keys) = part_of(span, &within, &from) {
                 let mut found = None;
                 let visit = |record: &Record| {
                     work += KEY_WORK + record.key().len();

@@ -73,7 +73,9 @@ pub struct Method {
 pub struct Load {
     /// Their number.
     pub calls: u64,
-    /// Those that the server refused as too many.
+    /// Calls of etcd's API that ended with an error.
+    pub failed: u64,
+    /// Those of them that the server refused as too many.
     pub refused: u64,
     /// Bytes of their requests.
     pub received_bytes: u64,
@@ -257,6 +259,7 @@ impl Load {
 impl Amount for Load {
     fn add(&mut self, other: &Self) {
         self.calls = self.calls.saturating_add(other.calls);
+        self.failed = self.failed.saturating_add(other.failed);
         self.refused = self.refused.saturating_add(other.refused);
         self.received_bytes = self.received_bytes.saturating_add(other.received_bytes);
         self.sent_bytes = self.sent_bytes.saturating_add(other.sent_bytes);

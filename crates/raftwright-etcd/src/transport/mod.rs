@@ -155,19 +155,21 @@ impl Api {
         Arc::clone(&self.last.lock().unwrap_or_else(PoisonError::into_inner).etcd)
     }
 
-    /// Returns the service with the rights of a user. If that is not the client's own, the request counts for the
-    /// user of the last call.
-    fn service(&self, user: UserId, is_own: bool, head: &Parts) -> Arc<Etcd> {
+    /// Returns the service with the rights of `user`. The request counts for `shown`, or else for the user of the last call.
+    fn service(&self, user: UserId, shown: Option<UserId>, head: &Parts) -> Arc<Etcd> {
         let agent = head.headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
         let agent = &agent[..agent.len().min(NAME_BYTES)];
         let LastCall { etcd, client } =
             &mut *self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let last = client.as_ref().map(|(user, agent)| (*user, &agent[..]));
-        let shown = if is_own { user } else { last.map_or(UserId::ANONYMOUS, |(user, _)| user) };
+        let shown = shown.or(last.map(|(user, _)| user)).unwrap_or(UserId::ANONYMOUS);
         if user != etcd.node.user() || last != Some((shown, agent)) {
             let (mut service, users) = (etcd.as_user(user), etcd.node.users());
-            let certificate = self.certificate.get().filter(|_| shown == UserId::ANONYMOUS);
-            let name = certificate.map_or_else(|| users.name(shown), String::as_str);
+            let name = match self.certificate.get() {
+                Some(name) if shown == UserId::ANONYMOUS => name,
+                None if shown == UserId::ANONYMOUS && etcd.requires_logins() => "(not logged in)",
+                _ => users.name(shown),
+            };
             service.client = ClientName::new(name, self.peer, agent).into();
             (*etcd, *client) = (Arc::new(service), Some((shown, agent.into())));
         }
@@ -213,7 +215,7 @@ impl Api {
 
     /// Counts a call that is refused before [`Self::answer`], for the user of the last one.
     pub fn count_refusal(&self, head: &Parts, status: &Status) {
-        let (etcd, path) = (self.service(UserId::ANONYMOUS, false, head), head.uri.path());
+        let (etcd, path) = (self.service(UserId::ANONYMOUS, None, head), head.uri.path());
         let name = match (Protocol::of(head), grpc::call_of(path)) {
             (Protocol::Grpc, Ok((method, name))) => {
                 etcd.counters.begin_call(method, Instant::now()).set_code(status.code as usize);
@@ -227,11 +229,14 @@ impl Api {
     /// Answers a request, with the rights of its user.
     pub async fn answer(&self, call: Call, head: &Parts, body: Body) -> Response {
         let name = call.name.unwrap_or_default();
-        let etcd = self.service(call.user, !(call.user.is_root() && runs_as_root(name)), head);
-        let recording = &mut etcd.begin_recording(call.name.unwrap_or("Version"));
+        let user = if runs_as_root(name) { UserId::ROOT } else { call.user };
+        let etcd = self.service(user, Some(call.user), head);
+        let other = || if head.uri.path() == "/version" { "Version" } else { "(unknown)" };
+        let recording = &mut etcd.begin_recording(call.name.unwrap_or_else(other));
         if !LEARNER_CALLS.contains(&name)
             && let Err(status) = etcd.check_not_learner().await
         {
+            recording.set_error(&status);
             return Box::pin(refuse(head, body, status)).await;
         }
         let answered = match call.protocol {

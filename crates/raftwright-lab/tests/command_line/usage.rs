@@ -40,7 +40,10 @@ const MISTAKES: &[(&[&str], &str)] = &[
         &["--listen-client-urls=http://a:2379"],
         "unexpected argument '--listen-client-urls' found -> this is a flag of etcd: to use those, run raft etcd",
     ),
-    (&["--watch"], "unexpected argument '--watch' found -> this is an option of raft status"),
+    (
+        &["--watch"],
+        "unexpected argument '--watch' found -> this is an option of the subcommands status, top",
+    ),
     (
         &["append", "two", "words"],
         "unexpected argument 'words' found -> quote values that contain spaces: -m 'I like \

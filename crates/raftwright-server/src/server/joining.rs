@@ -14,7 +14,7 @@ use raftwright_protocol::hello::{
 use raftwright_protocol::wire::{Admit, FRAME_BYTES_MAX, Frame};
 use raftwright_protocol::{
     Address, AddressClaim, Answer, InitObstacle, KnownMember, MembershipState, NodeStatus, Reason,
-    Refusal, Reply, Request, ServerReport, ServerRole, UserId, fill,
+    Refusal, Reply, Request, Sections, ServerReport, ServerRole, UserId, fill,
 };
 
 use super::action::{Action, DialId, DialResult, WriteStatus};
@@ -291,7 +291,9 @@ impl Joining {
         let answer = match (request, self.membership_state) {
             (Request::Init, _) => return self.handle_init(origin),
             (Request::Report(sections), _) => {
-                Answer::Report(Box::new(ServerReport::of(self.status(), *sections)))
+                // A removed server still has keys, but cannot tell who is an administrator.
+                let sections = fill!(Sections { top_seconds: 0, ..*sections });
+                Answer::Report(Box::new(ServerReport::of(self.status(), sections)))
             }
             (_, MembershipState::Removed { at }) => {
                 Refusal::not_applied(Reason::Removed { at }).into()

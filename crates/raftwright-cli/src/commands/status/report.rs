@@ -547,7 +547,7 @@ fn first_step_hint(report: &StatusReport) -> Option<String> {
     }
     if rows.iter().any(|row| row.answer.as_ref().is_err_and(|error| error.is_wrong_address)) {
         return Some(
-            "give --endpoints the addresses of --listen, not those for etcd clients".into(),
+            "give --endpoints the addresses of --listen or --listen-peer-urls, not those for etcd clients".into(),
         );
     }
     let silent: Vec<&str> = addresses(rows.iter().filter(|row| has(row, IssueKind::Silent)));

@@ -59,17 +59,8 @@ pub(in crate::commands) fn describe_client(client: &ClientName) -> String {
     }
 }
 
-/// Describes the keys of a row. Those of narrower rows are not among them.
-pub(in crate::commands) fn describe_prefix<A: Amount>(
-    prefix: &Prefix,
-    table: &Ranking<Prefix, A>,
-) -> String {
-    let has_narrower =
-        table.rows().iter().any(|(other, _)| *other != prefix && prefix.contains(other));
-    match &*prefix.prefix {
-        "" => "(other keys)".into(),
-        text => format!("{}{}", escaped(text), if has_narrower { " (other keys)" } else { "" }),
-    }
+pub(in crate::commands) fn describe_prefix(prefix: &Prefix) -> String {
+    if prefix.prefix.is_empty() { "(no prefix)".into() } else { escaped(&prefix.prefix).into() }
 }
 
 /// Formats a part of a whole, as in `42 %`.
@@ -151,9 +142,7 @@ impl Layout {
         let mut sections = vec![
             self.load_section("client", &calls.clients, report, describe_client),
             self.load_section("call", &calls.calls, report, |it| escaped(&it.call).into()),
-            self.load_section("prefix", &calls.prefixes, report, |it| {
-                describe_prefix(it, &calls.prefixes)
-            }),
+            self.load_section("prefix", &calls.prefixes, report, describe_prefix),
         ];
         sections.extend(size_section(report));
         sections.extend([watcher_section(report), slow_section(report)]);
@@ -178,9 +167,9 @@ impl Layout {
         let (mut rows, whole) = (table.rows(), weight(&table.total()));
         rows.sort_by_key(|(_, load)| Reverse(weight(load)));
         let row = |(group, load): (&G, &Load)| Row {
-            name: match load.refused {
+            name: match load.failed {
                 0 => describe(group),
-                refused => format!("{} ({refused} refused)", describe(group)),
+                failed => format!("{} ({failed} failed)", describe(group)),
             },
             cells: load_cells(load, report),
             share: Some((weight(load), whole)),
@@ -223,7 +212,7 @@ fn summary(top: &ClusterTop) -> Vec<String> {
         0 => "no calls".into(),
         _ => format!("{calls} calls/s, {received}/s in, {sent}/s out").replace("-/s", "nothing"),
     };
-    let mut lines = vec![first];
+    let mut lines = vec![format!("{first} ({})", escaped(&top.members.join(", ")))];
     if report.calls.delayed > 0 {
         lines.push(format!(
             "busy clients had to wait for their turn {} times",
@@ -233,9 +222,7 @@ fn summary(top: &ClusterTop) -> Vec<String> {
     if report.sizes.is_none() && !top.members.is_empty() {
         lines.push("the sizes are not counted yet".into());
     }
-    let missing =
-        top.missing.iter().map(|(address, why)| format!("without {address}: {}", escaped(why)));
-    lines.into_iter().chain(missing).collect()
+    lines.into_iter().chain(top.missing_lines()).collect()
 }
 
 fn size_section(report: &Report) -> Option<Section> {
@@ -245,7 +232,7 @@ fn size_section(report: &Report) -> Option<Section> {
         let [values, history, total] =
             [size.bytes, size.history_bytes, size.weight()].map(format_size_or_dash);
         Row {
-            name: describe_prefix(prefix, table),
+            name: describe_prefix(prefix),
             cells: [size.keys.to_string(), values, history, total],
             share: Some((size.weight(), whole)),
         }

@@ -120,12 +120,16 @@ pub(super) fn find_problems(
     findings.extend(case.find_refused_requests());
     findings.extend(load::find_refused_client(top));
     let problem = (!findings.is_empty()).then(|| case.problem(&findings));
+    let busiest = load::find_busiest_client(top);
     if findings.is_empty() {
-        findings.push(case.report_no_problem());
+        let mut well = case.report_no_problem();
+        // Old refusals would hide what happens now.
+        well.evidence.retain(|_| busiest.is_none());
+        findings.push(well);
     }
     // These explain the problems above. Throttling alone is none: it protects the other clients.
     findings.extend(case.find_largest_prefix(top));
-    findings.extend(load::find_busiest_client(top));
+    findings.extend(busiest);
     findings.extend(store.describe().map(of_store));
     ClusterFindings { findings, problem }
 }

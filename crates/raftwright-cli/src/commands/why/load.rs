@@ -32,7 +32,7 @@ impl ClusterAnswers<'_> {
         let (prefix, size) = *table.rows().first()?;
         let says = format!(
             "{} takes {} of the store: {} in {}, and {} of history; for the rest, run: raft top",
-            describe_prefix(prefix, table),
+            describe_prefix(prefix),
             format_share(size.weight(), table.total().weight()),
             format_size(size.bytes),
             format_count(size.keys as usize, "key"),

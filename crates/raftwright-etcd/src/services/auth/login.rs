@@ -164,7 +164,8 @@ fn token_of(headers: &HeaderMap) -> Option<&str> {
     Some(token.strip_prefix("Bearer ").unwrap_or(token))
 }
 
-/// Returns `true` for the calls that the server makes with its own rights, whoever has asked.
+/// Returns `true` for the calls that the server makes with its own rights, whoever has asked. A new leader refuses
+/// other users until it has committed an entry. And another member may require logins already.
 pub(crate) fn runs_as_root(call: &str) -> bool {
     REPORTS.contains(&call) || BEFORE_LOGIN.contains(&call)
 }
@@ -202,21 +203,20 @@ impl Etcd {
         if !self.wait_for_users().await {
             let is_known = !matches!(client, Client::Untrusted(_));
             let refusal = if needs_leader(headers) { Status::no_leader } else { Status::starting };
-            return (is_report && is_known).then_some((UserId::ROOT, false)).ok_or_else(refusal);
+            return (is_report && is_known)
+                .then_some((UserId::ANONYMOUS, false))
+                .ok_or_else(refusal);
         }
         let user = match (self.requires_logins(), token_of(headers)) {
             (true, token) if BEFORE_LOGIN.contains(&call) => {
-                return Ok((
-                    UserId::ROOT,
-                    token.and_then(|token| self.user_of_token(token)).is_some(),
-                ));
+                let user = token.and_then(|token| self.user_of_token(token));
+                return Ok((user.unwrap_or(UserId::ANONYMOUS), user.is_some()));
             }
             (true, Some(token)) => self.log_in_with_token(token).await?,
             _ => self.user_of(client)?,
         };
         self.authorize(user, call)?;
-        // A new leader refuses other users until it has committed an entry. And another member may require logins already.
-        Ok((if runs_as_root(call) { UserId::ROOT } else { user }, true))
+        Ok((user, true))
     }
 
     /// Returns the user of a request that is no call.

@@ -43,7 +43,7 @@ export const topView = {
     setText(byId("top-summary"), summary(report));
     byId("rankings").replaceChildren(
       loadCard("clients", "Clients", report, clientName),
-      loadCard("prefixes", "Prefixes", report, (row) => prefixName(row, report.prefixes)),
+      loadCard("prefixes", "Prefixes", report, prefixName),
       loadCard("calls", "Calls", report, (row) => [row.call]),
       sizeCard(report.sizes),
       watcherCard(report.watchers),
@@ -71,9 +71,8 @@ function clientName({ user, address, agent }) {
   return user ? [`${user} ${address || "(other addresses)"}`, agent] : ["(other clients)"];
 }
 
-function prefixName({ prefix }, rows) {
-  const hasNarrower = /[/:]$/.test(prefix) && rows.some((row) => row.prefix !== prefix && row.prefix.startsWith(prefix));
-  return prefix ? [prefix, hasNarrower ? "(other keys)" : ""] : ["(other keys)"];
+function prefixName({ prefix }) {
+  return [prefix || "(no prefix)"];
 }
 
 function loadCard(id, title, report, nameOf) {
@@ -81,7 +80,7 @@ function loadCard(id, title, report, nameOf) {
   const rows = report[id].map((row) => {
     const [name, remark = ""] = nameOf(row);
     return {
-      name: [name, row.refused ? `${row.refused} refused · ${remark}` : remark],
+      name: [name, row.failed ? `${row.failed} failed · ${remark}` : remark],
       cells: [...rates(row, report), micros(Math.round(row.time_us / Math.max(1, row.calls)))],
       weight: weigh(row),
     };
@@ -91,8 +90,8 @@ function loadCard(id, title, report, nameOf) {
 }
 
 function sizeCard(sizes) {
-  const rows = (sizes?.prefixes ?? []).map((row, _, all) => ({
-    name: prefixName(row, all),
+  const rows = (sizes?.prefixes ?? []).map((row) => ({
+    name: prefixName(row),
     cells: [row.keys.toLocaleString("en"), bytes(row.bytes), bytes(row.history_bytes)],
     weight: row.bytes + row.history_bytes,
   }));
@@ -103,7 +102,7 @@ function sizeCard(sizes) {
 
 function watcherCard(watchers) {
   const rows = watchers.map((row) => ({
-    name: [row.prefix || "(other keys)", clientName(row).join(" ")],
+    name: [...prefixName(row), clientName(row).join(" ")],
     cells: [row.watchers, counted(row.lag_revisions, "revision")],
   }));
   return card("watchers", "Watchers", ["watchers", "lag"], rows, "Nobody watches.");

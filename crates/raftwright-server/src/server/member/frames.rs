@@ -167,12 +167,14 @@ impl Member {
             return self.requests.push((origin, request));
         }
         let (command_cost, begun) = (self.replica.command_cost(&request), self.requests.len());
+        let is_report = matches!(request, Request::Report(_));
         if !self.connections.admit(now, origin, request, command_cost, &mut self.requests) {
             let what = "too many requests wait for their turn".into();
             let answer = Refusal::not_applied(Reason::Busy { what }).into();
             self.actions.push(Action::reply(origin, Reply { answer, forwarded_to: None }));
+        } else if self.requests.len() == begun && !is_report {
+            self.counts.delayed += 1;
         }
-        self.counts.delayed += u64::from(self.requests.len() == begun);
     }
 
     /// Drops a request whose caller has gone, if it still waits for its turn.
