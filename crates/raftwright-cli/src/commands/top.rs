@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use raftwright_etcd::top::{DEPTH_MAX, Report, SECONDS_MAX};
 use raftwright_protocol::{MembershipState, Sections, ServerReport, fill};
+use raftwright_server::StateMachine;
 use raftwright_server::notice::escaped;
 use raftwright_store::Store;
 use serde::Deserialize;

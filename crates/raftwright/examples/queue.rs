@@ -1,0 +1,99 @@
+//! A replicated queue of jobs, with typed commands, and clients in other processes.
+//!
+//! Start three members with `queue serve :9990`, `:9991` and `:9992`. Then run `queue push JOB`, `queue pop` and
+//! `queue length`.
+
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "it is a program")]
+
+use std::collections::VecDeque;
+use std::error::Error;
+use std::io::{self, Read};
+use std::process::ExitCode;
+
+use raftwright::client::{Client, ClientOptions};
+use raftwright::{AddressList, Bytes, Codec, Consistency, Entry, Snapshot, StateMachine};
+use raftwright::{block_on, json_codec};
+use serde::{Deserialize, Serialize};
+
+#[derive(Default, Serialize, Deserialize)]
+struct Queue(VecDeque<String>);
+
+#[derive(Serialize, Deserialize)]
+enum Command {
+    Push(String),
+    Pop,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Response {
+    Pushed,
+    Popped(Option<String>),
+}
+
+json_codec!(Queue);
+json_codec!(Command);
+json_codec!(Response);
+
+impl StateMachine for Queue {
+    const NAME: &str = "queue";
+    type Command = Command;
+    type Response = Response;
+
+    fn apply(&mut self, entry: Entry<'_, Command>) -> io::Result<Response> {
+        Ok(match entry.command {
+            Command::Push(job) => {
+                self.0.push_back(job);
+                Response::Pushed
+            }
+            Command::Pop => Response::Popped(self.0.pop_front()),
+        })
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(self.encode()))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        *self = Self::read_from(from)?;
+        Ok(())
+    }
+
+    /// Answers the reads of clients in other processes. There is only one question: the length.
+    fn query(&self, _: &[u8]) -> Bytes {
+        (self.0.len() as u64).encode()
+    }
+}
+
+fn run(words: &[&str]) -> Result<(), Box<dyn Error>> {
+    let members = ":9990,:9991,:9992".parse::<AddressList>()?.into_vec();
+    if let ["serve", me] = words {
+        let node = raftwright::node(format!("target/queue-{}", me.trim_start_matches(':')));
+        let node = node.listen(me.parse()?).cluster(members).start(Queue::default)?;
+        return Ok(block_on(node.ended())?);
+    }
+    let mut options = ClientOptions::default();
+    options.state_machine = Some(Queue::NAME);
+    let client = Client::new(members, options)?;
+    let command = match words {
+        ["push", job] => Command::Push((*job).into()),
+        ["pop"] => Command::Pop,
+        ["length"] => {
+            let (answer, _) = client.read(Bytes::new(), Consistency::Linearizable).wait()?;
+            println!("{}", u64::decode(&answer.response).ok_or("the answer is no number")?);
+            return Ok(());
+        }
+        _ => return Err("use: serve ADDRESS, push JOB, pop or length".into()),
+    };
+    let written = client.write(command.encode()).wait()?;
+    println!("{:?}", Response::decode(&written.response).ok_or("the response is not valid")?);
+    // Otherwise the cluster would keep the response, in case the client asks again.
+    Ok(client.end_session().wait()?)
+}
+
+fn main() -> ExitCode {
+    let words: Vec<String> = std::env::args().skip(1).collect();
+    let result = run(&words.iter().map(String::as_str).collect::<Vec<_>>());
+    result
+        .inspect_err(|error| eprintln!("error: {error}"))
+        .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+}
