@@ -68,8 +68,7 @@ impl Exit {
                 Self::NotSent
             }
             (Outcome::NotApplied, Some(Reason::NotMember { .. })) => Self::NotFound,
-            (Outcome::NotApplied, _)
-            | (Outcome::NotSent, Some(Reason::OtherStateMachine { .. })) => Self::Refused,
+            (Outcome::NotApplied, _) => Self::Refused,
             (Outcome::NotSent, _) => Self::NotSent,
             (Outcome::Unknown, _) => Self::Unknown,
         }
