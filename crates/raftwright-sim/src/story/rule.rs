@@ -45,7 +45,7 @@ pub struct RuleText {
 #[rustfmt::skip]
 const TEXTS: [(Rule, &str, &str, &str, &str); 22] = [
     (Rule::Timeout, "§5.2", "rules/election.rs", "on_election_timeout",
-     "A follower whose timer runs out tries to become the leader. It begins a new term only if a majority would vote for it (thesis 9.6), so that it does not disturb a working leader."),
+     "A follower whose timer runs out tries to become the leader. It begins a new term only if a majority would vote for it (pre-vote), so that it does not disturb a working leader."),
     (Rule::Campaign, "§5.2", "raft.rs", "become_candidate",
      "A candidate begins a new term, votes for itself, and asks all others for their votes."),
     (Rule::Vote, "§5.2", "rules/election.rs", "on_request_vote",

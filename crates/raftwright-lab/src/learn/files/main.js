@@ -98,7 +98,8 @@ function onwardButtons() {
 function showRule(rule) {
   const isPaper = !rule.section.startsWith("thesis");
   setText(byId("statement"), rule.statement);
-  setText(byId("section"), isPaper ? `paper ${rule.section}` : rule.section);
+  setText(byId("section"), isPaper ? `paper ${rule.section}` : `Ongaro's ${rule.section}`);
+  byId("section").title = isPaper ? "" : "The PhD thesis of Diego Ongaro, an author of Raft. It extends the paper.";
   byId("section").href = isPaper ? PAPER : THESIS;
   setText(byId("function"), `${rule.function}()`);
   setText(byId("code-title"), rule.place);

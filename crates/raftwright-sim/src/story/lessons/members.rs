@@ -118,7 +118,8 @@ fn end_of_the_change(script: &mut Script) -> Option<()> {
     script.have_applied(&[1], "x=2").then_some(())?;
     script.say_at(
         Rule::Joint,
-        "n2 finds the unfinished change in its log, and appends the joint configuration again.",
+        "n2 never got the joint entry. But it has the entry that made n4 a learner, which also says that n4 is to \
+         replace n3. So n2 goes on with the change, and appends a joint configuration itself.",
     )?;
     script.say_at(
         Rule::NewConfiguration,
@@ -130,7 +131,7 @@ fn end_of_the_change(script: &mut Script) -> Option<()> {
     script.draw(Sketch { groups: &[], lists: &[("voters", &[1, 2, 4])] });
     script.say(
         "n4 has replaced n3. At no moment could the old voters and the new voters both decide alone. This method is \
-         called *joint consensus*.",
+         called *joint consensus*. Next, try real servers with the tutorial: docs/start/tutorial.md.",
     );
     Some(())
 }
