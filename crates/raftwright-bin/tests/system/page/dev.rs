@@ -183,6 +183,40 @@ fn buttons_and_commands_disturb_the_servers() {
     browser.screenshot("raft-dev-faults.png");
 }
 
+/// A script that records the signal of each stream of events, and can hide the page.
+const RECORD_STREAMS: &str = "
+const plain = fetch;
+window.streams = [];
+window.fetch = (path, options) => {
+  if (path === '/v1/events') streams.push(options.signal);
+  return plain(path, options);
+};
+window.hide = (value) => {
+  Object.defineProperty(document, 'hidden', { value, configurable: true });
+  document.dispatchEvent(new Event('visibilitychange'));
+};";
+
+#[test]
+fn a_hidden_page_closes_its_stream_and_a_dead_server_is_healed() {
+    let browser = Browser::open();
+    let dev = Dev::start();
+    dev.raft(&["dev", "kill", "leader"]);
+    browser.go(&dev.url);
+    browser.until("document.querySelector('#members tr[data-role=leader]')");
+    browser.until("document.querySelector('#logs .entry[data-state=unknown]')");
+
+    browser.run(RECORD_STREAMS);
+    browser.run("hide(true); hide(false)");
+    browser.until("streams.length");
+    let is_closed = "hide(true); return streams.at(-1).aborted";
+    assert_eq!(browser.run(is_closed), true);
+    browser.run("hide(false)");
+
+    browser.until("document.querySelector('#faults [data-state=down]')");
+    browser.click("#heal");
+    browser.until("document.querySelectorAll('#members tr[data-role=follower]').length === 2");
+}
+
 /// A script that returns the parts of the view of the cluster that are not completely on the screen.
 const OFF_SCREEN: &str = "
 const parts = '#ring, #logs, .members-card, #fault-rows, #faults button, #append';
@@ -238,7 +272,7 @@ fn other_sites_cannot_disturb_the_servers() {
     let foreign = format!("{head}Sec-Fetch-Site: cross-site\r\n");
     assert_eq!(http::send(dev.port(), &foreign, r#"{"ask":"kill","server":"n1"}"#).status, 403);
     let logs = http::send(dev.port(), head, r#"{"ask":"logs","server":"n1"}"#).json();
-    assert_eq!(logs["error"]["what"], "the live page cannot ask for this");
+    assert_eq!(logs["error"]["what"], "the console cannot ask for this");
 }
 
 /// Kills the leader, and compares the votes in the drawing with the votes in the list of events.

@@ -60,7 +60,7 @@ fn the_page_shows_keys_with_their_history_and_their_leases() {
     http::send(port, "POST /v3/kv/put HTTP/1.1\r\n", binary);
 
     browser.go(&format!("http://localhost:{port}/#keys"));
-    wait_for(&browser, "#tree .row", r"app/1 key|b\xff\x00lease · 3 B|huge1.3 MB|jobs/120 keys");
+    wait_for(&browser, "#tree .row", r"app/1 key|b\xff\x00lease · 3 B|huge1.2 MiB|jobs/120 keys");
     click(&browser, "#tree [title='jobs/']");
     click(&browser, "#tree .pager button:last-child");
     wait_for(&browser, "#tree .pager span", "page 2");
@@ -279,6 +279,8 @@ fn a_login_has_the_rights_of_its_user_until_it_ends() {
     wait_for(&browser, "#tabs a", "Keys|Leases");
     wait_for(&browser, "#key-count, #tree .row", "1 key|team/1 key|app/1 key|colour6 B");
     shows_nothing_of(&browser, "secret");
+    browser.run("location.hash = 'top'");
+    wait_for(&browser, "#needs-root", "The view Top needs the role root.");
     browser.run("location.hash = 'keys/team/secret'");
     wait_for(&browser, "#key-note", "You may not read this key.");
     click(&browser, "#tree .key");

@@ -41,7 +41,7 @@ fn the_live_page_shows_an_election() {
     assert_eq!(http::send(cluster.page(own), put, r#"{"key":"YQ=="}"#).status, 200);
     let counts =
         "[...document.querySelectorAll('.counts div')].map((count) => count.textContent).join()";
-    browser.until(&format!("{counts} === 'keys1,leases0,watchers0'"));
+    browser.until(&format!("{counts} === 'key1,leases0,watchers0'"));
     assert_eq!(browser.complaints(), Vec::<String>::new());
 
     cluster.kill(leader);

@@ -48,12 +48,12 @@ export function isStill() {
   return matchMedia("(prefers-reduced-motion: reduce)").matches;
 }
 
-/** `1234567` bytes as `1.2 MB`. */
+/** `1234567` bytes as `1.2 MiB`. */
 export function bytes(count) {
-  const units = ["B", "kB", "MB", "GB", "TB"];
+  const units = ["B", "KiB", "MiB", "GiB", "TiB"];
   let unit = 0;
-  while (count >= 1000 && unit < units.length - 1) {
-    count /= 1000;
+  while (count >= 1024 && unit < units.length - 1) {
+    count /= 1024;
     unit += 1;
   }
   return `${unit && count < 10 ? count.toFixed(1) : Math.round(count)} ${units[unit]}`;

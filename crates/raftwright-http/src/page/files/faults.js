@@ -9,7 +9,7 @@ const rows = new Map();
 
 export function startFaults() {
   byId("faults").hidden = false;
-  byId("heal").addEventListener("click", () => act({ ask: "heal" }));
+  byId("heal").addEventListener("click", healAll);
   byId("slow").addEventListener("change", (event) => act({ ask: event.target.checked ? "slow" : "normal" }));
   refresh();
   // Commands in a terminal change the servers too.
@@ -23,6 +23,12 @@ function askDev(message) {
 async function act(request) {
   setText(byId("fault-problem"), (await askDev(request)).error?.what ?? "");
   refresh();
+}
+
+async function healAll() {
+  await act({ ask: "heal" });
+  const { servers = [] } = await askDev({ ask: "faults" });
+  for (const { address, state } of servers) if (state === "down") await act({ ask: "restart", server: address });
 }
 
 async function refresh() {

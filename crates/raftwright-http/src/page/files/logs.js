@@ -12,10 +12,11 @@ const ENTRY_WIDTH_NARROW = 68;
 const FRESH_MAX = 4;
 
 /** Entries without words of a client. */
-const WORDS = { noop: "no-op", membership: "members" };
+const WORDS = { noop: "no-op", membership: "configuration" };
 
-/** Entries that a member has and does not show: it keeps in memory what came since its start. */
+/** Entries that the page cannot show. A member keeps in memory only what came since its start. */
 const HIDDEN = {
+  unknown: ["unknown", "unknown: this member does not answer. A crash does not erase its log"],
   disk: ["on disk", "on this member's disk, from before its last start"],
   snapshot: ["in snapshot", "in this member's snapshot, which took the place of the entry"],
 };
@@ -131,7 +132,7 @@ function fill(cell, index, entry, member) {
   const box = cell.firstChild;
   const status = member.status;
   const [, term, kind, text, size] = entry ?? [];
-  const state = stateOf(index, entry, status);
+  const state = stateOf(index, entry, member);
   const key = entry ? `${term} ${kind} ${text}` : state;
   if (box.dataset.key !== key) {
     box.dataset.key = key;
@@ -155,8 +156,10 @@ function labels(term, kind, text) {
   return kind === "session" ? ["session", text] : [`term ${term}`, WORDS[kind] ?? text];
 }
 
-function stateOf(index, entry, status) {
-  if (!status || index > status.last_index) return "none";
+function stateOf(index, entry, { status, error }) {
+  if (!status) return "unknown";
+  // A member may have stored more entries after its last answer.
+  if (index > status.last_index) return error ? "unknown" : "none";
   if (!entry) return index <= status.log_start ? "snapshot" : "disk";
   if (index <= status.applied_index) return "applied";
   if (index <= status.commit_index) return "committed";

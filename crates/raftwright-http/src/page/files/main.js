@@ -31,6 +31,9 @@ function refreshNow() {
 function chooseView() {
   const [, name, argument] = location.hash.match(/^#?([^/]*)\/?(.*)$/);
   const chosen = views.find((view) => view.name === name) ?? views[0];
+  const refused = session && VIEWS.find((view) => view.name === name && view !== chosen);
+  byId("needs-root").hidden = !refused;
+  setText(byId("needs-root"), refused ? `The view ${refused.title} needs the role root.` : "");
   for (const view of views) {
     byId(`view-${view.name}`).hidden = view !== chosen;
     setAttribute(byId(`tab-${view.name}`), "aria-current", view === chosen ? "page" : "false");

@@ -89,6 +89,7 @@ export function showStore(state) {
   const watchers = statuses.reduce((sum, status) => sum + (status.stats.gauges.watchers ?? 0), 0);
   for (const [name, count] of Object.entries({ keys, leases, watchers })) {
     setText(byId(`count-${name}`), (count ?? 0).toLocaleString("en"));
+    setText(byId(`count-${name}`).previousElementSibling, count === 1 ? name.slice(0, -1) : name);
   }
 }
 

@@ -5,7 +5,7 @@ import { differences } from "./diff.js";
 import { make } from "./dom.js";
 
 /** So much of a value is shown. More would make the page slow. */
-const BYTES_MAX = 64000;
+const BYTES_MAX = 64 << 10;
 const LINES_MAX = 2000;
 
 /** A larger value is not parsed. */
