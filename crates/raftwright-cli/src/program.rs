@@ -30,11 +30,11 @@ Addresses: 9990, :9990, host:9990, [::1]:9990 or a URL. One without a host is lo
 
 Examples:
   raft dev                                          run a local test cluster
+  raft learn                                        learn Raft from stories, in a browser
   raft append 'I like beer.'                        append a message
   raft put beer cold && raft get beer               write and read a key
   raft -c ':9990,:9991,:9992' -p 9990               run the first of three servers
   raft -C clientcommand -m 'I like beer.' -S :9990  append a message
-  raft -C clientcommand -m count -S :9990           print the number of messages on every server
   raft -C clientcommand -m print -S :9990           print all messages on every server
   raft -c ':9990,:9991,:9992' -p :9993              start a new server
   raft -C addserver -m :9993 -S :9990               add it to the cluster

@@ -142,7 +142,7 @@ fn serve_live_page(
         }
         None => Err(Problem::new(Exit::Io, format!("no free port from {first} on"))),
     };
-    opened.inspect_err(|problem| output.write_note(&format!("no live page: {}", problem.what))).ok()
+    opened.inspect_err(|problem| output.write_note(&format!("no console: {}", problem.what))).ok()
 }
 
 /// Carries out the request of a button on the live page.

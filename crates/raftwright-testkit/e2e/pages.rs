@@ -50,7 +50,7 @@ impl Cluster {
         let read = move || from.lines().map_while(Result::ok).for_each(|line| drop(to.send(line)));
         thread::spawn(read);
         let server = Server { process, facts };
-        server.says("the live page is ");
+        server.says("the console is ");
         self.servers[place] = Some(server);
     }
 

@@ -276,7 +276,7 @@ fn listen_for_http(
         let listeners = closed.open().map_err(problem)?;
         let url = listeners.url();
         notices.note(match address.tcp() {
-            Some(_) => format!("the live page is {url}, metrics are at {url}metrics"),
+            Some(_) => format!("the console is {url}, metrics are at {url}metrics"),
             None => format!("etcd's API is at {}", url.trim_end_matches('/')),
         });
         all.push(listeners);

@@ -174,8 +174,11 @@ impl DevCluster {
     }
 
     fn handle_server_line(&mut self, from: Address, line: String) {
+        // A new server cannot know that this process is adding it already.
+        let is_new = !self.ids.contains_key(&from.to_string());
         match &mut self.early {
             Some(early) => early.push((from, line)),
+            None if is_new && line.contains("; it waits to be added") => {}
             None => show_server_line(&from, &line, &self.output),
         }
     }

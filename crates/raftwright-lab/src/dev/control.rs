@@ -188,7 +188,7 @@ fn serve_control_request(stream: &UnixStream, events: &Sender<DevEvent>) {
 pub(super) fn handle_page_request(line: &str, events: &Sender<DevEvent>) -> Result<Value, Problem> {
     match ControlRequest::parse(line)? {
         ControlRequest::Servers | ControlRequest::Logs(_) | ControlRequest::Add => {
-            Err(Problem::usage("the live page cannot ask for this"))
+            Err(Problem::usage("the console cannot ask for this"))
         }
         request => ask_cluster_thread(request, events),
     }

@@ -39,23 +39,24 @@ pub(super) fn show_started_cluster(
     let (raft, all) = (program_name(), join_addresses(&cluster_dir.addresses));
     // Prefers a follower: it forwards requests, and still runs after the leader was killed.
     let ask = followers.first().or(leader.first()).map_or(all.clone(), ToString::to_string);
-    let mut text = format!(
+    let console = cluster_dir.page.as_ref();
+    let mut text = console
+        .map(|url| format!("\nOpen the console in a browser:\n  {url}\n"))
+        .unwrap_or_default();
+    text += &format!(
         "\nTry, in another terminal:\n  \
-         {raft} -C clientcommand -m 'I like beer.' -S '{ask}'\n  \
-         {raft} append 'I like wine.' --endpoints '{all}'\n  \
-         {raft} print --endpoints '{ask}'\n  \
-         {raft} status --endpoints '{ask}'\n"
+         {raft} put beer cold --endpoints '{all}'\n  \
+         {raft} learn    (a course on Raft)\n  \
+         {raft} status --endpoints '{ask}'\n  \
+         {raft} -C clientcommand -m 'I like beer.' -S '{ask}'\n"
     );
-    if let Some(page) = &cluster_dir.page {
-        text += &format!("  {page}    (live page for a browser)\n");
-    }
     let etcd: Vec<_> =
         cluster_dir.etcd_ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     if !etcd.is_empty() {
         text += &format!("  etcdctl put beer cold --endpoints {}\n", etcd.join(","));
     }
     if followers.len() > 1 {
-        text += &format!("  {raft} dev kill leader    (then append again)\n");
+        text += &format!("  {raft} dev kill leader    (then put again)\n");
     }
     text += if cluster_dir.is_temporary() {
         "Ctrl-C stops all servers and removes their data (--dir DIR keeps it)."

@@ -107,7 +107,7 @@ pub(crate) struct Tuning {
     /// [env: RAFT_ELECTION_TIMEOUT=]
     #[arg(long, value_name = "TIME", value_parser = election_timeout)]
     pub(crate) election_timeout: Option<Duration>,
-    /// Serve etcd's API, the live page, metrics and health checks on these addresses; unix:PATH is a unix
+    /// Serve etcd's API, the console, metrics and health checks on these addresses; unix:PATH is a unix
     /// socket [env: RAFT_HTTP=]
     #[arg(long, value_name = "ADDRESSES", value_parser = http_addresses)]
     pub(crate) http: Option<HttpAddresses>,
