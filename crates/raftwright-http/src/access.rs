@@ -1,5 +1,5 @@
 //! Who may use an HTTP address. Each address has one [`Gate`], which finds out what a connection proves about its
-//! client. etcd's API then finds the user. The live page logs in there and reads its keys there. The paths below `/v1/`
+//! client. etcd's API then finds the user. The console logs in there and reads its keys there. The paths below `/v1/`
 //! show all data, so they need an administrator.
 
 use std::future::ready;
@@ -20,7 +20,7 @@ use crate::host_check::other_site;
 use crate::page::is_page_path;
 use crate::routes::SESSION_PATH;
 
-const LOGIN_NEEDED: &str = "the cluster requires logins; log in on the live page, or send a token from \
+const LOGIN_NEEDED: &str = "the cluster requires logins; log in at the console, or send a token from \
                             /v3/auth/authenticate in the header authorization";
 
 /// Options of a server that decide who may use `--http`.
@@ -170,7 +170,7 @@ fn not_ready() -> Status {
     )
 }
 
-/// Returns the user of a request for the live page or for `/v1/`, if that user may make it.
+/// Returns the user of a request for the console or for `/v1/`, if that user may make it.
 pub(crate) async fn find_page_user(
     own: Option<(&Etcd, &Api)>,
     client: &Client,
@@ -218,7 +218,7 @@ pub(crate) async fn find_page_user(
     Ok(user)
 }
 
-/// Ends the events for the live page when their login is not that of an administrator any more, or the server stops.
+/// Ends the events for the console when their login is not that of an administrator any more, or the server stops.
 pub(crate) fn end_when_denied(
     response: Response,
     etcd: Arc<Etcd>,

@@ -1,10 +1,10 @@
-//! HTTP server of a node or a local cluster: etcd's API, metrics, health checks and a live page of the
+//! HTTP server of a node or a local cluster: etcd's API, metrics, health checks and a console of the
 //! cluster. A node can also serve metrics and health checks alone, at another address. [`bind`] opens an
 //! address, and [`serve`] answers its requests.
 //!
 //! It has its own threads, so a slow reader or a flood of requests never delays consensus. It
 //! asks its own node directly, and other members like any client: only when it receives requests, and
-//! for the live page only while a page is open.
+//! for the console only while a page is open.
 
 mod access;
 mod backups;

@@ -69,7 +69,7 @@ pub(crate) enum Accepted {
 /// Paths that an HTTP address serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Content {
-    /// etcd's API, the live page, and the paths below.
+    /// etcd's API, the console, and the paths below.
     Everything,
     /// `/livez`, `/readyz`, `/health` and `/metrics`, which change nothing and show no data.
     Health,
@@ -229,7 +229,7 @@ impl HttpListeners {
         &self.address
     }
 
-    /// Returns the URL of the live page.
+    /// Returns the URL of the console.
     pub fn url(&self) -> String {
         self.url_with(|host| host.unwrap_or("localhost")) + "/"
     }

@@ -1,4 +1,4 @@
-//! Live page. Its files are part of the program, so that it works without a network.
+//! The console. Its files are part of the program, so that it works without a network.
 //!
 //! A browser gets all styles as one file, and all scripts as another: before its login, a connection has room for
 //! only a few requests at a time.
@@ -46,7 +46,7 @@ fn files_ending(end: &str) -> impl Iterator<Item = &'static str> {
     FILES.iter().filter(move |(path, _)| path.ends_with(end)).map(|(_, text)| *text)
 }
 
-/// Returns a file of the live page, such as `/page.css`, for other pages in the same style.
+/// Returns a file of the console, such as `/page.css`, for other pages in the same style.
 pub fn page_file(path: &str) -> Option<&'static str> {
     match path {
         "/" => page_file("/index.html"),
@@ -74,7 +74,7 @@ pub(crate) fn is_page_path(path: &str) -> bool {
     SERVED.iter().any(|(known, _)| *known == path)
 }
 
-/// Adds the HTTP routes of the live page's files.
+/// Adds the HTTP routes of the console's files.
 pub(crate) fn add_page_routes<S: Clone + Send + Sync + 'static>(router: Router<S>) -> Router<S> {
     SERVED.into_iter().fold(router, |router, (path, kind)| {
         let file =

@@ -160,7 +160,7 @@ async fn get_health(Extension(etcd): Extension<Arc<Etcd>>, uri: Uri) -> Response
     (status, [(header::CONTENT_TYPE, "application/json")], json.to_string()).into_response()
 }
 
-/// Tells the live page which views it may show.
+/// Tells the console which views it may show.
 async fn get_session(State(app): State<Arc<App>>, Extension(user): Extension<UserId>) -> Response {
     let etcd = app.etcd.as_deref();
     let json = json!({
@@ -172,13 +172,13 @@ async fn get_session(State(app): State<Arc<App>>, Extension(user): Extension<Use
     ([(header::CONTENT_TYPE, "application/json")], json.to_string()).into_response()
 }
 
-/// Streams changes of the cluster to the live page until it disconnects.
+/// Streams changes of the cluster to the console until it disconnects.
 async fn stream_events(State(app): State<Arc<App>>) -> Response {
     let pictures = stream_pictures(Arc::clone(&app.watch));
     Sse::new(pictures).keep_alive(KeepAlive::default()).into_response()
 }
 
-/// Sends the cluster's whole state to a live page first, then changes. A client that reads too
+/// Sends the cluster's whole state to a console first, then changes. A client that reads too
 /// slowly gets the whole state again, because nothing is buffered for single clients.
 fn stream_pictures(watch: Arc<ClusterMonitor>) -> impl Stream<Item = Result<Event, Infallible>> {
     stream::unfold(None, move |changes| {

@@ -20,7 +20,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Server or cluster that HTTP requests are about.
 pub struct HttpSource<'a> {
-    /// The server of this process. Without one, there is only the live page of the cluster.
+    /// The server of this process. Without one, there is only the console of the cluster.
     pub own: Option<OwnServer<'a>>,
     /// Addresses of members that are known at the start.
     pub known: &'a [Address],

@@ -47,7 +47,7 @@ use event::DevEvent;
 
 pub(crate) use background::BackgroundCluster;
 
-/// Difference between the first server's port and the first port that is tried for the live page.
+/// Difference between the first server's port and the first port that is tried for the console.
 const PAGE_ABOVE: u16 = 10_000;
 const PAGE_PORTS: usize = 100;
 
@@ -120,7 +120,7 @@ fn run_cluster(args: &DevArgs, output: &Printer) -> Result<(), Problem> {
     done
 }
 
-/// Serves the live page of the local cluster from this process, which outlives every server.
+/// Serves the console of the local cluster from this process, which outlives every server.
 fn serve_live_page(
     servers: &[Address],
     events: Sender<DevEvent>,
@@ -145,7 +145,7 @@ fn serve_live_page(
     opened.inspect_err(|problem| output.write_note(&format!("no console: {}", problem.what))).ok()
 }
 
-/// Carries out the request of a button on the live page.
+/// Carries out the request of a button on the console.
 async fn press_button(events: Sender<DevEvent>, headers: HeaderMap, request: String) -> Response {
     if let Some((status, what)) = http::cross_site_refusal(&headers) {
         return api::not_attempted_response(status, &what);

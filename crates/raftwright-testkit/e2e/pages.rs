@@ -1,4 +1,4 @@
-//! A cluster of three real servers with live pages.
+//! A cluster of three real servers with consoles.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -29,7 +29,7 @@ impl Cluster {
         Self { dir, ports: free_ports(), pages: free_ports(), servers: [const { None }; 3] }
     }
 
-    /// Starts a server and waits for its live page.
+    /// Starts a server and waits for its console.
     pub fn start(&mut self, place: usize) {
         let all: Vec<String> = (0..3).map(|place| self.address(place)).collect();
         let mut process = Command::new(binary())
@@ -74,7 +74,7 @@ impl Cluster {
         (0..3).find(|place| self.address(*place) == address).expect("the address of a member")
     }
 
-    /// The port of the live page.
+    /// The port of the console.
     pub fn page(&self, place: usize) -> u16 {
         self.pages[place]
     }

@@ -1,4 +1,4 @@
-//! Tests of what the live page gets from a server: its session, and the lists of keys and leases.
+//! Tests of what the console gets from a server: its session, and the lists of keys and leases.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;

@@ -1,4 +1,4 @@
-//! The service Console: pages of keys and leases for the live page.
+//! The service Console: pages of keys and leases for the console.
 //!
 //! With etcd's calls, a browser would need a request for each folder and each lease, and all keys for a search. Those
 //! calls also refuse a range that the user may read only in part; these leave the rest out.

@@ -310,7 +310,7 @@ impl Etcd {
         Some(Counts { keys: keys as u64, leases, watchers: self.feed().watchers(), standby_lag })
     }
 
-    /// Copies the counts to the status of the node, from which the live page gets them. Ends the responses
+    /// Copies the counts to the status of the node, from which the console gets them. Ends the responses
     /// that have expired, probes the other members, and releases the changes that the watchers have had time to read.
     async fn report_counts(self: Arc<Self>) {
         let (mut announced, mut was_standby) = (0, false);

@@ -1,4 +1,4 @@
-//! State of the cluster for the live page, combined from the answers of all members.
+//! State of the cluster for the console, combined from the answers of all members.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -13,7 +13,7 @@ const EVENTS_MAX: usize = 300;
 /// leaves out session entries, and a load test ends with one for each client.
 pub(super) const TAIL: u32 = 128;
 
-/// New data for the live page: the list of members, or the answer of one of them.
+/// New data for the console: the list of members, or the answer of one of them.
 pub(super) enum StateUpdate {
     /// List of the members, from the leader.
     Members(MembersView),
@@ -21,7 +21,7 @@ pub(super) enum StateUpdate {
     Member { address: String, answer: Result<Box<ServerReport>, String> },
 }
 
-/// State of the cluster that the live page shows, combined from the answers of all members.
+/// State of the cluster that the console shows, combined from the answers of all members.
 #[derive(Default)]
 pub(super) struct ClusterState {
     /// Address of the server that serves the page, unless the page shows a whole cluster.
@@ -47,7 +47,7 @@ struct ObservedMember {
 }
 
 impl ClusterState {
-    /// Creates the live page's state, without any data except for these addresses.
+    /// Creates the console's state, without any data except for these addresses.
     pub(super) fn new(own: Option<String>, known: &[String]) -> Self {
         let mut cluster = Self { own: own.clone(), ..Self::default() };
         for address in known.iter().chain(&own) {
@@ -56,12 +56,12 @@ impl ClusterState {
         cluster
     }
 
-    /// Returns the addresses of all servers whose status the live page shows.
+    /// Returns the addresses of all servers whose status the console shows.
     pub(super) fn addresses(&self) -> BTreeSet<String> {
         self.members.iter().map(|member| member.address.clone()).collect()
     }
 
-    /// Applies new data to the live page's state. `now` is in milliseconds since 1970.
+    /// Applies new data to the console's state. `now` is in milliseconds since 1970.
     pub(super) fn apply_update(&mut self, update: StateUpdate, now: i64) {
         match update {
             StateUpdate::Members(view) => self.apply_members(view),
@@ -157,13 +157,13 @@ impl ClusterState {
         &mut self.members[at]
     }
 
-    /// Returns the live page's whole state as JSON, for a page that was just opened.
+    /// Returns the console's whole state as JSON, for a page that was just opened.
     pub(super) fn render_whole_state(&self, now: i64) -> String {
         let members = self.members.iter().map(|member| member.object(self.own.as_deref(), true));
         self.render_document(now, members.collect(), self.events.iter().cloned().collect())
     }
 
-    /// Returns the changes of the live page's state since the last call as JSON: all figures, and
+    /// Returns the changes of the console's state since the last call as JSON: all figures, and
     /// logs and events if there are new ones.
     pub(super) fn render_changes(&mut self, now: i64) -> String {
         let object =

@@ -1,4 +1,4 @@
-//! Shared monitor of the cluster for all live pages. It requests every member's status while a page
+//! Shared monitor of the cluster for all consoles. It requests every member's status while a page
 //! is open.
 
 use std::collections::BTreeMap;
@@ -41,7 +41,7 @@ const UPDATES_MAX: usize = 64;
 /// their own clocks.
 type TimedUpdate = (i64, StateUpdate);
 
-/// Monitor that keeps the live page's state of the cluster up to date while a page is open.
+/// Monitor that keeps the console's state of the cluster up to date while a page is open.
 pub(crate) struct ClusterMonitor {
     /// Address of the server that serves the page, unless the page shows a whole cluster.
     own: Option<String>,
@@ -71,7 +71,7 @@ impl ClusterMonitor {
         Self { own, asked, known, client_options, shared: Mutex::new(shared) }
     }
 
-    /// Returns the live page's current state and a channel for updates. Starts the monitor if it
+    /// Returns the console's current state and a channel for updates. Starts the monitor if it
     /// does not run.
     pub(crate) fn subscribe(self: &Arc<Self>) -> (String, broadcast::Receiver<Arc<str>>) {
         let mut shared = self.lock_state();

@@ -1,4 +1,4 @@
-//! The files of the live page.
+//! The files of the console.
 
 use std::fs;
 

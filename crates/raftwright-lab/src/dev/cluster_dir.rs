@@ -36,7 +36,7 @@ pub(super) struct ClusterDir {
     pub(super) addresses: Vec<Address>,
     /// Addresses of the servers that created the cluster.
     initial_members: Vec<Address>,
-    /// Address of the live page, if there is one.
+    /// Address of the console, if there is one.
     pub(super) page: Option<String>,
     /// Ports of etcd's API, in the order of `addresses`.
     pub(super) etcd_ports: Vec<u16>,

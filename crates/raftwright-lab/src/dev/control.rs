@@ -70,7 +70,7 @@ impl fmt::Display for ServerName {
     }
 }
 
-/// Request of another terminal, or of the live page, to a local cluster.
+/// Request of another terminal, or of the console, to a local cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ControlRequest {
     /// Lists all servers and the leader.
@@ -184,7 +184,7 @@ fn serve_control_request(stream: &UnixStream, events: &Sender<DevEvent>) {
     let _ = writeln!(stream, "{answer}");
 }
 
-/// Answers a request of the live page. It can only ask for what its buttons do.
+/// Answers a request of the console. It can only ask for what its buttons do.
 pub(super) fn handle_page_request(line: &str, events: &Sender<DevEvent>) -> Result<Value, Problem> {
     match ControlRequest::parse(line)? {
         ControlRequest::Servers | ControlRequest::Logs(_) | ControlRequest::Add => {

@@ -1,4 +1,4 @@
-//! Calls of the live page to etcd's API. This process has no store, so it passes them on to the leader.
+//! Calls of the console to etcd's API. This process has no store, so it passes them on to the leader.
 
 use std::io;
 use std::net::Ipv4Addr;

@@ -13,7 +13,7 @@ use serde_json::Value;
 use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 
-/// Styles and JavaScript modules of the live page that this page shares.
+/// Styles and JavaScript modules of the console that this page shares.
 const SHARED_STYLES: [&str; 2] = ["/page.css", "/parts.css"];
 const SHARED_MODULES: [&str; 1] = ["/dom.js"];
 
@@ -31,7 +31,7 @@ const MODULES: [&str; 6] = [
 pub(crate) fn learn_page(lessons: &Value) -> String {
     // No text of the data may end the element that contains it.
     let lessons = lessons.to_string().replace('<', "\\u003c");
-    let shared = |path| page_file(path).expect("a file of the live page");
+    let shared = |path| page_file(path).expect("a file of the console");
     let styles = SHARED_STYLES.map(shared).concat() + include_str!("files/learn.css");
     let modules = SHARED_MODULES.map(shared).into_iter().chain(MODULES);
     include_str!("files/index.html")

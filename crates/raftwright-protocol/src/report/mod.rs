@@ -1,6 +1,6 @@
 //! Reports of a server about itself and its cluster.
 //!
-//! Each type derives its JSON once. The wire, `raft -o json`, the HTTP routes and the live page all use
+//! Each type derives its JSON once. The wire, `raft -o json`, the HTTP routes and the console all use
 //! that form, so the names of the fields are public.
 
 pub mod diagnosis;

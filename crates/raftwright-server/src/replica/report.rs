@@ -14,6 +14,7 @@ use raftwright_protocol::diagnosis::{
 use raftwright_protocol::payload::{COMMAND_HEADER_BYTES, Payload, USER_COMMAND_HEADER_BYTES};
 use raftwright_protocol::report::{TAIL_TEXT_BYTES, TailEntry, TailKind};
 use raftwright_protocol::stats::Stats;
+use raftwright_protocol::wire::decode_membership;
 use raftwright_protocol::{
     Answer, KnownMember, MembershipState, NodeStatus, Sections, ServerReport, SnapshotsView, fill,
 };
@@ -160,7 +161,7 @@ impl Replica {
         let tail = entries.map(|entry| {
             let (kind, text) = match entry.kind {
                 Kind::NOOP => (TailKind::Noop, Bytes::new()),
-                Kind::MEMBERSHIP => (TailKind::Membership, Bytes::new()),
+                Kind::MEMBERSHIP => (TailKind::Membership, membership_text(&entry).into()),
                 Kind::COMMAND => (TailKind::Command, command_text(&entry, COMMAND_HEADER_BYTES)),
                 Kind::USER_COMMAND => {
                     (TailKind::Command, command_text(&entry, USER_COMMAND_HEADER_BYTES))
@@ -246,6 +247,15 @@ fn session_text(entry: &Entry) -> String {
         Ok(Payload::EndSession { session }) => format!("{session} ends"),
         Ok(Payload::Withdraw(name)) => format!("{name} is withdrawn"),
         _ => String::new(),
+    }
+}
+
+/// Names the step of a membership change that an entry is.
+fn membership_text(entry: &Entry) -> &'static str {
+    match decode_membership(&entry.payload) {
+        Ok(membership) if membership.is_joint() => "joint",
+        Ok(membership) if membership.members.len() > membership.voters.len() => "learner",
+        _ => "members",
     }
 }
 

@@ -137,7 +137,7 @@ pub enum Action {
     TellRefused(Box<HelloRefused>),
     /// Warn the operator of a protocol error made by the other end of a connection.
     WarnProtocolError(String),
-    /// Record an event for `raft status` and the live page: its kind and a text.
+    /// Record an event for `raft status` and the console: its kind and a text.
     RecordEvent(&'static str, String),
     /// Record a vote of this member as an event.
     RecordVote {

@@ -1,4 +1,4 @@
-//! Tests of the live page of `raft dev`, which shows the whole cluster and continues to work when
+//! Tests of the console of `raft dev`, which shows the whole cluster and continues to work when
 //! servers are killed.
 
 use std::fs::File;

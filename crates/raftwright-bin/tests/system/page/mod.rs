@@ -1,4 +1,4 @@
-//! A real browser opens the live page and `raft learn`.
+//! A real browser opens the console and `raft learn`.
 
 mod browser;
 mod contrast;

@@ -1,4 +1,4 @@
-//! The API under `/v1/`: some commands over HTTP, with the same JSON as `-o json`. The live page uses it too.
+//! The API under `/v1/`: some commands over HTTP, with the same JSON as `-o json`. The console uses it too.
 
 use std::io;
 use std::sync::Arc;

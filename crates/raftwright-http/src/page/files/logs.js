@@ -12,7 +12,7 @@ const ENTRY_WIDTH_NARROW = 68;
 const FRESH_MAX = 4;
 
 /** Entries without words of a client. */
-const WORDS = { noop: "no-op", membership: "configuration" };
+const WORDS = { noop: "no-op" };
 
 /** Entries that the page cannot show. A member keeps in memory only what came since its start. */
 const HIDDEN = {

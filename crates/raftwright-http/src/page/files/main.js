@@ -1,4 +1,4 @@
-// The live page: finds out who its user is, and keeps one view up to date.
+// The console: finds out who its user is, and keeps one view up to date.
 
 import { Failure, ask, endLogin, hasToken, takeNote } from "./api.js";
 import { clusterView } from "./cluster.js";
