@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use raftwright_protocol::UserId;
+#[doc(no_inline)]
 pub use serde_json::Value;
 
 /// Bytes of a key that a [`Call`] keeps.
