@@ -21,7 +21,7 @@ use crate::write::catalog::SegmentUse;
 use crate::write::spares::{
     Options, SharedLogState, SpareMaker, SpareSegment, segment_bytes_for_block,
 };
-use crate::write::{LogWriter, OpenSegment, SegmentOwner, WriteCounters, write_header};
+use crate::write::{LogWriter, OpenSegment, SegmentEnd, SegmentOwner, WriteCounters, write_header};
 
 /// Size limit of a tail that is copied whole, in bytes, so that frequent starts do not fill the
 /// disk with nearly empty segments.
@@ -83,11 +83,12 @@ impl StartupState {
         let first_segment_seq = header.first_segment_seq;
         let recovered = self.replay.recovered(boot);
         let LogOwner { cluster, incarnation, .. } = self.owner;
+        let ends = SegmentEnd::WhenFullOrCompacted;
         let mut writer = LogWriter {
             shared: Arc::clone(&shared),
             options: self.options,
             owner: SegmentOwner { cluster, incarnation, boot },
-            segment: OpenSegment { file: segment, segment_seq, salt, cursor },
+            segment: OpenSegment { file: segment, segment_seq, salt, cursor, ends },
             next_seq: header.synced_seq + 1,
             chain,
             state: self.replay.state,

@@ -18,7 +18,7 @@ use crate::format::segment::{Boot, DATA_OFFSET, PAGE_BYTES, PeerBoot, SegmentFil
 use crate::nonces::NonceGenerator;
 use crate::write::catalog::{BlockLocation, SegmentUse};
 use crate::write::plan::{BlockDraft, SegmentPlan, WritePlanner};
-use crate::write::spares::{Options, RESERVED_BYTES, SharedLogState, SpareSegment};
+use crate::write::spares::{Options, RESERVED_BYTES, SharedLogState, SpareSegment, capacity};
 use crate::write::state::LogState;
 
 /// Changes to write to the log: entries, a truncation, or a new term and vote. Several of them form
@@ -102,6 +102,17 @@ pub(crate) struct OpenSegment {
     pub(crate) salt: u64,
     /// Offset of the next block.
     pub(crate) cursor: u64,
+    pub(crate) ends: SegmentEnd,
+}
+
+/// The time at which the log continues in the next segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SegmentEnd {
+    WhenFull,
+    /// For the first segment of a start. Its header repeats the old beginning of the log, so a member
+    /// that always restarts before it is full would never record a compaction, and its log would grow forever.
+    WhenFullOrCompacted,
+    AtNextWrite,
 }
 
 /// Change of the index of log blocks, applied once the group commit is durable.
@@ -159,7 +170,7 @@ impl LogWriter {
     /// become spares, except the newest of them, at least `keep_bytes` in total. Returns the entry
     /// before the new beginning of the log. Nothing is written: the next segment's header records
     /// the change, and a spare is written to only after that header. If the log is opened before
-    /// that, it may begin earlier.
+    /// that, it may begin earlier. If this start is still in its first segment, the next write begins the second.
     ///
     /// # Panics
     /// If `through` is not an entry of the log: a broken invariant of the caller.
@@ -171,6 +182,7 @@ impl LogWriter {
             if let Some(compaction) = compaction {
                 self.state.compact(compaction.start);
                 self.first_segment_seq = compaction.first_segment_seq;
+                self.segment.note_compaction(&compaction.free);
                 self.shared.pool().spares.extend(compaction.free);
                 self.publish_free_space();
             }
@@ -272,8 +284,9 @@ impl LogWriter {
         spare.repair_header()?;
         write_header(&spare.file, &header, &mut self.counters)?;
         let (segment_seq, salt) = (header.segment_seq, header.salt);
-        let file = spare.file;
-        self.segment = OpenSegment { file: file.clone(), segment_seq, salt, cursor: DATA_OFFSET };
+        let (file, ends) = (spare.file, SegmentEnd::WhenFull);
+        self.segment =
+            OpenSegment { file: file.clone(), segment_seq, salt, cursor: DATA_OFFSET, ends };
         self.attested = false;
         Ok(SegmentUse { file, segment_seq, salt, before: header.last, torn: None })
     }
@@ -346,7 +359,18 @@ impl LogWriter {
 impl OpenSegment {
     /// Returns the bytes left in the current segment file for all blocks but ATTEST and SEAL.
     pub(crate) fn room(&self) -> u64 {
+        if self.ends == SegmentEnd::AtNextWrite {
+            return 0;
+        }
         self.file.bytes.saturating_sub(RESERVED_BYTES + self.cursor)
+    }
+
+    fn note_compaction(&mut self, freed: &[SpareSegment]) {
+        // Writes were admitted for this room, and the disk may be full.
+        let is_room_replaced = freed.iter().any(|spare| capacity(spare.file.bytes) >= self.room());
+        if self.ends == SegmentEnd::WhenFullOrCompacted && is_room_replaced {
+            self.ends = SegmentEnd::AtNextWrite;
+        }
     }
 }
 

@@ -14,7 +14,7 @@ pub const DRAWN: u64 = 9;
 /// writes a table of three peers. A payload of 3936 bytes fills a block of one page, and one of 352
 /// bytes its first sector.
 #[rustfmt::skip]
-const SCRIPTS: [(&str, u64, &str); 17] = [
+const SCRIPTS: [(&str, u64, &str); 18] = [
     ("founding", SMALL,
         "enter|stop|enter|found|stop|start|vote|+10|commit +20|show|stop|start|stop|start"),
     ("removal", SMALL,
@@ -42,6 +42,9 @@ const SCRIPTS: [(&str, u64, &str); 17] = [
     ("compaction", SMALL,
         "found|vote +3000|+3000,3000,3000|commit|snapshot|compact|+3000,3000,3000|stop|+3000,3000\
          |commit|snapshot|compact|attest|+9000|-1+3000,3000|stop|start"),
+    ("compaction_after_start", SMALL,
+        "found|vote +3000|+3000,3000,3000|+3000|+3000|commit|stop|snapshot|compact|+30|+40|commit\
+         |stop|snapshot|compact|attest|vote +50|stop|start"),
     ("installation", SMALL,
         "found|vote +10,300|commit +5|install3|+30|commit|snapshot|stop|install2|stop|start|+9000"),
     ("given_up", SMALL,

@@ -75,6 +75,39 @@ fn compaction_frees_segments_for_reuse() {
     assert_eq!(found.commit_hint, Index(20));
 }
 
+/// Each start writes too much for the next one to copy, and too little to fill its segment.
+#[test]
+fn frequent_restarts_do_not_grow_the_log() {
+    let mut disk = MemDisk::default();
+    disk = after_power_cut(&disk, filled(&disk));
+    let mut files = Vec::new();
+    for start in 2..22 {
+        let (dir, mut log) = open(&disk, start).unwrap();
+        let last = log.recovered.last_index.0;
+        log.writer.compact(snapshot(&dir, last, 1), 0);
+        for index in [last + 1, last + 2] {
+            log.writer.write(&[entries(index, 1, 1, 14_000)]).unwrap();
+        }
+        disk = after_power_cut(&disk, (dir, log));
+        files.push(format::segments(&disk).len());
+    }
+    assert_eq!(files.first(), files.last(), "{files:?}");
+    assert_eq!(recovered(&disk).last_index, Index(60));
+}
+
+#[test]
+fn a_compaction_after_a_start_takes_no_room_away() {
+    let mut disk = MemDisk::default();
+    disk = after_power_cut(&disk, filled(&disk));
+    let (dir, mut log) = open(&disk, 2).unwrap();
+    // The oldest segment is smaller than the room in the newest.
+    for through in 1..=20 {
+        let free = log.spares.free_bytes();
+        log.writer.compact(snapshot(&dir, through, 1), 0);
+        assert!(log.spares.free_bytes() >= free, "through {through}");
+    }
+}
+
 #[test]
 fn entries_for_members_that_are_behind_are_kept() {
     let disk = MemDisk::default();
