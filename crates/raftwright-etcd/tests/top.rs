@@ -20,6 +20,19 @@ fn a_prefix_has_up_to_four_levels_or_is_the_first_word() {
 }
 
 #[test]
+fn a_common_prefix_is_split_only_if_one_part_stands_out() {
+    let largest = |bytes_of_a| {
+        let mut sizes = Ranking::<Prefix, Size>::default();
+        for (key, bytes) in [("/registry/pods/a/x", bytes_of_a), ("/registry/pods/b/x", 100)] {
+            sizes.add_key(key.as_bytes(), &Size { keys: 1, bytes, history_bytes: 0 });
+        }
+        sizes.at_depth(None).rows()[0].0.prefix.clone()
+    };
+    assert_eq!(largest(150), "/registry/pods/");
+    assert_eq!(largest(250), "/registry/pods/a/");
+}
+
+#[test]
 fn a_full_table_keeps_the_total_and_the_sums_of_large_groups() {
     let (mut sizes, mut clients) = (Ranking::<Prefix, Size>::default(), Ranking::default());
     let (size, load) =

@@ -40,7 +40,7 @@ pub(crate) struct TopArgs {
     /// Show the calls of this many seconds, up to 60
     #[arg(long, value_name = "SECONDS", default_value_t = SECONDS, value_parser = parse_seconds)]
     last: u32,
-    /// Levels of a prefix, up to 4; /registry/pods/ has two [default: 2, or more if all keys share them]
+    /// Levels of a prefix, up to 4; /registry/pods/ has two [default: 2, or more if all keys share them and one part stands out]
     #[arg(long, value_name = "LEVELS", value_parser = parse_depth)]
     depth: Option<usize>,
     /// Order of clients, calls and prefixes in tables

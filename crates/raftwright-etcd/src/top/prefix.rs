@@ -105,12 +105,16 @@ impl<A: Amount> Ranking<Prefix, A> {
         self.add_by(&*prefix, || Prefix { prefix: prefix.to_string() }, amount);
     }
 
-    /// Returns the table with prefixes of this many levels. The default is two, or as many more as it takes to get a
-    /// second row.
+    /// Returns the table with prefixes of this many levels. The default is two. If all keys share these, it is the
+    /// first level at which they differ, provided that one row there has more than two thirds of the total.
     #[must_use]
     pub fn at_depth(&self, depth: Option<usize>) -> Self {
         let at = |depth| self.regroup(|prefix| prefix.cut(depth));
-        let telling = || (2..=DEPTH_MAX).find(|depth| at(*depth).rows().len() > 1);
-        at(depth.or_else(telling).unwrap_or(2))
+        if let Some(depth) = depth {
+            return at(depth);
+        }
+        let split = (2..=DEPTH_MAX).map(at).find(|table| table.rows().len() > 1);
+        let stands_out = |amount: &A| amount.weight() > self.total().weight() / 3 * 2;
+        split.filter(|table| stands_out(table.rows()[0].1)).unwrap_or_else(|| at(2))
     }
 }
