@@ -4,6 +4,7 @@ use bytes::Bytes;
 use raftwright_server::{NotAdmitted, StateMachine};
 use raftwright_store::standby::{Phase, Standby, Step, UNKNOWN_TTL_MS};
 use raftwright_store::{Answer, Command, Keys, Limits, Record, Refusal, Store, Txn, message};
+use raftwright_testkit::fuzz::hex;
 
 use crate::support::{apply, saved};
 
@@ -247,4 +248,41 @@ fn an_unknown_lease_outlasts_the_loss_of_the_source() {
     let store = following(&[publish(&[("b", [3, 3, 1, 5])]), Step::PromoteAlone]);
     assert_eq!(store.next_wake(), Some(UNKNOWN_TTL_MS));
     assert!(store.revision() > 1_000_000_000 && !store.is_standby());
+}
+
+/// Each line of the fixture has a step, and the snapshot after it.
+#[test]
+fn steps_and_snapshots_have_the_bytes_of_the_first_release() {
+    let begin = [
+        Step::Begin,
+        Step::Users(Err("denied".into())),
+        import(SOURCE, 1, &[("a", [2, 2, 1, 0])]),
+        Step::Users(Ok(5)),
+        Step::Seen { revision: 3, date_ms: 900 },
+        publish(&[("b", [3, 3, 1, 8])]),
+        Step::Leases { epoch: EPOCH, ttls_ms: vec![[8, 6000]] },
+        Step::Compact(2),
+        FENCE,
+    ];
+    let planned = [stop(FENCED, 3), Step::Hold { epoch: FENCED, address: "a:1".into() }, PROMOTE];
+    let forced = [
+        Step::Abort { epoch: FENCED },
+        Step::Lifted { epoch: FENCED + 1 },
+        Step::Stage { after: 0, bytes: encode(&[("c", [4, 4, 1, 0])]) },
+        Step::Problem("slow".into()),
+        Step::Diverged("restored".into()),
+        Step::PromoteAlone,
+    ];
+    let mut lines = String::new();
+    for steps in [[&begin[..], &planned].concat(), [&begin[..], &forced].concat()] {
+        let mut store = Store::default();
+        for command in steps.into_iter().map(Command::Standby) {
+            assert!(matches!(run(&mut store, command.clone()), Answer::Standby(_)), "{command:?}");
+            let snapshot = saved(&store);
+            lines += &format!("{} {}\n", hex(&command.encode()), hex(&snapshot));
+            store = Store::default();
+            store.restore(&mut &*snapshot).expect("restored");
+        }
+    }
+    assert_eq!(lines, include_str!("../released/standby-0.3.0.txt"));
 }
