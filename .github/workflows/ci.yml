@@ -14,6 +14,13 @@ jobs:
   check:
     runs-on: ubuntu-latest
     timeout-minutes: 360
+    # The weekly run takes longer than one job may.
+    strategy:
+      fail-fast: false
+      matrix:
+        options: >-
+          ${{ fromJSON(github.event_name != 'schedule' && '[""]' ||
+          '["--long --only million", "--long --only compat", "--long --skip million,compat"]') }}
     # The system tests need Debian 12's packages, and root for loop devices and namespaces.
     container:
       image: rust:bookworm
@@ -25,12 +32,9 @@ jobs:
           go-version-file: compat/go.mod
           cache-dependency-path: compat/go.sum
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - if: github.event_name != 'schedule'
-        run: .ci/run
       - if: github.event_name == 'schedule'
         uses: mamba-org/setup-micromamba@v2
-      - if: github.event_name == 'schedule'
-        run: .ci/run --long
+      - run: .ci/run ${{ matrix.options }}
 
   advisories:
     runs-on: ubuntu-latest
