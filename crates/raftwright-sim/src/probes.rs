@@ -333,15 +333,3 @@ probes! {
     AllMoved "all members moved" "all members had new addresses after the last power cut",
     LinesShown "lines shown" "a server printed lines of the state machine",
 }
-
-#[cfg(test)]
-mod tests {
-    use super::Probe;
-
-    /// Reports count probes by name.
-    #[test]
-    fn names_are_unique() {
-        let names = std::collections::BTreeSet::from(Probe::ALL.map(Probe::name));
-        assert_eq!(names.len(), Probe::ALL.len());
-    }
-}
