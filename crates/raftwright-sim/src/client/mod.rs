@@ -25,7 +25,6 @@ use crate::host::local_calls::LocalCaller;
 use crate::host::observed_store::message_text;
 use crate::network::{Participant, WireEnd, WireId};
 use crate::probes::Probe;
-use crate::trace::TraceEvent;
 use crate::world::World;
 
 /// A client and its connection.
@@ -134,10 +133,7 @@ impl VirtualClient {
     /// Submits an operation of the user.
     pub(crate) fn submit(&mut self, world: &mut World, op: Op) {
         let client = self.index;
-        world
-            .checkers
-            .observer()
-            .record_event(|| TraceEvent::Asked { client, text: format!("{op:?}") });
+        world.trace(format_args!("{} asks {op:?}", Participant::Client(client)));
         self.last_op += 1;
         let id = OpId(self.last_op);
         let write = match &op {

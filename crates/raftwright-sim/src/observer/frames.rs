@@ -83,7 +83,7 @@ impl Observer {
                 Ok(success) => format!("{} {wanted}", describe_answer(&success.answer)),
                 Err(error) => format!("{:?} {wanted}: {}", error.outcome, error.what),
             };
-            TraceEvent::Answered { client, text }
+            TraceEvent::Acted(Participant::Client(client), format!("gets {text}"))
         });
     }
 

@@ -6,12 +6,14 @@ mod frames;
 mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::sync::Arc;
 
 use raftwright_core::{HardState, Index, Membership, NodeId, RoleKind, Time};
 use raftwright_log::{Log, Write};
 use raftwright_server::replica::{Ready, Replica};
 
+use crate::network::Participant;
 use crate::probes::Probe;
 use crate::story::{Narrator, Sentence};
 use crate::trace::hash::TraceHash;
@@ -108,6 +110,11 @@ impl Observer {
         }
     }
 
+    /// Adds to the trace what a server did.
+    fn record_action(&mut self, host: usize, text: fmt::Arguments<'_>) {
+        self.record_event(|| TraceEvent::Acted(Participant::Host(host), text.to_string()));
+    }
+
     /// Counts that the simulation run has reached a probe.
     pub(crate) fn count_probe(&mut self, probe: Probe) {
         *self.reached.entry(probe).or_default() += 1;
@@ -155,7 +162,7 @@ impl Observer {
 
     /// Records that a server ended; `dark` if its machine lost its power.
     pub(crate) fn record_stop(&mut self, host: usize, dark: bool) {
-        self.record_event(|| TraceEvent::Stopped { host, dark });
+        self.record_action(host, format_args!("{}", if dark { "power lost" } else { "ends" }));
         self.narrate(|narrator| narrator.stop(host, dark));
         self.hash.text(format_args!("stop {host} {dark}"));
         if let Some(server) = self.servers.get_mut(&host) {
@@ -178,8 +185,7 @@ impl Observer {
             _ => {}
         }
         if write.count > 0 || write.truncate_from.is_some() {
-            let (first, count, truncate_from) = (write.first, write.count, write.truncate_from);
-            self.record_event(|| TraceEvent::Wrote { host, first, count, truncate_from });
+            self.record_event(|| TraceEvent::Acted(Participant::Host(host), describe_write(write)));
         }
     }
 
@@ -205,5 +211,14 @@ impl Observer {
         self.count_probe(Probe::LinesShown);
         self.hash.text(format_args!("show {host} {index}"));
         self.hash.bytes(text);
+    }
+}
+
+fn describe_write(Write { first, count, truncate_from, .. }: &Write) -> String {
+    let cut = truncate_from.map(|index| format!("cuts {index}.. ")).unwrap_or_default();
+    match count {
+        0 => cut.trim_end().to_owned(),
+        1 => format!("{cut}appends {first}"),
+        _ => format!("{cut}appends {first}..{}", first.0 + count - 1),
     }
 }

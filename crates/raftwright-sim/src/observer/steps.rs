@@ -7,7 +7,6 @@ use raftwright_server::replica::Replica;
 
 use super::{ObservedServer, Observer};
 use crate::probes::Probe;
-use crate::trace::TraceEvent;
 
 /// Number of entries in one message that counts as many.
 const MANY_SENT: usize = 8;
@@ -50,7 +49,7 @@ impl Observer {
             return;
         }
         self.hash.text(format_args!("{host} {role} {term}"));
-        self.record_event(|| TraceEvent::Role { host, role, term });
+        self.record_action(host, format_args!("{role}, term {term}"));
         if known.0 > 0 && term.0 > known.0 + 1 {
             self.count_probe(Probe::TermJumped);
         }
@@ -115,7 +114,7 @@ impl Observer {
             true => Probe::VotedForItself,
             false => Probe::VotedForAnother,
         });
-        self.record_event(|| TraceEvent::Voted { host, candidate, term: now.term });
+        self.record_action(host, format_args!("votes {candidate}, term {}", now.term));
     }
 
     /// Records the log entries that a member newly knows to be committed.
@@ -136,7 +135,7 @@ impl Observer {
         if raft.is_leader() && raft.membership().is_joint() {
             self.count_probe(Probe::CommittedInJoint);
         }
-        self.record_event(|| TraceEvent::Committed { host, through });
+        self.record_action(host, format_args!("commit {through}"));
     }
 
     /// Records a change of the cluster configuration that a member uses.

@@ -194,7 +194,7 @@ impl<'a> Diagram<'a> {
 /// Returns `true` if the diagram shows this trace event.
 const fn is_in_diagram(what: &TraceEvent) -> bool {
     match what {
-        TraceEvent::Told(_) | TraceEvent::Story(_) | TraceEvent::Asked { .. } => false,
+        TraceEvent::Told(_) | TraceEvent::Story(_) => false,
         TraceEvent::Frame { idle, .. } => !*idle,
         _ => true,
     }

@@ -5,7 +5,7 @@ pub mod hash;
 
 use std::fmt;
 
-use raftwright_core::{Index, NodeId, Output, RoleKind, Term, Time, WriteId};
+use raftwright_core::{NodeId, Output, Time, WriteId};
 use raftwright_log::Write;
 use raftwright_server::replica::{OutgoingMessage, Ready};
 
@@ -35,49 +35,8 @@ pub enum TraceEvent {
         /// Id of the member.
         id: NodeId,
     },
-    /// A server stopped.
-    Stopped {
-        /// Index of the host.
-        host: usize,
-        /// `true` if its machine lost power.
-        dark: bool,
-    },
-    /// A member changed its role or entered a new term.
-    Role {
-        /// Index of the host.
-        host: usize,
-        /// New role.
-        role: RoleKind,
-        /// Current term of the member.
-        term: Term,
-    },
-    /// A member voted.
-    Voted {
-        /// Index of the host.
-        host: usize,
-        /// Candidate that got the vote.
-        candidate: NodeId,
-        /// Term of the vote.
-        term: Term,
-    },
-    /// A member handed a log change to its disk.
-    Wrote {
-        /// Index of the host.
-        host: usize,
-        /// Index of the first new entry.
-        first: Index,
-        /// Number of new entries.
-        count: u64,
-        /// Index from which old entries are removed first, if any are.
-        truncate_from: Option<Index>,
-    },
-    /// The commit index of a member rose.
-    Committed {
-        /// Index of the host.
-        host: usize,
-        /// New commit index.
-        through: Index,
-    },
+    /// A server or client did something, such as `votes n2, term 3`.
+    Acted(Participant, String),
     /// A frame arrived.
     Frame {
         /// Sender.
@@ -90,20 +49,6 @@ pub enum TraceEvent {
         brief: String,
         /// `true` for heartbeats, handshakes and other frames that diagrams leave out.
         idle: bool,
-    },
-    /// A client submitted an operation.
-    Asked {
-        /// Index of the client.
-        client: usize,
-        /// Description of the operation.
-        text: String,
-    },
-    /// An operation of a client ended.
-    Answered {
-        /// Index of the client.
-        client: usize,
-        /// Description of the result.
-        text: String,
     },
     /// A fault began.
     Fault {
@@ -138,11 +83,8 @@ impl fmt::Display for Participant {
 impl fmt::Display for TraceEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Told(text) => f.write_str(text),
             Self::Frame { from, to, text, .. } => write!(f, "{from} -> {to}: {text}"),
             Self::Fault { number, text } => write!(f, "fault {number}: {text}"),
-            Self::FaultsEnded => f.write_str("all faults end"),
-            Self::Violation(text) => write!(f, "VIOLATION {text}"),
             other => match other.participant() {
                 Some(place) => write!(f, "{place} {}", other.describe()),
                 None => f.write_str(&other.describe()),
@@ -156,15 +98,8 @@ impl TraceEvent {
     #[must_use]
     pub const fn participant(&self) -> Option<Participant> {
         match self {
-            Self::Started { host, .. }
-            | Self::Stopped { host, .. }
-            | Self::Role { host, .. }
-            | Self::Voted { host, .. }
-            | Self::Wrote { host, .. }
-            | Self::Committed { host, .. } => Some(Participant::Host(*host)),
-            Self::Asked { client, .. } | Self::Answered { client, .. } => {
-                Some(Participant::Client(*client))
-            }
+            Self::Started { host, .. } => Some(Participant::Host(*host)),
+            Self::Acted(participant, _) => Some(*participant),
             _ => None,
         }
     }
@@ -176,23 +111,7 @@ impl TraceEvent {
             Self::Told(text) | Self::Frame { text, .. } | Self::Fault { text, .. } => text.clone(),
             Self::Story(sentence) => sentence.text.clone(),
             Self::Started { id, .. } => format!("starts as {id}"),
-            Self::Stopped { dark: true, .. } => "power lost".into(),
-            Self::Stopped { .. } => "ends".into(),
-            Self::Role { role, term, .. } => format!("{role}, term {term}"),
-            Self::Voted { candidate, term, .. } => format!("votes {candidate}, term {term}"),
-            Self::Wrote { first, count, truncate_from, .. } => {
-                let cut = truncate_from.map(|index| format!("cuts {index}.. "));
-                let last = first.0 + count.saturating_sub(1);
-                let entries = match count {
-                    0 => String::new(),
-                    1 => format!("appends {first}"),
-                    _ => format!("appends {first}..{last}"),
-                };
-                (cut.unwrap_or_default() + &entries).trim_end().to_owned()
-            }
-            Self::Committed { through, .. } => format!("commit {through}"),
-            Self::Asked { text, .. } => format!("asks {text}"),
-            Self::Answered { text, .. } => format!("gets {text}"),
+            Self::Acted(_, text) => text.clone(),
             Self::FaultsEnded => "all faults end".into(),
             Self::Violation(text) => format!("VIOLATION {text}"),
         }

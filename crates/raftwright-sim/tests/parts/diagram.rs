@@ -1,6 +1,6 @@
 //! Sequence diagrams of a trace.
 
-use raftwright_core::{Index, NodeId, RoleKind, Term, Time};
+use raftwright_core::{NodeId, Time};
 use raftwright_sim::Participant;
 use raftwright_sim::diagram::{Period, draw_mermaid, draw_text};
 use raftwright_sim::trace::{TraceEvent, TraceLine};
@@ -21,9 +21,9 @@ fn trace() -> Vec<TraceLine> {
         TraceEvent::Fault { number: 4, text: "power cut at :7002".into() },
         frame(first, second, "RequestVote t1; now"),
         frame(second, first, "vote granted"),
-        TraceEvent::Role { host: 0, role: RoleKind::Leader, term: Term(1) },
+        TraceEvent::Acted(first, "leader, term 1".into()),
         frame(Participant::Client(0), first, "Write 5/1"),
-        TraceEvent::Committed { host: 1, through: Index(5) },
+        TraceEvent::Acted(second, "commit 5".into()),
         TraceEvent::Violation("commit: too early".into()),
     ];
     (0..).zip(trace).map(|(at, what)| TraceLine { at: Time(at), what }).collect()
