@@ -87,11 +87,11 @@ impl fmt::Display for Plan {
         if self.short {
             f.write_str(" --short")?;
         }
-        for (place, (first, last)) in group_consecutive(&self.without).into_iter().enumerate() {
-            f.write_str(if place == 0 { " --without " } else { "," })?;
-            match first == last {
-                true => write!(f, "{first}")?,
-                false => write!(f, "{first}-{last}")?,
+        let numbers = Vec::from_iter(self.without.iter().copied());
+        for (place, group) in numbers.chunk_by(|one, next| one + 1 == *next).enumerate() {
+            write!(f, "{}{}", if place == 0 { " --without " } else { "," }, group[0])?;
+            if let [_, .., last] = group {
+                write!(f, "-{last}")?;
             }
         }
         Ok(())
@@ -116,16 +116,4 @@ pub fn parse_fault_numbers(text: &str) -> Result<BTreeSet<u32>, String> {
         }
     }
     Ok(all)
-}
-
-/// Groups consecutive numbers, and returns the first and the last number of each group.
-fn group_consecutive(numbers: &BTreeSet<u32>) -> Vec<(u32, u32)> {
-    let mut ranges: Vec<(u32, u32)> = Vec::new();
-    for number in numbers {
-        match ranges.last_mut() {
-            Some((_, last)) if *last + 1 == *number => *last = *number,
-            _ => ranges.push((*number, *number)),
-        }
-    }
-    ranges
 }

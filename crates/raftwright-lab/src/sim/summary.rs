@@ -111,7 +111,7 @@ impl SimulationSummary {
 
     /// Returns one hash of all simulated runs, in the order of the seeds.
     fn combined_hash(&self) -> u128 {
-        let mut digest = TraceHash::new();
+        let mut digest = TraceHash::default();
         for (seed, hash) in &self.hashes {
             digest.number(*seed);
             digest.bytes(&hash.to_le_bytes());

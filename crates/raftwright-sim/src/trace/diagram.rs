@@ -1,7 +1,7 @@
 //! A part of a trace as a sequence diagram, in plain text or for Mermaid. Servers and clients are
 //! columns, and events are rows. An arrow shows when a message arrived.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
 use raftwright_core::NodeId;
@@ -46,7 +46,10 @@ struct Diagram<'a> {
 #[must_use]
 pub fn draw_text(trace: &[TraceLine], period: Period) -> String {
     let diagram = Diagram::new(trace, period);
-    let mut out = diagram.omitted_rows_note();
+    let mut out = match diagram.left_out {
+        0 => String::new(),
+        count => format!("({count} rows before these are left out)\n"),
+    };
     out.push_str(&diagram.title_row());
     for line in &diagram.rows {
         let _ = writeln!(out, "{}", diagram.event_row(line).trim_end());
@@ -90,33 +93,22 @@ impl<'a> Diagram<'a> {
                 ids.insert(*host, *id);
             }
         }
-        let mut places: Vec<Participant> = Vec::new();
+        let mut places: BTreeSet<Participant> = BTreeSet::new();
         for line in &rows {
             match &line.what {
                 TraceEvent::Frame { from, to, .. } => places.extend([from, to]),
                 what => places.extend(what.participant()),
             }
         }
-        places.sort_unstable();
-        places.dedup();
         let title = |place: Participant| match place {
-            Participant::Host(host) => match ids.get(&host) {
-                Some(id) => format!("{id} ({place})"),
-                None => place.to_string(),
-            },
+            Participant::Host(host) if ids.contains_key(&host) => {
+                format!("{} ({place})", ids[&host])
+            }
             Participant::Client(client) => format!("client {client}"),
-            Participant::UnknownPeer(_) => place.to_string(),
+            _ => place.to_string(),
         };
         let columns = places.into_iter().map(|place| (place, title(place))).collect();
         Self { rows, columns, left_out }
-    }
-
-    /// Returns a line with the number of omitted rows, if there are any.
-    fn omitted_rows_note(&self) -> String {
-        match self.left_out {
-            0 => String::new(),
-            count => format!("({count} rows before these are left out)\n"),
-        }
     }
 
     /// Returns the position of a column's line, in characters.
@@ -150,18 +142,10 @@ impl<'a> Diagram<'a> {
         for (place, _) in &self.columns {
             canvas.write_at(self.position(*place), "│");
         }
-        match &line.what {
-            TraceEvent::Frame { from, to, brief, .. } => {
-                canvas.draw_arrow(self.position(*from), self.position(*to), brief);
-            }
-            what => {
-                if let Some(place) = what.participant() {
-                    canvas.write_at(
-                        self.position(place),
-                        &format!("● {}", shorten_text(&what.describe())),
-                    );
-                }
-            }
+        if let TraceEvent::Frame { from, to, brief, .. } = &line.what {
+            canvas.draw_arrow(self.position(*from), self.position(*to), brief);
+        } else if let Some(place) = line.what.participant() {
+            canvas.write_at(self.position(place), &format!("● {}", short_text(&line.what)));
         }
         canvas.into_text()
     }
@@ -171,23 +155,12 @@ impl<'a> Diagram<'a> {
         let at = line.at.0;
         let first = self.columns.first().map_or("all".into(), |(place, _)| mermaid_name(*place));
         let last = self.columns.last().map_or("all".into(), |(place, _)| mermaid_name(*place));
-        match &line.what {
-            TraceEvent::Frame { from, to, brief, .. } => {
-                format!(
-                    "{}->>{}: {at} {}",
-                    mermaid_name(*from),
-                    mermaid_name(*to),
-                    escape_for_mermaid(brief)
-                )
-            }
-            what => {
-                let over = what.participant().map_or(format!("{first},{last}"), mermaid_name);
-                format!(
-                    "Note over {over}: {at} {}",
-                    escape_for_mermaid(&shorten_text(&what.describe()))
-                )
-            }
+        if let TraceEvent::Frame { from, to, brief, .. } = &line.what {
+            let (from, to) = (mermaid_name(*from), mermaid_name(*to));
+            return format!("{from}->>{to}: {at} {}", escape_for_mermaid(brief));
         }
+        let over = line.what.participant().map_or(format!("{first},{last}"), mermaid_name);
+        format!("Note over {over}: {at} {}", escape_for_mermaid(&short_text(&line.what)))
     }
 }
 
@@ -200,10 +173,11 @@ const fn is_in_diagram(what: &TraceEvent) -> bool {
     }
 }
 
-/// Cuts off a text that is too long for the diagram.
-fn shorten_text(text: &str) -> String {
+/// Describes an event, and cuts off what is too long for the diagram.
+fn short_text(what: &TraceEvent) -> String {
+    let text = what.describe();
     if text.chars().count() <= WORDS_MAX {
-        return text.to_owned();
+        return text;
     }
     text.chars().take(WORDS_MAX - 1).chain(['…']).collect()
 }
@@ -236,9 +210,7 @@ impl TextRow {
             if place >= self.0.len() {
                 self.0.resize(place + 1, ' ');
             }
-            if let Some(cell) = self.0.get_mut(place) {
-                *cell = character;
-            }
+            self.0[place] = character;
         }
     }
 

@@ -12,16 +12,10 @@ use std::fmt;
 use xxhash_rust::xxh3::Xxh3;
 
 /// Hash of the events of a run. Two runs with equal hashes did the same.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct TraceHash(Box<Xxh3>);
 
 impl TraceHash {
-    /// Creates an empty hash.
-    #[must_use]
-    pub fn new() -> Self {
-        Self(Box::new(Xxh3::new()))
-    }
-
     /// Adds a number.
     pub fn number(&mut self, number: u64) {
         self.0.update(&number.to_le_bytes());
@@ -44,12 +38,6 @@ impl TraceHash {
     #[must_use]
     pub fn digest(&self) -> u128 {
         self.0.digest128()
-    }
-}
-
-impl Default for TraceHash {
-    fn default() -> Self {
-        Self::new()
     }
 }
 
