@@ -153,7 +153,7 @@ impl Cluster {
 
     /// Updates the next wake time of all servers and clients that acted, or were acted on.
     fn update_wake_times(&mut self) {
-        while let Some(place) = self.world.take_changed_participant() {
+        while let Some(place) = self.world.touched.pop() {
             let wake = match place {
                 Participant::Host(host) => {
                     self.hosts.get(host).and_then(|host| self.next_wake_of_host(host))
@@ -398,7 +398,7 @@ impl Cluster {
     pub(crate) fn trace_hash(&mut self) -> u128 {
         for host in &self.hosts {
             let disk = host.sim_disk.recorder().digest();
-            self.world.checkers.observer().hash().bytes(&disk.to_le_bytes());
+            self.world.checkers.observer.hash.bytes(&disk.to_le_bytes());
         }
         self.world.trace_hash()
     }

@@ -129,7 +129,7 @@ impl Checkers {
             return;
         }
         let first_served = checker.service.certain(raft.term());
-        let last = checker.fastest_clock(self.observer.time());
+        let last = checker.fastest_clock(self.observer.now);
         let arrival = checker.arrivals.entry((raft.term(), message_text(command)));
         arrival.or_insert(Arrival { first_served, last }).last = last;
         if matches!(Command::decode(command), Ok(Command::RenewLeases(_))) {
@@ -192,7 +192,7 @@ impl Checkers {
 
     /// Checks that the leases that ended before a command had their time.
     fn check_expired_leases(&mut self, seen: &AppliedCommand) {
-        let now = self.leases.moment(self.observer.time());
+        let now = self.leases.moment(self.observer.now);
         let ended = self.leases.leases.extract_if(.., |id, _| !self.applied.map.has_lease(*id));
         for (id, Lease { ttl, sent, .. }) in ended.collect::<Vec<_>>() {
             self.probe(Probe::LeaseExpired);

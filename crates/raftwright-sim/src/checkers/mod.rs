@@ -82,7 +82,8 @@ pub(crate) struct Checkers {
     /// Requests of clients that arrived since the last step and were not handled yet, by connection and number.
     waiting_requests: BTreeSet<(u64, u64)>,
     values: values::KeyHistories,
-    observer: Observer,
+    /// Sees the same events as the checkers, and records the trace of the run.
+    pub observer: Observer,
     /// Time of the step that is being checked.
     now: Time,
     /// Server that sends false messages. They prove nothing about it, nor about members that accept them.
@@ -136,12 +137,6 @@ impl Checkers {
     /// Counts that the run reached a probe, which is a situation that a good simulation reaches.
     pub(crate) fn probe(&mut self, probe: Probe) {
         self.observer.count_probe(probe);
-    }
-
-    /// Returns the observer, which sees the same events as the checkers and records the trace of
-    /// the run.
-    pub(crate) const fn observer(&mut self) -> &mut Observer {
-        &mut self.observer
     }
 
     /// Returns the first violation that a checker found.
@@ -362,7 +357,9 @@ impl Checkers {
 
     /// Records writes that a server's log began and never confirmed.
     pub(crate) fn writes_interrupted(&mut self, host: usize, writes: &[Write]) {
-        self.observer.record_unconfirmed_writes(writes);
+        if !writes.is_empty() {
+            self.probe(Probe::WriteUnconfirmed);
+        }
         self.disks.writes_interrupted(host, writes, self.commits.committed_entries());
     }
 

@@ -374,7 +374,7 @@ impl VirtualClient {
         let Some(SubmittedOperation { op, write, read }) = self.asked.remove(&id) else {
             return world.checkers.fail("conversation", format!("{id:?} ends twice"));
         };
-        world.checkers.observer().record_client_result(self.index, &op, &result);
+        world.checkers.observer.record_client_result(self.index, &op, &result);
         if let Ok(success) = &result
             && let Some(probe) = probe_for_answer(&success.answer)
         {

@@ -38,11 +38,11 @@ impl ReplicaHooks for ReplicaObserver<'_> {
         world.checkers.measure_service(index, now, replica, ready);
         let activity = store_observer.take_activity();
         world.checkers.check_machine_activity(index, activity, replica);
-        if world.is_traced() {
+        if world.checkers.observer.trace.is_some() {
             for line in crate::trace::describe_ready(ready) {
                 world.trace(format_args!("{address} -> {line}"));
             }
-            world.checkers.observer().narrate_step(index, replica, ready);
+            world.checkers.observer.narrate_step(index, replica, ready);
         }
         for change in ready.role_changes.iter().filter(|change| change.role == RoleKind::Leader) {
             world.checkers.check_new_leader(index, change.term, raft);

@@ -15,7 +15,7 @@ use crate::trace::TraceEvent;
 impl Observer {
     /// Records a frame that arrived at a server or client, and counts the probes that it reaches.
     pub(crate) fn record_frame(&mut self, from: Participant, to: Participant, frame: &Frame) {
-        if self.is_recording() {
+        if self.trace.is_some() {
             let FrameDescription { text, brief, idle } = describe_frame(frame);
             self.record_event(|| TraceEvent::Frame { from, to, text, brief, idle });
             if let (Participant::Host(from), Participant::Host(to), Frame::Message(message)) =
@@ -71,8 +71,8 @@ impl Observer {
             Err(Outcome::NotSent) => 2,
             Err(Outcome::Unknown) => 3,
         };
-        self.hash().number(client as u64);
-        self.hash().number(outcome);
+        self.hash.number(client as u64);
+        self.hash.number(outcome);
         self.record_event(|| {
             let wanted = match op {
                 Op::Write(command) => format!("for {}", start_of_command(command)),

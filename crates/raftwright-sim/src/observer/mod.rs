@@ -23,17 +23,19 @@ use crate::trace::{TraceEvent, TraceLine};
 /// were reached.
 #[derive(Debug, Default)]
 pub(crate) struct Observer {
-    now: Time,
-    reached: BTreeMap<Probe, u64>,
-    trace: Option<Vec<TraceLine>>,
-    narrator: Narrator,
+    /// True time of the current event.
+    pub now: Time,
+    pub reached: BTreeMap<Probe, u64>,
+    /// The trace so far, if it is being recorded.
+    pub trace: Option<Vec<TraceLine>>,
+    pub narrator: Narrator,
     /// Servers by their numbers, without the one whose step is being observed.
     servers: BTreeMap<usize, ObservedServer>,
     /// Server that was elected last.
     leader: Option<usize>,
     /// Session and sequence of each write that reached a server.
     writes: BTreeSet<(u64, u64)>,
-    hash: TraceHash,
+    pub hash: TraceHash,
 }
 
 /// Last observed state of a server.
@@ -54,16 +56,6 @@ struct ObservedServer {
 }
 
 impl Observer {
-    /// Starts to record the trace of the simulation run.
-    pub(crate) fn start_recording(&mut self) {
-        self.trace = Some(Vec::new());
-    }
-
-    /// Returns `true` if the trace of the simulation run is being recorded.
-    pub(crate) const fn is_recording(&self) -> bool {
-        self.trace.is_some()
-    }
-
     /// Returns the recorded trace, and stops recording.
     pub(crate) fn take_trace(&mut self) -> Vec<TraceLine> {
         let mut trace = self.trace.take().unwrap_or_default();
@@ -74,10 +66,6 @@ impl Observer {
     /// Returns the trace so far.
     pub(crate) fn trace(&self) -> &[TraceLine] {
         self.trace.as_deref().unwrap_or_default()
-    }
-
-    pub(crate) const fn narrator(&mut self) -> &mut Narrator {
-        &mut self.narrator
     }
 
     /// Adds the story of a member's step to the trace, if it is being recorded.
@@ -91,16 +79,6 @@ impl Observer {
             let line = |sentence| TraceLine { at: self.now, what: TraceEvent::Story(sentence) };
             trace.extend(tell(&mut self.narrator).into_iter().map(line));
         }
-    }
-
-    /// Sets the time of the events that are recorded next.
-    pub(crate) const fn set_time(&mut self, now: Time) {
-        self.now = now;
-    }
-
-    /// Returns the true time of the current event.
-    pub(crate) const fn time(&self) -> Time {
-        self.now
     }
 
     /// Adds an event to the trace, if it is being recorded.
@@ -118,16 +96,6 @@ impl Observer {
     /// Counts that the simulation run has reached a probe.
     pub(crate) fn count_probe(&mut self, probe: Probe) {
         *self.reached.entry(probe).or_default() += 1;
-    }
-
-    /// Returns how often each probe was reached.
-    pub(crate) fn probe_counts(&self) -> BTreeMap<&'static str, u64> {
-        self.reached.iter().map(|(probe, count)| (probe.name(), *count)).collect()
-    }
-
-    /// Returns the trace hash of this run.
-    pub(crate) const fn hash(&mut self) -> &mut TraceHash {
-        &mut self.hash
     }
 
     /// Records that a server started as a member of the cluster.
@@ -196,13 +164,6 @@ impl Observer {
         }
         if writes.iter().any(|write| write.peers.is_some()) {
             self.count_probe(Probe::PeersWritten);
-        }
-    }
-
-    /// Records log writes that were begun, and ended by a crash before they were confirmed.
-    pub(crate) fn record_unconfirmed_writes(&mut self, writes: &[Write]) {
-        if !writes.is_empty() {
-            self.count_probe(Probe::WriteUnconfirmed);
         }
     }
 

@@ -88,11 +88,13 @@ pub fn run(plan: &Plan, tracing: bool) -> Result<RunReport, Box<RunFailure>> {
             length: world.settings.fault_phase,
             members: world.settings.initial_members,
             faults: std::mem::take(&mut world.injected_faults.done),
-            trace: world.checkers.observer().take_trace(),
+            trace: world.checkers.observer.take_trace(),
         }));
     }
     let hash = cluster.trace_hash();
     let world = &mut cluster.world;
+    let probes = world.checkers.observer.reached.iter().chain(&world.network.counted);
+    let probes = probes.map(|(probe, count)| (probe.name(), *count)).collect();
     Ok(RunReport {
         schedule: Some(world.settings.schedule),
         storage: world.settings.storage,
@@ -106,8 +108,8 @@ pub fn run(plan: &Plan, tracing: bool) -> Result<RunReport, Box<RunFailure>> {
         committed: world.checkers.committed_count(),
         acknowledged: world.checkers.acknowledged_count(),
         healed_after,
-        probes: world.probes(),
-        trace: world.checkers.observer().take_trace(),
+        probes,
+        trace: world.checkers.observer.take_trace(),
         hash,
     })
 }

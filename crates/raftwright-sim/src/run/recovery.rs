@@ -37,7 +37,7 @@ impl Cluster {
     /// Ends all faults of the simulated network and machines. In some runs only a majority of the
     /// servers comes back, and the others never do.
     pub(crate) fn end_all_faults(&mut self) {
-        self.world.checkers.observer().record_event(|| TraceEvent::FaultsEnded);
+        self.world.checkers.observer.record_event(|| TraceEvent::FaultsEnded);
         self.world.faults_ended = true;
         self.world.store_limits.lift_size_limits();
         self.world.network.delays = Delays::WITHOUT_FAULTS;

@@ -33,7 +33,7 @@ impl Cluster {
         let Some(victim) = self.choose_victim(random) else { return };
         let Some(text) = self.cause_fault(number, fault, victim, random) else { return };
         let told = || TraceEvent::Fault { number, text: format!("{} {text}", fault.name()) };
-        self.world.checkers.observer().record_event(told);
+        self.world.checkers.observer.record_event(told);
         let time = self.world.time();
         self.world.injected_faults.record(number, time, fault.name(), text);
     }

@@ -102,7 +102,7 @@ impl Stage {
         // The simulator then sends no requests of its own.
         cluster.resting = true;
         let hosts = cluster.hosts.len();
-        cluster.world.checkers.observer().narrator().names.hosts = hosts;
+        cluster.world.checkers.observer.narrator.names.hosts = hosts;
         for (from, to) in (0..hosts * hosts).map(|pair| (pair / hosts, pair % hosts)) {
             let (from, to) = (Participant::Host(from), Participant::Host(to));
             cluster.world.network.link_faults.add_fault(
@@ -163,21 +163,20 @@ impl Stage {
     /// Adds a sentence of the script. The next action comes a millisecond later, so that the page does not show it
     /// yet.
     pub(super) fn tell(&mut self, sentence: Sentence) {
-        let line = self.trace_length();
-        self.own.insert(line);
+        self.own.insert(self.trace_length());
         self.record_sentence(sentence);
         self.wait(1);
     }
 
     fn record_sentence(&mut self, sentence: Sentence) {
         let now = self.cluster.world.time();
-        let observer = self.cluster.world.checkers.observer();
-        observer.set_time(now);
+        let observer = &mut self.cluster.world.checkers.observer;
+        observer.now = now;
         observer.record_event(|| TraceEvent::Story(sentence));
     }
 
-    pub(super) fn trace_length(&mut self) -> usize {
-        self.cluster.world.checkers.observer().trace().len()
+    pub(super) fn trace_length(&self) -> usize {
+        self.cluster.world.checkers.observer.trace().len()
     }
 
     /// Runs the cluster for some milliseconds.
@@ -203,7 +202,7 @@ impl Stage {
     /// already, after the last action and the last rule that was waited for.
     pub(super) fn until_rule(&mut self, rule: Rule) -> Option<Sentence> {
         for _ in 0..4 * T {
-            let trace = self.cluster.world.checkers.observer().trace();
+            let trace = self.cluster.world.checkers.observer.trace();
             while let Some(line) = trace.get(self.unread) {
                 self.unread += 1;
                 if let TraceEvent::Story(sentence) = &line.what
@@ -222,7 +221,7 @@ impl Stage {
     pub(super) fn until_sent(&mut self, kind: MessageKind) -> Option<()> {
         for _ in 0..T {
             self.wait(1);
-            let flights = &self.cluster.world.checkers.observer().narrator().flights;
+            let flights = &self.cluster.world.checkers.observer.narrator.flights;
             if flights.under_way.iter().any(|flight| flight.kind == kind) {
                 return Some(());
             }
@@ -231,8 +230,8 @@ impl Stage {
     }
 
     /// Returns `true` if a rule has acted since the replay begins.
-    pub(super) fn has_seen(&mut self, rule: Rule) -> bool {
-        let trace = self.cluster.world.checkers.observer().trace();
+    pub(super) fn has_seen(&self, rule: Rule) -> bool {
+        let trace = self.cluster.world.checkers.observer.trace();
         let mut shown = trace.iter().filter(|line| line.at.0 >= self.recording.begin);
         shown.any(
             |line| matches!(&line.what, TraceEvent::Story(sentence) if sentence.rule == Some(rule)),
@@ -246,7 +245,7 @@ impl Stage {
             self.record_sentence(Sentence { host: None, rule: None, text });
         }
         let now = self.cluster.world.time();
-        self.cluster.world.checkers.observer().set_time(now);
+        self.cluster.world.checkers.observer.now = now;
         let all = 0..self.server_count();
         match action {
             Action::Kill(server) => self.kill(server - 1),
@@ -261,7 +260,7 @@ impl Stage {
             }
             Action::Timeout(server) => {
                 // The reader has asked for this campaign, so it is told even if it equals the last one.
-                self.cluster.world.checkers.observer().narrator().said.clear();
+                self.cluster.world.checkers.observer.narrator.said.clear();
                 let timeout = self.server(server).timeout;
                 self.cluster.world.jump_clock_ahead(server - 1, timeout.saturating_sub(self.now()));
             }
@@ -299,9 +298,9 @@ impl Stage {
             return Err(format!("the simulator found a fault: {violation}"));
         }
         let end = self.now();
-        let observer = self.cluster.world.checkers.observer();
-        let flights = std::mem::take(&mut observer.narrator().flights.arrived);
-        let answers = std::mem::take(&mut observer.narrator().answers);
+        let observer = &mut self.cluster.world.checkers.observer;
+        let flights = std::mem::take(&mut observer.narrator.flights.arrived);
+        let answers = std::mem::take(&mut observer.narrator.answers);
         let answered = |(request, call): (u64, Call)| Call {
             end: answers.get(&request).copied().or(call.end),
             ..call
@@ -345,7 +344,7 @@ impl Stage {
                 self.cluster.break_connection(wire);
             }
         }
-        self.cluster.world.checkers.observer().narrator().flights.lose(one, other);
+        self.cluster.world.checkers.observer.narrator.flights.lose(one, other);
     }
 
     fn command(&mut self, server: usize, text: &str) {
@@ -407,7 +406,7 @@ impl Stage {
         {
             return None;
         }
-        let entries = &world.checkers.observer().narrator().entries;
+        let entries = &world.checkers.observer.narrator.entries;
         let entry = |index| entries.get(&(Index(index), raft.term_at(Index(index)).ok()?)).cloned();
         let log = (1..=last.index.0).map(|index| entry(index).unwrap_or_default()).collect();
         Some(ServerState { role, term, commit, timeout, log })

@@ -61,7 +61,7 @@ pub(crate) struct World {
     /// Server, client or unknown peer that acts at the moment.
     actor: Option<Participant>,
     /// Places whose next wake time may have changed.
-    touched: Vec<Participant>,
+    pub touched: Vec<Participant>,
     /// Random numbers of all actors. The entry of the current actor is out of date.
     random_streams: BTreeMap<Option<Participant>, Random>,
     /// Clocks of the hosts.
@@ -104,9 +104,7 @@ impl World {
         // The checkers tell commands apart by their bytes, so either the clients compact or the leader does.
         let history = if settings.has_compactions { Retention::MANUAL } else { history };
         let mut checkers = Checkers::new(&settings, history);
-        if traced {
-            checkers.observer().start_recording();
-        }
+        checkers.observer.trace = traced.then(Vec::new);
         let store_limits =
             settings.text_bytes_max.map(StoreLimits::with_text_bytes_max).unwrap_or_default();
         if let Some(host) = settings.byzantine {
@@ -115,7 +113,7 @@ impl World {
                 address(host)
             );
             checkers
-                .observer()
+                .observer
                 .record_event(|| TraceEvent::Story(Sentence { host: None, rule: None, text }));
         }
         Self {
@@ -185,12 +183,6 @@ impl World {
         if !self.touched.contains(&place) {
             self.touched.push(place);
         }
-    }
-
-    /// Removes and returns a server or client whose next wake time may have changed, in no
-    /// particular order.
-    pub(crate) fn take_changed_participant(&mut self) -> Option<Participant> {
-        self.touched.pop()
     }
 
     /// Returns the true time, which no server can read.
@@ -282,13 +274,6 @@ impl World {
         self.disks.get(&host)?.writes_since
     }
 
-    /// Returns the number of times that each probe was reached in this simulation run.
-    pub(crate) fn probes(&mut self) -> BTreeMap<&'static str, u64> {
-        let mut probes = self.checkers.observer().probe_counts();
-        probes.extend(self.network.counted.iter().map(|(probe, count)| (probe.name(), *count)));
-        probes
-    }
-
     /// Schedules an event that happens after `delay` milliseconds on the clock of the current
     /// server or client.
     pub(crate) fn schedule_after(&mut self, delay: u64, what: ScheduledEvent) {
@@ -302,28 +287,23 @@ impl World {
         self.clock.schedule_after(delay, what);
     }
 
-    /// Returns `true` if the trace is recorded.
-    pub(crate) const fn is_traced(&mut self) -> bool {
-        self.checkers.observer().is_recording()
-    }
-
     /// Adds a line of text to the trace of the simulation run.
     pub(crate) fn trace(&mut self, line: fmt::Arguments<'_>) {
-        self.checkers.observer().record_event(|| TraceEvent::Told(line.to_string()));
+        self.checkers.observer.record_event(|| TraceEvent::Told(line.to_string()));
     }
 
     /// Counts an event, and adds its time and number to the trace hash.
     pub(crate) fn record_event_time(&mut self, now: Time, number: u64) {
         self.events += 1;
-        let observer = self.checkers.observer();
-        observer.set_time(now);
-        observer.hash().number(now.0);
-        observer.hash().number(number);
+        let observer = &mut self.checkers.observer;
+        observer.now = now;
+        observer.hash.number(now.0);
+        observer.hash.number(number);
     }
 
     /// Returns the trace hash of all events so far, and of the state of all random number streams.
     pub(crate) fn trace_hash(&mut self) -> u128 {
-        let hash = self.checkers.observer().hash();
+        let hash = &mut self.checkers.observer.hash;
         let others = self.random_streams.iter().filter(|(of, _)| **of != self.actor);
         let others = others.map(|(_, random)| random);
         for random in others.chain([&self.random]).chain(self.network.random_streams()) {
@@ -341,7 +321,7 @@ impl World {
     /// message instead.
     pub(crate) fn send(&mut self, from: (WireId, WireEnd), frame: EncodedFrame) {
         let frame = self.false_message(from, &frame).unwrap_or(frame);
-        let hash = self.checkers.observer().hash();
+        let hash = &mut self.checkers.observer.hash;
         hash.number(from.0.0);
         frame.slices().for_each(|part| hash.bytes(part));
         self.network.send(&mut self.clock, from, frame);
@@ -377,13 +357,13 @@ impl World {
         end: WireEnd,
         bytes: &[u8],
     ) -> Option<Result<Vec<Frame>, String>> {
-        self.checkers.observer().hash().bytes(bytes);
+        self.checkers.observer.hash.bytes(bytes);
         let received = self.network.receive(wire, end, bytes)?;
         let from = self.network.participant_at(wire, end.other());
         let to = self.network.participant_at(wire, end);
         if let (Ok(frames), Some(from), Some(to)) = (&received, from, to) {
             for frame in frames {
-                self.checkers.observer().record_frame(from, to, frame);
+                self.checkers.observer.record_frame(from, to, frame);
             }
         }
         Some(received)
