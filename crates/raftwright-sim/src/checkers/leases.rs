@@ -134,9 +134,7 @@ impl Checkers {
         arrival.or_insert(Arrival { first_served, last }).last = last;
         if matches!(Command::decode(command), Ok(Command::RenewLeases(_))) {
             checker.service.renewal_arrived(host, *origin);
-            if replica.is_machine_busy() {
-                self.probe(Probe::RenewalWaits);
-            }
+            self.probe_if(replica.is_machine_busy(), Probe::RenewalWaits);
         }
     }
 

@@ -136,7 +136,12 @@ impl Checkers {
 
     /// Counts that the run reached a probe, which is a situation that a good simulation reaches.
     pub(crate) fn probe(&mut self, probe: Probe) {
-        self.observer.count_probe(probe);
+        self.observer.probe(probe);
+    }
+
+    /// Counts a probe if its condition holds.
+    pub(crate) fn probe_if(&mut self, is_reached: bool, probe: Probe) {
+        self.observer.probe_if(is_reached, probe);
     }
 
     /// Returns the first violation that a checker found.
@@ -207,9 +212,7 @@ impl Checkers {
         self.probe(Probe::MemberStarted);
         self.observer.record_start(host, me.id, log);
         let is_counted = !log.recovered.is_start_uncounted;
-        if !is_counted {
-            self.probe(Probe::StartUncounted);
-        }
+        self.probe_if(!is_counted, Probe::StartUncounted);
         self.damage.member_started(host, is_counted);
         self.snapshots.set_initial_members(initial_membership(me));
         self.check_snapshots_on_disk(host, sim_disk);
@@ -265,9 +268,7 @@ impl Checkers {
     /// Records that a server starts an empty state machine; `lost` if the server does not know
     /// which lines it has printed.
     pub(crate) fn machine_started(&mut self, host: usize, shown: Index, lost: bool) {
-        if lost {
-            self.probe(Probe::MarkLost);
-        }
+        self.probe_if(lost, Probe::MarkLost);
         self.damage.process_started(host);
         self.applied.machine_started(host);
         self.printed_lines.machine_started(host, shown, lost);
@@ -318,9 +319,7 @@ impl Checkers {
         }
         let checked = self.memberships.check_submitted_write(host, write, raft);
         self.record_result("one change at a time", checked);
-        if write.truncate_from.is_some() {
-            self.probe(Probe::EntriesReplaced);
-        }
+        self.probe_if(write.truncate_from.is_some(), Probe::EntriesReplaced);
         self.observer.record_log_write(host, write);
         match self.disks.write_submitted(host, write, self.commits.committed_entries()) {
             Ok(entries) => {
@@ -357,9 +356,7 @@ impl Checkers {
 
     /// Records writes that a server's log began and never confirmed.
     pub(crate) fn writes_interrupted(&mut self, host: usize, writes: &[Write]) {
-        if !writes.is_empty() {
-            self.probe(Probe::WriteUnconfirmed);
-        }
+        self.probe_if(!writes.is_empty(), Probe::WriteUnconfirmed);
         self.disks.writes_interrupted(host, writes, self.commits.committed_entries());
     }
 

@@ -307,9 +307,7 @@ impl Checkers {
         let newest = |checkers: &Self| checkers.snapshots.servers.get(&host).map(|it| it.newest);
         let before = newest(self);
         self.check_snapshots_on_disk(host, sim_disk);
-        if newest(self) < before {
-            self.probe(Probe::FileRemoved);
-        }
+        self.probe_if(newest(self) < before, Probe::FileRemoved);
     }
 
     /// Returns the term and index of the newest snapshot that is durable on a server, as a file or in its database.

@@ -133,9 +133,7 @@ impl Checkers {
             let (one, next) = (&pair[0].record, &pair[1].record);
             one.mod_revision() == next.mod_revision() && one.key() > next.key()
         };
-        if events.windows(2).any(is_unsorted) {
-            self.probe(Probe::WatchOrderOfOperations);
-        }
+        self.probe_if(events.windows(2).any(is_unsorted), Probe::WatchOrderOfOperations);
         if events.iter().any(|event| self.applied.map.is_end_of_lease(event.record.mod_revision()))
         {
             self.probe(Probe::WatchEndOfLease);

@@ -193,9 +193,7 @@ impl VirtualClient {
             return;
         };
         world.checkers.check_watch_events(shown, &events, watch.after());
-        if !at.is_empty() && *at != success.contacted {
-            world.checkers.probe(Probe::WatchMoved);
-        }
+        world.checkers.probe_if(!at.is_empty() && *at != success.contacted, Probe::WatchMoved);
         at.clone_from(&success.contacted);
     }
 

@@ -174,9 +174,7 @@ impl Watchers {
         store.hold_changes(feed.through());
         while feed.through() < store.revision() {
             let after = feed.through();
-            if after < restored_revision {
-                checkers.probe(Probe::FeedAfterSnapshot);
-            }
+            checkers.probe_if(after < restored_revision, Probe::FeedAfterSnapshot);
             let changes = store.changes(&Keys::prefix(""), after, u64::MAX);
             for watcher in self.watchers.iter_mut().filter(|one| one.member == Some(member)) {
                 let WatcherState::Watching(watch) = &mut watcher.state else { continue };
@@ -216,9 +214,7 @@ impl Watchers {
             WatcherState::Listing(page) => read_page(page, &selection.keys, checkers, state),
             WatcherState::Starting(start) => {
                 let newest = state.store.revision();
-                if *start > newest + 1 {
-                    checkers.probe(Probe::WatchFromFuture);
-                }
+                checkers.probe_if(*start > newest + 1, Probe::WatchFromFuture);
                 selection.compacted = compacted_revision(state.store).min(newest);
                 let cursor = Cursor::new(*start, newest);
                 let history = WatchHistory::new(selection.clone(), *start, newest);
@@ -340,9 +336,7 @@ fn read_page(
     match answer {
         Answer::Range { revision, found } => {
             let listed = if page.revision == 0 { revision } else { page.revision };
-            if listed < revision {
-                checkers.probe(Probe::ListAtOlderRevision);
-            }
+            checkers.probe_if(listed < revision, Probe::ListAtOlderRevision);
             match (Range { limit: 0, ..page.clone() }).rest(revision, &found) {
                 Some(rest) => WatcherState::Listing(Range { limit: PAGE_KEYS, ..rest }),
                 None => WatcherState::Starting(listed + 1),

@@ -199,13 +199,7 @@ pub(crate) fn record_misdirected_write(
 pub(crate) fn probe_newest_segment(world: &mut World, sim_disk: &SimulatedDisk) {
     let Some(header) = sim_disk.newest_segment_header() else { return };
     let [order, base, synced, previous] = [64, 96, 112, 120].map(|at| read_u64_at(&header, at));
-    if synced >= base {
-        world.checkers.probe(Probe::TailRewritten);
-    }
-    if previous + 1 < order {
-        world.checkers.probe(Probe::SegmentSuperseded);
-    }
-    if header[92] == 1 {
-        world.checkers.probe(Probe::SegmentRecycled);
-    }
+    world.checkers.probe_if(synced >= base, Probe::TailRewritten);
+    world.checkers.probe_if(previous + 1 < order, Probe::SegmentSuperseded);
+    world.checkers.probe_if(header[92] == 1, Probe::SegmentRecycled);
 }

@@ -48,9 +48,7 @@ impl ReplicaHooks for ReplicaObserver<'_> {
             world.checkers.check_new_leader(index, change.term, raft);
         }
         if let Some(InstalledSnapshot { at, skipped }) = ready.installed {
-            if raft.last_log_id().index > at.index {
-                world.checkers.probe(Probe::LogKept);
-            }
+            world.checkers.probe_if(raft.last_log_id().index > at.index, Probe::LogKept);
             world.checkers.snapshot_installed(index, at, skipped);
         }
         for OutgoingMessage { to, message, entries } in &ready.messages {

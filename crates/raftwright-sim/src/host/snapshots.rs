@@ -135,9 +135,7 @@ impl Process {
         self.sim_disk.set_crash_point(world.random.below(OPERATIONS_MAX), FailureMode::Stop);
         // The disk stops during this job, or just after.
         let _ended = workers.snapshots.worker.run(job);
-        if self.sim_disk.has_stopped() {
-            world.checkers.probe(Probe::SnapshotCut);
-        }
+        world.checkers.probe_if(self.sim_disk.has_stopped(), Probe::SnapshotCut);
         self.sim_disk.clear_crash_point();
     }
 }

@@ -64,9 +64,7 @@ impl Process {
     fn finish_machine_job(&mut self, world: &mut World, job: MachineJob) {
         let Some(replica) = self.server.member().map(Member::replica) else { return };
         let is_replaced = !replica.is_working_on(&job);
-        if is_replaced {
-            world.checkers.probe(Probe::MachineReplaced);
-        }
+        world.checkers.probe_if(is_replaced, Probe::MachineReplaced);
         let result = if replica.machine().is_on_disk() {
             let base = replica.machine().restored_snapshot().map(|base| base.at.index);
             let fills = base > Some(world.checkers.entry_in_database(self.index).index);

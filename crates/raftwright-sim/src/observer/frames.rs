@@ -25,29 +25,29 @@ impl Observer {
             }
         }
         match frame {
-            Frame::Hello(hello) => self.count_probe(match hello.role {
+            Frame::Hello(hello) => self.probe(match hello.role {
                 Role::Peer => Probe::HelloPeer,
                 Role::Client => Probe::HelloClient,
                 Role::InitialMember => Probe::HelloInitialMember,
                 Role::Admission => Probe::HelloAdmission,
                 Role::Snapshot => Probe::HelloSnapshot,
             }),
-            Frame::Welcome(_) => self.count_probe(Probe::Welcomed),
+            Frame::Welcome(_) => self.probe(Probe::Welcomed),
             Frame::Refused(refused) => self.count_refused_hello(&refused.reason),
-            Frame::Bootstrap(_) => self.count_probe(Probe::BootstrapReport),
-            Frame::Admit(_) => self.count_probe(Probe::Admitted),
+            Frame::Bootstrap(_) => self.probe(Probe::BootstrapReport),
+            Frame::Admit(_) => self.probe(Probe::Admitted),
             Frame::Message(_) => {}
             Frame::Request { request, .. } => self.count_request(request),
             Frame::Reply { reply, .. } => self.count_answer(&reply.answer),
-            Frame::Forward { .. } => self.count_probe(Probe::Forwarded),
+            Frame::Forward { .. } => self.probe(Probe::Forwarded),
             Frame::ForwardReply { reply, .. } => self.count_forwarded_answer(&reply.answer),
-            Frame::Ping { .. } => self.count_probe(Probe::Pinged),
-            Frame::Pong { .. } => self.count_probe(Probe::Ponged),
-            Frame::SnapshotOffer { .. } => self.count_probe(Probe::SnapshotOffered),
-            Frame::SnapshotWant { offset: 0 } => self.count_probe(Probe::SnapshotBegun),
-            Frame::SnapshotWant { .. } => self.count_probe(Probe::SnapshotGoesOn),
+            Frame::Ping { .. } => self.probe(Probe::Pinged),
+            Frame::Pong { .. } => self.probe(Probe::Ponged),
+            Frame::SnapshotOffer { .. } => self.probe(Probe::SnapshotOffered),
+            Frame::SnapshotWant { offset: 0 } => self.probe(Probe::SnapshotBegun),
+            Frame::SnapshotWant { .. } => self.probe(Probe::SnapshotGoesOn),
             Frame::SnapshotChunk { .. } => {}
-            Frame::SnapshotAnswer(answer) => self.count_probe(match answer {
+            Frame::SnapshotAnswer(answer) => self.probe(match answer {
                 SnapshotAnswer::Installed => Probe::SnapshotInstalled,
                 SnapshotAnswer::NotNewer { .. } => Probe::SnapshotNotNewer,
                 SnapshotAnswer::StaleTerm { .. } => Probe::SnapshotStale,
@@ -89,7 +89,7 @@ impl Observer {
 
     /// Counts the reason for which a server refused a connection.
     fn count_refused_hello(&mut self, reason: &HelloReason) {
-        self.count_probe(match reason {
+        self.probe(match reason {
             HelloReason::WrongCluster | HelloReason::OtherStateMachine => Probe::RefusedCluster,
             HelloReason::WrongNode { .. } => Probe::RefusedNode,
             HelloReason::Removed { .. } => Probe::RefusedRemoved,
@@ -116,16 +116,16 @@ impl Observer {
             Request::Write { session, sequence, .. }
                 if !self.writes.insert((*session, *sequence)) =>
             {
-                self.count_probe(Probe::WriteRepeated);
+                self.probe(Probe::WriteRepeated);
             }
-            Request::Register { one_shot: true } => self.count_probe(Probe::RegisteredOnce),
+            Request::Register { one_shot: true } => self.probe(Probe::RegisteredOnce),
             _ => {}
         }
     }
 
     /// Counts the kind of answer that a client received.
     fn count_answer(&mut self, answer: &Answer) {
-        self.count_probe(match answer {
+        self.probe(match answer {
             Answer::Registered { .. } => Probe::Registered,
             Answer::Written { .. } => Probe::Written,
             Answer::SessionEnded => Probe::SessionEnded,
@@ -147,15 +147,15 @@ impl Observer {
     /// one answer only. So only the member that forwarded the other copy is told that it came too
     /// late.
     fn count_forwarded_answer(&mut self, answer: &Answer) {
-        self.count_probe(Probe::ForwardAnswered);
+        self.probe(Probe::ForwardAnswered);
         if let Answer::Refused(Refusal { reason: Reason::AnswerForgotten { .. }, .. }) = answer {
-            self.count_probe(Probe::RefusedForgotten);
+            self.probe(Probe::RefusedForgotten);
         }
     }
 
     /// Counts the reason for which a client's request was refused.
     fn count_refused_request(&mut self, reason: &Reason) {
-        self.count_probe(match reason {
+        self.probe(match reason {
             Reason::NoLeader => Probe::RefusedNoLeader,
             Reason::NotLeader { .. } => Probe::RefusedNotLeader,
             Reason::LeaderLost => Probe::RefusedLeaderLost,

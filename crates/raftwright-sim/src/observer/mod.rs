@@ -94,8 +94,15 @@ impl Observer {
     }
 
     /// Counts that the simulation run has reached a probe.
-    pub(crate) fn count_probe(&mut self, probe: Probe) {
+    pub(crate) fn probe(&mut self, probe: Probe) {
         *self.reached.entry(probe).or_default() += 1;
+    }
+
+    /// Counts a probe if its condition holds.
+    pub(crate) fn probe_if(&mut self, is_reached: bool, probe: Probe) {
+        if is_reached {
+            self.probe(probe);
+        }
     }
 
     /// Records that a server started as a member of the cluster.
@@ -103,12 +110,10 @@ impl Observer {
         self.record_event(|| TraceEvent::Started { host, id });
         let (term, last) = (log.recovered.hard_state.term, log.recovered.last_index);
         self.narrate(|narrator| narrator.start(host, id, term, last));
-        if log.recovered.tail_ambiguous {
-            self.count_probe(Probe::TailCut);
-        }
+        self.probe_if(log.recovered.tail_ambiguous, Probe::TailCut);
         match self.servers.get(&host).map(|server| server.id) {
-            None => self.count_probe(Probe::ServerAdmitted),
-            Some(before) if before != id => self.count_probe(Probe::MemberAgain),
+            None => self.probe(Probe::ServerAdmitted),
+            Some(before) if before != id => self.probe(Probe::MemberAgain),
             Some(_) => {}
         }
         self.hash.text(format_args!("start {host} {id} {}", log.recovered.last_index));
@@ -141,15 +146,13 @@ impl Observer {
     /// Records a write that a replica passed to its log.
     pub(crate) fn record_log_write(&mut self, host: usize, write: &Write) {
         let durable = self.servers.get(&host).map_or(Index(0), |server| server.durable);
-        if write.count > 0 {
-            self.count_probe(Probe::EntriesAppended);
-        }
+        self.probe_if(write.count > 0, Probe::EntriesAppended);
         if write.truncate_from.is_some_and(|from| from <= durable) {
-            self.count_probe(Probe::ReplacedDurable);
+            self.probe(Probe::ReplacedDurable);
         }
         match (write.hard_state.is_some(), write.count) {
-            (true, 0) => self.count_probe(Probe::HardStateAlone),
-            (true, _) => self.count_probe(Probe::HardStateWithEntries),
+            (true, 0) => self.probe(Probe::HardStateAlone),
+            (true, _) => self.probe(Probe::HardStateWithEntries),
             _ => {}
         }
         if write.count > 0 || write.truncate_from.is_some() {
@@ -159,17 +162,13 @@ impl Observer {
 
     /// Records log writes that became durable by one sync.
     pub(crate) fn record_durable_writes(&mut self, writes: &[Write]) {
-        if writes.len() > 1 {
-            self.count_probe(Probe::GroupCommit);
-        }
-        if writes.iter().any(|write| write.peers.is_some()) {
-            self.count_probe(Probe::PeersWritten);
-        }
+        self.probe_if(writes.len() > 1, Probe::GroupCommit);
+        self.probe_if(writes.iter().any(|write| write.peers.is_some()), Probe::PeersWritten);
     }
 
     /// Records the output of a state machine that a server showed.
     pub(crate) fn record_output(&mut self, host: usize, index: Index, text: &[u8]) {
-        self.count_probe(Probe::LinesShown);
+        self.probe(Probe::LinesShown);
         self.hash.text(format_args!("show {host} {index}"));
         self.hash.bytes(text);
     }

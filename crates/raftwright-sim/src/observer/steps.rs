@@ -30,12 +30,8 @@ impl Observer {
         self.record_membership_change(&mut server, raft);
         server.durable = raft.durable_index();
         let (trails, handing_over) = (replica.has_backlog(), raft.handing_over().is_some());
-        if trails && !std::mem::replace(&mut server.trails, trails) {
-            self.count_probe(Probe::ApplyTrails);
-        }
-        if handing_over && !server.handing_over {
-            self.count_probe(Probe::HandingOver);
-        }
+        self.probe_if(trails && !server.trails, Probe::ApplyTrails);
+        self.probe_if(handing_over && !server.handing_over, Probe::HandingOver);
         (server.trails, server.handing_over) = (trails, handing_over);
         self.servers.insert(host, server);
     }
@@ -50,27 +46,21 @@ impl Observer {
         }
         self.hash.text(format_args!("{host} {role} {term}"));
         self.record_action(host, format_args!("{role}, term {term}"));
-        if known.0 > 0 && term.0 > known.0 + 1 {
-            self.count_probe(Probe::TermJumped);
-        }
+        self.probe_if(known.0 > 0 && term.0 > known.0 + 1, Probe::TermJumped);
         match (before, role) {
             (RoleKind::Leader, RoleKind::Follower) if term > known => {
-                self.count_probe(Probe::LeaderOusted);
+                self.probe(Probe::LeaderOusted);
             }
-            (RoleKind::Leader, RoleKind::Follower) => self.count_probe(Probe::LeaderResigned),
-            (RoleKind::PreCandidate, RoleKind::Follower) => {
-                self.count_probe(Probe::PreCandidateGaveUp)
-            }
-            (RoleKind::Candidate, RoleKind::Follower) => self.count_probe(Probe::CandidateGaveUp),
-            (RoleKind::Candidate, RoleKind::PreCandidate) => {
-                self.count_probe(Probe::CandidateAgain)
-            }
+            (RoleKind::Leader, RoleKind::Follower) => self.probe(Probe::LeaderResigned),
+            (RoleKind::PreCandidate, RoleKind::Follower) => self.probe(Probe::PreCandidateGaveUp),
+            (RoleKind::Candidate, RoleKind::Follower) => self.probe(Probe::CandidateGaveUp),
+            (RoleKind::Candidate, RoleKind::PreCandidate) => self.probe(Probe::CandidateAgain),
             _ => {}
         }
         if role != before {
             match role {
-                RoleKind::PreCandidate => self.count_probe(Probe::BecamePreCandidate),
-                RoleKind::Candidate => self.count_probe(Probe::BecameCandidate),
+                RoleKind::PreCandidate => self.probe(Probe::BecamePreCandidate),
+                RoleKind::Candidate => self.probe(Probe::BecameCandidate),
                 RoleKind::Leader => self.record_election(host, server, raft),
                 RoleKind::Follower => {}
             }
@@ -83,23 +73,17 @@ impl Observer {
     fn record_election(&mut self, host: usize, server: &ObservedServer, raft: &Raft) {
         let membership = raft.membership();
         if self.leader.replace(host) == Some(host) {
-            self.count_probe(Probe::LeaderAgain);
+            self.probe(Probe::LeaderAgain);
         }
         if membership.is_joint() {
-            self.count_probe(Probe::LeaderInJoint);
+            self.probe(Probe::LeaderInJoint);
         } else if membership.voters.len() == 1 {
-            self.count_probe(Probe::LeaderOfOne);
+            self.probe(Probe::LeaderOfOne);
         }
-        if server.ambiguous {
-            self.count_probe(Probe::LeaderAmbiguous);
-        }
-        if membership.pending_change.is_some() {
-            self.count_probe(Probe::JobResumed);
-        }
+        self.probe_if(server.ambiguous, Probe::LeaderAmbiguous);
+        self.probe_if(membership.pending_change.is_some(), Probe::JobResumed);
         let leads = |server: &ObservedServer| server.running && server.role == RoleKind::Leader;
-        if self.servers.values().any(leads) {
-            self.count_probe(Probe::TwoLeaders);
-        }
+        self.probe_if(self.servers.values().any(leads), Probe::TwoLeaders);
     }
 
     /// Records a vote that a member cast.
@@ -107,10 +91,7 @@ impl Observer {
         let (before, now) = (server.hard_state, raft.hard_state());
         server.hard_state = now;
         let Some(candidate) = now.voted_for.filter(|_| before != now) else { return };
-        if (before.term, before.voted_for) == (now.term, Some(candidate)) {
-            return;
-        }
-        self.count_probe(match candidate == server.id {
+        self.probe(match candidate == server.id {
             true => Probe::VotedForItself,
             false => Probe::VotedForAnother,
         });
@@ -124,17 +105,11 @@ impl Observer {
             return;
         }
         server.commit = through;
-        self.count_probe(Probe::Committed);
-        if before.0 > 0 && through.0 - before.0 >= MANY_COMMITTED {
-            self.count_probe(Probe::CommittedMany);
-        }
+        self.probe(Probe::Committed);
+        self.probe_if(before.0 > 0 && through.0 - before.0 >= MANY_COMMITTED, Probe::CommittedMany);
         let older = raft.term_at(before.next()).is_ok_and(|term| term < raft.hard_state().term);
-        if raft.is_leader() && older {
-            self.count_probe(Probe::OlderTermCommitted);
-        }
-        if raft.is_leader() && raft.membership().is_joint() {
-            self.count_probe(Probe::CommittedInJoint);
-        }
+        self.probe_if(raft.is_leader() && older, Probe::OlderTermCommitted);
+        self.probe_if(raft.is_leader() && raft.membership().is_joint(), Probe::CommittedInJoint);
         self.record_action(host, format_args!("commit {through}"));
     }
 
@@ -148,20 +123,20 @@ impl Observer {
         let Some(before) = before else { return };
         let undone = server.membership_before.as_ref().is_some_and(|older| **older == **membership);
         if undone {
-            self.count_probe(Probe::ConfigurationUndone);
+            self.probe(Probe::ConfigurationUndone);
         } else {
             match (before.is_joint(), membership.is_joint()) {
-                (false, true) => self.count_probe(Probe::JointEntered),
-                (true, false) => self.count_probe(Probe::JointLeft),
+                (false, true) => self.probe(Probe::JointEntered),
+                (true, false) => self.probe(Probe::JointLeft),
                 _ => {}
             }
             let learners = |of: &raftwright_core::Membership| of.members.len() > of.voters.len();
             if !membership.is_joint() && learners(membership) && !learners(&before) {
-                self.count_probe(Probe::LearnerThere);
+                self.probe(Probe::LearnerThere);
             }
         }
         if raft.is_leader() && !membership.members.contains_key(&server.id) {
-            self.count_probe(Probe::LeaderLeavesItself);
+            self.probe(Probe::LeaderLeavesItself);
         }
         server.membership_before = Some(before);
     }
@@ -169,21 +144,19 @@ impl Observer {
     /// Records a consensus message that a member sends to another.
     pub(crate) fn record_message(&mut self, message: &Message) {
         match message {
-            Message::PreVote(_) => self.count_probe(Probe::PreVoteAsked),
+            Message::PreVote(_) => self.probe(Probe::PreVoteAsked),
             Message::RequestVote(ask) => {
-                self.count_probe(Probe::VoteAsked);
-                if ask.transfer {
-                    self.count_probe(Probe::VoteForTransfer);
-                }
+                self.probe(Probe::VoteAsked);
+                self.probe_if(ask.transfer, Probe::VoteForTransfer);
             }
-            Message::PreVoteResponse(answer) => self.count_probe(match answer.refusal {
+            Message::PreVoteResponse(answer) => self.probe(match answer.refusal {
                 None => Probe::PreVoteGranted,
                 Some(VoteRefusal::StaleTerm) => Probe::PreVoteStale,
                 Some(VoteRefusal::LogBehind { .. }) => Probe::PreVoteBehind,
                 Some(VoteRefusal::LeaderAlive { .. }) => Probe::PreVoteLeaderAlive,
                 Some(VoteRefusal::AlreadyVoted { .. }) => return,
             }),
-            Message::RequestVoteResponse(answer) => self.count_probe(match answer.refusal {
+            Message::RequestVoteResponse(answer) => self.probe(match answer.refusal {
                 None => Probe::VoteGranted,
                 Some(VoteRefusal::StaleTerm) => Probe::VoteStale,
                 Some(VoteRefusal::LogBehind { .. }) => Probe::VoteBehind,
@@ -191,27 +164,27 @@ impl Observer {
                 Some(VoteRefusal::AlreadyVoted { .. }) => Probe::VoteTaken,
             }),
             Message::AppendEntries(append) => {
-                self.count_probe(match append.entries.len() {
+                self.probe(match append.entries.len() {
                     0 => Probe::Heartbeat,
                     1..MANY_SENT => Probe::EntriesSent,
                     _ => Probe::ManyEntriesSent,
                 });
                 let is_configuration = |kind: &EntryKind| matches!(kind, EntryKind::Membership(_));
                 if append.entries.iter().any(|entry| is_configuration(&entry.kind)) {
-                    self.count_probe(Probe::ConfigurationSent);
+                    self.probe(Probe::ConfigurationSent);
                 }
             }
             Message::AppendEntriesResponse(answer) => match answer.result {
-                AppendResult::Match(_) => self.count_probe(Probe::Matched),
-                AppendResult::StaleTerm => self.count_probe(Probe::AppendStale),
+                AppendResult::Match(_) => self.probe(Probe::Matched),
+                AppendResult::StaleTerm => self.probe(Probe::AppendStale),
                 AppendResult::Conflict { prev_index, hint } => {
-                    self.count_probe(Probe::Conflict);
+                    self.probe(Probe::Conflict);
                     if hint.index.next() < Index(prev_index.0.saturating_sub(1)) {
-                        self.count_probe(Probe::ConflictFarBack);
+                        self.probe(Probe::ConflictFarBack);
                     }
                 }
             },
-            Message::TimeoutNow { .. } => self.count_probe(Probe::CampaignNow),
+            Message::TimeoutNow { .. } => self.probe(Probe::CampaignNow),
             Message::ReadIndex(_) | Message::ReadIndexResponse(_) => {}
         }
     }

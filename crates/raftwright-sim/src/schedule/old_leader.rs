@@ -100,9 +100,7 @@ impl Cluster {
         if self.clients[writer].pending() > 0 {
             return None;
         }
-        if self.hosts[old].raft()?.is_leader() {
-            self.world.checkers.probe(Probe::OldLeaderRead);
-        }
+        self.world.checkers.probe_if(self.hosts[old].raft()?.is_leader(), Probe::OldLeaderRead);
         for key in KEYS {
             self.submit(client, read_of_key(key));
         }

@@ -240,9 +240,7 @@ impl World {
     /// Records that a simulated machine is switched off. A disk that hung until then works again.
     pub(crate) fn switch_off(&mut self, host: usize) {
         if self.disk_hangs_for_good(host) {
-            if self.log_write_start(host).is_some() {
-                self.checkers.probe(Probe::WriteWithoutEnd);
-            }
+            self.checkers.probe_if(self.log_write_start(host).is_some(), Probe::WriteWithoutEnd);
             self.disks.entry(host).or_default().hangs_until = Time(0);
         }
     }
