@@ -60,3 +60,8 @@ pub use run::shrink::{Shrunk, shrink};
 pub use run::{RunFailure, RunReport, run};
 pub use schedule::{InjectedFault, Schedule};
 pub use trace::{diagram, hash};
+
+/// Locks a mutex, even after a panic, which a run reports as its violation.
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}

@@ -15,16 +15,13 @@ use raftwright_protocol::wire::decode_membership;
 use raftwright_server::Output;
 use raftwright_server::replica::{Machine, Replica};
 use raftwright_server::sessions::Sessions;
-use raftwright_store::{Answer, Messages};
 
 use super::disks::position_of;
 use super::{CheckResult, Checkers, EntryDigest, disks};
 use crate::disk::{FileContents, SimulatedDisk};
 use crate::host::NEWEST_FORMAT;
 use crate::host::database::DATABASE;
-use crate::host::observed_store::{
-    CommandSummary, ObservedStore, RestoredState, StoreLimits, StoreObserver,
-};
+use crate::host::observed_store::{ObservedStore, StoreContents, StoreLimits, StoreObserver};
 use crate::probes::Probe;
 
 /// Checks that snapshots contain the state after the committed entries, and are the same on all
@@ -84,9 +81,7 @@ struct ExpectedState {
     sessions: Sessions,
     final_membership: (Index, Membership),
     membership: (Index, Arc<Membership>),
-    messages: Messages,
-    values: Answer,
-    trail: Arc<Vec<CommandSummary>>,
+    store: StoreContents,
 }
 
 impl SnapshotChecker {
@@ -175,9 +170,7 @@ impl SnapshotChecker {
             sessions: machine.sessions().clone(),
             final_membership: (index, final_membership.clone()),
             membership: membership.ok_or("there are no initial members")?,
-            messages: observer.messages(),
-            values: observer.values(),
-            trail: observer.trail(),
+            store: observer.contents(),
         };
         drop(observer.take_activity());
         self.reference = Some((machine, observer));
@@ -211,12 +204,12 @@ impl SnapshotChecker {
     /// Checks the contents of the state machine that was restored from a snapshot.
     fn check_restored_store(
         &mut self,
-        restored: &RestoredState,
+        restored: &StoreContents,
         at: LogId,
         committed: &[EntryDigest],
     ) -> CheckResult {
-        let right = self.expected_state(at, committed)?;
-        let what = if restored.trail != *right.trail {
+        let right = &self.expected_state(at, committed)?.store;
+        let what = if restored.trail != right.trail {
             "commands"
         } else if !restored.messages.iter().eq(right.messages.iter()) {
             "messages"
@@ -346,7 +339,7 @@ impl Checkers {
     pub(super) fn check_restored_store(
         &mut self,
         host: usize,
-        restored: &RestoredState,
+        restored: &StoreContents,
         replica: &Replica,
     ) {
         let Some(base) = replica.machine().restored_snapshot() else { return };

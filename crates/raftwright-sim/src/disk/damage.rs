@@ -18,7 +18,7 @@ use raftwright_core::{Index, Random};
 use raftwright_log::{Inspection, inspect};
 
 use super::mount::ROOT;
-use super::{DiskState, PAGE_BYTES, SimulatedDisk, lock_state};
+use super::{DiskState, PAGE_BYTES, SimulatedDisk, lock};
 use crate::host::database::DATABASE;
 
 /// Size of a block's header in bytes.
@@ -130,10 +130,10 @@ impl SimulatedDisk {
         random: &mut Random,
     ) -> Option<DamageRecord> {
         if kind == DamageKind::Misdirected {
-            lock_state(&self.0).astray = Some(Random::new(random.next_u64()));
+            lock(&self.0).astray = Some(Random::new(random.next_u64()));
             return None;
         }
-        let mut state = lock_state(&self.0);
+        let mut state = lock(&self.0);
         let sites = find_damage_sites(state.durable_copy(), gap, kind)?;
         let site = state.choose_damage_site(&sites, kind, random)?;
         state.apply_damage(kind, &site, &sites, random)
@@ -144,7 +144,7 @@ impl SimulatedDisk {
         &self,
         random: &mut Random,
     ) -> Option<DamageRecord> {
-        let mut state = lock_state(&self.0);
+        let mut state = lock(&self.0);
         let mut shared = snapshot_files(&state.durable_copy());
         shared.retain(|(name, _)| name.ends_with(".part"));
         let (file, length) = shared.get(random.below(shared.len() as u64) as usize)?.clone();
@@ -159,7 +159,7 @@ impl SimulatedDisk {
         elsewhere: IsStoredElsewhere<'_>,
         random: &mut Random,
     ) -> Option<DamageRecord> {
-        let mut state = lock_state(&self.0);
+        let mut state = lock(&self.0);
         let mut sites = find_damage_sites(state.durable_copy(), Some(elsewhere), DamageKind::Rot)?;
         sites.places.retain(|site| site.part == DamagedPart::NewestCommit);
         let at = random.below(sites.places.len() as u64) as usize;
@@ -170,12 +170,12 @@ impl SimulatedDisk {
     /// Returns the record of a misdirected write, if there was one since the last call.
     #[must_use]
     pub fn take_misdirected_write(&self) -> Option<DamageRecord> {
-        lock_state(&self.0).misdirected.take()
+        lock(&self.0).misdirected.take()
     }
 
     /// Cancels the fault that would misdirect the next write to the simulated disk.
     pub fn stop_misdirecting_writes(&self) {
-        lock_state(&self.0).astray = None;
+        lock(&self.0).astray = None;
     }
 }
 

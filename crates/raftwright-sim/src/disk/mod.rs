@@ -26,12 +26,13 @@ mod segment_damage;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use raftwright_core::{Random, Time};
 use raftwright_log::Disk;
 
 use crate::disk::recorder::DiskRecorder;
+use crate::lock;
 use file::File;
 use mount::MountedDisk;
 use pages::{FilePages, Page};
@@ -127,7 +128,7 @@ impl SimulatedDisk {
     /// Opens the simulated disk for a new process.
     #[must_use]
     pub fn mount(&self) -> Arc<dyn Disk> {
-        let mut state = lock_state(&self.0);
+        let mut state = lock(&self.0);
         state.start += 1;
         state.locked.clear();
         state.dead = false;
@@ -136,7 +137,7 @@ impl SimulatedDisk {
 
     /// Ends the process that uses the simulated disk. Its writes stay in the machine's cache.
     pub fn end_process(&self) {
-        let mut state = lock_state(&self.0);
+        let mut state = lock(&self.0);
         state.start += 1;
         (state.crash_point, state.reads_until_error, state.snapshot_fails) = (None, None, false);
     }
@@ -144,50 +145,50 @@ impl SimulatedDisk {
     /// Cuts the power of the simulated disk. Any part of the unsynced data survives.
     pub fn cut_power(&self) {
         self.end_process();
-        lock_state(&self.0).apply_power_cut();
+        lock(&self.0).apply_power_cut();
     }
 
     /// Sets a crash point: after this number of disk operations the process stops, or one operation
     /// fails.
     pub fn set_crash_point(&self, operations: u64, failure_mode: FailureMode) {
-        lock_state(&self.0).crash_point = Some(CrashPoint { left: operations, failure_mode });
+        lock(&self.0).crash_point = Some(CrashPoint { left: operations, failure_mode });
     }
 
     /// Calls `work` with a crash point that stops the process after this number of disk operations. If that is not
     /// reached, the earlier one is in force again.
     pub fn with_crash_point<T>(&self, operations: u64, work: impl FnOnce() -> T) -> T {
         let stop = CrashPoint { left: operations, failure_mode: FailureMode::Stop };
-        let earlier = lock_state(&self.0).crash_point.replace(stop);
+        let earlier = lock(&self.0).crash_point.replace(stop);
         let result = work();
-        lock_state(&self.0).crash_point = earlier;
+        lock(&self.0).crash_point = earlier;
         result
     }
 
     /// Makes one read from the simulated disk fail, after this number of successful reads.
     pub fn fail_read_after(&self, reads: u64) {
-        lock_state(&self.0).reads_until_error = Some(reads);
+        lock(&self.0).reads_until_error = Some(reads);
     }
 
     /// Makes the next read of a snapshot's own file fail; files that snapshots share are not
     /// affected.
     pub fn fail_next_snapshot_read(&self) {
-        lock_state(&self.0).snapshot_fails = true;
+        lock(&self.0).snapshot_fails = true;
     }
 
     /// Cancels pending read errors of the simulated disk.
     pub fn clear_read_errors(&self) {
-        let mut state = lock_state(&self.0);
+        let mut state = lock(&self.0);
         (state.reads_until_error, state.snapshot_fails) = (None, false);
     }
 
     /// Cancels the crash point of the simulated disk.
     pub fn clear_crash_point(&self) {
-        lock_state(&self.0).crash_point = None;
+        lock(&self.0).crash_point = None;
     }
 
     /// Ends all faults of the simulated disk that can be repaired; damage to its data stays.
     pub fn end_temporary_faults(&self) {
-        let mut state = lock_state(&self.0);
+        let mut state = lock(&self.0);
         (state.crash_point, state.reads_until_error, state.taken, state.astray) =
             (None, None, 0, None);
         (state.slow_until, state.snapshot_fails) = (Time(0), false);
@@ -195,26 +196,26 @@ impl SimulatedDisk {
 
     /// Fills the simulated disk with other data, up to `left` free bytes.
     pub fn fill_with_other_data(&self, left: u64) {
-        let mut state = lock_state(&self.0);
+        let mut state = lock(&self.0);
         state.taken = 0;
         state.taken = state.free_bytes().saturating_sub(left);
     }
 
     /// Removes the other data that filled the simulated disk, so that there is free space again.
     pub fn remove_other_data(&self) {
-        lock_state(&self.0).taken = 0;
+        lock(&self.0).taken = 0;
     }
 
     /// Slows down all operations of the simulated disk until the given time.
     pub fn slow_down(&self, until: Time) {
-        lock_state(&self.0).slow_until = until;
+        lock(&self.0).slow_until = until;
     }
 
     /// Returns the duration of a disk operation in milliseconds. It usually takes `usual`, and
     /// longer while the disk is slow.
     #[must_use]
     pub fn operation_time(&self, now: Time, usual: u64) -> u64 {
-        let state = lock_state(&self.0);
+        let state = lock(&self.0);
         // An operation that takes longer than the limit anyway is not slowed down.
         let slow = (20 * usual).min(SLOW_MAX).max(usual);
         if now < state.slow_until { slow } else { usual }
@@ -224,7 +225,7 @@ impl SimulatedDisk {
     /// header.
     #[must_use]
     pub fn newest_segment_header(&self) -> Option<[u8; PAGE_BYTES]> {
-        let state = lock_state(&self.0);
+        let state = lock(&self.0);
         let segments = state.names.iter().filter(|(name, _)| name.ends_with(".seg"));
         let pages = segments.filter_map(|(_, file)| state.files.get(file)?.cache.page(0));
         pages.map(Page::to_full_page).max_by_key(|page| read_u64_at(page, ORDER_AT))
@@ -233,21 +234,21 @@ impl SimulatedDisk {
     /// Returns `true` if a crash point has stopped the simulated disk.
     #[must_use]
     pub fn has_stopped(&self) -> bool {
-        lock_state(&self.0).dead
+        lock(&self.0).dead
     }
 
     /// Returns a separate disk with exactly the contents that would certainly survive a power cut
     /// now. Operations on it are not recorded.
     #[must_use]
     pub fn durable_copy(&self) -> Arc<dyn Disk> {
-        lock_state(&self.0).durable_copy().into_disk()
+        lock(&self.0).durable_copy().into_disk()
     }
 
     /// Returns the contents of the `wanted` files that would certainly survive a power cut now, for
     /// comparison.
     #[must_use]
     pub fn durable_files(&self, wanted: impl Fn(&str) -> bool) -> FileContents {
-        let state = lock_state(&self.0);
+        let state = lock(&self.0);
         let named = state.durable_names.iter().filter(|(name, _)| wanted(name));
         let pages = |file| state.files.get(file).map(|file| file.durable.clone());
         FileContents(named.map(|(name, file)| (name.clone(), pages(file))).collect())
@@ -257,7 +258,7 @@ impl SimulatedDisk {
     /// damage to the disk yet.
     #[must_use]
     pub fn cached_files(&self, wanted: impl Fn(&str) -> bool) -> FileContents {
-        let state = lock_state(&self.0);
+        let state = lock(&self.0);
         let named = state.names.iter().filter(|(name, _)| wanted(name));
         let pages = |file| state.files.get(file).map(|file| file.cache.clone());
         FileContents(named.map(|(name, file)| (name.clone(), pages(file))).collect())
@@ -325,11 +326,6 @@ const ORDER_AT: usize = 64;
 pub fn read_u64_at(page: &[u8; PAGE_BYTES], offset: usize) -> u64 {
     let bytes = page.get(offset..).and_then(|rest| rest.first_chunk());
     bytes.map_or(0, |bytes| u64::from_le_bytes(*bytes))
-}
-
-/// Locks the state of a simulated disk.
-fn lock_state(state: &Mutex<DiskState>) -> MutexGuard<'_, DiskState> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns `true` for a snapshot's own file: neither a temporary file nor a shared part.

@@ -9,7 +9,7 @@ use raftwright_log::{Disk, DiskFile};
 
 use super::file::File;
 use super::pages::zeros;
-use super::{DiskState, NameChange, directory, lock_state};
+use super::{DiskState, NameChange, directory, lock};
 
 /// Path of the disk in messages.
 pub(super) const ROOT: &str = "/simulated";
@@ -42,14 +42,14 @@ impl MountedDisk {
 
 impl Disk for MountedDisk {
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let state = lock_state(&self.state);
+        let state = lock(&self.state);
         state.check_process_runs(self.start)?;
         let file = state.names.get(name).copied().ok_or_else(|| not_found(name))?;
         Ok(self.open_file(file))
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let mut state = lock_state(&self.state);
+        let mut state = lock(&self.state);
         state.count_operation(self.start)?;
         if state.names.contains_key(name) {
             return Err(io::ErrorKind::AlreadyExists.into());
@@ -62,7 +62,7 @@ impl Disk for MountedDisk {
     }
 
     fn create_dir(&self, name: &str) -> io::Result<()> {
-        let mut state = lock_state(&self.state);
+        let mut state = lock(&self.state);
         state.count_operation(self.start)?;
         if !state.names.contains_key(name) {
             state.apply_name_change(NameChange::Made(name.into(), 0));
@@ -71,7 +71,7 @@ impl Disk for MountedDisk {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let mut state = lock_state(&self.state);
+        let mut state = lock(&self.state);
         state.count_operation(self.start)?;
         let file = state.names.get(from).copied().ok_or_else(|| not_found(from))?;
         state.apply_name_change(NameChange::Moved(from.into(), to.into(), file));
@@ -79,7 +79,7 @@ impl Disk for MountedDisk {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        let mut state = lock_state(&self.state);
+        let mut state = lock(&self.state);
         state.check_process_runs(self.start)?;
         if !state.names.contains_key(name) {
             return Err(not_found(name));
@@ -90,7 +90,7 @@ impl Disk for MountedDisk {
     }
 
     fn list(&self, dir: &str) -> io::Result<Vec<String>> {
-        let state = lock_state(&self.state);
+        let state = lock(&self.state);
         state.check_process_runs(self.start)?;
         let inside = state.names.keys().filter(|name| directory(name) == dir);
         let last = |name: &String| name.rsplit('/').next().unwrap_or_default().to_owned();
@@ -98,7 +98,7 @@ impl Disk for MountedDisk {
     }
 
     fn sync_dir(&self, dir: &str) -> io::Result<()> {
-        let mut state = lock_state(&self.state);
+        let mut state = lock(&self.state);
         state.count_operation(self.start)?;
         let DiskState { name_changes, durable_names, .. } = &mut *state;
         name_changes.retain(|change| {
@@ -112,7 +112,7 @@ impl Disk for MountedDisk {
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
-        let state = lock_state(&self.state);
+        let state = lock(&self.state);
         state.check_process_runs(self.start)?;
         Ok(state.free_bytes())
     }
@@ -124,7 +124,7 @@ impl Disk for MountedDisk {
 
 impl MountedFile {
     fn sync(&self) -> io::Result<()> {
-        let mut state = lock_state(&self.mount.state);
+        let mut state = lock(&self.mount.state);
         state.check_process_runs(self.mount.start)?;
         let passed = state.count_operation(self.mount.start);
         let DiskState { files, random, dead, .. } = &mut *state;
@@ -142,7 +142,7 @@ impl MountedFile {
 
     fn write(&self, mut bytes: Bytes, offset: u64) -> io::Result<()> {
         let offset = usize::try_from(offset).map_err(io::Error::other)?;
-        let mut state = lock_state(&self.mount.state);
+        let mut state = lock(&self.mount.state);
         state.check_process_runs(self.mount.start)?;
         let mut passed = state.count_operation(self.mount.start);
         if passed.is_err() {
@@ -165,7 +165,7 @@ impl MountedFile {
 
 impl DiskFile for MountedFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
-        let mut state = lock_state(&self.mount.state);
+        let mut state = lock(&self.mount.state);
         state.check_read_succeeds(self.mount.start, self.file)?;
         let offset = usize::try_from(offset).unwrap_or(usize::MAX);
         Ok(state.files.get(&self.file).map_or(0, |file| file.cache.read(buffer, offset)))
@@ -195,13 +195,13 @@ impl DiskFile for MountedFile {
     }
 
     fn bytes(&self) -> io::Result<u64> {
-        let state = lock_state(&self.mount.state);
+        let state = lock(&self.mount.state);
         state.check_process_runs(self.mount.start)?;
         Ok(state.files.get(&self.file).map_or(0, |file| file.cache.length() as u64))
     }
 
     fn try_lock(&self) -> io::Result<bool> {
-        let mut state = lock_state(&self.mount.state);
+        let mut state = lock(&self.mount.state);
         state.check_process_runs(self.mount.start)?;
         Ok(state.locked.insert(self.file))
     }

@@ -3,10 +3,11 @@
 use std::fmt::{self, Debug};
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use raftwright_log::{Disk, DiskFile};
 
+use crate::lock;
 use crate::trace::hash::TraceHash;
 
 type OpenedFile = io::Result<Arc<dyn DiskFile>>;
@@ -41,17 +42,13 @@ impl DiskRecorder {
     /// Returns the hash of everything so far.
     #[must_use]
     pub fn digest(&self) -> u128 {
-        self.with(|hash| hash.digest())
-    }
-
-    fn with<T>(&self, act: impl FnOnce(&mut TraceHash) -> T) -> T {
-        act(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        lock(&self.0).digest()
     }
 
     /// Adds a disk operation and its result to the hash.
     fn record<T: Debug>(&self, asked: fmt::Arguments<'_>, result: io::Result<T>) -> io::Result<T> {
         let answer = result.as_ref().map_err(io::Error::kind);
-        self.with(|hash| hash.text(format_args!("{asked} {answer:?}")));
+        lock(&self.0).text(format_args!("{asked} {answer:?}"));
         result
     }
 }
@@ -59,7 +56,7 @@ impl DiskRecorder {
 impl RecordedDisk {
     fn file(&self, how: &str, name: &str, file: OpenedFile) -> OpenedFile {
         let answer = file.as_ref().map(drop).map_err(io::Error::kind);
-        self.recorder.with(|hash| hash.text(format_args!("{how} {name} {answer:?}")));
+        lock(&self.recorder.0).text(format_args!("{how} {name} {answer:?}"));
         Ok(Arc::new(RecordedFile {
             file: file?,
             name: name.into(),
@@ -116,12 +113,14 @@ impl DiskFile for RecordedFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         let count =
             self.record(format_args!("read {offset}"), self.file.read_at(buffer, offset))?;
-        self.recorder.with(|hash| hash.bytes(&buffer[..count]));
+        lock(&self.recorder.0).bytes(&buffer[..count]);
         Ok(count)
     }
 
     fn write_at(&self, parts: &[&[u8]], offset: u64) -> io::Result<()> {
-        self.recorder.with(|hash| parts.iter().for_each(|part| hash.bytes(part)));
+        let mut hash = lock(&self.recorder.0);
+        parts.iter().for_each(|part| hash.bytes(part));
+        drop(hash);
         self.record(format_args!("write {offset}"), self.file.write_at(parts, offset))
     }
 

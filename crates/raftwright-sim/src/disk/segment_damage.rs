@@ -6,12 +6,12 @@
 use raftwright_core::Random;
 
 use super::file::File;
-use super::{DamageKind, DamageRecord, DamagedPart, DiskState, SimulatedDisk, lock_state};
+use super::{DamageKind, DamageRecord, DamagedPart, DiskState, SimulatedDisk, lock};
 
 impl SimulatedDisk {
     /// Removes a random segment file of the log from the simulated disk.
     pub fn remove_random_segment(&self, random: &mut Random) -> Option<DamageRecord> {
-        let mut state = lock_state(&self.0);
+        let mut state = lock(&self.0);
         let file = state.choose_used_segment(random)?;
         state.names.remove(&file);
         state.durable_names.remove(&file);
@@ -24,8 +24,8 @@ impl SimulatedDisk {
         other: &Self,
         random: &mut Random,
     ) -> Option<DamageRecord> {
-        let of_other = lock_state(&other.0).copy_random_segment(random)?;
-        let mut state = lock_state(&self.0);
+        let of_other = lock(&other.0).copy_random_segment(random)?;
+        let mut state = lock(&self.0);
         let name = state.choose_used_segment(random)?;
         let present = state.durable_names.get(&name).and_then(|number| state.files.get(number))?;
         if is_same_segment_use(present, &of_other) {

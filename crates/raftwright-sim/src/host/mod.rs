@@ -19,17 +19,15 @@ use raftwright_log::{DataDir, LockHolder, LogReader, NewIdentity, OpenError, Spa
 use raftwright_protocol::credential::{Credential, has_key};
 use raftwright_protocol::format::{FORMAT_OLDEST, newest_format};
 use raftwright_protocol::{Address, Request};
+use raftwright_server::StateMachine;
 use raftwright_server::replica::{Chunk, MachineJob, Origin};
 use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{Action, LOCAL, Member, Server};
 use raftwright_server::storage::snapshots::{SnapshotDone, SnapshotJob};
-use raftwright_store::Messages;
-
-use raftwright_server::StateMachine;
 
 use crate::disk::{FailureMode, FileContents, SimulatedDisk};
 use crate::faults::disk::record_misdirected_write;
-use crate::host::observed_store::ObservedStore;
+use crate::host::observed_store::{ObservedStore, StoreContents};
 use crate::network::{Participant, WireEnd, WireId};
 use crate::probes::Probe;
 use crate::world::World;
@@ -207,14 +205,9 @@ impl Host {
         Some(&self.process.as_ref()?.workers.as_ref()?.reader)
     }
 
-    /// Returns the text log of the state machine, if the server runs.
-    pub(crate) fn messages(&self) -> Option<Messages> {
-        Some(self.process.as_ref()?.resources.store_observer.messages())
-    }
-
-    /// Returns all keys of the state machine with their values and revisions, if the server runs.
-    pub(crate) fn values(&self) -> Option<raftwright_store::Answer> {
-        Some(self.process.as_ref()?.resources.store_observer.values())
+    /// Returns the contents of the state machine, if the server runs.
+    pub(crate) fn store_contents(&self) -> Option<StoreContents> {
+        Some(self.process.as_ref()?.resources.store_observer.contents())
     }
 
     /// Returns the server's process, unless the given start of the server has ended.

@@ -5,7 +5,7 @@
 //! with a snapshot. The checkers see the current one.
 
 use std::io::{self, Read, Write};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use raftwright_core::LogId;
@@ -18,6 +18,8 @@ use raftwright_store::{
 };
 
 use super::database::Database;
+use crate::faults::RunSettings;
+use crate::lock;
 
 /// A command that a state machine applied, with its place in the log and its response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,11 +51,11 @@ pub(crate) struct CommandSummary {
     pub checksum: u32,
 }
 
-/// State that a state machine restored from a snapshot.
+/// Contents of a state machine, for comparison.
 #[derive(Clone, Debug)]
-pub(crate) struct RestoredState {
-    /// Summaries of all commands that the snapshot covers.
-    pub trail: Vec<CommandSummary>,
+pub(crate) struct StoreContents {
+    /// Summaries of all commands that it covers.
+    pub trail: Arc<Vec<CommandSummary>>,
     /// The whole text log.
     pub messages: Messages,
     /// All keys with their values and revisions.
@@ -64,7 +66,7 @@ pub(crate) struct RestoredState {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MachineActivity {
     /// State from a snapshot, if the machine restored one.
-    pub restored: Option<Box<RestoredState>>,
+    pub restored: Option<StoreContents>,
     /// Commands that were applied after that.
     pub seen: Vec<AppliedCommand>,
 }
@@ -104,10 +106,12 @@ impl Default for StoreLimits {
 }
 
 impl StoreLimits {
-    /// Returns limits that allow a text log of up to `bytes_max` bytes.
-    pub(crate) fn with_text_bytes_max(bytes_max: u64) -> Self {
-        let limits = Limits { text_bytes_max: bytes_max, ..Limits::default() };
-        Self { size_limits: Arc::new(Mutex::new(limits)), ..Self::default() }
+    /// Returns the limits of a run in which a leader keeps this history.
+    pub(crate) fn new(settings: &RunSettings, history: Retention) -> Self {
+        let text_bytes_max = settings.text_bytes_max.unwrap_or(Limits::default().text_bytes_max);
+        let size_limits = Arc::new(Mutex::new(Limits { text_bytes_max, ..Limits::default() }));
+        let has_small_parts = settings.has_small_parts();
+        Self { is_older_program: false, size_limits, has_small_parts, history }
     }
 
     /// Restores the default size limits, also for stores that are in use.
@@ -125,7 +129,7 @@ pub(crate) struct ObservedStore {
     pub(super) database: Option<Database>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct ObservedState {
     store: Store,
     /// Summaries of all commands, from the first.
@@ -140,6 +144,14 @@ struct ObservedState {
 }
 
 impl ObservedState {
+    fn contents(&self) -> StoreContents {
+        StoreContents {
+            trail: Arc::clone(&self.trail),
+            messages: self.store.messages().clone(),
+            values: self.store.ask(&Query::Range(Range::of(Keys::prefix("")))),
+        }
+    }
+
     fn record(&mut self, at: LogId, command: Bytes, response: Bytes, time_ms: u64) {
         let seen = AppliedCommand { at, command, response, time_ms, wakes: self.wakes };
         Arc::make_mut(&mut self.trail).push(CommandSummary::of(&seen));
@@ -185,25 +197,10 @@ impl StoreObserver {
         });
     }
 
-    /// Returns the whole text log.
-    pub(crate) fn messages(&self) -> Messages {
-        self.read(|state| state.store.messages().clone())
+    /// Returns all contents of the state machine.
+    pub(crate) fn contents(&self) -> StoreContents {
+        self.read(|state| state.contents())
     }
-
-    /// Returns the summaries of all commands.
-    pub(crate) fn trail(&self) -> Arc<Vec<CommandSummary>> {
-        self.read(|state| Arc::clone(&state.trail))
-    }
-
-    /// Returns all keys with their values and revisions.
-    pub(crate) fn values(&self) -> Answer {
-        self.read(|state| state.store.ask(&query_all_keys()))
-    }
-}
-
-/// Returns the query that reads all keys.
-fn query_all_keys() -> Query {
-    Query::Range(Range::of(Keys::prefix("")))
 }
 
 impl ObservedStore {
@@ -227,14 +224,8 @@ impl ObservedStore {
     }
 
     fn new(limits: StoreLimits) -> Self {
-        let state = ObservedState {
-            store: Store::new(Limits { history: limits.history, ..Limits::default() }),
-            trail: Arc::default(),
-            alarm: 0,
-            wakes: 0,
-            restored_revision: 0,
-            activity: MachineActivity::default(),
-        };
+        let store = Store::new(Limits { history: limits.history, ..Limits::default() });
+        let state = ObservedState { store, ..ObservedState::default() };
         Self { state: Mutex::new(state), limits, database: None }
     }
 }
@@ -345,18 +336,11 @@ impl StateMachine for ObservedStore {
         let state = &mut *lock(&self.state);
         state.store.restore(from)?;
         state.restored_revision = state.store.revision();
-        let messages = state.store.messages().clone();
-        let values = state.store.ask(&query_all_keys());
-        let restored = RestoredState { trail: trail.clone(), messages, values };
-        state.activity = MachineActivity { restored: Some(Box::new(restored)), seen: Vec::new() };
         state.trail = Arc::new(trail);
+        state.activity = MachineActivity { restored: Some(state.contents()), seen: Vec::new() };
         (state.alarm, state.wakes) = (alarm, wakes);
         Ok(())
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Reads a fixed number of bytes.

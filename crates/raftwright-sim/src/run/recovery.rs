@@ -1,7 +1,6 @@
 //! The recovery phase at the end of a run: all faults end, and the cluster must recover in time.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use raftwright_core::{Index, NodeId, Term, Time};
 use raftwright_protocol::client_core::{ClientError, Op};
@@ -394,18 +393,11 @@ impl Cluster {
         let committed = committed.as_ref().map(|(at, members)| (*at, &**members));
         let state = |host: usize| {
             let replica = self.hosts[host].member()?.replica();
-            let membership = Arc::clone(replica.raft().membership());
-            let final_membership = replica.final_membership();
-            let host = &self.hosts[host];
+            let (membership, contents) =
+                (replica.raft().membership(), self.hosts[host].store_contents()?);
             let sessions = replica.machine().sessions();
             let history = (replica.machine().format(), replica.machine().digest());
-            Some((
-                (sessions, history),
-                membership,
-                final_membership,
-                host.messages()?,
-                host.values()?,
-            ))
+            Some(((sessions, history), membership, replica.final_membership(), contents))
         };
         let mut states = members.iter().map(|(host, _)| (*host, state(*host)));
         let Some((first, Some(one))) = states.next() else { return };
@@ -418,8 +410,8 @@ impl Cluster {
                 None => "whether it runs",
                 Some(other) if other.0 != one.0 => "its sessions or its format",
                 Some(other) if other.1 != one.1 || other.2 != one.2 => "its configuration",
-                Some(other) if !other.3.iter().eq(one.3.iter()) => "its messages",
-                Some(other) if other.4 != one.4 => "its values",
+                Some(other) if !other.3.messages.iter().eq(one.3.messages.iter()) => "its messages",
+                Some(other) if other.3.values != one.3.values => "its values",
                 Some(_) => return None,
             };
             Some(format!("hosts {first} and {host} have applied the same; {what} differ"))

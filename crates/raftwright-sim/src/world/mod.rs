@@ -56,8 +56,6 @@ pub(crate) struct World {
     /// Operations of clients that run inside a server, on their way there, and results on their way back.
     pub(crate) local_calls: Vec<(LocalCaller, OpId, Op)>,
     pub(crate) local_results: Vec<LocalResult>,
-    /// History that every leader keeps.
-    history: Retention,
     /// Server, client or unknown peer that acts at the moment.
     actor: Option<Participant>,
     /// Places whose next wake time may have changed.
@@ -105,8 +103,7 @@ impl World {
         let history = if settings.has_compactions { Retention::MANUAL } else { history };
         let mut checkers = Checkers::new(&settings, history);
         checkers.observer.trace = traced.then(Vec::new);
-        let store_limits =
-            settings.text_bytes_max.map(StoreLimits::with_text_bytes_max).unwrap_or_default();
+        let store_limits = StoreLimits::new(&settings, history);
         if let Some(host) = settings.byzantine {
             let text = format!(
                 "In this run, the server at {} forges some of its messages.",
@@ -129,7 +126,6 @@ impl World {
             store_limits,
             local_calls: Vec::new(),
             local_results: Vec::new(),
-            history,
             actor: None,
             touched: Vec::new(),
             random_streams: BTreeMap::new(),
@@ -142,12 +138,8 @@ impl World {
     /// Returns the limits for the state machine of a server. Size limits may differ between
     /// servers, because only those of the leader apply.
     pub(crate) fn store_limits(&self, host: usize) -> StoreLimits {
-        let own = if host % 3 == 2 { StoreLimits::default() } else { self.store_limits.clone() };
-        StoreLimits {
-            history: self.history,
-            has_small_parts: self.settings.has_small_parts(),
-            ..own
-        }
+        let own = self.store_limits.clone();
+        if host % 3 == 2 { StoreLimits { size_limits: Default::default(), ..own } } else { own }
     }
 
     /// Returns `true` if a client belongs to the user with limited rights. It is the first one.
