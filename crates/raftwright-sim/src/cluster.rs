@@ -7,7 +7,7 @@ use raftwright_protocol::Address;
 
 use crate::client::VirtualClient;
 use crate::client::watchers::Watchers;
-use crate::disk::{FailureMode, SimulatedDisk};
+use crate::disk::FailureMode;
 use crate::faults::RunSettings;
 use crate::host::{Host, Incoming, address, alternative_address, connection_id};
 use crate::network::{Participant, WireEnd, WireId};
@@ -389,9 +389,7 @@ impl Cluster {
 
     /// Checks the disks of all servers in the state in which a power cut would leave them.
     pub(crate) fn inspect_disks(&mut self) {
-        let disks: Vec<(usize, SimulatedDisk)> =
-            self.hosts.iter().map(|host| (host.index, host.sim_disk.clone())).collect();
-        self.world.checkers.check_disks(&disks);
+        self.world.checkers.check_disks(&self.hosts);
     }
 
     /// Returns the trace hash of the run so far, including all disk operations.

@@ -17,12 +17,13 @@ use crate::host::observed_store::{AppliedCommand, CommandSummary, LEASES_ENDED};
 #[derive(Debug, Default)]
 pub(super) struct AppliedCommandChecker {
     /// All commands that any state machine applied, in order.
-    commands: Vec<AppliedCommand>,
+    pub(super) commands: Vec<AppliedCommand>,
     /// Number of messages among them.
     texts: usize,
     /// Map that results from the transactions among them.
     pub(super) map: MapModel,
-    places: BTreeMap<Bytes, LogId>,
+    /// Term and index at which each command was applied.
+    pub(super) places: BTreeMap<Bytes, LogId>,
     /// Number of commands that each state machine has applied.
     machines: BTreeMap<usize, usize>,
 }
@@ -39,11 +40,6 @@ pub(super) fn is_text_message(command: &Bytes) -> bool {
 }
 
 impl AppliedCommandChecker {
-    /// Returns the number of commands that the state machines have applied.
-    pub(super) fn command_count(&self) -> usize {
-        self.commands.len()
-    }
-
     /// Returns the messages of the text log, in the order in which the state machines applied them.
     pub(super) fn messages(&self) -> impl Iterator<Item = &Bytes> {
         self.commands.iter().map(|seen| &seen.command).filter(|command| is_text_message(command))
@@ -67,11 +63,6 @@ impl AppliedCommandChecker {
             return Err(format!("host {host} goes on from commands that nobody applied so"));
         }
         Ok(())
-    }
-
-    /// Returns the term and index at which a command was applied, if it was.
-    pub(super) fn applied_at(&self, command: &Bytes) -> Option<LogId> {
-        self.places.get(command).copied()
     }
 
     /// Checks a command that a state machine applies: the others applied the same one next, and no
@@ -127,9 +118,7 @@ impl AppliedCommandChecker {
     ) -> CheckResult {
         let found = self.commands.binary_search_by_key(&at.index, |seen| seen.at.index);
         match found.ok().and_then(|place| self.commands.get(place)) {
-            Some(seen)
-                if seen.at == at && seen.command == *command && seen.response == *response =>
-            {
+            Some(seen) if (seen.at, &seen.command, &seen.response) == (at, command, response) => {
                 Ok(())
             }
             other => Err(format!("{command:?} was acknowledged at {at}, where {other:?} is")),
@@ -147,10 +136,7 @@ impl AppliedCommandChecker {
     }
 
     /// Checks that every acknowledged command was applied at the index that its client was told.
-    pub(super) fn check_nothing_lost<'a>(
-        &self,
-        acknowledged: impl Iterator<Item = (&'a Bytes, &'a LogId)>,
-    ) -> CheckResult {
+    pub(super) fn check_nothing_lost(&self, acknowledged: &BTreeMap<Bytes, LogId>) -> CheckResult {
         for (command, at) in acknowledged {
             if is_sent_once(command) && self.places.get(command) != Some(at) {
                 return Err(format!("{command:?} was acknowledged at {at} and is lost"));

@@ -62,12 +62,4 @@ impl BootstrapChecker {
         }
         Ok(())
     }
-
-    /// Checks that a server sends messages only as the member that its data directory names.
-    pub(super) fn check_sender(host: usize, id: NodeId, state: Option<&NodeState>) -> CheckResult {
-        match state {
-            Some(NodeState::Member(me)) if me.id == id => Ok(()),
-            other => Err(format!("host {host} speaks as {id}, and its disk says {other:?}")),
-        }
-    }
 }

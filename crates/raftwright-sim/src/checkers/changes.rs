@@ -20,7 +20,6 @@ pub(super) struct MembershipChangeChecker {
     requests: BTreeMap<RequestId, MembershipRequest>,
     /// Committed configurations between two changes, oldest first.
     final_memberships: Vec<(Index, Arc<Membership>)>,
-    looked_to: Index,
     /// New addresses of members that moved. The leader enters them without a client's request.
     moved: BTreeMap<NodeId, String>,
 }
@@ -44,27 +43,6 @@ enum RequestOutcome {
 }
 
 impl MembershipChangeChecker {
-    /// Checks the configurations that were committed since the last call.
-    fn check_committed_configurations(
-        &mut self,
-        committed: Vec<(Index, Arc<Membership>)>,
-        through: Index,
-    ) -> CheckResult {
-        for (at, new) in committed {
-            let is_known = at <= self.looked_to && !self.final_memberships.is_empty();
-            if is_known || new.pending_change.is_some() || new.is_joint() {
-                continue;
-            }
-            if let Some((_, old)) = self.final_memberships.last() {
-                let old = Arc::clone(old);
-                self.check_change(at, &old, &new)?;
-            }
-            self.final_memberships.push((at, new));
-        }
-        self.looked_to = through;
-        Ok(())
-    }
-
     /// Checks that the difference between two successive final configurations is one change: one
     /// that a client requested, the new address of a member that moved, or an accepted invitation.
     fn check_change(&mut self, at: Index, old: &Membership, new: &Membership) -> CheckResult {
@@ -286,11 +264,22 @@ impl Checkers {
 
     /// Checks the configurations that were committed since the last call.
     pub(super) fn check_new_configurations(&mut self) {
-        let through = Index(self.committed_count() as u64);
-        let committed =
-            self.snapshots.committed_configurations(through, self.commits.committed_entries());
-        let checked = committed
-            .and_then(|committed| self.changes.check_committed_configurations(committed, through));
+        let checked = self.follow_configurations(Index(self.committed_count() as u64));
         self.record_result("changes of members", checked);
+    }
+
+    fn follow_configurations(&mut self, through: Index) -> CheckResult {
+        for (at, new) in self.committed_configurations(through)? {
+            let last = self.changes.final_memberships.last().cloned();
+            let is_known = last.as_ref().is_some_and(|(known, _)| at <= *known);
+            if is_known || new.pending_change.is_some() || new.is_joint() {
+                continue;
+            }
+            if let Some((_, old)) = last {
+                self.changes.check_change(at, &old, &new)?;
+            }
+            self.changes.final_memberships.push((at, new));
+        }
+        Ok(())
     }
 }

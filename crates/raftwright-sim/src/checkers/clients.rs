@@ -66,7 +66,7 @@ impl Checkers {
             }
             None => HistoryPlace::Txn,
         };
-        StartedWrite { after: self.history.newest_known_index(), operation }
+        StartedWrite { after: self.history.newest, operation }
     }
 
     /// Records a command of the user with limited rights.
@@ -82,8 +82,7 @@ impl Checkers {
         match answer {
             Ok(raftwright_protocol::Answer::Read(read)) => {
                 self.probe(Probe::UserReads);
-                let checked = self.authority.check_read(read.applied);
-                self.record_result("authority", checked);
+                self.record_result("authority", self.authority.check_read(read.applied));
             }
             Ok(raftwright_protocol::Answer::Written { .. }) => self.probe(Probe::UserWrites),
             Err(Some(Reason::Denied { .. })) => self.probe(Probe::UserDenied),
@@ -143,7 +142,7 @@ impl Checkers {
             Outcome::NotApplied => Probe::NotApplied,
             Outcome::NotSent => Probe::NotSent,
         });
-        let applied = self.applied.applied_at(command);
+        let applied = self.applied.places.get(command).copied();
         let checked = self.history.check_failed_write(command, outcome, applied);
         self.record_result("certainly not applied", checked);
     }
@@ -163,7 +162,7 @@ impl Checkers {
         }
         let value = values::parse_key_read(&query)
             .map(|wish| self.values.operation_called(client, now, wish));
-        Some(StartedRead { query, after: self.history.newest_known_index(), value })
+        Some(StartedRead { query, after: self.history.newest, value })
     }
 
     /// Checks the answer to a client's read; `None` if it was refused. A refused read may have been

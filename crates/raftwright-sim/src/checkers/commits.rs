@@ -3,19 +3,19 @@
 //! Completeness: "if a log entry is committed in a given term, then that entry will be present in
 //! the logs of the leaders for all higher-numbered terms" (paper, figure 3; `LeaderCompleteness`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use raftwright_core::{Index, Membership, NodeId, Raft, Term};
 
-use super::damage::DamageChecker;
 use super::disks::{DiskLog, DiskModels, position_of};
-use super::{CheckResult, EntryDigest, NamedCheckResult};
+use super::{CheckResult, Checkers, EntryDigest, NamedCheckResult};
 
 /// Checks that an entry is committed only on the disks of a quorum, and never replaced.
 #[derive(Debug, Default)]
 pub(super) struct CommitChecker {
-    committed: Vec<EntryDigest>,
+    /// Digests of all committed entries, from index 1 on.
+    pub(super) committed: Vec<EntryDigest>,
     /// Term of the member that committed each entry first.
     committed_in: Vec<Term>,
     /// Configuration by which the newest committed entry was counted.
@@ -27,16 +27,6 @@ pub(super) struct CommitChecker {
 }
 
 impl CommitChecker {
-    /// Returns the number of committed entries.
-    pub(super) fn committed_count(&self) -> usize {
-        self.committed.len()
-    }
-
-    /// Returns the digests of all committed entries, from index 1 on.
-    pub(super) fn committed_entries(&self) -> &[EntryDigest] {
-        &self.committed
-    }
-
     /// Returns the term of the committed entry at an index; zero for index 0.
     pub(super) fn term_at(&self, index: Index) -> Term {
         let digest = index.0.checked_sub(1).and_then(|at| self.committed.get(at as usize));
@@ -129,64 +119,51 @@ impl CommitChecker {
         }
         Ok(())
     }
+}
 
+impl Checkers {
     /// Checks that the cluster has decided to remove a member that stops because it was removed.
-    pub(super) fn check_removed_member(&self, host: usize, id: NodeId) -> CheckResult {
-        let still_in = self.final_membership.as_ref().is_some_and(|(at, membership)| {
-            membership.members.contains_key(&id) && *at == Index(self.committed.len() as u64)
-        });
-        if still_in {
-            return Err(format!("host {host} leaves as {id}, which is a member"));
+    pub(crate) fn check_removed_member(&mut self, host: usize, id: NodeId) {
+        let Some((at, membership)) = &self.commits.final_membership else { return };
+        if membership.members.contains_key(&id) && at.0 == self.committed_count() as u64 {
+            self.fail("removal", format!("host {host} leaves as {id}, which is a member"));
         }
-        Ok(())
     }
 
-    /// Returns `true` if these entries are committed, and on the disks of a quorum of hosts that
-    /// `counts` accepts.
-    pub(super) fn are_on_quorum(
+    /// Returns `true` if these entries are committed, and on the disks of a quorum that contains
+    /// none of the hosts in `without`.
+    pub(crate) fn are_on_quorum_without(
         &self,
         first: Index,
         last: Index,
-        counts: &dyn Fn(usize) -> bool,
-        disks: &DiskModels,
+        without: &BTreeSet<usize>,
     ) -> bool {
-        let Some(membership) = &self.membership else { return false };
+        let Some(membership) = &self.commits.membership else { return false };
+        // A host that may have forgotten entries does not count.
+        let counts = |host| !without.contains(&host) && !self.may_forget_newest_commit(host);
         (first.0..=last.0).map(Index).all(|index| {
-            let Some(digest) = self.committed.get(position_of(index)) else { return false };
-            let holds = |id| {
-                disks.host_of(id).is_some_and(counts)
-                    && disks.durable_entry(id, index) == Some(*digest)
-            };
-            is_quorum(membership, holds)
+            let Some(digest) = self.commits.committed.get(position_of(index)) else { return false };
+            let holds = |id| self.disks.durable_entry(id, index) == Some(*digest);
+            is_quorum(membership, |id| self.host_of(id).is_some_and(counts) && holds(id))
         })
     }
 
     /// Checks that all committed entries are on the disks of a quorum, as if all machines lost
     /// their power now. A damaged disk that cannot be read counts with the entries that it
     /// confirmed, because its server sends nothing more.
-    pub(super) fn check_disks(
-        &self,
-        logs: &[(usize, DiskLog)],
-        disks: &DiskModels,
-        damage: &DamageChecker,
-    ) -> CheckResult {
-        let Some(membership) = &self.membership else { return Ok(()) };
-        for (i, digest) in self.committed.iter().enumerate() {
-            let holds = |id: NodeId| {
-                let host = disks.host_of(id);
-                let log = logs.iter().find(|(of, _)| Some(*of) == host);
-                match log {
-                    Some((_, log)) => log.entries.get(i) == Some(digest),
-                    None => {
-                        host.is_some_and(|host| damage.is_damaged(host))
-                            && disks.durable_entry(id, Index(i as u64 + 1)) == Some(*digest)
-                    }
+    pub(super) fn check_commits_on_disks(&self, logs: &BTreeMap<usize, DiskLog>) -> CheckResult {
+        let Some(membership) = &self.commits.membership else { return Ok(()) };
+        for (index, digest) in (1..).map(Index).zip(&self.commits.committed) {
+            let holds = |id, host| match logs.get(&host) {
+                Some(log) => log.entries.get(position_of(index)) == Some(digest),
+                None => {
+                    self.damage.is_damaged(host)
+                        && self.disks.durable_entry(id, index) == Some(*digest)
                 }
             };
-            if !is_quorum(membership, holds) {
+            if !is_quorum(membership, |id| self.host_of(id).is_some_and(|host| holds(id, host))) {
                 return Err(format!(
-                    "entry {} is committed and not on the disks of a quorum of {membership}",
-                    i + 1
+                    "entry {index} is committed and not on the disks of a quorum of {membership}"
                 ));
             }
         }

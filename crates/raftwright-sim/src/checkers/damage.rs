@@ -296,21 +296,6 @@ impl Checkers {
         self.damage.first_forgettable_entry(host).is_some()
     }
 
-    /// Returns `true` if these entries are committed, and on the disks of a quorum that contains
-    /// none of the hosts in `without`.
-    pub(crate) fn are_on_quorum_without(
-        &self,
-        first: Index,
-        last: Index,
-        without: &BTreeSet<usize>,
-    ) -> bool {
-        // A host that may have forgotten entries does not count.
-        let sure = |host: usize| {
-            !without.contains(&host) && self.damage.first_forgettable_entry(host).is_none()
-        };
-        self.commits.are_on_quorum(first, last, &sure, &self.disks)
-    }
-
     /// Records that a client's write was refused because the disk is full.
     pub(crate) fn write_refused_disk_full(&mut self) {
         self.probe(Probe::RefusedDiskFull);

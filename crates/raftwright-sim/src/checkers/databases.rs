@@ -1,29 +1,22 @@
 //! Checks the databases of state machines on disk. One never has an entry that is not durable in the log beside it.
 //! What a start or a leader's snapshot puts into it is checked like every restored state.
 
-use std::collections::BTreeMap;
-
 use raftwright_core::LogId;
 
 use super::Checkers;
-use super::disks::position_of;
-use crate::disk::{FileContents, SimulatedDisk};
+use crate::disk::SimulatedDisk;
 use crate::host::database::{DATABASE, entry_in_database};
-
-/// The database of each server as it was seen last: its file, and the last entry that is durable in it.
-#[derive(Debug, Default)]
-pub(super) struct Databases(BTreeMap<usize, (FileContents, LogId)>);
 
 impl Checkers {
     /// Returns the last entry that is durable in a server's database; `0@0` if it has none.
     pub(crate) fn entry_in_database(&self, host: usize) -> LogId {
-        self.databases.0.get(&host).map_or_else(LogId::default, |(_, at)| *at)
+        self.databases.get(&host).map_or_else(LogId::default, |(_, at)| *at)
     }
 
     /// Reads a server's database again. Returns `true` if it has changed.
     pub(crate) fn look_at_database(&mut self, host: usize, sim_disk: &SimulatedDisk) -> bool {
         let durable = sim_disk.durable_files(|name| name == DATABASE);
-        let (seen, at) = self.databases.0.entry(host).or_default();
+        let (seen, at) = self.databases.entry(host).or_default();
         if seen.is_same(&durable) {
             return false;
         }
@@ -37,9 +30,7 @@ impl Checkers {
             return false;
         }
         let at = self.entry_in_database(host);
-        let logged =
-            self.disks.model_of(host).and_then(|log| log.durable.get(position_of(at.index)));
-        if logged.map(|digest| digest.term) != Some(at.term) && !self.damage.is_damaged(host) {
+        if !self.disks.is_durable(host, at) && !self.damage.is_damaged(host) {
             let what = format!("host {host} has committed {at}, which is not durable in its log");
             self.fail("snapshot in place of log", what);
         }

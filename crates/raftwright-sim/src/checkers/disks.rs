@@ -47,9 +47,6 @@ pub(super) struct DiskModel {
     pub(super) state: Option<NodeState>,
 }
 
-/// Entry that was given to a log, after the term of the entry before it.
-type PlacedEntry = (Term, Entry);
-
 impl DiskModels {
     /// Returns the id of the member that runs on a host, or zero.
     pub(super) fn id_of(&self, host: usize) -> NodeId {
@@ -65,6 +62,12 @@ impl DiskModels {
     pub(super) fn durable_entry(&self, id: NodeId, index: Index) -> Option<EntryDigest> {
         let model = self.models.get(self.hosts.get(&id)?)?;
         model.durable.get(position_of(index)).copied()
+    }
+
+    /// Returns `true` if a server's disk certainly holds this entry.
+    pub(super) fn is_durable(&self, host: usize, at: LogId) -> bool {
+        let held = self.models.get(&host).and_then(|log| log.durable.get(position_of(at.index)));
+        held.is_some_and(|digest| digest.term == at.term)
     }
 
     /// Returns the id of the last entry that a server gave to its log.
@@ -104,13 +107,13 @@ impl DiskModels {
     }
 
     /// Records a write that a server submitted to its log. After a reset, the log begins with the
-    /// committed entries that a snapshot replaces.
+    /// committed entries that a snapshot replaces. Returns each entry after the term of the one before it.
     pub(super) fn write_submitted(
         &mut self,
         host: usize,
         write: &Write,
         committed: &[EntryDigest],
-    ) -> Result<Vec<PlacedEntry>, String> {
+    ) -> CheckResult<Vec<(Term, Entry)>> {
         let model = self.models.entry(host).or_default();
         if let Some(at) = write.reset {
             model.handed = committed_through(at, committed)?;
@@ -122,7 +125,22 @@ impl DiskModels {
         if write.first.0 <= held && write.truncate_from.is_none() && write.count > 0 {
             return Err(format!("entry {} is written again without a cut", write.first));
         }
-        model.append_write(write)
+        if let Some(from) = write.truncate_from {
+            model.handed.truncate(position_of(from));
+        }
+        let mut placed = Vec::new();
+        for entry in decode_slices(&write.entries)? {
+            let before = model.handed.last().map_or(Term(0), |digest| digest.term);
+            if entry.index.0 != model.handed.len() as u64 + 1 {
+                return Err(format!("entry {} is written out of place", entry.index));
+            }
+            model.handed.push(digest_of(&entry));
+            placed.push((before, entry));
+        }
+        if placed.len() as u64 != write.count {
+            return Err(format!("{} entries are called {}", placed.len(), write.count));
+        }
+        Ok(placed)
     }
 
     /// Records writes that the log confirmed as durable.
@@ -214,12 +232,10 @@ impl DiskModels {
     ) -> CheckResult {
         let Some(model) = self.models.get(&host) else { return Ok(()) };
         let promised = forgets.map_or(model.durable.len(), position_of).max(log.entries.len());
-        for (i, digest) in model.durable.iter().enumerate().take(promised) {
-            let found = log.entries.get(i);
-            if found != Some(digest) {
+        for (index, digest) in (1..).zip(&model.durable).take(promised) {
+            if log.entries.get(index - 1) != Some(digest) {
                 return Err(format!(
-                    "host {host} confirmed entry {} and its disk does not hold it",
-                    i + 1
+                    "host {host} confirmed entry {index} and its disk does not hold it"
                 ));
             }
         }
@@ -253,28 +269,6 @@ impl DiskModels {
             return Err(format!("host {host} confirmed {held}, and its disk holds {now}"));
         }
         Ok(())
-    }
-}
-
-impl DiskModel {
-    /// Adds the entries of a submitted write. Returns each with the term of the entry before it.
-    fn append_write(&mut self, write: &Write) -> Result<Vec<PlacedEntry>, String> {
-        if let Some(from) = write.truncate_from {
-            self.handed.truncate(position_of(from));
-        }
-        let mut placed = Vec::new();
-        for entry in decode_slices(&write.entries)? {
-            let before = self.handed.last().map_or(Term(0), |digest| digest.term);
-            if entry.index.0 != self.handed.len() as u64 + 1 {
-                return Err(format!("entry {} is written out of place", entry.index));
-            }
-            self.handed.push(digest_of(&entry));
-            placed.push((before, entry));
-        }
-        if placed.len() as u64 != write.count {
-            return Err(format!("{} entries are called {}", placed.len(), write.count));
-        }
-        Ok(placed)
     }
 }
 

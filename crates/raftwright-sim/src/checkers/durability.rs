@@ -3,43 +3,15 @@
 //! before they are acknowledged (paper, figure 2: "updated on stable storage before responding to
 //! RPCs").
 
-use std::collections::BTreeMap;
+use raftwright_core::{AppendResult, Message, NodeId, Raft, Term};
 
-use raftwright_core::{AppendResult, Index, Message, NodeId, Raft, Term};
-
-use super::disks::{DiskModels, position_of};
-use super::{CheckResult, EntryDigest};
-
-/// Log of each leader when it was elected. Followers may acknowledge only these entries and those
-/// of the leader's own term.
-#[derive(Debug, Default)]
-pub(super) struct ElectedLogs {
-    leaders: BTreeMap<Term, Vec<EntryDigest>>,
-}
-
-impl ElectedLogs {
-    /// Records the log that a leader had when it was elected.
-    pub(super) fn leader_elected(&mut self, host: usize, term: Term, disks: &DiskModels) {
-        let log = disks.model_of(host).map(|model| model.handed.clone());
-        self.leaders.insert(term, log.unwrap_or_default());
-    }
-
-    /// Returns `true` if the leader of a term has the same entry in its log: rule R3, and
-    /// rejections never count (CCF's "commit on NACK").
-    fn is_in_leader_log(&self, term: Term, index: Index, digest: EntryDigest) -> bool {
-        digest.term == term
-            || self
-                .leaders
-                .get(&term)
-                .is_none_or(|log| log.get(position_of(index)) == Some(&digest))
-    }
-}
+use super::disks::position_of;
+use super::{CheckResult, Checkers};
 
 /// Checks that everything that a message promises is on its sender's disk: term, vote and
 /// acknowledged entries.
 pub(super) fn check_durable_before_sent(
-    elected_logs: &ElectedLogs,
-    disks: &DiskModels,
+    Checkers { disks, elected_logs, .. }: &Checkers,
     host: usize,
     to: NodeId,
     message: &Message,
@@ -57,8 +29,7 @@ pub(super) fn check_durable_before_sent(
                 return Err(format!("{me} asks for votes in term {term} and its disk has {held}"));
             }
             let last = request.last_log_id;
-            let on_disk = model.durable.get(position_of(last.index)).map(|digest| digest.term);
-            if last.index.0 > 0 && on_disk != Some(last.term) {
+            if last.index.0 > 0 && !disks.is_durable(host, last) {
                 return Err(format!("{me} offers a log up to {last} that its disk does not have"));
             }
         }
@@ -77,7 +48,9 @@ pub(super) fn check_durable_before_sent(
                 else {
                     return Err(format!("{me} acknowledges {index}, which its disk does not have"));
                 };
-                if !elected_logs.is_in_leader_log(term, index, *on_disk) {
+                // The leader must have the same entry: rule R3, and rejections never count (CCF's "commit on NACK").
+                let differs = |log: &Vec<_>| log.get(at) != Some(on_disk);
+                if on_disk.term != term && elected_logs.get(&term).is_some_and(differs) {
                     return Err(format!("{me} acknowledges {index}, which is not {to}'s entry"));
                 }
             }

@@ -1,28 +1,26 @@
 //! Checks that compare all servers: of their disks during a run, and of everything at its end.
 
+use std::collections::BTreeMap;
+
 use raftwright_core::{Index, Time};
 
 use super::{Checkers, disks};
-use crate::disk::SimulatedDisk;
+use crate::host::Host;
 use crate::probes::Probe;
 
 impl Checkers {
     /// Checks all disks as if the power were cut now: committed entries must be on the disks of a
     /// quorum.
-    pub(crate) fn check_disks(&mut self, disks: &[(usize, SimulatedDisk)]) {
-        let mut logs = Vec::new();
-        for (host, sim_disk) in disks {
+    pub(crate) fn check_disks(&mut self, hosts: &[Host]) {
+        let mut logs = BTreeMap::new();
+        for Host { index: host, sim_disk, .. } in hosts {
             self.check_snapshots_on_disk(*host, sim_disk);
-            match disks::read_log(sim_disk, self.commits.committed_entries()) {
+            match disks::read_log(sim_disk, &self.commits.committed) {
                 Ok(None) => {}
                 Ok(Some(log)) => {
-                    let checked = self.disks.check_log(
-                        *host,
-                        &log,
-                        self.damage.first_forgettable_entry(*host),
-                    );
-                    self.record_result("kept on disk", checked);
-                    logs.push((*host, log));
+                    let forgets = self.damage.first_forgettable_entry(*host);
+                    self.record_result("kept on disk", self.disks.check_log(*host, &log, forgets));
+                    logs.insert(*host, log);
                 }
                 Err(disks::LogError::Refused(error)) => {
                     match self.damage.check_open_error(*host, &error) {
@@ -35,29 +33,23 @@ impl Checkers {
                 }
             }
         }
-        let checked = self.commits.check_disks(&logs, &self.disks, &self.damage);
-        self.record_result("nothing committed is lost", checked);
+        self.record_result("nothing committed is lost", self.check_commits_on_disks(&logs));
     }
 
     /// Runs the final checks, when all servers agree: each must have printed every line up to its
     /// applied index.
     pub(crate) fn check_final_state(&mut self, now: Time, hosts: &[(usize, Index)]) {
         for (host, applied) in hosts {
-            let checked = self.printed_lines.check_all_printed(*host, *applied);
-            self.record_result("shown once", checked);
+            self.record_result("shown once", self.printed_lines.check_all_printed(*host, *applied));
             let checked = self.applied.check_all_applied(*host, *applied);
             self.record_result("state machine safety", checked);
         }
         self.check_new_configurations();
-        let checked = self.applied.check_nothing_lost(self.history.acknowledged_writes());
+        let checked = self.applied.check_nothing_lost(&self.history.acknowledged);
         self.record_result("nothing acknowledged is lost", checked);
-        let messages = self.message_history.check_linearizable(
-            now,
-            self.printed_lines.lines(),
-            self.applied.messages(),
-        );
-        self.record_result("linearizability", messages);
-        let checked = self.values.check_linearizable();
+        let (lines, messages) = (&self.printed_lines.lines, self.applied.messages());
+        let checked = self.message_history.check_linearizable(now, lines, messages);
         self.record_result("linearizability", checked);
+        self.record_result("linearizability", self.values.check_linearizable());
     }
 }

@@ -16,31 +16,18 @@ use crate::host::observed_store::AppliedCommand;
 /// Checks that the answers to clients about their writes do not contradict each other or the log.
 #[derive(Debug, Default)]
 pub(super) struct AnswerChecker {
-    acknowledged: BTreeMap<Bytes, LogId>,
-    places: BTreeSet<Index>,
+    pub(super) acknowledged: BTreeMap<Bytes, LogId>,
+    /// Indexes of all acknowledged writes.
+    pub(super) places: BTreeSet<Index>,
     refused: BTreeSet<Bytes>,
-    newest: Index,
+    /// Highest log index that any client was told.
+    pub(super) newest: Index,
 }
 
 impl AnswerChecker {
-    /// Returns the number of acknowledged writes.
-    pub(super) fn acknowledged_count(&self) -> usize {
-        self.places.len()
-    }
-
-    /// Returns the highest log index that any client was told.
-    pub(super) const fn newest_known_index(&self) -> Index {
-        self.newest
-    }
-
     /// Records that a client was told the state after this log entry.
     pub(super) fn index_reported(&mut self, at: Index) {
         self.newest = self.newest.max(at);
-    }
-
-    /// Returns all acknowledged writes, each with its term and index.
-    pub(super) fn acknowledged_writes(&self) -> impl Iterator<Item = (&Bytes, &LogId)> {
-        self.acknowledged.iter()
     }
 
     /// Checks that an acknowledged write has an index of its own, after all entries that clients

@@ -21,13 +21,8 @@ pub(super) struct LogMatching {
 impl LogMatching {
     /// Checks that all entries with this index and term have the same content, and that the entries
     /// before them are of the same term, `before`.
-    pub(super) fn check_entry(
-        &mut self,
-        at: Index,
-        before: Term,
-        digest: EntryDigest,
-    ) -> CheckResult {
-        let id = LogId { term: digest.term, index: at };
+    pub(super) fn check_entry(&mut self, entry: &Entry, before: Term) -> CheckResult {
+        let (id, digest) = (LogId { term: entry.term, index: entry.index }, digest_of(entry));
         let (known_before, checksum) = *self.entries.entry(id).or_insert((before, digest.checksum));
         if checksum != digest.checksum {
             return Err(format!("two different entries are both {id}"));
@@ -50,7 +45,7 @@ impl LogMatching {
             if entry.index != before.index.next() {
                 return Err(format!("{} is sent right after {before}", entry.index));
             }
-            self.check_entry(entry.index, before.term, digest_of(&entry))?;
+            self.check_entry(&entry, before.term)?;
             before = LogId { term: entry.term, index: entry.index };
         }
         let last = Index(append.prev_log_id.index.0 + append.entries.len() as u64);

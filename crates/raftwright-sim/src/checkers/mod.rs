@@ -30,7 +30,7 @@ mod votes;
 mod waiting_requests;
 mod watches;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, Message, NodeId, Raft, Snapshot, Term, Time};
@@ -40,7 +40,7 @@ use raftwright_protocol::wire::{Frame, PeerContent, PeerMessage};
 use raftwright_server::replica::{Origin, Replica, initial_membership};
 use raftwright_store::Retention;
 
-use crate::disk::SimulatedDisk;
+use crate::disk::{FileContents, SimulatedDisk};
 use crate::faults::RunSettings;
 use crate::host::observed_store::MachineActivity;
 use crate::network::byzantine::KnownCommit;
@@ -59,11 +59,15 @@ pub(crate) struct Checkers {
     violation: Option<Violation>,
     disks: disks::DiskModels,
     damage: damage::DamageChecker,
-    databases: databases::Databases,
-    elected_logs: durability::ElectedLogs,
+    /// The database of each server as it was seen last: its file, and the last entry that is durable in it.
+    databases: BTreeMap<usize, (FileContents, LogId)>,
+    /// Log of each leader when it was elected. Followers may acknowledge only these entries and those
+    /// of the leader's own term.
+    elected_logs: BTreeMap<Term, Vec<EntryDigest>>,
     log_matching: log_matching::LogMatching,
     elections: elections::ElectionChecker,
-    pre_votes: pre_votes::PreVoteChecker,
+    /// Members that granted a pre-vote, by term and candidate.
+    pre_votes: BTreeMap<(Term, NodeId), BTreeSet<NodeId>>,
     votes: votes::VoteChecker,
     leadership: leadership::LeadershipChecker,
     bootstrap: bootstrap::BootstrapChecker,
@@ -151,7 +155,7 @@ impl Checkers {
 
     /// Returns the number of log entries that are known to be committed.
     pub(crate) fn committed_count(&self) -> usize {
-        self.commits.committed_count()
+        self.commits.committed.len()
     }
 
     /// Returns the last entry that a member knows to be committed, and the one before it. The
@@ -164,25 +168,13 @@ impl Checkers {
 
     /// Returns the last start of each peer that a member has certainly seen.
     pub(crate) fn peer_starts_known_to(&self, host: usize) -> Vec<PeerBoot> {
-        self.disks
-            .model_of(host)
-            .into_iter()
-            .flat_map(|model| model.seen.values().copied())
-            .collect()
-    }
-
-    /// Checks an alarm: a member reports a message that no correct member sends. It is a violation
-    /// unless the simulator sent such a message.
-    pub(crate) fn check_alarm(&mut self, what: String, expected: bool) {
-        self.probe(Probe::Alarm);
-        if !expected {
-            self.fail("alarm", what);
-        }
+        let model = self.disks.model_of(host);
+        model.map(|model| model.seen.values().copied().collect()).unwrap_or_default()
     }
 
     /// Returns the number of acknowledged writes.
     pub(crate) fn acknowledged_count(&self) -> usize {
-        self.history.acknowledged_count()
+        self.history.places.len()
     }
 
     /// Records a violation if a check failed.
@@ -223,12 +215,7 @@ impl Checkers {
         let id = me.id;
         let stands_for = base.map_or(Index(0), |base| base.at.index);
         let state = NodeState::Member(me.clone());
-        let held = match disks::read_opened_log(
-            log,
-            state,
-            stands_for,
-            self.commits.committed_entries(),
-        ) {
+        let held = match disks::read_opened_log(log, state, stands_for, &self.commits.committed) {
             Ok(held) => held,
             // The entries were copied into a new segment, and damaged there.
             Err(disks::LogError::Corrupt(error)) => return self.check_read_error(host, &error),
@@ -240,12 +227,10 @@ impl Checkers {
         self.record_result("kept on disk", checked);
         if log.recovered.last_index < Index(promised) {
             self.probe(Probe::NewestForgotten);
-            let checked = self.damage.check_forgotten_commit(host);
-            self.record_result("damage", checked);
+            self.record_result("damage", self.damage.check_forgotten_commit(host));
         }
         self.damage.newest_commit_proven(host);
-        let below =
-            self.snapshots.committed_configurations(stands_for, self.commits.committed_entries());
+        let below = self.committed_configurations(stands_for);
         match below.and_then(|below| disks::configurations_in(below, log)) {
             Ok(found) => self.memberships.member_started(host, found),
             Err(what) => self.fail("recovery", what),
@@ -257,12 +242,6 @@ impl Checkers {
         self.probe(if dark { Probe::PowerLost } else { Probe::ProcessEnded });
         self.observer.record_stop(host, dark);
         self.printed_lines.process_stopped(host, dark);
-    }
-
-    /// Checks that a member that stops because it was removed is really no longer a member.
-    pub(crate) fn check_removed_member(&mut self, host: usize, id: NodeId) {
-        let checked = self.commits.check_removed_member(host, id);
-        self.record_result("removal", checked);
     }
 
     /// Records that a server starts an empty state machine; `lost` if the server does not know
@@ -321,14 +300,14 @@ impl Checkers {
         self.record_result("one change at a time", checked);
         self.probe_if(write.truncate_from.is_some(), Probe::EntriesReplaced);
         self.observer.record_log_write(host, write);
-        match self.disks.write_submitted(host, write, self.commits.committed_entries()) {
+        match self.disks.write_submitted(host, write, &self.commits.committed) {
             Ok(entries) => {
-                for (before, entry) in &entries {
-                    let digest = log_matching::digest_of(entry);
-                    let checked = self.log_matching.check_entry(entry.index, *before, digest);
+                for (before, entry) in entries {
+                    let checked = self.log_matching.check_entry(&entry, before);
                     self.record_result("log matching", checked);
+                    let id = LogId { term: entry.term, index: entry.index };
+                    self.snapshots.entries.insert(id, entry);
                 }
-                self.snapshots.add_entries(entries.into_iter().map(|(_, entry)| entry));
             }
             Err(what) => self.fail("log continuity", what),
         }
@@ -339,7 +318,7 @@ impl Checkers {
     fn log_replaced(&mut self, host: usize, at: LogId) {
         self.probe(Probe::LogAnew);
         self.check_compaction(host, at);
-        match self.snapshots.committed_configurations(at.index, self.commits.committed_entries()) {
+        match self.committed_configurations(at.index) {
             Ok(below) => self.memberships.member_started(host, below),
             Err(what) => self.fail("snapshots agree", what),
         }
@@ -349,7 +328,7 @@ impl Checkers {
     pub(crate) fn writes_persisted(&mut self, host: usize, writes: &[Write]) {
         self.leadership.writes_persisted(host, writes);
         self.observer.record_durable_writes(writes);
-        let checked = self.disks.writes_persisted(host, writes, self.commits.committed_entries());
+        let checked = self.disks.writes_persisted(host, writes, &self.commits.committed);
         self.record_result("log continuity", checked);
         self.damage.newest_commit_proven(host);
     }
@@ -357,7 +336,7 @@ impl Checkers {
     /// Records writes that a server's log began and never confirmed.
     pub(crate) fn writes_interrupted(&mut self, host: usize, writes: &[Write]) {
         self.probe_if(!writes.is_empty(), Probe::WriteUnconfirmed);
-        self.disks.writes_interrupted(host, writes, self.commits.committed_entries());
+        self.disks.writes_interrupted(host, writes, &self.commits.committed);
     }
 
     /// Checks the identity that a server reads in its data directory.
@@ -395,26 +374,20 @@ impl Checkers {
         raft: &Raft,
     ) {
         let state = self.disks.model_of(host).and_then(|model| model.state.as_ref());
-        let checked = bootstrap::BootstrapChecker::check_sender(host, raft.id(), state);
-        self.record_result("bootstrap", checked);
+        // A server sends messages only as the member that its data directory names.
+        if !matches!(state, Some(NodeState::Member(me)) if me.id == raft.id()) {
+            let what = format!("host {host} speaks as {}, and its disk says {state:?}", raft.id());
+            self.fail("bootstrap", what);
+        }
         self.observer.record_message(message);
-        let checked = durability::check_durable_before_sent(
-            &self.elected_logs,
-            &self.disks,
-            host,
-            to,
-            message,
-        );
+        let checked = durability::check_durable_before_sent(self, host, to, message);
         self.record_result("durable before sent", checked);
         let checked = durability::check_new_member_committed(to, message, raft);
         self.record_result("new member committed", checked);
         let from = self.disks.id_of(host);
         let checked = self.votes.check_granted_pre_vote(host, to, message, raft);
         self.record_result("votes look at logs", checked);
-        let (byzantine, disks) = (self.byzantine, &self.disks);
-        let lies = |id| byzantine.is_some() && disks.host_of(id) == byzantine;
-        let obeyed = self.memberships.used_configuration(host).unwrap_or_else(|| raft.membership());
-        let checked = self.pre_votes.check_sent_message(from, to, message, lies, obeyed);
+        let checked = self.check_pre_votes(host, to, message, raft);
         self.record_result("pre-vote", checked);
         let checked = self.elections.check_vote(from, to, message);
         self.record_result("election safety", checked);
@@ -425,7 +398,8 @@ impl Checkers {
     /// Checks a member that becomes leader.
     pub(crate) fn check_new_leader(&mut self, host: usize, term: Term, raft: &Raft) {
         self.probe(Probe::LeaderElected);
-        self.elected_logs.leader_elected(host, term, &self.disks);
+        let log = self.disks.model_of(host).map(|model| model.handed.clone());
+        self.elected_logs.insert(term, log.unwrap_or_default());
         self.leadership.leader_elected(host, term, self.now);
         let checked = self.elections.check_new_leader(self.disks.id_of(host), term, raft);
         self.record_result("election safety", checked);
@@ -471,12 +445,11 @@ impl Checkers {
         for seen in activity.seen {
             let checked = self.authority.check_applied_command(seen.at.index, &seen.command);
             self.record_result("authority", checked);
-            let checked = self.history.check_applied_command(&seen);
-            self.record_result("certainly not applied", checked);
-            let known = self.applied.command_count();
+            self.record_result("certainly not applied", self.history.check_applied_command(&seen));
+            let known = self.applied.commands.len();
             let checked = self.applied.check_applied_command(host, &seen);
             self.record_named_result(checked);
-            if self.applied.command_count() > known {
+            if self.applied.commands.len() > known {
                 self.check_leases(&seen);
             }
         }

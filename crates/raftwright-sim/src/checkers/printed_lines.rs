@@ -11,7 +11,8 @@ use super::CheckResult;
 /// Checks that every server prints the same line for an entry, once and in order.
 #[derive(Debug, Default)]
 pub(super) struct PrintedLineChecker {
-    lines: BTreeMap<Index, Vec<u8>>,
+    /// The line that servers printed for each log entry.
+    pub(super) lines: BTreeMap<Index, Vec<u8>>,
     servers: BTreeMap<usize, ServerLines>,
 }
 
@@ -31,11 +32,6 @@ struct ServerLines {
 }
 
 impl PrintedLineChecker {
-    /// Returns the line that servers printed for each log entry.
-    pub(super) const fn lines(&self) -> &BTreeMap<Index, Vec<u8>> {
-        &self.lines
-    }
-
     /// Records that a server's process ended, which may lose one line; `dark` if its machine lost
     /// its power.
     pub(super) fn process_stopped(&mut self, host: usize, dark: bool) {

@@ -17,7 +17,7 @@ use raftwright_server::replica::{Machine, Replica};
 use raftwright_server::sessions::Sessions;
 
 use super::disks::position_of;
-use super::{CheckResult, Checkers, EntryDigest, disks};
+use super::{CheckResult, Checkers, disks};
 use crate::disk::{FileContents, SimulatedDisk};
 use crate::host::NEWEST_FORMAT;
 use crate::host::database::DATABASE;
@@ -32,7 +32,7 @@ pub(super) struct SnapshotChecker {
     /// Sessions with which every state machine begins.
     pub(super) sessions: Sessions,
     /// Every entry that was ever given to a log.
-    entries: BTreeMap<LogId, Entry>,
+    pub(super) entries: BTreeMap<LogId, Entry>,
     /// Committed configurations up to `looked_to`, the initial members' first.
     memberships: Vec<(Index, Arc<Membership>)>,
     looked_to: Index,
@@ -92,18 +92,14 @@ impl SnapshotChecker {
             self.initial_members = initial_members;
         }
     }
+}
 
-    /// Stores entries that were given to any log.
-    pub(super) fn add_entries(&mut self, entries: impl Iterator<Item = Entry>) {
-        self.entries
-            .extend(entries.map(|entry| (LogId { term: entry.term, index: entry.index }, entry)));
-    }
-
+impl Checkers {
     /// Returns the committed entry at an index.
-    fn committed_entry(&self, index: Index, committed: &[EntryDigest]) -> CheckResult<&Entry> {
-        let digest = committed.get(position_of(index));
+    fn committed_entry(&self, index: Index) -> CheckResult<&Entry> {
+        let digest = self.commits.committed.get(position_of(index));
         let id = digest.map(|digest| LogId { term: digest.term, index });
-        let entry = id.and_then(|id| self.entries.get(&id));
+        let entry = id.and_then(|id| self.snapshots.entries.get(&id));
         entry.ok_or_else(|| format!("nobody committed an entry {index}"))
     }
 
@@ -111,60 +107,53 @@ impl SnapshotChecker {
     pub(super) fn committed_configurations(
         &mut self,
         through: Index,
-        committed: &[EntryDigest],
     ) -> CheckResult<Vec<(Index, Arc<Membership>)>> {
-        while self.looked_to < through {
-            let index = self.looked_to.next();
-            let entry = self.committed_entry(index, committed)?;
+        while self.snapshots.looked_to < through {
+            let index = self.snapshots.looked_to.next();
+            let entry = self.committed_entry(index)?;
             if entry.kind == Kind::MEMBERSHIP {
                 let found = decode_membership(&entry.payload).map_err(|error| error.to_string())?;
-                self.memberships.push((index, Arc::new(found)));
+                self.snapshots.memberships.push((index, Arc::new(found)));
             }
-            self.looked_to = index;
+            self.snapshots.looked_to = index;
         }
-        let found = self.memberships.iter().filter(|(index, _)| *index <= through);
+        let found = self.snapshots.memberships.iter().filter(|(index, _)| *index <= through);
         Ok(found.cloned().collect())
     }
 
     /// Returns the state that a correct snapshot at this entry contains.
-    fn expected_state(
-        &mut self,
-        at: LogId,
-        committed: &[EntryDigest],
-    ) -> CheckResult<&ExpectedState> {
-        if committed.get(position_of(at.index)).map(|digest| digest.term) != Some(at.term) {
+    fn expected_state(&mut self, at: LogId) -> CheckResult<&ExpectedState> {
+        let committed = self.commits.committed.get(position_of(at.index));
+        if committed.map(|digest| digest.term) != Some(at.term) {
             return Err(format!("a snapshot stands for {at}, which nobody committed"));
         }
-        if !self.states.contains_key(&at) {
-            let state = self.compute_expected_state(at, committed)?;
-            self.states.insert(at, state);
+        if !self.snapshots.states.contains_key(&at) {
+            let state = self.compute_expected_state(at)?;
+            self.snapshots.states.insert(at, state);
         }
-        self.states.get(&at).ok_or_else(|| "there is no state".into())
+        self.snapshots.states.get(&at).ok_or_else(|| "there is no state".into())
     }
 
     /// Computes the expected state at an entry with a separate state machine that applies all
     /// committed entries.
-    fn compute_expected_state(
-        &mut self,
-        at: LogId,
-        committed: &[EntryDigest],
-    ) -> CheckResult<ExpectedState> {
-        let reference = self.reference.take();
+    fn compute_expected_state(&mut self, at: LogId) -> CheckResult<ExpectedState> {
+        let reference = self.snapshots.reference.take();
         let usable = reference.filter(|(machine, _)| machine.applied() <= at.index);
         let (mut machine, observer) = usable.unwrap_or_else(|| {
             let (store, observer) = ObservedStore::hosted(StoreLimits::default());
             // Its lines are not needed.
             let shown = Index(u64::MAX);
-            let machine = Machine::new(Box::new(store), shown, self.initial_members.clone())
-                .with_newest_format(NEWEST_FORMAT);
-            (machine.with_sessions(self.sessions.clone()), observer)
+            let machine =
+                Machine::new(Box::new(store), shown, self.snapshots.initial_members.clone())
+                    .with_newest_format(NEWEST_FORMAT);
+            (machine.with_sessions(self.snapshots.sessions.clone()), observer)
         });
         while machine.applied() < at.index {
-            let entry = self.committed_entry(machine.applied().next(), committed)?;
+            let entry = self.committed_entry(machine.applied().next())?;
             let applied = machine.apply_entry(entry, &mut Output::default());
             drop(applied.map_err(|why| why.to_string())?);
         }
-        let membership = self.committed_configurations(at.index, committed)?.pop();
+        let membership = self.committed_configurations(at.index)?.pop();
         let (index, final_membership) = machine.final_membership();
         let state = ExpectedState {
             sessions: machine.sessions().clone(),
@@ -173,19 +162,14 @@ impl SnapshotChecker {
             store: observer.contents(),
         };
         drop(observer.take_activity());
-        self.reference = Some((machine, observer));
+        self.snapshots.reference = Some((machine, observer));
         Ok(state)
     }
 
     /// Checks the sessions and the configuration of a machine that continues from a snapshot.
-    fn check_restored_machine(
-        &mut self,
-        machine: &Machine,
-        base: &Snapshot,
-        committed: &[EntryDigest],
-    ) -> CheckResult {
+    fn compare_restored_machine(&mut self, machine: &Machine, base: &Snapshot) -> CheckResult {
         let (at, (index, final_membership)) = (base.at, machine.final_membership());
-        let right = self.expected_state(at, committed)?;
+        let right = self.expected_state(at)?;
         let what = if *machine.sessions() != right.sessions {
             "sessions"
         } else if (index, final_membership) != (right.final_membership.0, &right.final_membership.1)
@@ -202,13 +186,8 @@ impl SnapshotChecker {
     }
 
     /// Checks the contents of the state machine that was restored from a snapshot.
-    fn check_restored_store(
-        &mut self,
-        restored: &StoreContents,
-        at: LogId,
-        committed: &[EntryDigest],
-    ) -> CheckResult {
-        let right = &self.expected_state(at, committed)?.store;
+    fn compare_restored_store(&mut self, restored: &StoreContents, at: LogId) -> CheckResult {
+        let right = &self.expected_state(at)?.store;
         let what = if restored.trail != right.trail {
             "commands"
         } else if !restored.messages.iter().eq(right.messages.iter()) {
@@ -221,14 +200,24 @@ impl SnapshotChecker {
         Err(format!("the snapshot of {at} has other {what} than were agreed on"))
     }
 
-    /// Returns the snapshots that a power cut would leave on a disk, and descriptions of the
-    /// damaged ones. Does not read the log.
-    fn read_snapshots(
-        &mut self,
-        host: usize,
-        sim_disk: &SimulatedDisk,
-    ) -> (Vec<SnapshotInfo>, Vec<String>) {
-        let server = self.servers.entry(host).or_default();
+    /// Checks that the snapshots on a disk are the same as on all others.
+    fn check_same_on_all_disks(&mut self, host: usize, found: &[SnapshotInfo]) -> CheckResult {
+        for info in found {
+            self.expected_state(info.id)?;
+            let known = self.snapshots.files.entry(info.id).or_insert(*info);
+            if known != info {
+                return Err(format!("host {host} has {info:?}, and others have {known:?}"));
+            }
+        }
+        let newest = found.iter().map(|info| info.id).max_by_key(|id| id.index);
+        self.snapshots.servers.entry(host).or_default().newest = newest.unwrap_or_default();
+        Ok(())
+    }
+
+    /// Checks the snapshots that a power cut would leave on a server's disk. Called when some may
+    /// be new or missing.
+    pub(crate) fn check_snapshots_on_disk(&mut self, host: usize, sim_disk: &SimulatedDisk) {
+        let server = self.snapshots.servers.entry(host).or_default();
         let others = ["LOCK", "SHOWN", "wal", DATABASE];
         let wanted = |name: &str| !others.iter().any(|other| name.starts_with(other));
         let files = sim_disk.durable_files(wanted);
@@ -238,39 +227,11 @@ impl SnapshotChecker {
             server.found = disks::list_snapshots(&files, &known).unwrap_or_default();
             server.files = files;
         }
-        server.found.clone()
-    }
-
-    /// Checks that the snapshots on a disk are the same as on all others.
-    fn check_same_on_all_disks(
-        &mut self,
-        host: usize,
-        found: &[SnapshotInfo],
-        committed: &[EntryDigest],
-    ) -> CheckResult {
-        for info in found {
-            self.expected_state(info.id, committed)?;
-            let known = self.files.entry(info.id).or_insert(*info);
-            if known != info {
-                return Err(format!("host {host} has {info:?}, and others have {known:?}"));
-            }
-        }
-        let newest = found.iter().map(|info| info.id).max_by_key(|id| id.index);
-        self.servers.entry(host).or_default().newest = newest.unwrap_or_default();
-        Ok(())
-    }
-}
-
-impl Checkers {
-    /// Checks the snapshots that a power cut would leave on a server's disk. Called when some may
-    /// be new or missing.
-    pub(crate) fn check_snapshots_on_disk(&mut self, host: usize, sim_disk: &SimulatedDisk) {
-        let (found, wrong) = self.snapshots.read_snapshots(host, sim_disk);
+        let (found, wrong) = server.found.clone();
         if !wrong.is_empty() && !self.damage.is_damaged(host) {
             self.fail("snapshots agree", format!("host {host}: {}", wrong.join("; ")));
         }
-        let checked =
-            self.snapshots.check_same_on_all_disks(host, &found, self.commits.committed_entries());
+        let checked = self.check_same_on_all_disks(host, &found);
         self.record_result("snapshots agree", checked);
     }
 
@@ -327,12 +288,9 @@ impl Checkers {
         // A machine that was kept from an earlier start has applied more since.
         let base = machine.restored_snapshot().filter(|base| base.at.index == machine.applied());
         let Some(base) = base else { return };
-        let checked =
-            self.snapshots.check_restored_machine(machine, base, self.commits.committed_entries());
-        self.record_result(
-            "snapshots agree",
-            checked.map_err(|what| format!("host {host}: {what}")),
-        );
+        if let Err(what) = self.compare_restored_machine(machine, base) {
+            self.fail("snapshots agree", format!("host {host}: {what}"));
+        }
     }
 
     /// Checks the contents of a state machine that was restored from a snapshot.
@@ -343,15 +301,9 @@ impl Checkers {
         replica: &Replica,
     ) {
         let Some(base) = replica.machine().restored_snapshot() else { return };
-        let checked = self.snapshots.check_restored_store(
-            restored,
-            base.at,
-            self.commits.committed_entries(),
-        );
-        self.record_result(
-            "snapshots agree",
-            checked.map_err(|what| format!("host {host}: {what}")),
-        );
+        if let Err(what) = self.compare_restored_store(restored, base.at) {
+            self.fail("snapshots agree", format!("host {host}: {what}"));
+        }
         let checked = self.applied.check_restored_commands(host, &restored.trail);
         self.record_result("state machine safety", checked);
     }
@@ -384,9 +336,7 @@ impl Checkers {
         let Some(at) = server.and_then(|server| server.installed) else {
             return self.fail("durable before sent", format!("host {host} installed nothing"));
         };
-        let model = self.disks.model_of(host);
-        let held = model.and_then(|model| model.durable.get(position_of(at.index)));
-        if held.map(|digest| digest.term) != Some(at.term) {
+        if !self.disks.is_durable(host, at) {
             let what = format!("host {host} says that {at} is installed, and it is not durable");
             self.fail("durable before sent", what);
         }

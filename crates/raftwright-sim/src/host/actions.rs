@@ -64,8 +64,10 @@ impl ReplicaHooks for ReplicaObserver<'_> {
             world.checkers.check_reported_snapshot(index);
         }
         for (peer, what) in &ready.alarms {
-            let expected = world.settings.byzantine.is_some();
-            world.checkers.check_alarm(format!("{address} says that {peer} {what}"), expected);
+            world.checkers.probe(Probe::Alarm);
+            if world.settings.byzantine.is_none() {
+                world.checkers.fail("alarm", format!("{address} says that {peer} {what}"));
+            }
         }
         if let Some(divergence) = ready.divergence {
             world.checkers.fail("digests", format!("{address} is accused: {divergence:?}"));
