@@ -42,6 +42,15 @@ struct DiskDamage {
     refuses: bool,
 }
 
+impl DiskDamage {
+    /// Returns `true` if a file with such a name was damaged, or has missed a write.
+    fn has_file(&self, is_named: impl Fn(&str) -> bool) -> bool {
+        self.records.iter().any(|DamageRecord { file, missed, .. }| {
+            is_named(file) || missed.as_ref().is_some_and(|(file, _)| is_named(file))
+        })
+    }
+}
+
 impl DamageChecker {
     /// Records a member's start, and if the file `NODE` counts it.
     pub(super) fn member_started(&mut self, host: usize, is_counted: bool) {
@@ -115,26 +124,15 @@ impl DamageChecker {
         let Some(damage) = self.hosts.get(&host) else {
             return Err(format!("host {host} refuses its disk, which nobody damaged"));
         };
-        let is_file = |name: &str| file.ends_with(name);
-        let known = |record: &DamageRecord| {
-            is_file(&record.file)
-                || record.missed.as_ref().is_some_and(|(missed, _)| is_file(missed))
-        };
         // A new NODE is written to another file first.
-        let moved = file.ends_with("NODE") && damage.records.iter().any(DamageRecord::is_of_node);
-        let of_snapshots = |name: &str| name.starts_with("snap/");
-        let missed = |record: &DamageRecord| {
-            record.missed.as_ref().is_some_and(|(file, _)| of_snapshots(file))
-        };
-        let in_snapshots =
-            damage.records.iter().any(|record| of_snapshots(&record.file) || missed(record));
+        let moved = file.ends_with("NODE") && damage.has_file(|name| name.starts_with("NODE"));
         // The snapshot may have been written or received under another name. If the log begins
         // after the last snapshot that is left, the error names the directory.
         let at_snapshots = file.components().any(|part| part.as_os_str() == "snap");
-        if at_snapshots && in_snapshots {
+        if at_snapshots && damage.has_file(|name| name.starts_with("snap/")) {
             return Ok(());
         }
-        if moved || file.ends_with("wal") || damage.records.iter().any(known) {
+        if moved || file.ends_with("wal") || damage.has_file(|name| file.ends_with(name)) {
             return Ok(());
         }
         Err(format!("host {host} blames another file than those damaged, {:?}", damage.records))
@@ -150,11 +148,8 @@ impl DamageChecker {
 
     /// Checks a member that started without its newest commit: it must have noticed a flipped bit.
     pub(super) fn check_forgotten_commit(&self, host: usize) -> CheckResult {
-        let damage = self.hosts.get(&host);
-        let forgets = damage.and_then(|damage| damage.forgets);
-        let noticed = damage.is_some_and(|damage| damage.noticed);
-        match forgets {
-            Some((_, DamageKind::Rot)) if !noticed => {
+        match self.hosts.get(&host) {
+            Some(DiskDamage { forgets: Some((_, DamageKind::Rot)), noticed: false, .. }) => {
                 Err(format!("host {host} forgot entries, and takes its log for whole"))
             }
             _ => Ok(()),
@@ -164,11 +159,7 @@ impl DamageChecker {
     /// Returns `true` if a server may print lines again, because the file that records the last one
     /// was damaged.
     pub(super) fn may_repeat_lines(&self, host: usize) -> bool {
-        let of_shown = |record: &DamageRecord| {
-            record.part == DamagedPart::Shown
-                || record.missed.as_ref().is_some_and(|(file, _)| file == "SHOWN")
-        };
-        self.hosts.get(&host).is_some_and(|damage| damage.records.iter().any(of_shown))
+        self.hosts.get(&host).is_some_and(|damage| damage.has_file(|name| name == "SHOWN"))
     }
 }
 
@@ -263,11 +254,6 @@ impl Checkers {
         self.damage.hosts.get(&host).is_some_and(|damage| damage.refuses)
     }
 
-    /// Returns `true` if the server of this member stays down because of its damaged disk.
-    pub(crate) fn is_member_down(&self, id: NodeId) -> bool {
-        self.host_of(id).is_some_and(|host| self.is_down(host))
-    }
-
     /// Returns the host that runs a member, if the member ever started.
     pub(crate) fn host_of(&self, id: NodeId) -> Option<usize> {
         self.disks.host_of(id)
@@ -300,14 +286,6 @@ impl Checkers {
     pub(crate) fn write_refused_disk_full(&mut self) {
         self.probe(Probe::RefusedDiskFull);
         self.is_full = true;
-    }
-}
-
-impl DamageRecord {
-    /// Returns `true` if the damage is to the file `NODE`, which contains the server's identity.
-    fn is_of_node(&self) -> bool {
-        let missed = self.missed.as_ref();
-        self.part == DamagedPart::Node || missed.is_some_and(|(file, _)| file.starts_with("NODE"))
     }
 }
 

@@ -32,10 +32,8 @@ const EMPTY: u64 = 1;
 pub(super) struct MapModel {
     /// Policy by which the leaders compact; `None` if the clients do.
     pub(super) retention: Option<Retention>,
-    /// Cluster time of each revision after the first one.
-    times: Vec<u64>,
-    /// Place in the log of each revision after the first one.
-    made: Vec<Index>,
+    /// Place in the log and cluster time of each revision after the first one.
+    made: Vec<(Index, u64)>,
     /// All states of each key, by revision. A deletion is a state with version 0.
     keys: BTreeMap<Bytes, Vec<Record>>,
     /// The same states in the order of the operations.
@@ -58,7 +56,7 @@ impl MapModel {
 
     /// Returns the newest revision after a log entry.
     fn revision_at(&self, applied: Index) -> u64 {
-        EMPTY + self.made.partition_point(|at| *at <= applied) as u64
+        EMPTY + self.made.partition_point(|(at, _)| *at <= applied) as u64
     }
 
     /// Returns the revision after which the history begins, after a log entry.
@@ -141,13 +139,15 @@ impl MapModel {
         self.retention.is_none_or(|kept| {
             revision > self.oldest_revision(at)
                 && revision + kept.revisions <= self.revision()
-                && self.times[(revision - EMPTY - 1) as usize] + kept.age_ms <= self.time_ms
+                && self.made[(revision - EMPTY - 1) as usize].1 + kept.age_ms <= self.time_ms
         })
     }
 
-    fn add_revision(&mut self, at: Index) {
-        self.made.push(at);
-        self.times.push(self.time_ms);
+    /// Completes the next revision, if any key has changed in it. Returns `true` if so.
+    fn end_revision(&mut self, at: Index) -> bool {
+        let is_new = self.changes.last().is_some_and(|last| last.mod_revision() > self.revision());
+        self.made.extend(is_new.then_some((at, self.time_ms)));
+        is_new
     }
 
     /// Removes the history up to a revision. Returns the expected answer.
@@ -165,12 +165,8 @@ impl MapModel {
 
     /// Ends all leases whose time has passed, in the order of their ends.
     fn end_leases(&mut self, at: Index, now: u64) {
-        let mut ended: Vec<(u64, u64)> =
-            self.leases.iter().map(|(id, (_, end))| (*end, *id)).collect();
-        ended.retain(|(end, _)| *end <= now);
-        ended.sort_unstable();
-        for (_, id) in ended {
-            self.leases.remove(&id);
+        let ended = self.leases.extract_if(.., |_, (_, end)| *end <= now);
+        for (_, id) in BTreeSet::from_iter(ended.map(|(id, (_, end))| (end, id))) {
             self.delete_leased_keys(at, id);
         }
     }
@@ -189,8 +185,7 @@ impl MapModel {
         for old in &gone {
             self.add_record(encode_record(old.key(), b"", [0, next, 0, 0]));
         }
-        if !gone.is_empty() {
-            self.add_revision(at);
+        if self.end_revision(at) {
             self.lease_revisions.insert(next);
         }
     }
@@ -207,23 +202,19 @@ impl MapModel {
             return Answer::Refused(Refusal::LeaseNotFound);
         }
         let next = self.revision() + 1;
-        let mut is_changed = false;
         let mut done = Vec::new();
         for op in ops {
             done.push(match op {
                 Op::Put(key, value) => {
-                    is_changed = true;
                     self.put_key(key, value, next, 0);
                     Done::Put
                 }
                 Op::Update { key, value: Some(value), lease: Some(lease) } => {
-                    is_changed = true;
                     self.put_key(key, value, next, *lease);
                     Done::Put
                 }
                 Op::Delete(keys) => {
                     let gone = self.records_at(keys, next);
-                    is_changed |= !gone.is_empty();
                     for old in &gone {
                         self.add_record(encode_record(old.key(), b"", [0, next, 0, 0]));
                     }
@@ -236,9 +227,7 @@ impl MapModel {
                 Op::Update { .. } | Op::Txn(_) => continue,
             });
         }
-        if is_changed {
-            self.add_revision(at);
-        }
+        self.end_revision(at);
         Answer::Txn { revision: self.revision(), succeeded, done }
     }
 
@@ -263,11 +252,8 @@ impl MapModel {
             let last = states.iter().rfind(|record| record.mod_revision() <= revision);
             last.filter(|record| !record.is_deleted()).cloned()
         };
-        self.keys
-            .iter()
-            .filter(|(key, _)| selects_key(keys, key))
-            .filter_map(|(_, s)| at(s))
-            .collect()
+        let selected = self.keys.iter().filter(|(key, _)| selects_key(keys, key));
+        selected.filter_map(|(_, states)| at(states)).collect()
     }
 
     /// Returns `true` if a transaction's condition holds in the newest state.

@@ -168,7 +168,7 @@ impl Cluster {
                 let is_dead = at.is_some_and(|host| self.dead.contains(&host));
                 let own = self.world.checkers.host_of(*id);
                 let is_lost = own.is_some_and(|host| self.lost.contains(&host));
-                if is_dead || is_lost || self.world.checkers.is_member_down(*id) {
+                if is_dead || is_lost || own.is_some_and(|host| self.world.checkers.is_down(host)) {
                     continue;
                 }
                 return Err(format!("{id} does not run"));
