@@ -9,9 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use raftwright_core::{Index, Member, Membership, NodeId, RequestId};
-use raftwright_protocol::{Changed, MemberChange, MemberName, Outcome};
+use raftwright_protocol::{Answer, Changed, MemberChange, MemberName, Outcome};
 
 use super::{CheckResult, Checkers};
+use crate::client::ClientResult;
 
 /// Checks that the committed configurations and the answers to clients agree with the requested
 /// membership changes.
@@ -230,15 +231,11 @@ impl Checkers {
     }
 
     /// Checks the outcome of a membership change that a client is told.
-    pub(crate) fn check_change_outcome(
-        &mut self,
-        request: RequestId,
-        told: Result<&Changed, Outcome>,
-    ) {
+    pub(crate) fn check_change_outcome(&mut self, request: RequestId, told: ClientResult<'_>) {
         self.check_new_configurations();
-        let checked = match told {
-            Ok(changed) => self.changes.check_success(request, changed),
-            Err(Outcome::Unknown) => Ok(()),
+        let checked = match told.map_err(|error| error.outcome) {
+            Ok(Answer::Changed(changed)) => self.changes.check_success(request, changed),
+            Ok(_) | Err(Outcome::Unknown) => Ok(()),
             Err(_) => match self.changes.requests.get_mut(&request) {
                 Some(MembershipRequest {
                     change, ended: Some(RequestOutcome::Done(at)), ..

@@ -6,11 +6,13 @@ use raftwright_protocol::{Consistency, Outcome, ReadAnswer, Reason};
 use raftwright_store::{Answer, Keys, Query, Record, Refusal};
 
 use super::{Checkers, applied, values};
+use crate::client::ClientResult;
 use crate::probes::Probe;
 
 /// A client's write that has begun, with the log index after which it must be applied.
 #[derive(Clone, Debug)]
 pub(crate) struct StartedWrite {
+    pub command: Bytes,
     /// Newest place that any client had been told when the write began.
     after: Index,
     operation: HistoryPlace,
@@ -66,7 +68,7 @@ impl Checkers {
             }
             None => HistoryPlace::Txn,
         };
-        StartedWrite { after: self.history.newest, operation }
+        StartedWrite { command: command.clone(), after: self.history.newest, operation }
     }
 
     /// Records a command of the user with limited rights.
@@ -75,17 +77,16 @@ impl Checkers {
     }
 
     /// Checks the answer to a read or write of the user with limited rights.
-    pub(crate) fn check_limited_answer(
-        &mut self,
-        answer: Result<&raftwright_protocol::Answer, &Option<Reason>>,
-    ) {
+    pub(crate) fn check_limited_answer(&mut self, answer: ClientResult<'_>) {
         match answer {
             Ok(raftwright_protocol::Answer::Read(read)) => {
                 self.probe(Probe::UserReads);
                 self.record_result("authority", self.authority.check_read(read.applied));
             }
             Ok(raftwright_protocol::Answer::Written { .. }) => self.probe(Probe::UserWrites),
-            Err(Some(Reason::Denied { .. })) => self.probe(Probe::UserDenied),
+            Err(error) if matches!(error.reason, Some(Reason::Denied { .. })) => {
+                self.probe(Probe::UserDenied)
+            }
             _ => {}
         }
     }
@@ -95,10 +96,10 @@ impl Checkers {
         &mut self,
         asked: StartedWrite,
         now: Time,
-        command: &Bytes,
         at: LogId,
         response: &Bytes,
     ) {
+        let command = &asked.command;
         if std::mem::take(&mut self.is_full) {
             self.probe(Probe::WrittenAgain);
         }
@@ -123,13 +124,7 @@ impl Checkers {
 
     /// Checks a client's write that was not acknowledged: if the client was told that it is
     /// certainly not applied, it must not be.
-    pub(crate) fn check_failed_write(
-        &mut self,
-        asked: StartedWrite,
-        now: Time,
-        command: &Bytes,
-        outcome: Outcome,
-    ) {
+    pub(crate) fn check_failed_write(&mut self, asked: StartedWrite, now: Time, outcome: Outcome) {
         if outcome != Outcome::Unknown {
             match &asked.operation {
                 HistoryPlace::Message(number) => self.message_history.append_failed(*number, now),
@@ -142,8 +137,8 @@ impl Checkers {
             Outcome::NotApplied => Probe::NotApplied,
             Outcome::NotSent => Probe::NotSent,
         });
-        let applied = self.applied.places.get(command).copied();
-        let checked = self.history.check_failed_write(command, outcome, applied);
+        let applied = self.applied.places.get(&asked.command).copied();
+        let checked = self.history.check_failed_write(&asked.command, outcome, applied);
         self.record_result("certainly not applied", checked);
     }
 
@@ -165,16 +160,11 @@ impl Checkers {
         Some(StartedRead { query, after: self.history.newest, value })
     }
 
-    /// Checks the answer to a client's read; `None` if it was refused. A refused read may have been
-    /// repeated, and had no effect.
-    pub(crate) fn check_read(
-        &mut self,
-        reading: &StartedRead,
-        now: Time,
-        answer: Option<&ReadAnswer>,
-    ) {
-        let StartedRead { query, after, value } = reading;
-        let Some(ReadAnswer { response, applied, .. }) = answer else {
+    /// Checks the answer to a client's read. A refused read may have been repeated, and had no effect.
+    pub(crate) fn check_read(&mut self, read: &StartedRead, now: Time, answer: ClientResult<'_>) {
+        let StartedRead { query, after, value } = read;
+        let Ok(raftwright_protocol::Answer::Read(ReadAnswer { response, applied, .. })) = answer
+        else {
             return value.iter().for_each(|value| self.values.operation_failed(value, now));
         };
         if applied < after {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raftwright_core::Time;
-use raftwright_store::{Answer, Command, Is, Keys, Op, Query, Range, Record, Test, Txn};
+use raftwright_store::{Answer, Command, Compare, Is, Keys, Op, Query, Range, Record, Test, Txn};
 
 use super::CheckResult;
 use crate::client::workload::KEYS;
@@ -19,12 +19,8 @@ const STEPS_MAX: u64 = 200_000;
 /// Value of a key. Every value is put once, so it identifies its put.
 type Value = u64;
 
-/// Read, put, or compare and swap that a client requests for one key.
-#[derive(Clone, Debug)]
-pub(super) struct KeyRequest {
-    key: Bytes,
-    input: RegisterInput<Value>,
-}
+/// A key, and the read, put, or compare and swap that a client requests for it.
+type KeyRequest = (Bytes, RegisterInput<Value>);
 
 /// Identifies a client's operation on a key: the key, and the operation's number in the history of
 /// that key.
@@ -50,20 +46,19 @@ pub(super) fn parse_key_write(command: &Bytes) -> Option<KeyRequest> {
     let to = parse_value(to)?;
     let input = match compares.as_slice() {
         [] => RegisterInput::Write(to),
-        [one] => match &one.test {
-            Test::Value(Is::Equal, from) => RegisterInput::Cas { from: parse_value(from)?, to },
-            _ => return None,
-        },
+        [Compare { test: Test::Value(Is::Equal, from), .. }] => {
+            RegisterInput::Cas { from: parse_value(from)?, to }
+        }
         _ => return None,
     };
-    Some(KeyRequest { key: key.clone(), input })
+    Some((key.clone(), input))
 }
 
 /// Returns the key of a query that reads a single key.
 pub(super) fn parse_key_read(query: &Query) -> Option<KeyRequest> {
     match query {
         Query::Range(Range { keys: Keys::One(key), revision: 0, .. }) if has_own_history(key) => {
-            Some(KeyRequest { key: key.clone(), input: RegisterInput::Read })
+            Some((key.clone(), RegisterInput::Read))
         }
         _ => None,
     }
@@ -85,10 +80,10 @@ impl KeyHistories {
         &mut self,
         client: usize,
         now: Time,
-        wish: KeyRequest,
+        (key, input): KeyRequest,
     ) -> KeyOperationId {
-        let history = self.histories.entry(wish.key.clone()).or_default();
-        KeyOperationId(wish.key, history.call(client as u64, now.0, wish.input))
+        let history = self.histories.entry(key.clone()).or_default();
+        KeyOperationId(key, history.call(client as u64, now.0, input))
     }
 
     /// Records the state machine's answer to an operation on a key.
@@ -133,16 +128,14 @@ impl KeyHistories {
     pub(super) fn check_linearizable(&self) -> CheckResult {
         let limits = SearchLimits { steps: STEPS_MAX, ..SearchLimits::default() };
         for (key, history) in &self.histories {
+            let key = String::from_utf8_lossy(key);
             match linear::check(&Register::default(), history, limits).verdict {
                 Verdict::Legal => {}
                 // A run without a verdict proves nothing, and must not count as a success.
                 Verdict::Undecided => {
-                    let key = String::from_utf8_lossy(key);
                     return Err(format!("key {key}: not judged in {STEPS_MAX} steps"));
                 }
-                Verdict::Illegal(example) => {
-                    return Err(format!("key {}: {example}", String::from_utf8_lossy(key)));
-                }
+                Verdict::Illegal(example) => return Err(format!("key {key}: {example}")),
             }
         }
         Ok(())

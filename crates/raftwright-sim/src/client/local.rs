@@ -76,7 +76,7 @@ impl Cluster {
                 // Another client may have taken its place.
                 if client.local == Some(caller) {
                     self.world.set_current_actor(Participant::Client(caller.index));
-                    client.finish_operation(&mut self.world, id, result.map(Box::new));
+                    client.finish_operation(&mut self.world, id, result);
                 }
             }
         }

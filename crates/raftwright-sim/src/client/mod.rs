@@ -7,7 +7,6 @@ pub(crate) mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
 use raftwright_core::{RequestId, Time};
 use raftwright_protocol::client_core::{
     ClientCore, ClientError, Op, OpId, Output, Settings, Success,
@@ -20,12 +19,15 @@ use raftwright_protocol::{
 };
 use raftwright_store::{COUNT, Keys, PRINT, Watch};
 
-use crate::checkers::{self, WatchProgress};
+use crate::checkers::{StartedRead, StartedWrite, WatchProgress};
 use crate::host::local_calls::LocalCaller;
 use crate::host::observed_store::message_text;
 use crate::network::{Participant, WireEnd, WireId};
 use crate::probes::Probe;
 use crate::world::World;
+
+/// The answer to an operation of a client, or its error.
+pub(crate) type ClientResult<'a> = Result<&'a Answer, &'a ClientError>;
 
 /// A client and its connection.
 #[derive(Debug)]
@@ -42,7 +44,8 @@ pub(crate) struct VirtualClient {
     welcome: bool,
     last_op: u64,
     asked: BTreeMap<OpId, SubmittedOperation>,
-    doubts: BTreeMap<OpId, UncertainWrite>,
+    /// Writes with an unknown outcome, by the operation that asks for it.
+    doubts: BTreeMap<OpId, StartedWrite>,
     watching: Option<Watching>,
     /// Membership change in progress; there is one at a time.
     change: Option<RequestId>,
@@ -56,9 +59,9 @@ pub(crate) struct VirtualClient {
 struct SubmittedOperation {
     op: Op,
     /// Record of the operation in the checkers, if it is a write.
-    write: Option<checkers::StartedWrite>,
+    write: Option<StartedWrite>,
     /// Record of the operation in the checkers, if it is a read.
-    read: Option<checkers::StartedRead>,
+    read: Option<StartedRead>,
 }
 
 /// Keys that the user watches.
@@ -70,13 +73,6 @@ struct Watching {
     /// Server that answered last.
     at: String,
     shown: WatchProgress,
-}
-
-/// A write with an unknown outcome, for which the client asks.
-#[derive(Debug)]
-struct UncertainWrite {
-    command: Bytes,
-    write: checkers::StartedWrite,
 }
 
 impl VirtualClient {
@@ -181,7 +177,7 @@ impl VirtualClient {
     }
 
     /// Handles the answer to a request for changes of the watched keys.
-    fn watch_answered(&mut self, world: &mut World, result: &Result<Box<Success>, ClientError>) {
+    fn watch_answered(&mut self, world: &mut World, result: &Result<Success, ClientError>) {
         let Some(Watching { watch, asked, at, shown }) = &mut self.watching else { return };
         *asked = None;
         let Ok(success) = result else { return };
@@ -195,12 +191,6 @@ impl VirtualClient {
         world.checkers.check_watch_events(shown, &events, watch.after());
         world.checkers.probe_if(!at.is_empty() && *at != success.contacted, Probe::WatchMoved);
         at.clone_from(&success.contacted);
-    }
-
-    /// Asks the servers for the outcome of a write whose answer was lost.
-    fn look_up_outcome(&mut self, world: &mut World, request: RequestToken, doubt: UncertainWrite) {
-        self.doubts.insert(OpId(self.last_op + 1), doubt);
-        self.submit(world, Op::Send(Request::Result(request)));
     }
 
     /// Handles a timer.
@@ -356,7 +346,7 @@ impl VirtualClient {
                     self.send(world, &Frame::Request { id: request, request: body });
                 }
                 Output::Ping(nonce) => self.send(world, &Frame::Ping { nonce }),
-                Output::Done(id, result) => self.finish_operation(world, id, result),
+                Output::Done(id, result) => self.finish_operation(world, id, result.map(|it| *it)),
                 Output::Notice(_) => {}
             }
         }
@@ -367,97 +357,73 @@ impl VirtualClient {
         &mut self,
         world: &mut World,
         id: OpId,
-        result: Result<Box<Success>, ClientError>,
+        result: Result<Success, ClientError>,
     ) {
         let Some(SubmittedOperation { op, write, read }) = self.asked.remove(&id) else {
             return world.checkers.fail("conversation", format!("{id:?} ends twice"));
         };
-        world.checkers.observer.record_client_result(self.index, &op, &result);
-        if let Ok(success) = &result
-            && let Some(probe) = probe_for_answer(&success.answer)
-        {
+        let answer = result.as_ref().map(|success| &success.answer);
+        world.checkers.observer.record_client_result(self.index, &op, answer);
+        if let Some(probe) = answer.ok().and_then(probe_for_answer) {
             world.checkers.probe(probe);
         }
         if world.is_limited(self.index) {
-            let answer = result.as_ref().map(|success| &success.answer);
-            world.checkers.check_limited_answer(answer.map_err(|error| &error.reason));
+            world.checkers.check_limited_answer(answer);
         }
-        if let Some(reading) = read {
-            let answer = match result.as_ref().map(|success| &success.answer) {
-                Ok(Answer::Read(answer)) => Some(answer),
-                _ => None,
-            };
-            world.checkers.check_read(&reading, world.now(), answer);
+        if let Some(read) = read {
+            world.checkers.check_read(&read, world.now(), answer);
         }
         if self.watching.as_ref().is_some_and(|watching| watching.asked == Some(id)) {
             self.watch_answered(world, &result);
         }
-        if matches!(op, Op::Change(_))
-            && let Some(request) = self.change.take()
-        {
-            match &result {
-                Ok(success) => {
-                    if let Answer::Changed(changed) = &success.answer {
-                        world.checkers.check_change_outcome(request, Ok(changed));
-                    }
-                }
-                Err(error) => world.checkers.check_change_outcome(request, Err(error.outcome)),
-            }
+        if let Some(request) = self.change.take_if(|_| matches!(op, Op::Change(_))) {
+            world.checkers.check_change_outcome(request, answer);
         }
-        if let Err(ClientError { reason: Some(reason), .. }) = &result
-            && matches!(reason, Reason::Full { .. })
+        if let Err(ClientError { reason: Some(reason @ Reason::Full { .. }), .. }) = answer
             && world.settings.text_bytes_max.is_none()
         {
             world.checkers.fail("conversation", format!("{op:?} -> {reason}"));
         }
-        if let Some(UncertainWrite { command, write }) = self.doubts.remove(&id) {
-            report_looked_up_outcome(world, &command, write, &result);
+        if let Some(write) = self.doubts.remove(&id) {
+            report_looked_up_outcome(world, write, answer);
         }
-        if let (Op::Write(command), Some(write)) = (&op, write) {
-            let command = message_text(command);
-            match write_to_look_up(&result) {
-                Some(request) => {
-                    self.look_up_outcome(world, request, UncertainWrite { command, write })
-                }
-                None => report_write_result(world, &command, write, &result),
+        match (write, write_to_look_up(answer)) {
+            (Some(write), Some(request)) => {
+                self.doubts.insert(OpId(self.last_op + 1), write);
+                self.submit(world, Op::Send(Request::Result(request)));
             }
+            (Some(write), None) => report_write_result(world, write, answer),
+            (None, _) => {}
         }
-        self.ended.push((op, result.map(|success| *success)));
+        self.ended.push((op, result));
     }
 }
 
 /// Returns the name of a write without an answer, if the user asks for its outcome. The user does
 /// so for every other write, and not at random, so that no random number is drawn.
-fn write_to_look_up(result: &Result<Box<Success>, ClientError>) -> Option<RequestToken> {
-    let request = result.as_ref().err().and_then(|error| error.request.as_deref().copied());
+fn write_to_look_up(result: ClientResult<'_>) -> Option<RequestToken> {
+    let request = result.err()?.request.as_deref().copied();
     request.filter(|token| (token.name.session + token.name.sequence).is_multiple_of(2))
 }
 
 /// Reports to the checkers the outcome of a write that the client asked for later.
-fn report_looked_up_outcome(
-    world: &mut World,
-    command: &Bytes,
-    write: checkers::StartedWrite,
-    result: &Result<Box<Success>, ClientError>,
-) {
-    let now = world.now();
-    let write_result = match result.as_ref().map(|success| &success.answer) {
-        Ok(Answer::WriteResult(write_result)) => Some(write_result),
-        _ => None,
+fn report_looked_up_outcome(world: &mut World, write: StartedWrite, result: ClientResult<'_>) {
+    let (now, checkers) = (world.now(), &mut world.checkers);
+    let Ok(Answer::WriteResult(result)) = result else {
+        return checkers.check_failed_write(write, now, Outcome::Unknown);
     };
-    match write_result {
-        Some(WriteResult::Applied { at, response }) => {
-            world.checkers.check_acknowledged_write(write, now, command, *at, response);
+    match result {
+        WriteResult::Applied { at, response } => {
+            checkers.check_acknowledged_write(write, now, *at, response)
         }
-        Some(WriteResult::Withdrawn { .. }) => {
-            world.checkers.check_failed_write(write, now, command, Outcome::NotApplied);
+        WriteResult::Withdrawn { .. } => {
+            checkers.check_failed_write(write, now, Outcome::NotApplied)
         }
-        Some(WriteResult::Forgotten) => {
-            world.checkers.fail("sessions kept", format!("the result of {command:?} is forgotten"));
+        WriteResult::Forgotten => {
+            let what = format!("the result of {:?} is forgotten", write.command);
+            checkers.fail("sessions kept", what);
         }
-        Some(WriteResult::Expired) | None => {
-            world.checkers.check_failed_write(write, now, command, Outcome::Unknown);
-        }
+        WriteResult::Expired => checkers.check_failed_write(write, now, Outcome::Unknown),
     }
 }
 
@@ -480,25 +446,18 @@ fn probe_for_answer(answer: &Answer) -> Option<Probe> {
 }
 
 /// Reports the result of a write to the checkers.
-fn report_write_result(
-    world: &mut World,
-    command: &Bytes,
-    asked: checkers::StartedWrite,
-    result: &Result<Box<Success>, ClientError>,
-) {
-    let now = world.now();
+fn report_write_result(world: &mut World, write: StartedWrite, result: ClientResult<'_>) {
+    let (now, checkers) = (world.now(), &mut world.checkers);
     match result {
-        Ok(success) => match &success.answer {
-            Answer::Written { at, response } => {
-                world.checkers.check_acknowledged_write(asked, now, command, *at, response);
-            }
-            other => world.checkers.fail("conversation", format!("{command:?} -> {other:?}")),
-        },
+        Ok(Answer::Written { at, response }) => {
+            checkers.check_acknowledged_write(write, now, *at, response)
+        }
+        Ok(other) => checkers.fail("conversation", format!("{:?} -> {other:?}", write.command)),
         Err(error) => {
             if error.reason == Some(Reason::DiskFull) {
-                world.checkers.write_refused_disk_full();
+                checkers.write_refused_disk_full();
             }
-            world.checkers.check_failed_write(asked, now, command, error.outcome);
+            checkers.check_failed_write(write, now, error.outcome);
         }
     }
 }

@@ -1,13 +1,14 @@
 //! Observes the frames that arrive, and the answers that clients get.
 
 use raftwright_core::{AppendResult, Index, Message, VoteRefusal, VoteResponse};
-use raftwright_protocol::client_core::{ClientError, Op, Success};
+use raftwright_protocol::client_core::Op;
 use raftwright_protocol::hello::{HelloReason, Role};
 use raftwright_protocol::wire::{AppendHead, Frame, PeerContent, SnapshotAnswer};
 use raftwright_protocol::{Answer, Outcome, ReadAnswer, Reason, Refusal, Request, WriteResult};
 use raftwright_store::MESSAGE_FORMAT;
 
 use super::Observer;
+use crate::client::ClientResult;
 use crate::network::Participant;
 use crate::probes::Probe;
 use crate::trace::TraceEvent;
@@ -62,10 +63,10 @@ impl Observer {
         &mut self,
         client: usize,
         op: &Op,
-        result: &Result<Box<Success>, ClientError>,
+        result: ClientResult<'_>,
     ) {
         // The request and its answer are hashed as frames. Names of types are never hashed.
-        let outcome = match result.as_ref().map_err(|error| error.outcome) {
+        let outcome = match result.map_err(|error| error.outcome) {
             Ok(_) => 0,
             Err(Outcome::NotApplied) => 1,
             Err(Outcome::NotSent) => 2,
@@ -80,7 +81,7 @@ impl Observer {
                 other => format!("for {other:?}"),
             };
             let text = match result {
-                Ok(success) => format!("{} {wanted}", describe_answer(&success.answer)),
+                Ok(answer) => format!("{} {wanted}", describe_answer(answer)),
                 Err(error) => format!("{:?} {wanted}: {}", error.outcome, error.what),
             };
             TraceEvent::Acted(Participant::Client(client), format!("gets {text}"))
