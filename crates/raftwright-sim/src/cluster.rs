@@ -356,7 +356,7 @@ impl Cluster {
         let link_faults = &self.world.network.link_faults;
         let to = host
             .map(Participant::Host)
-            .filter(|to| !link_faults.is_cut(from, *to) && !link_faults.is_cut(*to, from));
+            .filter(|to| !link_faults.is_cut((from, *to)) && !link_faults.is_cut((*to, from)));
         let (delay, result) = match (host, to) {
             (Some(host), Some(to)) if !self.hosts[host].dark => {
                 let there_and_back = 2 * self.world.network.latency(from, to);

@@ -232,17 +232,12 @@ impl VirtualClient {
             return;
         }
         match world.receive(wire, WireEnd::Dialler, bytes) {
-            None => {}
-            Some(Err(_)) if world.network.has_corrupted_data(wire, WireEnd::Dialler) => {
+            Err(_) if world.network.has_corrupted_data(wire, WireEnd::Dialler) => {
                 world.checkers.probe(Probe::SpoiltNoticed);
                 self.ended(world, wire);
             }
-            Some(Err(what)) => world.checkers.fail("codec", what),
-            Some(Ok(frames)) => {
-                for frame in frames {
-                    self.handle_frame(world, wire, frame);
-                }
-            }
+            Err(what) => world.checkers.fail("codec", what),
+            Ok(frames) => frames.into_iter().for_each(|it| self.handle_frame(world, wire, it)),
         }
     }
 

@@ -121,9 +121,8 @@ impl Cluster {
     /// unless the connection is in `claims`.
     pub(crate) fn check_answer_to_unknown_peer(&mut self, wire: WireId, bytes: &Bytes) {
         match self.world.receive(wire, WireEnd::Dialler, bytes) {
-            None => {}
-            Some(Ok(_)) if self.claims.contains(&wire) => {}
-            Some(Ok(frames)) => {
+            Ok(_) if self.claims.contains(&wire) => {}
+            Ok(frames) => {
                 for frame in frames {
                     if !matches!(frame, Frame::Refused(_)) {
                         let what = format!("an unknown peer is not refused, but told {frame:?}");
@@ -131,10 +130,10 @@ impl Cluster {
                     }
                 }
             }
-            Some(Err(_)) if self.world.network.has_corrupted_data(wire, WireEnd::Dialler) => {
+            Err(_) if self.world.network.has_corrupted_data(wire, WireEnd::Dialler) => {
                 self.world.checkers.probe(Probe::SpoiltNoticed);
             }
-            Some(Err(what)) => self.world.checkers.fail("codec", what),
+            Err(what) => self.world.checkers.fail("codec", what),
         }
     }
 

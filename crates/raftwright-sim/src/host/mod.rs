@@ -327,15 +327,12 @@ impl Host {
         }
         if dark {
             world.switch_off(self.index);
-        }
-        world.end_sync(self.index);
-        if dark {
             self.sim_disk.cut_power();
-            world.network.close_ends_after_power_cut(&mut world.clock, self.participant());
         } else {
             self.sim_disk.end_process();
-            world.network.close_all_ends(&mut world.clock, self.participant());
         }
+        world.end_sync(self.index);
+        world.network.close_all_ends(&mut world.clock, self.participant(), dark);
         let newest = self.sim_disk.cached_files(|_| true);
         self.copies = [Some(newest), self.copies[0].take()];
         self.dark = dark;

@@ -170,18 +170,15 @@ impl Process {
         };
         let (wire, end, held) = (socket.wire, socket.end, std::mem::take(&mut socket.held));
         let received = match held.as_slice() {
-            [] => None,
+            [] => Ok(Vec::new()),
             [bytes] => world.receive(wire, end, bytes),
             several => world.receive(wire, end, &several.concat()),
         };
-        match received.unwrap_or_else(|| Ok(Vec::new())) {
-            Ok(frames) if frames.is_empty() => {
-                if socket.ended {
-                    self.server.handle_closed_connection(now, connection, None);
-                } else {
-                    self.server.note_partial_frame(now, connection);
-                }
+        match received {
+            Ok(frames) if frames.is_empty() && socket.ended => {
+                self.server.handle_closed_connection(now, connection, None)
             }
+            Ok(frames) if frames.is_empty() => self.server.note_partial_frame(now, connection),
             Ok(frames) => {
                 socket.paused = true;
                 let other = world.network.participant_at(wire, end.other());

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use raftwright_core::Random;
 
-use super::Participant;
+use super::{Link, Participant};
 
 /// A fault of a network link, in the direction from one participant to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,22 +46,16 @@ pub(super) enum MessageFate {
 /// All current faults of network links, by direction and by the injected fault that caused them.
 #[derive(Debug, Default)]
 pub(crate) struct LinkFaults {
-    by_link: BTreeMap<(Participant, Participant), BTreeMap<u32, LinkFault>>,
+    by_link: BTreeMap<Link, BTreeMap<u32, LinkFault>>,
     message_faults: BTreeMap<u32, MessageFaults>,
 }
 
 impl LinkFaults {
     /// Adds a fault to the network link from one participant to another. `number` is that of the
     /// injected fault that causes it.
-    pub(crate) fn add_fault(
-        &mut self,
-        number: u32,
-        from: Participant,
-        to: Participant,
-        fault: LinkFault,
-    ) {
-        if from != to {
-            self.by_link.entry((from, to)).or_default().insert(number, fault);
+    pub(crate) fn add_fault(&mut self, number: u32, link: Link, fault: LinkFault) {
+        if link.0 != link.1 {
+            self.by_link.entry(link).or_default().insert(number, fault);
         }
     }
 
@@ -73,8 +67,8 @@ impl LinkFaults {
         other: usize,
         fault: LinkFault,
     ) {
-        self.add_fault(number, Participant::Host(one), Participant::Host(other), fault);
-        self.add_fault(number, Participant::Host(other), Participant::Host(one), fault);
+        self.add_fault(number, (Participant::Host(one), Participant::Host(other)), fault);
+        self.add_fault(number, (Participant::Host(other), Participant::Host(one)), fault);
     }
 
     /// Begins to lose, duplicate or reorder single consensus messages.
@@ -91,49 +85,32 @@ impl LinkFaults {
         });
     }
 
-    /// Removes all faults of network links.
-    pub(crate) fn remove_all_faults(&mut self) {
-        self.by_link.clear();
-        self.message_faults.clear();
-    }
-
     /// Returns the current faults of the network link from one participant to another.
-    fn faults_between(
-        &self,
-        from: Participant,
-        to: Participant,
-    ) -> impl Iterator<Item = LinkFault> {
-        self.by_link.get(&(from, to)).into_iter().flat_map(|here| here.values().copied())
+    fn faults_between(&self, link: Link) -> impl Iterator<Item = LinkFault> {
+        self.by_link.get(&link).into_iter().flat_map(|here| here.values().copied())
     }
 
     /// Returns `true` if no data passes over the network link from one participant to another.
-    pub(crate) fn is_cut(&self, from: Participant, to: Participant) -> bool {
-        self.faults_between(from, to)
-            .any(|fault| matches!(fault, LinkFault::Cut | LinkFault::Silence))
+    pub(crate) fn is_cut(&self, link: Link) -> bool {
+        self.has(link, LinkFault::Cut) || self.has(link, LinkFault::Silence)
     }
 
-    /// Returns `true` if consensus messages from one participant to another are lost, while other
-    /// data passes.
-    pub(super) fn loses_messages(&self, from: Participant, to: Participant) -> bool {
-        self.faults_between(from, to).any(|fault| fault == LinkFault::DropMessages)
-    }
-
-    /// Returns `true` if connections that need this network link break after a while.
-    pub(super) fn breaks_connections(&self, from: Participant, to: Participant) -> bool {
-        self.faults_between(from, to).any(|fault| fault == LinkFault::Cut)
+    /// Returns `true` if a network link has this fault.
+    pub(super) fn has(&self, link: Link, fault: LinkFault) -> bool {
+        self.faults_between(link).any(|found| found == fault)
     }
 
     /// Returns the highest number of bytes that pass over a network link per millisecond, if there
     /// is a limit.
-    pub(super) fn bytes_per_ms(&self, from: Participant, to: Participant) -> Option<u64> {
+    pub(super) fn bytes_per_ms(&self, link: Link) -> Option<u64> {
         let limit = |fault| if let LinkFault::Slow(bytes) = fault { Some(bytes) } else { None };
-        self.faults_between(from, to).filter_map(limit).min()
+        self.faults_between(link).filter_map(limit).min()
     }
 
     /// Returns the additional delay of a network link in milliseconds.
-    pub(super) fn delay(&self, from: Participant, to: Participant) -> u64 {
+    pub(super) fn delay(&self, link: Link) -> u64 {
         let delay = |fault| if let LinkFault::Delay(delay) = fault { delay } else { 0 };
-        self.faults_between(from, to).map(delay).sum()
+        self.faults_between(link).map(delay).sum()
     }
 
     /// Decides at random if the next consensus message is delivered, lost, duplicated or reordered.
@@ -163,41 +140,35 @@ mod tests {
 
     #[test]
     fn removing_a_fault_keeps_the_others() {
-        let mut link_faults = LinkFaults::default();
-        link_faults.add_fault(1, A, B, LinkFault::Cut);
-        link_faults.add_fault(2, A, B, LinkFault::Silence);
-        link_faults.add_fault(3, A, B, LinkFault::Slow(64));
-        link_faults.add_fault(4, A, B, LinkFault::Slow(8));
+        let mut faults = LinkFaults::default();
+        faults.add_fault(1, (A, B), LinkFault::Cut);
+        faults.add_fault(2, (A, B), LinkFault::Silence);
+        faults.add_fault(3, (A, B), LinkFault::Slow(64));
+        faults.add_fault(4, (A, B), LinkFault::Slow(8));
+        assert!(faults.is_cut((A, B)));
+        assert!(faults.has((A, B), LinkFault::Cut) && !faults.is_cut((B, A)));
+        faults.remove_fault(1);
         assert!(
-            link_faults.is_cut(A, B)
-                && link_faults.breaks_connections(A, B)
-                && !link_faults.is_cut(B, A)
-        );
-        link_faults.remove_fault(1);
-        assert!(
-            link_faults.is_cut(A, B) && !link_faults.breaks_connections(A, B),
+            faults.is_cut((A, B)) && !faults.has((A, B), LinkFault::Cut),
             "the silence remains"
         );
-        link_faults.remove_fault(2);
-        assert!(!link_faults.is_cut(A, B));
-        assert_eq!(link_faults.bytes_per_ms(A, B), Some(8), "the lower limit applies");
-        link_faults.add_fault(4, B, A, LinkFault::DropMessages);
-        assert!(
-            link_faults.loses_messages(B, A)
-                && !link_faults.loses_messages(A, B)
-                && !link_faults.is_cut(B, A)
-        );
-        link_faults.remove_fault(4);
-        assert!(!link_faults.loses_messages(B, A));
-        assert_eq!(link_faults.bytes_per_ms(A, B), Some(64));
-        link_faults.remove_all_faults();
-        assert_eq!(link_faults.bytes_per_ms(A, B), None);
+        faults.remove_fault(2);
+        assert!(!faults.is_cut((A, B)));
+        assert_eq!(faults.bytes_per_ms((A, B)), Some(8), "the lower limit applies");
+        faults.add_fault(4, (B, A), LinkFault::DropMessages);
+        assert!(faults.has((B, A), LinkFault::DropMessages));
+        assert!(!faults.has((A, B), LinkFault::DropMessages) && !faults.is_cut((B, A)));
+        faults.remove_fault(4);
+        assert!(!faults.has((B, A), LinkFault::DropMessages));
+        assert_eq!(faults.bytes_per_ms((A, B)), Some(64));
+        faults.remove_fault(3);
+        assert_eq!(faults.bytes_per_ms((A, B)), None);
     }
 
     #[test]
     fn a_machine_always_reaches_itself() {
-        let mut link_faults = LinkFaults::default();
-        link_faults.add_fault(1, A, A, LinkFault::Cut);
-        assert!(!link_faults.is_cut(A, A));
+        let mut faults = LinkFaults::default();
+        faults.add_fault(1, (A, A), LinkFault::Cut);
+        assert!(!faults.is_cut((A, A)));
     }
 }

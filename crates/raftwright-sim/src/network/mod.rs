@@ -26,7 +26,7 @@ use crate::world::random::random_stream;
 use corruption::{CorruptedFrame, flip_random_bit};
 use delays::link_latency;
 use link_faults::MessageFate;
-use wire::{NetworkWire, WireHalf};
+use wire::NetworkWire;
 
 pub(crate) use delays::Delays;
 pub(crate) use link_faults::{LinkFault, LinkFaults, MessageFaults};
@@ -46,6 +46,9 @@ pub enum Participant {
     UnknownPeer(u32),
 }
 
+/// One direction between two participants: the sender and the receiver.
+pub(crate) type Link = (Participant, Participant);
+
 /// One of the two ends of a simulated connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum WireEnd {
@@ -56,7 +59,7 @@ pub(crate) enum WireEnd {
 }
 
 /// The simulated network: all connections, and the faults of its links.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Network {
     seed: u64,
     wires: BTreeMap<WireId, NetworkWire>,
@@ -77,6 +80,9 @@ pub(crate) struct Network {
     pub counted: BTreeMap<Probe, u64>,
 }
 
+/// Frames that received bytes complete, or the reason why they are invalid.
+pub(crate) type Received = Result<Vec<Frame>, String>;
+
 /// Offset of the kind in a frame's header.
 const KIND_AT: usize = 4;
 
@@ -92,6 +98,8 @@ impl Participant {
 }
 
 impl WireEnd {
+    const BOTH: [Self; 2] = [Self::Dialler, Self::Listener];
+
     /// Returns the opposite end of a simulated connection.
     pub(crate) const fn other(self) -> Self {
         match self {
@@ -104,18 +112,8 @@ impl WireEnd {
 impl Network {
     /// Creates a network without wires.
     pub(crate) fn new(seed: u64, settings: &RunSettings) -> Self {
-        Self {
-            seed,
-            wires: BTreeMap::new(),
-            counts: BTreeMap::new(),
-            last: 0,
-            credentials: BTreeMap::new(),
-            link_faults: LinkFaults::default(),
-            delays: settings.delays,
-            reach: settings.reach,
-            t: settings.t,
-            counted: BTreeMap::new(),
-        }
+        let RunSettings { delays, reach, t, .. } = *settings;
+        Self { seed, delays, reach, t, ..Self::default() }
     }
 
     /// Opens a simulated connection between two participants.
@@ -125,9 +123,8 @@ impl Network {
         *count += 1;
         let pair = (from.number() << 20 | to.number()) << 20;
         let random = random_stream(self.seed, "wire", pair | *count);
-        let (dialler, listener) = (WireHalf::new(from), WireHalf::new(to));
-        let way = self.latency(from, to);
-        let wire = NetworkWire { dialler, listener, way, breaking: false, random };
+        let (halves, way) = (Default::default(), self.latency(from, to));
+        let wire = NetworkWire { places: [from, to], halves, way, breaking: false, random };
         self.wires.insert(WireId(self.last), wire);
         WireId(self.last)
     }
@@ -144,7 +141,7 @@ impl Network {
 
     /// Returns the server or client at one end of a simulated connection.
     pub(crate) fn participant_at(&self, wire: WireId, end: WireEnd) -> Option<Participant> {
-        Some(self.wires.get(&wire)?.half(end).place)
+        Some(self.wires.get(&wire)?.places[end as usize])
     }
 
     /// Returns the credential of the server or client at one end of a simulated connection.
@@ -155,7 +152,7 @@ impl Network {
 
     /// Returns `true` if one end of a simulated connection is open.
     pub(crate) fn is_open(&self, wire: WireId, end: WireEnd) -> bool {
-        self.wires.get(&wire).is_some_and(|found| found.half(end).open)
+        self.wires.get(&wire).is_some_and(|found| !found.half(end).closed)
     }
 
     /// Returns `true` if one end of a simulated connection has received bytes of a corrupted frame.
@@ -168,7 +165,7 @@ impl Network {
     /// waited for their end.
     pub(crate) fn remove_all_link_faults(&mut self, clock: &mut EventQueue) {
         self.break_lossy_connections(clock);
-        self.link_faults.remove_all_faults();
+        self.link_faults = LinkFaults::default();
         self.deliver_held_data(clock);
     }
 
@@ -183,11 +180,9 @@ impl Network {
     /// Breaks the connections on which consensus messages were lost. On a real network lost data is
     /// sent again, or the connection breaks: none continues as if nothing had been sent.
     fn break_lossy_connections(&self, clock: &mut EventQueue) {
-        for (wire, NetworkWire { dialler, listener, .. }) in &self.wires {
-            let (one, other) = (dialler.place, listener.place);
-            if self.link_faults.loses_messages(one, other)
-                || self.link_faults.loses_messages(other, one)
-            {
+        for (wire, found) in &self.wires {
+            let loses = |end| self.link_faults.has(found.link(end), LinkFault::DropMessages);
+            if WireEnd::BOTH.into_iter().any(loses) {
                 clock.schedule_after(0, ScheduledEvent::Snap(*wire));
             }
         }
@@ -195,22 +190,15 @@ impl Network {
 
     /// Delivers data that waited for the end of a network fault and is no longer blocked.
     fn deliver_held_data(&mut self, clock: &mut EventQueue) {
-        let waits = |(wire, found): (&WireId, &NetworkWire)| {
-            let waits = !found.dialler.held.is_empty() || !found.listener.held.is_empty();
-            waits.then_some(*wire)
-        };
-        for wire in self.wires.iter().filter_map(waits).collect::<Vec<_>>() {
-            for end in [WireEnd::Dialler, WireEnd::Listener] {
-                let Some(half) = self.wires.get_mut(&wire).map(|w| w.half_mut(end)) else {
-                    continue;
-                };
+        let mut held = Vec::new();
+        for (wire, found) in &mut self.wires {
+            for (end, half) in WireEnd::BOTH.into_iter().zip(&mut found.halves) {
                 if !half.stalled {
-                    for bytes in std::mem::take(&mut half.held) {
-                        self.transmit(clock, wire, end, bytes);
-                    }
+                    held.extend(half.held.drain(..).map(|bytes| (*wire, end, bytes)));
                 }
             }
         }
+        held.into_iter().for_each(|(wire, end, bytes)| self.transmit(clock, wire, end, bytes));
     }
 
     /// Sends a frame through the simulated network. A consensus message may be lost, duplicated or
@@ -223,9 +211,9 @@ impl Network {
     ) {
         let Some(found) = self.wires.get_mut(&wire) else { return };
         let is_message = frame.head.get(KIND_AT) == Some(&(Kind::Message as u8));
-        let luck = match (found.half(end).place, found.half(end.other()).place) {
+        let luck = match found.link(end) {
             _ if !is_message => MessageFate::Good,
-            (from, to) if self.link_faults.loses_messages(from, to) => MessageFate::Lost,
+            link if self.link_faults.has(link, LinkFault::DropMessages) => MessageFate::Lost,
             _ => self.link_faults.draw_message_fate(&mut found.random),
         };
         let bytes = if frame.trailer.is_empty() {
@@ -256,22 +244,17 @@ impl Network {
     /// is cut or the socket is full.
     fn transmit(&mut self, clock: &mut EventQueue, wire: WireId, end: WireEnd, mut bytes: Bytes) {
         let Some(found) = self.wires.get_mut(&wire) else { return };
-        let (from, to) = (found.half(end).place, found.half(end.other()).place);
-        let half = match end {
-            WireEnd::Dialler => &mut found.dialler,
-            WireEnd::Listener => &mut found.listener,
-        };
-        if !half.open {
+        let link = found.link(end);
+        let half = &mut found.halves[end as usize];
+        if half.closed {
             return;
         }
-        if half.stalled || self.link_faults.is_cut(from, to) {
-            let breaks = !half.stalled && self.link_faults.breaks_connections(from, to);
+        if half.stalled || self.link_faults.is_cut(link) {
+            let breaks = !half.stalled && self.link_faults.has(link, LinkFault::Cut);
             half.held.push(bytes);
             if breaks && !std::mem::replace(&mut found.breaking, true) {
-                clock.schedule_after(
-                    20 + found.random.below(4 * self.t),
-                    ScheduledEvent::Snap(wire),
-                );
+                let delay = 20 + found.random.below(4 * self.t);
+                clock.schedule_after(delay, ScheduledEvent::Snap(wire));
             }
             return;
         }
@@ -282,8 +265,8 @@ impl Network {
             *self.counted.entry(Probe::FrameCorrupted).or_default() += 1;
         }
         half.sent += bytes.len() as u64;
-        let limit = self.link_faults.bytes_per_ms(from, to).map(|limit| (limit, self.t));
-        let way = found.way + self.link_faults.delay(from, to);
+        let limit = self.link_faults.bytes_per_ms(link).map(|limit| (limit, self.t));
+        let way = found.way + self.link_faults.delay(link);
         // Streams have no frames: sometimes a frame arrives in two pieces.
         if bytes.len() > 1 && found.random.below(16) == 0 {
             let first = bytes.split_to(1 + found.random.below(bytes.len() as u64 - 1) as usize);
@@ -303,13 +286,8 @@ impl Network {
     /// Decodes received bytes, and returns the frames that are complete. A frame that was corrupted
     /// on its way must be detected, by its checksum or by those of its entries; if it is not, this
     /// returns an error.
-    pub(crate) fn receive(
-        &mut self,
-        wire: WireId,
-        end: WireEnd,
-        bytes: &[u8],
-    ) -> Option<Result<Vec<Frame>, String>> {
-        let found = self.wires.get_mut(&wire)?;
+    pub(crate) fn receive(&mut self, wire: WireId, end: WireEnd, bytes: &[u8]) -> Received {
+        let Some(found) = self.wires.get_mut(&wire) else { return Ok(Vec::new()) };
         let way = found.half_mut(end.other());
         way.taken += bytes.len() as u64;
         let (taken, corrupted) = (way.taken, way.corrupted);
@@ -317,97 +295,64 @@ impl Network {
             corrupted.read |= taken >= corrupted.to;
         }
         let half = found.half_mut(end);
-        if !half.open {
-            return None;
+        if half.closed {
+            return Ok(Vec::new());
         }
-        let kept = corrupted.filter(|corrupted| corrupted.read);
-        let received = half.decode_received_frames(bytes, taken, corrupted);
-        let mistaken = match &received {
-            _ if kept.is_some() => {
-                Some("a connection is still read after a corrupted frame".into())
+        let mistaken = match half.decode_received_frames(bytes, taken, corrupted) {
+            _ if corrupted.is_some_and(|corrupted| corrupted.read) => {
+                "a connection is still read after a corrupted frame".into()
             }
-            Ok((_, mistaken)) => mistaken.clone(),
-            Err(_) => None,
+            Ok((_, Some(mistaken))) => mistaken,
+            received => return received.map(|(frames, _)| frames),
         };
-        if let Some(mistaken) = mistaken {
-            found.half_mut(end.other()).corrupted = None;
-            return Some(Err(mistaken));
-        }
-        Some(received.map(|(frames, _)| frames))
+        found.half_mut(end.other()).corrupted = None;
+        Err(mistaken)
     }
 
     /// Flips a bit of the next frame that one end of a connection sends. Returns `false` if the end
     /// is closed, or if a flip is pending already.
     pub(crate) fn corrupt_next_frame(&mut self, wire: WireId, end: WireEnd) -> bool {
         let half = self.wires.get_mut(&wire).map(|found| found.half_mut(end));
-        half.is_some_and(|half| half.open && !std::mem::replace(&mut half.corrupt_next, true))
+        half.is_some_and(|half| !half.closed && !std::mem::replace(&mut half.corrupt_next, true))
     }
 
-    /// Closes one end of a simulated connection. Data that it sent before still arrives; the other
-    /// end is notified after it.
-    pub(crate) fn close_end(&mut self, clock: &mut EventQueue, wire: WireId, end: WireEnd) {
-        if let Some(found) = self.wires.get_mut(&wire) {
-            let delay = found.way + self.delays.draw(&mut found.random);
-            self.close_and_notify(clock, (wire, end), delay);
-        }
-    }
-
-    /// Closes all connections of a process that ended, as its operating system does.
-    pub(crate) fn close_all_ends(&mut self, clock: &mut EventQueue, place: Participant) {
-        for (wire, end) in self.ends_at(place) {
-            self.close_end(clock, wire, end);
-        }
-    }
-
-    /// Closes all connections of a machine that lost power. The other ends notice it only much
-    /// later.
-    pub(crate) fn close_ends_after_power_cut(
-        &mut self,
-        clock: &mut EventQueue,
-        place: Participant,
-    ) {
-        for (wire, end) in self.ends_at(place) {
-            let random = self.wires.get_mut(&wire).map(|found| &mut found.random);
-            let delay = 100 + random.map_or(0, |random| random.below(4 * self.t));
-            self.close_and_notify(clock, (wire, end), delay);
-        }
-    }
-
-    /// Returns all ends of connections that belong to a server or client.
-    fn ends_at(&self, place: Participant) -> Vec<(WireId, WireEnd)> {
-        let mut ends = Vec::new();
-        for (wire, found) in &self.wires {
-            for end in [WireEnd::Dialler, WireEnd::Listener] {
-                if found.half(end).place == place {
-                    ends.push((*wire, end));
+    /// Closes all connections of a process that ended; `dark` if its machine lost power.
+    pub(crate) fn close_all_ends(&mut self, clock: &mut EventQueue, of: Participant, dark: bool) {
+        for wire in self.wires() {
+            for end in WireEnd::BOTH {
+                if self.participant_at(wire, end) == Some(of) {
+                    self.close_end(clock, wire, end, dark);
                 }
             }
         }
-        ends
     }
 
-    /// Closes one end of a simulated connection, and notifies the other end after a delay.
-    fn close_and_notify(
+    /// Closes one end of a simulated connection. Data that it sent before still arrives; the other
+    /// end is notified after it. That takes much longer if `dark`: the machine has lost power.
+    pub(crate) fn close_end(
         &mut self,
         clock: &mut EventQueue,
-        (wire, end): (WireId, WireEnd),
-        delay: u64,
+        wire: WireId,
+        end: WireEnd,
+        dark: bool,
     ) {
         let Some(found) = self.wires.get_mut(&wire) else { return };
-        let (from, to) = (found.half(end).place, found.half(end.other()).place);
+        let delay = match dark {
+            true => 100 + found.random.below(4 * self.t),
+            false => found.way + self.delays.draw(&mut found.random),
+        };
+        let link = found.link(end);
         let half = found.half_mut(end);
-        if !std::mem::replace(&mut half.open, false) {
+        if std::mem::replace(&mut half.closed, true) {
             return;
         }
         half.held.clear();
         let arrival = half.arrival.saturating_sub(clock.now().0);
-        let is_cut = self.link_faults.is_cut(from, to);
+        let is_cut = self.link_faults.is_cut(link);
         let delay = if is_cut { found.way + found.random.below(4 * self.t) } else { delay };
-        if found.half(end.other()).open {
-            clock.schedule_after(
-                delay.max(arrival),
-                ScheduledEvent::Hangup { wire, end: end.other() },
-            );
+        let end = end.other();
+        if !found.half(end).closed {
+            clock.schedule_after(delay.max(arrival), ScheduledEvent::Hangup { wire, end });
         } else {
             self.wires.remove(&wire);
         }
@@ -416,8 +361,8 @@ impl Network {
     /// Breaks a simulated connection, so that data in flight is lost. Returns the ends to notify.
     pub(crate) fn break_wire(&mut self, wire: WireId) -> Vec<(Participant, WireEnd)> {
         let Some(found) = self.wires.remove(&wire) else { return Vec::new() };
-        let ends = [WireEnd::Dialler, WireEnd::Listener].into_iter();
-        ends.filter(|end| found.half(*end).open).map(|end| (found.half(end).place, end)).collect()
+        let ends = found.places.into_iter().zip(WireEnd::BOTH);
+        ends.filter(|(_, end)| !found.half(*end).closed).collect()
     }
 
     /// Returns the random number stream of each simulated connection.
@@ -434,7 +379,7 @@ impl Network {
     /// the end is closed or already blocked.
     pub(crate) fn block_sender(&mut self, wire: WireId, end: WireEnd) -> bool {
         let half = self.wires.get_mut(&wire).map(|found| found.half_mut(end));
-        half.is_some_and(|half| half.open && !std::mem::replace(&mut half.stalled, true))
+        half.is_some_and(|half| !half.closed && !std::mem::replace(&mut half.stalled, true))
     }
 
     /// Unblocks a sender whose socket was full, and delivers the data that it held.

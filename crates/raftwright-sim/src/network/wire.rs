@@ -5,14 +5,15 @@ use raftwright_core::Random;
 use raftwright_protocol::wire::{FRAME_BYTES_MAX, Frame, FrameDecoder, RawFrame};
 
 use super::corruption::{CorruptedFrame, is_valid_frame};
-use super::{Participant, WireEnd, WireId};
+use super::{Link, Participant, WireEnd, WireId};
 use crate::world::clock::{EventQueue, ScheduledEvent};
 
 /// A simulated connection between two participants of the network.
 #[derive(Debug)]
 pub(super) struct NetworkWire {
-    pub(super) dialler: WireHalf,
-    pub(super) listener: WireHalf,
+    /// The dialler and the listener, and the states of their ends.
+    pub(super) places: [Participant; 2],
+    pub(super) halves: [WireHalf; 2],
     /// Latency of the wire in milliseconds.
     pub(super) way: u64,
     pub(super) breaking: bool,
@@ -20,10 +21,9 @@ pub(super) struct NetworkWire {
 }
 
 /// One end of a simulated connection, and the data that it has sent.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct WireHalf {
-    pub(super) place: Participant,
-    pub(super) open: bool,
+    pub(super) closed: bool,
     pub(super) decoder: FrameDecoder,
     /// Arrival time of the last bytes that it sent.
     pub(super) arrival: u64,
@@ -47,39 +47,21 @@ pub(super) struct WireHalf {
 impl NetworkWire {
     /// Returns the state of one end of the simulated connection.
     pub(super) const fn half(&self, end: WireEnd) -> &WireHalf {
-        match end {
-            WireEnd::Dialler => &self.dialler,
-            WireEnd::Listener => &self.listener,
-        }
+        &self.halves[end as usize]
     }
 
     /// Returns the state of one end of the simulated connection, for changes.
     pub(super) const fn half_mut(&mut self, end: WireEnd) -> &mut WireHalf {
-        match end {
-            WireEnd::Dialler => &mut self.dialler,
-            WireEnd::Listener => &mut self.listener,
-        }
+        &mut self.halves[end as usize]
+    }
+
+    /// Returns the link over which one end sends.
+    pub(super) const fn link(&self, end: WireEnd) -> Link {
+        (self.places[end as usize], self.places[end.other() as usize])
     }
 }
 
 impl WireHalf {
-    pub(super) fn new(place: Participant) -> Self {
-        Self {
-            place,
-            open: true,
-            decoder: FrameDecoder::new(),
-            arrival: 0,
-            stalled: false,
-            filling: false,
-            held: Vec::new(),
-            aside: None,
-            sent: 0,
-            taken: 0,
-            corrupt_next: false,
-            corrupted: None,
-        }
-    }
-
     /// Schedules the arrival of bytes at the other end of the connection, after all bytes that were
     /// sent before.
     pub(super) fn schedule_delivery(

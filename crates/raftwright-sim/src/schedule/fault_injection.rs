@@ -271,7 +271,7 @@ impl Cluster {
     ) -> Option<String> {
         let pairs = self.choose_cut_links(shape, one, random);
         for (from, to) in &pairs {
-            self.world.network.link_faults.add_fault(number, *from, *to, link_fault);
+            self.world.network.link_faults.add_fault(number, (*from, *to), link_fault);
         }
         let t = self.world.settings.t;
         let limit = pick(random, [t / 2, 2 * t, 6 * t]);
@@ -293,7 +293,7 @@ impl Cluster {
         for client in (0..self.clients.len()).filter(|client| Some(*client) != spared) {
             for host in 0..self.hosts.len() {
                 let (from, to) = (Participant::Client(client), Participant::Host(host));
-                self.world.network.link_faults.add_fault(number, from, to, LinkFault::Silence);
+                self.world.network.link_faults.add_fault(number, (from, to), LinkFault::Silence);
             }
         }
     }
@@ -330,7 +330,7 @@ impl Cluster {
         let delay = 10 + flap.random.below(world.settings.t / 3);
         if flap.is_cut {
             for (from, to) in &flap.pairs {
-                world.network.link_faults.add_fault(number, *from, *to, LinkFault::Cut);
+                world.network.link_faults.add_fault(number, (*from, *to), LinkFault::Cut);
             }
         } else {
             world.network.remove_link_faults(&mut world.clock, number);

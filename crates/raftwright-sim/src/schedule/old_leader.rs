@@ -46,7 +46,7 @@ impl Cluster {
         let pause = t + t / 10 + random.below(t / 10);
         self.pause_process(target, pause);
         let (from, to) = (Participant::Host(target), Participant::Host(old));
-        self.world.network.link_faults.add_fault(number, from, to, LinkFault::Silence);
+        self.world.network.link_faults.add_fault(number, (from, to), LinkFault::Silence);
         self.silence_clients(number, Some(client));
         self.world.clock.schedule_after(4 * t, ScheduledEvent::EndFault(number));
         let text = format!("{} stands still for {pause} ms", address(target));

@@ -144,7 +144,7 @@ impl Cluster {
         }
         let follower = others[random.below(others.len() as u64) as usize];
         let (from, to) = (Participant::Host(follower), Participant::Host(leader));
-        self.world.network.link_faults.add_fault(number, from, to, LinkFault::DropMessages);
+        self.world.network.link_faults.add_fault(number, (from, to), LinkFault::DropMessages);
         let text = format!("{} does not hear {}", address(leader), address(follower));
         Some((text, Some(FaultTrigger::Lagging(leader, follower))))
     }
@@ -172,7 +172,7 @@ impl Cluster {
             return None;
         }
         let (one, other) = (Participant::Host(leader), Participant::Host(follower));
-        self.world.network.link_faults.add_fault(number, one, other, LinkFault::DropMessages);
+        self.world.network.link_faults.add_fault(number, (one, other), LinkFault::DropMessages);
         self.silence_clients(number, None);
         self.break_connections_between(leader, follower);
         self.break_connections_between(follower, leader);

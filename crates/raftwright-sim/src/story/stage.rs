@@ -104,13 +104,8 @@ impl Stage {
         let hosts = cluster.hosts.len();
         cluster.world.checkers.observer.narrator.names.hosts = hosts;
         for (from, to) in (0..hosts * hosts).map(|pair| (pair / hosts, pair % hosts)) {
-            let (from, to) = (Participant::Host(from), Participant::Host(to));
-            cluster.world.network.link_faults.add_fault(
-                0,
-                from,
-                to,
-                LinkFault::Delay(lesson.latency),
-            );
+            let link = (Participant::Host(from), Participant::Host(to));
+            cluster.world.network.link_faults.add_fault(0, link, LinkFault::Delay(lesson.latency));
         }
         let states = vec![ServerState::default(); hosts];
         Self {

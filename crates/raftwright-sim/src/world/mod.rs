@@ -9,7 +9,7 @@ use std::fmt;
 
 use raftwright_core::{Random, Time};
 use raftwright_protocol::client_core::{Op, OpId};
-use raftwright_protocol::wire::{EncodedFrame, Frame};
+use raftwright_protocol::wire::EncodedFrame;
 use raftwright_store::Retention;
 
 use crate::checkers::Checkers;
@@ -18,7 +18,7 @@ use crate::faults::RunSettings;
 use crate::host::address;
 use crate::host::local_calls::{LocalCaller, LocalResult};
 use crate::host::observed_store::StoreLimits;
-use crate::network::{Network, Participant, WireEnd, WireId, byzantine};
+use crate::network::{Network, Participant, Received, WireEnd, WireId, byzantine};
 use crate::plan::Plan;
 use crate::probes::Probe;
 use crate::schedule::InjectedFaults;
@@ -304,7 +304,7 @@ impl World {
 
     /// Closes one end of a simulated connection.
     pub(crate) fn close(&mut self, wire: WireId, end: WireEnd) {
-        self.network.close_end(&mut self.clock, wire, end);
+        self.network.close_end(&mut self.clock, wire, end, false);
     }
 
     /// Sends a frame from one end of a simulated connection. A byzantine member may send a false
@@ -340,15 +340,10 @@ impl World {
     }
 
     /// Passes received bytes to one end of a simulated connection, and returns the frames that are
-    /// complete now. Returns `None` if the end is closed.
-    pub(crate) fn receive(
-        &mut self,
-        wire: WireId,
-        end: WireEnd,
-        bytes: &[u8],
-    ) -> Option<Result<Vec<Frame>, String>> {
+    /// complete now. There are none if the end is closed.
+    pub(crate) fn receive(&mut self, wire: WireId, end: WireEnd, bytes: &[u8]) -> Received {
         self.checkers.observer.hash.bytes(bytes);
-        let received = self.network.receive(wire, end, bytes)?;
+        let received = self.network.receive(wire, end, bytes);
         let from = self.network.participant_at(wire, end.other());
         let to = self.network.participant_at(wire, end);
         if let (Ok(frames), Some(from), Some(to)) = (&received, from, to) {
@@ -356,7 +351,7 @@ impl World {
                 self.checkers.observer.record_frame(from, to, frame);
             }
         }
-        Some(received)
+        received
     }
 
     /// Starts a dial in the simulated network, which reaches the other machine after a random
