@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 
 use raftwright_core::Time;
 use raftwright_protocol::Address;
+use raftwright_server::server::NoConnection;
 
 use crate::client::VirtualClient;
 use crate::client::watchers::Watchers;
 use crate::disk::FailureMode;
 use crate::faults::RunSettings;
 use crate::host::{Host, Incoming, address, alternative_address, connection_id};
-use crate::network::{Participant, WireEnd, WireId};
+use crate::network::{DialResult, Participant, WireEnd, WireId};
 use crate::plan::Plan;
 use crate::schedule::LeadershipWatch;
 use crate::world::World;
@@ -59,16 +60,11 @@ impl Cluster {
         let mut world = World::new(plan, settings, traced);
         let initial_members = world.settings.initial_members;
         let count = initial_members + world.settings.joiners;
-        let list = self::initial_members(initial_members);
+        let list = initial_addresses(initial_members);
         // A server that waits to be added may be started with the list of initial members, or
         // without.
-        let told = |index: usize| {
-            if index < initial_members || index.is_multiple_of(2) {
-                list.clone()
-            } else {
-                Vec::new()
-            }
-        };
+        let is_told = |index: usize| index < initial_members || index.is_multiple_of(2);
+        let told = |index| if is_told(index) { list.clone() } else { Vec::new() };
         let disk = |index: usize| random_stream(plan.seed, "disk", index as u64).next_u64();
         let mut hosts: Vec<Host> =
             (0..count).map(|index| Host::new(index, told(index), disk(index))).collect();
@@ -163,15 +159,8 @@ impl Cluster {
                 }
                 Participant::UnknownPeer(_) => None,
             };
-            let known = self.wakes.iter().position(|(_, of)| *of == place);
-            match (wake, known) {
-                (Some(at), Some(known)) => self.wakes[known].0 = at,
-                (Some(at), None) => self.wakes.push((at, place)),
-                (None, Some(known)) => {
-                    self.wakes.swap_remove(known);
-                }
-                (None, None) => {}
-            }
+            self.wakes.retain(|(_, of)| *of != place);
+            self.wakes.extend(wake.map(|at| (at, place)));
         }
     }
 
@@ -250,7 +239,7 @@ impl Cluster {
     }
 
     /// Passes the result of a dial to the server or client that dialled.
-    fn deliver_dial_result(&mut self, to: Participant, dial: u64, result: Result<WireId, bool>) {
+    fn deliver_dial_result(&mut self, to: Participant, dial: u64, result: DialResult) {
         match to {
             Participant::Host(host) if self.hosts[host].process.is_some() => {
                 self.deliver_input(host, Incoming::Dialled(dial, result));
@@ -277,10 +266,8 @@ impl Cluster {
             // The threads of a suspended process stand still, and a hung disk completes nothing.
             // Either state may end early, so the event is retried soon.
             let delay = (until - self.world.time()).min(self.world.settings.t / 10);
-            return self
-                .world
-                .clock
-                .schedule_after(delay, ScheduledEvent::Work { host, start, work });
+            self.world.clock.schedule_after(delay, ScheduledEvent::Work { host, start, work });
+            return;
         }
         let world = &mut self.world;
         world.set_current_actor(Participant::Host(host));
@@ -303,18 +290,11 @@ impl Cluster {
     /// Delivers bytes that arrive at one end of a simulated connection.
     fn deliver_bytes(&mut self, wire: WireId, end: WireEnd, bytes: bytes::Bytes) {
         let network = &self.world.network;
-        if !network.is_open(wire, end) {
-            // This end is closed. The machine answers with a reset, if it has power.
-            let dark = match network.participant_at(wire, end) {
-                Some(Participant::Host(host)) => self.hosts[host].dark,
-                _ => false,
-            };
-            if !dark {
-                self.break_connection(wire);
-            }
-            return;
-        }
+        let is_closed = !network.is_open(wire, end);
         match network.participant_at(wire, end) {
+            // At a closed end the machine answers with a reset, if it has power.
+            Some(Participant::Host(host)) if is_closed && self.hosts[host].dark => {}
+            _ if is_closed => self.break_connection(wire),
             Some(Participant::Host(host)) => {
                 self.deliver_input(host, Incoming::Bytes(connection_id(wire, end), bytes));
             }
@@ -350,25 +330,25 @@ impl Cluster {
 
     /// Handles a dial that reaches a machine, or gets no answer.
     fn handle_dial(&mut self, from: Participant, wanted: &str, dial: u64) {
-        let host = self.host_at(wanted);
         self.world.set_current_actor(from);
         let delay = self.world.network.delays.draw(&mut self.world.random);
         let link_faults = &self.world.network.link_faults;
-        let to = host
-            .map(Participant::Host)
-            .filter(|to| !link_faults.is_cut((from, *to)) && !link_faults.is_cut((*to, from)));
-        let (delay, result) = match (host, to) {
-            (Some(host), Some(to)) if !self.hosts[host].dark => {
-                let there_and_back = 2 * self.world.network.latency(from, to);
+        let is_cut = |to| link_faults.is_cut((from, to)) || link_faults.is_cut((to, from));
+        let answers = |host: &usize| !self.hosts[*host].dark && !is_cut(Participant::Host(*host));
+        let (delay, result) = match self.host_at(wanted).filter(answers) {
+            Some(host) => {
+                let delay = delay + 2 * self.world.network.latency(from, Participant::Host(host));
                 if self.hosts[host].process.is_some() {
-                    let wire = self.world.network.connect(from, to);
+                    let wire = self.world.network.connect(from, Participant::Host(host));
                     self.deliver_input(host, Incoming::Accepted(wire));
-                    (there_and_back + delay, Ok(wire))
+                    (delay, Ok(wire))
                 } else {
-                    (there_and_back + delay, Err(true))
+                    (delay, Err(NoConnection::Refused))
                 }
             }
-            _ => (self.world.settings.dial_timeout, Err(false)),
+            None => {
+                (self.world.settings.dial_timeout, Err(NoConnection::Failed("no answer".into())))
+            }
         };
         self.world.clock.schedule_after(delay, ScheduledEvent::Dialled { to: from, dial, result });
     }
@@ -380,11 +360,6 @@ impl Cluster {
         let other = (0..known).find(|host| alternative_address(*host) == wanted).map(address);
         let wanted = other.as_deref().unwrap_or(wanted);
         self.hosts.iter().rposition(|host| host.address == wanted)
-    }
-
-    /// Returns the addresses of the initial members.
-    pub(crate) fn initial_members(&self) -> Vec<Address> {
-        initial_members(self.world.settings.initial_members)
     }
 
     /// Checks the disks of all servers in the state in which a power cut would leave them.
@@ -402,6 +377,7 @@ impl Cluster {
     }
 }
 
-fn initial_members(count: usize) -> Vec<Address> {
+/// Returns the addresses of the initial members.
+pub(crate) fn initial_addresses(count: usize) -> Vec<Address> {
     (0..count).map(|index| address(index).parse().expect("an address")).collect()
 }

@@ -22,7 +22,7 @@ use raftwright_store::{COUNT, Keys, PRINT, Watch};
 use crate::checkers::{StartedRead, StartedWrite, WatchProgress};
 use crate::host::local_calls::LocalCaller;
 use crate::host::observed_store::message_text;
-use crate::network::{Participant, WireEnd, WireId};
+use crate::network::{DialResult, Participant, WireEnd, WireId};
 use crate::probes::Probe;
 use crate::world::World;
 
@@ -199,7 +199,7 @@ impl VirtualClient {
     }
 
     /// Handles the result of a dial.
-    pub(crate) fn dialled(&mut self, world: &mut World, dial: u64, result: Result<WireId, bool>) {
+    pub(crate) fn dialled(&mut self, world: &mut World, dial: u64, result: DialResult) {
         if dial != self.dial {
             if let Ok(wire) = result {
                 world.close(wire, WireEnd::Dialler);

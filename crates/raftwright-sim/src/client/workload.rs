@@ -15,7 +15,7 @@ use raftwright_store::{
 };
 
 use crate::client::VirtualClient;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, initial_addresses};
 use crate::host::{Host, address, alternative_address};
 use crate::network::Participant;
 use crate::plan::{Reach, Storage};
@@ -100,13 +100,9 @@ impl Cluster {
         if what < 5 {
             let query = Query::Range(Range::of(Keys::One(key))).encode();
             let consistency = pick(random, [Linearizable, Linearizable, Linearizable, Local]);
-            let wait =
-                Some(WaitCondition { after: random.below(9), within: random.below(2 * t) as u32 });
-            return Op::Send(Request::Read {
-                query,
-                consistency,
-                wait: wait.filter(|_| what == 0),
-            });
+            let wait = WaitCondition { after: random.below(9), within: random.below(2 * t) as u32 };
+            let wait = (what == 0).then_some(wait);
+            return Op::Send(Request::Read { query, consistency, wait });
         }
         self.messages += 1;
         let (old, new) = (self.values[place], self.messages);
@@ -384,15 +380,11 @@ impl Cluster {
     /// address. Returns `true` if this host is lost, now or since an earlier call.
     fn replace_host(&mut self, host: usize) -> bool {
         let initial_members = self.world.settings.initial_members;
-        let is_bootstrapped = self.hosts[..initial_members]
-            .iter()
-            .all(|initial_member| initial_member.member().is_some());
-        let is_member = self.hosts[host].member().is_some();
+        let is_member = |host: usize| self.hosts[host].member().is_some();
         // With `Storage::Exceeded`, the disks of all other members may be damaged, too.
-        let damage_plan = &self.world.damage_plan;
-        let is_spare =
-            damage_plan.storage() == Storage::Tolerated && damage_plan.hosts().contains(&host);
-        let may_be_lost = is_spare && is_bootstrapped && is_member;
+        let is_spare = self.world.settings.storage == Storage::Tolerated
+            && self.world.damage_plan.hosts().contains(&host);
+        let may_be_lost = is_spare && (0..initial_members).all(is_member) && is_member(host);
         if may_be_lost && self.lost.insert(host) {
             self.stop_server(host, true);
             let replacement = self.hosts.len();
@@ -400,7 +392,7 @@ impl Cluster {
             // The settings of a first server name no other one.
             let is_alone = disk.is_multiple_of(2);
             let own = || vec![address(host).parse().expect("an address")];
-            let list = if is_alone { own() } else { self.initial_members() };
+            let list = if is_alone { own() } else { initial_addresses(initial_members) };
             let mut new_host = Host::new(replacement, list, disk);
             (new_host.address, new_host.is_reachable) = (address(host), is_alone);
             self.hosts.push(new_host);
@@ -413,13 +405,9 @@ impl Cluster {
 
     /// Returns `true` while a membership change is requested or in progress.
     pub(crate) fn is_changing(&self) -> bool {
-        let changing = |host: &Host| {
-            host.raft().is_some_and(|raft| {
-                let membership = raft.membership();
-                membership.pending_change.is_some() || membership.is_joint()
-            })
-        };
-        self.check_no_pending_change().is_err() || self.hosts.iter().any(changing)
+        let mut memberships = self.hosts.iter().filter_map(|host| Some(host.raft()?.membership()));
+        self.check_no_pending_change().is_err()
+            || memberships.any(|it| it.pending_change.is_some() || it.is_joint())
     }
 
     /// Returns an error while a client waits for a membership change.

@@ -14,11 +14,11 @@ use raftwright_server::notice::Notice;
 use raftwright_server::replica::{Halt, Limits, Machine, initial_membership, read_shown_mark};
 use raftwright_server::server::{End, Joining, LogSpace, Member, Next, Server, Settings, Start};
 use raftwright_server::storage::database::load_state;
+use raftwright_server::storage::snapshots::{SnapshotJob, SnapshotWorker};
 
 use super::NEWEST_FORMAT;
 use super::database::is_disk_fault;
 use super::local_calls::LocalCalls;
-use super::snapshots::SnapshotJobs;
 use super::sockets::ServerSockets;
 use super::wal::LogThread;
 use super::{Host, Incoming, Process};
@@ -35,7 +35,8 @@ use crate::world::World;
 pub(super) struct MemberWorkers {
     pub(super) wal: LogThread,
     pub(super) reader: LogReader,
-    pub(super) snapshots: SnapshotJobs,
+    pub(super) snapshots: SnapshotWorker,
+    pub(super) snapshot_jobs: VecDeque<SnapshotJob>,
     spares: SpareMaker,
     /// `true` if the last attempt to make a spare segment failed.
     refused: bool,
@@ -63,11 +64,6 @@ impl MemberWorkers {
 }
 
 impl ProcessResources {
-    /// Returns the random number that identifies this data directory.
-    pub(super) fn incarnation(&self) -> u128 {
-        self.dir.identity().incarnation()
-    }
-
     /// Creates the server that the data directory describes: a member, or a server outside of a
     /// cluster.
     fn create_server(
@@ -99,18 +95,18 @@ impl ProcessResources {
         let loaded = load_state(&log.recovered, &log.snapshots, machine);
         let (machine, damaged) = loaded.map_err(error_of_start)?;
         self.sim_disk.clear_read_errors();
-        let machine = self.record_recovery(world, machine, damaged, &log.recovered.notes);
-        if !settings
-            .may_start_member(&me, &log.recovered, machine.restored_snapshot())
-            .unwrap_or(false)
-        {
+        self.record_recovery(world, &machine, damaged, &log.recovered.notes);
+        let base = machine.restored_snapshot();
+        if !settings.may_start_member(&me, &log.recovered, base).unwrap_or(false) {
             world.checkers.fail("recovery", format!("{} is not at {}", me.id, settings.address));
         }
         if !settings.is_own_address(&me.address) {
             me.address = settings.address.to_string();
-            self.write_new_address(world, &me)?;
+            let path = self.dir.disk().path("NODE");
+            let error = |source| OpenError::Io { doing: "write", path, source };
+            self.dir.set_identity(NodeState::Member(me.clone())).map_err(error)?;
+            world.checkers.check_new_identity(self.index, Some(NodeState::Member(me.clone())));
         }
-        let base = machine.restored_snapshot();
         world.checkers.check_started_member(self.index, &me, &log, base, &self.sim_disk);
         if world.checkers.check_database(self.index, &self.sim_disk) {
             world.checkers.probe(Probe::StartFills);
@@ -132,35 +128,24 @@ impl ProcessResources {
         let workers = MemberWorkers {
             wal: LogThread::new(log.writer),
             reader: log.reader,
-            snapshots: SnapshotJobs::new(log.snapshots, world.settings.chunk_bytes),
+            snapshots: SnapshotWorker::new(log.snapshots)
+                .with_max_chunk_bytes(world.settings.chunk_bytes),
+            snapshot_jobs: VecDeque::new(),
             spares: log.spares,
             refused: false,
         };
         Ok((Server::Member(Box::new(member)), Some(workers)))
     }
 
-    /// Writes the new address of the member to the data directory.
-    fn write_new_address(
-        &mut self,
-        world: &mut World,
-        me: &MemberIdentity,
-    ) -> Result<(), OpenError> {
-        let path = self.dir.disk().path("NODE");
-        let error = |source| OpenError::Io { doing: "write", path, source };
-        self.dir.set_identity(NodeState::Member(me.clone())).map_err(error)?;
-        world.checkers.check_new_identity(self.index, Some(NodeState::Member(me.clone())));
-        Ok(())
-    }
-
     /// Records how the state machine was recovered: from a snapshot, or from the first log entry. A
     /// damaged snapshot is noticed when the log is opened, or when its contents are read.
     fn record_recovery(
-        &mut self,
+        &self,
         world: &mut World,
-        machine: Machine,
+        machine: &Machine,
         damaged: Vec<Notice>,
         at_open: &[String],
-    ) -> Machine {
+    ) {
         if !damaged.is_empty() || at_open.iter().any(|note| note.ends_with("; not used")) {
             world.checkers.probe(Probe::SnapshotUnused);
         }
@@ -173,9 +158,8 @@ impl ProcessResources {
                 false => Probe::FromSnapshot,
             });
             world.trace(format_args!("{} goes on from {}", self.settings.address, base.at));
-            world.checkers.check_restored_machine(self.index, &machine);
+            world.checkers.check_restored_machine(self.index, machine);
         }
-        machine
     }
 
     /// Creates an empty state machine, which the checkers observe.
@@ -338,20 +322,17 @@ impl Process {
     /// Prepares a spare log segment, if one is needed.
     pub(crate) fn make_spare_segment(&mut self, world: &mut World) {
         let Some(workers) = &mut self.workers else { return };
-        let result = match workers.spares.needed_spare_bytes() {
-            Some(bytes) => {
-                let result = workers.spares.make(bytes);
-                let refused = std::mem::replace(&mut workers.refused, result.is_err());
-                world.checkers.probe(match result {
-                    Ok(()) if refused => Probe::SpareAgain,
-                    Ok(()) => Probe::SpareMade,
-                    Err(SpareSegmentError::NoSpace { .. }) => Probe::SpareRefused,
-                    Err(SpareSegmentError::Io { .. }) => Probe::SpareFailed,
-                });
-                result
-            }
-            None => Ok(()),
-        };
+        let result = workers.spares.needed_spare_bytes().map_or(Ok(()), |bytes| {
+            let result = workers.spares.make(bytes);
+            let refused = std::mem::replace(&mut workers.refused, result.is_err());
+            world.checkers.probe(match result {
+                Ok(()) if refused => Probe::SpareAgain,
+                Ok(()) => Probe::SpareMade,
+                Err(SpareSegmentError::NoSpace { .. }) => Probe::SpareRefused,
+                Err(SpareSegmentError::Io { .. }) => Probe::SpareFailed,
+            });
+            result
+        });
         self.queue_own_input(world, Incoming::SegmentMade(result));
     }
 

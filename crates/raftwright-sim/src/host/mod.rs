@@ -28,7 +28,7 @@ use raftwright_server::storage::snapshots::{SnapshotDone, SnapshotJob};
 use crate::disk::{FailureMode, FileContents, SimulatedDisk};
 use crate::faults::disk::record_misdirected_write;
 use crate::host::observed_store::{ObservedStore, StoreContents};
-use crate::network::{Participant, WireEnd, WireId};
+use crate::network::{DialResult, Participant, WireEnd, WireId};
 use crate::probes::Probe;
 use crate::world::World;
 use crate::world::clock::{ScheduledEvent, Work};
@@ -51,7 +51,7 @@ pub(crate) struct Host {
     pub address: String,
     /// Addresses of the initial members, with which the server is started. A server that joins
     /// later may have none.
-    cluster: Vec<Address>,
+    pub(crate) cluster: Vec<Address>,
     /// `true` if the server listens on all addresses, so that other machines can reach it.
     pub(crate) is_reachable: bool,
     /// `true` if the server is started with `--moved`, and with the new addresses of all members.
@@ -112,8 +112,8 @@ pub(crate) struct Process {
 pub(crate) enum Incoming {
     /// The server accepted a connection.
     Accepted(WireId),
-    /// A dial succeeded or failed. The error is `true` if it was refused.
-    Dialled(u64, Result<WireId, bool>),
+    /// A dial succeeded or failed.
+    Dialled(u64, DialResult),
     /// A connection brought bytes.
     Bytes(ConnectionId, Bytes),
     /// A connection ended.
@@ -167,11 +167,6 @@ impl Host {
         Participant::Host(self.index)
     }
 
-    /// Sets the address on which the server listens after its next start.
-    pub(crate) fn move_to(&mut self, address: String, cluster: Vec<Address>) {
-        (self.address, self.cluster, self.moved) = (address, cluster, true);
-    }
-
     /// Returns the current member, if the server runs as one.
     pub(crate) fn member(&self) -> Option<&Member> {
         self.process.as_ref()?.server.member()
@@ -192,12 +187,12 @@ impl Host {
     pub(crate) fn incarnation_refusing_to_join(&self, cluster: u128) -> Option<u128> {
         let process = self.process.as_ref()?;
         let Server::Joining(joining) = &process.server else { return None };
-        (!joining.may_join(cluster)).then(|| process.resources.incarnation())
+        (!joining.may_join(cluster)).then(|| process.resources.dir.identity().incarnation())
     }
 
     /// Returns the snapshot job that the server is working on, if there is one.
     pub(crate) fn current_snapshot_job(&self) -> Option<&SnapshotJob> {
-        self.process.as_ref()?.workers.as_ref()?.snapshots.current_job()
+        self.process.as_ref()?.snapshot_job()
     }
 
     /// Returns the reader of the server's log, if the server runs as a member.
@@ -309,11 +304,8 @@ impl Host {
     /// Ends the server's process at once, and cuts the power of the machine if `dark`. The server
     /// starts again later.
     pub(crate) fn stop_server(&mut self, world: &mut World, dark: bool) {
-        world.trace(format_args!(
-            "{} {}",
-            self.address,
-            if dark { "loses its power" } else { "is killed" }
-        ));
+        let how = if dark { "loses its power" } else { "is killed" };
+        world.trace(format_args!("{} {how}", self.address));
         if let Some(mut process) = self.process.take() {
             self.is_upgraded |= process.is_upgraded();
             process.abandon_local_calls(world);
@@ -388,10 +380,8 @@ impl Process {
 
     /// Schedules work of this start of the server, after `delay` milliseconds on its clock.
     fn schedule(&self, world: &mut World, delay: u64, work: Work) {
-        world.schedule_after(
-            delay,
-            ScheduledEvent::Work { host: self.index, start: self.start, work },
-        );
+        let event = ScheduledEvent::Work { host: self.index, start: self.start, work };
+        world.schedule_after(delay, event);
     }
 
     /// Returns the time at which the server next needs to run, even without input.

@@ -1,10 +1,7 @@
 //! The helper thread for snapshots. It does one job after another. Each job takes some time, and
 //! the process may end in the middle of one.
 
-use std::collections::VecDeque;
-
-use raftwright_log::Snapshots;
-use raftwright_server::storage::snapshots::{SnapshotDone, SnapshotJob, SnapshotWorker};
+use raftwright_server::storage::snapshots::{SnapshotDone, SnapshotJob};
 
 use super::{Incoming, Process};
 use crate::disk::FailureMode;
@@ -16,39 +13,24 @@ use crate::world::clock::Work;
 /// Upper limit for the disk operations that still succeed when a job is interrupted.
 const OPERATIONS_MAX: u64 = 16;
 
-/// Queue of snapshot jobs of a simulated server, and the worker that runs them.
-#[derive(Debug)]
-pub(super) struct SnapshotJobs {
-    worker: SnapshotWorker,
-    queue: VecDeque<SnapshotJob>,
-}
-
-impl SnapshotJobs {
-    pub(super) fn new(snapshots: Snapshots, chunk_bytes: usize) -> Self {
-        let worker = SnapshotWorker::new(snapshots).with_max_chunk_bytes(chunk_bytes);
-        Self { worker, queue: VecDeque::new() }
-    }
-
-    /// Returns the snapshot job that is running.
-    pub(super) fn current_job(&self) -> Option<&SnapshotJob> {
-        self.queue.front()
-    }
-}
-
 impl Process {
+    /// Returns the snapshot job that is running.
+    pub(super) fn snapshot_job(&self) -> Option<&SnapshotJob> {
+        self.workers.as_ref()?.snapshot_jobs.front()
+    }
+
     /// Queues a snapshot job, and begins it if no other job runs.
     pub(super) fn queue_snapshot(&mut self, world: &mut World, job: SnapshotJob) {
         let Some(workers) = &mut self.workers else { return };
-        workers.snapshots.queue.push_back(job);
-        if workers.snapshots.queue.len() == 1 {
+        workers.snapshot_jobs.push_back(job);
+        if workers.snapshot_jobs.len() == 1 {
             self.schedule_snapshot_job(world);
         }
     }
 
     /// Schedules the end of the first snapshot job, after a random duration.
     fn schedule_snapshot_job(&self, world: &mut World) {
-        let job = self.workers.as_ref().and_then(|workers| workers.snapshots.current_job());
-        let restores = matches!(job, Some(SnapshotJob::Finish(_)));
+        let restores = matches!(self.snapshot_job(), Some(SnapshotJob::Finish(_)));
         let limit = match (world.faults_ended, world.random.below(4)) {
             (true, _) => 3,
             (false, _) if restores && world.settings.slow_restore => 4 * world.settings.t,
@@ -67,8 +49,7 @@ impl Process {
     /// Completes the first snapshot job, and begins the next one.
     pub(crate) fn complete_snapshot_job(&mut self, world: &mut World) {
         self.run_next_snapshot_job(world);
-        let more = self.workers.as_ref().is_some_and(|workers| !workers.snapshots.queue.is_empty());
-        if more && self.ends.is_none() {
+        if self.snapshot_job().is_some() && self.ends.is_none() {
             self.schedule_snapshot_job(world);
         }
     }
@@ -76,10 +57,10 @@ impl Process {
     /// Runs the first snapshot job in the queue, and queues its result for the server.
     fn run_next_snapshot_job(&mut self, world: &mut World) {
         let Some(workers) = &mut self.workers else { return };
-        let Some(job) = workers.snapshots.queue.pop_front() else { return };
+        let Some(job) = workers.snapshot_jobs.pop_front() else { return };
         world.trace(format_args!("{} works on {job:?}", self.address));
         let discards = matches!(job, SnapshotJob::Discard(_));
-        let result = workers.snapshots.worker.run(job);
+        let result = workers.snapshots.run(job);
         record_misdirected_write(world, self.index, &self.sim_disk);
         match result {
             Ok(None) if discards => world.checkers.files_discarded(self.index, &self.sim_disk),
@@ -100,9 +81,7 @@ impl Process {
                 world.checkers.check_snapshots_on_disk(self.index, &self.sim_disk);
                 world.checkers.check_written_snapshot(self.index, info.id, &self.sim_disk);
             }
-            SnapshotDone::Written(Err(_)) => {
-                world.checkers.probe(Probe::SnapshotFull);
-            }
+            SnapshotDone::Written(Err(_)) => world.checkers.probe(Probe::SnapshotFull),
             SnapshotDone::Hashed(_) => world.checkers.probe(Probe::StateHashed),
             SnapshotDone::Came(Ok(machine)) => {
                 world.checkers.check_snapshots_on_disk(self.index, &self.sim_disk);
@@ -117,9 +96,7 @@ impl Process {
 
     /// Finishes all snapshot jobs, before the server stops being a member.
     pub(super) fn finish_snapshot_jobs(&mut self, world: &mut World) {
-        while self.workers.as_ref().is_some_and(|workers| !workers.snapshots.queue.is_empty())
-            && self.ends.is_none()
-        {
+        while self.snapshot_job().is_some() && self.ends.is_none() {
             self.run_next_snapshot_job(world);
         }
     }
@@ -128,13 +105,13 @@ impl Process {
     /// effect.
     pub(super) fn interrupt_snapshot_job(&mut self, world: &mut World) {
         let Some(workers) = &mut self.workers else { return };
-        let Some(job) = workers.snapshots.queue.pop_front() else { return };
+        let Some(job) = workers.snapshot_jobs.pop_front() else { return };
         if self.sim_disk.has_stopped() || world.random.below(2) == 0 {
             return;
         }
         self.sim_disk.set_crash_point(world.random.below(OPERATIONS_MAX), FailureMode::Stop);
         // The disk stops during this job, or just after.
-        let _ended = workers.snapshots.worker.run(job);
+        let _ended = workers.snapshots.run(job);
         world.checkers.probe_if(self.sim_disk.has_stopped(), Probe::SnapshotCut);
         self.sim_disk.clear_crash_point();
     }

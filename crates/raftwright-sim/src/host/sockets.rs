@@ -7,10 +7,10 @@ use bytes::Bytes;
 use raftwright_core::{Index, NodeId};
 use raftwright_protocol::wire::EncodedFrame;
 use raftwright_server::server::binding::ConnectionId;
-use raftwright_server::server::{DialId, NoConnection, WriteStatus};
+use raftwright_server::server::{DialId, WriteStatus};
 
 use super::{Process, credential_of};
-use crate::network::{Participant, WireEnd, WireId};
+use crate::network::{DialResult, Participant, WireEnd, WireId};
 use crate::probes::Probe;
 use crate::world::World;
 
@@ -104,14 +104,10 @@ impl ServerSockets {
     /// Returns `true` if any connection may deliver invalid frames, because the network corrupts
     /// them or a foreign server sends them.
     pub(super) fn may_deliver_invalid_frames(&self, world: &World) -> bool {
-        let is_strange = |wire| {
-            matches!(
-                world.network.participant_at(wire, WireEnd::Dialler),
-                Some(Participant::UnknownPeer(_))
-            )
-        };
         self.sockets.values().any(|socket| {
-            world.network.has_corrupted_data(socket.wire, socket.end) || is_strange(socket.wire)
+            let dialler = world.network.participant_at(socket.wire, WireEnd::Dialler);
+            matches!(dialler, Some(Participant::UnknownPeer(_)))
+                || world.network.has_corrupted_data(socket.wire, socket.end)
         })
     }
 
@@ -189,25 +185,20 @@ impl Process {
                     world.checkers.requests_received(connection, &frames);
                 }
                 if let Some(peer) = self.server.member().and_then(|it| it.peer_at(connection)) {
-                    self.check_identity_of_peer(world, peer, (wire, end));
+                    self.check_identity_of_peer(world, peer, wire, end);
                     world.checkers.messages_received(self.index, peer, &frames);
                 }
                 self.server.handle_frames(now, connection, frames, 0);
             }
             Err(what) => {
-                self.handle_undecodable_bytes(world, (wire, end), &what);
+                self.handle_undecodable_bytes(world, wire, end, &what);
                 self.server.handle_closed_connection(now, connection, Some(what));
             }
         }
     }
 
     /// Checks that a member whose messages are accepted has the key that the configuration names.
-    fn check_identity_of_peer(
-        &self,
-        world: &mut World,
-        peer: NodeId,
-        (wire, end): (WireId, WireEnd),
-    ) {
+    fn check_identity_of_peer(&self, world: &mut World, peer: NodeId, wire: WireId, end: WireEnd) {
         let credential = world.network.credential_at(wire, end.other());
         let member = self.server.member().map(|member| member.replica().raft().membership());
         let known = member.and_then(|membership| membership.members.get(&peer));
@@ -221,12 +212,7 @@ impl Process {
 
     /// Handles received bytes that cannot be decoded. They are a violation, unless they were
     /// corrupted on their way or come from a byzantine member.
-    fn handle_undecodable_bytes(
-        &self,
-        world: &mut World,
-        (wire, end): (WireId, WireEnd),
-        what: &str,
-    ) {
+    fn handle_undecodable_bytes(&self, world: &mut World, wire: WireId, end: WireEnd, what: &str) {
         if world.network.has_corrupted_data(wire, end) {
             return world.checkers.probe(Probe::SpoiltNoticed);
         }
@@ -239,25 +225,16 @@ impl Process {
 
     /// Passes the result of a dial to the simulated server. Closes a connection that an earlier
     /// start of the server dialled.
-    pub(super) fn handle_dial_result(
-        &mut self,
-        world: &mut World,
-        dial: u64,
-        result: Result<WireId, bool>,
-    ) {
+    pub(super) fn handle_dial_result(&mut self, world: &mut World, dial: u64, result: DialResult) {
         let (start, dial) = (dial >> DIAL_BITS, DialId(dial & ((1 << DIAL_BITS) - 1)));
         if start != self.start {
             // The dial belongs to an earlier start.
             return result.map_or((), |wire| world.close(wire, WireEnd::Dialler));
         }
-        let result = match result {
-            Ok(wire) => {
-                let credential = world.network.credential_at(wire, WireEnd::Listener);
-                Ok((self.sockets.add_socket(wire, WireEnd::Dialler), credential))
-            }
-            Err(true) => Err(NoConnection::Refused),
-            Err(false) => Err(NoConnection::Failed("no answer".into())),
-        };
+        let result = result.map(|wire| {
+            let credential = world.network.credential_at(wire, WireEnd::Listener);
+            (self.sockets.add_socket(wire, WireEnd::Dialler), credential)
+        });
         self.server.handle_dial_result(world.now(), dial, result);
     }
 

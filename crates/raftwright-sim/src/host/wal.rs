@@ -57,7 +57,7 @@ impl Process {
     /// Runs the simulated log thread until it has to wait for the disk or for work.
     pub(crate) fn run_log_thread(&mut self, world: &mut World) {
         while self.ends.is_none() {
-            let Some(wal) = self.workers.as_mut().map(|workers| &mut workers.wal) else { return };
+            let Some(MemberWorkers { wal, .. }) = &mut self.workers else { return };
             if wal.is_writing {
                 return;
             }
@@ -94,7 +94,7 @@ impl Process {
 
     /// Writes the current group commit to the log.
     fn write_batch(&mut self, world: &mut World) {
-        let Some(wal) = self.workers.as_mut().map(|workers| &mut workers.wal) else { return };
+        let Some(MemberWorkers { wal, .. }) = &mut self.workers else { return };
         wal.is_writing = false;
         match wal.writer.write(&wal.batch) {
             Ok(_) => {
@@ -124,7 +124,7 @@ impl Process {
 
     /// Writes a block that proves the last group commit durable.
     fn write_attestation(&mut self, world: &mut World) {
-        let Some(wal) = self.workers.as_mut().map(|workers| &mut workers.wal) else { return };
+        let Some(MemberWorkers { wal, .. }) = &mut self.workers else { return };
         match wal.writer.attest() {
             Ok(_) => world.checkers.log_attested(self.index),
             Err(error) => wal.commits.failed(world.now(), &error),
@@ -133,7 +133,7 @@ impl Process {
 
     /// Removes the log entries that a snapshot replaces.
     fn carry_out_compaction(&mut self, world: &mut World, compaction: &Compaction) {
-        let Some(wal) = self.workers.as_mut().map(|workers| &mut workers.wal) else { return };
+        let Some(MemberWorkers { wal, .. }) = &mut self.workers else { return };
         world.checkers.check_compaction(self.index, compaction.through);
         let start = compaction.carry_out(&mut wal.writer);
         wal.commits.compacted(start);
@@ -146,7 +146,7 @@ impl Process {
 
     /// Queues the results of the log thread as inputs for the server.
     fn report_log_results(&mut self, world: &World) {
-        let Some(wal) = self.workers.as_mut().map(|workers| &mut workers.wal) else { return };
+        let Some(MemberWorkers { wal, .. }) = &mut self.workers else { return };
         let CommitReport { durable, start, no_space, failed } = wal.commits.take_report();
         let results = [
             durable.map(Incoming::Persisted),
@@ -163,7 +163,7 @@ impl Process {
         self.sim_disk.stop_misdirecting_writes();
         world.end_sync(self.index);
         loop {
-            let Some(wal) = self.workers.as_mut().map(|workers| &mut workers.wal) else { return };
+            let Some(MemberWorkers { wal, .. }) = &mut self.workers else { return };
             wal.commits.stop();
             match wal.commits.next(world.now(), &mut wal.batch) {
                 Task::Compact(compaction) => self.carry_out_compaction(world, &compaction),
@@ -177,7 +177,7 @@ impl Process {
     /// Ends the server's process during a log write: some, all or nothing of the write takes
     /// effect.
     pub(super) fn interrupt_log_write(&mut self, world: &mut World) {
-        let Some(wal) = self.workers.as_mut().map(|workers| &mut workers.wal) else { return };
+        let Some(MemberWorkers { wal, .. }) = &mut self.workers else { return };
         if wal.batch.is_empty() || self.sim_disk.has_stopped() || world.random.below(2) == 0 {
             return;
         }

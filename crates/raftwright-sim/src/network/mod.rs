@@ -17,6 +17,7 @@ use bytes::Bytes;
 use raftwright_core::Random;
 use raftwright_protocol::credential::Credential;
 use raftwright_protocol::wire::{EncodedFrame, Frame, Kind};
+use raftwright_server::server::NoConnection;
 
 use crate::faults::RunSettings;
 use crate::plan::Reach;
@@ -82,6 +83,9 @@ pub(crate) struct Network {
 
 /// Frames that received bytes complete, or the reason why they are invalid.
 pub(crate) type Received = Result<Vec<Frame>, String>;
+
+/// The wire that a dial has opened, or the reason why there is none.
+pub(crate) type DialResult = Result<WireId, NoConnection>;
 
 /// Offset of the kind in a frame's header.
 const KIND_AT: usize = 4;

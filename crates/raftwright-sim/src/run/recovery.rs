@@ -12,8 +12,7 @@ use crate::checkers::is_quorum;
 use crate::client::VirtualClient;
 use crate::client::workload::{KEYS, read_of_key};
 use crate::cluster::Cluster;
-use crate::host::NEWEST_FORMAT;
-use crate::host::new_address;
+use crate::host::{NEWEST_FORMAT, new_address};
 use crate::network::{Delays, Participant};
 use crate::plan::Reach;
 use crate::probes::Probe;
@@ -252,29 +251,21 @@ impl Cluster {
             let now = self.world.time();
             let mut again = false;
             for (op, result) in self.clients[client].take_ended() {
-                let well = match &result {
+                match result.as_ref().map(|success| &success.answer) {
                     // A client may ask for the outcome of a write that got no answer.
-                    Ok(success) => matches!(
-                        success.answer,
-                        Answer::Written { .. } | Answer::Read(_) | Answer::WriteResult(_)
-                    ),
+                    Ok(Answer::Written { .. } | Answer::Read(_) | Answer::WriteResult(_)) => {}
                     // A removal may have been in progress until now, although its client had gone.
                     Err(ClientError { reason: Some(Reason::Removed { .. }), .. })
-                        if self.hosts[host].member().is_none() =>
-                    {
-                        true
-                    }
+                        if self.hosts[host].member().is_none() => {}
                     Err(error) if now < *grace || can_succeed_later(error) && now < give_up => {
-                        again = true;
-                        continue;
+                        again = true
                     }
                     Err(_) if self.world.checkers.is_down(host) => return,
-                    Err(_) => false,
-                };
-                if !well {
-                    let what =
-                        format!("healed, but {op:?} by {} -> {result:?}", self.hosts[host].address);
-                    self.world.checkers.fail("liveness", what);
+                    _ => {
+                        let address = &self.hosts[host].address;
+                        let what = format!("healed, but {op:?} by {address} -> {result:?}");
+                        self.world.checkers.fail("liveness", what);
+                    }
                 }
             }
             if !again {
@@ -290,13 +281,8 @@ impl Cluster {
         let index = self.clients.len();
         self.world.set_current_actor(Participant::Client(index));
         let timeout = 10 * self.world.settings.t;
-        let client = VirtualClient::new(
-            &mut self.world,
-            index,
-            vec![self.hosts[host].address.clone()],
-            timeout,
-        );
-        self.clients.push(client);
+        let endpoints = vec![self.hosts[host].address.clone()];
+        self.clients.push(VirtualClient::new(&mut self.world, index, endpoints, timeout));
         index
     }
 
@@ -425,9 +411,10 @@ impl Cluster {
     fn move_members_to_new_addresses(&mut self, hosts: &[usize]) {
         let parsed = |host: &usize| new_address(*host).parse().expect("an address");
         let cluster: Vec<Address> = hosts.iter().map(parsed).collect();
-        for host in hosts {
-            self.hosts[*host].move_to(new_address(*host), cluster.clone());
-            self.world.checkers.address_changed(*host, new_address(*host));
+        for index in hosts {
+            let host = &mut self.hosts[*index];
+            (host.address, host.cluster, host.moved) = (new_address(*index), cluster.clone(), true);
+            self.world.checkers.address_changed(*index, new_address(*index));
         }
         self.world.checkers.probe(Probe::AllMoved);
     }
@@ -435,11 +422,7 @@ impl Cluster {
     /// Cuts the power of all servers once more, in the middle of writes, and checks that all
     /// acknowledged data is still there.
     pub(crate) fn test_last_power_cut(&mut self) {
-        let Some((host, _)) =
-            self.find_agreeing_members().ok().and_then(|members| members.first().copied())
-        else {
-            return;
-        };
+        let Ok(&[(host, _), ..]) = self.find_agreeing_members().as_deref() else { return };
         let random = &mut random_stream(self.world.plan.seed, "last cut", 0);
         let client = self.add_client_of_host(host);
         for number in 0..1 + random.below(20) {

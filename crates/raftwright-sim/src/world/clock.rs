@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raftwright_core::{Index, Time};
 
-use crate::network::{Participant, WireEnd, WireId};
+use crate::network::{DialResult, Participant, WireEnd, WireId};
 
 /// The simulated time, and the queue of scheduled events.
 #[derive(Debug, Default)]
@@ -68,9 +68,8 @@ pub(crate) enum ScheduledEvent {
     Drained { wire: WireId, end: WireEnd },
     /// A dial reaches the machine at an address. The dialler has chosen its number.
     Knock { from: Participant, address: String, dial: u64 },
-    /// The result of a dial reaches the dialler. The error is `true` if the dial was refused, and
-    /// `false` if there was no answer.
-    Dialled { to: Participant, dial: u64, result: Result<WireId, bool> },
+    /// The result of a dial reaches the dialler.
+    Dialled { to: Participant, dial: u64, result: DialResult },
     /// Work of a server is due. It is dropped if this start of the server has ended.
     Work { host: usize, start: u64, work: Work },
     /// A host starts its server.
