@@ -20,6 +20,7 @@ use raftwright_log::{Inspection, inspect};
 use super::mount::ROOT;
 use super::{DiskState, PAGE_BYTES, SimulatedDisk, lock};
 use crate::host::database::DATABASE;
+use crate::world::random::choose;
 
 /// Size of a block's header in bytes.
 const BLOCK_HEADER_BYTES: u64 = 128;
@@ -147,7 +148,7 @@ impl SimulatedDisk {
         let mut state = lock(&self.0);
         let mut shared = snapshot_files(&state.durable_copy());
         shared.retain(|(name, _)| name.ends_with(".part"));
-        let (file, length) = shared.get(random.below(shared.len() as u64) as usize)?.clone();
+        let (file, length) = choose(random, &shared)?.clone();
         let site = DamageSite { part: DamagedPart::Snapshot, file, range: 0..length };
         state.apply_damage(DamageKind::Rot, &site, &DamageSites::default(), random)
     }
@@ -162,9 +163,7 @@ impl SimulatedDisk {
         let mut state = lock(&self.0);
         let mut sites = find_damage_sites(state.durable_copy(), Some(elsewhere), DamageKind::Rot)?;
         sites.places.retain(|site| site.part == DamagedPart::NewestCommit);
-        let at = random.below(sites.places.len() as u64) as usize;
-        let site = sites.places.get(at)?.clone();
-        state.apply_damage(DamageKind::Rot, &site, &sites, random)
+        state.apply_damage(DamageKind::Rot, choose(random, &sites.places)?, &sites, random)
     }
 
     /// Returns the record of a misdirected write, if there was one since the last call.
@@ -244,12 +243,9 @@ impl DamageSites {
             for block in &segment.blocks {
                 let (begin, end) = (block.offset, block.offset + block.bytes);
                 if block.durable {
-                    self.add_site(
-                        DamagedPart::BlockHeader,
-                        &file,
-                        begin..begin + BLOCK_HEADER_BYTES,
-                    );
-                    self.add_site(DamagedPart::BlockBody, &file, begin + BLOCK_HEADER_BYTES..end);
+                    let body = begin + BLOCK_HEADER_BYTES;
+                    self.add_site(DamagedPart::BlockHeader, &file, begin..body);
+                    self.add_site(DamagedPart::BlockBody, &file, body..end);
                     continue;
                 }
                 self.add_site(DamagedPart::NewestCommit, &file, begin..end);
@@ -291,16 +287,13 @@ impl DiskState {
         kind: DamageKind,
         random: &mut Random,
     ) -> Option<DamageSite> {
-        let allowed: Vec<&DamageSite> = sites
-            .places
-            .iter()
-            .filter(|site| {
-                site.part != DamagedPart::SegmentHeader
-                    || !self.damaged_headers.contains(&site.file)
-            })
+        let is_allowed = |site: &&DamageSite| match site.part {
+            DamagedPart::SegmentHeader => !self.damaged_headers.contains(&site.file),
             // NODE never had another version than its first one.
-            .filter(|site| kind != DamageKind::Stale || site.part != DamagedPart::Node)
-            .collect();
+            DamagedPart::Node => kind != DamageKind::Stale,
+            _ => true,
+        };
+        let mut allowed: Vec<&DamageSite> = sites.places.iter().filter(is_allowed).collect();
         let mut parts: Vec<DamagedPart> = allowed.iter().map(|site| site.part).collect();
         parts.sort();
         parts.dedup();
@@ -308,16 +301,15 @@ impl DiskState {
         let gap = sites.newest.is_some()
             && parts.contains(&DamagedPart::NewestCommit)
             && random.below(2) == 0;
-        let mut draw = || parts.get(random.below(parts.len() as u64) as usize).copied();
+        let mut draw = || choose(random, &parts).copied();
         let mut part = draw()?;
         if matches!(part, DamagedPart::Node | DamagedPart::Shown) {
             // Damage to the log is more interesting.
             part = draw()?;
         }
         part = if gap { DamagedPart::NewestCommit } else { part };
-        let of_part: Vec<&DamageSite> =
-            allowed.into_iter().filter(|site| site.part == part).collect();
-        of_part.get(random.below(of_part.len() as u64) as usize).map(|site| (*site).clone())
+        allowed.retain(|site| site.part == part);
+        choose(random, &allowed).map(|site| (*site).clone())
     }
 
     /// Damages one place on the simulated disk, and returns a record of the damage.

@@ -54,13 +54,6 @@ impl DamagePlan {
         &self.hosts
     }
 
-    /// Returns the worst disk damage in this simulation run, which defines what the cluster must
-    /// survive.
-    #[must_use]
-    pub const fn storage(&self) -> Storage {
-        self.storage
-    }
-
     /// Returns `true` if the member on this host may be removed from the cluster without leaving
     /// too few members with intact disks.
     #[must_use]

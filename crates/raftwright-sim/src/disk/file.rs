@@ -6,6 +6,7 @@ use bytes::Bytes;
 use raftwright_core::Random;
 
 use super::pages::{FilePages, PAGE_BYTES, Page};
+use crate::world::random::choose;
 
 /// Unit that a disk writes as a whole or not at all, in bytes, unless the power fails just then.
 pub const SECTOR_BYTES: usize = 512;
@@ -109,8 +110,7 @@ impl File {
     /// Chooses the sector that is torn by a power cut, and the garbage that it contains afterwards.
     fn choose_torn_sector(&self, random: &mut Random) -> Option<(usize, Vec<u8>)> {
         let torn = !self.unsynced.is_empty() && random.below(2) == 0;
-        let at = torn.then(|| random.below(self.unsynced.len() as u64) as usize)?;
-        let (offset, bytes) = self.unsynced.get(at)?;
+        let (offset, bytes) = torn.then(|| choose(random, &self.unsynced))??;
         let end = offset + bytes.len();
         let sectors = offset / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES);
         let sector = sectors.start + random.below(sectors.len() as u64) as usize;
@@ -144,8 +144,7 @@ impl File {
         let now = self.durable.page(number)?;
         let versions = self.older.iter().filter(|(of, page)| *of == number && page != now);
         let versions: Vec<&Page> = versions.map(|(_, page)| page).collect();
-        let at = random.below(versions.len() as u64) as usize;
-        versions.get(at).map(|page| Page::clone(page))
+        choose(random, &versions).map(|page| Page::clone(page))
     }
 
     /// Makes one write durable, and keeps the earlier versions of its pages.
@@ -169,12 +168,10 @@ impl File {
 
     /// Returns the position of the unsynced write that must reach the disk first if the one at `at`
     /// is to reach it: overlapping writes stay in order. It is `at` if no earlier write overlaps.
-    fn first_overlapping_write(&self, at: usize) -> usize {
+    fn first_overlapping_write(&self, mut at: usize) -> usize {
         let overlap =
             |a: &(usize, Bytes), b: &(usize, Bytes)| a.0 < b.0 + b.1.len() && b.0 < a.0 + a.1.len();
-        let (mut at, mut earlier) = (at, at);
-        while earlier > 0 {
-            earlier -= 1;
+        for earlier in (0..at).rev() {
             if overlap(&self.unsynced[earlier], &self.unsynced[at]) {
                 at = earlier;
             }

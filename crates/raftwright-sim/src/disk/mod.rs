@@ -433,9 +433,8 @@ impl DiskState {
             crash_point.left -= 1;
             return Ok(());
         }
-        let failure_mode = crash_point.failure_mode;
+        self.dead = crash_point.failure_mode == FailureMode::Stop;
         self.crash_point = None;
-        self.dead = failure_mode == FailureMode::Stop;
         Err(io::Error::other("the simulated disk failed"))
     }
 
@@ -446,16 +445,9 @@ impl DiskState {
             self.snapshot_fails = false;
             return Err(io::Error::other("the simulated disk cannot read a snapshot"));
         }
-        match &mut self.reads_until_error {
-            None => return Ok(()),
-            Some(0) => {}
-            Some(left) => {
-                *left -= 1;
-                return Ok(());
-            }
-        }
-        self.reads_until_error = None;
-        Err(io::Error::other("the simulated disk cannot be read"))
+        let fails = self.reads_until_error == Some(0);
+        self.reads_until_error = self.reads_until_error.and_then(|left| left.checked_sub(1));
+        if fails { Err(io::Error::other("the simulated disk cannot be read")) } else { Ok(()) }
     }
 
     /// Returns an error if the process that opened the simulated disk has ended.

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use raftwright_log::{Disk, DiskFile};
@@ -34,6 +34,12 @@ fn not_found(name: &str) -> io::Error {
 }
 
 impl MountedDisk {
+    /// Returns the state of the disk, unless the process has ended.
+    fn state(&self) -> io::Result<MutexGuard<'_, DiskState>> {
+        let state = lock(&self.state);
+        state.check_process_runs(self.start).map(|()| state)
+    }
+
     /// Returns the open file with this number.
     fn open_file(&self, file: u64) -> Arc<dyn DiskFile> {
         Arc::new(MountedFile { mount: self.clone(), file })
@@ -42,8 +48,7 @@ impl MountedDisk {
 
 impl Disk for MountedDisk {
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let state = lock(&self.state);
-        state.check_process_runs(self.start)?;
+        let state = self.state()?;
         let file = state.names.get(name).copied().ok_or_else(|| not_found(name))?;
         Ok(self.open_file(file))
     }
@@ -79,8 +84,7 @@ impl Disk for MountedDisk {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        let mut state = lock(&self.state);
-        state.check_process_runs(self.start)?;
+        let mut state = self.state()?;
         if !state.names.contains_key(name) {
             return Err(not_found(name));
         }
@@ -90,8 +94,7 @@ impl Disk for MountedDisk {
     }
 
     fn list(&self, dir: &str) -> io::Result<Vec<String>> {
-        let state = lock(&self.state);
-        state.check_process_runs(self.start)?;
+        let state = self.state()?;
         let inside = state.names.keys().filter(|name| directory(name) == dir);
         let last = |name: &String| name.rsplit('/').next().unwrap_or_default().to_owned();
         Ok(inside.map(last).collect())
@@ -112,9 +115,7 @@ impl Disk for MountedDisk {
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
-        let state = lock(&self.state);
-        state.check_process_runs(self.start)?;
-        Ok(state.free_bytes())
+        Ok(self.state()?.free_bytes())
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -124,8 +125,7 @@ impl Disk for MountedDisk {
 
 impl MountedFile {
     fn sync(&self) -> io::Result<()> {
-        let mut state = lock(&self.mount.state);
-        state.check_process_runs(self.mount.start)?;
+        let mut state = self.mount.state()?;
         let passed = state.count_operation(self.mount.start);
         let DiskState { files, random, dead, .. } = &mut *state;
         // A removed file exists as long as it is open.
@@ -142,8 +142,7 @@ impl MountedFile {
 
     fn write(&self, mut bytes: Bytes, offset: u64) -> io::Result<()> {
         let offset = usize::try_from(offset).map_err(io::Error::other)?;
-        let mut state = lock(&self.mount.state);
-        state.check_process_runs(self.mount.start)?;
+        let mut state = self.mount.state()?;
         let mut passed = state.count_operation(self.mount.start);
         if passed.is_err() {
             bytes.truncate(state.random.below(bytes.len() as u64 + 1) as usize);
@@ -195,14 +194,10 @@ impl DiskFile for MountedFile {
     }
 
     fn bytes(&self) -> io::Result<u64> {
-        let state = lock(&self.mount.state);
-        state.check_process_runs(self.mount.start)?;
-        Ok(state.files.get(&self.file).map_or(0, |file| file.cache.length() as u64))
+        Ok(self.mount.state()?.files.get(&self.file).map_or(0, |file| file.cache.length() as u64))
     }
 
     fn try_lock(&self) -> io::Result<bool> {
-        let mut state = lock(&self.mount.state);
-        state.check_process_runs(self.mount.start)?;
-        Ok(state.locked.insert(self.file))
+        Ok(self.mount.state()?.locked.insert(self.file))
     }
 }

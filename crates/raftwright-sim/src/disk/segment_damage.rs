@@ -7,6 +7,7 @@ use raftwright_core::Random;
 
 use super::file::File;
 use super::{DamageKind, DamageRecord, DamagedPart, DiskState, SimulatedDisk, lock};
+use crate::world::random::choose;
 
 impl SimulatedDisk {
     /// Removes a random segment file of the log from the simulated disk.
@@ -54,15 +55,14 @@ impl DiskState {
             .filter(|(name, file)| name.ends_with(".seg") && is_used(file))
             .map(|(name, _)| name)
             .collect();
-        segments.get(random.below(segments.len() as u64) as usize).map(|name| (*name).clone())
+        choose(random, &segments).map(|name| (*name).clone())
     }
 
     /// Returns a copy of a random log segment of this disk.
     fn copy_random_segment(&self, random: &mut Random) -> Option<File> {
         let name = self.choose_used_segment(random)?;
         let original = self.files.get(self.durable_names.get(&name)?)?;
-        let mut copy = File::default();
-        copy.cache.clone_from(&original.durable);
+        let mut copy = original.durable_copy();
         copy.durable.clone_from(&original.durable);
         Some(copy)
     }
@@ -78,12 +78,6 @@ fn is_same_segment_use(one: &File, other: &File) -> bool {
 
 /// Creates the record of a log segment that was removed or replaced as a whole.
 const fn whole_segment_damage(kind: DamageKind, file: String) -> DamageRecord {
-    DamageRecord {
-        kind,
-        part: DamagedPart::WholeSegment,
-        file,
-        offset: 0,
-        missed: None,
-        forgets: None,
-    }
+    let part = DamagedPart::WholeSegment;
+    DamageRecord { kind, part, file, offset: 0, missed: None, forgets: None }
 }

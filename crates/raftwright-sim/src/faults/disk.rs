@@ -80,7 +80,7 @@ impl Cluster {
         let host = self.pick_disk_to_damage(random)?;
         let (hosts, checkers) = (self.world.damage_plan.hosts(), &self.world.checkers);
         let stable = !self.is_changing();
-        let without = match self.world.damage_plan.storage() {
+        let without = match self.world.settings.storage {
             Storage::Tolerated => hosts.clone(),
             Storage::Exceeded => [host].into(),
         };

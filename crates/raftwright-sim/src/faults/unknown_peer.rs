@@ -26,7 +26,7 @@ use crate::host::{Host, Incoming, NEWEST_FORMAT, address, credential_of};
 use crate::network::{Participant, WireEnd, WireId};
 use crate::probes::Probe;
 use crate::world::clock::ScheduledEvent;
-use crate::world::random::{new_incarnation, pick};
+use crate::world::random::{choose, new_incarnation, pick};
 
 /// Format versions that an unknown peer offers: those of the newest program.
 const PROTOCOLS: Protocols = Protocols { max: NEWEST_FORMAT, ..Protocols::OURS };
@@ -221,6 +221,10 @@ impl Cluster {
     }
 }
 
+fn new_hello(role: Role, from: PeerIdentity) -> Hello {
+    Hello { protocol: PROTOCOLS, role, from, to: ExpectedIdentity::default(), starts: Vec::new() }
+}
+
 /// Returns the frames of an unknown peer that asks to add this member, and then claims that it was
 /// removed.
 fn false_removal(member: &Member) -> [EncodedFrame; 2] {
@@ -228,13 +232,7 @@ fn false_removal(member: &Member) -> [EncodedFrame; 2] {
     let (cluster, id, incarnation) = (Some(me.cluster), Some(me.id), me.incarnation);
     let refused = PeerIdentity { cluster, id, incarnation, ..PeerIdentity::default() };
     let refuser = PeerIdentity { id: Some(NodeId(99)), incarnation: 99, ..refused.clone() };
-    let hello = Hello {
-        protocol: PROTOCOLS,
-        role: Role::Admission,
-        from: refuser.clone(),
-        to: ExpectedIdentity::default(),
-        starts: Vec::new(),
-    };
+    let hello = new_hello(Role::Admission, refuser.clone());
     let reason = HelloReason::Removed { at: Index(1 << 40) };
     let refused = HelloRefused { reason, refuser, refused };
     [Frame::Hello(hello).encode(), Frame::Refused(Box::new(refused)).encode()]
@@ -252,13 +250,7 @@ fn false_admission(incarnation: u128) -> [EncodedFrame; 2] {
         address: initial_member.address.clone(),
         ..PeerIdentity::default()
     };
-    let hello = Hello {
-        protocol: PROTOCOLS,
-        role: Role::Admission,
-        from,
-        to: ExpectedIdentity::default(),
-        starts: Vec::new(),
-    };
+    let hello = new_hello(Role::Admission, from);
     let admit = Admit {
         cluster: FOREIGN,
         id: NodeId(2),
@@ -282,29 +274,16 @@ fn false_hello(
     let (me, members) = (to.identity(), &to.replica().raft().membership().members);
     let known: Vec<&PeerBoot> =
         peers.iter().filter(|peer| members.contains_key(&peer.id) && peer.id != me.id).collect();
-    let peer = known.get(random.below(known.len() as u64) as usize);
+    let peer = choose(random, &known);
     let (cluster, other) = (me.cluster, new_incarnation(random));
-    let of_peer = |epoch: u64| {
-        let peer = peer?;
-        let (id, incarnation) = (Some(peer.id), peer.incarnation);
-        Some(PeerIdentity {
-            cluster: Some(cluster),
-            id,
-            incarnation,
-            epoch,
-            ..PeerIdentity::default()
-        })
+    let identity = |cluster, id, incarnation, epoch| {
+        let (cluster, id) = (Some(cluster), Some(id));
+        PeerIdentity { cluster, id, incarnation, epoch, ..PeerIdentity::default() }
     };
+    let of_peer = |epoch| peer.map(|peer| identity(cluster, peer.id, peer.incarnation, epoch));
     let from = match claim {
         Claim::OtherCluster => {
-            let (cluster, id) = (Some(other), Some(NodeId(1 + random.below(7))));
-            PeerIdentity {
-                cluster,
-                id,
-                incarnation: new_incarnation(random),
-                epoch: 1,
-                ..PeerIdentity::default()
-            }
+            identity(other, NodeId(1 + random.below(7)), new_incarnation(random), 1)
         }
         Claim::OtherIncarnation => {
             PeerIdentity { incarnation: other, ..of_peer(1 + random.below(peer?.epoch + 2))? }
@@ -314,16 +293,10 @@ fn false_hello(
         Claim::OtherKey if has_key(peer?.incarnation) => of_peer(peer?.epoch)?,
         Claim::OtherKey | Claim::Copy | Claim::Removal | Claim::Admission => return None,
     };
-    let role = match claim {
-        Claim::OtherCluster => Role::Admission,
-        _ => Role::Peer,
-    };
-    let nonce = match claim {
-        Claim::OtherKey => peer?.nonce,
-        _ => random.next_u64(),
-    };
+    let role = if claim == Claim::OtherCluster { Role::Admission } else { Role::Peer };
+    let nonce = if claim == Claim::OtherKey { peer?.nonce } else { random.next_u64() };
     let from = PeerIdentity { nonce, address: ":9000".into(), ..from };
     // The unknown peer's knowledge of the dialled member does not matter here.
     let to = ExpectedIdentity { address: me.address.clone(), ..ExpectedIdentity::default() };
-    Some(Hello { protocol: PROTOCOLS, role, from, to, starts: Vec::new() })
+    Some(Hello { to, ..new_hello(role, from) })
 }

@@ -180,33 +180,24 @@ fn false_vote_refusal(random: &mut Random) -> VoteRefusal {
 
 /// Returns a false answer to `AppendEntries`. It never acknowledges more entries than are durable,
 /// unless the leader can detect it.
-fn false_append_response(response: AppendEntriesResponse, random: &mut Random) -> Message {
-    let (mut term, mut result) = (response.term, response.result);
-    match (random.below(4), result) {
-        (0, AppendResult::Match(index)) => {
-            result = AppendResult::Match(Index(random.below(index.0 + 1)));
-        }
-        (1, _) => result = AppendResult::Match(Index(FAR)),
-        (2, _) => {
-            let (prev_index, hint) = (Index(any_number(random)), any_log_position(random));
-            result = AppendResult::Conflict { prev_index, hint };
-            term = any_term(term, random);
-        }
-        _ => {
-            result = AppendResult::StaleTerm;
-            term = any_term(term, random);
-        }
+fn false_append_response(mut response: AppendEntriesResponse, random: &mut Random) -> Message {
+    response.result = match (random.below(4), response.result) {
+        (0, AppendResult::Match(index)) => AppendResult::Match(Index(random.below(index.0 + 1))),
+        (1, _) => AppendResult::Match(Index(FAR)),
+        (2, _) => AppendResult::Conflict {
+            prev_index: Index(any_number(random)),
+            hint: any_log_position(random),
+        },
+        _ => AppendResult::StaleTerm,
+    };
+    if !matches!(response.result, AppendResult::Match(_)) {
+        response.term = any_term(response.term, random);
     }
-    let (last_index, commit_index) = (Index(any_number(random)), Index(any_number(random)));
+    response.last_index = Index(any_number(random));
+    response.commit_index = Index(any_number(random));
     // The receiver detects a round that it never began, and an older round confirms nothing.
-    let round = pick(random, [0, response.round, FAR]);
-    Message::AppendEntriesResponse(AppendEntriesResponse {
-        term,
-        result,
-        last_index,
-        commit_index,
-        round,
-    })
+    response.round = pick(random, [0, response.round, FAR]);
+    Message::AppendEntriesResponse(response)
 }
 
 /// Returns a false `AppendEntries` in the name of a leader, which the sender may even be.
@@ -221,22 +212,17 @@ fn false_append_request(term: Term, known: KnownCommit, random: &mut Random) -> 
         round: 0,
     };
     match random.below(4) {
-        0 if committed.index.0 > 0 => append.prev_log_id.term = other,
-        1 if committed.index.0 > 0 => {
+        _ if committed.index.0 == 0 => {}
+        0 => append.prev_log_id.term = other,
+        1 => {
+            let size = encoded_len(0) as u32;
             append.prev_log_id = before;
-            append.entries = vec![noop_entry(other)];
+            append.entries = vec![EntryMeta { term: other, size, kind: EntryKind::Noop }];
         }
-        2 if committed.index.0 > 0 => {
-            append.prev_log_id = LogId { term: Term(FAR + 1), index: committed.index }
-        }
+        2 => append.prev_log_id.term = Term(FAR + 1),
         _ => {}
     }
     Message::AppendEntries(append)
-}
-
-/// Returns the description of an empty log entry of this term, for a false `AppendEntries`.
-fn noop_entry(term: Term) -> EntryMeta {
-    EntryMeta { term, size: encoded_len(0) as u32, kind: EntryKind::Noop }
 }
 
 /// Encodes the log entries that a false `AppendEntries` names.

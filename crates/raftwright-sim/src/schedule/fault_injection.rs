@@ -3,7 +3,7 @@
 use raftwright_core::{Raft, Random};
 
 use super::injected_faults::{FaultTrigger, FlappingLinks};
-use super::shapes::{self, PartitionMembers, PartitionShape};
+use super::shapes::{PartitionShape, links_to_cut};
 use crate::cluster::Cluster;
 use crate::disk::FailureMode;
 use crate::faults::{FaultKind, Victims};
@@ -11,7 +11,7 @@ use crate::host::{Incoming, address, connection_id};
 use crate::network::{LinkFault, MessageFaults, Participant, WireEnd, WireId};
 use crate::trace::TraceEvent;
 use crate::world::clock::ScheduledEvent;
-use crate::world::random::{pick, random_stream};
+use crate::world::random::{choose, pick, random_stream};
 
 impl Cluster {
     /// Draws the next fault of the schedule from the seed, causes it, and schedules the one after
@@ -25,8 +25,7 @@ impl Cluster {
         let delay = 1 + random.below(2 * self.world.settings.fault_every);
         self.world.clock.schedule_after(delay, ScheduledEvent::CauseFault(number + 1));
         self.world.injected_faults.due = number + 1;
-        let faults = &self.world.settings.faults;
-        let fault = faults.get(random.below(faults.len() as u64) as usize).copied();
+        let fault = choose(random, &self.world.settings.faults).copied();
         let rarity = self.world.settings.draw_rare_fault(self.world.plan.seed, number);
         let left_out = self.world.plan.without.contains(&number);
         let Some(fault) = rarity.or(fault).filter(|_| !left_out) else { return };
@@ -210,8 +209,7 @@ impl Cluster {
         let mut victims = vec![victim];
         if self.world.settings.victims != Victims::Follower {
             self.replace_hung_disks(random);
-        }
-        if self.world.settings.victims == Victims::Follower {
+        } else {
             // A healthy leader can do without this many followers.
             let many = (self.hosts.len() - 1) / 2;
             let leader = self.current_leader()?;
@@ -247,18 +245,6 @@ impl Cluster {
         }
     }
 
-    /// Returns the pairs of sender and receiver that a network partition of this shape separates.
-    fn choose_cut_links(
-        &self,
-        shape: PartitionShape,
-        one: usize,
-        random: &mut Random,
-    ) -> Vec<(Participant, Participant)> {
-        let members =
-            PartitionMembers { hosts: self.hosts.len(), clients: self.clients.len(), one };
-        shapes::links_to_cut(shape, members, random)
-    }
-
     /// Disturbs the links that a partition of this shape would cut, for a random time: cuts them,
     /// silences them or slows them down.
     fn add_link_faults(
@@ -269,9 +255,9 @@ impl Cluster {
         link_fault: LinkFault,
         random: &mut Random,
     ) -> Option<String> {
-        let pairs = self.choose_cut_links(shape, one, random);
-        for (from, to) in &pairs {
-            self.world.network.link_faults.add_fault(number, (*from, *to), link_fault);
+        let pairs = links_to_cut(shape, (self.hosts.len(), self.clients.len()), one, random);
+        for link in &pairs {
+            self.world.network.link_faults.add_fault(number, *link, link_fault);
         }
         let t = self.world.settings.t;
         let limit = pick(random, [t / 2, 2 * t, 6 * t]);
@@ -306,7 +292,7 @@ impl Cluster {
         one: usize,
         random: &mut Random,
     ) -> Option<String> {
-        let pairs = self.choose_cut_links(shape, one, random);
+        let pairs = links_to_cut(shape, (self.hosts.len(), self.clients.len()), one, random);
         let t = self.world.settings.t;
         let limit = pick(random, [t / 2, 2 * t, 6 * t]);
         let time = t / 2 + random.below(limit);
@@ -329,8 +315,8 @@ impl Cluster {
         flap.is_cut = !flap.is_cut;
         let delay = 10 + flap.random.below(world.settings.t / 3);
         if flap.is_cut {
-            for (from, to) in &flap.pairs {
-                world.network.link_faults.add_fault(number, (*from, *to), LinkFault::Cut);
+            for link in &flap.pairs {
+                world.network.link_faults.add_fault(number, *link, LinkFault::Cut);
             }
         } else {
             world.network.remove_link_faults(&mut world.clock, number);
@@ -351,8 +337,7 @@ impl Cluster {
 
     /// Returns a random open connection of the simulated network, and one of its ends.
     fn choose_wire(&self, random: &mut Random) -> Option<(WireId, WireEnd)> {
-        let wires = self.world.network.wires();
-        let wire = *wires.get(random.below(wires.len() as u64) as usize)?;
+        let wire = *choose(random, &self.world.network.wires())?;
         Some((wire, if random.below(4) == 0 { WireEnd::Listener } else { WireEnd::Dialler }))
     }
 

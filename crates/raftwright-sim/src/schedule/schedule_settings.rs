@@ -4,7 +4,8 @@ use raftwright_core::Random;
 use raftwright_protocol::fill;
 use raftwright_server::replica::SnapshotLimits;
 
-use super::{PartitionShape, Schedule};
+use super::PartitionShape::{Alone, Bridge, Deaf, Halves, MajorityRing, OneWay, Ring};
+use super::Schedule;
 use crate::faults::{FaultKind, RunSettings, SEGMENT_BYTES_MIN, T, Victims};
 use crate::network::Delays;
 use crate::world::random::pick;
@@ -23,24 +24,15 @@ impl RunSettings {
             Schedule::Random => (self.rare_one_in, self.admins) = (80, pick(random, [1, 1, 2])),
             Schedule::IsolateOne => {
                 self.faults = vec![
-                    FaultKind::Partition(PartitionShape::Alone),
-                    FaultKind::Partition(PartitionShape::Deaf),
-                    FaultKind::HalfOpen(PartitionShape::Alone),
+                    FaultKind::Partition(Alone),
+                    FaultKind::Partition(Deaf),
+                    FaultKind::HalfOpen(Alone),
                 ];
             }
-            Schedule::Bridge => self.faults = vec![FaultKind::Partition(PartitionShape::Bridge)],
-            Schedule::Ring => {
-                let shapes = [PartitionShape::Ring, PartitionShape::MajorityRing];
-                self.faults = shapes.map(FaultKind::Partition).to_vec();
-            }
+            Schedule::Bridge => self.faults = vec![FaultKind::Partition(Bridge)],
+            Schedule::Ring => self.faults = [Ring, MajorityRing].map(FaultKind::Partition).to_vec(),
             Schedule::Flap => {
-                let shapes = [
-                    PartitionShape::Halves,
-                    PartitionShape::Alone,
-                    PartitionShape::OneWay,
-                    PartitionShape::Bridge,
-                ];
-                self.faults = shapes.map(FaultKind::Flap).to_vec();
+                self.faults = [Halves, Alone, OneWay, Bridge].map(FaultKind::Flap).to_vec();
             }
             Schedule::ChaseTheLeader => {
                 self.victims = Victims::Leader;
@@ -50,8 +42,8 @@ impl RunSettings {
                     FaultKind::PowerCut,
                     FaultKind::TornWrite,
                     FaultKind::Pause,
-                    FaultKind::Partition(PartitionShape::Alone),
-                    FaultKind::Partition(PartitionShape::Deaf),
+                    FaultKind::Partition(Alone),
+                    FaultKind::Partition(Deaf),
                 ];
             }
             Schedule::CrashAll => {

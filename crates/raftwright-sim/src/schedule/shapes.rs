@@ -2,8 +2,8 @@
 
 use raftwright_core::Random;
 
-use crate::network::Participant;
-use crate::world::random::shuffle;
+use crate::network::{Link, Participant};
+use crate::world::random::{choose, shuffle};
 
 /// Shape of a network partition: the pattern of the links that it cuts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,22 +24,14 @@ pub(crate) enum PartitionShape {
     MajorityRing,
 }
 
-/// Numbers of servers and clients in a network partition, and the server that a partition of a
-/// single one affects.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct PartitionMembers {
-    pub(super) hosts: usize,
-    pub(super) clients: usize,
-    pub(super) one: usize,
-}
-
-/// Returns the pairs of sender and receiver whose messages a partition of this shape stops.
+/// Returns the pairs of sender and receiver whose messages a partition of this shape stops. `one` is the
+/// server that a partition of a single one affects.
 pub(super) fn links_to_cut(
     shape: PartitionShape,
-    members: PartitionMembers,
+    (hosts, clients): (usize, usize),
+    one: usize,
     random: &mut Random,
-) -> Vec<(Participant, Participant)> {
-    let PartitionMembers { hosts, clients, one } = members;
+) -> Vec<Link> {
     let place = Participant::Host(one);
     let others = (0..hosts).filter(|host| *host != one).map(Participant::Host);
     match shape {
@@ -55,8 +47,7 @@ pub(super) fn links_to_cut(
         }
         PartitionShape::OneWay => {
             let others: Vec<Participant> = others.collect();
-            let other = random.below(others.len() as u64) as usize;
-            others.get(other).map(|other| (place, *other)).into_iter().collect()
+            choose(random, &others).map(|other| (place, *other)).into_iter().collect()
         }
         PartitionShape::Deaf => others.map(|other| (other, place)).collect(),
         PartitionShape::Bridge => {
@@ -64,16 +55,10 @@ pub(super) fn links_to_cut(
             let half = hosts / 2;
             pairs_in_both_directions(&seats, |a, b| a < half && b > half || b < half && a > half)
         }
-        PartitionShape::Ring => {
-            pairs_in_both_directions(&assign_random_seats(hosts, random), |a, b| {
-                ring_distance(a, b, hosts) > 1
-            })
-        }
-        PartitionShape::MajorityRing => {
-            let reach = (hosts / 2).div_ceil(2);
-            pairs_in_both_directions(&assign_random_seats(hosts, random), |a, b| {
-                ring_distance(a, b, hosts) > reach
-            })
+        PartitionShape::Ring | PartitionShape::MajorityRing => {
+            let reach = if shape == PartitionShape::Ring { 1 } else { (hosts / 2).div_ceil(2) };
+            let seats = assign_random_seats(hosts, random);
+            pairs_in_both_directions(&seats, |a, b| ring_distance(a, b, hosts) > reach)
         }
     }
 }
@@ -95,7 +80,7 @@ fn ring_distance(a: usize, b: usize, seats: usize) -> usize {
 fn pairs_in_both_directions<S: Copy>(
     places: &[(Participant, S)],
     apart: impl Fn(S, S) -> bool,
-) -> Vec<(Participant, Participant)> {
+) -> Vec<Link> {
     let pairs = places.iter().flat_map(|a| places.iter().map(move |b| (a, b)));
     pairs.filter(|(a, b)| a.0 != b.0 && apart(a.1, b.1)).map(|(a, b)| (a.0, b.0)).collect()
 }
@@ -105,8 +90,7 @@ mod tests {
     use super::*;
 
     fn reached(shape: PartitionShape, hosts: usize, seed: u64) -> Vec<Vec<usize>> {
-        let members = PartitionMembers { hosts, clients: 0, one: 0 };
-        let cut = links_to_cut(shape, members, &mut Random::new(seed));
+        let cut = links_to_cut(shape, (hosts, 0), 0, &mut Random::new(seed));
         let reaches = |a, b| !cut.contains(&(Participant::Host(a), Participant::Host(b)));
         (0..hosts).map(|a| (0..hosts).filter(|b| reaches(a, *b)).collect()).collect()
     }

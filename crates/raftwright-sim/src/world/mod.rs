@@ -88,12 +88,8 @@ impl World {
             Some(_) => DamagePlan::default(),
             None => {
                 let random = &mut random_stream(plan.seed, "atlas", 0);
-                DamagePlan::draw(
-                    settings.storage,
-                    settings.initial_members,
-                    settings.joiners,
-                    random,
-                )
+                let RunSettings { storage, initial_members, joiners, .. } = settings;
+                DamagePlan::draw(storage, initial_members, joiners, random)
             }
         };
         let short = |revisions, age_ms| Retention { revisions, age_ms, ..Retention::DEFAULT };

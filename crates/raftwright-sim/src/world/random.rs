@@ -26,6 +26,11 @@ pub(crate) fn pick<V: Copy, const N: usize>(random: &mut Random, values: [V; N])
     values[random.below(N as u64) as usize]
 }
 
+/// Returns one of the values at random; `None` if there are none.
+pub(crate) fn choose<'a, V>(random: &mut Random, values: &'a [V]) -> Option<&'a V> {
+    values.get(random.below(values.len() as u64) as usize)
+}
+
 /// Puts the values into a random order.
 pub(crate) fn shuffle<V>(random: &mut Random, values: &mut [V]) {
     for last in (1..values.len()).rev() {
