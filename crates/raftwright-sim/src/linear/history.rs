@@ -57,6 +57,14 @@ impl<I, O> Operation<I, O> {
         }
     }
 
+    /// Returns the moment at which the client learned the outcome, if it did.
+    pub const fn ended(&self) -> Option<Moment> {
+        match self.outcome {
+            OperationOutcome::Ok { at, .. } | OperationOutcome::Failed { at } => Some(at),
+            OperationOutcome::Unknown => None,
+        }
+    }
+
     /// Returns `true` if the operation surely had no effect.
     pub const fn has_failed(&self) -> bool {
         matches!(self.outcome, OperationOutcome::Failed { .. })
@@ -73,13 +81,8 @@ impl<I, O> History<I, O> {
     /// Records a call, and returns the number of the operation. Its outcome is unknown until
     /// [`Self::ok`] or [`Self::failed`] records it.
     pub fn call(&mut self, client: u64, time: u64, input: I) -> usize {
-        let called = self.moment(time);
-        self.operations.push(Operation {
-            client,
-            input,
-            called,
-            outcome: OperationOutcome::Unknown,
-        });
+        let (called, outcome) = (self.moment(time), OperationOutcome::Unknown);
+        self.operations.push(Operation { client, input, called, outcome });
         self.operations.len() - 1
     }
 
@@ -127,10 +130,7 @@ impl<I, O> History<I, O> {
     /// Creates a history of these operations, which keep their moments.
     #[must_use]
     pub fn of(operations: Vec<Operation<I, O>>) -> Self {
-        let ends = operations.iter().map(|operation| match &operation.outcome {
-            OperationOutcome::Ok { at, .. } | OperationOutcome::Failed { at } => at.position,
-            OperationOutcome::Unknown => operation.called.position,
-        });
+        let ends = operations.iter().map(|one| one.ended().unwrap_or(one.called).position);
         let events = ends.max().unwrap_or_default();
         assert!(operations.is_sorted_by_key(|operation| operation.called));
         Self { operations, events }
@@ -145,10 +145,7 @@ impl<I: Clone, O: Clone> History<I, O> {
         let early = self.operations.iter().filter(|one| one.called.position <= position);
         let known = |operation: &Operation<I, O>| {
             let mut operation = operation.clone();
-            if let OperationOutcome::Ok { at, .. } | OperationOutcome::Failed { at } =
-                &operation.outcome
-                && at.position > position
-            {
+            if operation.ended().is_some_and(|at| at.position > position) {
                 operation.outcome = OperationOutcome::Unknown;
             }
             operation

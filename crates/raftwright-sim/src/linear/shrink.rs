@@ -1,6 +1,5 @@
 //! Reduces a history that is not linearizable to a few operations that are not linearizable either.
 
-use super::history::OperationOutcome;
 use super::models::{HistoryOf, Model};
 use super::search::{SearchLimits, SearchOutcome, search};
 
@@ -82,10 +81,7 @@ impl<M: Model> Shrink<'_, M> {
 
 /// Returns the operation whose answer nothing explains: the one that was answered last.
 pub(super) fn unexplained<M: Model>(history: &HistoryOf<M>) -> Option<usize> {
-    let answers =
-        history.operations().iter().enumerate().filter_map(|(number, one)| match one.outcome {
-            OperationOutcome::Ok { at, .. } => Some((at, number)),
-            OperationOutcome::Failed { .. } | OperationOutcome::Unknown => None,
-        });
+    let numbered = history.operations().iter().enumerate();
+    let answers = numbered.filter_map(|(number, one)| Some((one.answer()?.0, number)));
     answers.max().map(|(_, number)| number)
 }

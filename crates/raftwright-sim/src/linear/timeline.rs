@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use super::history::{Moment, Operation, OperationOutcome};
+use super::history::{Moment, Operation};
 use super::models::{HistoryOf, Model};
 
 /// Maximum number of operations in a drawing. Of a longer history only the last ones are drawn.
@@ -52,10 +52,7 @@ impl Timeline {
             client: one.client,
             text: model.describe(&one.input, one.answer().map(|(_, output)| output)),
             called: one.called,
-            ended: match &one.outcome {
-                OperationOutcome::Ok { at, .. } | OperationOutcome::Failed { at } => Some(*at),
-                OperationOutcome::Unknown => None,
-            },
+            ended: one.ended(),
             failed: one.has_failed(),
             unexplained: unexplained == Some(number),
         };
