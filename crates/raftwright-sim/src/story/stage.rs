@@ -47,6 +47,10 @@ pub(super) struct Stage {
     unread: usize,
     /// Commands by the numbers of their requests.
     calls: BTreeMap<u64, Call>,
+    /// Question of the branch that the script takes; `None` for the main run.
+    pub(super) branch: Option<&'static str>,
+    /// Questions of the branches so far.
+    pub(super) questions: Vec<&'static str>,
 }
 
 /// Returns the settings of a run in which only the actions disturb the cluster.
@@ -117,6 +121,8 @@ impl Stage {
             own: BTreeSet::new(),
             unread: 0,
             calls: BTreeMap::new(),
+            branch: None,
+            questions: Vec::new(),
         }
     }
 
@@ -271,7 +277,7 @@ impl Stage {
                 }
             }
             Action::Register(server) => self.request(server, Request::Register { one_shot: false }),
-            Action::Command(server, ref text) => self.command(server, text),
+            Action::Command(server, ref text) => self.send_command(server, text),
             Action::Add(server, new) => self.change(server, MemberChange::Add(address(new - 1))),
             Action::Remove(server, old) => {
                 self.change(server, MemberChange::Remove(MemberName::Address(address(old - 1))));
@@ -342,7 +348,7 @@ impl Stage {
         self.cluster.world.checkers.observer.narrator.flights.lose(one, other);
     }
 
-    fn command(&mut self, server: usize, text: &str) {
+    fn send_command(&mut self, server: usize, text: &str) {
         let call = Call { server, text: text.into(), sent: self.now(), end: None };
         self.calls.insert(self.requests + 1, call);
         // The checkers tell commands apart by their texts. The page does not show the line breaks at the end.

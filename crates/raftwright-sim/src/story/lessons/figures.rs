@@ -1,6 +1,6 @@
 //! Lessons about figures 7 and 8 of the paper. Their scripts choose whose timer runs out.
 
-use super::{Lesson, Script};
+use super::{Lesson, Stage};
 use crate::faults::T;
 use crate::story::{Action, Rule, Sketch};
 
@@ -27,63 +27,63 @@ pub(super) const FIGURE_8: Lesson = Lesson {
 const CONNECTING: u64 = 100;
 
 /// Lets a leader append commands that nobody else gets, and crash.
-fn crash_alone(script: &mut Script, leader: usize, commands: &[&str]) {
-    script.act(Action::Isolate(leader));
-    script.wait(10);
-    commands.iter().for_each(|command| script.command(leader, command));
-    script.act(Action::Kill(leader));
-    script.act(Action::Heal);
+fn crash_alone(stage: &mut Stage, leader: usize, commands: &[&str]) {
+    stage.act(Action::Isolate(leader));
+    stage.wait(10);
+    commands.iter().for_each(|command| stage.command(leader, command));
+    stage.act(Action::Kill(leader));
+    stage.act(Action::Heal);
 }
 
-fn restart(script: &mut Script, servers: &[usize]) {
-    servers.iter().for_each(|server| script.act(Action::Restart(*server)));
-    script.wait(CONNECTING);
+fn restart(stage: &mut Stage, servers: &[usize]) {
+    servers.iter().for_each(|server| stage.act(Action::Restart(*server)));
+    stage.wait(CONNECTING);
 }
 
 /// Lets a server campaign twice. The first answers only tell it of the current term, and are left out.
-fn campaign_in_vain(script: &mut Script, server: usize) -> Option<()> {
-    let campaign = |script: &mut Script| {
-        script.act(Action::Timeout(server));
-        script.wait(20);
+fn campaign_in_vain(stage: &mut Stage, server: usize) -> Option<()> {
+    let campaign = |stage: &mut Stage| {
+        stage.act(Action::Timeout(server));
+        stage.wait(20);
         Some(())
     };
-    script.skip(campaign)?;
-    campaign(script)
+    stage.skip(campaign)?;
+    campaign(stage)
 }
 
 /// Creates the logs of figure 7: n1 is its leader, and n2 to n7 are the followers (a) to (f).
-fn create_figure_7(script: &mut Script) -> Option<()> {
-    script.start_with(1)?;
-    script.command(1, "a");
-    script.act(Action::Kill(1));
-    restart(script, &[1]);
-    script.wait(T - CONNECTING);
-    script.elect(7, 2)?;
-    crash_alone(script, 7, &["b", "c"]);
-    restart(script, &[7]);
-    script.elect(7, 3)?;
-    crash_alone(script, 7, &["d", "e", "f", "g"]);
-    script.elect(6, 4)?;
-    script.wait(20);
-    script.act(Action::Kill(3));
-    script.command(6, "h");
-    crash_alone(script, 6, &["i", "j"]);
-    script.wait(T - 50);
-    script.elect(1, 5)?;
-    script.command(1, "k");
-    script.act(Action::Kill(1));
-    restart(script, &[1]);
-    script.wait(T - CONNECTING);
-    script.elect(4, 6)?;
-    script.command(4, "l");
-    script.act(Action::Kill(2));
-    script.command(4, "m");
-    crash_alone(script, 4, &["n"]);
-    restart(script, &[2, 3]);
-    script.wait(T - CONNECTING - 30);
-    script.elect(5, 7)?;
-    crash_alone(script, 5, &["o"]);
-    restart(script, &[4, 5, 6, 7]);
+fn create_figure_7(stage: &mut Stage) -> Option<()> {
+    stage.start_with(1)?;
+    stage.command(1, "a");
+    stage.act(Action::Kill(1));
+    restart(stage, &[1]);
+    stage.wait(T - CONNECTING);
+    stage.elect(7, 2)?;
+    crash_alone(stage, 7, &["b", "c"]);
+    restart(stage, &[7]);
+    stage.elect(7, 3)?;
+    crash_alone(stage, 7, &["d", "e", "f", "g"]);
+    stage.elect(6, 4)?;
+    stage.wait(20);
+    stage.act(Action::Kill(3));
+    stage.command(6, "h");
+    crash_alone(stage, 6, &["i", "j"]);
+    stage.wait(T - 50);
+    stage.elect(1, 5)?;
+    stage.command(1, "k");
+    stage.act(Action::Kill(1));
+    restart(stage, &[1]);
+    stage.wait(T - CONNECTING);
+    stage.elect(4, 6)?;
+    stage.command(4, "l");
+    stage.act(Action::Kill(2));
+    stage.command(4, "m");
+    crash_alone(stage, 4, &["n"]);
+    restart(stage, &[2, 3]);
+    stage.wait(T - CONNECTING - 30);
+    stage.elect(5, 7)?;
+    crash_alone(stage, 5, &["o"]);
+    restart(stage, &[4, 5, 6, 7]);
     let logs = [
         "1114455666",
         "111445566",
@@ -93,114 +93,114 @@ fn create_figure_7(script: &mut Script) -> Option<()> {
         "1114444",
         "11122233333",
     ];
-    script.expect_logs(&logs)
+    stage.expect_logs(&logs)
 }
 
-fn figure_7(script: &mut Script) -> Option<()> {
-    create_figure_7(script)?;
-    script.begin();
-    script.say(
+fn figure_7(stage: &mut Stage) -> Option<()> {
+    create_figure_7(stage)?;
+    stage.begin();
+    stage.say(
         "Many leaders have crashed, and left these logs: figure 7 of the Raft paper. Each box shows the term of its \
          entry. Compare the other logs with that of n1.",
     );
-    script.draw(Sketch::of(&[("", &[2, 3])]));
-    script.say("n2 and n3 lack entries. They were down while the leaders went on.");
-    script.draw(Sketch::of(&[("", &[4, 5])]));
-    script.say("n4 and n5 have more entries. Each was a leader, and crashed before it could send its last ones.");
-    script.draw(Sketch::of(&[("", &[6, 7])]));
-    script.say("n6 and n7 have other entries at the same indexes. They wrote them as leaders, and never committed them.");
-    script.draw(Sketch::default());
-    if script.branches("What if n7 campaigns, with one of the longest logs?") {
-        campaign_in_vain(script, 7)?;
-        script.say("The log of n7 ends in term 3, and lacks committed entries of later terms. It cannot win.");
-        return (script.leader().is_none() && script.has_seen(Rule::UpToDate)).then_some(());
+    stage.draw(Sketch::of(&[("", &[2, 3])]));
+    stage.say("n2 and n3 lack entries. They were down while the leaders went on.");
+    stage.draw(Sketch::of(&[("", &[4, 5])]));
+    stage.say("n4 and n5 have more entries. Each was a leader, and crashed before it could send its last ones.");
+    stage.draw(Sketch::of(&[("", &[6, 7])]));
+    stage.say("n6 and n7 have other entries at the same indexes. They wrote them as leaders, and never committed them.");
+    stage.draw(Sketch::default());
+    if stage.branches("What if n7 campaigns, with one of the longest logs?") {
+        campaign_in_vain(stage, 7)?;
+        stage.say("The log of n7 ends in term 3, and lacks committed entries of later terms. It cannot win.");
+        return (stage.leader().is_none() && stage.has_seen(Rule::UpToDate)).then_some(());
     }
-    script.elect(1, 8)?;
-    script.say("A leader never removes entries from its own log. It makes the logs of the followers equal to it.");
-    script.wait_for_commit(11)?;
-    script.say(
+    stage.elect(1, 8)?;
+    stage.say("A leader never removes entries from its own log. It makes the logs of the followers equal to it.");
+    stage.wait_for_commit(11)?;
+    stage.say(
         "All logs are equal. Only entries that were never committed were removed: a candidate that lacks any committed \
          entry is refused by the majority that has it.",
     );
-    script.expect_logs(&["11144556668"; 7])
+    stage.expect_logs(&["11144556668"; 7])
 }
 
-fn figure_8(script: &mut Script) -> Option<()> {
-    script.start_with(2)?;
-    script.act(Action::Kill(2));
-    restart(script, &[2]);
-    script.wait(T - CONNECTING);
-    script.elect(1, 2)?;
-    [3, 4, 5].into_iter().for_each(|other| script.act(Action::Cut(1, other)));
-    script.command(1, "x=1");
-    script.wait(20);
-    script.act(Action::Kill(1));
-    script.act(Action::Heal);
-    script.elect(5, 3)?;
-    crash_alone(script, 5, &["x=2"]);
-    script.act(Action::Cut(1, 4));
-    script.wait(T - CONNECTING - 30);
-    script.expect_logs(&["1122", "1122", "11", "11", "1133"])?;
-    script.begin();
-    script.say(
+fn figure_8(stage: &mut Stage) -> Option<()> {
+    stage.start_with(2)?;
+    stage.act(Action::Kill(2));
+    restart(stage, &[2]);
+    stage.wait(T - CONNECTING);
+    stage.elect(1, 2)?;
+    [3, 4, 5].into_iter().for_each(|other| stage.act(Action::Cut(1, other)));
+    stage.command(1, "x=1");
+    stage.wait(20);
+    stage.act(Action::Kill(1));
+    stage.act(Action::Heal);
+    stage.elect(5, 3)?;
+    crash_alone(stage, 5, &["x=2"]);
+    stage.act(Action::Cut(1, 4));
+    stage.wait(T - CONNECTING - 30);
+    stage.expect_logs(&["1122", "1122", "11", "11", "1133"])?;
+    stage.begin();
+    stage.say(
         "So far, an entry was committed as soon as a majority had it. This story shows the one exception: figure 8 of \
          the Raft paper. Watch index 4.",
     );
-    script.draw(Sketch::of(&[("", &[1, 2])]));
-    script.say("As the leader of term 2, n1 appended x=1 there. It sent the entry only to n2, and crashed.");
-    script.draw(Sketch::of(&[("", &[5])]));
-    script.say(
+    stage.draw(Sketch::of(&[("", &[1, 2])]));
+    stage.say("As the leader of term 2, n1 appended x=1 there. It sent the entry only to n2, and crashed.");
+    stage.draw(Sketch::of(&[("", &[5])]));
+    stage.say(
         "As the leader of term 3, n5 appended x=2 at the same index, and crashed before it sent anything. Neither \
          command is committed.",
     );
-    script.draw(Sketch::default());
-    script.skip(|script| {
-        restart(script, &[1]);
-        script.elect(1, 4)
+    stage.draw(Sketch::default());
+    stage.skip(|stage| {
+        restart(stage, &[1]);
+        stage.elect(1, 4)
     })?;
-    script.say("n1 is back, but cannot reach n4. It has won term 4 with the votes of n2 and n3, and appended a no-op. Now it sends its log to n3.");
+    stage.say("n1 is back, but cannot reach n4. It has won term 4 with the votes of n2 and n3, and appended a no-op. Now it sends its log to n3.");
     let n3_has_it = |raft: &raftwright_core::Raft| {
         raft.status().peers.iter().any(|peer| peer.id.0 == 3 && peer.match_index.0 == 4)
     };
-    script.until(T, |stage| stage.raft(1).is_some_and(n3_has_it))?;
-    script.say("x=1, entry 4, is on three of five disks. If n1 counted that as committed, it would confirm it now. Watch why it must not.");
-    if script.branches("What if n1 lives until its own entry 5 is on a majority?") {
-        return figure_8_with_commit(script);
+    stage.until(T, |stage| stage.raft(1).is_some_and(n3_has_it))?;
+    stage.say("x=1, entry 4, is on three of five disks. If n1 counted that as committed, it would confirm it now. Watch why it must not.");
+    if stage.branches("What if n1 lives until its own entry 5 is on a majority?") {
+        return figure_8_with_commit(stage);
     }
-    script.act(Action::Kill(1));
-    script.skip(|script| {
-        script.act(Action::Heal);
-        restart(script, &[5]);
-        script.wait(T - CONNECTING);
-        script.elect(5, 5)
+    stage.act(Action::Kill(1));
+    stage.skip(|stage| {
+        stage.act(Action::Heal);
+        restart(stage, &[5]);
+        stage.wait(T - CONNECTING);
+        stage.elect(5, 5)
     })?;
-    script.say(
+    stage.say(
         "n5 is back, and has won term 5 with the votes of n3 and n4. Its log ends in term 3. That is newer than the end of \
          n3 (term 2) and of n4 (term 1), so they could not refuse.",
     );
-    script.wait_for_commit(5)?;
-    script.say(
+    stage.wait_for_commit(5)?;
+    stage.say(
         "x=1 was on a majority, and was overwritten all the same. So *a leader counts copies only for entries of its \
          own term*. Once a majority has such an entry, no candidate without it can win.",
     );
-    (script.server(3).log[3].term == 3 && script.has_seen(Rule::OldTerm)).then_some(())
+    (stage.server(3).log[3].term == 3 && stage.has_seen(Rule::OldTerm)).then_some(())
 }
 
-fn figure_8_with_commit(script: &mut Script) -> Option<()> {
-    script.until(T, |stage| stage.server(1).commit == 5)?;
-    script.say("Entry 5 is of n1's own term. It is committed, and x=1 with it.");
-    script.skip(|script| {
-        script.act(Action::Kill(1));
-        script.act(Action::Heal);
-        restart(script, &[5]);
-        script.wait(T - CONNECTING);
+fn figure_8_with_commit(stage: &mut Stage) -> Option<()> {
+    stage.until(T, |stage| stage.server(1).commit == 5)?;
+    stage.say("Entry 5 is of n1's own term. It is committed, and x=1 with it.");
+    stage.skip(|stage| {
+        stage.act(Action::Kill(1));
+        stage.act(Action::Heal);
+        restart(stage, &[5]);
+        stage.wait(T - CONNECTING);
         Some(())
     })?;
-    script.say("As before, n1 crashes, and n5 comes back.");
-    campaign_in_vain(script, 5)?;
-    script.has_seen(Rule::UpToDate).then_some(())?;
-    script.wait_for_leader(4)?;
-    script.wait_for_commit(6)?;
-    script.say("Entry 5 of term 4 was on a majority, so n5 could not win. It protects all entries before it: x=1 stays.");
-    (script.server(5).log[3].term == 2).then_some(())
+    stage.say("As before, n1 crashes, and n5 comes back.");
+    campaign_in_vain(stage, 5)?;
+    stage.has_seen(Rule::UpToDate).then_some(())?;
+    stage.wait_for_leader(4)?;
+    stage.wait_for_commit(6)?;
+    stage.say("Entry 5 of term 4 was on a majority, so n5 could not win. It protects all entries before it: x=1 stays.");
+    (stage.server(5).log[3].term == 2).then_some(())
 }

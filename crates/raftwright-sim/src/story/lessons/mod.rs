@@ -9,7 +9,6 @@ mod figures;
 mod members;
 
 use raftwright_protocol::ServerRole;
-use std::ops::{Deref, DerefMut};
 
 use super::stage::{ACTIONS_MAX, Stage, TIME_MAX};
 use super::{Action, Idea, Recording, Rule, Sentence, Sketch};
@@ -47,7 +46,7 @@ pub struct Lesson {
     pub(super) latency: u64,
     /// A leader sends one entry at a time.
     pub(super) sends_single_entries: bool,
-    script: fn(&mut Script) -> Option<()>,
+    script: fn(&mut Stage) -> Option<()>,
 }
 
 /// The runs of a lesson.
@@ -59,15 +58,6 @@ pub struct RecordedLesson {
     pub main: Recording,
     /// Other ways in which the run can go on, each with its question. Each begins where it differs.
     pub branches: Vec<(&'static str, Recording)>,
-}
-
-/// A stage, and the branch that the script takes on it.
-struct Script {
-    stage: Stage,
-    /// Question of the branch; `None` for the main run.
-    branch: Option<&'static str>,
-    /// Questions of the branches so far.
-    questions: Vec<&'static str>,
 }
 
 impl Lesson {
@@ -135,28 +125,15 @@ impl Lesson {
         seed: u64,
         branch: Option<&'static str>,
     ) -> Result<Option<(Recording, Vec<&'static str>)>, String> {
-        let mut script = Script { stage: Stage::new(self, seed), branch, questions: Vec::new() };
-        let is_complete = (self.script)(&mut script).is_some();
-        let recording = script.stage.finish()?;
-        Ok(is_complete.then_some((recording, script.questions)))
+        let mut stage = Stage::new(self, seed);
+        stage.branch = branch;
+        let is_complete = (self.script)(&mut stage).is_some();
+        let questions = std::mem::take(&mut stage.questions);
+        Ok(is_complete.then_some((stage.finish()?, questions)))
     }
 }
 
-impl Deref for Script {
-    type Target = Stage;
-
-    fn deref(&self) -> &Stage {
-        &self.stage
-    }
-}
-
-impl DerefMut for Script {
-    fn deref_mut(&mut self) -> &mut Stage {
-        &mut self.stage
-    }
-}
-
-impl Script {
+impl Stage {
     /// Begins the replay, and leaves out all sentences of the narrator.
     fn begin_in_own_words(&mut self) {
         self.begin();
@@ -177,23 +154,20 @@ impl Script {
 
     /// Explains an idea. The page shows it from now on, and all ideas before it.
     fn introduce(&mut self, idea: Idea, text: &str) {
-        let now = self.now();
-        self.recording.ideas.push((now, idea));
+        self.recording.ideas.push((self.now(), idea));
         self.say(text);
     }
 
     /// Replaces the sketch that the page draws.
     fn draw(&mut self, sketch: Sketch) {
-        let now = self.now();
-        self.recording.sketches.push((now, sketch));
+        self.recording.sketches.push((self.now(), sketch));
     }
 
     /// Carries out steps without their sentences. An explanation sums them up afterwards.
     fn skip(&mut self, steps: impl FnOnce(&mut Self) -> Option<()>) -> Option<()> {
         let first = self.trace_length();
         steps(self)?;
-        let end = self.trace_length();
-        self.skipped.push(first..end);
+        self.skipped.push(first..self.trace_length());
         Some(())
     }
 
@@ -210,13 +184,14 @@ impl Script {
 
     /// Returns the number of the leader with the highest term.
     fn leader(&self) -> Option<usize> {
-        leader(self)
+        let leads = |server: &usize| self.server(*server).role == Some(ServerRole::Leader);
+        (1..=self.server_count()).filter(leads).max_by_key(|server| self.server(*server).term)
     }
 
     /// Waits until a server is the leader of a term after `term`. Returns its number.
     fn wait_for_leader(&mut self, term: u64) -> Option<usize> {
         self.until(4 * T, |stage| {
-            leader(stage).is_some_and(|leader| stage.server(leader).term > term)
+            stage.leader().is_some_and(|leader| stage.server(leader).term > term)
         })?;
         self.leader()
     }
@@ -260,7 +235,7 @@ impl Script {
 
     /// Waits until the running members among some servers know that an entry is committed.
     fn wait_for_commit_at(&mut self, servers: &[usize], index: u64) -> Option<()> {
-        let knows = |stage: &Stage, server| {
+        let knows = |stage: &Self, server| {
             stage.raft(server).is_none() || stage.server(server).commit >= index
         };
         self.until(4 * T, |stage| servers.iter().all(|server| knows(stage, *server)))
@@ -273,10 +248,4 @@ impl Script {
         };
         (1..=self.server_count()).map(terms).eq(logs.iter().copied()).then_some(())
     }
-}
-
-fn leader(stage: &Stage) -> Option<usize> {
-    let leaders = (1..=stage.server_count())
-        .filter(|server| stage.server(*server).role == Some(ServerRole::Leader));
-    leaders.max_by_key(|server| stage.server(*server).term)
 }
