@@ -138,7 +138,7 @@ impl Replica {
     fn forward_request(&mut self, origin: Origin, request: Request) {
         let leader = self.raft.leader().filter(|id| *id != self.raft.id());
         let named = leader.and_then(|id| self.address_of(id)).map(str::to_owned);
-        let newest = self.machine.newest_format();
+        let newest = self.machine.newest_format;
         let refusal = match leader {
             // That leader knows of no upgrade, and would call it finished.
             Some(to)
@@ -175,10 +175,10 @@ impl Replica {
             return;
         }
         for (origin, request, arrival) in self.postponed.take_all() {
-            self.postponed.set_continued(Some(arrival));
+            self.postponed.continued = Some(arrival);
             self.dispatch_request(now, origin, request);
         }
-        self.postponed.set_continued(None);
+        self.postponed.continued = None;
         self.note_refusals(now, Asked::Write);
     }
 
@@ -215,7 +215,7 @@ impl Replica {
             self.ready.refuse(origin, Outcome::NotApplied, reason);
             return false;
         }
-        if let Some((at, response)) = self.machine.stored_answer(session, sequence) {
+        if let Some((at, response)) = self.machine.sessions().stored_answer(session, sequence) {
             self.ready.reply(origin, Answer::Written { at, response });
             return false;
         }
@@ -234,7 +234,9 @@ impl Replica {
             }
             Err(reason) => return self.ready.refuse(origin, Outcome::NotApplied, reason),
         }
-        if let Some((at, response)) = self.machine.stored_answer(name.session, name.sequence) {
+        if let Some((at, response)) =
+            self.machine.sessions().stored_answer(name.session, name.sequence)
+        {
             return self
                 .ready
                 .reply(origin, Answer::WriteResult(WriteResult::Applied { at, response }));
@@ -265,7 +267,7 @@ impl Replica {
     /// none gets a later time than a request that still waits.
     fn with_time(&self, [session, sequence, lowest]: [u64; 3]) -> [u64; 5] {
         let time = self.postponed.first_arrival().unwrap_or(self.clock.time());
-        [session, sequence, lowest, time, self.clock.date()]
+        [session, sequence, lowest, time, self.clock.date]
     }
 
     /// Appends an entry that wakes the state machine, if it is time.
@@ -279,11 +281,11 @@ impl Replica {
     /// cluster time of the last applied entry.
     pub fn skip_time_to(&mut self, now: Time, time: u64) -> u64 {
         self.begin_call(now);
-        if self.machine.time() < time && self.accepts_entries() {
+        if self.machine.time < time && self.accepts_entries() {
             self.clock.observe(time);
             self.queue_time_entry();
         }
-        self.machine.time()
+        self.machine.time
     }
 
     fn queue_time_entry(&mut self) {
@@ -348,7 +350,7 @@ impl Replica {
     /// Returns the cause if so much work is in progress that the leader accepts no more.
     fn overload(&self) -> Option<&'static str> {
         let uncommitted = self.proposals.bytes();
-        let held = self.log.buffer().bytes();
+        let held = self.log.buffer.bytes();
         let max = self.limits.uncommitted_bytes_max;
         if uncommitted > max || held > 3 * max {
             return Some("the log has too much that is not committed");
@@ -386,17 +388,17 @@ impl Replica {
     /// space without this member, the voter with the most space is chosen as the next leader, and
     /// the client is sent there. Otherwise the disks are full.
     fn reason_for_lack_of_space(&mut self, bytes: u64) -> Reason {
-        match self.space.choose_successor(bytes, &self.raft, &self.peers) {
-            Some(to) => self.handing_over(to),
-            None => Reason::DiskFull,
-        }
+        let successor = self.space.voter_with_most_room(bytes, &self.raft, &self.peers);
+        let Some(to) = successor else { return Reason::DiskFull };
+        self.space.successor = successor;
+        self.handing_over(to)
     }
 
     /// Transfers leadership to the chosen voter with more disk space. If the state machine waits for a
     /// time, the leader does not wait for a write to choose one: its cluster time stands still.
     pub(super) fn transfer_for_space(&mut self, now: Time) {
-        let chosen = self.space.take_successor().or_else(|| {
-            self.machine.next_wake()?;
+        let chosen = self.space.successor.take().or_else(|| {
+            self.machine.next_wake?;
             self.space.voter_with_most_room(self.log_bytes_to_admit(0), &self.raft, &self.peers)
         });
         let Some(to) = chosen else { return };

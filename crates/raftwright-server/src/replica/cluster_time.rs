@@ -60,7 +60,7 @@ pub(super) struct ClusterClock {
     commit: ProgressWatch,
     apply: ProgressWatch,
     /// Date at `now` in milliseconds since 1970, for display.
-    date: u64,
+    pub(super) date: u64,
     /// Time of the last entry that was appended to wake the state machine.
     woken: u64,
 }
@@ -124,14 +124,6 @@ impl ClusterClock {
         self.run_until(self.now);
     }
 
-    pub(super) const fn set_date(&mut self, date: u64) {
-        self.date = date;
-    }
-
-    pub(super) const fn date(&self) -> u64 {
-        self.date
-    }
-
     pub(super) const fn time(&self) -> u64 {
         self.time
     }
@@ -177,7 +169,7 @@ impl ClusterClock {
 
     /// Returns the cluster time until this member must append an entry that wakes the state machine.
     pub(super) fn time_until_wake(&self, machine: Option<&Machine>) -> Option<u64> {
-        let wake = self.wake_time(machine?.next_wake(), machine?.time())?;
+        let wake = self.wake_time(machine?.next_wake, machine?.time)?;
         Some(wake.saturating_sub(self.time))
     }
 

@@ -122,7 +122,7 @@ impl Replica {
     /// Returns the last entry of the snapshot that peers are sent; `0@0` if there is none.
     pub(crate) fn snapshot_to_send(&self) -> LogId {
         let file = |commits: &Commits| commits.file.unwrap_or_default();
-        self.commits.as_ref().map_or(self.snapshots.newest(), file)
+        self.commits.as_ref().map_or(self.snapshots.newest, file)
     }
 
     /// Stops applying entries, and commits those that are applied. Returns the time until which a stop waits for

@@ -16,14 +16,14 @@ const VOTES_BYTES: u64 = 64 * 1024;
 /// Bytes of log that the disks of this member and of its peers can still take.
 #[derive(Debug)]
 pub(super) struct DiskSpace {
-    own_free: u64,
+    pub(super) own_free: u64,
     /// By peer, from its last message.
-    free: BTreeMap<NodeId, u64>,
+    pub(super) free: BTreeMap<NodeId, u64>,
     /// Bytes that were submitted to the log but are not written yet, by write id. Until then the disk
     /// reports their space as free.
     unwritten: VecDeque<(WriteId, u64)>,
     /// Member that takes over leadership because it has disk space that this member lacks.
-    successor: Option<NodeId>,
+    pub(super) successor: Option<NodeId>,
 }
 
 impl DiskSpace {
@@ -31,18 +31,6 @@ impl DiskSpace {
     pub(super) fn new() -> Self {
         let (free, unwritten) = (BTreeMap::new(), VecDeque::new());
         Self { own_free: u64::MAX, free, unwritten, successor: None }
-    }
-
-    pub(super) const fn own_free(&self) -> u64 {
-        self.own_free
-    }
-
-    pub(super) const fn set_own_free(&mut self, bytes: u64) {
-        self.own_free = bytes;
-    }
-
-    pub(super) fn set_peer_free(&mut self, peer: NodeId, bytes: u64) {
-        self.free.insert(peer, bytes);
     }
 
     /// Counts the entries of a write that was submitted to the log.
@@ -90,20 +78,6 @@ impl DiskSpace {
         }
         let voters = raft.membership().voters.iter().copied().filter(|id| peers.is_linked(*id));
         voters.filter_map(|id| Some((free(id)?, Reverse(id)))).max().map(|(_, Reverse(id))| id)
-    }
-
-    /// Like [`Self::voter_with_most_room`], and keeps the voter for [`Self::take_successor`].
-    pub(super) fn choose_successor(
-        &mut self,
-        bytes: u64,
-        raft: &Raft,
-        peers: &Peers,
-    ) -> Option<NodeId> {
-        self.voter_with_most_room(bytes, raft, peers).inspect(|to| self.successor = Some(*to))
-    }
-
-    pub(super) const fn take_successor(&mut self) -> Option<NodeId> {
-        self.successor.take()
     }
 }
 

@@ -219,7 +219,7 @@ impl Replica {
     pub fn has_backlog(&self) -> bool {
         let is_stopped = self.jobs.halted || self.diverged_at.is_some();
         let waits = self.log.is_reading_ahead()
-            || self.snapshots.holds()
+            || self.snapshots.holds
             || self.is_last_commit_begun()
             || self.is_at_wanted_hash();
         let has_work = !self.is_machine_busy()
@@ -233,7 +233,7 @@ impl Replica {
     /// Returns `true` if there are committed entries that this member has yet to apply.
     #[must_use]
     pub fn is_behind(&self) -> bool {
-        self.diverged_at.is_none() && self.log.apply_bound() > self.machine.applied()
+        self.diverged_at.is_none() && self.log.bound > self.machine.applied()
     }
 
     /// Creates the next job for the state machine, unless it is busy or there is nothing to do.
@@ -333,7 +333,7 @@ impl Replica {
         let is_shown = |index| self.diverged_at.is_none_or(|diverged| index < diverged);
         self.ready.lines.extend(lines.into_iter().filter(|(index, _)| is_shown(*index)));
         self.halt_if(halt);
-        self.clock.observe(self.machine.time());
+        self.clock.observe(self.machine.time);
         if self.machine.applied() > before {
             self.step_core(now, Input::Applied(self.machine.applied()));
         }

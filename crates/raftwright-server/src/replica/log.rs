@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use raftwright_core::{EntryKind, EntryMeta, Index, Message, Persist, Raft, Term, WriteId};
+use raftwright_core::{EntryKind, EntryMeta, Index, Message, Raft, WriteId};
 use raftwright_log::{Entry, Kind, LogBuffer, Write, encoded_len};
 use raftwright_protocol::wire::{WireError, decode_membership};
 
@@ -14,12 +14,12 @@ use super::{Chunk, LogRead, Ready};
 /// The entries in memory, their next write, and reads of those that are only on disk.
 #[derive(Debug)]
 pub(super) struct ReplicaLog {
-    buffer: LogBuffer,
-    merged: MergedPersist,
+    pub(super) buffer: LogBuffer,
+    pub(super) merged: MergedPersist,
     /// Highest index that was handed to the log for writing.
     handed: Index,
     /// Index up to which entries may be applied.
-    bound: Index,
+    pub(super) bound: Index,
     /// Committed entries that were read in advance.
     ahead: VecDeque<Entry>,
     /// Number of the last read from disk.
@@ -44,18 +44,6 @@ impl ReplicaLog {
         let buffer = LogBuffer::new(last.next());
         let (merged, ahead, last_read, for_peers, for_machine) = Default::default();
         Self { buffer, merged, handed: last, bound, ahead, last_read, for_peers, for_machine }
-    }
-
-    pub(super) const fn buffer(&self) -> &LogBuffer {
-        &self.buffer
-    }
-
-    pub(super) fn truncate_from(&mut self, index: Index) {
-        self.buffer.truncate_from(index);
-    }
-
-    pub(super) fn append(&mut self, term: Term, kind: Kind, parts: &[&[u8]]) -> Index {
-        self.buffer.append(term, kind, parts)
     }
 
     /// Puts a leader's entries into the log buffer, in place of all entries from `first` on.
@@ -114,11 +102,6 @@ impl ReplicaLog {
         }
     }
 
-    /// Adds a `Persist` output of the Raft core to the write of this step.
-    pub(super) fn persist(&mut self, persist: Persist) {
-        self.merged.add(persist);
-    }
-
     /// Returns one write to disk for everything that this step changed in the log. Frees memory that
     /// is no longer needed.
     pub(super) fn take_write(&mut self, raft: &Raft) -> Option<(WriteId, Write)> {
@@ -153,11 +136,6 @@ impl ReplicaLog {
     /// Returns `true` while entries for the state machine are read from disk.
     pub(super) const fn is_reading_ahead(&self) -> bool {
         self.for_machine.is_some()
-    }
-
-    /// Returns the index up to which entries may be applied.
-    pub(super) const fn apply_bound(&self) -> Index {
-        self.bound
     }
 
     pub(super) fn allow_apply(&mut self, through: Index) {
@@ -196,9 +174,7 @@ impl ReplicaLog {
     /// them is read at once.
     fn next_to_apply(&mut self, index: Index, bound: Index) -> Option<Entry> {
         let ahead = &mut self.ahead;
-        while ahead.front().is_some_and(|entry| entry.index < index) {
-            ahead.pop_front();
-        }
+        while ahead.pop_front_if(|entry| entry.index < index).is_some() {}
         if ahead.front().is_none_or(|entry| entry.index > index) {
             ahead.clear();
             ahead.extend(self.buffer.read(index, bound));

@@ -9,7 +9,6 @@ use raftwright_core::{ChangeOutcome, Index, LogId, Membership, RequestId, Snapsh
 use raftwright_log::{Entry, SnapshotReader};
 use raftwright_protocol::format::{FORMAT_NEWEST, FORMAT_OLDEST, FormatChange, commands_version};
 use raftwright_protocol::payload::{EntryTime, Payload};
-use raftwright_protocol::stats::Usage;
 use raftwright_protocol::wire::{LogDigest, decode_membership, decode_users};
 use raftwright_protocol::{Answer, Reason, Refusal, RequestName};
 
@@ -29,7 +28,7 @@ pub struct Machine {
     sessions: Sessions,
     applied: Index,
     /// Output lines of entries up to this index were already shown.
-    shown: Index,
+    pub(super) shown: Index,
     /// Request id of the last membership change that ended.
     last_change: Option<RequestId>,
     /// Last applied configuration that is not joint, and its index.
@@ -47,7 +46,7 @@ pub struct Machine {
     /// The cluster's format version.
     format: u32,
     /// Newest format version that this program understands.
-    newest_format: u32,
+    pub(super) newest_format: u32,
     /// Digest of all applied entries.
     digest: u64,
     /// Cluster time of the last applied entry that has one.
@@ -59,8 +58,8 @@ pub struct Machine {
     pub(super) awaits_bump: bool,
     /// Version of the state, and the time at which the state machine wants to be woken, after its last
     /// work.
-    version: u64,
-    next_wake: Option<u64>,
+    pub(super) version: u64,
+    pub(super) next_wake: Option<u64>,
     /// The state machine was full after its last work or refusal.
     pub(super) was_full: bool,
     /// The state machine has local work left.
@@ -121,11 +120,6 @@ impl Machine {
         self.format
     }
 
-    /// Returns the newest format version that this state machine understands.
-    pub(super) const fn newest_format(&self) -> u32 {
-        self.newest_format
-    }
-
     /// Returns the digest of all applied entries.
     #[must_use]
     pub const fn digest(&self) -> LogDigest {
@@ -166,11 +160,6 @@ impl Machine {
         result
     }
 
-    /// Returns the version of the state.
-    pub(super) const fn version(&self) -> u64 {
-        self.version
-    }
-
     /// Lets the state machine tidy up, and asks for its version and its next time to be woken. Must be called after its
     /// work, on the thread that did it: the program may be reading the state.
     pub(crate) fn refresh(&mut self) {
@@ -181,7 +170,7 @@ impl Machine {
     }
 
     pub(super) fn has_changes(&self, query: &Bytes, since: u64) -> bool {
-        self.version() > since && self.apply.has_changes(query, since)
+        self.version > since && self.apply.has_changes(query, since)
     }
 
     pub(super) fn admits(&mut self, command: &Bytes, ahead: u64) -> Result<(), Reason> {
@@ -200,26 +189,8 @@ impl Machine {
         self.apply.own_command(time_ms, commands_version(self.format))
     }
 
-    /// Returns the cluster time at which the state machine wants to be woken.
-    pub(super) const fn next_wake(&self) -> Option<u64> {
-        self.next_wake
-    }
-
-    /// Returns the cluster time of the last applied entry.
-    pub(super) const fn time(&self) -> u64 {
-        self.time
-    }
-
     pub(super) fn is_full(&self) -> bool {
         self.apply.is_full().unwrap_or(self.was_full)
-    }
-
-    pub(super) fn usage(&self) -> Vec<Usage> {
-        self.apply.usage()
-    }
-
-    pub(super) fn stored_answer(&self, session: u64, sequence: u64) -> Option<(LogId, Bytes)> {
-        self.sessions.stored_answer(session, sequence)
     }
 
     /// Returns the last applied configuration that is not joint, and its index.
@@ -233,11 +204,6 @@ impl Machine {
     #[must_use]
     pub const fn restored_snapshot(&self) -> Option<&Snapshot> {
         self.base.as_ref()
-    }
-
-    /// Returns the index up to which output lines were shown already.
-    pub(super) const fn shown_index(&self) -> Index {
-        self.shown
     }
 
     /// Suppresses the output lines of log entries up to this index.

@@ -494,7 +494,7 @@ impl Replica {
     /// Handles a client's request to switch the cluster to the newest format version. Every member,
     /// including learners, must understand it.
     pub(super) fn finish_upgrade(&mut self, origin: Origin) {
-        let newest = self.machine.newest_format();
+        let newest = self.machine.newest_format;
         if self.machine.format() >= newest {
             return self.ready.reply(origin, Answer::UpgradeFinished { format: newest });
         }

@@ -133,7 +133,7 @@ impl Replica {
     ) -> Self {
         let mut clock = ClusterClock::default();
         clock.advance(now);
-        clock.observe(machine.time());
+        clock.observe(machine.time);
         let last = recovered.last_index;
         // A machine kept from an earlier run may have applied more than the log's commit hint
         // covers.
@@ -330,8 +330,10 @@ impl Replica {
         self.begin_call(now);
         self.step_core(now, Input::Link { peer, direction, up });
         if direction == Direction::Outbound {
-            self.peers.set_link(peer, up);
-            if !up {
+            if up {
+                self.peers.linked.insert(peer);
+            } else {
+                self.peers.linked.remove(&peer);
                 self.forwards.fail_forwards_to(peer, &mut self.ready);
                 self.verifier.note_answer(peer, Err("the connection was lost".into()));
             }
@@ -350,7 +352,7 @@ impl Replica {
         free_log_bytes: u64,
     ) {
         self.begin_call(now);
-        self.space.set_peer_free(from, free_log_bytes);
+        self.space.free.insert(from, free_log_bytes);
         if self.diverged_at.is_some() || !self.check_space(now, from, &chunk) {
             return;
         }
@@ -385,27 +387,27 @@ impl Replica {
     /// Records the newest format version that both a peer and this program understand, known from a
     /// new connection.
     pub fn set_peer_format(&mut self, peer: NodeId, format: u32) {
-        self.peers.set_format(peer, format);
+        self.peers.formats.insert(peer, format);
     }
 
     /// Records the disk space of this member's log: the bytes that it can still take, and those
     /// that it occupies.
     pub fn set_log_space(&mut self, now: Time, free_log_bytes: u64, log_bytes: u64) {
         self.begin_call(now);
-        self.space.set_own_free(free_log_bytes);
+        self.space.own_free = free_log_bytes;
         self.snapshots.set_log_disk_bytes(log_bytes);
     }
 
     /// Returns the bytes of log that this member's disk can still take.
     #[must_use]
     pub const fn free_log_bytes(&self) -> u64 {
-        self.space.own_free()
+        self.space.own_free
     }
 
     /// Sets the date in milliseconds since 1970. It is written into log entries: for display, and for the
     /// revision of a restored state.
     pub const fn set_date(&mut self, date: u64) {
-        self.clock.set_date(date);
+        self.clock.date = date;
     }
 
     /// Prepares this member's stop: transfers leadership, and refuses new requests.
@@ -450,7 +452,7 @@ impl Replica {
             self.handle_core_output(output, context);
         }
         self.outputs = outputs;
-        self.clock.follow_log(self.raft.last_log_id().term, self.machine.time());
+        self.clock.follow_log(self.raft.last_log_id().term, self.machine.time);
     }
 
     /// Handles one output of the Raft core.
@@ -464,7 +466,7 @@ impl Replica {
                 if persist.reset.is_some() {
                     self.snapshots.note_log_reset(persist.write_id);
                 }
-                self.log.persist(persist);
+                self.log.merged.add(persist);
             }
             Output::Proposed { first, count } => {
                 self.proposals.record_proposal(first, count, &mut self.log)
@@ -551,11 +553,11 @@ impl Replica {
 
     /// Appends an entry that the Raft core created to the log buffer: a configuration or a no-op.
     fn encode(&mut self, at: LogId, entry: &EntryMeta) {
-        self.log.truncate_from(at.index);
+        self.log.buffer.truncate_from(at.index);
         match &entry.kind {
             EntryKind::Membership(membership) => {
                 let payload = encode_membership(membership);
-                self.log.append(at.term, Kind::MEMBERSHIP, &[&payload]);
+                self.log.buffer.append(at.term, Kind::MEMBERSHIP, &[&payload]);
             }
             EntryKind::Noop | EntryKind::Command => {
                 (self.leads_from, self.own_command_at) = (at.index, at.index);
@@ -565,10 +567,10 @@ impl Replica {
                 // The first entry of a cluster states the format version that the cluster starts
                 // with.
                 let first = (at.index == Index(1))
-                    .then(|| self.peers.first_format(self.machine.newest_format()));
+                    .then(|| self.peers.first_format(self.machine.newest_format));
                 let format =
                     first.map_or_else(Vec::new, |format| FormatChange::to(format).encode());
-                self.log.append(at.term, Kind::NOOP, &[&format]);
+                self.log.buffer.append(at.term, Kind::NOOP, &[&format]);
             }
         }
     }
@@ -577,7 +579,7 @@ impl Replica {
     /// committed bumps the revision, with this leader's date. No command and no linearizable read can precede
     /// it, because they all follow the first entry of a term.
     fn append_bump_entry(&mut self, at: LogId) {
-        let header = EntryHeader::new(None, &[self.machine.time(), self.clock.date()]);
-        self.log.append(at.term, Kind::TIME, &[&header]);
+        let header = EntryHeader::new(None, &[self.machine.time, self.clock.date]);
+        self.log.buffer.append(at.term, Kind::TIME, &[&header]);
     }
 }

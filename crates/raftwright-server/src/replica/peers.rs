@@ -8,30 +8,14 @@ use raftwright_core::NodeId;
 #[derive(Debug, Default)]
 pub(super) struct Peers {
     /// Peers with an outbound connection.
-    linked: BTreeSet<NodeId>,
+    pub(super) linked: BTreeSet<NodeId>,
     /// Newest format version that each peer understands, from its last connection.
-    formats: BTreeMap<NodeId, u32>,
+    pub(super) formats: BTreeMap<NodeId, u32>,
 }
 
 impl Peers {
-    pub(super) fn set_link(&mut self, peer: NodeId, up: bool) {
-        if up {
-            self.linked.insert(peer)
-        } else {
-            self.linked.remove(&peer)
-        };
-    }
-
     pub(super) fn is_linked(&self, peer: NodeId) -> bool {
         self.linked.contains(&peer)
-    }
-
-    pub(super) fn linked(&self) -> impl Iterator<Item = NodeId> {
-        self.linked.iter().copied()
-    }
-
-    pub(super) fn set_format(&mut self, peer: NodeId, format: u32) {
-        self.formats.insert(peer, format);
     }
 
     /// Returns `true` if a peer is known to understand this format version.

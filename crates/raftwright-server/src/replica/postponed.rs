@@ -15,7 +15,7 @@ pub(super) struct PostponedRequests {
     requests: Vec<(Origin, Request, u64)>,
     bytes: u64,
     /// Arrival of the request that has left the list and is being handled.
-    continued: Option<u64>,
+    pub(super) continued: Option<u64>,
 }
 
 impl PostponedRequests {
@@ -47,11 +47,6 @@ impl PostponedRequests {
     /// Removes all requests, to handle them in order.
     pub(super) fn take_all(&mut self) -> Vec<(Origin, Request, u64)> {
         std::mem::take(self).requests
-    }
-
-    /// Sets the arrival of the removed request that is being handled.
-    pub(super) const fn set_continued(&mut self, arrival: Option<u64>) {
-        self.continued = arrival;
     }
 }
 

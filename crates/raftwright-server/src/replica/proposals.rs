@@ -73,10 +73,11 @@ impl Proposals {
     /// Appends the proposed batch of client requests to the log log. The requests then wait for
     /// their entries to be applied.
     pub(super) fn record_proposal(&mut self, first: LogId, count: u64, log: &mut ReplicaLog) {
-        log.truncate_from(first.index);
+        log.buffer.truncate_from(first.index);
         let batch = self.batch.drain(..).take(count as usize);
         for (offset, queued) in batch.enumerate() {
-            let index = log.append(first.term, queued.kind, &[&queued.header, &queued.command]);
+            let index =
+                log.buffer.append(first.term, queued.kind, &[&queued.header, &queued.command]);
             debug_assert_eq!(index.0, first.index.0 + offset as u64);
             let bytes = queued.encoded_bytes() as u64;
             self.pending.push_back(PendingProposal {

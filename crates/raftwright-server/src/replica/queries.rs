@@ -125,7 +125,7 @@ impl PendingRead {
             let what = format!("the answer has {size} bytes, at most {RESPONSE_BYTES_MAX}");
             return ReadResult::Refused(Reason::Invalid(what));
         }
-        let (applied, version) = (machine.applied(), machine.version());
+        let (applied, version) = (machine.applied(), machine.version);
         let stale = self.question.consistency == Consistency::Local;
         ReadResult::Answer(fill!(ReadAnswer { response, applied, version, stale }))
     }
@@ -281,7 +281,7 @@ impl Queries {
             let ((_, number), read) = first.remove_entry();
             self.ready.insert((Index(0), number), read);
         }
-        let version = machine.version();
+        let version = machine.version;
         let (until, last) = match self.comparing.take() {
             Some(comparing) => comparing,
             None if version == self.version => return,
@@ -354,7 +354,7 @@ impl Queries {
     /// Returns `true` if reads can be answered, or must be checked for changes, in the next step.
     pub(super) fn has_backlog(&self, machine: &Machine) -> bool {
         let applied = machine.applied();
-        !self.waiting.is_empty() && machine.version() != self.version
+        !self.waiting.is_empty() && machine.version != self.version
             || self.ready.first_key_value().is_some_and(|((index, _), _)| *index <= applied)
     }
 

@@ -46,7 +46,7 @@ impl Replica {
     pub fn status(&self) -> NodeStatus {
         let status = self.raft.status();
         // The stand-in of a state machine that works is empty.
-        let usage = if self.is_machine_busy() { Vec::new() } else { self.machine.usage() };
+        let usage = if self.is_machine_busy() { Vec::new() } else { self.machine.apply.usage() };
         let named = |id| (id, self.address_of(id).unwrap_or_default().to_owned());
         // The core of a member that has stopped serving still campaigns, or leads for a moment, but nobody hears it.
         let (role, leader) = match self.diverged_at {
@@ -70,11 +70,11 @@ impl Replica {
             members: known_members(self.membership()),
             snapshots: Box::new(fill!(SnapshotsView {
                 log_start: status.log_start.index,
-                newest: self.snapshots.newest(),
+                newest: self.snapshots.newest,
                 transfers: Vec::new(),
             })),
             format: self.machine.format(),
-            newest_format: self.machine.newest_format(),
+            newest_format: self.machine.newest_format,
             diverged_at: self.diverged_at,
             state_differs_at: self.verifier.differs_at,
             awaits_init: false,
@@ -101,7 +101,7 @@ impl Replica {
     /// Returns `true` if there is disk space for a leader's entries. If not, the refusal is
     /// recorded; the caller drops the message without a response.
     pub(super) fn check_space(&mut self, now: Time, from: NodeId, received: &Chunk) -> bool {
-        let (bytes, free) = (byte_count(&received.bytes), self.space.own_free());
+        let (bytes, free) = (byte_count(&received.bytes), self.space.own_free);
         let takes = self.space.has_space_for_entries(bytes);
         if !takes {
             self.note_refusal(now, RefusedItem::Entries { from, bytes, free });
@@ -146,7 +146,7 @@ impl Replica {
         fill!(ServerReport {
             refused: self.past_refusals(now),
             peers: core.peers.iter().map(peer).collect(),
-            reaches: self.peers.linked().collect(),
+            reaches: self.peers.linked.iter().copied().collect(),
             change: self.change_view(core.catching_up.map(|(_, since)| ago(since))),
             write_out_ms: core.write_out_since.map(ago),
             ..report
@@ -157,7 +157,7 @@ impl Replica {
     fn last_entries(&self, tail: u32) -> Vec<TailEntry> {
         let last = self.raft.last_log_id().index.0;
         let first = (last + 1).saturating_sub(u64::from(tail.min(TAIL_MAX)));
-        let entries = (first..=last).filter_map(|index| self.log.buffer().get(Index(index)));
+        let entries = (first..=last).filter_map(|index| self.log.buffer.get(Index(index)));
         let tail = entries.map(|entry| {
             let (kind, text) = match entry.kind {
                 Kind::NOOP => (TailKind::Noop, Bytes::new()),

@@ -99,7 +99,7 @@ pub struct Compaction {
 #[derive(Debug, Default)]
 pub(super) struct ReplicaSnapshots {
     /// Last entry of the newest durable snapshot, or of the last commit of a database.
-    newest: LogId,
+    pub(super) newest: LogId,
     /// Bytes of the newest snapshot, without the files that it shares with others.
     size: u64,
     writing: Option<LogId>,
@@ -121,7 +121,7 @@ pub(super) struct ReplicaSnapshots {
     waiting: Vec<Origin>,
     not_before: Time,
     /// A snapshot is due, but applied entries are not durable here yet.
-    holds: bool,
+    pub(super) holds: bool,
     /// Peers that are being sent a snapshot, with the lowest index that it covers. They need the
     /// log after that index.
     sent: BTreeMap<NodeId, Index>,
@@ -174,11 +174,6 @@ impl ReplicaSnapshots {
         self.log_bytes_then = self.log_bytes_then.min(bytes);
     }
 
-    /// Returns the last log entry in the newest durable snapshot.
-    pub(super) const fn newest(&self) -> LogId {
-        self.newest
-    }
-
     /// Records that a snapshot is being sent to a peer, which then needs the log after it.
     pub(super) fn note_transfer_start(&mut self, peer: NodeId, at: LogId) {
         self.sent.insert(peer, at.index);
@@ -211,12 +206,6 @@ impl ReplicaSnapshots {
         self.installing.is_some()
     }
 
-    /// Returns `true` if a snapshot is due, but waits until the applied entries are durable on this
-    /// member.
-    pub(super) const fn holds(&self) -> bool {
-        self.holds
-    }
-
     /// Records the write that resets the log to an installed snapshot.
     pub(super) const fn note_log_reset(&mut self, write_id: WriteId) {
         if let Some((_, _, wait)) = &mut self.installing {
@@ -245,7 +234,7 @@ impl Replica {
         let bytes = self.snapshots.log_bytes.saturating_sub(self.snapshots.log_bytes_then);
         let is_due = entries > 0
             && self.machine.applied() >= self.snapshots.replay_end
-            && (bytes >= limits.bytes_after(*size, self.space.own_free())
+            && (bytes >= limits.bytes_after(*size, self.space.own_free)
                 || entries >= limits.entries)
             || *wanted;
         writing.is_none() && (!asked.is_empty() || is_due && now >= *not_before)
@@ -257,7 +246,7 @@ impl Replica {
         if self.is_last_commit_begun() {
             return self.machine.applied();
         }
-        let bound = self.log.apply_bound();
+        let bound = self.log.bound;
         if self.snapshot_is_due(now) {
             return bound.min(self.raft.durable_index().max(self.machine.applied()));
         }
@@ -451,7 +440,7 @@ impl Replica {
         let Some(ReceivedSnapshot { from, mut machine }) = self.snapshots.arrived.take() else {
             return;
         };
-        machine.suppress_output_until(self.machine.shown_index());
+        machine.suppress_output_until(self.machine.shown);
         let skipped = at.index.0.saturating_sub(self.machine.applied().0);
         self.snapshots.replaced = Some(std::mem::replace(&mut self.machine, Box::new(machine)));
         (self.diverged_at, self.verifier.differs_at) = (None, None);
@@ -459,7 +448,7 @@ impl Replica {
         if self.machine.unloaded.is_none() {
             self.machine.make_current();
         }
-        self.clock.observe(self.machine.time());
+        self.clock.observe(self.machine.time);
         self.log.skip_to(at.index, kept);
         self.snapshots.log_bytes_then = self.snapshots.log_bytes;
         (self.snapshots.newest, self.snapshots.size) = (at, self.machine.base_bytes);

@@ -137,7 +137,7 @@ impl Replica {
             return;
         }
         let origin = self.verifier.hashing.remove(0);
-        let program = format!("{}/{}", env!("CARGO_PKG_VERSION"), self.machine.newest_format());
+        let program = format!("{}/{}", env!("CARGO_PKG_VERSION"), self.machine.newest_format);
         match hash.map(|hash| fill!(StateHash { program, hash: format!("{hash:016x}") })) {
             Ok(state) => self.answer_hash(now, origin, Answer::Hash(state)),
             Err(error) => self.refuse_hash(now, origin, &error),
